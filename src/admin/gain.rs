@@ -317,12 +317,20 @@ fn advice(obstacle: Unprepared, config: &Config) -> Option<(&'static str, &'stat
             "Drop the rule if it is no longer needed: see bctl rules.",
         ),
         Unprepared::Function => (
-            "A kept plan would contain the result of an IMMUTABLE function.",
-            "Declare the function STABLE, unless an index needs it.",
+            "A kept plan would contain the result of an IMMUTABLE function, or a literal such as 'now'.",
+            "Declare the function STABLE, unless an index needs it. Write now() for 'now'.",
+        ),
+        Unprepared::Unbounded => (
+            "A bad plan could not be given up in time.",
+            "Run it outside of a transaction and with a timeout of at least 1 s, or prepare it in the application.",
+        ),
+        Unprepared::Audited => (
+            "An extension such as pgaudit records or matches its literals.",
+            "Send its values as parameters, if the extension does not need them.",
         ),
         Unprepared::Tables => (
-            "It reads no table, over 64 tables and partitions, or partitions in a transaction.",
-            "Run it less often. Read partitions by their names, or outside of transactions.",
+            "It reads no table, over 64 tables, or a table with partitions.",
+            "Run it less often. Read partitions by their names.",
         ),
         Unprepared::Text => (
             "Its text is very long, computes with a parameter, or has escapes, a hint or 'now'.",

@@ -123,8 +123,16 @@ pub fn route(
         ..SessionView::idle()
     };
 
-    let explained = route::explain(query, text, &session, &cluster, &config, effects)?;
+    let mut explained = route::explain(query, text, &session, &cluster, &config, effects)?;
     let node = match &explained.route.target {
+        Target::LoadBalanceNode
+            if config.is_copy_for_primary(query)
+                && cluster.primary.is_some()
+                && !route::are_reads_directed(&cluster, preference) =>
+        {
+            explained.route.reason = route::Reason::CopyTo;
+            cluster.primary
+        }
         Target::LoadBalanceNode => {
             let node = balance.map(|node| node_for_read(&cluster, &config, node).0);
             let has_positions = answers.has_positions;

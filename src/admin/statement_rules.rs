@@ -11,6 +11,8 @@ use crate::base::report::report;
 use crate::sql;
 use crate::state::shm::{FixedStr, MAX_RULE_REASON, RuleCount, StatementRule};
 
+const REMOVED_ACTION: &str = "late_transactions was removed and has no effect";
+
 /// Identifies all statements that differ only in literals, parameters, comments, white space and case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatementFingerprint(pub u64);
@@ -104,8 +106,13 @@ pub struct RuleDefinition {
     /// Never prepare the statements automatically.
     #[arg(long)]
     pub no_prepare: bool,
-    /// Begin transactions late, as with late_transactions = always.
+    /// Let standbys serve reads of transactions that are not READ ONLY.
     #[arg(long)]
+    // Earlier versions refuse a field that they do not know.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub balance_writable_transactions: bool,
+    /// Removed; has no effect.
+    #[arg(long, hide = true)]
     pub late_transactions: bool,
     /// Only count the statements.
     #[arg(long)]
@@ -160,6 +167,12 @@ impl RuleDefinition {
             .unwrap_or_else(|| values.into_iter().flatten().cloned().collect::<Vec<_>>().join("/"))
     }
 
+    /// Returns the message for the operator who has set the rule.
+    pub fn confirmation(&self) -> String {
+        let done = format!("Rule {} set", self.name());
+        if self.late_transactions { format!("{done}. Warning: {REMOVED_ACTION}") } else { done }
+    }
+
     /// Returns the rule as it is stored at this time (Unix seconds).
     pub fn to_rule(&self, now: u64) -> StatementRule {
         fn stored<const N: usize>(text: Option<&str>) -> FixedStr<N> {
@@ -183,7 +196,7 @@ impl RuleDefinition {
             uses_standby: self.route == Some(RuleRoute::Standby),
             timeout_ms: number(self.timeout_ms),
             prevents_preparation: self.no_prepare,
-            begins_late: self.late_transactions,
+            balances_writable_transactions: self.balance_writable_transactions,
             only_counts: self.count_only,
             created_at: now,
             expires_at: self.expires_in_seconds.map_or(0, |seconds| now + u64::from(seconds.get())),
@@ -200,7 +213,7 @@ impl RuleDefinition {
             || self.route.is_some()
             || self.timeout_ms.is_some()
             || self.no_prepare
-            || self.late_transactions;
+            || self.balance_writable_transactions;
         let reason = if self.statement.is_some() && rule.fingerprint == 0 {
             "its statement is empty"
         } else if stored.each_ref() != [&self.user, &self.database, &self.application, &self.tag] {
@@ -211,13 +224,16 @@ impl RuleDefinition {
             "it needs a name of 1 to 64 bytes"
         } else if self.tag.as_ref().is_some_and(|tag| !tag.contains('=')) {
             "a tag has the form key=value"
-        } else if actions(&rule).is_empty() {
-            "it needs reject, max_concurrent, route, timeout_ms, no_prepare, late_transactions or count_only"
-        } else if self.late_transactions && (self.statement.is_some() || self.tag.is_some()) {
-            "late_transactions applies to a user, database or application, not to a statement or tag"
+        } else if actions(&rule).is_empty() && !self.late_transactions {
+            "it needs reject, max_concurrent, route, timeout_ms, no_prepare, balance_writable_transactions or count_only"
+        } else if self.balance_writable_transactions && (self.statement.is_some() || self.tag.is_some()) {
+            "balance_writable_transactions applies to a user, database or application, not to a statement or tag"
         } else if limits && replicates {
             "in this backend_clustering_mode, rules can only reject and count"
         } else {
+            if self.late_transactions {
+                crate::log!(Warning, "rule {:?}: {REMOVED_ACTION}", rule.name);
+            }
             return Ok(());
         };
         Err(AdminError::InvalidRule(reason))
@@ -267,10 +283,24 @@ fn actions(rule: &StatementRule) -> String {
         (rule.uses_standby, "on standbys"),
         (rule.timeout_ms > 0, &format!("time limit {} ms", rule.timeout_ms)),
         (rule.prevents_preparation, "not prepared"),
-        (rule.begins_late, "late transactions"),
+        (rule.balances_writable_transactions, "writable transactions balanced"),
         (rule.only_counts, "only counting"),
     ];
     all.into_iter().filter_map(|(is_set, text)| is_set.then_some(text)).collect::<Vec<_>>().join(", ")
+}
+
+/// Reads a rule that was saved, or that another member has sent. It may come from an earlier version.
+///
+/// # Errors
+/// The text is no rule.
+pub fn read_rule(json: &str) -> Result<StatementRule, serde_json::Error> {
+    let rule: StatementRule = serde_json::from_str(json)?;
+    if serde_json::from_str::<serde_json::Value>(json)?.get("begins_late")
+        == Some(&serde_json::Value::Bool(true))
+    {
+        crate::log!(Warning, "rule {:?}: {REMOVED_ACTION}", rule.name);
+    }
+    Ok(rule)
 }
 
 /// Returns a rule as the log shows it.
@@ -305,8 +335,8 @@ report! {
         timeout_ms: Option<u64>,
         /// Statements are not prepared automatically.
         no_prepare: bool,
-        /// Transactions begin late.
-        late_transactions: bool,
+        /// Standbys serve reads of transactions that are not READ ONLY.
+        balance_writable_transactions: bool,
         /// The actions are not applied.
         count_only: bool,
         /// All actions in words.
@@ -344,7 +374,7 @@ pub fn statement_rules(context: &Context<'_>) -> Vec<RuleReport> {
         route: RuleRoute::of(&rule),
         timeout_ms: number_of(rule.timeout_ms),
         no_prepare: rule.prevents_preparation,
-        late_transactions: rule.begins_late,
+        balance_writable_transactions: rule.balances_writable_transactions,
         count_only: rule.only_counts,
         actions: actions(&rule),
         reason: rule.reason.to_string(),

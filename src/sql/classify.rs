@@ -6,7 +6,7 @@ use super::code::{Code, Events, StateChange};
 use super::collect::{TooDeep, collect, is_role_setting, is_temp, qualified_name, relation_name};
 use super::defined_names::{adds_no_code, attaches_code, ddl_code, defined_names, defines_only_functions};
 use super::newer_syntax::NULL_SETTING;
-use super::other_databases::{affects_other_databases, may_change_shared_objects};
+use super::other_databases::{affects_other_databases, has_login_command, may_change_shared_objects};
 use super::statement::{AffectedResults, BeginOptions, Isolation, Kind, Name, Statement, is_false};
 use super::{Argument, DatabaseAction, SetConfig, quote_ident};
 use crate::sql::pg_parse::kinds::{self, DiscardMode, TransactionStmtKind, VariableSetKind};
@@ -147,6 +147,7 @@ fn utility_statement(node: Node<'_>) -> Statement {
             }
             Statement {
                 affects_other_databases: may_change_shared_objects(&body),
+                has_login_command: has_login_command(&body),
                 ..Statement::with_code(Kind::Do, code)
             }
         }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::setting_groups::{SettingGroups, may_be_time};
 use super::statement::{Kind, Name, SetConfig, Statement, is_false};
+use super::time_dependent::has_time_keyword;
 use super::tokens::token_end;
 
 /// Number of states in one piece of code above which settings are not told apart.
@@ -203,6 +204,8 @@ pub struct Code {
     pub reads_settings: bool,
     /// The statement has a literal that may be a time.
     pub has_time_literal: bool,
+    /// The statement may have a literal such as `'now'`, whose value depends on when the server reads it.
+    pub has_unstable_literal: bool,
 }
 
 impl Code {
@@ -264,6 +267,7 @@ impl Code {
         self.changed_settings |= other.changed_settings;
         self.reads_settings |= other.reads_settings;
         self.has_time_literal |= other.has_time_literal;
+        self.has_unstable_literal |= other.has_unstable_literal;
         self.custom_settings.extend(other.custom_settings.iter().cloned());
     }
 
@@ -324,6 +328,8 @@ impl Code {
             self.shows_calls |= matches!(*token, "open" | "fetch" | "move" | "raise" | "assert");
             self.reads_settings |= SETTING_WORDS.contains(&token.trim_matches('"'));
             self.has_time_literal |= literal(token).is_some_and(|text| may_be_time(&text));
+            self.has_unstable_literal |=
+                *token == "regrole" || literal(token).is_some_and(|text| has_time_keyword(text.as_bytes()));
             let change = match (token.trim_matches('"'), after) {
                 ("set_config", _) if searched > MAX_NESTED_CALLS * tokens.len() => {
                     Some(StateChange::AnySetting)

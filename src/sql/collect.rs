@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use super::classify::constant;
 use super::code::{Access, Events};
-use super::row_choice::{Choice, choice_of_select, choice_of_window};
+use super::row_choice::{Choice, OrderedJoin, choice_of_select, choice_of_window, stopped_select};
 use super::statement::{Advisory, Name, SetConfig, Statement};
 use super::time_dependent::{is_time_dependent, is_transaction_time, is_transaction_time_function};
 use super::{Argument, ProcessCall};
@@ -229,6 +229,9 @@ impl<'a, 's> Walk<'a, 's> {
     }
 
     fn visit(&mut self, node: Node<'a>, place: Place<'a>) {
+        if let Some(select) = stopped_select(node, place.select) {
+            self.add_early_stop(select, place);
+        }
         match node {
             Node::SelectStmt(select) => self.select(node, select, place),
             Node::InsertStmt(s) => self.visit_write(node, s.relation(), s.with_clause(), place),
@@ -323,6 +326,19 @@ impl<'a, 's> Walk<'a, 's> {
         let scope = self.add_ctes(select.with_clause(), place);
         self.add_choice(|walk| choice_of_select(select, place.depth == 0, |name| walk.is_cte(name, scope)));
         self.queue_children(node, Place { scope, select: Some(select), ..place }, None);
+    }
+
+    /// Records a scan that a plan may stop early. One without a proof stands for all others.
+    fn add_early_stop(&mut self, select: &nodes::SelectStmt, place: Place<'a>) {
+        if self.found.early_stops.last() == Some(&None) {
+            return;
+        }
+        let scan = if self.found.early_stops.len() < MAX_CHOICES && select.with_clause().is_none() {
+            OrderedJoin::scanned_by(select, |name| self.is_cte(name, place.scope))
+        } else {
+            None
+        };
+        self.found.early_stops.push(scan);
     }
 
     /// Records a choice of rows. Above the limit, one without a proof stands for all others.

@@ -13,7 +13,7 @@ pub use pg_raw_parse::{ConstValue, Node, nodes};
 /// Constants of PostgreSQL's headers for kinds of statements.
 pub mod kinds {
     use pg_raw_parse::raw::SQLValueFunctionOp;
-    pub use pg_raw_parse::raw::{A_Expr_Kind, BoolExprType, JoinType};
+    pub use pg_raw_parse::raw::{A_Expr_Kind, BoolExprType, JoinType, SubLinkType};
     pub use pg_raw_parse::raw::{AlterTableType, DiscardMode, TransactionStmtKind, VariableSetKind};
     use pg_raw_parse::raw::{DropBehavior, ObjectType, OnCommitAction};
 
@@ -53,6 +53,11 @@ pub mod kinds {
     /// True if a RENAME with this object type renames a column.
     pub fn is_column(kind: ObjectType::Type) -> bool {
         kind == ObjectType::OBJECT_COLUMN
+    }
+
+    /// True for the type of event triggers.
+    pub fn is_event_trigger(kind: ObjectType::Type) -> bool {
+        kind == ObjectType::OBJECT_EVENT_TRIGGER
     }
 
     /// True if all databases share the objects of this type.

@@ -12,7 +12,7 @@ use super::code::{Access, Code, Events};
 use super::effect::StatementEffect;
 use super::fingerprint::{Fingerprint, fingerprint};
 use super::quote_ident;
-use super::row_choice::Choice;
+use super::row_choice::{Choice, OrderedJoin};
 use super::unparsed::unparsed_statement;
 
 /// Bytes of a text too long to be parsed that are searched for words.
@@ -101,6 +101,7 @@ impl ParsedQuery {
             size_of::<Statement>()
                 + (one.relations.len() + one.functions.len() + one.mentions.len()) * Name::MEMORY
                 + one.choices.iter().map(Choice::memory).sum::<usize>()
+                + one.early_stops.iter().flatten().map(OrderedJoin::memory).sum::<usize>()
         };
         size_of::<ParsedQuery>() + self.statements.iter().map(of_statement).sum::<usize>()
     }
@@ -199,6 +200,8 @@ pub struct Statement {
     pub row_locks: bool,
     /// Places at which it chooses rows by their position, at any depth.
     pub choices: Vec<Choice>,
+    /// The rows of each scan that a plan may stop early, without their order. `None`: they come from no plain join.
+    pub early_stops: Vec<Option<OrderedJoin>>,
     /// Contains INSERT, UPDATE, DELETE or MERGE at any depth, or SELECT INTO.
     pub modifies: bool,
     /// Has the keyword DEFAULT as a value.
@@ -237,6 +240,8 @@ pub struct Statement {
     pub is_forced: bool,
     /// The statement may change objects that all databases share, such as roles.
     pub affects_other_databases: bool,
+    /// The body of DO may change what a login finds.
+    pub has_login_command: bool,
     /// For DDL and TRUNCATE: queries whose results may change.
     pub affects: AffectedResults,
     /// Code that it runs besides `functions` and `relations`, such as the body of DO.
@@ -350,6 +355,7 @@ impl Statement {
             ddl_code: DdlCode::Any,
             row_locks: false,
             choices: Vec::new(),
+            early_stops: Vec::new(),
             modifies: false,
             creates_temp: Vec::new(),
             drops_at_commit: false,
@@ -368,6 +374,7 @@ impl Statement {
             database_action: DatabaseAction::Drop,
             is_forced: false,
             affects_other_databases: false,
+            has_login_command: false,
             affects: AffectedResults::Any,
             code: None,
         }

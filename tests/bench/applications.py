@@ -41,14 +41,11 @@ class Load:
     pool_size: int = POOL_SIZE
     parameters: tuple = ()
     arguments: tuple = ()
-    # The clients sleep, so that suspending them would change their rate.
-    sleeps: bool = False
 
 
 READS = Load("reads, prepared", "read.sql", "prepared")
 TRANSACTIONS = Load("three reads in a transaction, simple", "read_transaction.sql", "simple")
 INSERTS = Load("inserts, prepared", "insert.sql", "prepared")
-LATE = ("late_transactions = always",)
 MAIN_LOADS = [READS, TRANSACTIONS, INSERTS]
 ALL_LOADS = [
     READS,
@@ -57,13 +54,8 @@ ALL_LOADS = [
     Load("sysbench `oltp_point_select`", "oltp_point_select", others=OTHERS[:2]),
     Load("reads of asyncpg", "asyncpg_reads.py", clients=60, others=OTHERS[:2]),
     TRANSACTIONS,
-    dataclasses.replace(TRANSACTIONS, title="three reads in a late transaction, simple", parameters=LATE),
     INSERTS,
     Load("inserts, simple", "insert.sql", "simple"),
-    Load("late transactions that wait 50 ms, extended", "slow_request.sql", "extended", 1000, ("pgbouncer",), parameters=LATE,
-         sleeps=True),
-    Load("Django views that wait 200 ms in late transactions, 5 connections", "django_requests.py", others=("pgbouncer",),
-         pool_size=5, parameters=LATE),
 ]
 
 
@@ -142,7 +134,7 @@ class Programs(Targets):
         return [*sysbench(load.script, port), f"--threads={load.clients}", "--time=600", "--report-interval=1", *load.arguments, "run"]
 
     def clients(self, stack, load, port):
-        if load.sleeps or not load.script.endswith(".sql"):
+        if not load.script.endswith(".sql"):
             return RestartedClients(self.client_command(load, port))
         script = pooling.Load(["-f", str(HERE / load.script)], warm_up=min(WARM_UP, 0.5 + load.clients / 100))
         return stack.enter_context(SuspendedClients(self.servers, port, [], script, load.protocol, load.clients, "bench"))

@@ -1,5 +1,6 @@
 //! Reads that pgbalancer prepares by itself (`auto_prepare`) get the answers of a direct connection, byte by byte.
 
+mod guards;
 mod local_answers;
 mod places;
 mod ways;
@@ -41,7 +42,7 @@ struct Pair {
 
 impl Pair {
     fn on(cluster: &Cluster, forced: &str) -> Pair {
-        Pair::with(cluster, |conf| conf.set("debug_batches", forced).with_late_transactions())
+        Pair::with(cluster, |conf| conf.set("debug_batches", forced))
     }
 
     fn with(cluster: &Cluster, change: impl FnOnce(Conf) -> Conf) -> Pair {
@@ -616,7 +617,8 @@ fn only_keys_of_the_result_exclude_ties() {
         pair.crowd.holder.query(schema).succeeded();
         let read = format!("SELECT {read} LIMIT 1 OFFSET 1");
         pair.compare(&read);
-        assert_eq!(pair.obstacle(&read), if is_proven { "" } else { "ties" }, "{schema}: {read}");
+        let otherwise = if schema.contains("PARTITION") { "tables" } else { "" };
+        assert_eq!(pair.obstacle(&read), if is_proven { otherwise } else { "ties" }, "{schema}: {read}");
     };
     check("CREATE TABLE nullable (a int, b int, UNIQUE (a, b))", "* FROM nullable ORDER BY a, b", false);
     for (read, is_proven) in [

@@ -9,6 +9,11 @@ fn two_workers(conf: crate::harness::balancer::Conf) -> crate::harness::balancer
     reads_on_node_1(conf).set("num_init_children", "2").set("sessions_per_child", "1")
 }
 
+/// With shared connections, a temporary table would keep all reads on the primary.
+fn own_connections(conf: crate::harness::balancer::Conf) -> crate::harness::balancer::Conf {
+    reads_on_node_1(conf).set("pool_mode", "session")
+}
+
 #[test]
 fn views_are_routed_by_the_relations_they_use() {
     let fixture = Fixture::new("views", reads_on_node_1);
@@ -49,7 +54,7 @@ fn temporary_tables_created_by_functions_are_found() {
     let setup = "CREATE TABLE parent (n int);
         CREATE FUNCTION child() RETURNS int LANGUAGE plpgsql AS
         'BEGIN CREATE TEMP TABLE child () INHERITS (parent); RETURN 1; END'";
-    let fixture = Fixture::new("hidden", reads_on_node_1);
+    let fixture = Fixture::new("hidden", own_connections);
     fixture.cluster.prepare(&fixture.database, setup);
     fixture.cluster.catch_up();
     fixture.expect(&[
@@ -69,7 +74,7 @@ fn temporary_tables_created_by_functions_are_found() {
 
 #[test]
 fn temporary_objects_are_recognized_in_any_reference() {
-    let fixture = Fixture::new("mentioned", reads_on_node_1);
+    let fixture = Fixture::new("mentioned", own_connections);
     fixture.cluster.prepare(
         &fixture.database,
         "CREATE FUNCTION reads() RETURNS bigint STABLE LANGUAGE plpgsql AS

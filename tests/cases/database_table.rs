@@ -98,13 +98,11 @@ fn each_name_has_its_pool_mode_size_and_limits() {
         ("database_pool_size0", "1"),
         ("database_query_wait_timeout0", "2"),
         ("database_query_timeout1", "2"),
-        ("late_transactions", "always"),
     ];
     let (balancer, _) = start("table_pools", &values);
     let [mut ann, mut eve] =
         ["ann", "eve"].map(|user| Client::connect(&balancer.target("a").with_user(user)));
-    // A late transaction shows that the sessions of a row use cached plans.
-    ann.run(&["BEGIN", "SELECT n FROM t"]);
+    ann.run(&["SELECT n FROM t", "BEGIN"]);
     eve.query("BEGIN; UPDATE t SET n = 2").succeeded();
     let [mut one, mut other] = ["b"; 2].map(|name| connect(&balancer, name));
     let pid = "SELECT pg_backend_pid() + 0";

@@ -105,7 +105,17 @@ fn obstacles_of_all_workers_are_named_with_their_remedies() {
             .starts_with("ties")
     });
     for mut client in crowd.balancer.clients_of_workers(3, |_| Client::connect(&crowd.target)) {
-        client.parse("own", "SELECT random() FROM t").sync().send().read_until_ready().succeeded();
+        // From its sixth execution, a statement that the client has prepared has no obstacle.
+        client
+            .parse("own", "SELECT n, v FROM t")
+            .describe('S', "own")
+            .sync()
+            .send()
+            .read_until_ready()
+            .succeeded();
+        for _ in 0..5 {
+            client.bind("", "own", &[]).execute("", 0).sync().send().read_until_ready().succeeded();
+        }
         for _ in 0..5 {
             for sql in [TIES, JOIN, "UPDATE t SET v = v WHERE n = 1", r"SELECT n, E'\n' FROM t"] {
                 client.query(sql).succeeded();
@@ -118,7 +128,7 @@ fn obstacles_of_all_workers_are_named_with_their_remedies() {
                 .send()
                 .read_until_ready()
                 .succeeded();
-            client.bind("", "own", &[]).execute("", 0).sync().send().read_until_ready().succeeded();
+            client.bind("p", "own", &[]).execute("p", 0).sync().send().read_until_ready().succeeded();
         }
     }
     let report = report(&crowd);

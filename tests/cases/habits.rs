@@ -1,15 +1,14 @@
-//! Ordinary habits of applications and drivers keep batches and late transactions.
+//! Ordinary habits of applications and drivers keep batches and the local answer to BEGIN.
 
 use std::cell::Cell;
 
-use crate::harness::balancer::Conf;
 use crate::harness::crowd::Crowd;
 use crate::harness::{Client, POOL_ACTIVITY, shared, wait};
 
 const READ: &str = "SELECT v FROM t WHERE n > $1 ORDER BY n";
 
 fn start(topic: &str, schema: &str) -> (Crowd, Client) {
-    let mut crowd = Crowd::with(topic, 5, Conf::with_late_transactions);
+    let mut crowd = Crowd::new(topic, 5);
     crowd.holder.query(schema).succeeded();
     let direct = Client::connect(&shared().target(0, &crowd.target.database));
     (crowd, direct)
@@ -118,20 +117,20 @@ fn batched_reads_see_the_rows_of_their_own_policy() {
 }
 
 #[test]
-fn read_write_probes_and_two_steps_start_no_transaction() {
-    let (mut crowd, mut direct) = start("habit_late", "");
+fn begin_read_write_takes_no_connection() {
+    let (mut crowd, mut direct) = start("habit_begin", "");
     let reports_default =
         direct.query_value("SELECT current_setting('server_version_num')::int >= 140000") == "t";
     let client = &mut crowd.holder;
     client.run(&[if reports_default { "BEGIN READ WRITE" } else { "BEGIN" }]);
-    assert_eq!(client.query("SELECT 1").status(), 'T');
-    describe(client, READ);
-    let reply = client.bind("", "", &["99"]).execute("", 0).sync().send().read_until_ready();
-    assert_eq!((reply.value().as_deref(), reply.status()), (Some("1000"), 'T'));
     let open = format!(
         "SELECT count(*) FROM {POOL_ACTIVITY} WHERE datname = current_database() AND state LIKE 'idle in%'"
     );
     assert_eq!(direct.query_value(&open), "0");
+    assert_eq!(client.query("SELECT 1").status(), 'T');
+    describe(client, READ);
+    let reply = client.bind("", "", &["99"]).execute("", 0).sync().send().read_until_ready();
+    assert_eq!((reply.value().as_deref(), reply.status()), (Some("1000"), 'T'));
     assert_eq!(client.query("COMMIT").tags(), ["COMMIT"]);
     client.run(&["BEGIN READ WRITE"]);
     let statuses = [(); 2].map(|()| client.parse("twice", READ).sync().send().read_until_ready().status());

@@ -2,6 +2,7 @@
 
 mod endings;
 mod errors;
+mod hidden_steps;
 mod process_ids;
 mod sequences;
 mod settings;

@@ -149,9 +149,21 @@ fn read_loss(client: &mut Client, channels: &[&str]) {
 }
 
 #[test]
+fn lost_listener_ends_its_sessions_by_default() {
+    let database = shared().database("lost_listener");
+    let balancer = Balancer::start(sharing(4));
+    let mut client = Client::connect(&balancer.target(&database));
+    client.run(&["LISTEN a"]);
+    let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+        WHERE application_name = 'pgbalancer listener' AND datname = current_database()";
+    assert_eq!(shared().on_primary(&database, terminate), "t");
+    assert_eq!(client.read().unwrap().report().code, "57P01");
+}
+
+#[test]
 fn listeners_survive_the_end_of_their_connection() {
     let database = shared().database("terminated_listener");
-    let balancer = Balancer::start(sharing(12));
+    let balancer = Balancer::start(sharing(12).set("notification_loss_policy", "notify"));
     let target = balancer.target(&database);
     let mut listeners = clients(&target, 3);
     let mut other = Client::connect(&target);
@@ -179,7 +191,7 @@ fn listeners_survive_the_end_of_their_connection() {
 #[test]
 fn slow_client_is_told_of_dropped_notifications() {
     let database = shared().database("slow_listener");
-    let balancer = Balancer::start(sharing(6));
+    let balancer = Balancer::start(sharing(6).set("notification_loss_policy", "notify"));
     let target = balancer.target(&database);
     let (mut slow, mut fast, mut sender) =
         (Client::connect(&target), Client::connect(&target), Client::connect(&target));
@@ -269,7 +281,7 @@ mod hosts {
         cluster.prepare("postgres", "CREATE DATABASE news");
         cluster.catch_up();
         let conf = conf(&cluster).set("failover_by_sql", "on").set("pool_mode", "transaction");
-        let balancer = start(conf.set("num_init_children", "1"));
+        let balancer = start(conf.set("num_init_children", "1").set("notification_loss_policy", "notify"));
         let target = balancer.target("news");
         let mut listeners = clients(&target, 5);
         for client in &mut listeners {

@@ -118,8 +118,7 @@ mod hosts {
     #[test]
     fn stricter_level_of_the_server_loses_no_update() {
         let cluster = Cluster::without_standbys();
-        let balancer =
-            Balancer::start(Conf::of(&cluster).set("num_init_children", "1").with_late_transactions());
+        let balancer = Balancer::start(Conf::of(&cluster).set("num_init_children", "1"));
         cluster.prepare("postgres", "CREATE TABLE t AS SELECT 1 AS n");
         let mut old = Client::connect(&balancer.target("postgres"));
         old.run(&["BEGIN", "TABLE t", "COMMIT"]);

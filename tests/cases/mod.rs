@@ -51,7 +51,6 @@ mod hostile;
 pub(crate) mod incidents;
 mod killed_clients;
 mod large_values;
-mod late_transactions;
 mod layers;
 mod like_direct;
 mod limits;
@@ -60,6 +59,7 @@ mod local_shortage;
 mod log_collector;
 mod logging;
 mod login_defaults;
+mod login_state;
 mod long_texts;
 mod memory;
 mod metrics;
@@ -122,6 +122,7 @@ mod transaction_snapshots;
 mod unreachable;
 pub(crate) mod upgrade;
 mod withdrawn_access;
+mod writable_transactions;
 
 /// Runs the same checks with PostgreSQL directly and through pgbalancer. There all statements go to the
 /// primary, so that a check can read what it has just written.

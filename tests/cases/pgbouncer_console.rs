@@ -281,7 +281,11 @@ fn kill_client_ends_a_session() {
 #[test]
 fn listening_client_survives_the_pause_of_its_database() {
     let database = shared().database("pause_listen");
-    let balancer = start(|conf| conf.set("failover_wait_timeout", "1").set("min_pool_size", "2"));
+    let balancer = start(|conf| {
+        conf.set("notification_loss_policy", "notify")
+            .set("failover_wait_timeout", "1")
+            .set("min_pool_size", "2")
+    });
     let (mut client, mut boss) = (Client::connect(&balancer.target(&database)), console(&balancer, "boss"));
     client.query("LISTEN jobs").succeeded();
     boss.query(&format!("PAUSE {database}")).succeeded();

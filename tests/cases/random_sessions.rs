@@ -45,7 +45,7 @@ const PARAMETERS: &[(&str, &[&str])] = &[
     ("log_per_node_statement", &["off", "off", "on"]),
     ("pool_concurrency", &["0", "1", "1", "4", "-1"]),
     ("num_init_children", &["1", "1", "1", "2"]),
-    ("late_transactions", &["off", "always"]),
+    ("balance_writable_transactions", &["off", "on"]),
 ];
 
 /// Values of `pool_mode` and `default_pool_size`, which the seeds use in turn.
@@ -148,7 +148,7 @@ fn random_sessions_get_what_a_direct_connection_gets() {
             compared
         };
         let mut step = |number, state| match number % 100 < 30 && random.below(4) > 0 {
-            // Removes the state that would prevent late transactions.
+            // Removes the state that would prevent batches and cached routes.
             true if state == 'I' && number % 100 < 4 => Step::Simple("DISCARD ALL".to_owned()),
             true => random.plain_step(state),
             false => random.step(state),

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::harness::balancer::Conf;
 use crate::harness::crowd::{AddMessages, Crowd};
 use crate::harness::message::{Body, Reply};
 use crate::harness::recording_proxy::RecordingProxy;
@@ -340,9 +339,9 @@ fn batched_are_logged_like_others() {
 }
 
 #[test]
-fn reads_of_late_transactions_are_batched() {
+fn named_reads_are_batched_with_the_guarantees_of_the_profile() {
     let mut crowd = Crowd::with("read_batch_profile", 6, |conf| {
-        conf.set("read_after_write", "global").set("monotonic_reads", "on").with_late_transactions()
+        conf.set("read_after_write", "global").set("monotonic_reads", "on")
     });
     for (number, client) in crowd.clients.iter_mut().enumerate() {
         client
@@ -351,7 +350,6 @@ fn reads_of_late_transactions_are_batched() {
             .send()
             .read_until_ready()
             .succeeded();
-        client.query("BEGIN").succeeded();
     }
     let read = |client: &mut Client, number: usize| {
         client.bind("", &format!("own_{number}"), &[&(number + 1).to_string()]).execute("", 0).sync();
@@ -359,7 +357,7 @@ fn reads_of_late_transactions_are_batched() {
     crowd.warm_up(&read);
     let answers: Vec<_> =
         crowd.run(&read).iter().map(|reply| (reply.value().unwrap(), reply.status())).collect();
-    assert_eq!(answers, [10, 20, 30, 40, 50, 60].map(|value| (value.to_string(), 'T')));
+    assert_eq!(answers, [10, 20, 30, 40, 50, 60].map(|value| (value.to_string(), 'I')));
 
     // The shared statement is invisible, and comes back after it was removed.
     assert_eq!(crowd.holder.query_value("SELECT count(*) FROM pg_prepared_statements"), "0");
@@ -367,7 +365,7 @@ fn reads_of_late_transactions_are_batched() {
     crowd.holder.query("DEALLOCATE ALL").succeeded();
     crowd.warm_up(&read);
     crowd.holder.query("ALTER TABLE t ALTER v TYPE text").succeeded();
-    assert!(crowd.run(&read).iter().all(|reply| reply.error_code() == "0A000" && reply.status() == 'E'));
+    assert!(crowd.run(&read).iter().all(|reply| reply.error_code() == "0A000"));
 }
 
 #[test]
@@ -413,31 +411,26 @@ fn client_that_does_not_read_delays_no_other() {
 
 #[test]
 fn explain_and_metrics_name_the_obstacle() {
-    let mut crowd = Crowd::with("batch_obstacles", 8, Conf::with_late_transactions);
+    let mut crowd = Crowd::new("batch_obstacles", 8);
     crowd.holder.query("CREATE FUNCTION own() RETURNS int STABLE LANGUAGE sql AS 'SELECT 1'").succeeded();
     let rows = [
-        ("INSERT INTO t VALUES (1)", "write", "write"),
-        ("SELECT v FROM t", "", ""),
-        ("SELECT 1", "no_table", ""),
-        ("SELECT version()", "no_table", "no_table"),
-        ("SELECT own() FROM t", "function", "function"),
-        ("SELECT now() FROM t", "transaction_time", "transaction_time"),
-        ("SELECT v FROM t FOR SHARE", "write", "write"),
-        ("SAVEPOINT s", "command", "command"),
+        ("INSERT INTO t VALUES (1)", "write"),
+        ("SELECT v FROM t", ""),
+        ("SELECT 1", "no_table"),
+        ("SELECT version()", "no_table"),
+        ("SELECT own() FROM t", "function"),
+        ("SELECT now() FROM t", "transaction_time"),
+        ("SELECT v FROM t FOR SHARE", "write"),
+        ("SAVEPOINT s", "command"),
     ];
-    for (sql, batch, start) in rows {
+    for (sql, obstacle) in rows {
         let reply = crowd.clients[0].query(&format!("PGPOOL EXPLAIN ROUTE {sql}")).succeeded();
-        let name = |column| reply.column(column)[0].split(':').next().unwrap().to_owned();
-        assert_eq!(["not_batched_because", "starts_transaction_because"].map(name), [batch, start], "{sql}");
+        assert_eq!(reply.column("not_batched_because")[0].split(':').next(), Some(obstacle), "{sql}");
     }
     crowd.run_unbatched(&|client, _| _ = client.simple("INSERT INTO t VALUES (1)"));
     assert!(
         crowd.metric_with("pgbalancer_unbatched_statements_total", "write") >= crowd.clients.len() as u64
     );
-    for sql in ["BEGIN", "SELECT v FROM t", "SELECT now() FROM t", "COMMIT"] {
-        crowd.clients[0].query(sql).succeeded();
-    }
-    assert_eq!(crowd.metric_with("pgbalancer_late_transaction_starts_total", "transaction_time"), 1);
 }
 
 #[test]

@@ -231,7 +231,7 @@ fn a_pipeline_over_several_nodes_is_answered_in_order() {
 
 #[test]
 fn temporary_tables_are_read_on_the_primary() {
-    Fixture::new("temp", reads_on_node_1).expect(&[
+    Fixture::new("temp", |conf| reads_on_node_1(conf).set("pool_mode", "session")).expect(&[
         ("CREATE TEMP TABLE mine (n int)", PRIMARY),
         ("SELECT n FROM mine", PRIMARY),
         ("SELECT n FROM t", STANDBY),

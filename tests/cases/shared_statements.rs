@@ -9,16 +9,19 @@ fn start(topic: &str) -> (Balancer, ConnectTarget) {
     let database = shared().database(topic);
     shared().prepare(&database, "CREATE TABLE t AS SELECT 'a'::text AS v");
     let conf = Conf::of(shared()).weights([1, 0, 0]).set("num_init_children", "1");
-    let balancer = Balancer::start(conf.set("default_pool_size", "1"));
+    let balancer = Balancer::start(conf.set("default_pool_size", "1").set("auto_prepare", "off"));
     balancer.wait_roles();
     let target = balancer.target(&database);
     (balancer, target)
 }
 
-/// Prepares a statement, and runs it after another session has used the connection.
+/// Prepares a statement, and runs it after another session has used the connection. The sixth execution of a read is shared.
 fn prepare_and_run([client, other]: &mut [Client; 2], name: &str, sql: &str) -> Reply {
     client.parse(name, sql).describe('S', name).sync().send().read_until_ready().succeeded();
     other.query(sql).succeeded();
+    for _ in 0..5 {
+        client.bind("", name, &[]).execute("", 0).sync().send().read_until_ready();
+    }
     client.bind("", name, &[]).execute("", 0).sync().send().read_until_ready()
 }
 
@@ -126,9 +129,12 @@ fn transactions_of_two_sessions_share_one_plan() {
             assert_eq!(client.sync().send().read_until_ready().succeeded().tags().len(), pipelined);
             client.run(&["COMMIT"]);
         }
+        // The first five executions of each read have their own plans. In a pipeline, the own copy also serves
+        // while the columns of the shared one are being checked.
+        let own = if sql.starts_with("SELECT") { 10 + usize::from(pipelined > 1) } else { 0 };
         assert_eq!(
             clients[0].query_value(&format!("SELECT runs('{sql}')")),
-            (30 * pipelined).to_string(),
+            (30 * pipelined - own).to_string(),
             "{sql}"
         );
     }
@@ -144,7 +150,7 @@ fn copy_with_other_columns_returns_and_writes_nothing() {
     }
     other.run(&["ALTER TABLE t ADD w int"]);
     // The second round finds the route in the cache, so that the copy travels with its Bind.
-    for sql in texts.repeat(2) {
+    for sql in texts.repeat(4) {
         for status in ['I', 'E'] {
             if status == 'E' {
                 client.run(&["BEGIN"]);
@@ -171,7 +177,9 @@ fn tenants_with_other_collations_share_no_copy() {
         let name = number.to_string();
         client.run(&["BEGIN", &format!("SET LOCAL search_path = {schema}")]);
         client.parse(&name, "SELECT v FROM t WHERE v = $1").sync().send().read_until_ready().succeeded();
-        client.bind("", &name, &["a"]).execute("", 0).sync().send().read_until_ready().succeeded();
+        for _ in 0..7 {
+            client.bind("", &name, &["a"]).execute("", 0).sync().send().read_until_ready().succeeded();
+        }
         client.run(&["COMMIT"]);
     }
 }

@@ -351,7 +351,6 @@ async function holdersOfAFullPoolAreNamedAndEnded(page) {
   for (const [incident, cause, verb] of [
     ['long statements', /2 sessions running.*FROM stock.*Limit/, 'Cancel'],
     ['leaked transactions', /2 sessions idle in transaction.*UPDATE stock/, 'Terminate'],
-    ['idle readers', /2 sessions idle in transaction.*SELECT count/, 'Terminate'],
     ['migration', /2 sessions waiting for a lock/, 'Cancel'],
   ]) {
     await ask(incident);
@@ -360,7 +359,6 @@ async function holdersOfAFullPoolAreNamedAndEnded(page) {
     const [headline, tile] = await page.locator('.summary, .tiles figure:last-child b').allInnerTexts();
     check(tile === '–' || headline.includes(`${tile} client`), `${tile} waiting clients below "${headline}"`);
     if (incident === 'long statements') await see(firstStatement(page).filter({ hasText: 'pg_sleep' }), /^\d{2,3} %$/);
-    if (incident === 'idle readers') await see(page.getByRole('region', { name: 'Holders' }), 'late_transactions = always');
     if (incident === 'migration') await see(page.locator('.blocking'), 'ALTER TABLE stock');
     if (incident === 'migration') await see(page.locator('.blocking'), 'on relation public.stock');
     console.error(`${incident}: named after ${Date.now() - start} ms`);

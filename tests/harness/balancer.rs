@@ -55,9 +55,9 @@ impl Conf {
             .set("connect_timeout", "10000")
     }
 
-    /// Lets all transactions begin on a server only when they need one.
-    pub(crate) fn with_late_transactions(self) -> Conf {
-        self.set("late_transactions", "always")
+    /// Lets standbys serve the reads of transactions that may write, as pgpool-II does.
+    pub(crate) fn with_balanced_transactions(self) -> Conf {
+        self.set("balance_writable_transactions", "on")
     }
 
     /// Creates a configuration with the defaults of pgpool-II: one session per worker, with connections of its own.

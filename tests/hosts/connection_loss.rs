@@ -117,7 +117,8 @@ fn killed_standby_affects_clients_as_documented() {
     let mut readers = readers(&fixture);
     let mut rows = slow_reader(&fixture);
     let mut idle_tx = session_after(&fixture, &["BEGIN", "SELECT n FROM t"]);
-    let mut busy_tx = session_after(&fixture, &["BEGIN", "SELECT n FROM t"]);
+    let mut busy_tx =
+        session_after(&fixture, &["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", "SELECT n FROM t"]);
     busy_tx.simple(&fixture.long_read).send();
     let mut holder =
         session_after(&fixture, &["CREATE TEMP TABLE mine (n int)", "LISTEN x", "SELECT n FROM t"]);
@@ -310,7 +311,7 @@ fn reads_on_a_hung_standby_move_to_another_node() {
     for reader in &mut readers {
         reader.read_until_ready().succeeded();
     }
-    assert_eq!(code_and_status(&in_tx.read_until_ready()), ("08006".into(), 'E'));
+    assert_eq!(in_tx.read_until_ready().succeeded().status(), 'T');
     in_tx.query("ROLLBACK").succeeded();
     assert_usable(&mut in_tx);
     fixture.cluster.nodes[1].resume();

@@ -118,8 +118,10 @@ mod long {
         // The second mode opens the fast path.
         for mode in ["global", "session"] {
             cluster.catch_up();
-            let (backward, share) =
-                read_during_writes(&cluster, Conf::of(&cluster).set("read_after_write", mode));
+            let (backward, share) = read_during_writes(
+                &cluster,
+                Conf::of(&cluster).set("read_after_write", mode).with_balanced_transactions(),
+            );
             assert!(backward == 0 && share >= 20, "{mode}: {backward} went back, {share}% on standbys");
         }
         cluster.catch_up();

@@ -69,6 +69,21 @@ fn assert_served(client: &mut Client, sql: &str, expected: &str) {
 }
 
 #[test]
+fn writable_transaction_waits_for_the_new_primary() {
+    let outage = Outage::start(ANY_ONE, |conf| conf.set("failover_wait_timeout", "60"));
+    let [mut writer, mut reader] = [(); 2].map(|()| outage.connect());
+    writer.run(&[QUIET, "BEGIN"]);
+    outage.wait_position();
+    outage.kill_primary();
+    writer.simple(QUIET).send();
+    assert_served(&mut reader, QUIET, "0");
+    outage.cluster.on_node(1, "postgres", "SELECT pg_promote()");
+    writer.read_until_ready().succeeded();
+    // After a read on a standby, this would fail with 40001.
+    writer.run(&["INSERT INTO busy SELECT extract(year FROM now())", "ROLLBACK"]);
+}
+
+#[test]
 fn synchronous_commits_are_read_without_a_primary() {
     let outage = Outage::start(ANY_ONE, |conf| conf);
     let mut client = outage.connect();

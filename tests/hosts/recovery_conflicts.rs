@@ -25,7 +25,12 @@ struct Site {
 impl Site {
     fn new(change: impl FnOnce(Conf) -> Conf) -> Site {
         Site::with(|cluster| {
-            change(Conf::of(cluster).with_weighted_reads().set("delay_threshold_by_time", "0"))
+            change(
+                Conf::of(cluster)
+                    .with_weighted_reads()
+                    .with_balanced_transactions()
+                    .set("delay_threshold_by_time", "0"),
+            )
         })
     }
 
@@ -88,6 +93,54 @@ fn execute<'a>(client: &'a mut Client, portal: &str, statement: &str) -> &'a mut
 }
 
 #[test]
+fn reads_behind_a_blocked_replay_move_and_slow_ones_stay() {
+    let mut site =
+        Site::new(|conf| conf.with_8_workers().set("read_after_write", "off").set("monotonic_reads", "off"));
+    let mut standby = Client::connect(&site.cluster.target(1, &site.database));
+    standby.run(&["ALTER SYSTEM SET max_standby_streaming_delay = -1", "SELECT pg_reload_conf()"]);
+    let [mut simple, mut parsing, mut reading, mut slow, mut later] = [(); 5].map(|()| site.client());
+    reading.run(&["BEGIN READ ONLY", "TABLE gate"]);
+    standby.run(&["BEGIN", "TABLE t"]);
+    site.cluster.on_primary(&site.database, "LOCK t; UPDATE churn SET n = 1");
+    wait::until_true("the wait of the replay", || {
+        standby.query_value("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1"
+    });
+
+    slow.simple("SELECT stall()").send();
+    simple.simple(PORT).send();
+    reading.simple(PORT).send();
+    parsing.parse("s", PORT).describe('S', "s").flush().send().read_until('T');
+    execute(&mut parsing, "", "s").sync().send();
+    later.simple("SELECT inet_server_port()").send();
+    for client in [&mut simple, &mut reading, &mut parsing, &mut later] {
+        assert_eq!(site.cluster.node_of_port(&client.read_until_ready().succeeded().value().unwrap()), 0);
+    }
+    site.conflicts.wait_stalled(1);
+    standby.run(&["COMMIT"]);
+    site.wait_for_standby(&mut later);
+    assert!(!slow.has_unread_data());
+}
+
+#[test]
+fn restart_of_a_standby_repeats_the_reads_of_transactions() {
+    let mut site = Site::new(|conf| conf);
+    let starts = [&["BEGIN READ ONLY", PORT][..], &[SNAPSHOT], &[SNAPSHOT, PORT]];
+    let [mut committed, mut first, mut second] = starts.map(|start| {
+        let mut client = site.client();
+        client.run(start);
+        client.simple(REPORT).send();
+        client
+    });
+    site.conflicts.wait_stalled(3);
+    site.cluster.nodes[1].stop();
+    for client in [&mut committed, &mut first] {
+        let reply = client.read_until_ready().succeeded();
+        assert_eq!((reply.value().as_deref(), reply.status()), (Some("100"), 'T'));
+    }
+    assert_eq!(second.read_until_ready().error_code(), "08006");
+}
+
+#[test]
 fn report_succeeds_each_time_and_the_incident_tells_why() {
     let mut site = Site::new(|conf| conf);
     let mut client = site.client();
@@ -147,8 +200,7 @@ fn read_is_repeated_in_each_protocol() {
 #[test]
 fn read_of_a_transaction_is_repeated() {
     let mut site = Site::new(|conf| conf);
-    for (name, value) in [("debug_batches", "off"), ("debug_batches", "on"), ("late_transactions", "always")]
-    {
+    for (name, value) in [("debug_batches", "off"), ("debug_batches", "on")] {
         site.restart_with(name, value);
         let begins: [&[&str]; 5] = [
             &["BEGIN"],

@@ -127,7 +127,7 @@ fn listener_sees_the_commit_that_has_notified_it() {
         ("pool_mode", "session"),
         ("memory_cache_enabled", "on"),
     ] {
-        let balancer = start(Conf::of(cluster).with_late_transactions().set(name, value));
+        let balancer = start(Conf::of(cluster).set(name, value));
         let mut client = Client::connect(&balancer.target("postgres"));
         client.query("LISTEN news").succeeded();
         for is_in_transaction in [false, true] {

@@ -21,7 +21,7 @@ const CONFIGURATIONS: [fn(Conf) -> Conf; 4] = [
     |conf| conf.set("num_init_children", "1").set("default_pool_size", "1"),
     |conf| conf.set("num_init_children", "1").set("default_pool_size", "2").set("debug_batches", "on"),
     |conf| conf.with_8_workers().set("default_pool_size", "1"),
-    |conf| conf.set("default_pool_size", "2").with_late_transactions(),
+    |conf| conf.set("default_pool_size", "2").unset("balance_writable_transactions"),
 ];
 
 /// Further statements. `SELECT 1 / 0` fails the transaction.
@@ -184,7 +184,8 @@ fn tenant_sequences_get_what_a_direct_connection_gets() {
     cluster.prepare("postgres", "ALTER ROLE alice SET log_statement = none");
     let mut conflicts = Conflicts::prepare(&cluster, &database);
     // A primary with weight 0 would get no repeated report.
-    let conf = || Conf::of(&cluster).with_weighted_reads().set("backend_weight1", "9");
+    let conf =
+        || Conf::of(&cluster).with_weighted_reads().with_balanced_transactions().set("backend_weight1", "9");
     let balancers = CONFIGURATIONS.map(|change| Balancer::start(change(conf())));
     let first = number("TENANT_SEQUENCES_SEED");
     let count = number("TENANT_SEQUENCES").unwrap_or(if first.is_some() { 1 } else { SEQUENCES });

@@ -208,7 +208,6 @@ fn dashboard_names_what_holds_a_full_pool() {
             // The server shows only the start of this text.
             "long statements" => format!("SELECT pg_sleep(600){} FROM stock", ", count".repeat(200)),
             "leaked transactions" => "BEGIN; UPDATE stock SET count = 0 WHERE item = 0".to_owned(),
-            "idle readers" => "BEGIN; SELECT count FROM stock WHERE item = 0".to_owned(),
             "migration" => {
                 migration.run(&["BEGIN", "ALTER TABLE stock ADD note text"]);
                 "DELETE FROM stock".to_owned()

@@ -442,6 +442,7 @@ impl Pair {
         let mut random = Random::new(seed, &VOCABULARY);
         let length = 5 + random.below(11);
         let mut failure = failure(&mut random, seed).map(|failure| (random.below(length), failure));
+        let is_plain = random.below(2) == 0;
         let has_habit = random.below(SEQUENCES_PER_HABIT) == 0;
         let first = if has_habit { habit_with_exception(&mut random) } else { Vec::new() };
         let (steps, difference) = self.run(|number, state| {
@@ -449,7 +450,7 @@ impl Pair {
             if let Some((_, failure)) = failure.take_if(|(at, _)| *at == number) {
                 return Some(Step::Failure(failure));
             }
-            (number < length).then(|| match seed % 2 == 1 && random.below(4) > 0 {
+            (number < length).then(|| match is_plain && random.below(4) > 0 {
                 true => random.plain_step(state),
                 false => step(&mut random, state),
             })
@@ -488,19 +489,17 @@ fn pairs(direct: &Cluster, cluster: &Arc<Cluster>) -> Vec<Pair> {
         .set("pool_concurrency", "1");
     let confs = [
         conf.clone().set("pool_mode", "session"),
-        conf.set("pool_mode", "transaction"),
+        conf.clone().set("pool_mode", "transaction"),
         batching.clone(),
         batching
             .clone()
             .set("backend_weight0", "1")
             .set("statement_level_load_balance", "on")
-            .with_late_transactions(),
+            .with_balanced_transactions(),
         // All on the primary, which needs no `read_after_write`.
-        batching
-            .set("backend_weight0", "1")
-            .set("backend_weight1", "0")
-            .set("read_after_write", "off")
-            .with_late_transactions(),
+        batching.set("backend_weight0", "1").set("backend_weight1", "0").set("read_after_write", "off"),
+        // Transactions that may write stay on the primary.
+        conf.set("backend_weight0", "1"),
     ];
     let start = |(at, conf)| {
         let database = format!("sequences{at}");

@@ -3,6 +3,7 @@
 //! A script of `tests/clients/applications` checks its own results, and writes each error of the application to standard
 //! error. Then it prints `idle`, and keeps its sessions until its input ends.
 
+use std::convert::identity;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
@@ -24,11 +25,11 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn start() -> Fixture {
+    fn start(configure: fn(Conf) -> Conf) -> Fixture {
         let cluster = lagging_cluster();
         let database = cluster.database("application");
         let conf = Conf::of(&cluster).set("rest_api_enabled", "on").set("query_wait_timeout", "20");
-        Fixture { balancer: Balancer::start(conf), database, _cluster: cluster }
+        Fixture { balancer: Balancer::start(configure(conf)), database, _cluster: cluster }
     }
 
     /// Returns the sessions that are pinned.
@@ -45,7 +46,12 @@ impl Fixture {
 
 /// Runs a script, and checks that it has no error and leaves no session pinned.
 fn check(script: &str, arguments: &[&str]) {
-    let fixture = Fixture::start();
+    // By default, the transactions of all sessions share the five connections to the primary.
+    check_with(&Fixture::start(identity), script, arguments);
+    check_with(&Fixture::start(Conf::with_balanced_transactions), script, arguments);
+}
+
+fn check_with(fixture: &Fixture, script: &str, arguments: &[&str]) {
     let errors = tempfile::NamedTempFile::new().unwrap();
     let read_errors = || std::fs::read_to_string(errors.path()).unwrap();
     let mut command = tools::application(&fixture.balancer.target(&fixture.database), script);
@@ -114,7 +120,7 @@ fn applications_work_with_the_files_of_init() {
 /// Its sessions are never idle. Pinned ones would let the others wait until the end, or fail.
 #[test]
 fn sysbench_threads_share_the_connections() {
-    let fixture = Fixture::start();
+    let fixture = Fixture::start(identity);
     let target = fixture.balancer.target(&fixture.database);
     let sysbench = |arguments: &[&str]| {
         let mut command = Command::new("sysbench");

@@ -6,6 +6,7 @@ mod crashes;
 mod fault_sequences;
 mod leases;
 mod login_cost;
+mod maintenance;
 mod members_under_load;
 mod noisy_client;
 mod one_month;

@@ -240,8 +240,10 @@ impl Scenario {
         let lines =
             ["log_statement = on\n", "read_batch_size = 1\n", "relcache_query_target = load_balance_node\n"];
         self.configuration.extend(lines.into_iter().filter(|_| dice.chance(15)));
+        if dice.chance(50) {
+            self.configuration += "balance_writable_transactions = off\n";
+        }
         if dice.chance(60) {
-            self.configuration += "late_transactions = always\n";
             self.reads_in_transactions = self.configuration.contains("pool_mode") && dice.chance(70);
         }
         self

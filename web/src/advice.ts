@@ -11,6 +11,10 @@ const ROUTE_REMEDIES: Record<string, string> = {
   transaction_wrote: 'Read before the first write of the transaction, or in another transaction.',
   serializable: 'Use REPEATABLE READ if that is enough: standbys do not support SERIALIZABLE.',
   writable_snapshot: 'Add READ ONLY to BEGIN if the transaction does not write.',
+  writable_transaction:
+    'Add READ ONLY to BEGIN, or turn on balance_writable_transactions, for all clients or by a rule. Its price: a transaction ' +
+    'holds two connections, can fail with its standby, and its reads lock no table on the primary and may miss writes that bypass pgbalancer.',
+  copy_to: 'Run it in a READ ONLY transaction if the client can repeat it after an error.',
   transaction_on_primary: 'Send BEGIN as a separate statement.',
   transaction_time: 'Add READ ONLY to BEGIN if the transaction does not write.',
   volatile_function: 'If the function only reads, declare it STABLE.',
@@ -75,6 +79,14 @@ function totals(causes: (Cause | null)[]): Cause[] {
   return [...found.values()].sort((one, other) => other.calls - one.calls)
 }
 
+/** Tells how many reads of writable transactions would move: the primary would keep the share of its weight. */
+function gainOf({ name, calls }: Cause): string {
+  const nodes = allNodes().filter(isInUse)
+  const ofStandbys = sum(nodes, (node) => (node.role === 'primary' ? 0 : node.weight))
+  if (name !== 'writable_transaction' || ofStandbys === 0) return ''
+  return `About ${plural(Math.round((calls * ofStandbys) / sum(nodes, (node) => node.weight)), 'read')} could have used a standby. `
+}
+
 /** Returns the changes that would move the most reads to standbys, and free the most connections. */
 export function adviceFor(statements: Statement[]): Advice[] {
   const reads = statements.filter((one) => one.is_read)
@@ -82,7 +94,7 @@ export function adviceFor(statements: Statement[]): Advice[] {
   const advice = (cause: Cause, text: string, remedy = '') => ({ text: `${text} ${causeText(cause)}.`, remedy, filter: causeText(cause) })
   const routes = totals(reads.map((one) => one.route))
     .filter(({ name, calls }) => !BALANCED.includes(name) && routeRemedy(name) !== '' && calls >= count * MIN_SHARE)
-    .map((cause) => advice(cause, `${percent(cause.calls / count)} of the reads use the primary:`, routeRemedy(cause.name)))
+    .map((cause) => advice(cause, `${percent(cause.calls / count)} of the reads use the primary:`, gainOf(cause) + routeRemedy(cause.name)))
   const pins = totals(statements.map((one) => one.pin)).map((cause) =>
     advice(cause, `${plural(cause.calls, 'call')} made a client keep its connection, because of`, PIN_REMEDIES[cause.name]),
   )

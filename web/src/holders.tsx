@@ -62,7 +62,6 @@ export function Holders({ pools, mayChange }: { pools: Pool[]; mayChange: boolea
           </div>
         )
       })}
-      {pools.map((pool) => pool.advice && <p class="hint">{pool.advice}</p>)}
     </section>
   )
 }

@@ -48,7 +48,6 @@ function PoolCard({ pool, nodes }: { pool: Pool; nodes: Node[] }) {
           <a href={`#/statements?${query}`}>Statements</a> · <a href={`#/sessions?${query}`}>Sessions</a>
         </span>
       </div>
-      {pool.advice && <p class="hint">{pool.advice}</p>}
       <table>
         <thead>
           <tr>

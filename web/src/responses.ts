@@ -184,7 +184,6 @@ export interface Responses {
   }
   'pools/usage': {
     pools: Array<{
-      advice: string | null
       clients: number
       database: string
       longest_wait_seconds: number
@@ -412,13 +411,13 @@ export interface Responses {
     rules: Array<{
       actions: string
       application: string | null
+      balance_writable_transactions: boolean
       conditions: string
       count_only: boolean
       created_at: number
       database: string | null
       expires_at: number | null
       fingerprint: string | null
-      late_transactions: boolean
       matched: number
       max_concurrent: number | null
       name: string

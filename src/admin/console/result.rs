@@ -34,7 +34,6 @@ pub fn explain_columns() -> Vec<String> {
         "leaves_state",
         "pinned_by",
         "not_batched_because",
-        "starts_transaction_because",
         "not_prepared_because",
     ]
     .map(str::to_owned)

@@ -22,8 +22,6 @@ pub(super) struct Pool {
     pub(super) queued_clients: u64,
     /// Longest wait of the others.
     pub(super) max_server_wait: u64,
-    /// The waiting clients that lack a server connection.
-    pub(super) starved_clients: u64,
 }
 
 impl Pool {
@@ -66,7 +64,6 @@ pub(super) fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
         match client.wait_micros {
             Some(micros) => {
                 pool.waiting_clients += 1;
-                pool.starved_clients += u64::from(client.row.status == SessionStatus::AwaitingConnection);
                 pool.max_wait = pool.max_wait.max(micros);
                 match client.row.status {
                     SessionStatus::AwaitingPermit => pool.queued_clients += 1,

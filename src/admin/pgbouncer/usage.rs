@@ -44,8 +44,6 @@ pub struct PoolUsage {
     pub waiting: u64,
     /// Their longest current wait.
     pub longest_wait_seconds: f64,
-    /// Suggests `late_transactions` if clients wait while connections sit in transactions that have only read; else null.
-    pub advice: Option<String>,
     /// Connections to each node.
     pub nodes: Vec<NodeUsage>,
 }
@@ -60,15 +58,8 @@ pub struct PoolUsageReport {
 /// Returns the usage of all pools.
 pub fn pool_usage(context: &Context<'_>) -> PoolUsageReport {
     let mut counts: BTreeMap<_, NodeUsage> = BTreeMap::new();
-    let mut readers: BTreeMap<_, u64> = BTreeMap::new();
     for server in servers(context) {
         let key = (server.row.database.to_string(), server.row.user.to_string(), server.node);
-        if server
-            .session
-            .is_some_and(|(worker, slot)| context.segment.sessions.is_idle_reader(worker, slot as usize))
-        {
-            *readers.entry((key.0.clone(), key.1.clone())).or_default() += 1;
-        }
         let usage = counts.entry(key).or_default();
         match server
             .session
@@ -95,24 +86,9 @@ pub fn pool_usage(context: &Context<'_>) -> PoolUsageReport {
             queued: pool.queued_clients,
             waiting: pool.waiting_clients - pool.queued_clients,
             longest_wait_seconds: pool.max_server_wait as f64 / 1e6,
-            advice: match readers.remove(&(database.clone(), user.clone())) {
-                Some(count) if pool.starved_clients > 0 => {
-                    Some(suggest_late_transactions(count, &user, &database))
-                }
-                _ => None,
-            },
             database,
             user,
         }
     });
     PoolUsageReport { pools: pools.collect() }
-}
-
-fn suggest_late_transactions(connections: u64, user: &str, database: &str) -> String {
-    format!(
-        "Clients of {user}@{database} wait, while transactions that have only read hold {connections} of its connections. \
-         late_transactions = always would free them, for all clients or by a rule (bctl rules set --late-transactions). \
-         Use it only if the application accepts a now() that is later than the first reads of its transaction: \
-         a job that notes its last run with now() would miss rows."
-    )
 }

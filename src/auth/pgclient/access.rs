@@ -25,6 +25,8 @@ pub struct Access {
     pub closed: Option<Closed>,
     /// The value of [`IDENTITY_SQL`].
     pub identity: String,
+    /// The database may have a login trigger.
+    pub has_login_trigger: bool,
     /// Names and values of `ALTER ROLE … SET` and `ALTER DATABASE … SET`, without a `role` that the user may not assume.
     pub defaults: Vec<(String, String)>,
 }
@@ -40,11 +42,12 @@ impl Access {
     /// Returns the query, which has at least one row for each default. It has none if the role or the database is missing, or allows no connections.
     pub(super) fn query(user: &str, database: &str) -> String {
         format!(
-            "WITH own AS (SELECT r.*, d.oid AS db, datconnlimit FROM pg_roles r, pg_database d WHERE rolname = {} AND datname = {} \
+            "WITH own AS (SELECT r.*, d.oid AS db, datconnlimit, to_json(d) ->> 'dathasloginevt' = 'true' AS has_trigger \
+             FROM pg_roles r, pg_database d WHERE rolname = {} AND datname = {} \
              AND datallowconn) \
              SELECT rolcanlogin, coalesce(rolvaliduntil > now(), true), has_database_privilege(oid, db, 'CONNECT'), rolsuper, \
              CASE WHEN rolsuper THEN NULL WHEN rolconnlimit = 0 THEN 'role' WHEN datconnlimit = 0 THEN 'database' END, \
-             {IDENTITY_SQL}, key, value FROM own LEFT JOIN LATERAL \
+             {IDENTITY_SQL}, has_trigger, key, value FROM own LEFT JOIN LATERAL \
              (SELECT DISTINCT ON (key) key, substr(item, length(key) + 2) AS value \
              FROM pg_db_role_setting, unnest(setconfig) item, lower(split_part(item, '=', 1)) key \
              WHERE setrole IN (0, own.oid) AND setdatabase IN (0, db) ORDER BY key, setrole DESC, setdatabase DESC) defaults \
@@ -57,7 +60,7 @@ impl Access {
 
     /// Reads the result of that query.
     pub(super) fn from_rows(rows: &[Row], password: Option<Secret>) -> Option<Access> {
-        let [can_log_in, is_password_valid, may_connect, is_superuser, closed, identity, ..] =
+        let [can_log_in, is_password_valid, may_connect, is_superuser, closed, identity, has_trigger, ..] =
             rows.first()?.as_slice()
         else {
             return None;
@@ -79,6 +82,7 @@ impl Access {
                 Some(_) => Some(Closed::Database),
             },
             identity: identity.clone()?,
+            has_login_trigger: is_true(has_trigger),
             defaults: rows.iter().filter_map(default).collect(),
         })
     }

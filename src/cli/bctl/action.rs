@@ -192,7 +192,7 @@ pub(super) fn block(api: &mut Api<'_>, out: Output, statement: &str, reason: &st
 
 pub(super) fn rules(api: &mut Api<'_>, out: Output, command: Option<Rules>) -> Result<(), Failure> {
     let (path, body, done) = match command {
-        Some(Rules::Set(rule)) => ("/statements/rules", json!(rule), format!("Rule {} set", rule.name())),
+        Some(Rules::Set(rule)) => ("/statements/rules", json!(rule), rule.confirmation()),
         Some(Rules::Drop { name }) => {
             ("/statements/rules/drop", json!({ "name": name }), format!("Rule {name} dropped"))
         }

@@ -53,7 +53,6 @@ fn ask(settings: &Settings) -> Result<(Option<FilesInUse>, LiveReports), Failure
     let reports = json!({
         "nodes": nodes.value.get("nodes"),
         "refusal": api.get("/status")?.value.get("failover_refusal"),
-        "pools": api.get("/pools/usage")?.value.get("pools"),
         "gain_warning": api.get("/gain")?.value.get("warning"),
         "pending": changes.get("parameters"),
     });

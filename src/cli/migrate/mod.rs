@@ -328,12 +328,24 @@ mod tests {
     }
 
     #[test]
+    fn defaults_and_limits_of_databases_are_converted() {
+        let text = "[databases]\na = timezone=Asia/Tokyo datestyle='ISO, DMY'\n* = max_db_connections=3\n[pgbouncer]\nauth_type = trust";
+        let converted = bouncer(text).unwrap();
+        for expected in [
+            "SET datestyle = 'ISO, DMY'; SET timezone = 'Asia/Tokyo'",
+            "max_db_connections = 3",
+            "max_db_connections_list = 'a:0'",
+        ] {
+            assert!(converted[0].config.contains(expected), "{}", converted[0].config);
+        }
+    }
+
+    #[test]
     fn pgbouncer_settings_without_counterpart_are_errors() {
         for (databases, settings, expected) in [
             ("", "", "no database"),
-            ("a = timezone=UTC", "", "database a, timezone"),
+            ("a = sslmode=require", "", "database a, sslmode"),
             ("a = pool_size=many", "", "database_pool_size0"),
-            ("* = max_db_connections=1", "", "move it"),
             ("a =", "unheard_of = 1", "unknown setting"),
             ("a =", "disable_pqexec = 1", "disable_pqexec"),
             ("a =", "server_tls_protocols = tlsv1.1,tlsv1.3", "server_tls_protocols"),

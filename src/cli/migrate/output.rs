@@ -40,6 +40,10 @@ pub(super) fn convert_service<T>(
     first_database: impl Fn(&T) -> Option<&str>,
     convert: impl Fn(Option<&T>, &mut Converted),
 ) -> Result<Vec<Converted>, String> {
+    let convert = |cluster: Option<&T>, out: &mut Converted| {
+        convert(cluster, out);
+        out.add_pin_settings();
+    };
     let mut main = Converted::default();
     let mut parts = Vec::new();
     match clusters {
@@ -107,6 +111,19 @@ impl Converted {
             let _ = writeln!(self.table, "database_cluster{row} = '{cluster}'");
         }
         row
+    }
+
+    /// Other poolers leave session state behind in transaction mode, where pgbalancer keeps the connection for it.
+    fn add_pin_settings(&mut self) {
+        let shares = |(name, value): (&str, &str)| {
+            name.contains("pool_mode") && (value.contains("transaction") || value.contains("statement"))
+        };
+        if self.config.lines().filter_map(|line| line.split_once('=')).any(shares) {
+            self.section("Session state");
+            self.set("drop_empty_temp_tables", "on");
+            self.note("pool_mode", "a client keeps its server connection while it has an advisory lock, a cursor WITH HOLD or rows in a \
+                 temporary table; size the pools for that, and watch bctl sessions");
+        }
     }
 
     /// True if these files decide about the logins to the console.

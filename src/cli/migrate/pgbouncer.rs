@@ -7,7 +7,8 @@ use super::databases::{self, Cluster, Database};
 use super::ini::{Ini, ReadFile, parse_options};
 use super::output::{Converted, convert_service};
 use super::{access, tls};
-use crate::state::config::{OTHER_DATABASES, SET_ENCODING};
+use crate::sql::quote_literal;
+use crate::state::config::OTHER_DATABASES;
 
 /// How a setting of the section `pgbouncer` is converted.
 enum Rule {
@@ -29,8 +30,6 @@ enum Rule {
 
 /// Value of a number that a database or user leaves to the common setting.
 const NOT_SET: &str = "-1";
-
-const BY_SERVER: &str = "set it in PostgreSQL with ALTER DATABASE … SET or ALTER ROLE … SET";
 
 /// All settings of pgbouncer 1.26, and some older ones.
 static RULES: &[(&str, Rule)] = {
@@ -78,8 +77,8 @@ static RULES: &[(&str, Rule)] = {
         ("logfile", Missing("pgbalancer logs to standard error; see logging_collector")),
         ("login_notify_message", Missing("no counterpart")),
         ("max_client_conn", Together),
-        ("max_db_client_connections", Number("max_db_client_connections")),
-        ("max_db_connections", Number("max_db_connections")),
+        ("max_db_client_connections", Together),
+        ("max_db_connections", Together),
         ("max_packet_size", Needless),
         ("max_prepared_statements", Needless),
         ("max_user_client_connections", Number("max_user_client_connections")),
@@ -199,59 +198,59 @@ fn servers(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
         );
         out.set_text("backend_flag0", "DISALLOW_TO_FAILOVER");
     }
-    let mut limits = Limits::default();
     out.section("[databases]");
     for database in &cluster.databases {
         let row = out.add_database(database.name);
-        database_row(row, database, &mut limits, out);
+        database_row(row, database, out);
         connect_query(row, database, out);
         let auth_user = database.setting(ini, "auth_user");
         if auth_user != cluster.auth_user(ini) {
             out.set_text(&format!("database_auth_user{row}"), auth_user.unwrap_or_default());
         }
     }
-    limits.write(out);
+    database_limits(ini, cluster, out);
 }
 
-/// Limits for single databases, as `name:limit`.
-#[derive(Default)]
-struct Limits {
-    clients: Vec<String>,
-    servers: Vec<String>,
-}
-
-impl Limits {
-    fn write(&self, out: &mut Converted) {
-        let parameters = ["max_db_client_connections_list", "max_db_connections_list"];
-        for (parameter, limits) in parameters.into_iter().zip([&self.clients, &self.servers]) {
-            if !limits.is_empty() {
-                out.set_text(parameter, &limits.join(","));
+/// Writes the limits for the connections of each database. Those of the line `*` become the common ones.
+fn database_limits(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
+    for key in ["max_db_client_connections", "max_db_connections"] {
+        let own = |database: &Database<'_>| {
+            database.option(key).filter(|value| *value != NOT_SET).map(str::to_owned)
+        };
+        let of_others = cluster.databases.iter().find(|it| it.name == OTHER_DATABASES).and_then(|it| own(it));
+        if let Some(limit) = of_others.as_deref().or(ini.get(key)) {
+            out.set(key, limit);
+        }
+        let mut limits = Vec::new();
+        for database in cluster.databases.iter().filter(|it| it.name != OTHER_DATABASES) {
+            match own(database) {
+                Some(limit) => limits.push(format!("{}:{limit}", database.name)),
+                None if of_others.is_some() => {
+                    limits.push(format!("{}:{}", database.name, ini.get(key).unwrap_or("0")))
+                }
+                None => {}
             }
+        }
+        if !limits.is_empty() {
+            out.set_text(&format!("{key}_list"), &limits.join(","));
         }
     }
 }
 
-fn database_row(row: usize, database: &Database<'_>, limits: &mut Limits, out: &mut Converted) {
+fn database_row(row: usize, database: &Database<'_>, out: &mut Converted) {
     let name = database.name;
     for (key, value) in &database.options {
         let setting = format!("database {name}, {key}");
         match key.as_str() {
-            "password" | "auth_user" | "auth_query" | "auth_dbname" | "client_encoding" | "connect_query" => {
-            }
+            "password" | "auth_user" | "auth_query" | "auth_dbname" => {}
+            "client_encoding" | "datestyle" | "timezone" | "connect_query" => {}
             "user" | "dbname" if value.is_empty() => out.error(setting, "the value is empty"),
             "user" => out.set_server_user(row, value, database.option("password")),
             _ if value == NOT_SET && key != "dbname" => {}
             "dbname" | "pool_mode" | "pool_size" | "min_pool_size" | "reserve_pool_size"
             | "query_wait_timeout" => out.set_text(&format!("database_{key}{row}"), value),
             "reserve_pool" => out.set_text(&format!("database_reserve_pool_size{row}"), value),
-            "max_db_client_connections" if name != OTHER_DATABASES => {
-                limits.clients.push(format!("{name}:{value}"))
-            }
-            "max_db_connections" if name != OTHER_DATABASES => limits.servers.push(format!("{name}:{value}")),
-            "max_db_client_connections" | "max_db_connections" => {
-                out.error(setting, "move it to [pgbouncer]")
-            }
-            "datestyle" | "timezone" => out.error(setting, BY_SERVER),
+            "max_db_client_connections" | "max_db_connections" => {}
             "application_name" | "load_balance_hosts" | "server_lifetime" => {
                 out.note(setting, "no counterpart for a single database");
             }
@@ -260,13 +259,18 @@ fn database_row(row: usize, database: &Database<'_>, limits: &mut Limits, out: &
     }
 }
 
-/// Writes `client_encoding` and `connect_query` of a database.
+/// Writes `client_encoding`, `datestyle`, `timezone` and `connect_query` of a database.
 fn connect_query(row: usize, database: &Database<'_>, out: &mut Converted) {
     let mut statements = Vec::new();
     if let Some(encoding) = database.option("client_encoding") {
         // PostgreSQL ignores all other characters in the name of an encoding.
         let name = encoding.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_', "");
-        statements.push(format!("{SET_ENCODING}{name}"));
+        statements.push(format!("SET client_encoding = {name}"));
+    }
+    for name in ["datestyle", "timezone"] {
+        if let Some(value) = database.option(name) {
+            statements.push(format!("SET {name} = {}", quote_literal(value)));
+        }
     }
     statements.extend(database.option("connect_query").map(str::to_owned));
     if !statements.is_empty() {

@@ -148,6 +148,10 @@ impl WriteExchange {
         let Some(answer) = self.answers.get_mut(name) else { return };
         let before = std::mem::replace(answer, Answer { question, is_complete: *is_complete });
         let is_unreadable = !markers.is_empty() && *format != segment.peers.marker_format();
+        // The first marker stands for all databases, and so for roles and their defaults.
+        if markers.contains(&0) {
+            segment.logins.note_change();
+        }
         if is_unreadable || (*is_complete && !before.is_complete) {
             return segment.peers.apply_unknown_changes();
         }

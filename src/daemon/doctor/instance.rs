@@ -20,8 +20,6 @@ pub(crate) struct LiveReports {
     pub(crate) nodes: Vec<LiveNode>,
     pub(crate) refusal: Option<LiveRefusal>,
     pub(crate) pending: Vec<LiveChange>,
-    #[serde(default)]
-    pub(crate) pools: Vec<LivePool>,
     pub(crate) gain_warning: Option<String>,
     /// Set if the instance is known to use the checked file.
     pub(crate) work_dir: Option<PathBuf>,
@@ -49,11 +47,6 @@ pub(crate) struct LiveNode {
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct LivePool {
-    advice: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
 pub(crate) struct LiveRefusal {
     pub(crate) reason: String,
     pub(crate) candidate: Option<NodeId>,
@@ -67,8 +60,8 @@ pub(super) struct Instance {
     pub(super) running_in: Option<PathBuf>,
     pub(super) status: SavedStatus,
     pub(super) refusal: Option<LiveRefusal>,
-    /// Suggestions for the pools in which clients wait now, and for costly checks.
-    pub(super) advice: Vec<String>,
+    /// Suggestion for costly checks.
+    pub(super) advice: Option<String>,
 }
 
 impl Instance {
@@ -107,8 +100,7 @@ impl Instance {
         let configured = backends.iter().map(|backend| (backend.id, &backend.hostname, backend.port));
         if uses_file || configured.eq(live.nodes.iter().map(|node| (node.id, &node.host, node.port))) {
             instance.refusal = live.refusal;
-            instance.advice = live.pools.into_iter().filter_map(|pool| pool.advice).collect();
-            instance.advice.extend(live.gain_warning);
+            instance.advice = live.gain_warning;
             problems.extend(live.nodes.iter().filter_map(|node| disk_problem(node, live.nodes.len() > 1)));
         }
         (instance, problems)

@@ -195,7 +195,7 @@ fn diagnose_loaded(
     // A periodic check must not log in to every database.
     let mut notes = if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) };
     notes.extend(config.additions_to_pgpool().map(str::to_owned));
-    notes.extend_from_slice(&instance.advice);
+    notes.extend(instance.advice.clone());
     notes.extend(server::rights_note(config, &facts));
     notes.extend(replication::feedback_notes(config, &facts));
     if checks_hardening {

@@ -358,7 +358,7 @@ pub fn success_result(command: &Command) -> ActionResult {
         Command::ChangeDatabase { database, .. } => format!("State of database \"{database}\" changed"),
         Command::BlockStatement { fingerprint, .. } => format!("Statement {fingerprint} blocked"),
         Command::UnblockStatement { fingerprint } => format!("Statement {fingerprint} unblocked"),
-        Command::SetRule(rule) => format!("Rule {} set", rule.name()),
+        Command::SetRule(rule) => rule.confirmation(),
         Command::DropRule(name) => format!("Rule {name} dropped"),
         Command::SetWeight { weight, .. } => format!("Node weight set to {}", weight.value()),
         Command::Move(_) => return accepted_result(command),

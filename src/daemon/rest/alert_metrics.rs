@@ -10,7 +10,7 @@ use super::prometheus_text::Page;
 use super::statements::{EarlierTimes, statement_metrics};
 use crate::admin::{self, TrafficRow};
 use crate::routing::route;
-use crate::state::shm::{CountedFailure, OTHERS, ObstacleEffect, PinCause};
+use crate::state::shm::{CountedFailure, OTHERS, PinCause};
 
 /// Maximum number of users and databases with metrics of their own.
 const MAX_USERS: usize = 200;
@@ -78,22 +78,10 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
     for ((_, rule), count) in route::numbered_rules().zip(counts) {
         page.sample("primary_reads_total", &[("rule", rule)], count);
     }
-    for (name, about, effect) in [
-        (
-            "unbatched_statements_total",
-            "Statements that waited for a server and then ran alone.",
-            ObstacleEffect::Unbatched,
-        ),
-        (
-            "late_transaction_starts_total",
-            "Late transactions that had to begin on a server.",
-            ObstacleEffect::TransactionStart,
-        ),
-    ] {
-        page.family(name, "counter", about);
-        for (obstacle, count) in data.context.segment.routing.obstacle_counts(effect) {
-            page.sample(name, &[("reason", &obstacle.to_string())], count);
-        }
+    let about = "Statements that waited for a server and then ran alone.";
+    page.family("unbatched_statements_total", "counter", about);
+    for (obstacle, count) in data.context.segment.routing.obstacle_counts() {
+        page.sample("unbatched_statements_total", &[("reason", &obstacle.to_string())], count);
     }
     traffic(page, data, history);
     traces(page, data);
@@ -209,6 +197,9 @@ fn failures(page: &mut Page, data: &MetricsData<'_>) {
     let rejected = data.context.segment.failures.get(CountedFailure::BlockedStatement);
     let about = "Statements that were rejected because an operator has blocked them.";
     page.metric("blocked_statements_total", "counter", about, rejected);
+    let dropped = data.context.segment.failures.get(CountedFailure::DroppedTempTables);
+    let about = "Times that a session has lost its empty temporary tables, by drop_empty_temp_tables.";
+    page.metric("temp_table_losses_total", "counter", about, dropped);
 }
 
 fn traffic(page: &mut Page, data: &MetricsData<'_>, history: &MetricsHistory) {

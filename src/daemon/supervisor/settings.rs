@@ -8,7 +8,7 @@ use super::file_writer::FileUpdate;
 use super::upgrade::{ServiceOwner, legacy};
 use crate::admin::ipc::message::{Answer, Request, WorkerCommand};
 use crate::admin::operator::{Change, Entry, OperatorSettings, Setting};
-use crate::admin::{Command, Weight, describe_rule};
+use crate::admin::{Command, Weight, describe_rule, read_rule};
 use crate::base::sys::{clock, state_file};
 use crate::base::types::NodeId;
 use crate::cluster::failover::{self, DETACHED, Input, NodeStates};
@@ -79,7 +79,7 @@ impl Supervisor {
             Setting::Pause => self.enforce_pause(is_on, reason),
             Setting::PausedDatabase(name) => self.hold_database(name, |hold| hold.is_paused = is_on)?,
             Setting::DisabledDatabase(name) => self.hold_database(name, |hold| hold.is_disabled = is_on)?,
-            Setting::Rule(name) => match value.as_deref().map(serde_json::from_str::<StatementRule>) {
+            Setting::Rule(name) => match value.as_deref().map(read_rule) {
                 Some(Ok(rule)) if rule.name.as_str() != name => {
                     return Err("the rule has two names".to_owned());
                 }

@@ -147,7 +147,7 @@ impl Pool {
     }
 
     /// True if the limits allow one more connection, or if an idle connection could give way to it.
-    pub(super) fn has_place_for_login(&self, node: NodeId, key: &Key, waited: Duration) -> bool {
+    pub fn has_place_for_login(&self, node: NodeId, key: &Key, waited: Duration) -> bool {
         let Some((segment, _)) = self.shared_rows else { return false };
         let budget = &self.settings.budget;
         let server = budget.without_reserve(segment.nodes.get(node).probe.connections);

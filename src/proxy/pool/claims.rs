@@ -419,12 +419,11 @@ impl Pool {
             // reuse.
             let is_usable = claim.head.key == connection.key && self.may_change_pool(connection);
             let class = if is_usable { connection.class } else { Class::BOUND };
-            Some((
-                at,
-                since,
-                verdict(&claim.want, (connection, class), (lead, own_next.is_some()), now)
-                    .filter(is_allowed)?,
-            ))
+            let mut verdict = verdict(&claim.want, (connection, class), (lead, own_next.is_some()), now)?;
+            if connection.has_login_trigger() && needs_reset(connection, &claim.head.claimant) {
+                verdict = Verdict::Close;
+            }
+            is_allowed(&verdict).then_some((at, since, verdict))
         });
         // A session of this worker needs no move, so a want of another worker needs a lead over `local`, too.
         let next = local.map(|(_, since, _)| since).into_iter().chain(own_next).min();
@@ -572,6 +571,13 @@ fn verdict(
         (want.debtors & bit(names) != 0 || (want.is_at_standstill && lead >= TURN)) && is_under_limit()
     };
     is_due.then_some(Verdict::Close)
+}
+
+/// True if `serve_claim` or the session may reset the connection, or some of its settings.
+fn needs_reset(connection: &ServerConn, claimant: &Claimant) -> bool {
+    let is_member = matches!(claimant, Claimant::Pool(_));
+    !matches!(connection.phase, Phase::Idle)
+        || connection.shared_pool.as_ref().is_some_and(|pool| !is_member || !pool.has_startup_settings())
 }
 
 /// Returns the bit of a user and database in [`WantRow::debtors`].

@@ -4,7 +4,8 @@
 //! must not get an old connection, and an old client must not get the defaults of a new one. Each login asks for them, and
 //! they are a part of the [`Key`]. After `ALTER ROLE app SET app.tenant = 'b'`:
 //!
-//! 1. The next login for a new client finds `b`. That is at most `login_cache_ttl` later. This client and later ones have a
+//! 1. The next login for a new client finds `b`. After a change that bypasses pgbalancer, that is at most
+//!    `login_cache_ttl` later. This client and later ones have a
 //!    key with `b`, and so a pool of their own.
 //! 2. Connected clients keep their key with `a`, and their connections.
 //! 3. If they need another connection, its login finds `b`. It is repeated with the startup option `app.tenant=a`, to which
@@ -26,6 +27,7 @@ use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
+use super::login_triggers::{self, TriggerSettings};
 use super::{Failure, Key, Pool, ServerConn};
 use crate::auth::pgclient::access::{Access, IDENTITY_SQL};
 use crate::auth::pgclient::same_server::SERVER_START_SQL;
@@ -45,10 +47,16 @@ const UNKNOWN_SECONDS: u64 = 10;
 const VARYING_SETTINGS: [&str; 4] =
     ["application_name", "transaction_isolation", "transaction_read_only", "transaction_deferrable"];
 
+/// A setting of each library that records or matches literals. Unlike `shared_preload_libraries`, all users can see these,
+/// and they also show a library that was loaded in another way.
+const SETTINGS_OF_AUDITORS: &str =
+    "pgaudit.log,pg_hint_plan.enable_hint,pg_qualstats.enabled,pg_stat_monitor.pgsm_max";
+
 /// Returns the queries for the defaults. Their rows begin with their kind; see [`Found::add_row`].
 ///
 /// A new server process must first load each operator and function that they use, so they have no joins, patterns or sorts.
-pub(super) fn query(user: &str) -> String {
+pub(super) fn query(user: &str, with_triggers: bool) -> String {
+    let triggers = if with_triggers { login_triggers::SQL } else { "" };
     // A provider may map the user to a role with another name.
     let role = format!(
         "coalesce(to_regrole(quote_ident({})), to_regrole(quote_ident(session_user)))::oid",
@@ -56,9 +64,10 @@ pub(super) fn query(user: &str) -> String {
     );
     let database = "(SELECT oid FROM pg_database WHERE datname = current_database())";
     format!(
-        "{OWN_SETTINGS}; SELECT 'start', {SERVER_START_SQL}; \
+        "{OWN_SETTINGS}; {triggers}SELECT 'start', {SERVER_START_SQL}; \
          SELECT 'rights', current_user, rolsuper, oid, {IDENTITY_SQL} FROM pg_roles, (SELECT {database} AS db) own WHERE oid = {role}; \
-         SELECT 'setting', name, reset_val, context, source, boot_val FROM pg_show_all_settings() WHERE source <> 'default'; \
+         SELECT 'setting', name, reset_val, context, source, boot_val FROM pg_show_all_settings() \
+         WHERE source <> 'default' OR name = ANY ('{{{SETTINGS_OF_AUDITORS}}}'); \
          SELECT 'default', setrole, setdatabase, unnest(setconfig) FROM pg_db_role_setting \
          WHERE setrole IN (0, {role}) AND setdatabase IN (0, {database})"
     )
@@ -77,6 +86,9 @@ pub struct RoleDefaults {
     /// OID of the user; 0: unknown.
     role: u32,
     settings: BTreeMap<String, RoleSetting>,
+    trigger: TriggerSettings,
+    /// What a trigger has set with the rights of a superuser. No statement of the user can restore it.
+    privileged: TriggerSettings,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -104,6 +116,24 @@ impl RoleDefaults {
     /// Returns names and values, in the encoding of the server.
     pub fn settings(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.settings.iter().map(|(name, it)| (name.as_str(), it.value.as_slice()))
+    }
+
+    /// True if the database had a login trigger.
+    pub fn has_login_trigger(&self) -> bool {
+        !self.trigger.0.is_empty()
+    }
+
+    /// Returns the names and values that a login trigger may have set.
+    pub fn trigger_settings(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        self.trigger.0.iter().chain(&self.privileged.0).map(|(name, value)| (name.as_str(), value.as_slice()))
+    }
+
+    /// True if only a login trigger makes these defaults differ. The trigger may also change `current_user`.
+    fn differ_only_by_trigger(&self, other: &RoleDefaults) -> bool {
+        self.trigger != other.trigger
+            && self.privileged == other.privileged
+            && self.settings == other.settings
+            && self.rights.1 == other.rights.1
     }
 
     /// True if a login would find these defaults.
@@ -153,6 +183,8 @@ pub(super) struct Found {
     /// Whether each default is for the role, and for the database. The higher pair counts.
     ranks: BTreeMap<String, (bool, bool)>,
     pub(super) has_failed: bool,
+    /// The database has a login trigger, or the query has failed before it could tell.
+    pub(super) may_have_trigger: bool,
 }
 
 impl Found {
@@ -162,9 +194,36 @@ impl Found {
         interval.is_some_and(|millis| millis != "0")
     }
 
+    /// True if a library may record or match the literals of statements.
+    pub(super) fn needs_literals(&self) -> bool {
+        let is_present =
+            |name: &str| self.built_in.contains_key(name) || self.role.settings.contains_key(name);
+        self.has_failed || SETTINGS_OF_AUDITORS.split(',').any(is_present)
+    }
+
+    /// Completes the answer about login triggers. `shown`: values from before the query, which hides them by its own settings.
+    pub(super) fn finish_triggers(&mut self, shown: [(&str, Option<&str>); 2]) {
+        self.may_have_trigger =
+            self.role.has_login_trigger() || (self.has_failed && self.server_start.is_none());
+        let settings = &mut self.role.trigger.0;
+        settings.retain(|name, _| name != "client_encoding" && !VARYING_SETTINGS.contains(&name.as_str()));
+        (self.role.privileged.0, *settings) = std::mem::take(settings)
+            .into_iter()
+            .partition(|(name, _)| self.built_in.get(name) == Some(&None));
+        for (name, value) in shown {
+            if let (Some(_), Some(value)) = (settings.remove(name), value) {
+                settings.insert(name.to_owned(), value.into());
+            }
+        }
+    }
+
     /// Takes a row of the query. The settings precede the defaults.
     pub(super) fn add_row(&mut self, row: &[Option<&[u8]>]) {
         match *row {
+            [Some(b"trigger"), _, None] => {}
+            [Some(b"trigger"), name, Some(value)] => {
+                self.role.trigger.0.insert(text(name).to_ascii_lowercase(), value.to_vec());
+            }
             [Some(b"start"), time] => self.server_start = text(time).parse().ok(),
             [Some(b"rights"), name, is_superuser, oid, identity] => {
                 self.role.rights = (text(name), (text(is_superuser) == "t").to_string());
@@ -227,6 +286,14 @@ pub(super) struct Fit {
     pub(super) role: u32,
     /// Its first login has found other defaults; these are the startup options of the next one.
     pub(super) corrections: Option<Vec<(String, String)>>,
+    /// The statements that the next login runs, because a login trigger has left other settings.
+    pub(super) trigger_correction: Option<String>,
+    /// These statements remove all differences, so that new clients may use the connection.
+    is_fully_corrected: bool,
+    /// See [`Found::may_have_trigger`].
+    pub(super) may_have_trigger: bool,
+    /// `RecentLogins::changes` before the login.
+    pub(super) changes: u64,
 }
 
 impl Key {
@@ -280,6 +347,7 @@ impl Pool {
         }
         // Not a part of the fingerprint: the restart of one node must not replace the connections to the others.
         login.server_start = found.server_start;
+        login.fit.may_have_trigger = found.may_have_trigger;
         if login.fit.corrections.is_some() || login.stays_unused || connection.key.is_replication() {
             return true;
         }
@@ -315,7 +383,13 @@ impl Pool {
         }
         let mut corrections = connection.key.defaults.corrections(&found.role, server);
         corrections.retain(|(name, _)| !connection.key.may_set(name));
-        if login.fit.corrections.insert(corrections).is_empty() {
+        let own = &connection.key.defaults;
+        // Without a role, the login of the client could not read its defaults.
+        if own.role != 0 {
+            login.fit.trigger_correction = own.trigger.correction(&found.role.trigger);
+            login.fit.is_fully_corrected = own.differ_only_by_trigger(&found.role);
+        }
+        if login.fit.corrections.insert(corrections).is_empty() && login.fit.trigger_correction.is_none() {
             return true;
         }
         let mut terminate = Vec::new();
@@ -349,7 +423,11 @@ impl Pool {
 
     /// Keeps a new client with this key from the connections that have differed from it.
     pub fn retire_corrected(&mut self, wire: &mut dyn Transport, key: &Key) {
-        self.retire_matching(wire, |_, it| it.login.fit.corrections.is_some() && it.key.has_same_role(key));
+        self.retire_matching(wire, |_, it| {
+            it.login.fit.corrections.is_some()
+                && !it.login.fit.is_fully_corrected
+                && it.key.has_same_role(key)
+        });
     }
 
     pub(super) fn retire_matching(

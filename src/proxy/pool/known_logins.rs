@@ -4,6 +4,8 @@
 //! Only a login shows whether a user still has access. So a client may start without one only for `login_cache_ttl` after
 //! the last login of any worker. On a full server, a query stands in for it (`proxy/session/login/full_server.rs`).
 //!
+//! A change of roles, databases or event triggers through pgbalancer ends that time at once (`RecentLogins::changes`).
+//!
 //! The same memory checks passwords of which pgbalancer has no hash:
 //!
 //! * **Key:** a keyed hash of node, user, database and password, with the method that the server has requested.
@@ -64,17 +66,27 @@ pub struct KnownLogin {
     fingerprint: u64,
     /// Its part that is equal on all nodes.
     identity: u64,
+    /// `RecentLogins::changes` before the login.
+    changes: u64,
 }
 
 impl KnownLogin {
     /// Returns the ID of a login that has found the same as this one. Only such a login of another worker confirms it.
-    pub fn confirmed_by(&self, login: LoginId) -> LoginId {
-        login.and((self.fingerprint, self.auth_kind))
+    ///
+    /// `changes`: `RecentLogins::changes` before that login.
+    pub fn confirmed_by(&self, login: LoginId, changes: u64) -> LoginId {
+        login.and((self.fingerprint, self.auth_kind, changes))
     }
 
     /// True if a login would find the same role, database and defaults as this one.
-    pub fn agrees_with(&self, access: &Access) -> bool {
-        self.identity == identity_hash(Some(&access.identity)) && self.defaults.agree_with(access)
+    ///
+    /// `changes`: `RecentLogins::changes` before the query. After a change, only a login shows what a trigger does.
+    pub fn agrees_with(&self, access: &Access, changes: u64) -> bool {
+        let has_same_trigger = access.has_login_trigger == self.defaults.has_login_trigger()
+            && (!access.has_login_trigger || changes == self.changes);
+        has_same_trigger
+            && self.identity == identity_hash(Some(&access.identity))
+            && self.defaults.agree_with(access)
     }
 
     /// Returns the ID of a login that has let the server decide about a client's password, by the same method as this one.
@@ -113,7 +125,7 @@ impl KnownLogins {
             return Some(false);
         }
         let login = connection.known_login();
-        self.accepted.push(login.confirmed_by(connection.login.id));
+        self.accepted.push(login.confirmed_by(connection.login.id, connection.login.fit.changes));
         if connection.login.has_unverified_password {
             self.accepted.push(login.password_checked_by(connection.login.id));
         }
@@ -156,6 +168,7 @@ impl ServerConn {
             defaults: self.key.defaults.with_role(self.login.fit.role),
             fingerprint: self.login.fit.fingerprint,
             identity: self.login.fit.identity,
+            changes: self.login.fit.changes,
         }
     }
 }

@@ -32,9 +32,8 @@ pub struct Login {
     pub notices: Vec<u8>,
     /// Answers to `DEFAULTS_SQL`; `None` if one is not UTF-8.
     defaults: Vec<Option<Rc<str>>>,
-    is_physical: bool,
-    /// The query for `found`; empty for replication.
-    defaults_query: String,
+    is_replication: bool,
+    user: String,
     found: Found,
     /// The connection must run no statement of pgbalancer.
     pub(super) stays_unused: bool,
@@ -42,6 +41,8 @@ pub struct Login {
     pub roles: Option<Vec<String>>,
     /// [`Found::checks_client`], after `take_found`.
     checks_client: bool,
+    /// The same for [`Found::needs_literals`].
+    needs_literals: bool,
     is_authenticated: bool,
     /// `database_connect_query`, until it is answered.
     connect_query: Option<String>,
@@ -52,9 +53,13 @@ pub struct Login {
 }
 
 /// Queries settings that the server does not report, and that may be set for the role. SHOW takes no snapshot.
-const DEFAULTS_SQL: &[u8] = b"SHOW default_transaction_isolation; SHOW search_path; SHOW role; SHOW idle_in_transaction_session_timeout";
+const DEFAULTS_SQL: &[u8] = b"SHOW default_transaction_isolation; SHOW search_path; SHOW role; \
+    SHOW idle_in_transaction_session_timeout; SHOW statement_timeout";
 
-/// Queries only the default isolation level, for physical replication, which accepts only single commands.
+/// Follows `DEFAULTS_SQL` from PostgreSQL 17 on.
+const NEWER_DEFAULTS_SQL: &[u8] = b"; SHOW transaction_timeout";
+
+/// Queries only the default isolation level. For both kinds of replication, SHOW is a command that must stand alone.
 const ISOLATION_SQL: &[u8] = b"SHOW default_transaction_isolation";
 
 impl Login {
@@ -78,18 +83,13 @@ impl Login {
             parameters: ServerParameters::default(),
             notices: Vec::new(),
             defaults: Vec::new(),
-            is_physical: options
-                .iter()
-                .any(|(name, value)| name == super::REPLICATION_OPTION && value != "database"),
-            defaults_query: if options.iter().any(|(name, _)| name == super::REPLICATION_OPTION) {
-                String::new()
-            } else {
-                format!("; {}", defaults::query(user))
-            },
+            is_replication: options.iter().any(|(name, _)| name == super::REPLICATION_OPTION),
+            user: user.to_owned(),
             found: Found::default(),
             roles: None,
             stays_unused: false,
             checks_client: false,
+            needs_literals: false,
             is_authenticated: false,
             connect_query: None,
             outstanding_queries: 0,
@@ -97,10 +97,19 @@ impl Login {
         }
     }
 
-    /// Runs this query first. Its error fails the login, because the query may restrict the session.
+    /// Adds a query that runs before those for the defaults. Its error fails the login, because the query may restrict the session.
     pub fn with_connect_query(mut self, query: Option<&str>) -> Login {
-        self.connect_query = query.map(str::to_owned);
+        self.connect_query = match (self.connect_query, query) {
+            // A text may end with a comment.
+            (Some(first), Some(next)) => Some(format!("{first}\n;{next}")),
+            (first, next) => first.or(next.map(str::to_owned)),
+        };
         self
+    }
+
+    /// True if the server has `transaction_timeout` and login triggers.
+    fn is_17_or_newer(&self) -> bool {
+        self.parameters.major_version() >= Some(17)
     }
 
     /// Sends the next queries after ReadyForQuery, when none is outstanding.
@@ -112,14 +121,14 @@ impl Login {
             return frontend::put_query(out, query.as_bytes());
         }
         self.outstanding_queries = 1 + usize::from(self.roles.is_some());
-        let newer: &[u8] =
-            if self.parameters.major_version() >= Some(17) { b"; SHOW transaction_timeout" } else { b"" };
         let query = if self.stays_unused {
             Vec::new()
-        } else if self.is_physical {
+        } else if self.is_replication {
             ISOLATION_SQL.to_vec()
         } else {
-            [DEFAULTS_SQL, newer, self.defaults_query.as_bytes()].concat()
+            let newer = if self.is_17_or_newer() { NEWER_DEFAULTS_SQL } else { b"" };
+            [DEFAULTS_SQL, newer, b"; ", defaults::query(&self.user, self.is_17_or_newer()).as_bytes()]
+                .concat()
         };
         frontend::put_query(out, &query);
         if self.roles.is_some() {
@@ -141,6 +150,11 @@ impl Login {
     /// Returns the defaults of a complete login.
     pub(super) fn take_found(&mut self) -> Found {
         self.checks_client = self.found.checks_client();
+        if self.is_17_or_newer() {
+            let shown = |at: usize| self.defaults.get(at)?.as_deref();
+            self.found.finish_triggers([("search_path", shown(1)), ("statement_timeout", shown(4))]);
+        }
+        self.needs_literals = self.stays_unused || self.found.needs_literals();
         std::mem::take(&mut self.found)
     }
 
@@ -150,7 +164,7 @@ impl Login {
     }
 
     /// Returns how the connection resolves names.
-    pub fn path(&self, key: &Key) -> Rc<SessionPath> {
+    pub fn path(&self, key: &Key, has_trigger: bool) -> Rc<SessionPath> {
         let reported = self.parameters.get("session_authorization").unwrap_or(key.user.as_bytes());
         let user = std::str::from_utf8(reported).ok().map(Rc::from);
         let path = match self.defaults.as_slice() {
@@ -160,17 +174,20 @@ impl Login {
             [_, setting, role, ..] => SearchPath { setting: setting.clone(), role: role.clone() },
             _ => SearchPath::default(),
         };
-        let has_connect_query = key.connect_query().is_some();
+        let millis = |at: usize| {
+            self.defaults.get(at).and_then(|it| crate::sql::milliseconds(it.as_deref()?)).unwrap_or(0)
+        };
+        let has_run_code = has_trigger || key.connect_query().is_some();
         SessionPath::new(
             Rc::new(LoginDefaults {
                 dbname: key.dbname().to_owned(),
                 user,
                 path: path.clone(),
-                has_connect_query,
-                transaction_limits: [3, 4].map(|at| {
-                    self.defaults.get(at).and_then(|it| crate::sql::milliseconds(it.as_deref()?)).unwrap_or(0)
-                }),
+                has_run_code,
+                transaction_limits: [3, 5].map(millis),
                 checks_client: self.checks_client,
+                statement_timeout: millis(4),
+                needs_literals: self.needs_literals,
                 startup_settings: Vec::new(),
             }),
             path,

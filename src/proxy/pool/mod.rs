@@ -39,6 +39,7 @@ mod kept_statements;
 mod known_logins;
 mod known_values;
 mod login;
+mod login_triggers;
 mod moved_servers;
 mod moves;
 mod name_map;
@@ -531,7 +532,15 @@ impl Pool {
         }
         // Second: an idle connection that has the SET commands of other sessions.
         if let Some(slot) = self.find_recyclable_slot(key, node, request) {
-            return self.checkout_with_other_settings(wire, slot, request, now);
+            if !self.held(slot).has_login_trigger() {
+                return self.checkout_with_other_settings(wire, slot, request, now);
+            }
+            // A new login takes the place of the reset. Below the limits, the other sessions keep their connection.
+            if self.is_at_limit(node, key) && self.peek(slot).is_some_and(|it| self.may_give_way(it, now)) {
+                self.close_connection(wire, slot);
+                self.full_servers.remove_limit(node, key);
+                return self.open(wire, key, node, request, now);
+            }
         }
         // Third: an idle connection of another worker. At a known limit the session queues instead, and
         // `renew_claims` asks the other workers on behalf of the queue.
@@ -691,7 +700,7 @@ impl Pool {
     }
 
     /// Closes a connection now, or at its release if it is in use.
-    fn retire(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+    pub fn retire(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         match self.get(slot) {
             Some(backend) if backend.is_reusable() => self.close_connection(wire, slot),
             Some(backend) => backend.attempt.is_retired = true,

@@ -46,6 +46,7 @@ impl Pool {
         self.choose_passwords(&mut backend, request, now);
         backend.login.need = request.login_need;
         backend.login.fit.is_for_new_client = request.is_new_client;
+        backend.login.fit.changes = self.shared_rows.map_or(0, |(segment, _)| segment.logins.changes());
         // A session may leave a slow login for another connection or node (`failing_logins.rs`). If the last
         // abandoned login was refused, this session must stay, so that a client gets the error.
         if self.unheard_failures.pop(&(node, Rc::clone(key))).is_none() {
@@ -287,7 +288,10 @@ impl Pool {
         let options = crate::auth::pgclient::conninfo::with_options(options, &node.options);
         let mut login = Login::start(&key.user, key.dbname(), application, &options, auth, &mut out)
             .with_connect_query(key.connect_query())
-            .with_roles(self.roles.are_needed && !backend.login.stays_unused);
+            .with_connect_query(backend.login.fit.trigger_correction.as_deref())
+            .with_roles(
+                self.roles.are_needed && !backend.login.stays_unused && !key.is_physical_replication(),
+            );
         login.stays_unused = backend.login.stays_unused;
         let Some(backend) = self.get(slot) else { return };
         backend.phase = Phase::Login(Box::new(login));
@@ -408,7 +412,7 @@ impl Pool {
         let Phase::Login(login) = std::mem::replace(&mut backend.phase, Phase::CheckedOut) else { return };
         backend.login.auth_kind = login.requested_auth();
         backend.login.default_isolation = login.isolation();
-        backend.login.path = login.path(&backend.key);
+        backend.login.path = login.path(&backend.key, backend.has_login_trigger());
         backend.pid = login.pid;
         backend.login.cancel_key = login.cancel_key;
         backend.login.parameters = self.known.parameters.share(login.parameters);

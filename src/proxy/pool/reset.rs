@@ -39,7 +39,7 @@ impl Pool {
                 if keep
                     && !backend.attempt.is_outdated
                     && !backend.attempt.is_retired
-                    && (client_terminated || backend.is_clean)
+                    && (backend.is_clean || (client_terminated && !backend.has_login_trigger()))
                     && backend.has_all_responses() =>
             {
                 backend.attempt.deadline = Some(now + RESET_TIMEOUT);
@@ -91,6 +91,7 @@ impl Pool {
     pub(super) fn recycle(&mut self, wire: &mut dyn Transport, slot: PoolSlot, holder: Holder, now: Instant) {
         let unix_now = self.unix_now;
         let Some(backend) = self.get(slot) else { return };
+        debug_assert!(!backend.has_login_trigger(), "a reset would undo the login trigger");
         backend.holder = Some(holder);
         backend.mark_checked_out(unix_now);
         backend.attempt.deadline = Some(now + RESET_TIMEOUT);

@@ -377,6 +377,11 @@ impl ServerConn {
         }
     }
 
+    /// True if the connection must be closed instead of reset (`login_triggers.rs`).
+    pub fn has_login_trigger(&self) -> bool {
+        self.login.fit.may_have_trigger || self.key.defaults.has_login_trigger()
+    }
+
     /// True if the server is reached over TLS.
     pub fn is_encrypted(&self) -> bool {
         self.login.tls_info.is_some() || self.arrival.as_ref().is_some_and(|arrival| arrival.is_encrypted)

@@ -33,8 +33,9 @@ pub(super) fn settings_change(from: &[Setting], to: &[Setting], connect_query: O
         |it: &Setting| matches!(&*it.name, "role" | "session_authorization" | "reset all" | "discard all");
     // Unlike the RESET of one setting, RESET ALL needs no privilege.
     let needs_reset_all = |it: &Setting| connect_query.is_some() || may_need_privilege(&it.name);
-    let starts_anew =
-        old.iter().chain(new).any(affects_others) || old.iter().filter(is_gone).any(needs_reset_all);
+    // A connection without settings is as it was after its login, and a reset would undo a login trigger.
+    let starts_anew = !from.is_empty()
+        && (old.iter().chain(new).any(affects_others) || old.iter().filter(is_gone).any(needs_reset_all));
     let (mut statements, missing): (Vec<Rc<str>>, Vec<&Setting>) = if starts_anew {
         ([RESET_SQL].into_iter().chain(connect_query).map(Rc::from).collect(), to.iter().collect())
     } else {

@@ -177,6 +177,7 @@ impl ServerConn {
         self.is_from_shared_pool = false;
         let [from, to] =
             [&from, &self.shared_pool].map(|pool| pool.as_ref().map_or(&[][..], |it| &it.pool_key.settings));
+        debug_assert!(from.is_empty() || !self.has_login_trigger(), "a reset would undo the login trigger");
         settings_change(from, to, self.key.connect_query())
     }
 }

@@ -229,11 +229,6 @@ impl Channels {
         self.used().is_some() && status == TxStatus::Idle && requests.is_all_answered()
     }
 
-    /// True if notifications wait for the end of the transaction. They must precede its ReadyForQuery.
-    pub(crate) fn has_notifications(&self) -> bool {
-        !self.queue.is_empty() || self.loss.is_some()
-    }
-
     /// True if the client will get ReadyForQuery after notifications.
     #[inline]
     pub(super) fn is_ready_held(&self) -> bool {

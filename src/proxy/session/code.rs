@@ -5,11 +5,13 @@
 //! 2. State that the code is known to leave pins the session at once (`pinned`).
 //! 3. After the transaction the server is asked what it has. That adds pins and removes them. Cursors, channels and
 //!    advisory locks (`lock_proof`) that the statements show exactly need no question.
+//!    With `drop_empty_temp_tables`, a session that only temporary tables pin then offers them while others wait.
 //! 4. A connection that has run unknown code gets the settings of the session again before it is released.
 //!
 //! The client's next request waits for these steps. Otherwise a busy client would never release its connection.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use crate::base::types::NodeId;
 use crate::proxy::pool::{InternalQuery, RESET_SQL};
@@ -28,7 +30,13 @@ use crate::routing::catalog::found_state::{FoundState, StateQuestion};
 use crate::routing::catalog::model::Volatility;
 use crate::routing::route::{Question, WriteKind};
 use crate::sql::{Advisory, ParsedQuery, StateChange, is_path_setting};
-use crate::state::shm::PinCause;
+use crate::state::shm::{CountedFailure, PinCause};
+
+/// Interval in which an idle session with temporary tables looks for waiting sessions. They may be in other workers.
+const OFFER_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Least time between two offers of a session that had to keep its tables.
+const OFFER_PAUSE: Duration = Duration::from_secs(1);
 
 /// Records the code of statements that are being sent. An error does not undo all that it leaves.
 /// Returns false if the statement is known to leave no state.
@@ -157,6 +165,9 @@ fn resolve_earlier_code(ctx: &mut Ctx<'_>, core: &mut Core) -> Result<(), WaitFo
     while let Some((query, scope, (node, request))) = core.state.check_mut().unresolved().last() {
         let plan = core.state.await_plan_in(ctx, &query, Some(&scope))?;
         core.state.check_mut().unresolved().remove_last();
+        if plan.effects.has_login_command {
+            ctx.outdate_logins();
+        }
         note_left_state(ctx, core, node, request, &plan.effects.states, WriteKind::AnyTable);
     }
     Ok(())
@@ -197,6 +208,14 @@ pub(crate) fn on_found_state(
         if found.has_locks && core.state.pinned().locks().is_none() {
             core.state.add_pin(Some(Pin::new(PinCause::AdvisoryLock, node, "")));
         }
+    }
+    if asked.drops_empty_tables && !found.has_temporary_objects {
+        core.state.pinned_mut().set_kept_tables(None);
+        ctx.shared.segment.failures.count(CountedFailure::DroppedTempTables);
+        crate::log!(
+            Debug1,
+            "dropped the empty temporary tables of the session, since others wait for a connection"
+        );
     }
     if asked.with_objects {
         on_found_objects(ctx, core, node, &found);
@@ -266,7 +285,10 @@ pub(crate) fn check_left_state(ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
     }
     let links = core.servers.links().iter().filter(|link| link.cleanup() != Cleanup::default());
     let nodes: Vec<NodeId> = links.map(|link| link.node()).collect();
-    if core.servers.catalog_query().is_some() || nodes.into_iter().any(|node| clean_up(ctx, core, node)) {
+    if core.servers.catalog_query().is_some()
+        || nodes.into_iter().any(|node| clean_up(ctx, core, node))
+        || offer_temporary_tables(ctx, core)
+    {
         return true;
     }
     core.state.check_mut().replace_with(None);
@@ -314,12 +336,17 @@ fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
             core.servers.discard(ctx, node);
             return false;
         }
-        link.note_reset(core.state.gucs().version_after_reset());
-        let key = Rc::clone(ctx.client.key());
-        for sql in [RESET_SQL].into_iter().chain(key.connect_query()) {
-            ctx.run_internal_query(slot, sql, InternalQuery::Settings);
+        if !ctx.pool.held(slot).has_login_trigger() {
+            link.note_reset(core.state.gucs().version_after_reset());
+            let key = Rc::clone(ctx.client.key());
+            for sql in [RESET_SQL].into_iter().chain(key.connect_query()) {
+                ctx.run_internal_query(slot, sql, InternalQuery::Settings);
+            }
+            return true;
         }
-        return true;
+        // A reset would undo the trigger, so the connection is closed at its release.
+        link.note_reset(link.guc_version());
+        ctx.pool.retire(ctx.wire, slot);
     }
     if link.cleanup().must_restore() && matches!(core.attach_node(ctx, node), Attach::Wait(_)) {
         return true;
@@ -328,4 +355,69 @@ fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
         link.note_restored();
     }
     false
+}
+
+/// True if the session is idle, and nothing but temporary objects keeps its connection to the primary.
+#[inline]
+pub(crate) fn has_tables_to_offer(core: &Core) -> bool {
+    core.state.is_unsettled()
+        && core.state.transaction().is_none()
+        && core.requests.is_all_answered()
+        && core
+            .state
+            .pinned()
+            .kept_tables()
+            .is_none_or(|(request, _)| request != core.requests.request_number())
+        && core
+            .servers
+            .links()
+            .iter()
+            .any(|link| link.was_primary() && core.state.has_only_temporary_objects(link.node()))
+}
+
+/// Offers the temporary tables of an idle session now, or as soon as another session waits.
+#[inline(never)]
+pub(crate) fn watch_temporary_tables(ctx: &mut Ctx<'_>, core: &mut Core) {
+    if !may_offer_tables(ctx, core) {
+        return;
+    }
+    ctx.shared.limit_schedule.check_at(ctx.shared.now + OFFER_INTERVAL);
+    if !ctx.client.is_blocked() && core.state.check().used().is_none() {
+        core.state.check_mut().note_source("");
+        check_left_state(ctx, core);
+    }
+}
+
+fn may_offer_tables(ctx: &Ctx<'_>, core: &Core) -> bool {
+    ctx.config.drop_empty_temp_tables
+        && core.servers.has_shared_pool()
+        && !ctx.client.is_closed()
+        && has_tables_to_offer(core)
+}
+
+/// Lets the primary drop the empty temporary tables if others wait for its connections. True: the session awaits the answer.
+fn offer_temporary_tables(ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
+    if !may_offer_tables(ctx, core) {
+        return false;
+    }
+    let link =
+        core.servers.links().iter().find(|link| link.was_primary()).expect("the tables are on a primary");
+    let node = link.node();
+    let slot = link.pool_slot();
+    let now = ctx.shared.now;
+    let key = ctx.client.key();
+    let is_due = ctx.pool.is_awaited(node)
+        && (ctx.pool.is_at_limit(node, key) || !ctx.pool.has_place_for_login(node, key, Duration::ZERO))
+        && ctx.pool.peek(slot).is_some_and(|backend| backend.has_all_responses())
+        && core.state.pinned().kept_tables().is_none_or(|(_, at)| now >= at + OFFER_PAUSE);
+    if !is_due {
+        return false;
+    }
+
+    core.state.pinned_mut().set_kept_tables(Some((core.requests.request_number(), now)));
+    // After an error, `clean_up` asks again without the DROP.
+    ask_server_later(core, node, "");
+    let question = StateQuestion { with_objects: true, drops_empty_tables: true, ..StateQuestion::default() };
+    send_catalog_query(ctx, &mut core.servers, node, slot, Question::SessionState(node, question), false);
+    true
 }

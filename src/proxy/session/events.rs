@@ -219,8 +219,11 @@ impl Session {
         } else if self.is_queued() && ctx.client.is_active() {
             self.on_event(ctx, SessionEvent::StillQueued);
         } else {
-            if let Some(session) = self.balanced().filter(|session| session.has_spare_connection(ctx)) {
-                session.yield_connections(ctx);
+            if let Some(session) = self.balanced() {
+                if session.has_spare_connection(ctx) {
+                    session.yield_connections(ctx);
+                }
+                session.watch_overdue_read(ctx);
             }
             if self.is_waiting_for_cluster(ctx.client) {
                 ctx.client.wake();

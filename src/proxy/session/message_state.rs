@@ -30,6 +30,8 @@ pub(crate) struct MessageState {
     pub(super) must_run_alone: bool,
     /// `report_earlier_reads` has sent its statement.
     pub(super) has_reported_reads: bool,
+    /// The open sync group has failed because this message could not join it (`Core::end_sync_group`).
+    pub(super) has_failed_group: bool,
 }
 
 /// Wait for a server connection that other sessions use.
@@ -125,12 +127,20 @@ pub(crate) struct WaitPoint {
 impl MessageState {
     /// True if no message has left anything here.
     pub(crate) fn is_empty(&self) -> bool {
-        let MessageState { connection, rare, is_logged, must_run_alone, has_reported_reads } = self;
+        let MessageState {
+            connection,
+            rare,
+            is_logged,
+            must_run_alone,
+            has_reported_reads,
+            has_failed_group,
+        } = self;
         *connection == ConnectionWait::default()
             && rare.used().is_none()
             && !is_logged
             && !must_run_alone
             && !has_reported_reads
+            && !has_failed_group
     }
 }
 

@@ -92,6 +92,7 @@ pub(crate) fn state_question(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) 
     StateQuestion {
         with_objects: cleanup.must_ask(),
         with_only_locks: false,
+        drops_empty_tables: false,
         with_settings,
         names: names.into_iter().filter(|name| can_read(name)).collect(),
         // A standby may lack a new one. The query may have failed because the role cannot read them.

@@ -374,7 +374,7 @@ impl<'a> Assembly<'a> {
             for ancestor in reachable(&self.parents, parents.iter().copied()) {
                 let is_partitioned = self.relation_rows.get(&ancestor).is_some_and(|row| row.kind == 'p');
                 let Some(ancestor) = self.relations.get_mut(&ancestor) else { continue };
-                ancestor.descendants += 1;
+                ancestor.has_descendants = true;
                 ancestor.is_unlogged |= child.is_unlogged;
                 ancestor.inexact_operators.extend(child.inexact_operators.iter().cloned());
                 if child.kind == RelationKind::Foreign {

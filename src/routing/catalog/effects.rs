@@ -94,6 +94,8 @@ pub struct Effects {
     pub writes_any: bool,
     /// If it writes unknown tables, they may be in other databases.
     pub may_leave_database: bool,
+    /// Its code may change what a login finds.
+    pub has_login_command: bool,
     /// The first function that writes, locks rows, or uses a sequence or a large object.
     pub writing_function: Option<Name>,
     /// State that the code leaves on the connection, each change once. That of the text itself is not listed.
@@ -136,8 +138,12 @@ pub struct Effects {
     pub changed_settings: SettingGroups,
     /// The settings that its code may change for later statements.
     pub settings_left_by_code: SettingGroups,
-    /// Partitions and children of its relations.
-    pub descendants: usize,
+    /// One of its relations has partitions or children.
+    pub has_descendants: bool,
+    /// A plan may expect to stop a scan after a few rows, and no key bounds that scan.
+    pub may_stop_early: bool,
+    /// Its code has a literal such as `'now'`. The planner reads that literal when it inlines the function.
+    pub has_unstable_literal: bool,
     /// Estimate of the memory that its relations take in a plan on the server.
     pub plan_bytes: usize,
 }
@@ -181,6 +187,13 @@ impl Effects {
     /// Returns how the rows of one text depend on the plan. `types`: of its parameters, in the format of a Parse message.
     pub fn row_choice_with(&self, text: &[u8], types: &[u8]) -> RowChoice {
         self.row_choice.for_statement(text, types, self.comparisons)
+    }
+
+    /// True if a plan may contain the time at which it was built, or a custom setting of that time.
+    #[inline]
+    pub fn has_aging_plan(&self) -> bool {
+        self.has_unstable_literal
+            || (self.has_immutable_code && self.built_in_settings.intersects(SettingGroups::OTHER))
     }
 
     /// Returns the slots in the commit log with the commits that a read must see.

@@ -15,6 +15,27 @@ const OBJECTS: &str = "SELECT 'temporary', '' FROM pg_catalog.pg_depend
     UNION SELECT 'channel', pg_catalog.pg_listening_channels()
     UNION SELECT 'statement', name FROM pg_catalog.pg_prepared_statement() WHERE from_sql";
 
+/// Drops the temporary tables if that frees the connection, and nothing is lost but their definitions.
+///
+/// All temporary objects must be tables without rows, or their own sequences. No permanent relation or type may have one of
+/// their names, since statements would then silently use that. After any error, the tables stay.
+const DROP_EMPTY_TABLES: &str = "DO $$ DECLARE item pg_catalog.record; has_rows boolean; BEGIN
+    SET LOCAL search_path TO pg_catalog, pg_temp; SET LOCAL row_security TO off;
+    IF EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())
+        OR EXISTS (SELECT FROM pg_cursors WHERE is_holdable) THEN RETURN; END IF;
+    FOR item IN SELECT c.oid, relname, relkind FROM pg_depend LEFT JOIN pg_class c ON classid = 1259 AND c.oid = objid
+        WHERE refclassid = 2615 AND refobjid = pg_my_temp_schema() LOOP
+        IF EXISTS (SELECT FROM pg_class WHERE relname = item.relname AND relpersistence <> 't')
+            OR EXISTS (SELECT FROM pg_type WHERE typname = item.relname AND typrelid = 0) THEN RETURN; END IF;
+        CONTINUE WHEN item.relkind = 'S'
+            AND EXISTS (SELECT FROM pg_depend WHERE classid = 1259 AND objid = item.oid AND refclassid = 1259);
+        IF item.relkind IS DISTINCT FROM 'r' THEN RETURN; END IF;
+        EXECUTE format('SELECT EXISTS (SELECT FROM pg_temp.%I)', item.relname) INTO has_rows;
+        IF has_rows THEN RETURN; END IF;
+    END LOOP;
+    DISCARD TEMP;
+    END $$; ";
+
 /// Counts the named statements, including statements from Parse messages.
 const PARSED: &str =
     "SELECT 'parsed', pg_catalog.count(*)::pg_catalog.text FROM pg_catalog.pg_prepared_statement()";
@@ -46,6 +67,8 @@ const VALUES: &str = "SELECT 'named', pg_catalog.concat(name, '=', value) FROM p
 pub struct StateQuestion {
     /// Locks, temporary objects, cursors, channels and statements.
     pub with_objects: bool,
+    /// The server first drops the temporary tables if all are empty (`drop_empty_temp_tables`).
+    pub drops_empty_tables: bool,
     /// Nothing but the advisory locks.
     pub with_only_locks: bool,
     /// All changed settings but the custom ones, which takes the server about a millisecond.
@@ -74,7 +97,8 @@ impl StateQuestion {
             pg_catalog.encode(pg_catalog.textsend(name), 'hex')), ' ')) FROM ({}) AS state (kind, name)",
             parts.join(" UNION ")
         );
-        qualified(&sql).replace("{names}", &names.join(", "))
+        let first = if self.drops_empty_tables { DROP_EMPTY_TABLES } else { "" };
+        qualified(&format!("{first}{sql}")).replace("{names}", &names.join(", "))
     }
 }
 

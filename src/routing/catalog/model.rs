@@ -37,6 +37,8 @@ pub struct Body {
     pub is_time_dependent: bool,
     /// May change roles or other objects that all databases share.
     pub changes_shared_objects: bool,
+    /// May change what a login finds.
+    pub has_login_command: bool,
     /// The code may run at the commit, with the search path of that time.
     pub is_deferred: bool,
     /// The code chooses rows by their position, as a part of the plan of the statement that uses it.
@@ -54,6 +56,7 @@ impl Body {
         self.reads_role_setting |= other.reads_role_setting;
         self.is_time_dependent |= other.is_time_dependent;
         self.changes_shared_objects |= other.changes_shared_objects;
+        self.has_login_command |= other.has_login_command;
     }
 }
 
@@ -89,8 +92,8 @@ pub(super) struct Relation {
     pub(super) has_row_security: bool,
     /// The relation has or had children, perhaps temporary ones.
     pub(super) has_children: bool,
-    /// Number of its permanent partitions and children, on all levels.
-    pub(super) descendants: u32,
+    /// It has permanent partitions or children.
+    pub(super) has_descendants: bool,
     pub(super) columns: u16,
     /// For [`Key::TableKeys`], if it has a key that covers all its rows.
     pub(super) keys: Option<u64>,

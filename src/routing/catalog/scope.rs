@@ -92,12 +92,16 @@ pub struct LoginDefaults {
     /// `session_user`.
     pub user: Option<Rc<str>>,
     pub path: SearchPath,
-    /// `database_connect_query` has run, so that RESET may lead to other values.
-    pub has_connect_query: bool,
+    /// `database_connect_query` or a login trigger has run, so that RESET may lead to other values.
+    pub has_run_code: bool,
     /// The values of [`TRANSACTION_LIMITS`](crate::sql::TRANSACTION_LIMITS) in milliseconds; 0: none.
     pub transaction_limits: [u32; 2],
     /// [`CLIENT_CHECK_INTERVAL`](crate::sql::CLIENT_CHECK_INTERVAL) is on.
     pub checks_client: bool,
+    /// In milliseconds; 0: none.
+    pub statement_timeout: u32,
+    /// A library of the server may record or match the literals of statements.
+    pub needs_literals: bool,
     /// Names and values of the client's startup options that the connections lack.
     pub startup_settings: Vec<(String, String)>,
 }

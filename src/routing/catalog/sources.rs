@@ -7,7 +7,8 @@ use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language
 use super::model::{Body, FIRST_USER_OID, Oid};
 use super::{known_functions, node_tree};
 use crate::sql::{
-    Access, Code, Events, SettingGroups, StateChange, may_change_shared_objects, may_choose_rows,
+    Access, Code, Events, SettingGroups, StateChange, has_login_command, may_change_shared_objects,
+    may_choose_rows,
 };
 use crate::state::shm::stable_hash;
 
@@ -394,6 +395,7 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
     if language == Language::Readable {
         body.code.merge(&Code::scan(source));
         body.changes_shared_objects = may_change_shared_objects(source);
+        body.has_login_command = has_login_command(source);
     } else if language == Language::Internal {
         body.code.reads_settings |= known_functions::reads_settings(source);
         if let Some(change) = known_functions::by_symbol(source) {

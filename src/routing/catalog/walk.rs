@@ -13,7 +13,8 @@ use super::model::{
 use super::row_choice::{ANY_OPERATOR, RowChoice, TableKeys, has_no_ties};
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, NameScope, SearchPath, is_system_schema};
 use crate::sql::{
-    Access, Choice, Code, DdlCode, Events, Kind, Name, ParsedQuery, SettingGroups, StateChange, Statement,
+    Access, Choice, Code, DdlCode, Events, Kind, Name, OrderedJoin, ParsedQuery, SettingGroups, StateChange,
+    Statement, is_extreme,
 };
 use crate::state::config::FunctionState;
 use crate::state::shm::{NameMask, TableId};
@@ -155,6 +156,12 @@ impl<'a> Walk<'a> {
             self.effects.comparisons = summary.unwrap_or_default().comparisons;
             let found = self.examine_choice(choice, &origin.path);
             self.add_row_choice(found);
+        }
+        for scan in query.statements.iter().flat_map(|it| &it.early_stops) {
+            // Without an order, the proof says that there is at most one row.
+            if !scan.as_ref().is_some_and(|join| self.is_unique(join, &origin.path)) {
+                self.effects.may_stop_early = true;
+            }
         }
         if self.inexact.is_possible() {
             self.add_row_choice(RowChoice::ByExtension);
@@ -324,19 +331,19 @@ impl<'a> Walk<'a> {
     }
 
     fn examine_choice(&mut self, choice: &Choice, path: &Path) -> RowChoice {
-        let is_unique = !self.repeats_rows
-            && choice.source.as_ref().is_some_and(|join| {
-                let tables: Option<Vec<_>> =
-                    join.tables.iter().map(|name| self.keys_of(name, path)).collect();
-                tables.is_some_and(|tables| has_no_ties(join, &tables, self.effects.comparisons))
-            });
-        if is_unique {
+        if !self.repeats_rows && choice.source.as_ref().is_some_and(|join| self.is_unique(join, path)) {
             RowChoice::ByKey
         } else if choice.is_final_limit {
             RowChoice::AtLimit
         } else {
             RowChoice::ByPlan
         }
+    }
+
+    /// True if keys prove that no two rows of a join are equal in its order.
+    fn is_unique(&mut self, join: &OrderedJoin, path: &Path) -> bool {
+        let tables: Option<Vec<_>> = join.tables.iter().map(|name| self.keys_of(name, path)).collect();
+        tables.is_some_and(|tables| has_no_ties(join, &tables, self.effects.comparisons))
     }
 
     fn add_row_choice(&mut self, choice: RowChoice) {
@@ -418,11 +425,10 @@ impl<'a> Walk<'a> {
         self.effects.sequences.is_opaque |= &*relation.name.name == "pg_sequences";
         self.effects.shows_calls |= origin.function.is_some();
         self.inexact.add_relation(&relation, access);
-        self.effects.descendants += relation.descendants as usize;
+        self.effects.has_descendants |= relation.has_descendants;
         // A plan has several copies of the definition of a view.
         let column_bytes = if kind == RelationKind::View { 4096 } else { 512 };
-        self.effects.plan_bytes +=
-            (1 + relation.descendants as usize) * (16_384 + usize::from(relation.columns) * column_bytes);
+        self.effects.plan_bytes += 16_384 + usize::from(relation.columns) * column_bytes;
         let is_visible_view = kind == RelationKind::View && origin.via != Via::Code;
         let inner = Origin {
             via: if is_visible_view { Via::View(name.clone()) } else { Via::Code },
@@ -502,6 +508,7 @@ impl<'a> Walk<'a> {
         let via = if access == Access::Operator { Via::Code } else { origin.via.clone() };
         let is_builtin = function.name.schema.as_deref() == Some("pg_catalog");
         self.repeats_rows |= function.returns_set && origin.via == Via::Text;
+        self.effects.may_stop_early |= via != Via::Text && is_extreme(&name.name);
         if is_builtin && &*name.name == "any_value" {
             self.add_row_choice(RowChoice::ByPlan);
         }
@@ -615,6 +622,7 @@ impl<'a> Walk<'a> {
             self.effects.role_setting.get_or_insert_with(|| origin.via.clone());
         }
         self.effects.may_leave_database |= body.changes_shared_objects;
+        self.effects.has_login_command |= body.has_login_command;
         self.effects.is_time_dependent |= body.is_time_dependent;
         self.visit_code(code, origin);
         for (access, oid) in &body.objects {
@@ -626,6 +634,7 @@ impl<'a> Walk<'a> {
     /// Follows the words of a source. Those that name no object are variables, columns or temporary tables.
     fn visit_code(&mut self, code: &Code, origin: &Origin) {
         self.effects.sets_locally |= code.sets_locally;
+        self.effects.has_unstable_literal |= code.has_unstable_literal;
         self.effects.settings_left_by_code |= code.changed_settings;
         self.may_call_any |= code.changes.contains(&StateChange::Unknown);
         self.effects.changes_path |= code.changes_path;

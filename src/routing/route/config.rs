@@ -6,6 +6,7 @@ use super::redirect::Redirects;
 use crate::base::sys::clock;
 use crate::base::types::RoutingScope;
 use crate::routing::catalog::effects::Declarations;
+use crate::sql::{Kind, ParsedQuery};
 pub(super) use crate::state::config::CheckTempTable as CheckTemp;
 use crate::state::config::{self, Config};
 pub use crate::state::config::{
@@ -57,8 +58,10 @@ pub struct RouteConfig {
     pub mutation_tracking: MutationTracking,
     /// Waiting reads are sent together, if the catalog allows it (`read_batch_size`).
     pub batches_reads: bool,
-    /// A transaction takes no connection before its first statement, and may begin late if the operator has chosen that.
+    /// A transaction takes no connection before its first statement.
     pub defers_begin: bool,
+    /// COPY TO avoids the standbys, unless a client or an operator asks for them.
+    pub copies_on_primary: bool,
     /// The catalog is asked which session state functions, triggers and views leave.
     pub follows_state: bool,
     /// Sessions with another name for the database may need the numbers of the commits.
@@ -157,6 +160,7 @@ impl From<&Config> for RouteConfig {
             monotonic_reads: config.monotonic_reads
                 && config.backend_clustering_mode == Mode::StreamingReplication,
             batches_reads: config.batches_reads(),
+            copies_on_primary: config.profile == config::Profile::Recommended && !config.pgpool_quirks,
             defers_begin: config.shares_connections() && !config.pgpool_quirks,
             follows_state: (config.shares_connections() || !config.pgpool_quirks)
                 && config.backend_clustering_mode != Mode::Raw
@@ -193,6 +197,12 @@ impl RouteConfig {
     pub fn matches_primary_pattern(&self, text: &[u8]) -> bool {
         !self.primary_routing.is_empty()
             && std::str::from_utf8(text).is_ok_and(|text| self.primary_routing.matches(text))
+    }
+
+    /// True for a COPY TO that runs on the primary by default.
+    #[inline]
+    pub fn is_copy_for_primary(&self, query: &ParsedQuery) -> bool {
+        self.copies_on_primary && query.single().is_some_and(|it| matches!(it.kind, Kind::CopyTo { .. }))
     }
 
     /// True if nodes are chosen by their load or latency, so that statements must be measured.
@@ -238,6 +248,7 @@ impl Default for RouteConfig {
             scope: RoutingScope::default(),
             batches_reads: false,
             defers_begin: false,
+            copies_on_primary: false,
             follows_state: true,
             mutation_tracking: MutationTracking {
                 factor: 5.0,

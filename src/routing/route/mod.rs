@@ -33,7 +33,7 @@ pub use batch_group::batch_group;
 pub use config::{FunctionLists, Mode, OnWrite, ReadAfterWrite, RouteConfig};
 pub use explain::{Explanation, explain};
 pub use node::{
-    Draw, candidates, choose_balance_node, choose_by_weight, draw_by_weight, has_standby,
+    Draw, are_reads_directed, candidates, choose_balance_node, choose_by_weight, draw_by_weight, has_standby,
     may_keep_balance_node, node_for_read,
 };
 pub use reason::{Reason, describe_rule, numbered_rules};

@@ -102,6 +102,13 @@ pub fn may_keep_balance_node(
     })
 }
 
+/// True if a redirect list applies, or the primary has the weight 0. While there is no primary, any node may have been it.
+pub fn are_reads_directed(cluster: &ClusterView, preference: Option<Preference>) -> bool {
+    let may_be_primary =
+        |node: &NodeView| cluster.primary.map_or(!node.is_removed, |primary| primary == node.id);
+    preference.is_some() || cluster.nodes.iter().any(|node| may_be_primary(node) && node.weight <= 0.0)
+}
+
 /// Draws a node by a redirect preference; `None` if the preferred node is not usable.
 fn draw_preferred(
     cluster: &ClusterView,

@@ -178,6 +178,12 @@ pub enum Reason {
     /// The application asks for the primary.
     #[strum(to_string = "has the comment NO LOAD BALANCE")]
     PrimaryHint,
+    /// Only `balance_writable_transactions = off` keeps the read from load balancing.
+    #[strum(to_string = "the transaction may write")]
+    WritableTransaction,
+    /// COPY TO STDOUT in the recommended profile.
+    #[strum(to_string = "COPY TO could not be repeated if a standby cancelled it")]
+    CopyTo,
     /// A rule for all reads of the session. Must be the last variant: these rules are numbered from here on.
     #[strum(to_string = "{0}")]
     Session(SessionRule),

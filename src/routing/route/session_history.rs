@@ -19,6 +19,8 @@ pub enum SessionRule {
     SessionWrote,
     /// `set_config` with a value that only the server knows.
     UnknownSetting,
+    /// The session has state on the primary, which would end with an idle connection (`idle_session_timeout`).
+    SessionPinned,
     /// The transaction is open on the primary only.
     TransactionOnPrimary,
     /// The transaction is SERIALIZABLE.
@@ -41,6 +43,7 @@ impl fmt::Display for SessionRule {
             SessionRule::SessionWrote => "the session has written",
             SessionRule::UnknownSetting => "a setting has a value that only the primary knows",
             SessionRule::TransactionOnPrimary => "the transaction is open on the primary only",
+            SessionRule::SessionPinned => "the session is pinned to its connection",
             SessionRule::Serializable => "the transaction is serializable",
             SessionRule::TransactionFailed => "the transaction has failed",
             SessionRule::TransactionWrote => "the transaction has written",
@@ -67,6 +70,8 @@ pub struct SessionHistory {
     pub session_wrote: bool,
     /// A setting on the primary has an unknown value, so it cannot be applied to another node.
     pub unknown_setting: bool,
+    /// The session keeps a connection of a shared pool for its state.
+    pub is_pinned: bool,
     /// The transaction, or a statement outside of one, runs at SERIALIZABLE, which a standby refuses.
     pub serializable: bool,
     /// The transaction keeps one snapshot and may need the write node, so the snapshot must come from this node.
@@ -84,6 +89,7 @@ impl SessionHistory {
             _ if cluster.is_default_node_alone() => SessionRule::OnlyNode,
             OnWrite::Always if self.session_wrote => SessionRule::SessionWrote,
             _ if self.unknown_setting => SessionRule::UnknownSetting,
+            _ if self.is_pinned => SessionRule::SessionPinned,
             _ if self.tx_primary_only => SessionRule::TransactionOnPrimary,
             _ if self.serializable && !self.tx_failed => SessionRule::Serializable,
             _ if !self.in_transaction => return None,

@@ -163,11 +163,6 @@ impl CachedPlan {
         self.batch_group.get()
     }
 
-    /// True for a read such as `SELECT 1`. It runs alone, since it is meant to test a connection, but needs no transaction.
-    pub fn is_probe(&self) -> bool {
-        self.batch_group() == Err(BatchObstacle::NoTable) && self.effects.is_constant()
-    }
-
     /// True for a read with a description that only a change of its tables can outdate.
     pub fn has_lasting_description(&self) -> bool {
         self.is_repeatable

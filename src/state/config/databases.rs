@@ -14,8 +14,8 @@ pub const MAX_DATABASES: usize = 4096;
 /// Name of the row for all names without a row of their own.
 pub const OTHER_DATABASES: &str = "*";
 
-/// Beginning of a `database_connect_query` that gives the clients a default encoding.
-pub const SET_ENCODING: &str = "SET client_encoding = ";
+/// Settings for which the beginning of `database_connect_query` can give the clients a default.
+const DEFAULT_OPTIONS: [&str; 3] = ["client_encoding", "datestyle", "timezone"];
 
 /// Length to which PostgreSQL cuts the names of users, databases and applications.
 pub const MAX_NAME: usize = 63;
@@ -77,7 +77,7 @@ impl Config {
             (!text.is_empty()).then(|| text.clone())
         };
         let shares = self.database_pool_mode.own(row).map(|mode| self.shares_connections_in(*mode));
-        let (_, connect_query) = split_encoding(self.database_connect_query.get(row));
+        let (_, connect_query) = split_defaults(self.database_connect_query.get(row));
         DatabaseTarget {
             dbname: text(&self.database_dbname).unwrap_or_else(|| name.to_owned()),
             user: text(&self.database_user),
@@ -87,9 +87,11 @@ impl Config {
         }
     }
 
-    /// Returns the `client_encoding` for the clients of this configuration's row that ask for none.
-    pub fn default_client_encoding(&self) -> Option<&str> {
-        split_encoding(self.database_connect_query.get(self.database_row?)).0
+    /// Returns the startup options for the clients of this configuration's row that have no own value.
+    pub fn default_options(&self) -> Vec<(&str, &str)> {
+        self.database_row
+            .map(|row| split_defaults(self.database_connect_query.get(row)).0)
+            .unwrap_or_default()
     }
 
     /// Returns the users that run `auth_query` for single names, in place of `auth_user`.
@@ -156,19 +158,31 @@ impl Config {
     }
 }
 
-/// Splits `database_connect_query` into the value of a leading `SET client_encoding = NAME`, and the other statements.
+/// Splits `database_connect_query` into the leading `SET name = value` of [`DEFAULT_OPTIONS`], and the other statements.
 ///
-/// That value becomes a startup option. As a statement it would replace the encoding of a driver, and RESET would undo it.
-fn split_encoding(query: &str) -> (Option<&str>, &str) {
-    let (first, rest) = query.split_once(';').unwrap_or((query, ""));
-    let is_name = |name: &str| {
-        !name.eq_ignore_ascii_case("default")
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
-    };
-    match first.strip_prefix(SET_ENCODING).map(|name| name.trim().trim_matches('\'')) {
-        Some(name) if is_name(name) => (Some(name), rest.trim()),
-        _ => (None, query),
+/// These become startup options. As statements they would replace the values of a driver, and RESET would undo them.
+fn split_defaults(mut query: &str) -> (Vec<(&str, &str)>, &str) {
+    let mut options = Vec::new();
+    loop {
+        let (first, rest) = query.split_once(';').unwrap_or((query, ""));
+        let Some(option) = default_option(first) else { return (options, query) };
+        options.push(option);
+        query = rest.trim();
     }
+}
+
+/// Returns the name and the value of such a statement, if the value is a word or a plain literal.
+fn default_option(statement: &str) -> Option<(&str, &str)> {
+    let (name, value) = statement.strip_prefix("SET ")?.split_once(" = ")?;
+    let value = value.trim();
+    let is_plain = match value.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {
+        Some(text) => !text.contains(['\'', '\\']),
+        None => {
+            !["default", "local"].iter().any(|word| value.eq_ignore_ascii_case(word))
+                && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
+        }
+    };
+    (is_plain && DEFAULT_OPTIONS.contains(&name)).then(|| (name, value.trim_matches('\'')))
 }
 
 /// Checks the name of a user or database for the parameter table.

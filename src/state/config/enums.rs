@@ -79,8 +79,6 @@ words! {
     /// `pool_mode`: when a session releases a server connection. `session`: at its end; `transaction`: after each
     /// transaction; `statement`: the same, and transaction blocks are refused. The removed mode `reads` means `transaction`.
     PoolMode { Session = "session", Transaction = "transaction" | "reads", Statement = "statement" }
-    /// `late_transactions`. The former `on` promised the `now()` of an ordinary transaction, so it means off.
-    LateTransactions { Off = "off" | "false" | "no" | "0" | "on" | "true" | "yes" | "1", Always = "always" }
     /// `failover_session_policy`: sessions continue without the failed backend, or end as with pgpool-II.
     FailoverSessionPolicy { Keep = "keep", Disconnect = "disconnect" }
     /// `notification_loss_policy`: how a client learns that it may have missed notifications: a warning and an empty

@@ -11,7 +11,7 @@ use super::lexer::{self, Line};
 use super::names::{self, Meaning, Naming};
 use super::param::Param;
 use super::table::{self, Config};
-use super::value::{Kind, Value};
+use super::value::Value;
 use super::{ConfigError, FilePosition, InvalidConfig, Note, check, discovered};
 
 /// Maximum nesting depth of `include`.
@@ -342,13 +342,6 @@ impl ConfigBuilder {
 
     fn set(&mut self, param: &'static Param, id: Option<usize>, setting: &Setting) {
         self.places.insert((param.name, id), setting.place.clone());
-        if param.name == "late_transactions"
-            && Kind::Bool(false).parse(&setting.value) == Ok(Value::Bool(true))
-        {
-            let text = "late_transactions = on is taken as off; set it to always if the applications accept a now() \
-                        that is later than the first reads of its transaction";
-            self.note(&setting.place, Some(text.to_owned()));
-        }
         if has_pool_mode_reads(param, &setting.value) {
             let text = format!(
                 "{}: the mode reads was removed and is taken as transaction; \

@@ -54,7 +54,7 @@ pub use budget::{Budget, PoolSizes, usage_keys};
 pub use check::MIN_JWT_SECRET_LENGTH;
 pub use cluster_move::{ClusterMove, MoveNode, MoveStage, read_move_file, write_move};
 pub use clusters::{MAIN_CLUSTER, MainSettings, find_main_file, is_passed_to_clusters, load_with_main_file};
-pub use databases::{DatabaseTarget, MAX_DATABASES, MAX_NAME, OTHER_DATABASES, SET_ENCODING, is_template};
+pub use databases::{DatabaseTarget, MAX_DATABASES, MAX_NAME, OTHER_DATABASES, is_template};
 pub use discovered::{DiscoveredNode, read_nodes, write_nodes};
 pub use enums::*;
 pub use field::PerNode;

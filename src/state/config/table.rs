@@ -192,10 +192,10 @@ parameters! {
             "Runs frequent reads as prepared statements, as long as that is faster (pgbalancer only).";
         describe_from_memory: bool = switch(false), Reload,
             "Only if all DDL passes through here: describes known reads without a server (pgbalancer only).";
+        drop_empty_temp_tables: bool = switch(false), Reload,
+            "While others wait for a connection, idle sessions lose empty temporary tables (pgbalancer only).";
         debug_batches: bool = switch(false), Reload,
             "For tests: batches and prepares reads without measuring their times (pgbalancer only).";
-        late_transactions: LateTransactions = words("off", LateTransactions::WORDS), Reload,
-            "Begins a transaction on a backend only when a statement needs one (pgbalancer only).";
         default_pool_size: i64 = int(0, 0, INT_MAX).recommended("40"), Reload,
             "Maximum number of server connections per user, database and backend; 0: no limit (pgbalancer only).";
         min_pool_size: i64 = int(0, 0, INT_MAX), Reload,
@@ -214,7 +214,7 @@ parameters! {
             "Time after which a client is told that it waits for a server connection; 0: never (pgbalancer only).";
         backend_max_connections: PerNode<i64> = int(0, 0, INT_MAX).all_or_each(), Reload,
             "Maximum number of server connections to a backend; 0: what the server allows (pgbalancer only).";
-        notification_loss_policy: NotificationLossPolicy = words("notify", NotificationLossPolicy::WORDS), Reload,
+        notification_loss_policy: NotificationLossPolicy = words("disconnect", NotificationLossPolicy::WORDS), Reload,
             "What a client with LISTEN gets after lost notifications; notify: an empty one (pgbalancer only).";
         min_spare_children: i64 = int(5, 1, INT_MAX), Reload,
             "Minimum number of idle workers in dynamic mode.";
@@ -505,6 +505,8 @@ parameters! {
         disable_load_balance_on_write: DisableLoadBalanceOnWrite =
             words("transaction", DisableLoadBalanceOnWrite::WORDS), Reload,
             "How long reads go to the primary after a write in the same session.";
+        balance_writable_transactions: bool = switch(true).recommended("off"), Reload,
+            "Lets standbys serve reads of transactions that are not READ ONLY (pgbalancer only).";
         dml_adaptive_object_relationship_list: String = checked("", lists::check_relationships), Reload,
             "For dml_adaptive: tables written indirectly, as table:table or function():table.";
         pgpool_quirks: bool = switch(false), Reload,

@@ -1,4 +1,4 @@
-//! Why a statement runs outside of batches, or needs a transaction on a server.
+//! Why a statement runs outside of batches.
 
 use strum::{Display, EnumCount, EnumIter, EnumMessage};
 
@@ -25,7 +25,7 @@ pub enum BatchObstacle {
     TransactionTime,
     #[strum(message = "the session has own state, such as temporary tables, channels or an isolation level")]
     Session,
-    #[strum(message = "the transaction has begun on a server, or has failed")]
+    #[strum(message = "the session is in a transaction")]
     Transaction,
     #[strum(message = "has a portal that may be continued, or no Sync of its own")]
     Protocol,
@@ -40,13 +40,4 @@ impl BatchObstacle {
     pub fn describe(self) -> String {
         format!("{self}: {}", self.get_message().unwrap_or_default())
     }
-}
-
-/// What an obstacle has led to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount)]
-pub enum ObstacleEffect {
-    /// A statement has waited for a connection, and then ran alone.
-    Unbatched,
-    /// A late transaction began on a server.
-    TransactionStart,
 }

@@ -40,6 +40,8 @@ pub enum CountedFailure {
     BlockedStatement,
     /// A client received an error from pgbalancer, and not from a server.
     OwnError,
+    /// A session has lost its empty temporary tables (`drop_empty_temp_tables`).
+    DroppedTempTables,
 }
 
 impl CountedFailure {

@@ -59,7 +59,7 @@ mod workers;
 
 pub use asked_texts::{Asked, AskedTexts};
 pub use auth_throttle::{AuthThrottle, MAX_PENDING_FAILURES, throttled_address};
-pub use batch_obstacle::{BatchObstacle, ObstacleEffect};
+pub use batch_obstacle::BatchObstacle;
 pub use catalog::{CatalogRegion, NameMask, TableId, catalog_place, stable_hash};
 pub use cluster_move::MoveRegion;
 pub use commit_log::{CommitLog, ServerStart, Written};

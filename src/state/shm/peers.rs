@@ -246,7 +246,7 @@ impl PeerRegion {
         self.markers.writes_known_until.set(micros.max(1));
     }
 
-    /// Makes the other members drop all cached results.
+    /// Makes the other members drop all cached results and logins.
     pub fn invalidate_results_elsewhere(&self) {
         self.markers.mark(Change::Commit(0));
     }

@@ -68,6 +68,7 @@ record! {
 region! {
     /// Recent logins. Written by any worker.
     pub struct RecentLogins(_, program: Program) {
+        changes: &'static Word,
         sets: Table<Set> = [SETS],
     }
 }
@@ -95,6 +96,16 @@ impl RecentLogins {
             entry.accepted_at.set(now);
             entry.check.set(now ^ id.0);
         }
+    }
+
+    /// Records a commit after which logins may find other defaults. Must be called before its client gets ReadyForQuery.
+    pub fn note_change(&self) {
+        self.changes.increment();
+    }
+
+    /// Returns the number of such commits. A login that has begun before the last one admits no further client.
+    pub fn changes(&self) -> u64 {
+        self.changes.get()
     }
 
     /// Records that a server has refused the login.

@@ -10,6 +10,9 @@
 //! | If full | a key displaces the one in its cell, and that read returns to the standbys |
 //!
 //! A marked read runs on the primary. That changes no result.
+//!
+//! For each node, it also tells whether the replay waits for a lock (`proxy/session/balanced/blocked_read.rs`). That ends
+//! `BLOCKED_MICROS` after the last answer that has shown it, so a node that cannot be asked gets reads again.
 
 use std::sync::atomic::Ordering::AcqRel;
 
@@ -28,6 +31,12 @@ const END_BITS: u64 = u32::MAX as u64;
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
+/// Covers the time until the next answer, since a blocked node is asked once a second.
+const BLOCKED_MICROS: u64 = 2_500_000;
+
+/// Least time between two questions of all workers to a node that is not known to be blocked.
+const QUESTION_MICROS: u64 = 700_000;
+
 /// What became of a cancelled read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount)]
 pub enum ConflictOutcome {
@@ -41,6 +50,8 @@ region! {
         /// End of the newest mark, in microseconds; 0 if there was none.
         last_end: &'static Word,
         marks: Table<Word> = [CELLS],
+        blocked_until: Table<Word> = [sizes.nodes],
+        next_question: Table<Word> = [sizes.nodes],
         counts: Grid<Word> = [sizes.nodes, ConflictOutcome::COUNT],
     }
 }
@@ -64,6 +75,28 @@ impl RecoveryConflicts {
     pub fn is_marked(&self, key: u64, now: u64) -> bool {
         let cell = self.marks.with(key as usize % CELLS, |cell| cell.get());
         cell & !END_BITS == key & !END_BITS && now / MICROS_PER_SECOND < cell & END_BITS
+    }
+
+    /// Records that the replay of a node waits for a lock.
+    pub fn note_blocked_replay(&self, node: NodeId, now: u64) {
+        self.blocked_until.with(node, |end| end.set(now + BLOCKED_MICROS));
+    }
+
+    /// True if the replay of a node waits for a lock. The clock is read only if it ever did.
+    #[inline]
+    pub fn is_replay_blocked(&self, node: NodeId, now: impl FnOnce() -> u64) -> bool {
+        let end = self.blocked_until.with(node, Word::get);
+        end != 0 && now() < end
+    }
+
+    /// Records that a worker has found no read that the replay of a node blocks.
+    pub fn note_free_reads(&self, node: NodeId, now: u64) {
+        self.next_question.with(node, |next| next.set(now + QUESTION_MICROS));
+    }
+
+    /// True unless a worker has just found that.
+    pub fn may_have_blocked_reads(&self, node: NodeId, now: u64) -> bool {
+        now >= self.next_question.with(node, Word::get)
     }
 
     /// Counts a conflict on a node.

@@ -2,7 +2,7 @@
 
 use strum::{EnumCount, IntoEnumIterator};
 
-use super::batch_obstacle::{BatchObstacle, ObstacleEffect};
+use super::batch_obstacle::BatchObstacle;
 use super::region::{Entries, Table, Word, record, region};
 
 /// Maximum number of routing rules.
@@ -11,7 +11,7 @@ pub const RULES: usize = 72;
 record! {
     /// Counts of one worker.
     struct Counts {
-        obstacles: [[Word; BatchObstacle::COUNT]; ObstacleEffect::COUNT],
+        obstacles: [Word; BatchObstacle::COUNT],
         primary_reads: [Word; RULES],
     }
 }
@@ -35,15 +35,15 @@ impl RoutingStats {
         std::array::from_fn(|rule| self.workers.iter().map(|it| it.primary_reads[rule].get()).sum())
     }
 
-    /// Counts that an obstacle has had this effect. Only for that worker.
-    pub fn count_obstacle(&self, worker: usize, effect: ObstacleEffect, obstacle: BatchObstacle) {
-        self.workers.with(worker, |it| it.obstacles[effect as usize][obstacle as usize].add_unlocked(1));
+    /// Counts a statement that has waited for a connection, and then ran alone. Only for that worker.
+    pub fn count_obstacle(&self, worker: usize, obstacle: BatchObstacle) {
+        self.workers.with(worker, |it| it.obstacles[obstacle as usize].add_unlocked(1));
     }
 
-    /// How often each obstacle has had this effect, over all workers.
-    pub fn obstacle_counts(&self, effect: ObstacleEffect) -> impl Iterator<Item = (BatchObstacle, u64)> {
+    /// How often each obstacle has kept a statement out of a batch, over all workers.
+    pub fn obstacle_counts(&self) -> impl Iterator<Item = (BatchObstacle, u64)> {
         BatchObstacle::iter().map(move |obstacle| {
-            let counts = self.workers.iter().map(|it| it.obstacles[effect as usize][obstacle as usize].get());
+            let counts = self.workers.iter().map(|it| it.obstacles[obstacle as usize].get());
             (obstacle, counts.sum())
         })
     }

@@ -50,14 +50,12 @@ impl Versioned for SessionTables {
 
 region! {
     /// The client sessions. Each is written by its worker.
-    pub struct SessionRegion(sizes, tables: WithFormer<SessionTables>) {
+    pub struct SessionRegion(_, tables: WithFormer<SessionTables>) {
         /// The source of session numbers.
         sessions_begun: &'static Word,
         /// Time of the last mass termination (see `note_mass_termination`), and the next session number at that time.
         terminated_at: &'static Word,
         terminated_below: &'static Word,
-        /// 1 if the last transaction of a session has only read, and `late_transactions` could have saved its connections.
-        only_read: Grid<Word> = [sizes.workers, sizes.slots_per_worker()],
     }
 }
 
@@ -126,18 +124,6 @@ impl SessionRegion {
     #[inline]
     pub fn set_fingerprint(&self, worker: usize, slot: usize, fingerprint: u64) {
         self.own_slots(worker).with(slot, |it| it.fingerprint.set(fingerprint));
-    }
-
-    /// True if a session waits for its client in a transaction that `late_transactions` could keep off the servers.
-    pub fn is_idle_reader(&self, worker: usize, slot: usize) -> bool {
-        self.status(worker, slot) == SessionStatus::IdleInTransaction
-            && self.only_read.of(worker).with(slot, Word::get) == 1
-    }
-
-    /// Records whether the open transaction of a session qualifies for `is_idle_reader`. Only for its worker.
-    #[inline]
-    pub fn set_only_read(&self, worker: usize, slot: usize, has_only_read: bool) {
-        self.only_read.of(worker).with(slot, |word| word.set(u64::from(has_only_read)));
     }
 
     /// Counts the sessions with rows that match.

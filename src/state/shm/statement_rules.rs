@@ -45,8 +45,8 @@ row! {
         pub timeout_ms: u64,
         /// Turns `auto_prepare` off.
         pub prevents_preparation: bool,
-        /// Turns `late_transactions` on.
-        pub begins_late: bool,
+        /// Turns `balance_writable_transactions` on.
+        pub balances_writable_transactions: bool,
         /// The actions are not applied.
         pub only_counts: bool,
         /// Reason, which clients get with the error.

@@ -19,9 +19,11 @@ pub enum Unprepared {
     Session,
     #[strum(message = "a rule with no_prepare, max_concurrent or timeout_ms applies")]
     Rule,
-    #[strum(message = "a kept plan would contain the result of an IMMUTABLE function")]
+    #[strum(
+        message = "a kept plan would contain the result of an IMMUTABLE function, or a function's literal such as 'now'"
+    )]
     Function,
-    #[strum(message = "reads no table, too many tables and partitions, or partitions in a transaction")]
+    #[strum(message = "reads no table, too many tables, or a table with partitions or children")]
     Tables,
     #[strum(
         message = "is too long, is not UTF-8, computes with a parameter, or has escapes, a hint or a literal such as 'now'"
@@ -53,6 +55,12 @@ pub enum Unprepared {
         message = "its connection had other work first, such as a wait for a WAL position, or it was replayed"
     )]
     Connection,
+    #[strum(
+        message = "a bad plan could not be given up in time: it has a limit and runs in a transaction, or its timeout is short"
+    )]
+    Unbounded,
+    #[strum(message = "an extension such as pgaudit or pg_hint_plan records or matches its literals")]
+    Audited,
 }
 
 impl Unprepared {

@@ -1,6 +1,5 @@
-//! Objects and sessions that a statement does not use keep it from no batch and no late transaction.
+//! Objects and sessions that a statement does not use keep it from no batch.
 
-use super::{Application, one_connection};
 use crate::harness::crowd::Crowd;
 use crate::harness::{Client, shared, wait};
 
@@ -18,21 +17,6 @@ fn unused_functions_prevent_no_batch() {
     let mut crowd = Crowd::new("unused_functions", 6);
     crowd.holder.run(&[UNUSED]);
     crowd.warm_up(&|client, _| _ = client.simple(READ));
-}
-
-#[test]
-fn unused_functions_prevent_no_late_transaction() {
-    let application =
-        Application::start(shared(), UNUSED, |conf| one_connection(conf).with_late_transactions());
-    let (mut client, mut direct) = (application.client(), application.direct());
-    let locks = "SELECT count(*) FROM pg_locks JOIN pg_database d ON d.oid = database
-        WHERE datname = current_database() AND relation = 'tenant_1.orders'::regclass";
-    wait::until_true("a late transaction", || {
-        client.run(&["BEGIN", "SELECT o.id FROM tenant_1.orders o WHERE id = 1"]);
-        let is_late = direct.query_value(locks) == "0";
-        client.run(&["COMMIT"]);
-        is_late
-    });
 }
 
 #[test]

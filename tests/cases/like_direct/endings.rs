@@ -10,21 +10,17 @@ const TERMINATE_BUSY: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_st
 #[test]
 fn time_limit_of_the_database_ends_a_leaked_transaction() {
     let limit = "ALTER DATABASE :database SET idle_in_transaction_session_timeout = '1s'";
-    on_both(
-        limit,
-        |conf| reads_on_node_1(conf).with_late_transactions(),
-        |target| {
-            let mut all: [Client; 5] = clients(target);
-            all[0].run(&["SET idle_in_transaction_session_timeout = 0"]);
-            let firsts = [&["TABLE t"][..], &["TABLE t"], &[], &["SELECT 1"], &["INSERT INTO t VALUES (2)"]];
-            for (client, statements) in all.iter_mut().zip(firsts) {
-                client.run(&["BEGIN"]);
-                client.run(statements);
-            }
-            all[1..].iter_mut().for_each(|client| client.assert_ends("25P03"));
-            all[0].run(&["COMMIT"]);
-        },
-    );
+    on_both(limit, reads_on_node_1, |target| {
+        let mut all: [Client; 5] = clients(target);
+        all[0].run(&["SET idle_in_transaction_session_timeout = 0"]);
+        let firsts = [&["TABLE t"][..], &["TABLE t"], &[], &["SELECT 1"], &["INSERT INTO t VALUES (2)"]];
+        for (client, statements) in all.iter_mut().zip(firsts) {
+            client.run(&["BEGIN"]);
+            client.run(statements);
+        }
+        all[1..].iter_mut().for_each(|client| client.assert_ends("25P03"));
+        all[0].run(&["COMMIT"]);
+    });
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A transaction has one `now()`, whatever earlier transactions have done. By default it is not later than the first read.
+//! A transaction has one `now()`, whatever earlier transactions have done. It is not later than the first read.
 
 use super::{clients, on_both, start};
 
@@ -23,10 +23,10 @@ fn after_readers(target: &ConnectTarget, read: impl Fn(&mut Client)) -> [Client;
     [client, other]
 }
 
-/// Runs a case directly, with the default, and with late transactions.
+/// Runs a case directly, with reads on a standby, and with the default.
 fn with_each_value(case: impl Fn(&ConnectTarget)) {
     on_both(SCHEMA, reads_on_node_1, &case);
-    case(&start(SCHEMA, |conf| reads_on_node_1(conf).with_late_transactions()).target());
+    case(&start(SCHEMA, |conf| conf).target());
 }
 
 #[test]

@@ -297,7 +297,7 @@ impl Random {
         }
     }
 
-    /// Returns a single statement, as drivers send it. Most keep a transaction late, or may share a batch.
+    /// Returns a single statement, as drivers send it. Most may share a batch.
     pub(crate) fn plain_step(&mut self, state: char) -> Step {
         if let Some(step) = self.planned.pop().filter(|_| state == 'I') {
             return step;

@@ -2,18 +2,18 @@
 const assert = require('node:assert');
 const { once } = require('node:events');
 
-// Each function starts workers that call `handle` with the data of a job.
+// Each function starts workers that call `handle` with the data of a job, and `fail` with each error.
 const queues = {
-  async 'graphile-worker'(handle) {
+  async 'graphile-worker'(handle, fail = console.error) {
     const { Logger, run } = require('graphile-worker');
-    const logger = new Logger(() => (level, text) => ['error', 'warning'].includes(level) && console.error(text));
+    const logger = new Logger(() => (level, text) => ['error', 'warning'].includes(level) && fail(text));
     const runner = await run({ concurrency: 8, maxPoolSize: 12, logger, taskList: { record: handle } });
     return { add: (data) => runner.addJob('record', data), stop: () => runner.stop() };
   },
-  async 'pg-boss'(handle) {
+  async 'pg-boss'(handle, fail = console.error) {
     const { PgBoss } = require('pg-boss');
     const boss = new PgBoss({ max: 12 });
-    boss.on('error', console.error);
+    boss.on('error', fail);
     await boss.start();
     await boss.createQueue('record', { partition: true });
     const options = { localConcurrency: 8, batchSize: 3, pollingIntervalSeconds: 0.5 };
@@ -38,4 +38,5 @@ async function main() {
   assert.deepEqual(done.sort((one, other) => one - other), numbers);
 }
 
-main();
+if (require.main === module) main();
+module.exports = queues;

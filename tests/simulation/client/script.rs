@@ -201,7 +201,7 @@ impl Script {
         }
     }
 
-    /// Returns a step that needs no transaction on a server (`late_transactions`).
+    /// Returns a step of a transaction that only reads.
     fn inside_reading_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Plan {
         let by_id = ledger.some(&mut self.dice).filter(|_| self.mostly_reads).map(Statement::SelectById);
         let read = by_id.unwrap_or_else(|| self.read_to_prepare(model, ledger));

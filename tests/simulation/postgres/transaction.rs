@@ -410,6 +410,7 @@ impl ServerSession {
             ("search_path", "public"),
             ("role", "none"),
             ("idle_in_transaction_session_timeout", "0"),
+            ("statement_timeout", "0"),
             ("transaction_timeout", "0"),
         ];
         if let Some((_, value)) = defaults.iter().find(|(name, _)| text.strip_prefix("SHOW ") == Some(name)) {

@@ -125,8 +125,7 @@ fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosi
     let live = LiveReports {
         // The report on the nodes has their faults.
         nodes: Vec::new(),
-        // The reports on the pools and on the gain have their advice.
-        pools: Vec::new(),
+        // The report on the gain has its advice.
         gain_warning: None,
         refusal: context.segment.nodes.refusal().map(|row| LiveRefusal {
             reason: row.reason.to_string(),

@@ -444,7 +444,7 @@ impl Balanced {
             && !attempt.is_description
             && attempt.reads.iter().any(|read| read.substitute.is_some())
         {
-            attempt.watch.start(ctx.shared, attempt.reads.len());
+            attempt.watch.start(ctx.shared, attempt.reads.len(), self.time_limit(connection));
         }
         attempt.original.extend_from_slice(original);
         attempt.answers = HeldAnswers::reusing(out);

@@ -25,6 +25,7 @@ use foldhash::fast::FixedState;
 use super::Balanced;
 use super::decode::Decoded;
 use super::held::Form;
+use super::slow_attempt::MIN_LIMIT;
 use crate::base::types::PoolSlot;
 use crate::base::wire::single_execution::SingleExecution;
 use crate::base::wire::{backend, frame, frontend};
@@ -146,6 +147,14 @@ impl Balanced {
         out: &mut Vec<u8>,
     ) -> Result<Substitute, Unprepared> {
         let settings = self.core.settings_id().ok_or(Unprepared::Session)?;
+        // Servers may differ in their libraries and defaults, so the connection decides.
+        let connection = ctx.pool.held(slot);
+        if read.request.is_none() && connection.login.path.login.needs_literals {
+            return Err(Unprepared::Audited);
+        }
+        if self.time_limit(connection) < MIN_LIMIT {
+            return Err(Unprepared::Unbounded);
+        }
         let is_forced = ctx.config.debug_batches;
         let literals = ctx.shared.scratch.messages_mut();
         let form = read.form(&mut ctx.shared.plans, plan, is_forced, literals);
@@ -161,7 +170,6 @@ impl Balanced {
         if !is_forced && preparation.avoids(values) {
             return Err(Unprepared::Slower);
         }
-        let connection = ctx.pool.held(slot);
         let is_new = connection.shared_statements.get(&id).is_none();
         if is_new {
             if form.may_skip_error {
@@ -254,8 +262,11 @@ impl Balanced {
             && self.core.state.transaction().is_none()
             && self.core.requests.is_all_answered()
             && !self.core.must_wait_to_begin(ctx)
+            && self.cached_route(ctx, query).is_none()
         {
-            self.needs_no_transaction(ctx, query, text)?;
+            self.core.state.await_facts(ctx, &self.core.requests, query)?;
+            // Called only to fill the cache of routes; `plan` chooses the node later.
+            self.chooser.route_statement(ctx, &mut self.core, query, text);
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ use super::auto_prepare::{Read, Substitute};
 use super::decode::{Decoded, Protocol};
 use super::held::{Form, HeldRead};
 use super::plan::{Messages, Plan};
+use super::slow_attempt::MIN_LIMIT_IN_BATCH;
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::single_execution::SingleExecution;
@@ -24,17 +25,17 @@ use crate::proxy::session::client::{Ctx, logs_messages};
 use crate::proxy::session::core::requests::StatementKind;
 use crate::proxy::session::core::state::ServerState;
 use crate::proxy::session::node_choice::{obstacle_of_session, obstacle_of_statement};
-use crate::proxy::session::prepared::Prepared;
-use crate::proxy::session::statements::{find_copy, needs_own_plan, put_with_shared_name};
+use crate::proxy::session::prepared::{CUSTOM_PLANS, Prepared};
+use crate::proxy::session::statements::{
+    PlanScope, StatementCopy, find_copy, plan_scope, put_with_shared_name,
+};
 use crate::proxy::session::worker::discard_measurement;
 use crate::routing::route::WriteKind;
 use crate::routing::route::adaptive::RunningStatement;
 use crate::routing::statement::plans::CachedPlan;
 use crate::sql::ParsedQuery;
 use crate::state::config::LogBackendMessages;
-use crate::state::shm::{
-    BatchObstacle, ObstacleEffect, SessionCount, SessionStatus, StatementCount, Unprepared,
-};
+use crate::state::shm::{BatchObstacle, SessionCount, SessionStatus, StatementCount, Unprepared};
 
 /// A statement in a batch.
 pub(crate) struct BatchedStatement {
@@ -96,6 +97,8 @@ pub(crate) struct BatchBuilder {
     out: Vec<u8>,
     /// Place of the last Parse message in `out`.
     last_parse: Range<usize>,
+    /// Number of the reads that use that message.
+    parse_uses: u8,
     /// The statements of the connection were checked against the catalog.
     is_renewed: bool,
 }
@@ -122,7 +125,7 @@ impl Balanced {
             BatchObstacle::NoPartner
         };
         let obstacle = obstacle.unwrap_or(otherwise);
-        ctx.shared.segment.routing.count_obstacle(ctx.shared.worker, ObstacleEffect::Unbatched, obstacle);
+        ctx.shared.segment.routing.count_obstacle(ctx.shared.worker, obstacle);
         if let Some(statement) = ctx.tracked_statement(query, text) {
             statement.slot().add(StatementCount::Obstacle(obstacle), 1);
         }
@@ -250,16 +253,20 @@ impl Balanced {
         execution: &SingleExecution<'_>,
         messages: &[u8],
     ) -> Option<(Form, Option<Substitute>)> {
-        let has_own_plan = needs_own_plan(ctx, &self.core, prepared);
-        if has_own_plan || execution.row_limit > 0 {
-            // Force a new Parse: the unnamed statement gets a generic plan, too, after five Bind messages.
+        let scope = plan_scope(ctx, &self.core, prepared);
+        if scope == PlanScope::Execution || execution.row_limit > 0 {
+            // Force a new Parse.
             batch.last_parse = 0..0;
         }
-        if execution.statement.is_empty() || has_own_plan {
-            return self.add_unnamed(ctx, batch, prepared, execution, messages);
-        }
-        let copy =
-            find_copy(&self.core, ctx.pool.held(batch.pool_slot), prepared, execution.bind_parameters());
+        let connection = ctx.pool.held(batch.pool_slot);
+        let copy = match scope {
+            PlanScope::Shared => find_copy(&self.core, connection, prepared, execution.bind_parameters()),
+            // Without known columns, the answer of another statement cannot be checked.
+            PlanScope::Parse if !execution.statement.is_empty() && prepared.types().is_none() => {
+                StatementCopy::own(connection, prepared)
+            }
+            _ => return self.add_unnamed(ctx, batch, prepared, execution, messages),
+        };
         if !copy.exists() {
             return None;
         }
@@ -304,7 +311,9 @@ impl Balanced {
         query: &ParsedQuery,
         read: Read<'_>,
     ) -> Option<Substitute> {
-        let obstacle = self.obstacle_of_text(ctx, query, read.text);
+        let is_hurried = self.time_limit(ctx.pool.held(batch.pool_slot)) < MIN_LIMIT_IN_BATCH;
+        let obstacle =
+            self.obstacle_of_text(ctx, query, read.text).or(is_hurried.then_some(Unprepared::Unbounded));
         // A batch is one text if its first read is not prepared.
         ctx.client.note_unprepared(obstacle.or(Some(Unprepared::Pipeline)));
         if obstacle.is_some() || batch.is_one_text() {
@@ -370,7 +379,10 @@ impl Balanced {
         self.close_request(&OutstandingRequest::Query);
         self.finish_request(ctx, Some(node), TxStatus::Idle);
         ctx.client.put_back(input, member.length);
-        if member.read.prepared.as_ref().is_some_and(|it| !it.name().is_empty()) {
+        if let Some(prepared) = &member.read.prepared
+            && !prepared.name().is_empty()
+        {
+            prepared.note_execution();
             ctx.client.count(SessionCount::Binds, 1);
         }
         let mut out = std::mem::take(ctx.shared.scratch.messages_mut());
@@ -378,8 +390,7 @@ impl Balanced {
         for part in response {
             out.extend_from_slice(part);
         }
-        // The batch has one ReadyForQuery for all members. Each client gets its own, with the status of its late
-        // transaction, if any.
+        // The batch has one ReadyForQuery for all members. Each client gets its own.
         backend::put_ready(&mut out, self.core.state.status());
         if ctx.config.log_backend_messages != LogBackendMessages::None {
             for (header, _) in frame::messages(&out) {
@@ -482,14 +493,16 @@ impl BatchBuilder {
         frontend::put_execute(&mut self.out, b"");
     }
 
-    /// Adds a Parse of the unnamed statement, unless it repeats the last one.
+    /// Adds a Parse of the unnamed statement, unless it repeats the last one. That one must not reach a generic plan.
     fn add_parse(&mut self, text: &[u8], types: &[u8]) {
         let start = self.out.len();
         frontend::put_parse(&mut self.out, b"", text, types);
-        if self.out.get(self.last_parse.clone()) == self.out.get(start..) {
+        if self.parse_uses < CUSTOM_PLANS && self.out.get(self.last_parse.clone()) == self.out.get(start..) {
+            self.parse_uses += 1;
             self.out.truncate(start);
         } else {
             self.last_parse = start..self.out.len();
+            self.parse_uses = 1;
         }
     }
 
@@ -524,6 +537,7 @@ impl BatchBuilder {
             group: None,
             out: Vec::new(),
             last_parse: 0..0,
+            parse_uses: 0,
             is_renewed: false,
         }
     }

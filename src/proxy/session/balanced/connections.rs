@@ -5,9 +5,11 @@ use crate::base::types::NodeId;
 use crate::base::wire::backend;
 use crate::base::wire::sqlstate::{self, class};
 use crate::proxy::session::client::Ctx;
-use crate::proxy::session::code::{ask_server_later, check_left_state};
+use crate::proxy::session::code::{
+    ask_server_later, check_left_state, has_tables_to_offer, watch_temporary_tables,
+};
 use crate::proxy::session::core::servers::{AttachedServer, LostConnection, is_in_use};
-use crate::proxy::session::failover::{lost_state, on_transaction_lost, prepare_to_leave};
+use crate::proxy::session::failover::{can_repeat, lost_state, on_transaction_lost, prepare_to_leave};
 use crate::proxy::session::halt::{ErrorReply, WaitFor};
 use crate::proxy::session::handler::Handler;
 
@@ -18,6 +20,9 @@ impl Balanced {
         // Before the release, find out whether a function has left session state or sequence values on the connection.
         if self.core.state.check().used().is_some() && !ctx.client.is_closed() {
             check_left_state(ctx, &mut self.core);
+        }
+        if has_tables_to_offer(&self.core) {
+            watch_temporary_tables(ctx, &mut self.core);
         }
         if self.sequences.used().is_some_and(|it| it.is_holding()) {
             self.review_hold(ctx);
@@ -200,19 +205,24 @@ impl Balanced {
         self.failover.forget_read_only_error(&mut self.core.requests, node);
         self.core.state.forget_code_on(node);
 
-        let queries = lost.client_request_count();
+        let is_busy = lost.client_request_count() > 0 || self.core.requests.sync_group_node() == Some(node);
+        let is_repeated = is_busy
+            && link.in_transaction()
+            && lost.is_server_down()
+            && can_repeat(&self.core, link, lost.status());
         self.copies.forget_lost_objects(&mut self.core.state, node, lost.take_outstanding());
         let is_transaction_lost = self.core.state.transaction().is_some_and(|tx| tx.depends_on(node));
-        let is_busy = queries > 0 || self.core.requests.sync_group_node() == Some(node);
         // An aborted transaction cannot be lost again.
         let is_open = is_busy || !(self.core.state.is_aborted() || is_left_behind);
         if is_open
+            && !is_repeated
             && (is_transaction_lost || (link.in_transaction() && self.core.state.failed_on().is_none()))
         {
             on_transaction_lost(ctx, &mut self.core, &self.cache, &lost);
         } else if is_busy {
             self.failover.on_statements_lost(ctx, &mut self.core, &lost, link.was_primary());
-        } else if is_left_behind {
+        }
+        if is_repeated || (is_left_behind && !is_busy) {
             // The transaction has only read on this node and keeps no snapshot there, so it continues without an error.
             let write_node = self.core.state.write_node(ctx);
             if let Some(tx) = self.core.state.transaction_mut() {

@@ -9,7 +9,7 @@ use crate::base::types::NodeId;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::halt::Halt;
-use crate::proxy::session::node_choice::{can_begin_late, prefers_deferred_begin, shares_routes};
+use crate::proxy::session::node_choice::{prefers_deferred_begin, shares_routes};
 use crate::proxy::session::transaction::start_transaction;
 use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, READ_ONLY_SETTING, skip_to_command};
 use crate::state::config::PoolMode;
@@ -92,11 +92,7 @@ impl Balanced {
         // A session cannot change its pool within a transaction, so this is the last chance.
         self.core.join_shared_pool(ctx);
         ctx.count_statement(write_node, query, self.chooser.rule());
-        if can_begin_late(ctx, &self.core, options) {
-            self.core.state.begin_late(options, ctx.shared.now);
-        } else {
-            start_transaction(&mut self.core, ctx.shared.now, None, Some(options));
-        }
+        start_transaction(&mut self.core, ctx.shared.now, None, Some(options));
         self.core.requests.note_local_answer(ctx.shared.now);
         self.limits.start_server_limits(ctx, &self.core.state);
         ctx.update_status(self.core.state.status());

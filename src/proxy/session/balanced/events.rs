@@ -11,7 +11,7 @@ use crate::proxy::session::cache::on_fetched;
 use crate::proxy::session::catalog::CatalogAnswer;
 use crate::proxy::session::channels::{on_listener_unavailable, open_listener};
 use crate::proxy::session::client::{Client, Ctx};
-use crate::proxy::session::code::on_found_state;
+use crate::proxy::session::code::{has_tables_to_offer, on_found_state, watch_temporary_tables};
 use crate::proxy::session::commands::on_command_done;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::servers::LostConnection;
@@ -20,7 +20,7 @@ use crate::proxy::session::handler::{Handler, SessionEvent};
 use crate::proxy::session::limits::{IGNORED_CANCEL, Overdue};
 use crate::proxy::session::listeners::Notification;
 use crate::proxy::session::statements::has_user_type_parameters;
-use crate::proxy::session::transaction::{fail_transaction, roll_back_aborted};
+use crate::proxy::session::transaction::roll_back_aborted;
 use crate::proxy::session::worker::{WorkerState, WorkerTask};
 use crate::routing::route::Question;
 use crate::state::view::ClusterView;
@@ -68,6 +68,8 @@ impl Balanced {
         self.sequences.used().is_some_and(|it| it.is_holding())
             || self.core.requests.described_sync_group().is_some()
             || self.attempt.is_some()
+            || self.overdue_read.is_some()
+            || has_tables_to_offer(&self.core)
             || (self.limits.is_limited()
                 && (self.core.state.status() != TxStatus::Idle
                     || !self.core.requests.is_all_answered()
@@ -121,6 +123,8 @@ impl Balanced {
                 if !ctx.client.is_closed() {
                     self.end_described_sync_group(ctx);
                     self.check_slow_attempt(ctx);
+                    self.check_overdue_read(ctx);
+                    watch_temporary_tables(ctx, &mut self.core);
                 }
             }
             SessionEvent::StillQueued => {
@@ -160,9 +164,6 @@ impl Balanced {
                 // A client that has received an error expects 25P02.
                 let aborted =
                     Aborted::new(code, text.to_owned(), self.core.state.status() == TxStatus::Failed);
-                // A late transaction becomes an ordinary one first, so that both kinds are aborted in the same way.
-                self.track_late_transaction();
-                self.core.state.end_late();
                 self.core.state.abort_transaction(aborted);
                 roll_back_aborted(ctx, &mut self.core);
                 self.core.state.end(false);
@@ -255,11 +256,6 @@ impl Handler for Balanced {
 
     fn on_server_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
         self.chooser.give_up_move();
-        if self.core.state.late().is_some() && self.core.state.transaction().is_some() {
-            // The failed transaction was about to begin there: pgbalancer answers for it instead.
-            fail_transaction(ctx, &mut self.core);
-            return ctx.client.wake();
-        }
         if let Some(error) = self.core.on_connect_failure(ctx, node, failure) {
             self.reject_waiting_message(ctx, error);
         }

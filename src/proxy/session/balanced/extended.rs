@@ -28,8 +28,8 @@ use crate::proxy::session::core::state::Portal;
 use crate::proxy::session::halt::{Halt, Step, WaitFor};
 use crate::proxy::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
 use crate::proxy::session::statements::{
-    Imitation, can_describe_empty, check_statement_name, close_after_use, close_unnamed_statement,
-    describe_entry, is_prepare_outstanding, needs_own_plan, prepare_empty, query_parameter_types,
+    Imitation, PlanScope, can_describe_empty, check_statement_name, close_after_use, close_unnamed_statement,
+    describe_entry, is_prepare_outstanding, plan_scope, prepare_empty, query_parameter_types,
     reject_parameter_count, reject_parsed_parameter_count, reserve_name, send_parse,
 };
 use crate::routing::route::WriteKind;
@@ -234,7 +234,7 @@ impl Balanced {
                 let values = body.get(portal.len() + statement.len() + 2..).unwrap_or_default();
                 shared_id = self.copies.provide_copy(ctx, &self.core, node, prepared, values)?;
             }
-            prepared.note_bind();
+            prepared.note_execution();
             close_after_use(ctx, &self.core, node, prepared);
             self.core.servers.log_sent_message(ctx, node, "Bind: ", prepared.text());
             self.note_bound_setting_names(ctx, prepared.query(), body);
@@ -436,7 +436,7 @@ impl Balanced {
         if ctx.client.plan_of(prepared.query()).is_none_or(|plan| plan.batch_group().is_err()) {
             self.core.requests.note_dependent_statement();
         }
-        if !prepared.name().is_empty() && !needs_own_plan(ctx, &self.core, prepared) {
+        if plan_scope(ctx, &self.core, prepared) == PlanScope::Shared {
             return ctx.client.note_unprepared(None);
         }
         let of_messages = if portal.is_empty() { Unprepared::Pipeline } else { Unprepared::Protocol };

@@ -19,7 +19,7 @@ use crate::proxy::session::core::state::Portal;
 use crate::proxy::session::halt::{Step, WaitFor};
 use crate::proxy::session::prepared::Prepared;
 use crate::proxy::session::statements::{
-    StatementCopy, close_after_use, find_copy, forget_statement, put_with_shared_name, send_copy,
+    PlanScope, StatementCopy, close_after_use, find_copy, forget_statement, put_with_shared_name, send_copy,
 };
 use crate::routing::route::WriteKind;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
@@ -127,10 +127,10 @@ impl Balanced {
         }
         let backend = self.core.servers.connection(ctx.pool, routed.plan.node);
         let values = execution.bind_parameters();
-        let copy = if routed.needs_own_plan {
-            StatementCopy::own(backend, prepared)
-        } else {
+        let copy = if routed.scope == PlanScope::Shared {
             find_copy(&self.core, backend, prepared, values)
+        } else {
+            StatementCopy::own(backend, prepared)
         };
         if copy.exists() {
             return Some(copy);
@@ -164,7 +164,7 @@ impl Balanced {
         if !copy.exists() {
             send_copy(ctx, &self.core, node, prepared, copy.shared_id(), CopyUse::Follows);
         }
-        if routed.needs_own_plan {
+        if routed.scope == PlanScope::Execution {
             close_after_use(ctx, &self.core, node, prepared);
         }
         self.begin_request(ctx, Some(node));
@@ -216,7 +216,7 @@ impl Balanced {
             portal.note_execute(execution.portal, execution.row_limit);
             self.core.state.prepared_mut().bind(execution.portal, portal);
         }
-        prepared.note_bind();
+        prepared.note_execution();
         self.begin_statement(ctx, plan, prepared.query(), prepared.text());
         if logs_messages(&ctx.config) {
             let pid = self.core.servers.connection(ctx.pool, plan.node).pid;

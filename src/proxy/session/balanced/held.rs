@@ -211,7 +211,7 @@ pub(super) enum Form {
     Named,
     /// Extended, with a Parse message.
     Parsed,
-    /// Extended, with the unnamed statement of an earlier request, as lib/pq sends it, or a named one that needs its own plan.
+    /// Extended, with the unnamed statement of an earlier request, as lib/pq sends it, or a named one without a shared plan.
     /// `describes`: it has a Describe message.
     ParsedEarlier {
         describes: bool,

@@ -46,19 +46,13 @@ pub(super) enum LocalAnswer {
 }
 
 impl Balanced {
-    /// Returns the answer to a request, if it needs no server. Otherwise a late transaction may have to start. Safe to repeat.
+    /// Returns the answer to a request, if it needs no server. Safe to repeat.
     #[inline(always)]
     pub(super) fn find_local_answer(
         &mut self,
         ctx: &mut Ctx<'_>,
         request: &Decoded<'_>,
     ) -> Result<Option<LocalAnswer>, Halt> {
-        // This comes first, since any request other than a read starts the real transaction.
-        if self.is_in_late_transaction()
-            && let Some(end) = self.late_request(ctx, Some(request))?
-        {
-            return Ok(Some(end));
-        }
         // Console commands also work in an aborted transaction.
         if let Protocol::Simple(text) = request.protocol
             && let Some(command) = console::parse_console_command(text)
@@ -210,14 +204,11 @@ impl Balanced {
         }
     }
 
-    /// Ends a late or tracked transaction that has reached no server.
+    /// Ends a transaction that has reached no server.
     fn end_unused_transaction(&mut self, ctx: &mut Ctx<'_>, commits: bool) {
-        self.core.state.end_late();
-        if self.core.state.transaction().is_some() {
-            end_transaction(ctx, &mut self.core, None, commits, false);
-            self.core.state.publish_own_changes(ctx, RequestOutcome::Idle, true);
-            self.core.state.close_portals();
-        }
+        end_transaction(ctx, &mut self.core, None, commits, false);
+        self.core.state.publish_own_changes(ctx, RequestOutcome::Idle, true);
+        self.core.state.close_portals();
     }
 
     /// Counts a command for the write node, and lets the session join the pool for its new settings.
@@ -284,9 +275,6 @@ impl Balanced {
                 Imitation::new(ctx, &mut self.core).close(target).send();
                 return Ok(header.length);
             }
-        }
-        if self.is_in_late_transaction() {
-            self.late_request(ctx, None)?;
         }
         if self.core.state.is_aborted() {
             return aborted_message(ctx, &mut self.core, header, input);

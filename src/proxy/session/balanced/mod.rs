@@ -6,6 +6,7 @@
 mod attempt;
 mod auto_prepare;
 mod batch;
+mod blocked_read;
 mod cached;
 mod connections;
 mod console;
@@ -18,7 +19,6 @@ mod extended;
 mod forward;
 mod held;
 mod invariants;
-mod late_transaction;
 mod local;
 mod pipeline;
 mod plan;
@@ -106,6 +106,7 @@ pub(crate) struct Balanced {
     attempt: Option<Box<attempt::Attempt>>,
     new_answer: Option<Box<remembered::NewAnswer>>,
     termination: Option<Box<termination::Termination>>,
+    overdue_read: Option<Box<blocked_read::OverdueRead>>,
 }
 
 impl Balanced {
@@ -354,6 +355,14 @@ impl Balanced {
             // A pipelined request could begin a transaction, which would delay the notifications of the previous request.
             statement_message!() if self.channels.must_notify_first(&self.core.requests) => {
                 Err(WaitFor::Responses.into())
+            }
+            // The error was that of this message, which ends its sync group in place of a Sync.
+            frontend::QUERY | frontend::FUNCTION_CALL
+                if self.core.requests.skip_to_sync() && ctx.client.message().has_failed_group =>
+            {
+                self.core.requests.end_skipping();
+                ctx.send_ready_for_query(self.core.state.status());
+                Ok(ctx.client.skip_or_stream(header, rest, None))
             }
             // After an error, PostgreSQL ignores messages up to Sync. This must precede all arms that answer a message.
             statement_message!() | frontend::FLUSH if self.core.requests.skip_to_sync() => {

@@ -25,7 +25,7 @@ use crate::proxy::session::prepared::Prepared;
 use crate::proxy::session::statements::new_statement;
 use crate::routing::route::WriteKind;
 use crate::routing::statement::plans::CachedPlan;
-use crate::sql::{BeginOptions, has_time_keyword};
+use crate::sql::has_time_keyword;
 use crate::state::shm::Unprepared;
 
 /// Bytes of a pipeline after which an attempt ends. The next reads get their own, a round trip later.
@@ -97,8 +97,7 @@ impl Balanced {
             return true;
         }
         let has_named_portal = state.prepared().portals().names().next().is_some();
-        let has_own_snapshots =
-            requests.sent_statements() == 0 || state.allows_late_transaction(BeginOptions::default());
+        let has_own_snapshots = requests.sent_statements() == 0 || !state.keeps_snapshot();
         !requests.has_dependent_statement() && !has_named_portal && has_own_snapshots
     }
 

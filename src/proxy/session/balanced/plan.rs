@@ -145,7 +145,7 @@ impl Balanced {
             let plan = Plan { node, write, is_plain: cached.is_some() };
             // `route_statement` records the node for other statements; `follow_cached_route` does not.
             if plan.is_plain && self.core.state.transaction().is_some() {
-                self.core.state.note_read_node(query, node);
+                self.core.state.note_read_node(query, node, self.chooser.rule());
             }
             self.check_node(ctx, plan, query)?;
             if self.needs_time_of_primary(ctx) {

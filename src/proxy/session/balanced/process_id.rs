@@ -41,12 +41,6 @@ impl Balanced {
         let pid = bound.or(statement.signaled.pids.first().copied());
         let Some(pid) = pid.filter(|pid| *pid >= FIRST_SESSION_PID) else { return Ok(bound) };
         let terminates = statement.process_call == Some(ProcessCall::Terminate);
-        if self.core.requests.uncommitted_sync_group().is_some() && self.core.state.transaction().is_none() {
-            return Err(Halt::reject(
-                sqlstate::FEATURE_NOT_SUPPORTED,
-                "a session cannot be signaled after other statements of a batch",
-            ));
-        }
         self.drain(ctx)?;
         if self.core.state.status() == TxStatus::Failed {
             return Ok(None);

@@ -15,7 +15,7 @@ use crate::proxy::session::client::Ctx;
 use crate::proxy::session::code::note_code;
 use crate::proxy::session::core::requests::{PendingEffect, Source};
 use crate::proxy::session::core::state::{RequestOutcome, Transaction, changes_session};
-use crate::proxy::session::statements::close_after_use;
+use crate::proxy::session::statements::note_executes;
 use crate::proxy::session::transaction::{apply_request, close_blocking_connections, note_used_cursors};
 use crate::routing::catalog::{Effects, NameMask};
 use crate::routing::route::{ReadAfterWrite, WriteKind};
@@ -151,12 +151,7 @@ impl Balanced {
             note_code(ctx, &mut self.core, node, query, write);
             self.cache.note_custom_settings(ctx, &self.core.state, query);
         }
-        if let Some(Kind::Execute(name)) = query.single().map(|it| &it.kind)
-            && let Some(prepared) =
-                self.core.state.prepared().statements().get(&self.core.state.gucs().encoding().name(name))
-        {
-            close_after_use(ctx, &self.core, node, prepared);
-        }
+        note_executes(ctx, &mut self.core, node, query);
         note_used_cursors(ctx, &mut self.core, node, query);
         let executed = executed.filter(|known| changes_session(known.query()));
         // Other nodes may lack the prepared statement: its own text restores the effect there.
@@ -230,7 +225,7 @@ impl Balanced {
             }
             // Most requests change neither the session state nor the transaction status, and skip `apply_request`.
             let is_unchanged = request.effects().is_empty()
-                && status == self.core.state.server_status()
+                && status == self.core.state.status()
                 && status != TxStatus::Failed
                 && !self.core.state.is_unsettled();
             let has_ended = !is_unchanged && apply_request(ctx, &mut self.core, node, status, &request);
@@ -258,13 +253,8 @@ impl Balanced {
                 // A waiting message may begin a transaction, in which the session cannot change its pool.
                 self.core.join_shared_pool(ctx);
             }
-            // In a late transaction, the server reports Idle after each read, although the client's transaction continues.
-            if let Some(late) = self.core.state.late_mut() {
-                late.note_read(request.is_committed());
-            } else if status == TxStatus::Idle && !has_ended {
+            if status == TxStatus::Idle && !has_ended {
                 ctx.count_transaction(node, request.is_committed());
-            } else if status != TxStatus::Idle {
-                self.show_needless_transaction(ctx);
             }
         }
         if status == TxStatus::Idle {

@@ -27,7 +27,7 @@ use crate::state::shm::ConflictOutcome;
 pub(crate) enum ResponseAction {
     Forward,
     Drop,
-    /// Replace a ReadyForQuery, since the node does not know of the transaction, or that it has failed elsewhere.
+    /// Replace a ReadyForQuery, since the node does not know that the transaction has failed elsewhere.
     ReportStatus,
     /// Send these ParameterStatus messages before a ReadyForQuery.
     AddParameters(Box<[u8]>),
@@ -70,23 +70,14 @@ impl Balanced {
         {
             return false;
         }
-        let status = self.core.state.server_status();
+        let status = self.core.state.status();
         let Some((response, rows)) = take_plain_response(ctx.pool.held(slot), bytes, status) else {
             return false;
         };
         self.core.requests.count_rows(rows);
         // Commits are recorded before the client learns of them, so that its next read finds them (`read_after_write`).
         self.finish_request(ctx, Some(node), status);
-        if self.core.state.late().is_some()
-            && let Some((_, start)) = response.split_last()
-        {
-            // The server has run the read in autocommit, but the client is in a late transaction. So replace the last byte,
-            // which is the status of ReadyForQuery.
-            ctx.forward(start);
-            ctx.forward(&[TxStatus::InTransaction.byte()]);
-        } else {
-            self.cache.forward_to_client(ctx, response);
-        }
+        self.cache.forward_to_client(ctx, response);
         true
     }
 
@@ -354,7 +345,7 @@ impl Balanced {
                 self.finish_request(ctx, Some(node), status);
                 let must_report_failure =
                     status == TxStatus::InTransaction && self.core.state.failed_on().is_some();
-                if must_report_failure || self.core.state.late().is_some() {
+                if must_report_failure {
                     ResponseAction::ReportStatus
                 } else if self.channels.must_hold_ready(&self.core.requests, status) {
                     ResponseAction::HoldReady

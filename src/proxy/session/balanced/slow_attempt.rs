@@ -6,8 +6,11 @@
 //! * In a transaction, the cancel request could hit the RELEASE of the savepoint, and abort the transaction.
 //! * A read that waits for a lock would lose its place in the queue, and `lock_timeout` would begin again. The connection does
 //!   not show such a wait, so the worker asks the server (`worker/lock_waits.rs`). Without an answer, the read is cancelled.
+//!
+//! The attempt must not use up a time limit of the client. So the question begins after an eighth of that limit at the latest, and
+//! gets another eighth.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use super::Balanced;
@@ -15,6 +18,7 @@ use super::attempt::Attempt;
 use crate::auth::pgclient::client::Target;
 use crate::auth::pgclient::locks::LockCheck;
 use crate::base::types::NodeId;
+use crate::proxy::pool::ServerConn;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::worker::{LockState, WorkerState, WorkerTask};
 
@@ -25,7 +29,13 @@ const OVERDUE: Duration = Duration::from_millis(250);
 const MAX_INTERVAL: Duration = Duration::from_secs(8);
 
 /// Interval in which a session looks for the answer.
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Shortest time limit of a client for which the timers of a worker give an attempt up in time.
+pub(super) const MIN_LIMIT: Duration = Duration::from_millis(200);
+
+/// The same for a batch, which is given up after a fixed time.
+pub(super) const MIN_LIMIT_IN_BATCH: Duration = Duration::from_secs(1);
 
 /// Watches the time of an attempt.
 #[derive(Default)]
@@ -33,6 +43,8 @@ pub(super) struct SlowWatch {
     /// When the server is asked next; `None`: never.
     due: Option<Instant>,
     interval: Duration,
+    /// Longest time before a question, and for its answer.
+    patience: Duration,
     has_waited_for_lock: bool,
     has_cancelled: bool,
     /// The next cancel request that begins is pgbalancer's.
@@ -40,8 +52,9 @@ pub(super) struct SlowWatch {
 }
 
 impl SlowWatch {
-    /// Begins to watch an attempt with this many reads.
-    pub(super) fn start(&mut self, shared: &mut WorkerState, reads: usize) {
+    /// Begins to watch an attempt with this many reads. `limit`: see `Balanced::time_limit`.
+    pub(super) fn start(&mut self, shared: &mut WorkerState, reads: usize, limit: Duration) {
+        self.patience = limit / 8;
         self.wait(shared, OVERDUE * reads as u32);
     }
 
@@ -59,7 +72,7 @@ impl SlowWatch {
     }
 
     fn wait(&mut self, shared: &mut WorkerState, interval: Duration) {
-        let due = shared.now + interval;
+        let due = shared.now + interval.min(self.patience);
         self.interval = interval;
         self.due = Some(due);
         shared.limit_schedule.check_at(due);
@@ -67,6 +80,12 @@ impl SlowWatch {
 }
 
 impl Balanced {
+    /// Returns the time after which a statement on this connection fails; `Duration::MAX` without a limit.
+    pub(super) fn time_limit(&self, connection: &ServerConn) -> Duration {
+        let of_server = self.core.state.gucs().statement_timeout(&connection.login.path.login);
+        of_server.shorter(self.limits.query_timeout()).get().unwrap_or(Duration::MAX)
+    }
+
     /// Cancels an attempt that is overdue, unless it waits for a lock.
     pub(super) fn check_slow_attempt(&mut self, ctx: &mut Ctx<'_>) {
         let Some(Attempt { node, slot, watch, .. }) = self.attempt.as_deref_mut() else { return };
@@ -76,13 +95,18 @@ impl Balanced {
             return ctx.shared.limit_schedule.check_at(due.max(now + POLL_INTERVAL));
         }
         let pid = ctx.pool.held(*slot).pid;
-        match ctx.shared.lock_waits.state_of(*node, pid, due, now) {
+        let is_late = now - due >= watch.patience && !watch.has_waited_for_lock;
+        let state = match ctx.shared.lock_waits.state_of(*node, pid, due, now) {
+            LockState::Unasked | LockState::Pending if is_late => LockState::Unknown,
+            state => state,
+        };
+        match state {
             LockState::Unasked => {
                 ask_for_lock_waits(ctx, *node);
                 return ctx.shared.limit_schedule.check_at(now + POLL_INTERVAL);
             }
             LockState::Pending => return ctx.shared.limit_schedule.check_at(now + POLL_INTERVAL),
-            LockState::Waiting => watch.has_waited_for_lock = true,
+            LockState::Waiting(_) => watch.has_waited_for_lock = true,
             LockState::Running | LockState::Unknown => {
                 watch.has_cancelled = true;
                 watch.expects_own_cancel = true;
@@ -99,7 +123,7 @@ impl Balanced {
 }
 
 /// Lets a thread ask the server. The login of the session is the last resort, since it exceeds the limits of its user and database.
-fn ask_for_lock_waits(ctx: &mut Ctx<'_>, node: NodeId) {
+pub(super) fn ask_for_lock_waits(ctx: &mut Ctx<'_>, node: NodeId) {
     let key = ctx.client.key();
     let config = &ctx.config;
     let (user, database, secret) = if config.sr_check_user.is_empty() {
@@ -113,11 +137,10 @@ fn ask_for_lock_waits(ctx: &mut Ctx<'_>, node: NodeId) {
         (&config.sr_check_user, config.sr_check_database.as_str(), secret)
     };
     let backends = config.backends();
-    let check = Arc::new(LockCheck {
+    let check = LockCheck {
         target: backends.iter().find(|it| it.id == node).map(|it| Target::of(it, user, database)),
         secret,
         waiting: OnceLock::new(),
-    });
-    ctx.shared.lock_waits.begin(node, Arc::clone(&check), ctx.shared.now);
-    ctx.shared.tasks.push(WorkerTask::CheckLocks(check));
+    };
+    ctx.shared.check_locks(node, check);
 }

@@ -30,7 +30,7 @@ impl Balanced {
     #[inline]
     pub(super) fn needs_time_of_primary(&self, ctx: &Ctx<'_>) -> bool {
         let state = &self.core.state;
-        state.is_in_writable_transaction(&ctx.routes) && state.server_status() == TxStatus::InTransaction
+        state.is_in_writable_transaction(&ctx.routes) && state.status() == TxStatus::InTransaction
     }
 
     /// Begins a writable transaction on the write node before a standby gets its read. Safe to repeat.

@@ -32,7 +32,7 @@ impl Balanced {
         }
         query.single().filter(|one| one.kind == Kind::Select && one.relations.len() == 1)?;
         let node = self.core.state.write_node(ctx)?;
-        self.core.state.note_read_node(query, node);
+        self.core.state.note_read_node(query, node, 0);
         Some(self.set_sync_group_node(ctx, Some(node)).map(|node| (node, WriteKind::No)))
     }
 }

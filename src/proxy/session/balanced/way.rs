@@ -23,7 +23,7 @@ use super::plan::{Messages, Plan, Planned};
 use crate::base::wire::frame::Header;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::{Halt, Step, WaitFor};
-use crate::proxy::session::statements::needs_own_plan;
+use crate::proxy::session::statements::{PlanScope, plan_scope};
 use crate::routing::route::WriteKind;
 use crate::sql::has_time_keyword;
 use crate::state::shm::Unprepared;
@@ -44,8 +44,8 @@ enum Way {
 #[derive(Clone, Copy)]
 pub(super) struct Routed {
     pub(super) plan: Plan,
-    /// The server must parse the client's prepared statement again for this execution (`statements::own_plans`).
-    pub(super) needs_own_plan: bool,
+    /// Which copy of the client's prepared statement the execution may use.
+    pub(super) scope: PlanScope,
     /// The process that a simple query cancels or terminates.
     pub(super) signaled_pid: Option<i32>,
 }
@@ -101,12 +101,12 @@ impl Balanced {
             }
         };
 
-        let mut routed = Routed { plan, needs_own_plan: false, signaled_pid };
+        let mut routed = Routed { plan, scope: PlanScope::Parse, signaled_pid };
         if let Protocol::Known(execution, prepared) = &request.protocol
             && execution.parse.is_none()
         {
-            routed.needs_own_plan = needs_own_plan(ctx, &self.core, prepared);
-            if !execution.statement.is_empty() && !routed.needs_own_plan {
+            routed.scope = plan_scope(ctx, &self.core, prepared);
+            if routed.scope == PlanScope::Shared {
                 return Ok(Way::Forward(routed, None));
             }
         }
@@ -151,10 +151,9 @@ impl Balanced {
             return Ok(Some(Messages::SingleExecution));
         }
         // Anything else is taken as a unit only in order to prepare it.
-        if !execution.statement.is_empty()
-            || !execution.portal.is_empty()
-            || !self.may_be_prepared(ctx, request)
-        {
+        let is_new = matches!(&request.protocol, Protocol::Known(_, prepared) if prepared.is_new());
+        let is_unprepared = execution.statement.is_empty() || (is_new && is_whole);
+        if !is_unprepared || !execution.portal.is_empty() || !self.may_be_prepared(ctx, request) {
             return Ok(None);
         }
         if is_whole {

@@ -232,7 +232,8 @@ impl ResultCache {
                     settings.extend(format!("\0{name}\0{value}").bytes());
                 }
             }
-            for (name, value) in ctx.client.key().defaults.settings() {
+            let defaults = &ctx.client.key().defaults;
+            for (name, value) in defaults.settings().chain(defaults.trigger_settings()) {
                 settings.extend([b"\0", name.as_bytes(), b"=", value].concat());
             }
         }

@@ -119,6 +119,12 @@ impl Ctx<'_> {
         self.shared.segment.logins.accepted_at(id).is_some_and(|at| at > oldest)
     }
 
+    /// Makes the next client of each user and database cause a real login, in all workers and members.
+    pub(crate) fn outdate_logins(&self) {
+        self.shared.segment.logins.note_change();
+        self.shared.segment.peers.invalidate_results_elsewhere();
+    }
+
     /// Returns the catalog epoch of the session's database.
     pub(crate) fn catalog_epoch(&self) -> u64 {
         self.shared.segment.catalog.epoch(catalog_place(self.client.key().dbname()))

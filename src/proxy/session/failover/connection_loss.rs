@@ -16,9 +16,7 @@ use crate::proxy::session::core::requests::Requests;
 use crate::proxy::session::core::servers::LostConnection;
 use crate::proxy::session::core::state::Aborted;
 use crate::proxy::session::halt::ErrorReply;
-use crate::proxy::session::transaction::{
-    end_aborted, fail_transaction, reject_query, reject_until_sync, roll_back_aborted,
-};
+use crate::proxy::session::transaction::{end_aborted, reject_query, reject_until_sync, roll_back_aborted};
 use crate::sql::{Kind, ParsedQuery, StatementEffect};
 
 impl Failover {
@@ -105,8 +103,6 @@ impl Failover {
 /// Sends the error, unless the client has received one already, and ReadyForQuery.
 fn end_failed_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply, has_error: bool) {
     if has_error {
-        // A late transaction would have learnt of the error with the server's ReadyForQuery.
-        fail_transaction(ctx, core);
         ctx.send_ready_for_query(core.state.status());
     } else {
         reject_query(ctx, core, refusal);

@@ -16,7 +16,9 @@ use replay::Replay;
 
 pub(super) use connection_loss::on_transaction_lost;
 pub(super) use lost_state::lost_state;
-pub(super) use recovery_conflict::{is_recovery_conflict, on_recovery_conflict};
+pub(super) use recovery_conflict::{
+    can_repeat, is_recovery_conflict, leave_blocked_standby, on_recovery_conflict,
+};
 pub(super) use suspect_node::prepare_to_leave;
 
 /// Requests that can be replayed, and what the message at the head of the input waits for.

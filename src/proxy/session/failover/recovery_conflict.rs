@@ -9,12 +9,13 @@
 //! If the client would notice a repeat, it gets the error. The read is then marked, and runs on the primary next time
 //! (`proxy/session/node_choice/conflicting_reads.rs`).
 
-use super::suspect_node::can_continue_without;
+use super::suspect_node::{can_continue_without, prepare_to_leave};
 use crate::base::types::NodeId;
 use crate::base::wire::backend::{ErrorFields, TxStatus};
 use crate::base::wire::sqlstate;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
+use crate::proxy::session::core::servers::AttachedServer;
 use crate::proxy::session::node_choice::{MarkedRead, NodeChooser};
 use crate::routing::route::Mode;
 use crate::state::shm::ConflictOutcome;
@@ -42,21 +43,13 @@ pub(crate) fn on_recovery_conflict(
     chooser: &NodeChooser,
     node: NodeId,
 ) -> ConflictOutcome {
-    let primary = if core.requests.is_all_balanced() { chooser.primary_for_reads(ctx, core) } else { None };
-    let conflicts = ctx.shared.segment.recovery_conflicts;
-    if primary.is_some() && can_repeat(ctx, core, node) {
-        if let Some(link) = core.servers.attached_server(node) {
-            link.leave_transaction(false);
-        }
-        if let Some(tx) = core.state.transaction_mut() {
-            tx.leave_read_node(node, primary);
-        }
-        core.requests.repeat_on_primary();
-        conflicts.count(node, ConflictOutcome::RepeatedOnPrimary);
+    if repeat_on_primary(ctx, core, chooser, node) {
         return ConflictOutcome::RepeatedOnPrimary;
     }
+
+    let conflicts = ctx.shared.segment.recovery_conflicts;
     let failed = failed_reads(ctx, core, node);
-    if primary.is_some() {
+    if primary_for_repeat(ctx, core, chooser).is_some() {
         for read in &failed {
             conflicts.mark(read.key(ctx), ctx.shared.micros());
         }
@@ -68,22 +61,70 @@ pub(crate) fn on_recovery_conflict(
     ConflictOutcome::NotRepeated
 }
 
+/// Prepares to close the connection to a standby on which the replay blocks the session. False: the client would notice that.
+pub(crate) fn leave_blocked_standby(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    chooser: &NodeChooser,
+    node: NodeId,
+) -> bool {
+    let can_leave = if core.requests.is_all_answered() {
+        // Only the copy of a prepared statement waits.
+        !chooser.is_standby_demanded()
+            && chooser.primary_for_reads(ctx, core).is_some()
+            && prepare_to_leave(ctx, core, chooser, node)
+    } else {
+        repeat_on_primary(ctx, core, chooser, node)
+    };
+    if can_leave {
+        core.servers.avoid_node(ctx, node);
+    }
+    can_leave
+}
+
+/// Returns the primary if it may run the unanswered requests.
+fn primary_for_repeat(ctx: &Ctx<'_>, core: &Core, chooser: &NodeChooser) -> Option<NodeId> {
+    if core.requests.is_all_balanced() { chooser.primary_for_reads(ctx, core) } else { None }
+}
+
+/// Lets the requests run on the primary once the connection to `node` is closed. False: that is not possible.
+fn repeat_on_primary(ctx: &mut Ctx<'_>, core: &mut Core, chooser: &NodeChooser, node: NodeId) -> bool {
+    let primary = primary_for_repeat(ctx, core, chooser);
+    if primary.is_none() || !is_answering(ctx, core, node) {
+        return false;
+    }
+    let link = core.servers.link(node);
+    let backend = ctx.pool.held(link.pool_slot());
+    if backend.stream.is_mid_message() || !can_repeat(core, link, backend.tx) {
+        return false;
+    }
+
+    if let Some(link) = core.servers.attached_server(node) {
+        link.leave_transaction(false);
+    }
+    if let Some(tx) = core.state.transaction_mut() {
+        tx.leave_read_node(node, primary);
+    }
+    core.requests.repeat_on_primary();
+    ctx.shared.segment.recovery_conflicts.count(node, ConflictOutcome::RepeatedOnPrimary);
+    true
+}
+
 /// True if the unanswered requests of the session are on this node.
 fn is_answering(ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> bool {
     core.requests.sync_group_node() == Some(node)
         || core.servers.backend(ctx.pool, node).is_some_and(|backend| backend.has_client_request())
 }
 
-/// True if all requests can run again, and the session loses nothing else with its connection to the standby.
-fn can_repeat(ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> bool {
-    if !is_answering(ctx, core, node) || !core.requests.can_replay_all() || core.requests.is_cancelled() {
-        return false;
-    }
-    let link = core.servers.link(node);
-    let backend = ctx.pool.held(link.pool_slot());
+/// True if all requests can run again, and the session loses nothing else with the connection that has them. `status`: the last
+/// one that the standby has reported.
+pub(crate) fn can_repeat(core: &Core, link: &AttachedServer, status: TxStatus) -> bool {
     // If the transaction has begun there with the failed request, the client has seen nothing of its snapshot.
-    let has_used_snapshot = core.has_snapshot_on(Some(node)) && backend.tx != TxStatus::Idle;
-    !has_used_snapshot && can_continue_without(core, link, backend)
+    let has_used_snapshot = core.state.keeps_snapshot() && status != TxStatus::Idle;
+    core.requests.can_replay_all()
+        && !core.requests.is_cancelled()
+        && !has_used_snapshot
+        && can_continue_without(core, link, core.requests.outstanding() > 0)
 }
 
 /// Returns the reads that must run on the primary, so that the client's next try has no conflict.

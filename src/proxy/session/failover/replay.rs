@@ -1,7 +1,7 @@
 //! Replays the requests of a lost node on another node, if that is harmless.
 //!
-//! A request is replayed at most once, and only if it is a read outside of a transaction and the client has
-//! received no row. `first_replayable` in `proxy/session/core/requests/replay_buffer.rs` selects these requests.
+//! A request is replayed at most once, and only if it is a read that needs no snapshot of its transaction, and the client
+//! has received no row. `first_replayable` in `proxy/session/core/requests/replay_buffer.rs` selects these requests.
 //!
 //! Requests that were routed to a standby only read. For requests to the primary the catalog must confirm
 //! that when the statement is routed again (`check_replay`).

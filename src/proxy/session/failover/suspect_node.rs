@@ -4,7 +4,6 @@
 //! requests are replayed, and no state is lost. Otherwise it waits for the node or for its failure.
 
 use crate::base::types::NodeId;
-use crate::proxy::pool::ServerConn;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::core::servers::AttachedServer;
@@ -26,7 +25,8 @@ pub(crate) fn prepare_to_leave(
 
     let may_leave = (count == 0 || core.requests.can_replay_all())
         && !core.has_snapshot_on(Some(node))
-        && can_continue_without(core, link, backend)
+        && !backend.stream.is_mid_message()
+        && can_continue_without(core, link, backend.has_client_request())
         && (!link.was_primary()
             || ctx.client.is_read_only()
             || can_leave_primary(ctx, core, chooser, link, count));
@@ -42,19 +42,20 @@ pub(crate) fn prepare_to_leave(
 }
 
 /// True if the session has no transaction, portal or other state that needs the connection. Snapshots are not checked.
-pub(super) fn can_continue_without(core: &Core, link: &AttachedServer, backend: &ServerConn) -> bool {
+pub(super) fn can_continue_without(core: &Core, link: &AttachedServer, has_request: bool) -> bool {
     let node = Some(link.node());
     let portals = core.state.prepared().portals();
     // A replay binds its portals again, and a simple query drops the unnamed one.
-    let is_replaced =
-        |name: &[u8]| (name.is_empty() && backend.has_client_request()) || core.requests.binds_portal(name);
-    let is_needed = |name: &[u8]| !is_replaced(name) && portals.get(name).is_some_and(|it| it.node() == node);
+    let is_replaced = |name: &[u8]| (name.is_empty() && has_request) || core.requests.binds_portal(name);
+    let is_needed = |name: &[u8]| {
+        !is_replaced(name) && portals.get(name).is_some_and(|it| it.node() == node && !it.is_exhausted())
+    };
     let has_transaction = core.state.transaction().is_some_and(|tx| {
         tx.depends_on(link.node())
             || tx.aborted().is_some()
             || (link.in_transaction() && portals.names().any(is_needed))
     });
-    !has_transaction && link.pin(&core.state).is_none() && !backend.stream.is_mid_message()
+    !has_transaction && link.pin(&core.state).is_none()
 }
 
 /// True if the session waits for the primary although a standby would do, and has no state there.

@@ -151,6 +151,10 @@ impl TimeLimits {
         self.timeouts.query_wait.get()
     }
 
+    pub(crate) fn query_timeout(&self) -> Timeout {
+        self.timeouts.query
+    }
+
     /// Records that the client has sent something.
     pub(crate) fn start_time_limits(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, status: TxStatus) {
         if requests.is_all_answered() && ctx.client.input().is_empty() {
@@ -271,7 +275,6 @@ impl TimeLimits {
         };
         let transaction = match core.state.transaction() {
             Some(tx) => Some(tx.started()),
-            None if let Some(late) = core.state.late() => Some(late.started()),
             None if status != TxStatus::Idle => Some(progress.transaction_start),
             None if core.requests.sync_group_node().is_some() => Some(progress.transaction_start),
             None => statement,

@@ -97,6 +97,9 @@ impl Login {
         let Some(node) = self.first_node(ctx) else { return self.wait_for_first_server(ctx) };
         let known = ctx.pool.known_login(node, ctx.client.key());
         if let Some(login) = &known {
+            if self.return_options(ctx, login) {
+                return;
+            }
             take_defaults(ctx, login);
         }
         ctx.client
@@ -108,7 +111,7 @@ impl Login {
         let last_claim = ctx.shared.segment.logins.last_claim(id);
         let is_recent = ctx.is_recent_login(id)
             && known.as_ref().is_some_and(|it| {
-                ctx.is_recent_login(it.confirmed_by(id))
+                ctx.is_recent_login(it.confirmed_by(id, ctx.shared.segment.logins.changes()))
                     && (!is_unverified || ctx.is_recent_login(it.password_checked_by(id)))
             });
         let must_log_in = !is_recent && ctx.client.login_need() == LoginNeed::None;
@@ -314,6 +317,9 @@ impl Login {
         let login = connection.known_login();
         if connection.login.need == LoginNeed::Only && connection.attempt.is_outdated {
             self.core.servers.release_login_servers(ctx);
+        }
+        if self.return_options(ctx, &login) {
+            return;
         }
         take_defaults(ctx, &login);
         self.continue_startup(ctx, &login);

@@ -29,6 +29,8 @@ pub(super) struct AccessCheck {
     /// The login that is replaced, and the last real one.
     id: LoginId,
     known: KnownLogin,
+    /// `RecentLogins::changes` before the query.
+    changes: u64,
 }
 
 impl Login {
@@ -59,7 +61,8 @@ impl Login {
             Arc::new(UserLookup::new(subject, Source { node, is_primary: true }, ctx.shared.micros()));
         ctx.shared.tasks.push(WorkerTask::RunAuthQuery(Arc::clone(&lookup)));
         self.has_checked_access = true;
-        self.phase = LoginPhase::AwaitingAccessCheck(Box::new(AccessCheck { lookup, id, known }));
+        let changes = ctx.shared.segment.logins.changes();
+        self.phase = LoginPhase::AwaitingAccessCheck(Box::new(AccessCheck { lookup, id, known, changes }));
         ctx.client.begin_wait(WaitFor::UserLookup);
         true
     }
@@ -109,8 +112,8 @@ impl Login {
                 Closed::Database => format!("too many connections for database \"{}\"", key.dbname()),
             };
             ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, &text);
-        } else if has_password == Some(true) && check.known.agrees_with(access) {
-            for id in [check.known.confirmed_by(check.id), check.id] {
+        } else if has_password == Some(true) && check.known.agrees_with(access, check.changes) {
+            for id in [check.known.confirmed_by(check.id, check.changes), check.id] {
                 ctx.shared.segment.logins.record_accepted(id, ctx.shared.micros());
             }
         }

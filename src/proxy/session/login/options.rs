@@ -5,8 +5,8 @@
 
 use std::rc::Rc;
 
-use super::Login;
-use crate::proxy::pool::{Key, ServerParameters};
+use super::{Login, LoginPhase};
+use crate::proxy::pool::{Key, KnownLogin, LoginNeed, ServerParameters};
 use crate::proxy::session::client::Ctx;
 use crate::routing::catalog::scope::{LoginDefaults, SessionPath};
 use crate::routing::route::Mode;
@@ -29,11 +29,12 @@ impl Login {
     /// for an ordinary user, so that the options need no privilege that SET ROLE would take away.
     pub(super) fn move_options(&mut self, ctx: &mut Ctx<'_>, is_accepted: bool) {
         let key = ctx.client.key();
-        // `database_connect_query` must override the options.
+        // `database_connect_query` and login triggers must override the options.
         if !ctx.config.shares_connections()
             || ctx.routes.mode == Mode::Raw
             || key.is_replication()
             || key.connect_query().is_some()
+            || key.defaults.has_login_trigger()
         {
             return;
         }
@@ -60,6 +61,24 @@ impl Login {
                 self.core.servers.discard(ctx, link.node());
             }
         }
+    }
+
+    /// Returns the moved options to the key if a login trigger must see them. Returns true if the login begins again.
+    pub(super) fn return_options(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) -> bool {
+        if self.startup_settings.is_empty()
+            || !login.defaults.has_login_trigger()
+            || !matches!(self.phase, LoginPhase::AwaitingServer { .. })
+        {
+            return false;
+        }
+        self.core.servers.release_login_servers(ctx);
+        let mut key = Key::clone(ctx.client.key());
+        key.options.append(&mut self.startup_settings);
+        key.options.sort();
+        ctx.client.set_key(ctx.pool.known.keys.share(Rc::new(key)));
+        ctx.client.require_login(LoginNeed::None);
+        ctx.client.wake();
+        true
     }
 
     /// Returns the defaults of a login together with the startup settings, and adds these to the reported parameters.
@@ -114,10 +133,42 @@ fn expand(options: &Options) -> Option<Options> {
     Some(settings.into_iter().collect())
 }
 
-/// True if the client asks for an encoding.
-pub(super) fn has_encoding(options: &Options) -> bool {
+/// Adds a default of the database, as far as the client has no own value.
+pub(super) fn add_default(options: &mut Options, name: &str, default: &str) {
+    if !has_setting(options, name) {
+        options.push((name.to_owned(), default.to_owned()));
+    } else if name == "datestyle"
+        && let Some((_, own)) = expand(options).into_iter().flatten().find(|(it, _)| it == name)
+    {
+        options.retain(|(it, _)| !it.eq_ignore_ascii_case(name));
+        options.push((name.to_owned(), complete_date_style(own, default)));
+    }
+}
+
+/// `DateStyle` has a format and an order. Takes the part that `own` lacks from `default`: JDBC sends only `ISO`.
+fn complete_date_style(mut own: String, default: &str) -> String {
+    let parts = |value: &str| {
+        let value = value.to_ascii_lowercase();
+        let find = |words: &[&'static str]| words.iter().copied().find(|word| value.contains(word));
+        let format = find(&["iso", "sql", "postgres", "german"]);
+        let order = find(&["ymd", "dmy", "mdy", "noneuro", "euro", "us"]);
+        [format, order.or((format == Some("german")).then_some("dmy"))]
+    };
+    for pair in parts(&own).into_iter().zip(parts(default)) {
+        if let (None, Some(part)) = pair {
+            own = if own.trim().is_empty() { part.to_owned() } else { format!("{own}, {part}") };
+        }
+    }
+    own
+}
+
+/// True if the client asks for a value of this setting, whose name is in lower case.
+fn has_setting(options: &Options, setting: &str) -> bool {
     let mut texts = options.iter().map(|(name, value)| if name == "options" { value } else { name });
-    texts.any(|text| text.to_ascii_lowercase().replace('-', "_").contains("client_encoding"))
+    texts.any(|text| {
+        let text = text.to_ascii_lowercase().replace("--", " ").replace("-c", " ").replace('-', "_");
+        text.split(|it: char| it == '=' || it.is_ascii_whitespace()).any(|word| word == setting)
+    })
 }
 
 /// Splits a line at white space. A backslash escapes the next character.
@@ -143,12 +194,16 @@ fn is_schema(item: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"')
 }
 
-/// True if the startup options or `database_connect_query` may set `synchronous_commit`.
+/// True if the startup options, `database_connect_query` or a login trigger may set `synchronous_commit`.
 pub(super) fn may_change_commits(key: &Key) -> bool {
     // A hyphen may follow in place of the underscore.
     const WORD: &[u8] = b"synchronous";
-    let mut texts =
-        key.options.iter().flat_map(|(name, value)| [&**name, &**value]).chain(key.connect_query());
+    let mut texts = key
+        .options
+        .iter()
+        .flat_map(|(name, value)| [&**name, &**value])
+        .chain(key.connect_query())
+        .chain(key.defaults.trigger_settings().map(|(name, _)| name));
     texts.any(|text| text.as_bytes().windows(WORD.len()).any(|part| part.eq_ignore_ascii_case(WORD)))
 }
 

@@ -186,10 +186,8 @@ impl Login {
             options.retain(|(name, _)| !name.eq_ignore_ascii_case(READ_ONLY_SETTING));
             options.push((READ_ONLY_SETTING.to_owned(), "on".to_owned()));
         }
-        if let Some(encoding) = ctx.config.default_client_encoding()
-            && !super::options::has_encoding(&options)
-        {
-            options.push(("client_encoding".to_owned(), encoding.to_owned()));
+        for (name, value) in ctx.config.default_options() {
+            super::options::add_default(&mut options, name, value);
         }
         options.sort();
         let key = Rc::new(Key {

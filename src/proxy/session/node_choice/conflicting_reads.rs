@@ -12,7 +12,7 @@ use crate::admin::RuleRoute;
 use crate::base::types::NodeId;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
-use crate::routing::route;
+use crate::routing::route::{self, NodeView, Reason};
 
 /// A read, as its mark identifies it.
 #[derive(Clone, Copy, Hash)]
@@ -49,6 +49,41 @@ impl NodeChooser {
         if is_allowed { Some(primary) } else { None }
     }
 
+    /// Returns another node for a read while the replay of `node` waits for a lock, if the read may use one.
+    #[inline(always)]
+    pub(super) fn avoid_blocked_replay(&mut self, ctx: &Ctx<'_>, core: &Core, node: NodeId) -> NodeId {
+        if !is_replay_blocked(ctx, node) {
+            return node;
+        }
+        let Some(other) = self.find_unblocked_node(ctx, core, node) else { return node };
+        self.rule = Reason::RecoveryConflict.rule_number();
+        other
+    }
+
+    #[cold]
+    fn find_unblocked_node(&self, ctx: &Ctx<'_>, core: &Core, blocked: NodeId) -> Option<NodeId> {
+        if core.requests.sync_group_node().is_some() || core.has_snapshot_on(Some(blocked)) {
+            return None;
+        }
+        let primary = if self.is_standby_demanded() { None } else { self.primary_for_reads(ctx, core) };
+        if core.state.transaction_read_node(&ctx.routes).is_some() {
+            // Another standby may lack what the transaction has read.
+            return primary;
+        }
+
+        let preference = self.redirect_preference.as_deref().copied();
+        let is_allowed = |node: &NodeView| {
+            Some(node.id) != ctx.shared.cluster.primary
+                && !is_replay_blocked(ctx, node.id)
+                && core.servers.is_node_responsive(ctx, node.id)
+                && route::may_keep_balance_node(&ctx.view, &ctx.routes, preference, node.id)
+        };
+        let nodes: Vec<_> =
+            route::candidates(&ctx.view, &ctx.routes, &is_allowed).map(|it| it.node).chain(primary).collect();
+        // A retry after a wait must get the same node.
+        nodes.get((ctx.client.number() as usize).checked_rem(nodes.len())?).copied()
+    }
+
     /// Returns the primary if the load-balanced read with this fingerprint must avoid the standbys.
     #[inline(always)]
     pub(super) fn node_after_conflict(&self, ctx: &Ctx<'_>, core: &Core, fingerprint: u64) -> Option<NodeId> {
@@ -69,4 +104,9 @@ impl NodeChooser {
                 && conflicts.is_marked(read.key(ctx), ctx.shared.micros()));
         if avoids_standbys && !self.is_standby_demanded() { self.primary_for_reads(ctx, core) } else { None }
     }
+}
+
+#[inline(always)]
+fn is_replay_blocked(ctx: &Ctx<'_>, node: NodeId) -> bool {
+    ctx.shared.segment.recovery_conflicts.is_replay_blocked(node, || ctx.shared.micros())
 }

@@ -1,9 +1,7 @@
 //! `PGPOOL EXPLAIN ROUTE`.
 
 use super::placement::apply_rule;
-use super::{
-    NodeChooser, can_begin_late, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement,
-};
+use super::{NodeChooser, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement};
 use crate::admin::console::{self, ConsoleResult};
 use crate::admin::{self, NodeScore};
 use crate::base::types::NodeId;
@@ -13,7 +11,6 @@ use crate::proxy::session::core::state::describe_left_state;
 use crate::proxy::session::halt::Halt;
 use crate::routing::route::adaptive::StatementClass;
 use crate::routing::route::{self, NodeView, Reason, Target};
-use crate::sql::BeginOptions;
 use crate::state::shm::{BatchObstacle, Unprepared};
 
 impl NodeChooser {
@@ -42,7 +39,9 @@ impl NodeChooser {
             Target::Standby => self.standby_node(ctx, core, class),
             Target::Primary | Target::AllSessionNodes => write_node,
         };
-        for reason in [Reason::OperatorRoute, Reason::RecoveryConflict] {
+        for reason in
+            [Reason::OperatorRoute, Reason::WritableTransaction, Reason::CopyTo, Reason::RecoveryConflict]
+        {
             if self.rule == reason.rule_number() {
                 explanation.route.reason = reason;
             }
@@ -52,20 +51,12 @@ impl NodeChooser {
         let candidates = explanation.candidates.iter().copied().map(number).collect::<Vec<_>>().join(", ");
         let obstacle = obstacle_of_statement(ctx, core, &query, text);
         let no_batch = obstacle_of_session(ctx, &core.state).or(obstacle);
-        let starts = if !(ctx.routes.defers_begin && core.state.wants_late_transactions(ctx)) {
-            Some(BatchObstacle::Configuration)
-        } else if !can_begin_late(ctx, core, BeginOptions::default()) {
-            Some(BatchObstacle::Session)
-        } else {
-            obstacle.filter(|it| {
-                *it != BatchObstacle::NoTable || !core.state.plan(ctx, &query).effects.is_constant()
-            })
-        };
         let plan = core.state.plan(ctx, &query);
         let unprepared = match obstacle_of_preparation(ctx, core, &plan, (&query, text)) {
             reason @ Some(Unprepared::Configuration | Unprepared::Statement | Unprepared::Session) => reason,
             // An execution finds this out only when it builds the prepared form.
             _ if plan.effects.may_skip_error(&String::from_utf8_lossy(text), &[]) => Some(Unprepared::Text),
+            _ if core.state.gucs().needs_literals() && !text.contains(&b'$') => Some(Unprepared::Audited),
             reason => reason,
         };
         let row = vec![
@@ -82,7 +73,6 @@ impl NodeChooser {
             describe_left_state(&query, &plan.effects),
             core.pin_cause(ctx).and_then(|(cause, detail)| cause.describe(&detail)).unwrap_or_default(),
             no_batch.map(BatchObstacle::describe).unwrap_or_default(),
-            starts.map(BatchObstacle::describe).unwrap_or_default(),
             unprepared.map(Unprepared::describe).unwrap_or_default(),
         ];
         Ok(ConsoleResult::Table { columns: console::explain_columns(), rows: vec![row] })

@@ -18,6 +18,7 @@ mod monotonic_reads;
 mod obstacles;
 mod placement;
 mod positions;
+mod primary_by_default;
 mod strict_reads;
 
 use std::time::Duration;
@@ -42,8 +43,7 @@ pub(super) use cached_plan::{cached_route, shares_routes};
 pub(super) use conflicting_reads::MarkedRead;
 pub(super) use lsn_wait::is_failed_wait;
 pub(super) use obstacles::{
-    can_begin_late, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement,
-    prefers_deferred_begin,
+    obstacle_of_preparation, obstacle_of_session, obstacle_of_statement, prefers_deferred_begin,
 };
 pub(super) use placement::{Placement, apply_rule};
 pub(super) use strict_reads::is_strict_read;

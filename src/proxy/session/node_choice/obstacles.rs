@@ -1,4 +1,4 @@
-//! What keeps a statement out of batches and late transactions, or from being prepared.
+//! What keeps a statement out of batches, or from being prepared.
 
 use super::cached_plan::{has_plain_code, shares_routes};
 use super::placement::apply_rule;
@@ -8,10 +8,10 @@ use crate::proxy::session::core::state::ServerState;
 use crate::routing::catalog::row_choice::RowChoice;
 use crate::routing::route::{self, OnWrite};
 use crate::routing::statement::plans::CachedPlan;
-use crate::sql::{BeginOptions, ParsedQuery, skips_rows};
+use crate::sql::{ParsedQuery, skips_rows};
 use crate::state::shm::{BatchObstacle, Unprepared};
 
-/// Relations and partitions above which a read is not prepared. A generic plan locks all partitions, not only the needed ones.
+/// Relations above which a read is not prepared.
 const MAX_PREPARED_RELATIONS: usize = 64;
 
 /// Bytes above which a text is not prepared. Longer ones are mostly lists of values, whose length rarely repeats.
@@ -50,15 +50,6 @@ pub(crate) fn obstacle_of_statement(
     group.err().or_else(|| (!has_plain_code(ctx, query, &plan.effects)).then_some(BatchObstacle::Function))
 }
 
-/// True if a transaction with these options begins late.
-pub(crate) fn can_begin_late(ctx: &mut Ctx<'_>, core: &Core, options: BeginOptions) -> bool {
-    core.state.wants_late_transactions(ctx)
-        && prefers_deferred_begin(ctx, core)
-        && core.state.allows_late_transaction(options)
-        && shares_routes(ctx, &core.state)
-        && !core.has_pinned_connection()
-}
-
 /// True if a BEGIN should take no connection. A pinned one could deliver notifications within the transaction.
 pub(crate) fn prefers_deferred_begin(ctx: &Ctx<'_>, core: &Core) -> bool {
     ctx.routes.defers_begin
@@ -92,14 +83,10 @@ pub(crate) fn obstacle_of_preparation(
     if state.rules(ctx, query, text).prevents_preparation() {
         return Some(Unprepared::Rule);
     }
-    if effects.has_immutable_code {
+    if effects.has_immutable_code || effects.has_unstable_literal {
         return Some(Unprepared::Function);
     }
-    if !(1..=MAX_PREPARED_RELATIONS).contains(&(effects.relations.len() + effects.descendants)) {
-        return Some(Unprepared::Tables);
-    }
-    // Partitions are attached and detached beside readers. A kept plan learns of that only when it takes a new lock.
-    if effects.descendants > 0 && state.transaction().is_some() {
+    if !(1..=MAX_PREPARED_RELATIONS).contains(&effects.relations.len()) {
         return Some(Unprepared::Tables);
     }
     if text.len() > MAX_PREPARED_TEXT {
@@ -120,8 +107,16 @@ pub(crate) fn obstacle_of_preparation(
     if effects.row_choice == RowChoice::AtLimit && skips_rows(query, text) {
         return Some(Unprepared::Ties);
     }
+    // A generic plan locks all partitions, so the maintenance of any of them would block the read.
+    if effects.has_descendants {
+        return Some(Unprepared::Tables);
+    }
     if plan.preparation.borrow().has_reached_limit {
         return Some(Unprepared::Limit);
+    }
+    // For a rare value, a generic plan may scan a whole index. In a transaction, nothing can cancel that attempt.
+    if effects.may_stop_early && state.transaction().is_some() {
+        return Some(Unprepared::Unbounded);
     }
     let obstacle = plan.preparation.borrow().obstacle()?;
     if ctx.config.debug_batches { None } else { Some(obstacle) }

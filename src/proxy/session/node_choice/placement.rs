@@ -50,7 +50,7 @@ impl NodeChooser {
         let replaced = core.state.replace_executes(&core.requests, query);
         let placement = self.place_statement(ctx, core, replaced.as_deref().unwrap_or(query), text);
         if let Placement::Node { node, .. } = placement {
-            core.state.note_read_node(query, node);
+            core.state.note_read_node(query, node, self.rule);
             core.state.note_snapshot_export(query, text);
         }
         placement
@@ -179,6 +179,11 @@ impl NodeChooser {
     /// position.
     fn place_empty_query(&mut self, ctx: &mut Ctx<'_>, core: &Core) -> Placement {
         let write_node = core.state.write_node(ctx);
+        if let Some(node) = write_node
+            && self.keeps_transaction_on_primary(ctx, core)
+        {
+            return Placement::Node { node, write: WriteKind::No };
+        }
         let attached = core.servers.links().iter().map(|link| link.node());
         let attached = attached
             .filter(|node| core.servers.is_node_responsive(ctx, *node))

@@ -130,6 +130,9 @@ impl NodeChooser {
             self.rule = Reason::RecoveryConflict.rule_number();
             return Ok(Some(primary));
         }
+        if self.keep_on_primary(ctx, core, query) {
+            return Ok(core.state.write_node(ctx));
+        }
         let class = ctx.shared.class(query, text);
         let write_node = core.state.write_node(ctx);
         let mut node =
@@ -140,7 +143,7 @@ impl NodeChooser {
         // A transaction that has a snapshot on the node must stay there, and would not see newer commits anyway.
         if (ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic) || core.has_snapshot_on(node)
         {
-            return Ok(node);
+            return Ok(node.map(|node| self.avoid_blocked_replay(ctx, core, node)));
         }
         self.end_reads(ctx, &core.requests);
         // A strict read that arrives after the end of all earlier reads sees their data without a further check.
@@ -152,6 +155,7 @@ impl NodeChooser {
         {
             node = node.map(|drawn| self.move_or_stay(ctx, core, drawn)).transpose()?;
         }
+        node = node.map(|node| self.avoid_blocked_replay(ctx, core, node));
         let Some(standby) = node else { return Ok(None) };
         if node == write_node {
             return Ok(node);
@@ -333,7 +337,7 @@ impl NodeChooser {
         table_slots: &[u64],
         class: StatementClass,
     ) -> Option<Question> {
-        if self.positions.is_done {
+        if self.positions.is_done || self.keeps_transaction_on_primary(ctx, core) {
             return None;
         }
         let primary = ctx.view.primary?;

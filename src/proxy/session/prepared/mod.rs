@@ -22,6 +22,9 @@ pub(crate) const REJECTED_ID: u64 = 0;
 /// Hash of the columns of a statement that returns no rows.
 pub(crate) const NO_COLUMNS: u64 = 0;
 
+/// Number of executions of a new statement that PostgreSQL plans for their values.
+pub(crate) const CUSTOM_PLANS: u8 = 5;
+
 /// A prepared statement, from a Parse message or PREPARE.
 #[derive(Clone)]
 pub(crate) struct Prepared {
@@ -40,7 +43,8 @@ pub(crate) struct Prepared {
     types: Option<KnownTypes>,
     /// Key among the known answers, if the types are from there. A server must then confirm them for each copy.
     description_key: Option<u64>,
-    is_bound: Cell<bool>,
+    /// How often the client has executed it since its Parse or PREPARE, up to 255.
+    executions: Cell<u8>,
     /// Settings with which its literals are read; `None` if it has none.
     literal_settings: Option<LiteralSettings>,
     /// The console command that it stands for. For SQL commands such as DEALLOCATE, a node gets an empty statement.
@@ -177,7 +181,7 @@ impl Prepared {
             source,
             types: None,
             description_key: None,
-            is_bound: Cell::new(false),
+            executions: Cell::new(0),
             literal_settings,
             console: None,
         }
@@ -188,24 +192,47 @@ impl Prepared {
         Prepared { _charge, text: text.into(), console: Some(Rc::new(command)), ..self }
     }
 
-    /// Returns the statement with the types that the client knows now. Other sessions give it the same id.
+    /// Returns the statement with the types that the client knows now. Other sessions give it the same id, unless it is a
+    /// named read: their copies may have a generic plan already (`statements::own_plans`).
     pub(crate) fn with_types(&self, types: KnownTypes) -> Prepared {
         let parse = self.message().and_then(|message| frontend::parse(frame::body(message)).ok());
         let is_known = !self.name.is_empty() && (types.parameters.is_some() || !self.text.contains(&b'$'));
-        // A literal such as 'today' keeps the time of its Parse, and a shared copy outlives its session.
-        let may_keep_time = || may_have_literals(&self.text) && has_time_keyword(&self.text);
+        let origin = if self.is_read() { self.plain_id } else { self.meaning };
         let content = match parse {
-            Some(parse) if is_known && !may_keep_time() => {
+            Some(parse) if is_known && !self.may_keep_time() => {
                 Some((parse.text, parse.types_raw, &self.literal_settings, types.parameters(), types.result))
             }
             _ => None,
         };
         Prepared {
             content_id: content.map(|content| secret_hash(&content).max(1)),
-            id: secret_hash(&(self.meaning, types.parameters(), types.result)).max(1),
+            id: types.id_with(origin),
             types: Some(types),
             ..self.clone()
         }
+    }
+
+    /// Returns the statement with the id that other sessions give it, too; `None` if it has that id, or cannot get it.
+    pub(crate) fn with_common_id(&self) -> Option<Prepared> {
+        let id = self.types()?.id_with(self.meaning);
+        (id != self.id && !self.may_keep_time()).then(|| Prepared { id, ..self.clone() })
+    }
+
+    /// True if it may have a literal such as `'today'`, which keeps the time of its Parse. A shared copy would be older.
+    fn may_keep_time(&self) -> bool {
+        may_have_literals(&self.text) && has_time_keyword(&self.text)
+    }
+
+    /// True for a SELECT whose text neither changes nor locks rows.
+    #[inline]
+    pub(crate) fn is_read(&self) -> bool {
+        self.query.single().is_some_and(|it| it.kind == Kind::Select && !it.modifies && !it.row_locks)
+    }
+
+    /// True if a direct connection would certainly plan the next execution for its values.
+    #[inline]
+    pub(crate) fn is_new(&self) -> bool {
+        self.executions.get() < CUSTOM_PLANS
     }
 
     pub(crate) fn content_id(&self) -> Option<u64> {
@@ -221,15 +248,15 @@ impl Prepared {
         self.description_key
     }
 
-    /// Records that the client has sent a Bind for it.
+    /// Records that the client has sent a Bind or an EXECUTE for it.
     #[inline(always)]
-    pub(crate) fn note_bind(&self) {
-        self.is_bound.set(true);
+    pub(crate) fn note_execution(&self) {
+        self.executions.set(self.executions.get().saturating_add(1));
     }
 
     /// True if the client has received remembered types for this text, and has not used them yet.
     pub(crate) fn has_unused_description(&self, text: &[u8]) -> bool {
-        self.description_key.is_some() && !self.is_bound.get() && *self.text == *text
+        self.description_key.is_some() && self.executions.get() == 0 && *self.text == *text
     }
 
     /// Returns its Parse if the types are remembered ones, which a server must infer again.
@@ -265,6 +292,11 @@ impl Prepared {
 }
 
 impl KnownTypes {
+    /// Returns the id of a statement with these types.
+    fn id_with(&self, origin: u64) -> u64 {
+        secret_hash(&(origin, self.parameters(), self.result)).max(1)
+    }
+
     /// Returns the hash of names and types of the columns.
     pub(crate) fn result(&self) -> u64 {
         self.result

@@ -386,6 +386,9 @@ impl Replicated {
             }
         }
         for query in executed.iter().map(|statement| &statement.query) {
+            if query.may_change_logins() {
+                self.core.state.note_login_change();
+            }
             // They may run DDL that their words do not show.
             if query.statements.iter().any(|it| matches!(it.kind, Kind::Do | Kind::Call)) {
                 self.core.state.note_ddl(NameMask::ALL);

@@ -32,6 +32,14 @@ impl<'a, 'c> Imitation<'a, 'c> {
     /// and portal.
     pub(crate) fn query(&mut self, tag: &str, reports: &[u8]) {
         self.drop_statement(b"");
+        if let Some(node) = self.core.state.prepared().portals().get(b"").and_then(Portal::node)
+            && self.core.servers.is_attached_to(node)
+        {
+            // The portal keeps its snapshot, for which CREATE INDEX CONCURRENTLY would wait.
+            self.core
+                .servers
+                .send_own(self.ctx, node, |backend, out| backend.put_hidden_portal_close(out, b""));
+        }
         self.core.state.drop_unnamed_portal();
         backend::put_command_complete(&mut self.out, tag);
         self.add(reports);

@@ -37,7 +37,7 @@ pub(super) use messages::{
     can_describe_empty, close_unnamed_statement, prepare_empty, reject_parameter_count,
     reject_parsed_parameter_count, reserve_name, send_parse,
 };
-pub(super) use own_plans::{close_after_use, needs_own_plan};
+pub(super) use own_plans::{PlanScope, close_after_use, note_executes, plan_scope};
 pub(super) use shared::{
     StatementCopy, check_statement_name, find_copy, put_copy, put_with_shared_name, send_copy,
 };

@@ -1,55 +1,107 @@
-//! Keeps a client's statement from getting a generic plan if its rows depend on the plan (`catalog::row_choice`).
+//! Decides which executions of a client's statement may use the same plan.
 //!
-//! A server may turn to a generic plan at the sixth execution of a statement. On shared connections, that count depends on other
-//! sessions and on the connection, so the pages of one list would get different plans. Therefore each copy runs only once.
+//! A server may turn to a generic plan at the sixth execution of a statement. A shared copy has counted the executions of other
+//! sessions, too. PDO prepares, executes once and closes, and so never gets a generic plan on a direct connection.
 //!
-//! So does a copy with literals if the session has changed a setting such as `TimeZone` since its Parse. After an ANALYZE or
-//! `DISCARD PLANS`, the server would read the literals with the new setting, and other sessions would use that copy.
+//! | Statement | [`PlanScope`] | Otherwise |
+//! |---|---|---|
+//! | its rows depend on the plan (`catalog::row_choice`) | `Execution` | the pages of one list would get different plans |
+//! | it has literals, and a setting such as `TimeZone` has changed since its Parse | `Execution` | after an ANALYZE, the server would read them with the new setting |
+//! | a read, in the first five executions after its Parse | `Parse` | a rare value would get the plan for frequent ones |
+//! | a read whose functions build the tenant or the time into a plan | `Parse` | the plan would be older than the statement |
+//! | any other | `Shared` | |
+//!
+//! Unless its scope is `Shared`, a read counts as unprepared: `auto_prepare` may give it a kept plan, under its guards.
 
 use std::rc::Rc;
 
 use crate::base::types::NodeId;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
-use crate::proxy::session::prepared::Prepared;
+use crate::proxy::session::prepared::{PrepareSource, Prepared};
 use crate::routing::catalog::row_choice::RowChoice;
-use crate::sql::Kind;
+use crate::sql::{Kind, ParsedQuery};
 
-/// True if a server must parse the statement for each execution.
+/// The executions that may use one copy of a statement, and so its plan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PlanScope {
+    /// A server must parse the statement for each execution.
+    Execution,
+    /// The executions after one Parse or PREPARE. The copy has the client's name.
+    Parse,
+    /// Those of all sessions that use the connection.
+    Shared,
+}
+
+/// Returns the scope for the next execution of a statement.
 #[inline]
-pub(crate) fn needs_own_plan(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared) -> bool {
+pub(crate) fn plan_scope(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared) -> PlanScope {
     let query = prepared.query();
-    let Some(statement) = query.single() else { return false };
-    if !statement.kind.has_plan() || !core.servers.has_shared_pool() || !prepared.can_be_copied(true) {
-        return false;
+    let is_named = !prepared.name().is_empty();
+    let widest = if is_named { PlanScope::Shared } else { PlanScope::Parse };
+    let has_plan = query.single().is_some_and(|it| it.kind.has_plan());
+    if !has_plan || !core.servers.has_shared_pool() || !prepared.can_be_copied(true) {
+        return widest;
     }
-    if !prepared.name().is_empty()
-        && prepared.literal_settings().is_some_and(|own| !own.are_those_of(core.state.parameters()))
-    {
-        return true;
+    if is_named && prepared.literal_settings().is_some_and(|own| !own.are_those_of(core.state.parameters())) {
+        return PlanScope::Execution;
     }
     let plan = match ctx.client.plan_of(query) {
         Some(plan) => Rc::clone(plan),
         None => core.state.plan(ctx, query),
     };
-    match plan.effects.row_choice {
+    let effects = &plan.effects;
+    let plan_chooses_rows = match effects.row_choice {
         RowChoice::None => false,
         RowChoice::ByExtension => true,
         RowChoice::ByKey | RowChoice::AtLimit | RowChoice::ByPlan => {
-            let is_read = statement.kind == Kind::Select && !statement.modifies && !statement.row_locks;
             let types = prepared.parameter_types().unwrap_or_default();
             // Without parameters, a generic plan is the plan of its own values.
-            is_read
-                && plan.effects.row_choice_with(prepared.text(), types).depends_on_plan()
+            prepared.is_read()
+                && effects.row_choice_with(prepared.text(), types).depends_on_plan()
                 && prepared.text().contains(&b'$')
+        }
+    };
+    if plan_chooses_rows {
+        PlanScope::Execution
+    } else if (prepared.is_new() || effects.has_aging_plan())
+        && prepared.is_read()
+        && effects.written.is_empty()
+    {
+        PlanScope::Parse
+    } else {
+        widest
+    }
+}
+
+/// Records the EXECUTE commands of a text that a node is about to run.
+pub(crate) fn note_executes(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, query: &ParsedQuery) {
+    for statement in &query.statements {
+        if let Kind::Execute(name) = &statement.kind
+            && let Some(prepared) =
+                core.state.prepared().statements().get(&core.state.gucs().encoding().name(name)).cloned()
+        {
+            prepared.note_execution();
+            if query.single().is_some() {
+                close_after_use(ctx, core, node, &prepared);
+            }
+            // EXECUTE needs the client's name, so sessions share such a copy by its id.
+            if matches!(prepared.source(), PrepareSource::Sql)
+                && core.servers.has_shared_pool()
+                && !core.has_pin_besides_locks()
+                && plan_scope(ctx, core, &prepared) == PlanScope::Shared
+                && let Some(common) = prepared.with_common_id()
+            {
+                core.state.prepared_mut().replace(prepared.id(), &Rc::new(common));
+            }
         }
     }
 }
 
-/// Schedules the copy that a node is about to run to be closed, if the statement needs its own plan.
+/// Schedules the copy that a node is about to run to be closed, if it may run only once.
 pub(crate) fn close_after_use(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, prepared: &Prepared) {
     // A statement in a batch has no connection of its own.
-    if needs_own_plan(ctx, core, prepared)
+    if plan_scope(ctx, core, prepared) == PlanScope::Execution
         && let Some(backend) = core.servers.backend(ctx.pool, node)
         && backend.statements.remove(prepared.name()).is_some()
         && !prepared.name().is_empty()

@@ -1,7 +1,7 @@
 //! Chooses the copy of a prepared statement that a Bind uses, and makes that copy if the connection lacks it.
 //!
 //! On shared connections, a statement is named by its content, so that all sessions use one plan. The client's own Parse still
-//! runs under the client's name: it reports the errors, and tells the types.
+//! runs under the client's name: it reports the errors, and tells the types. `own_plans` has the exceptions.
 //!
 //! * Key: text, parameter types, columns, the settings with which its literals were read (`Prepared::content_id`), and the
 //!   current search path and role.
@@ -14,7 +14,7 @@
 
 use super::StatementCopies;
 use super::messages::{put_prepare, will_skip_sync_group};
-use super::own_plans::needs_own_plan;
+use super::own_plans::{PlanScope, plan_scope};
 use super::view::lists_prepared_statements;
 use crate::base::types::NodeId;
 use crate::base::wire::single_execution::SingleExecution;
@@ -61,7 +61,7 @@ impl StatementCopy {
 
 /// Returns the copy for a Bind on this connection. `values`: the Bind behind its names.
 ///
-/// The statement must not need its own plan (`own_plans`), and the session must be in its default state.
+/// The statement must have [`PlanScope::Shared`], and the session must be in its default state.
 #[inline(always)]
 pub(crate) fn find_copy(
     core: &Core,
@@ -174,7 +174,7 @@ fn may_share(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared) -> bool {
         && !core.requests.query_failed()
         && !core.requests.has_effects()
         && !lists_prepared_statements(query)
-        && !needs_own_plan(ctx, core, prepared)
+        && plan_scope(ctx, core, prepared) == PlanScope::Shared
 }
 
 /// Appends the messages of an execution without a Parse, with the name of a shared copy in its Bind.

@@ -41,24 +41,37 @@ impl StatementCopies {
         if missing.is_empty() {
             return false;
         }
-        if let Some(group_node) = core.requests.sync_group_node() {
+        // A Sync would end the client's implicit transaction. Without one, a copy that fails lets the sync group fail.
+        let is_in_group = core.requests.uncommitted_sync_group() == Some(node);
+        if let Some(group_node) = core.requests.sync_group_node()
+            && !is_in_group
+        {
             core.end_sync_group(ctx, group_node);
             return true;
         }
         if core.requests.outstanding() > 0 {
             return true;
         }
-        let settings = core.state.literal_settings();
+        if is_in_group && !core.is_sync_group_answered(ctx, node) {
+            return !core.requests.query_failed();
+        }
+        let settings = if core.state.may_literals_change(&core.requests) {
+            None
+        } else {
+            Some(core.state.literal_settings())
+        };
         let backend = core.servers.connection(ctx.pool, node);
         let mut out = Vec::new();
         for prepared in missing.iter().filter(|one| !matches!(one.source(), PrepareSource::OnlyOnNode(_))) {
-            put_prepare(backend, prepared.name(), prepared, prepared.plain_id(), Some(&settings), &mut out);
+            put_prepare(backend, prepared.name(), prepared, prepared.plain_id(), settings.as_ref(), &mut out);
             // An error must not affect the other statements.
-            backend.put_hidden_sync(&mut out, InternalQuery::Prepare);
+            if !is_in_group {
+                backend.put_hidden_sync(&mut out, InternalQuery::Prepare);
+            }
         }
         ctx.wire.send(backend.conn, &out);
         self.listed_at = Some((core.requests.request_number(), node));
-        !out.is_empty()
+        !out.is_empty() && !is_in_group
     }
 }
 

@@ -406,6 +406,7 @@ impl SessionTable {
         self.shared.segment.record_connection_peaks(self.shared.clock.unix_now);
         // The flag is cleared here. Each session that must still end sets it again in the step below.
         self.shared.ends_sessions = self.shared.drained_percent > 0;
+        self.shared.follow_blocked_replays();
         self.run_steps(wire, |_, _| true, |session, ctx| session.tick(ctx, now));
         self.tick_cancel_requests(wire, now);
     }

@@ -165,7 +165,7 @@ fn configurations() -> Vec<String> {
         SHARED.to_owned(),
         format!("{SHARED}{PREPARED}\n{ONE_NODE}"),
         format!("{SHARED}{PREPARED}"),
-        format!("{SHARED}late_transactions = always"),
+        format!("{SHARED}balance_writable_transactions = off\nbackend_weight0 = 0.000000001"),
         // Not with shared connections: the notice names the node, and an empty query runs on any attached one.
         "notice_per_node_statement = on".to_owned(),
     ]

@@ -33,6 +33,7 @@ pub(crate) fn apply_request(
     core.state.note_initial_parameters(status, request);
     let unexplained = core.state.take_unexplained_settings(request);
     let was_open = core.state.transaction().is_some();
+    let has_earlier_set = was_open && core.state.gucs().is_changed_by_transaction();
     let has_ended = apply_effects(ctx, core, node, request);
     if !unexplained.is_empty() {
         track_reported_settings(core, node, &unexplained);
@@ -40,6 +41,10 @@ pub(crate) fn apply_request(
     let is_open = core.state.transaction().is_some();
     if status == TxStatus::Idle {
         end_transaction(ctx, core, Some(node), request.is_committed(), false);
+        let misstated = core.state.misstated_settings(request, has_earlier_set);
+        if !misstated.is_empty() {
+            track_reported_settings(core, node, &misstated);
+        }
         return has_ended || is_open;
     }
     if !is_open {
@@ -78,6 +83,7 @@ fn apply_effects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, request: &Fin
             note_prepared(ctx, core, node, statement, effect);
             apply(ctx, core, node, request, statement, alone);
             note_state_changes(ctx, core, node, request, effect, statement);
+            read_back_settings(ctx, core, node, effect, statement);
             has_ended |= was_open && (core.state.transaction().is_none() || ends_transaction);
         }
         ctx.count_state_memory(core.state.memory());
@@ -216,6 +222,34 @@ fn note_state_changes(
     }
 }
 
+/// Has the server tell the values that a statement has not given as plain literals, since other settings decide their meaning.
+fn read_back_settings(
+    ctx: &Ctx<'_>,
+    core: &mut Core,
+    node: NodeId,
+    effect: &PendingEffect,
+    statement: &Statement,
+) {
+    let mut assigned = Vec::new();
+    if let Kind::Set { name, value: Some(value), local: false } = &statement.kind {
+        assigned.push((name, value));
+    }
+    for config in &statement.set_config {
+        if let SetConfig::Known { name, value, local: false } = config {
+            assigned.push((name, value));
+        }
+    }
+    for (name, value) in assigned {
+        let has_escapes = value.contains('\\')
+            && (!core.state.has_standard_strings() || effect.query().statements.len() > 1);
+        let uses_path = &**name == "default_text_search_config" && !value.contains('.');
+        if (has_escapes || uses_path) && ctx.routes.follows_state {
+            let change = StateChange::Setting(name.clone());
+            pin_for(ctx, core, node, &change, Pin::after(&change, node, ""));
+        }
+    }
+}
+
 /// Keeps the session on a node until its server has told the values of the tracked settings.
 fn pin_all_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId) {
     let changes: Vec<StateChange> =
@@ -250,6 +284,13 @@ fn pin_unparsed(ctx: &Ctx<'_>, core: &mut Core, node: NodeId) {
 fn note_configs(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, statement: &Statement) {
     for config in &statement.set_config {
         match (config, StateChange::of_call(config)) {
+            // The value may have only a part of the setting.
+            (SetConfig::Known { name, local, .. }, _)
+                if &**name == "datestyle"
+                    && let Some(value) = core.state.reported_value(name) =>
+            {
+                note_value(core, node, name, &value, *local)
+            }
             (SetConfig::Known { name, value, local }, _) => note_value(core, node, name, value, *local),
             (SetConfig::Unknown { name: Some(name), .. }, Some(_))
                 if core.state.transaction().is_none()

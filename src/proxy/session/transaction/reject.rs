@@ -42,12 +42,6 @@ pub(crate) fn reject_message(ctx: &mut Ctx<'_>, core: &mut Core, kind: u8, refus
 /// Fails the client's transaction after an error that pgbalancer itself has raised.
 /// As after an error of the server, only ROLLBACK TO and the end of the transaction are accepted then.
 pub(crate) fn fail_transaction(ctx: &mut Ctx<'_>, core: &mut Core) {
-    if core.state.transaction().is_some() {
-        // A late transaction that was about to begin on a server must not wait for that again.
-        core.state.end_late();
-    } else if let Some(late) = core.state.late_mut() {
-        return late.note_read(false);
-    }
     if core.state.status() != TxStatus::InTransaction {
         return;
     }

@@ -1,4 +1,4 @@
-//! The server processes that wait for a lock, for `balanced/slow_attempt.rs`.
+//! The server processes that wait for a lock, for `balanced/slow_attempt.rs` and `balanced/blocked_read.rs`.
 //!
 //! One lock can block all sessions at once, so they share their questions. The key is the node, and a new question replaces
 //! the last one. An answer counts only for a session that needed it before the question began.
@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::auth::pgclient::locks::{LockCheck, TIME_LIMIT};
+use super::{WorkerState, WorkerTask};
+use crate::auth::pgclient::locks::{LockCheck, LockWait, TIME_LIMIT};
 use crate::base::types::NodeId;
 
 /// Least time between two questions to a node. Each is a login.
@@ -20,7 +21,7 @@ pub(crate) enum LockState {
     Unasked,
     /// A question runs, or the last one is too recent for another.
     Pending,
-    Waiting,
+    Waiting(LockWait),
     Running,
     /// The server could not be asked.
     Unknown,
@@ -39,14 +40,51 @@ impl LockWaits {
             None if now < *began + 2 * TIME_LIMIT => LockState::Pending,
             _ if is_outdated && now < *began + MIN_INTERVAL => LockState::Pending,
             _ if is_outdated => LockState::Unasked,
-            Some(Some(waiting)) if waiting.contains(&pid) => LockState::Waiting,
-            Some(Some(_)) => LockState::Running,
+            Some(Some(waiting)) => waiting.get(&pid).copied().map_or(LockState::Running, LockState::Waiting),
             None | Some(None) => LockState::Unknown,
         }
     }
 
-    pub(crate) fn begin(&mut self, node: NodeId, check: Arc<LockCheck>, now: Instant) {
+    /// True if the last answer of a node shows a wait for its replay, or of it.
+    pub(crate) fn involves_replay(&self, node: NodeId) -> bool {
+        let waiting = self.0.get(&node).and_then(|(_, check)| check.waiting.get()?.as_ref());
+        waiting.is_some_and(|waiting| waiting.values().any(|wait| *wait != LockWait::ForSession))
+    }
+
+    /// Returns the answered questions that show a waiting replay.
+    fn blocked_replays(&self) -> impl Iterator<Item = (NodeId, Arc<LockCheck>)> {
+        self.0.iter().filter_map(|(node, (_, check))| {
+            let waiting = check.waiting.get()?.as_ref()?;
+            waiting.values().any(|wait| *wait == LockWait::OfReplay).then(|| (*node, Arc::clone(check)))
+        })
+    }
+
+    fn begin(&mut self, node: NodeId, check: Arc<LockCheck>, now: Instant) {
         self.0.insert(node, (now, check));
+    }
+}
+
+impl WorkerState {
+    /// Lets a thread ask a node.
+    pub(crate) fn check_locks(&mut self, node: NodeId, check: LockCheck) {
+        let check = Arc::new(check);
+        self.lock_waits.begin(node, Arc::clone(&check), self.now);
+        self.tasks.push(WorkerTask::CheckLocks(check));
+    }
+
+    /// Keeps reads away from the standbys on which the replay waits, and asks them again: no read shows when that ends.
+    /// Called once a second.
+    pub(crate) fn follow_blocked_replays(&mut self) {
+        let blocked: Vec<_> = self.lock_waits.blocked_replays().collect();
+        for (node, last) in blocked {
+            self.segment.recovery_conflicts.note_blocked_replay(node, self.micros());
+            let next = LockCheck {
+                target: last.target.clone(),
+                secret: last.secret.clone(),
+                waiting: Default::default(),
+            };
+            self.check_locks(node, next);
+        }
     }
 }
 
@@ -65,8 +103,8 @@ mod tests {
         waits.begin(node, Arc::clone(&check), start);
         assert_eq!(waits.state_of(node, 7, start, later), LockState::Pending);
         assert_eq!(waits.state_of(node, 7, start, start + 2 * TIME_LIMIT), LockState::Unknown);
-        check.waiting.set(Some(vec![7])).unwrap();
-        assert_eq!(waits.state_of(node, 7, start, later), LockState::Waiting);
+        check.waiting.set(Some([(7, LockWait::ForSession)].into())).unwrap();
+        assert_eq!(waits.state_of(node, 7, start, later), LockState::Waiting(LockWait::ForSession));
         assert_eq!(waits.state_of(node, 8, start, later), LockState::Running);
         assert_eq!(waits.state_of(node, 8, later, later), LockState::Pending);
         assert_eq!(waits.state_of(node, 8, later, start + MIN_INTERVAL), LockState::Unasked);

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::WorkerState;
 use crate::admin::{SessionInfo, pinned_sessions};
 use crate::proxy::pool::Key;
+use crate::state::shm::PinCause;
 
 /// Maximum number of sessions listed in the error detail.
 const MAX_NAMED: usize = 3;
@@ -35,8 +36,14 @@ impl WorkerState {
             .take(MAX_NAMED)
             .filter_map(|it| Some(format!("{} by {}", it.id, it.pinned_by()?)));
         let named: Vec<String> = named.collect();
+        let has_tables = sessions.clone().any(|it| it.pin_cause == PinCause::TemporaryObject);
+        let advice = if has_tables && !self.common.config.drop_empty_temp_tables {
+            " With drop_empty_temp_tables = on, idle sessions give up temporary tables without rows."
+        } else {
+            ""
+        };
         let more = sessions.count().checked_sub(MAX_NAMED + 1).map(|more| format!("; and {} more", more + 1));
         (!named.is_empty())
-            .then(|| format!("Pinned sessions: {}{}.", named.join("; "), more.unwrap_or_default()))
+            .then(|| format!("Pinned sessions: {}{}.{advice}", named.join("; "), more.unwrap_or_default()))
     }
 }

@@ -21,7 +21,7 @@ use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::worker::WorkerState;
 use crate::routing::route::{RouteConfig, WriteKind};
-use crate::sql::{ParsedQuery, StatementEffect};
+use crate::sql::{Kind, ParsedQuery, StatementEffect};
 use crate::state::shm::TableId;
 use replay_buffer::{ReplayBuffer, ReplayEntry};
 use timing::{RunningStatements, Timing};
@@ -69,6 +69,8 @@ struct Request {
     /// pgbalancer has cancelled it, and not the client.
     is_cancelled: bool,
     has_bind: bool,
+    /// One of its statements after its last COMMIT or ROLLBACK has an effect that a rollback undoes.
+    has_open_write: bool,
     /// One of its statements could notice if its implicit transaction ended early.
     needs_transaction: bool,
     /// pgbalancer has ended it to release its connection. The client has all its responses.
@@ -242,6 +244,22 @@ impl Requests {
         may_commit.then_some(node)
     }
 
+    /// True if a Sync would commit a write of the open sync group. `was_in_transaction`: before the unanswered requests.
+    pub(crate) fn would_commit_write(&self, was_in_transaction: bool) -> bool {
+        let mut is_in_transaction = was_in_transaction;
+        for statement in self.effects().flat_map(|effect| &effect.query().statements) {
+            match statement.kind {
+                Kind::Begin(_) => is_in_transaction = true,
+                Kind::Commit { chain: false }
+                | Kind::Rollback { chain: false }
+                | Kind::PrepareTransaction => is_in_transaction = false,
+                _ => {}
+            }
+        }
+        let has_failed = self.outstanding() == 0 && self.query_failed();
+        !is_in_transaction && !has_failed && self.queue.back().is_some_and(|request| request.has_open_write)
+    }
+
     /// Returns the node of the open sync group, if that is the only request and has neither bound nor executed anything.
     #[inline]
     pub(crate) fn described_sync_group(&self) -> Option<NodeId> {
@@ -304,6 +322,18 @@ impl Requests {
         let Some(request) = self.queue.back_mut() else { return };
         request.statement_count += query.statements.len().max(1);
         request.may_write |= write >= WriteKind::NamedTables;
+        request.has_open_write = match query.statements.last().map(|it| &it.kind) {
+            Some(kind) if kind.ends_transaction() => false,
+            Some(
+                Kind::Notify
+                | Kind::Listen(_)
+                | Kind::Unlisten(_)
+                | Kind::Set { .. }
+                | Kind::Reset { .. }
+                | Kind::ResetAll,
+            ) => true,
+            _ => request.has_open_write || write >= WriteKind::NamedTables,
+        };
         request.replay.effect = request.replay.effect.and_then(query.effect);
         request.outcome = request.outcome.and_then(query.effect);
         if write >= WriteKind::NamedTables

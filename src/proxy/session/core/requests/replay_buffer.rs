@@ -312,7 +312,7 @@ impl Requests {
     /// True if the first request may use a portal of an earlier one: it starts with no Query, Parse or Bind.
     fn starts_with_portal(&self) -> bool {
         let kind = self.queue.front().and_then(|request| self.replay.messages.get(request.replay.offset));
-        !matches!(kind.copied(), Some(frontend::QUERY | frontend::PARSE | frontend::BIND))
+        !matches!(kind.copied(), None | Some(frontend::QUERY | frontend::PARSE | frontend::BIND))
     }
 
     /// True if the head of the input is being replayed.

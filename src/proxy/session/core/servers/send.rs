@@ -5,7 +5,7 @@ use crate::base::log;
 use crate::base::net::HIGH_WATER;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend;
+use crate::base::wire::{frontend, sqlstate};
 use crate::proxy::pool::{InternalQuery, OutstandingRequest, Reply, ServerConn};
 use crate::proxy::session::client::{Ctx, logs_messages};
 use crate::proxy::session::core::Core;
@@ -235,7 +235,20 @@ impl Core {
     }
 
     /// Ends the sync group on its current node with an internal Sync.
+    ///
+    /// That Sync never commits a write or a setting: the client expects a later error of its sync group to undo it. The group fails instead.
     pub(crate) fn end_sync_group(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        if self.requests.own_sync_sent()
+            || !self.requests.would_commit_write(self.state.transaction().is_some())
+        {
+            return self.send_own_sync(ctx, node);
+        }
+        ctx.client.message_mut().has_failed_group = true;
+        let text = "this statement cannot follow a change in the same pipeline; send Sync before it, or use a transaction";
+        self.fail_sync_group(ctx, node, &ErrorReply::Local(sqlstate::FEATURE_NOT_SUPPORTED, text.to_owned()));
+    }
+
+    fn send_own_sync(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         if self.requests.own_sync_sent() {
             return;
         }
@@ -252,7 +265,7 @@ impl Core {
         error.put(&mut message);
         self.servers
             .send_own(ctx, node, |backend, out| backend.put_rejection(out, frame::body(&message).into()));
-        self.end_sync_group(ctx, node);
+        self.send_own_sync(ctx, node);
     }
 
     /// True if the client must get responses before a Terminate ends the session. PostgreSQL reads that

@@ -18,7 +18,7 @@ use thin_vec::ThinVec;
 use crate::base::sys::random::secret_hash;
 use crate::base::wire::encoding::ClientEncoding;
 use crate::proxy::pool::{DISCARD_SQL, Setting};
-use crate::routing::catalog::scope::{SearchPath, SessionPath};
+use crate::routing::catalog::scope::{LoginDefaults, SearchPath, SessionPath};
 use crate::sql::{
     BeginOptions, CLIENT_CHECK_INTERVAL, Isolation, Kind, READ_ONLY_SETTING, SettingGroups, Statement,
     TRANSACTION_LIMITS, is_path_setting, may_need_privilege, milliseconds, quote_literal,
@@ -107,7 +107,12 @@ impl GucTracker {
 
     /// Records a successful statement; `sql`: its text in ASCII, which is valid after a change of the encoding.
     pub(crate) fn note(&mut self, statement: &Statement, sql: Option<&str>) {
-        let sql = sql.map_or_else(|| rebuild(&statement.kind, self.encoding), str::to_string);
+        // The meaning of a backslash depends on `standard_conforming_strings`, which may change later.
+        let has_backslash = matches!(&statement.kind, Kind::Set { value: Some(value), local: false, .. } if value.contains('\\'));
+        let sql = match sql {
+            Some(sql) if !has_backslash => sql.to_owned(),
+            _ => rebuild(&statement.kind, self.encoding),
+        };
         let (name, local) = match &statement.kind {
             Kind::Set { name, local, value } => {
                 return self.add_value(name, value.as_deref(), *local, &sql);
@@ -216,7 +221,7 @@ impl GucTracker {
 
     /// True if a reset or the end of a transaction may change the search path.
     pub(super) fn may_restore_path(&self) -> bool {
-        self.path.login.has_connect_query
+        self.path.login.has_run_code
             || self.entries.iter().any(|entry| is_path_setting(&entry.name) || &*entry.name == "reset all")
     }
 
@@ -229,8 +234,7 @@ impl GucTracker {
     /// Derives the search path after a change of the entries.
     pub(super) fn update_path(&mut self) {
         let login = &self.path.login;
-        let after_reset =
-            |value: &Option<Rc<str>>| if login.has_connect_query { None } else { value.clone() };
+        let after_reset = |value: &Option<Rc<str>>| if login.has_run_code { None } else { value.clone() };
         // The versions of PostgreSQL differ in whether a default role returns with the session user.
         let has_default_role = login.path.role != login.user;
         let SearchPath { mut setting, mut role } = login.path.clone();
@@ -335,6 +339,17 @@ impl GucTracker {
         })
     }
 
+    /// Returns `statement_timeout` on a connection with these defaults. A value that cannot be read counts as the shortest one.
+    pub(crate) fn statement_timeout(&self, login: &LoginDefaults) -> Timeout {
+        let own = self.value("statement_timeout");
+        Timeout::from_millis(own.map_or(login.statement_timeout, |it| milliseconds(it).unwrap_or(1)))
+    }
+
+    /// Returns [`LoginDefaults::needs_literals`] for the login of the session.
+    pub(crate) fn needs_literals(&self) -> bool {
+        self.path.login.needs_literals
+    }
+
     /// True if the server ends a running statement when its connection is closed.
     pub(crate) fn checks_client(&self) -> bool {
         match self.value(CLIENT_CHECK_INTERVAL) {
@@ -381,7 +396,7 @@ impl GucTracker {
     /// True if a reset leads to the values of a new session.
     pub(crate) fn resets_to_login(&self) -> bool {
         let login = &self.path.login;
-        !login.has_connect_query && login.path.role == login.user
+        !login.has_run_code && login.path.role == login.user
     }
 
     /// Returns a hash that is equal for sessions with equal settings in this group.
@@ -471,7 +486,7 @@ impl GucTracker {
     }
 
     /// True if the open transaction has changed a setting beyond its end.
-    pub(super) fn is_changed_by_transaction(&self) -> bool {
+    pub(crate) fn is_changed_by_transaction(&self) -> bool {
         self.entries.iter().any(|entry| entry.number > self.begin && !entry.local)
     }
 

@@ -8,7 +8,6 @@ mod code;
 mod database_rights;
 mod executed_statements;
 mod guc;
-mod late;
 mod lock_proof;
 mod name_set;
 mod pinned;
@@ -62,7 +61,6 @@ pub(crate) use writes::{LastCommit, UnannouncedWrites, may_leave_database};
 #[derive(Default)]
 pub(crate) struct ServerState {
     transaction: Option<Box<Transaction>>,
-    late: Option<Box<late::LateTransaction>>,
     prepared: OnDemand<PreparedStatements>,
     writes: WriteTracker,
     own_changes: OnDemand<OwnChanges>,
@@ -288,6 +286,20 @@ impl ServerState {
         self.pinned.causes_on(node).find(is_committed)
     }
 
+    /// True if the session has state that only a connection has.
+    #[inline]
+    fn has_pin(&self) -> bool {
+        (self.pinned.used().is_some() || self.temp_tables.used().is_some())
+            && (self.tracked_pin().is_some() || self.pinned.has_pins())
+    }
+
+    /// True if nothing but temporary objects is known to pin the session to this primary.
+    pub(crate) fn has_only_temporary_objects(&self, node: NodeId) -> bool {
+        self.pin_on(node, true).is_some()
+            && self.pinned_objects().is_none()
+            && self.pinned.causes_on(node).all(|cause| cause == PinCause::TemporaryObject)
+    }
+
     /// True if the session has nothing but advisory locks on this node.
     pub(crate) fn has_only_locks(&self, node: NodeId) -> bool {
         self.pinned.causes_on(node).chain(self.tracked_pin()).all(|cause| cause == PinCause::AdvisoryLock)
@@ -437,6 +449,7 @@ impl ServerState {
             unknown_setting: self.has_unknown_setting()
                 || self.own_changes.used().is_some_and(|own| own.has_local_setting)
                 || tx.is_some_and(|tx| tx.has_unknown_setting),
+            is_pinned: routes.defers_begin && self.has_pin(),
             serializable: tx.map_or(is_serializable, |tx| tx.is_serializable(is_serializable)),
             snapshot_on_write_node: self.needs_snapshot_on_write_node(routes),
         }

@@ -3,6 +3,8 @@
 //! LISTEN channels, cursors WITH HOLD and advisory locks are tracked by the text of successful statements. All other state
 //! is a [`Pin`]. In case of doubt the state is assumed to exist: ending a session is safer than losing a lock unnoticed.
 
+use std::time::Instant;
+
 use super::lock_proof::LockProof;
 use super::name_set::NameSet;
 use crate::base::types::NodeId;
@@ -90,6 +92,7 @@ pub(crate) struct PinnedState {
     /// There may be more locks than counted.
     uncounted: bool,
     lock_proof: LockProof,
+    kept_tables: Option<(u64, Instant)>,
     /// The server has reported state while the tracked state pinned the session. It may outlast that.
     has_masked_state: bool,
     /// Channels on which a shared connection listens for the session, which do not pin it.
@@ -274,6 +277,19 @@ impl PinnedState {
             PinCause::Setting => pin.setting.is_empty() || is_path_setting(&pin.setting),
             cause => cause == PinCause::UnknownState,
         })
+    }
+
+    pub(super) fn has_pins(&self) -> bool {
+        !self.pins.is_empty()
+    }
+
+    /// Returns the next request and the time when the session last had to keep its temporary tables.
+    pub(crate) fn kept_tables(&self) -> Option<(u64, Instant)> {
+        self.kept_tables
+    }
+
+    pub(crate) fn set_kept_tables(&mut self, kept: Option<(u64, Instant)>) {
+        self.kept_tables = kept;
     }
 
     /// True if any node has a pin with this cause.

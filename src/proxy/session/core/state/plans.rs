@@ -23,6 +23,8 @@ use crate::state::shm::{ModelRow, PinCause, catalog_place};
 pub(super) struct OwnChanges {
     /// Names that the transaction's DDL may have changed. No model has these changes before the commit.
     names: NameMask,
+    /// After the commit, a login may find other defaults or rights.
+    changes_logins: bool,
     /// An outstanding request has DDL.
     has_pending_ddl: bool,
     /// An outstanding statement may change the search path. The tracked settings show the new path once it is answered.
@@ -233,6 +235,13 @@ impl ServerState {
         if query.statements.iter().any(Statement::changes_definitions) {
             self.note_ddl(self.temp_tables.changed_names(query, &self.name_scope(ctx, query).path));
         }
+        // Any DDL may replace the function of a login trigger.
+        if query.may_change_logins()
+            || effects.has_login_command
+            || (self.own_changes.names != NameMask::NONE && ctx.client.key().defaults.has_login_trigger())
+        {
+            self.note_login_change();
+        }
         if effects.changes_commits || query.statements.iter().any(Statement::allows_local_commits) {
             ctx.shared.segment.commit_log.note_local_commits();
         }
@@ -272,6 +281,11 @@ impl ServerState {
         self.own_changes.may_have_local_default || self.own_changes.has_local_setting
     }
 
+    /// Records that the transaction may change what a login finds.
+    pub(crate) fn note_login_change(&mut self) {
+        self.own_changes.changes_logins = true;
+    }
+
     /// Records that the transaction may change the definitions of these names.
     pub(crate) fn note_ddl(&mut self, names: NameMask) {
         self.own_changes.names |= names;
@@ -289,6 +303,9 @@ impl ServerState {
     #[inline(never)]
     pub(crate) fn publish_own_changes(&mut self, ctx: &mut Ctx<'_>, end: RequestOutcome, is_last: bool) {
         let own = &mut *self.own_changes;
+        if own.changes_logins && end != RequestOutcome::InTransaction {
+            ctx.outdate_logins();
+        }
         let segment = &ctx.shared.segment;
         let dbname = ctx.client.key().dbname();
         if own.names != NameMask::NONE && end != RequestOutcome::InTransaction {

@@ -135,6 +135,29 @@ impl ServerState {
         changed
     }
 
+    /// Returns the settings that the tracked statements would not restore to their reported values. Only outside of a transaction:
+    /// within one, a reported value may be local. `has_earlier_set`: an earlier request of the ended transaction had a SET.
+    pub(crate) fn misstated_settings(&self, request: &Finished, has_earlier_set: bool) -> Vec<&'static str> {
+        let assignments = request
+            .effects()
+            .iter()
+            .flat_map(|effect| &effect.query().statements)
+            .filter(|it| matches!(it.kind, Kind::Set { .. } | Kind::Reset { .. }));
+        // A function may have changed the value behind a SET of the same request.
+        let has_run_more =
+            has_earlier_set || (1..request.completed_statements()).contains(&assignments.count());
+        let is_misstated = |name: &&str| {
+            let Some(tracked) = self.gucs.value(name) else { return false };
+            let Some(reported) = self.reported_value(name) else { return false };
+            if *name == "datestyle" {
+                self.gucs.source_of(name).is_some_and(|sql| !sql.contains(&reported))
+            } else {
+                has_run_more && !tracked.eq_ignore_ascii_case(&reported)
+            }
+        };
+        TRACKED.into_iter().filter(is_misstated).collect()
+    }
+
     /// Returns whether the client gets a ParameterStatus: those of the primary, and values that differ on a standby.
     /// Parameters that only distinguish a standby are dropped.
     pub(crate) fn on_parameter(

@@ -6,7 +6,6 @@ use crate::proxy::session::client::{Client, Ctx, TOO_LONG_STATEMENT};
 use crate::proxy::session::halt::Halt;
 use crate::proxy::session::worker::WorkerState;
 use crate::sql::{self, Kind, ParsedQuery, Statement};
-use crate::state::config::LateTransactions;
 use crate::state::shm::{CountedFailure, FixedStr, RuleCount, StatementRule};
 
 /// SQLSTATE of a blocked statement: of the class "operator intervention", and not used by PostgreSQL.
@@ -34,12 +33,12 @@ impl ServerState {
         RuleMatcher { state: self, client: ctx.client, shared: ctx.shared, query, text }
     }
 
-    /// True if `late_transactions` or a rule turns late transactions on for the session.
-    pub(crate) fn wants_late_transactions(&self, ctx: &Ctx<'_>) -> bool {
+    /// True if the parameter or a rule turns `balance_writable_transactions` on for the session.
+    pub(crate) fn balances_writable_transactions(&self, ctx: &Ctx<'_>) -> bool {
         let applies = |rule: &StatementRule| {
-            rule.begins_late && !rule.only_counts && self.matches_rule(ctx.client, rule)
+            rule.balances_writable_transactions && !rule.only_counts && self.matches_rule(ctx.client, rule)
         };
-        ctx.config.late_transactions == LateTransactions::Always || ctx.shared.rules.all().iter().any(applies)
+        ctx.config.balance_writable_transactions || ctx.shared.rules.all().iter().any(applies)
     }
 
     /// True if the session meets the conditions of a rule on user, database and application.

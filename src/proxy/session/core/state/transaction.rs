@@ -10,7 +10,6 @@ use std::cell::Cell;
 use std::time::Instant;
 
 use super::ServerState;
-use super::late::LateTransaction;
 use super::pinned::Pin;
 use crate::base::types::NodeId;
 use crate::base::wire::backend::TxStatus;
@@ -35,8 +34,8 @@ pub(crate) struct Transaction {
     pub(super) has_unknown_setting: bool,
     /// The standby with its snapshot was rolled back, but the transaction continues.
     has_lost_snapshot: bool,
-    /// The transaction has read before it began on a server.
-    has_late_reads: bool,
+    /// Its reads so far have used the primary only because the transaction may write.
+    pub(super) has_movable_reads: bool,
     /// The transaction has read on a standby while the write node was unavailable for its BEGIN.
     has_missed_begin: bool,
     /// A simple query that no server has received has dropped the unnamed portal.
@@ -78,6 +77,10 @@ impl Transaction {
         self.has_lost_snapshot
     }
 
+    pub(crate) fn has_movable_reads(&self) -> bool {
+        self.has_movable_reads
+    }
+
     pub(crate) fn has_missed_begin(&self) -> bool {
         self.has_missed_begin
     }
@@ -116,7 +119,7 @@ impl Transaction {
 
             has_unknown_setting: false,
             has_lost_snapshot: false,
-            has_late_reads: false,
+            has_movable_reads: false,
             has_missed_begin: false,
             has_dropped_portal: false,
             failed_on: None,
@@ -144,7 +147,7 @@ impl Transaction {
 
     /// True if it has read, and this node may not know that.
     pub(crate) fn has_read_elsewhere(&self, node: NodeId) -> bool {
-        self.last_read_node.map_or(self.has_late_reads, |read| read != node)
+        self.last_read_node.is_some_and(|read| read != node)
     }
 
     /// Returns the commit that its snapshot must have: the `newest` one at the arrival of its first read. `is_retry`: the read
@@ -280,7 +283,7 @@ impl Transaction {
 
 impl ServerState {
     /// True if `default_transaction_read_only` is on, as PostgreSQL 14 and later report.
-    fn is_read_only_by_default(&self) -> bool {
+    pub(crate) fn is_read_only_by_default(&self) -> bool {
         self.parameters.get("default_transaction_read_only") == Some(b"on")
     }
 
@@ -295,16 +298,6 @@ impl ServerState {
         Some(format!("SET {}datestyle TO {value}", if *local { "LOCAL " } else { "" }))
     }
 
-    /// Returns the transaction that has not begun on a server yet.
-    #[inline]
-    pub(crate) fn late(&self) -> Option<&LateTransaction> {
-        self.late.as_deref()
-    }
-
-    pub(crate) fn late_mut(&mut self) -> Option<&mut LateTransaction> {
-        self.late.as_deref_mut()
-    }
-
     /// Drops the unnamed portal only in the session. Its server must close it before the client uses it again.
     pub(crate) fn drop_unnamed_portal(&mut self) {
         if let Some(registry) = self.prepared.used_mut() {
@@ -315,34 +308,9 @@ impl ServerState {
         }
     }
 
-    /// True if each statement of such a transaction has its own snapshot, and the default access mode.
-    pub(crate) fn allows_late_transaction(&self, options: BeginOptions) -> bool {
-        !(self.is_repeatable_read
-            || options.read_only == Some(false)
-            || matches!(options.isolation, Some(Isolation::RepeatableRead | Isolation::Serializable)))
-    }
-
-    pub(crate) fn begin_late(&mut self, options: BeginOptions, now: Instant) {
-        self.late = Some(Box::new(LateTransaction::new(options, now)));
-    }
-
-    /// Ends the late transaction, or lets the tracked one take its place.
-    pub(crate) fn end_late(&mut self) {
-        if let Some(late) = self.late.take()
-            && let Some(tx) = self.transaction.as_mut()
-        {
-            tx.has_late_reads = late.has_read();
-        }
-    }
-
     /// Returns the transaction status that the client sees.
     #[inline]
     pub(crate) fn status(&self) -> TxStatus {
-        self.late().map_or_else(|| self.server_status(), LateTransaction::status)
-    }
-
-    /// Returns the transaction status without a late transaction.
-    pub(crate) fn server_status(&self) -> TxStatus {
         match &self.transaction {
             None => TxStatus::Idle,
             Some(tx) if tx.failed_on.is_some() || tx.aborted.is_some() => TxStatus::Failed,

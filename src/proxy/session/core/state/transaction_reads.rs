@@ -12,7 +12,7 @@ use super::transaction::Transaction;
 use crate::base::types::NodeId;
 use crate::base::wire::sqlstate;
 use crate::proxy::session::halt::Halt;
-use crate::routing::route::{OnWrite, RouteConfig};
+use crate::routing::route::{OnWrite, Reason, RouteConfig};
 use crate::sql::{Isolation, Kind, ParsedQuery, Statement};
 
 /// BEGIN as DuckDB spells it. Nothing else identifies its sessions.
@@ -36,8 +36,8 @@ impl ServerState {
         (!may_change || self.keeps_snapshot()).then_some(node)
     }
 
-    /// Records the node of a statement in a transaction, if it reads.
-    pub(crate) fn note_read_node(&mut self, query: &ParsedQuery, node: NodeId) {
+    /// Records the node of a statement in a transaction, if it reads. `rule`: number of the rule that chose the node.
+    pub(crate) fn note_read_node(&mut self, query: &ParsedQuery, node: NodeId, rule: u8) {
         let Some(tx) = &mut self.transaction else { return };
         tx.has_changed_rows |= query
             .statements
@@ -52,6 +52,7 @@ impl ServerState {
             && (tx.last_read_node.is_none() || !keeps_snapshot)
         {
             tx.last_read_node = Some(node);
+            tx.has_movable_reads = rule == Reason::WritableTransaction.rule_number();
         }
     }
 

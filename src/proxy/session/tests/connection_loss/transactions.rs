@@ -6,6 +6,14 @@ use super::*;
 use crate::base::wire::backend::{self, TxStatus};
 use crate::base::wire::frontend;
 
+/// Lets the client receive a row, after which no other node can repeat the read.
+fn send_row(fixture: &mut SessionFixture) {
+    let mut row = Vec::new();
+    backend::put_data_row(&mut row, &[Some(b"1")]);
+    fixture.node_sends(STANDBY, &row);
+    assert_eq!(fixture.client_got().len(), 1);
+}
+
 #[test]
 fn lost_node_fails_the_transaction_without_replay() {
     for node in [STANDBY, PRIMARY] {
@@ -15,6 +23,9 @@ fn lost_node_fails_the_transaction_without_replay() {
             fixture.client_sends(&if form == "simple" { query(sql) } else { parse_bind_execute("", sql) });
             fixture.sent_to(node);
             fixture.sent_to(PRIMARY);
+            if node == STANDBY {
+                send_row(&mut fixture);
+            }
             fixture.lose_connection(node);
             assert_eq!(fixture.client_got(), ["E 08006", "Z E"], "{form} on {node}");
             // The primary's locks are released without waiting for the client.
@@ -40,16 +51,13 @@ fn lost_node_fails_the_transaction_without_replay() {
 }
 
 #[test]
-fn error_fails_a_late_transaction_although_its_ready_for_query_is_lost() {
-    let mut fixture =
-        SessionFixture::new("sessions_per_child = 2\npool_mode = transaction\nlate_transactions = always");
-    fixture.client_sends(&query("BEGIN"));
+fn error_fails_a_transaction_although_its_ready_for_query_is_lost() {
+    let mut fixture = in_transaction(STANDBY);
     fixture.client_sends(&query("SELECT * FROM t"));
-    assert_eq!(fixture.sent_to(STANDBY), ["Q SELECT * FROM t"]);
-    let response = error(TxStatus::Idle);
+    let response = error(TxStatus::Failed);
     fixture.node_sends(STANDBY, &response[..response.len() - 1]);
     fixture.lose_connection(STANDBY);
-    assert_eq!(fixture.client_got(), ["C", "Z T", "E 22012", "Z E"]);
+    assert_eq!(fixture.client_got(), ["E 22012", "Z E"]);
 }
 
 /// As in a failed transaction of PostgreSQL: what needs no catalog works.
@@ -159,6 +167,7 @@ fn sync_group_continues_after_the_end_of_a_lost_transaction() {
 fn transaction_that_loses_both_nodes_fails_once() {
     let mut fixture = in_transaction(STANDBY);
     fixture.client_sends(&query("SELECT 1"));
+    send_row(&mut fixture);
     fixture.lose_connection(STANDBY);
     assert_eq!(fixture.client_got(), ["E 08006", "Z E"]);
     fixture.lose_connection(PRIMARY);

@@ -1,0 +1,71 @@
+//! Keeps two kinds of reads on the primary, although a standby could run them.
+//!
+//! * The reads of a transaction that may write. On a standby they would lock no table on the primary, the transaction would
+//!   need two connections, and either server could fail it. `balance_writable_transactions` accepts this.
+//! * COPY TO. It cannot be repeated after a conflict with recovery, because the client has received a part of it.
+//!
+//! An operator who has directed the reads of a session overrides both. These checks follow all routing rules, so their
+//! statistics have only reads that nothing else keeps on the primary.
+
+use super::NodeChooser;
+use crate::proxy::session::client::Ctx;
+use crate::proxy::session::core::Core;
+use crate::routing::route::{self, Reason};
+use crate::sql::ParsedQuery;
+
+impl NodeChooser {
+    /// True if the primary must serve a load-balanced read. Records the rule in that case.
+    #[inline(always)]
+    pub(super) fn keep_on_primary(&mut self, ctx: &Ctx<'_>, core: &Core, query: &ParsedQuery) -> bool {
+        if ctx.routes.is_copy_for_primary(query) && self.keeps_copy_on_primary(ctx, core) {
+            self.rule = Reason::CopyTo.rule_number();
+            return true;
+        }
+        let is_kept = self.keeps_transaction_on_primary(ctx, core);
+        if is_kept && could_move(ctx, core) {
+            self.rule = Reason::WritableTransaction.rule_number();
+        }
+        is_kept
+    }
+
+    /// True in a transaction that runs wholly on the primary. Like a write, it waits while that is suspect or being replaced.
+    #[inline]
+    pub(super) fn keeps_transaction_on_primary(&self, ctx: &Ctx<'_>, core: &Core) -> bool {
+        let state = &core.state;
+        state.is_in_writable_transaction(&ctx.routes)
+            && !state.balances_writable_transactions(ctx)
+            && !self.has_directed_reads(ctx)
+            // These differ if no new primary is expected any more. Standbys serve the reads then.
+            && state.write_node(ctx) == ctx.view.primary
+            // A rule for an earlier read may have chosen a standby.
+            && state.transaction_read_node(&ctx.routes).is_none_or(|node| Some(node) == ctx.view.primary)
+    }
+
+    #[cold]
+    fn keeps_copy_on_primary(&self, ctx: &Ctx<'_>, core: &Core) -> bool {
+        let state = &core.state;
+        let is_read_only =
+            state.transaction().map_or(state.is_read_only_by_default(), |tx| tx.is_read_only());
+        let shares_snapshot = state.keeps_snapshot() && core.requests.sync_group_node().is_some();
+        !is_read_only
+            && !shares_snapshot
+            && !self.has_directed_reads(ctx)
+            && self.primary_for_reads(ctx, core).is_some()
+    }
+
+    /// True if an endpoint, a rule, a redirect list or the weight of the primary says where the read belongs.
+    fn has_directed_reads(&self, ctx: &Ctx<'_>) -> bool {
+        ctx.client.is_read_only()
+            || self.demanded_route.is_some()
+            || route::are_reads_directed(&ctx.view, self.redirect_preference.as_deref().copied())
+    }
+}
+
+/// True if `balance_writable_transactions` would let a standby serve the next read of the transaction.
+fn could_move(ctx: &Ctx<'_>, core: &Core) -> bool {
+    if core.requests.sync_group_node().or(core.state.transaction_read_node(&ctx.routes)).is_some() {
+        // The read would follow the earlier statements.
+        return core.state.transaction().is_some_and(|tx| tx.has_movable_reads());
+    }
+    route::candidates(&ctx.view, &ctx.routes, &|node| !node.is_primary).next().is_some()
+}

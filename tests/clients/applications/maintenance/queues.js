@@ -1,0 +1,16 @@
+// graphile-worker or pg-boss, as the argument says: a producer and workers. events.py describes the output.
+const { setTimeout } = require('node:timers/promises');
+const queues = require('../job_queues.js');
+
+const emit = (operation, error = null) => console.log(JSON.stringify([operation, error]));
+const fail = (operation) => (error) => emit(operation, `${error.code ?? 'Error'}: ${error.message ?? error}`);
+
+async function main() {
+  const queue = await queues[process.argv[2]](() => emit('job'), fail('log'));
+  for (;;) {
+    await queue.add({}).then(() => emit('enqueue'), fail('enqueue'));
+    await setTimeout(400);
+  }
+}
+
+main();
