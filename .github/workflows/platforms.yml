@@ -24,7 +24,6 @@ jobs:
             install: dnf install -y git gzip make tar
     container:
       image: ${{ matrix.image }}
-      # An ordinary container has no io_uring.
       options: --privileged --init --tmpfs /dev/shm:rw,exec,size=12g,mode=1777
     steps:
       - run: ${{ matrix.install }}

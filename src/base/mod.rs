@@ -11,7 +11,7 @@
 //! |---|---|
 //! | How is a message of a client or a server parsed or built? | `base/wire/frontend.rs`, `base/wire/backend.rs` |
 //! | Is the first packet a login, a cancel request or a request for TLS? | `base/wire/startup.rs` |
-//! | How are sockets read and written? | `base/net/reactor.rs`, over `base/net/epoll.rs` or `base/net/uring/mod.rs` |
+//! | How are sockets read and written? | `base/net/reactor.rs`, over `base/net/epoll.rs` |
 //! | How does a socket get to another worker? | `base/net/mail.rs` |
 //! | How is a host name resolved without blocking? | `base/net/dns.rs` |
 //! | How do the `ssl_*` parameters reach OpenSSL? | `base/tls/context.rs` |
@@ -24,8 +24,7 @@
 //!
 //! # Sockets and TLS
 //!
-//! * `net` reports completed operations, with io_uring or epoll. `sys::ring::Ring` owns all memory that the kernel uses.
-//! * TLS runs over memory buffers, so neither socket backend knows about TLS. All processes share the keys of session
+//! * TLS runs over memory buffers, so the code for sockets knows nothing of it. All processes share the keys of session
 //!   tickets.
 //! * **Invariant:** An idle connection has no buffer.
 //! * **Invariant:** Data sent unencrypted before a TLS handshake is never treated as part of the encrypted data.

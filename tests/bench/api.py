@@ -18,7 +18,7 @@ from accounts import members, processes
 from loads import Run, wait_for
 from servers import free_port
 
-TARGET = "sample-uring-4"
+TARGET = "sample-4"
 # Idle sessions. Each has a connection to the primary for its startup, and two thirds have another one for
 # their read: about a thousand in total.
 HELD = 600

@@ -24,11 +24,11 @@ STATEMENT = "statement_level_load_balance = on"
 TARGETS = {
     "pgpool": ("pgpool", []),
     "pgpool, a choice a statement": ("pgpool", [STATEMENT]),
-    "weighted_random": ("sample-uring", []),
-    "weighted_random, a choice a statement": ("sample-uring", [STATEMENT]),
-    "least_connections": ("sample-uring", ["load_balance_algorithm = least_connections"]),
-    "peak_ewma": ("sample-uring", ["load_balance_algorithm = peak_ewma"]),
-    "adaptive": ("sample-uring", ["load_balance_algorithm = adaptive"]),
+    "weighted_random": ("sample", []),
+    "weighted_random, a choice a statement": ("sample", [STATEMENT]),
+    "least_connections": ("sample", ["load_balance_algorithm = least_connections"]),
+    "peak_ewma": ("sample", ["load_balance_algorithm = peak_ewma"]),
+    "adaptive": ("sample", ["load_balance_algorithm = adaptive"]),
 }
 
 

@@ -38,8 +38,8 @@ from loads import BULK, MODES, Crowd, bulk, load
 from servers import Servers, answers, free_port
 from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 
-BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample-epoll", "sample-uring"]
-IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-epoll-4", "sample-uring-4") for count in (1000, 10000)]
+BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample"]
+IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-4") for count in (1000, 10000)]
 WITH_OWN_SERVERS = {**replays.PARTS, **waits.PARTS, **own_work.PARTS, "pages": pages.measure, "clusters": clusters.measure, **applications.PARTS}
 PARTS = ["peers", *WITH_OWN_SERVERS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
          "failover", "api", "balance", "workers", "catalog"]

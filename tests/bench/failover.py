@@ -17,7 +17,7 @@ from servers import Servers, answers, free_port
 from targets import Targets
 
 CLIENTS = 32
-TARGETS = ["pgbouncer", "pgpool", "drop-in", "sample-uring"]
+TARGETS = ["pgbouncer", "pgpool", "drop-in", "sample"]
 EVENTS = {"standby": "kill -9 a standby, clients read",
           "primary": "kill -9 the primary, clients write in transactions",
           "switchover": "planned switchover, clients write in transactions"}

@@ -78,7 +78,7 @@ def measure(servers, targets):
     subprocess.run([f"{servers.bin}/psql", "-Xq", "-v", "ON_ERROR_STOP=1", *servers.at(servers.ports[0]), "-f", pages.SHOP / "schema.sql", "page"],
                    check=True)
     # All reads go to the standby, so that no random choice changes the result.
-    settings = ["num_init_children = 1", "sessions_per_child = 10", "io_method = epoll", "backend_weight0 = 0",
+    settings = ["num_init_children = 1", "sessions_per_child = 10", "backend_weight0 = 0",
                 "read_after_write = off"]
     found = {}
     for mode in LOADS:

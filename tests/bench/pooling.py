@@ -54,13 +54,13 @@ def busy_user(servers, port):
     return [f"{servers.bin}/pgbench", *servers.at(port), "-n", "-c", "990", "-T", "100000", "-f", READ, "bench"]
 
 
-POOLERS = ["pgbouncer-pool", "sample-epoll-pool", "sample-uring-pool"]
+POOLERS = ["pgbouncer-pool", "sample-pool"]
 WRITES = {"-N": Load(["-N"], True), "TPC-B": Load(["-b", "tpcb-like"], True)}
 PLANS = {
     "pooling": Plan(f"{{}} clients on {POOL_SIZE} server connections", [200, 1000, 10000], POOLERS,
                     {"-S": Load(["-S"]), **WRITES}),
     # No pooler can need less CPU time than a relay, or serve more writes than a server with as many connections.
-    "floor": Plan("writes of {} clients", [POOL_SIZE], ["pgbouncer-pool", "direct", "relay", "relay-uring", "sample-uring-pool"],
+    "floor": Plan("writes of {} clients", [POOL_SIZE], ["pgbouncer-pool", "direct", "relay", "sample-pool"],
                   WRITES),
     "fairness": Plan("a user with {} clients", [10], POOLERS,
                      {"alone": Load(["-f", READ], user="bencher"),

@@ -136,31 +136,28 @@ def reached(results):
     query("drop-in, CPU to pgpool-II", 0.5, "drop-in", "pgpool", 0, all_clients,
           [*reads, "tpcb", "connect", "connect-scram"])
     query("baseline of a process a client, CPU to pgpool-II", 0.5, "relay-process", "pgpool", 0, all_clients, [*reads, "tpcb"])
-    query("sample over io_uring, CPU to pgbouncer", 0.85, "sample-uring", "pgbouncer", 0, [32, 200], reads)
-    query("sample over epoll, CPU to pgbouncer", 1.0, "sample-epoll", "pgbouncer", 0, [32, 200], reads)
-    query("baseline over io_uring, three servers, CPU to pgbouncer", 0.85, "relay-uring-3", "pgbouncer", 0, [32, 200], reads)
-    query("baseline over epoll, three servers, CPU to pgbouncer", 1.0, "relay-3", "pgbouncer", 0, [32, 200], reads)
-    query("sample over io_uring, one server, CPU to pgbouncer", 0.85, "sample-uring-1n", "pgbouncer", 0, [32, 200], reads)
-    query("sample over epoll, one server, CPU to pgbouncer", 1.0, "sample-epoll-1n", "pgbouncer", 0, [32, 200], reads)
-    query("sample, queries a second to pgbouncer", 1.0, "sample-uring", "pgbouncer", 2, [32, 200], reads, least=True)
-    query("sample, one server, queries a second to pgbouncer", 1.0, "sample-uring-1n", "pgbouncer", 2, [32, 200], reads, least=True)
-    query("a second worker, queries a second to one", 1.0, "sample-uring-2", "sample-uring", 2, [32, 200], reads, least=True)
-    query("server CPU to direct, three servers", 1.1, "sample-uring", "direct-3", 1, [32, 200], reads)
+    query("sample, CPU to pgbouncer", 1.0, "sample", "pgbouncer", 0, [32, 200], reads)
+    query("baseline, three servers, CPU to pgbouncer", 1.0, "relay-3", "pgbouncer", 0, [32, 200], reads)
+    query("sample, one server, CPU to pgbouncer", 1.0, "sample-1n", "pgbouncer", 0, [32, 200], reads)
+    query("sample, queries a second to pgbouncer", 1.0, "sample", "pgbouncer", 2, [32, 200], reads, least=True)
+    query("sample, one server, queries a second to pgbouncer", 1.0, "sample-1n", "pgbouncer", 2, [32, 200], reads, least=True)
+    query("a second worker, queries a second to one", 1.0, "sample-2", "sample", 2, [32, 200], reads, least=True)
+    query("server CPU to direct, three servers", 1.1, "sample", "direct-3", 1, [32, 200], reads)
     query("server CPU to direct, three servers: drop-in", 1.1, "drop-in", "direct-3", 1, all_clients, reads)
     query("server CPU to direct, three servers: a relay of a process a client", 1.1, "relay-process-3", "direct-3", 1, all_clients, reads)
-    query("server CPU to direct, one server", 1.1, "sample-uring-1n", "direct", 1, [32, 200], reads)
+    query("server CPU to direct, one server", 1.1, "sample-1n", "direct", 1, [32, 200], reads)
     query("server CPU to direct: a relay of a process a client, one server", 1.1, "relay-process", "direct", 1, [32, 200], reads)
-    query("connections, CPU to pgbouncer", 2.0, "sample-uring", "pgbouncer", 0, all_clients, ["connect", "connect-scram"])
+    query("connections, CPU to pgbouncer", 2.0, "sample", "pgbouncer", 0, all_clients, ["connect", "connect-scram"])
     query("connections, CPU to pgbouncer: drop-in", 2.0, "drop-in", "pgbouncer", 0, all_clients, ["connect", "connect-scram"])
     for kind, cells in results.get("bulk", {}).items():
-        ratios = [(name, quotient(cells, name, "relay", 0)) for name in ("sample-epoll", "sample-uring", "drop-in")]
+        ratios = [(name, quotient(cells, name, "relay", 0)) for name in ("sample", "drop-in")]
         values = [(name, value) for name, value in ratios if value is not None]
         if values:
             rows.append((f"bulk, {BULK_NAMES[kind]}: CPU to the relay", "≤ 1.3",
                          ", ".join(f"{name}: {value:.2f}" for name, value in values),
                          all(value <= 1.3 for _, value in values)))
     for mode, cells in results.get("routing", {}).items():
-        for name in ("sample-uring", "drop-in"):
+        for name in ("sample", "drop-in"):
             value = quotient(cells, f"{name}-routed", f"{name}-unrouted", 0)
             if value is not None:
                 rows.append((f"routing, {name}, {mode}: CPU to load_balance_mode = off", "≤ 1.1", f"{value:.2f}", value <= 1.1))

@@ -16,19 +16,15 @@ ABOUT = {
     "direct": "PostgreSQL alone, the primary",
     "direct-3": "PostgreSQL alone, a third of the clients on each of three servers",
     "relay": "byte relay to the primary, one process with epoll",
-    "relay-uring": "the same over io_uring",
     "relay-3": "as relay, a third of the clients on each of three servers",
-    "relay-uring-3": "as relay-uring, a third of the clients on each of three servers",
     "relay-process": "as relay, with one process per client",
     "relay-process-3": "the same with three servers",
     "pgbouncer": "session mode, to the primary",
     "pgpool": "Debian's pgpool-II, reads on three servers",
     "drop-in": "pgbalancer with an unchanged pgpool.conf: one session per process, reads on three servers",
-    "sample-epoll": "pgbalancer, one worker with many sessions, reads on three servers",
-    "sample-uring": "the same with io_uring",
-    "sample-uring-2": "the same with two workers",
-    "sample-epoll-1n": "as sample-epoll, with one server",
-    "sample-uring-1n": "as sample-uring, with one server",
+    "sample": "pgbalancer, one worker with many sessions, reads on three servers",
+    "sample-2": "the same with two workers",
+    "sample-1n": "as sample, with one server",
 }
 
 # Further targets, which the part "queries" does not use.
@@ -39,13 +35,12 @@ ABOUT_POOLING = {
     "earlier": "as sample-file, with the program of --earlier",
     "earlier-1n": "the same with one server",
     "pgbouncer-pool": "transaction mode, 20 connections to the primary",
-    "sample-epoll-pool": "pgbalancer, one worker with pool_mode = transaction and 20 connections to the primary",
-    "sample-uring-pool": "the same with io_uring",
+    "sample-pool": "pgbalancer, one worker with pool_mode = transaction and 20 connections to the primary",
     "batch": "one process that understands only one read, and sends those that wait together",
 }
 
 # Cost of routing: all queries go to one of three servers, by routing rules or without load balancing.
-ROUTING = ["sample-uring-routed", "sample-uring-unrouted", "drop-in-routed", "drop-in-unrouted", "pgpool-routed", "pgpool-unrouted"]
+ROUTING = ["sample-routed", "sample-unrouted", "drop-in-routed", "drop-in-unrouted", "pgpool-routed", "pgpool-unrouted"]
 
 
 class Targets:
@@ -72,12 +67,10 @@ class Targets:
     def pcp_environment(self):
         return {**os.environ, "PCPPASSFILE": str(self.directory / "pcppass")}
 
-    def build_floor(self, names=("relay", "uring", "answers", "batch", "delay")):
+    def build_floor(self, names=("relay", "answers", "batch", "delay")):
         source = pathlib.Path(__file__).parent / "floor"
         for name in names:
-            libraries = ["-luring"] if name == "uring" else []
-            subprocess.run(["cc", "-O2", "-o", str(self.directory / name), str(source / f"{name}.c"), *libraries],
-                           check=True)
+            subprocess.run(["cc", "-O2", "-o", str(self.directory / name), str(source / f"{name}.c")], check=True)
 
     def command(self, name, port, clients, nodes=None):
         """Returns the command line of a target, and writes its configuration files.
@@ -91,10 +84,9 @@ class Targets:
         if name == "batch":
             return [str(self.directory / name), str(port), str(self.servers.ports[0]), "1", "64", "bench"]
         if name.startswith("relay"):
-            relay = "uring" if "uring" in name else "relay"
             ports = self.servers.ports if name.endswith("-3") else self.servers.ports[:1]
             processes = [str(max(32, clients))] if "process" in name else []
-            return [str(self.directory / relay), str(port), ",".join(map(str, ports)), *processes]
+            return [str(self.directory / "relay"), str(port), ",".join(map(str, ports)), *processes]
         if name.startswith("pgbouncer"):
             return self.pgbouncer(name, port, nodes or self.servers.ports)
         nodes = nodes or (self.servers.ports[:1] if name.endswith(("-1n", "-pool")) else self.servers.ports)
@@ -106,16 +98,15 @@ class Targets:
         if name.startswith("drop-in"):
             lines = processes
         else:
-            method = "epoll" if "epoll" in name else "io_uring"
             workers = 2 if name.endswith("-2") else 4 if name.endswith("-4") else 1
-            lines = [f"num_init_children = {workers}", "sessions_per_child = 2500", "pool_mode = transaction", f"io_method = {method}"]
+            lines = [f"num_init_children = {workers}", "sessions_per_child = 2500", "pool_mode = transaction"]
             if name.startswith(("sample-file", "earlier")):
                 lines = ["profile = recommended", f"rest_api_port = {free_port()}"]
             if name.endswith("-unbatched"):
                 lines.append("read_batch_size = 1")
             if name.endswith("-pool"):
                 lines = ["num_init_children = 1", "sessions_per_child = 10100", "pool_mode = transaction",
-                         f"default_pool_size = {POOL_SIZE}", f"backend_max_connections = {POOL_SIZE}", f"io_method = {method}"]
+                         f"default_pool_size = {POOL_SIZE}", f"backend_max_connections = {POOL_SIZE}"]
         return [program, "-n", "-D", "-f", self.pool_conf(label, port, nodes, lines), *files]
 
     def pgbouncer(self, name, port, nodes):

@@ -76,7 +76,7 @@ def count_instructions(kind, target, recorded):
     # Only a traced child listens to vgdb.
     target.launcher = ["valgrind", "-q", "--tool=callgrind", "--instr-atstart=no", "--trace-children=yes", "--trace-children-skip=*",
                        f"--callgrind-out-file={target.directory}/callgrind.%p"]
-    target.more = ["num_init_children=1", "io_method=epoll"]
+    target.more = ["num_init_children=1"]
     # Under valgrind, a worker cannot start the processes that parse long texts.
     steps = [step for step in itertools.chain(*requests[WARM_UP:][:2 * ROUND]) if len(step.text) <= 4096 or not step.is_read]
     with target.filled(kind.title, migrations, data):

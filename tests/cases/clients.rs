@@ -130,28 +130,6 @@ fn more_clients_than_workers_wait_their_turn() {
     tools::run(bench.args(["-n", "-S", "-C", "-c", "6", "-j", "6", "-t", "20"])).succeeded();
 }
 
-#[test]
-fn io_method_is_logged() {
-    let cluster = shared();
-    for method in ["auto", "epoll"] {
-        // Overrides the io_method of this test run. With one session per worker, `auto` would be epoll.
-        let conf = Conf::of(cluster).set("sessions_per_child", "2").set("io_method", &format!("'{method}'"));
-        let balancer = Balancer::start(conf);
-        let log = balancer.log();
-        let says = |method: &str| log.contains(&format!("io_method: {method}"));
-        assert!(
-            if cfg!(feature = "portable") {
-                says("portable")
-            } else if method == "auto" {
-                says("io_uring") || says("epoll, because")
-            } else {
-                says("epoll")
-            },
-            "{log}"
-        );
-    }
-}
-
 mod interop {
     use super::*;
 

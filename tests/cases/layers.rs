@@ -132,7 +132,7 @@ fn each_part_of_a_session_is_implemented_in_one_module() {
 }
 
 /// Features that macOS lacks, or `nix` does not offer there.
-const LINUX: &str = "/proc/ SockFlag accept4 epoll:: eventfd getgrouplist io_uring:: memfd os::linux pipe2 \
+const LINUX: &str = "/proc/ SockFlag accept4 epoll:: eventfd getgrouplist memfd os::linux pipe2 \
                      prctl signalfd timerfd";
 
 /// A shell command that runs on the host of a PostgreSQL server, and works without /proc.

@@ -386,19 +386,9 @@ fn unknown_unix_socket_group_is_reported() {
     );
 }
 
-/// Memory for io_uring is limited per user, and the kernel frees that of a killed process late.
 #[test]
-fn worker_without_io_uring_falls_back_to_epoll() {
-    let auto = Conf::drop_in(shared()).set("num_init_children", "1").set("sessions_per_child", "2");
-    let balancer = Balancer::start(auto.set("io_method", "io_uring"));
-    let pid = balancer.pid().to_string();
-    tools::run(process::as_server_user(Path::new("prlimit")).args(["--pid", &pid, "--memlock=0"]))
-        .succeeded();
-    let worker = wait::until("a worker", wait::LIMIT, || workers(&balancer).first().copied());
-    crashes::kill(worker);
-    let mut client = Client::connect(&balancer.target("postgres"));
-    assert_eq!(client.query_value("SELECT 1"), "1");
-    let maps = std::fs::read_to_string(format!("/proc/{}/maps", balancer.worker_of(&client))).unwrap();
-    // Older kernels do not count the memory of io_uring as locked.
-    assert_ne!(maps.contains("[io_uring]"), balancer.log_contains("; using epoll"));
+fn removed_io_method_is_only_a_warning() {
+    let balancer = Balancer::start(Conf::of(shared()).set("io_method", "io_uring"));
+    balancer.wait_log("io_uring was removed");
+    assert_eq!(Client::connect(&balancer.target("postgres")).query_value("SELECT 1"), "1");
 }

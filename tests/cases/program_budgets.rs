@@ -172,7 +172,7 @@ fn clients_without_a_descriptor_are_refused_with_53300() {
 
 #[test]
 fn silent_clients_keep_no_worker_from_admitting_others() {
-    assert_servers_have_descriptors(|conf| conf.set("io_method", "epoll"), 900);
+    assert_servers_have_descriptors(|conf| conf, 900);
 }
 
 #[test]

@@ -174,7 +174,6 @@ const NEW: &[(&str, &[&str])] = &[
             "pcp_socket_group",
             "pcp_socket_permissions",
             "pcp_node_info_format",
-            "io_method",
             "backend_ssl*",
             "backend_replication_*",
             "backend_priority*",

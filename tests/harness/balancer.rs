@@ -334,19 +334,19 @@ impl Balancer {
             balancer.port = balancer.conf.values["backend_port0"].parse().unwrap();
             return balancer;
         }
-        // Another test may have taken the port since it was chosen. Or memory for io_uring cannot be locked:
-        // the kernel releases it some time after another program has ended.
+        // Another test may have taken the port since it was chosen.
         wait::until_true("the program to get what it needs", || {
             balancer.write_conf();
             balancer.spawn();
             if balancer.has_started() {
                 return true;
             }
-            if balancer.log_contains("ddress already in use") {
-                balancer.choose_instance_conf();
-            } else if !balancer.log_contains("io_uring: Cannot allocate memory") {
-                panic!("the program did not start:\n{}", balancer.log());
-            }
+            assert!(
+                balancer.log_contains("ddress already in use"),
+                "the program did not start:\n{}",
+                balancer.log()
+            );
+            balancer.choose_instance_conf();
             false
         });
         balancer
@@ -432,11 +432,6 @@ impl Balancer {
         if !old {
             let places = std::mem::take(&mut self.instance_conf);
             self.instance_conf = places.set("rest_api_port", &ports::free().to_string());
-        }
-        // scripts/test repeats the cases about I/O with the other method; pgpool-II has no such parameter.
-        if let (false, Ok(method)) = (old, std::env::var("PGBALANCER_IO_METHOD")) {
-            self.instance_conf =
-                std::mem::take(&mut self.instance_conf).set("io_method", &format!("'{method}'"));
         }
     }
 

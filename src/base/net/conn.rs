@@ -1,4 +1,4 @@
-//! A connection of the epoll backend: socket, output queue and read state.
+//! A connection: socket, output queue and read state.
 
 use std::io;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! Epoll backend: at most one wait per loop iteration, one read and one write per forwarded message.
+//! Plain sockets: at most one wait per loop iteration, one read and one write per forwarded message.
 //!
 //! Uses edge-triggered events: a short read means that the socket is drained. Connections that are paused or
 //! not fully read are remembered here, so callers see level-triggered behavior. A socket is polled for
@@ -11,10 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::buffer_pool::BufferPool;
 use super::conn::Conn;
-use super::{
-    Address, BufferOrigin, Chunk, CloseReason, ConnId, Event, Listener, OpenSocket, Owner, Peer, Socket,
-    Waker,
-};
+use super::{Address, BufferOrigin, Chunk, CloseReason, ConnId, Event, Listener, Owner, Peer, Socket, Waker};
 use crate::base::sys::poller::{Interest, Poller};
 
 /// Size of a receive buffer: large enough for bulk data, small enough for the L2 cache.
@@ -47,12 +44,10 @@ pub(super) struct Epoll {
     buffer_pool: BufferPool,
     /// Kept only so that their descriptors stay open.
     wakers: Vec<Waker>,
-    /// See `Net::take_detached`.
-    pub(super) detached: Vec<(ConnId, Option<Socket>)>,
 }
 
 impl Epoll {
-    /// Creates the backend. Must be called after the fork, since parent and child would share the epoll
+    /// Creates the poller. Must be called after the fork, since parent and child would share the epoll
     /// instance.
     ///
     /// # Errors
@@ -73,7 +68,6 @@ impl Epoll {
             buffers: Vec::new(),
             buffer_pool: BufferPool::default(),
             wakers: Vec::new(),
-            detached: Vec::new(),
         })
     }
 
@@ -166,19 +160,14 @@ impl Epoll {
         self.conns.len() - self.free.len()
     }
 
-    pub(super) fn open_socket(&self, index: u32) -> Option<OpenSocket<'_>> {
-        let conn = self.conns.get(index as usize)?.as_ref()?;
-        let buffered = conn.out.capacity();
-        Some(OpenSocket {
-            id: ConnId::new(index, conn.generation),
-            socket: &conn.socket,
-            buffered,
-            is_closing: conn.closing,
-        })
+    pub(super) fn peek(&self, id: ConnId) -> Option<&Conn> {
+        self.conns.get(id.index as usize)?.as_ref().filter(|conn| conn.generation == id.generation)
     }
 
-    pub(super) fn open_sockets(&self) -> Vec<OpenSocket<'_>> {
-        (0..self.conns.len() as u32).filter_map(|index| self.open_socket(index)).collect()
+    pub(super) fn all(&self) -> impl Iterator<Item = (ConnId, &Conn)> {
+        self.conns.iter().enumerate().filter_map(|(index, place)| {
+            place.as_ref().map(|conn| (ConnId::new(index as u32, conn.generation), conn))
+        })
     }
 
     /// Waits for events, at most `timeout`; does not block if there are unprocessed events.
@@ -421,10 +410,10 @@ impl Epoll {
         Some(conn)
     }
 
-    /// See `Net::detach`.
-    pub(super) fn detach(&mut self, id: ConnId) {
-        let conn = self.conn(id).is_some().then(|| self.remove(id.index)).flatten();
-        self.detached.push((id, conn.filter(|conn| conn.queued() == 0).map(|conn| conn.socket)));
+    /// Removes a connection. Returns its socket, or closes it if output is still queued.
+    pub(super) fn take_socket(&mut self, id: ConnId) -> Option<Socket> {
+        self.peek(id)?;
+        self.remove(id.index).filter(|conn| conn.queued() == 0).map(|conn| conn.socket)
     }
 
     pub(super) fn conn(&mut self, id: ConnId) -> Option<&mut Conn> {
@@ -465,10 +454,7 @@ impl Epoll {
     }
 
     pub(super) fn queued(&self, id: ConnId) -> usize {
-        match self.conns.get(id.index as usize) {
-            Some(Some(conn)) if conn.generation == id.generation => conn.queued(),
-            _ => 0,
-        }
+        self.peek(id).map_or(0, Conn::queued)
     }
 
     pub(super) fn pause(&mut self, id: ConnId) {

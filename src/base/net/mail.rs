@@ -93,7 +93,6 @@ impl Mailboxes {
             buffer: vec![0; MAX_DATAGRAM],
             peers: HashMap::new(),
             origins: HashMap::new(),
-            unsent: Vec::new(),
             max_relays: usize::MAX,
         })
     }
@@ -116,8 +115,6 @@ pub struct Mailbox {
     peers: HashMap<ConnId, ConnId>,
     /// The connections of this worker that another one relays.
     origins: HashMap<ConnId, Origin>,
-    /// Messages that wait until the kernel has given up the socket of their connection, with their receivers.
-    unsent: Vec<(ConnId, usize, Vec<u8>)>,
     max_relays: usize,
 }
 
@@ -149,7 +146,7 @@ impl Net {
     /// Reports `Watched(number)` when mail has arrived.
     ///
     /// # Errors
-    /// Errors of the backend.
+    /// Errors of the poller.
     pub fn open_mailbox(&mut self, mailbox: Mailbox, number: usize) -> io::Result<()> {
         self.watch(&mailbox, number)?;
         self.mailbox = Some(Box::new(mailbox));
@@ -200,36 +197,17 @@ impl Net {
     }
 
     /// Implements [`Transport::send_mail`].
-    pub(super) fn mail(&mut self, worker: usize, message: Vec<u8>, connection: Option<ConnId>) {
+    pub(super) fn mail(&mut self, worker: usize, message: &[u8], connection: Option<ConnId>) {
         let (socket, origin) = match connection.filter(|id| self.is_open(*id)) {
             Some(id) if self.is_encrypted(id) => self.begin_relay(id).unzip(),
             Some(id) => {
-                self.detach(id);
-                if let Some(mailbox) = &mut self.mailbox {
-                    mailbox.unsent.push((id, worker, message.clone()));
-                }
-                return;
+                let origin = self.mailbox.as_mut().and_then(|mailbox| mailbox.origins.remove(&id));
+                (self.sockets.take_socket(id), origin)
             }
             None => (None, None),
         };
         if let Some(mailbox) = &self.mailbox {
-            mailbox.post(worker, &message, socket, origin);
-        }
-    }
-
-    /// Sends the messages whose connections are detached now.
-    #[inline]
-    pub(super) fn send_detached(&mut self) {
-        if self.mailbox.as_ref().is_none_or(|mailbox| mailbox.unsent.is_empty()) {
-            return;
-        }
-        for (id, socket) in self.take_detached() {
-            let Some(mailbox) = self.mailbox.as_mut() else { return };
-            let origin = mailbox.origins.remove(&id);
-            let letter = mailbox.unsent.extract_if(.., |(of, ..)| *of == id).next();
-            if let Some((_, worker, message)) = letter {
-                mailbox.post(worker, &message, socket, origin);
-            }
+            mailbox.post(worker, message, socket, origin);
         }
     }
 
@@ -282,8 +260,7 @@ impl Net {
     /// Forgets the origins of closed connections. Called once a second.
     pub(super) fn forget_closed_origins(&mut self) {
         let Some(mut mailbox) = self.mailbox.take() else { return };
-        let Mailbox { origins, unsent, .. } = &mut *mailbox;
-        origins.retain(|id, _| self.is_open(*id) || unsent.iter().any(|(of, ..)| of == id));
+        mailbox.origins.retain(|id, _| self.is_open(*id));
         self.mailbox = Some(mailbox);
     }
 }

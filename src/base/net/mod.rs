@@ -1,7 +1,6 @@
-//! Sockets as completion events: bytes received, connection established, output queue drained.
+//! Sockets as events: bytes received, connection established, output queue drained.
 //!
-//! `Transport` is the interface for sessions; `Net` implements it with io_uring or, if the kernel does not
-//! allow that, with epoll. Must not depend on the PostgreSQL protocol.
+//! `Transport` is the interface for sessions; `Net` implements it with epoll. Must not depend on the PostgreSQL protocol.
 
 mod buffer_pool;
 mod conn;
@@ -16,15 +15,13 @@ mod socket;
 #[cfg(test)]
 mod tests;
 mod tls;
-#[cfg(target_os = "linux")]
-mod uring;
 mod waker;
 
 pub use buffer_pool::BufferPool;
 pub use dns::{Resolved, Resolver};
 pub use host_port::{join_port, split_port};
 pub use mail::{MAX_MAIL, Mail, Mailbox, Mailboxes};
-pub use reactor::{Method, Net};
+pub use reactor::Net;
 pub use reverse_dns::{HostName, ReverseResolver};
 pub use socket::{Listener, Peer, Socket};
 pub use waker::Waker;
@@ -116,11 +113,8 @@ pub struct Chunk {
 /// Pool to which a buffer is returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BufferOrigin {
-    /// Receive buffers of the epoll backend.
+    /// Receive buffers of the sockets.
     Reader,
-    /// Kernel buffer with this number.
-    #[cfg_attr(not(target_os = "linux"), allow(dead_code))]
-    Kernel(u16),
     /// Buffers for decrypted data.
     Tls,
     /// None: the buffer is dropped.
@@ -141,15 +135,6 @@ pub struct Buffered {
     pub in_process: usize,
     /// Bytes in the buffers of the kernel.
     pub in_kernel: usize,
-}
-
-/// An open socket of either backend.
-struct OpenSocket<'a> {
-    id: ConnId,
-    socket: &'a Socket,
-    /// Bytes in the buffers of this process.
-    buffered: usize,
-    is_closing: bool,
 }
 
 /// An event from the sockets.

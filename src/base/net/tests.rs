@@ -1,4 +1,4 @@
-//! Tests of both backends over real socket pairs.
+//! Tests of `Net` over real socket pairs.
 
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
@@ -34,14 +34,13 @@ fn stream() -> (Socket, UnixStream) {
     (OwnedFd::from(ours).into(), peer)
 }
 
-/// Uses the smallest ring, which must suffice even for two thousand connections.
-fn net(method: Method) -> Net {
-    Net::new(method, 1, Vec::new(), |error| panic!("{error}")).unwrap()
+fn net() -> Net {
+    Net::new(Vec::new()).unwrap()
 }
 
 impl Pair {
-    fn new(method: Method) -> Pair {
-        let mut net = net(method);
+    fn new() -> Pair {
+        let mut net = net();
         let (socket, peer) = stream();
         let id = net.add(socket, Owner::Client(SessionSlot(0))).unwrap();
         Pair { net, id, peer }
@@ -87,36 +86,6 @@ impl Pair {
     }
 }
 
-/// Runs each case with each backend.
-macro_rules! cases {
-    ($($case:ident)*) => {
-        mod epoll {
-            $(#[test] fn $case() { super::$case(super::Method::Epoll); })*
-        }
-        mod io_uring {
-            $(#[test] fn $case() { super::$case(super::Method::IoUring); })*
-        }
-    };
-}
-
-cases! {
-    slowly_drained_queue_is_reported
-    quickly_drained_queue_is_reported
-    peer_is_read_while_output_is_blocked
-    fast_sender_does_not_monopolize_the_loop
-    closing_connection_reports_no_data
-    data_before_end_of_file_is_reported
-    half_closed_client_can_read
-    paused_connection_keeps_data_until_resume
-    flood_during_pause_loses_no_data
-    close_during_send_frees_the_connection
-    refused_connection_is_reported
-    two_thousand_connections_are_all_served
-    tls_connection_drains_pauses_and_closes
-    invalid_handshake_closes_connection
-    mailed_connection_works_in_each_worker
-}
-
 /// TLS contexts for both ends: the server's with a self-signed certificate, and the client's.
 pub(super) fn contexts() -> (openssl::ssl::SslContext, openssl::ssl::SslConnector) {
     use openssl::ssl::{SslConnector, SslContext, SslMethod, SslVerifyMode};
@@ -142,10 +111,11 @@ pub(super) fn accepting(context: &openssl::ssl::SslContext) -> Ssl {
 }
 
 /// Sends two megabytes each way: through a queue that drains, and from the peer while we pause repeatedly.
-fn tls_connection_drains_pauses_and_closes(method: Method) {
+#[test]
+fn tls_connection_drains_pauses_and_closes() {
     const BULK: usize = 2 << 20;
     let (server, client) = contexts();
-    let mut pair = Pair::new(method);
+    let mut pair = Pair::new();
     pair.net.secure(pair.id, Owner::Client(SessionSlot(0)), accepting(&server), &[]);
     // Sent before the end of the handshake, it must arrive after it.
     pair.net.send(pair.id, b"early");
@@ -190,13 +160,14 @@ fn tls_connection_drains_pauses_and_closes(method: Method) {
     thread.join().unwrap();
 }
 
-fn invalid_handshake_closes_connection(method: Method) {
+#[test]
+fn invalid_handshake_closes_connection() {
     let (server, _) = contexts();
-    let mut pair = Pair::new(method);
+    let mut pair = Pair::new();
     pair.net.secure(pair.id, Owner::Client(SessionSlot(0)), accepting(&server), b"GET / HTTP/1.1\r\n\r\n");
     assert_eq!(pair.turn(), [Seen::Closed]);
     // The same byte by byte; an incomplete handshake is not an error yet.
-    let mut pair = Pair::new(method);
+    let mut pair = Pair::new();
     pair.net.secure(pair.id, Owner::Client(SessionSlot(0)), accepting(&server), &[]);
     for byte in b"\x16\x03\x01" {
         pair.peer.write_all(&[*byte]).unwrap();
@@ -206,9 +177,10 @@ fn invalid_handshake_closes_connection(method: Method) {
     assert_eq!(pair.turn(), [Seen::Closed]);
 }
 
-fn slowly_drained_queue_is_reported(method: Method) {
+#[test]
+fn slowly_drained_queue_is_reported() {
     for extra in [0, 50_000, 100_000, 150_000, 200_000] {
-        let mut pair = Pair::new(method);
+        let mut pair = Pair::new();
         pair.net.send(pair.id, &vec![1; MUCH + extra]);
         pair.net.flush();
         assert!(pair.net.queued(pair.id) > HIGH_WATER);
@@ -223,8 +195,9 @@ fn slowly_drained_queue_is_reported(method: Method) {
     }
 }
 
-fn quickly_drained_queue_is_reported(method: Method) {
-    let mut pair = Pair::new(method);
+#[test]
+fn quickly_drained_queue_is_reported() {
+    let mut pair = Pair::new();
     let mut reader = pair.peer.try_clone().unwrap();
     reader.set_nonblocking(false).unwrap();
     let thread = std::thread::spawn(move || {
@@ -247,8 +220,9 @@ fn quickly_drained_queue_is_reported(method: Method) {
     assert!(drained);
 }
 
-fn peer_is_read_while_output_is_blocked(method: Method) {
-    let mut pair = Pair::new(method);
+#[test]
+fn peer_is_read_while_output_is_blocked() {
+    let mut pair = Pair::new();
     pair.net.send(pair.id, &vec![1; MUCH]);
     pair.net.flush();
     // Makes the socket writable and readable, which one event reports together.
@@ -262,8 +236,9 @@ fn peer_is_read_while_output_is_blocked(method: Method) {
     assert!(received, "both sides wait for each other");
 }
 
-fn fast_sender_does_not_monopolize_the_loop(method: Method) {
-    let mut pair = Pair::new(method);
+#[test]
+fn fast_sender_does_not_monopolize_the_loop() {
+    let mut pair = Pair::new();
     let mut writer = pair.peer.try_clone().unwrap();
     writer.set_nonblocking(false).unwrap();
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
@@ -276,18 +251,13 @@ fn fast_sender_does_not_monopolize_the_loop(method: Method) {
     }
     drop(stop);
     pair.net.close(pair.id);
-    // The socket is closed only when the kernel has completed its requests.
-    while !thread.is_finished() {
-        assert_eq!(pair.turn(), []);
-    }
     thread.join().unwrap();
-    // One buffer with epoll; with io_uring as many as the kernel fills before it turns to other connections.
-    let most = if method == Method::Epoll { 1 } else { 64 };
-    assert!(longest <= most, "{longest} reads in one loop iteration");
+    assert!(longest <= 1, "{longest} reads in one loop iteration");
 }
 
-fn closing_connection_reports_no_data(method: Method) {
-    let mut pair = Pair::new(method);
+#[test]
+fn closing_connection_reports_no_data() {
+    let mut pair = Pair::new();
     pair.net.send(pair.id, &vec![1; MUCH]);
     pair.net.close_when_sent(pair.id);
     pair.net.flush();
@@ -300,8 +270,9 @@ fn closing_connection_reports_no_data(method: Method) {
     assert!(pair.net.is_empty());
 }
 
-fn data_before_end_of_file_is_reported(method: Method) {
-    let mut pair = Pair::new(method);
+#[test]
+fn data_before_end_of_file_is_reported() {
+    let mut pair = Pair::new();
     pair.peer.write_all(b"last bytes").unwrap();
     pair.peer.shutdown(std::net::Shutdown::Both).unwrap();
     let mut seen = pair.turn();
@@ -309,8 +280,9 @@ fn data_before_end_of_file_is_reported(method: Method) {
     assert_eq!(seen, [Seen::Received(10), Seen::Closed]);
 }
 
-fn half_closed_client_can_read(method: Method) {
-    let mut pair = Pair::new(method);
+#[test]
+fn half_closed_client_can_read() {
+    let mut pair = Pair::new();
     pair.net.keep_half_closed();
     pair.peer.write_all(b"last").unwrap();
     pair.peer.shutdown(std::net::Shutdown::Write).unwrap();
@@ -328,8 +300,9 @@ fn half_closed_client_can_read(method: Method) {
     assert!(pair.net.is_empty());
 }
 
-fn paused_connection_keeps_data_until_resume(method: Method) {
-    let mut pair = Pair::new(method);
+#[test]
+fn paused_connection_keeps_data_until_resume() {
+    let mut pair = Pair::new();
     pair.net.pause(pair.id);
     pair.peer.write_all(b"later").unwrap();
     drop(pair.peer.shutdown(std::net::Shutdown::Write));
@@ -341,9 +314,10 @@ fn paused_connection_keeps_data_until_resume(method: Method) {
 }
 
 /// Pauses and resumes repeatedly while the peer sends; all bytes must arrive in order.
-fn flood_during_pause_loses_no_data(method: Method) {
+#[test]
+fn flood_during_pause_loses_no_data() {
     const TOTAL: usize = 8 << 20;
-    let mut pair = Pair::new(method);
+    let mut pair = Pair::new();
     let mut writer = pair.peer.try_clone().unwrap();
     writer.set_nonblocking(false).unwrap();
     let written = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
@@ -379,8 +353,9 @@ fn flood_during_pause_loses_no_data(method: Method) {
     assert!(got == expected, "bytes are lost or out of order");
 }
 
-fn close_during_send_frees_the_connection(method: Method) {
-    let mut pair = Pair::new(method);
+#[test]
+fn close_during_send_frees_the_connection() {
+    let mut pair = Pair::new();
     pair.net.send(pair.id, &vec![1; MUCH]);
     pair.net.flush();
     assert_eq!(pair.turn(), []);
@@ -402,12 +377,13 @@ fn close_during_send_frees_the_connection(method: Method) {
     assert_ne!(id, pair.id);
 }
 
-fn refused_connection_is_reported(method: Method) {
+#[test]
+fn refused_connection_is_reported() {
     let port = {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap()
     };
-    let mut net = net(method);
+    let mut net = net();
     let id = net.connect(&Address::Tcp(port), Owner::Backend(PoolSlot(4))).unwrap();
     let until = Instant::now() + Duration::from_secs(20);
     loop {
@@ -424,10 +400,11 @@ fn refused_connection_is_reported(method: Method) {
     }
 }
 
-/// More connections than the kernel has buffers; all send at the same time, three times.
-fn two_thousand_connections_are_all_served(method: Method) {
+/// All connections send at the same time, three times.
+#[test]
+fn two_thousand_connections_are_all_served() {
     crate::base::sys::limits::raise_open_files().unwrap();
-    let mut net = net(method);
+    let mut net = net();
     let mut peers = Vec::new();
     for number in 0..2000 {
         let (socket, peer) = stream();
@@ -462,7 +439,8 @@ fn two_thousand_connections_are_all_served(method: Method) {
 }
 
 /// Passes a connection, plain and with TLS, from worker 0 over 1 and 2 back to 0. It must answer in each of them.
-fn mailed_connection_works_in_each_worker(method: Method) {
+#[test]
+fn mailed_connection_works_in_each_worker() {
     fn echo(mut stream: impl Read + Write) {
         let mut byte = [0];
         while stream.read_exact(&mut byte).is_ok() {
@@ -494,7 +472,7 @@ fn mailed_connection_works_in_each_worker(method: Method) {
         let (socket, peer) = stream();
         let (server, client) = contexts();
         let mut nets = [0, 1, 2].map(|worker| {
-            let mut net = net(method);
+            let mut net = net();
             net.open_mailbox(mailboxes.copy().into_mailbox(worker).unwrap(), 0).unwrap();
             net
         });

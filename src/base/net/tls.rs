@@ -1,4 +1,4 @@
-//! TLS over memory buffers, independent of epoll and io_uring.
+//! TLS over memory buffers, independent of sockets.
 //!
 //! Data sent in one loop iteration is encrypted as one record if it fits; data that is forwarded to its end
 //! is encrypted without a copy. Received data is decrypted completely at once, so no data stays in OpenSSL

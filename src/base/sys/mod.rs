@@ -31,8 +31,6 @@ pub mod poll;
 pub mod poller;
 pub mod process;
 pub mod random;
-#[cfg(target_os = "linux")]
-pub mod ring;
 pub mod shell;
 pub mod shortage;
 pub mod signals;

@@ -1,7 +1,5 @@
 //! Features that some systems lack. The configuration asks at the start, so that nothing fails at its first use.
 
-pub use super::backend::IS_PORTABLE;
-
 /// Checks that a forked process may use the TLS library of the system, as the clients for HTTPS and LDAP do.
 ///
 /// # Errors

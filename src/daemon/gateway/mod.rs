@@ -38,7 +38,7 @@ use super::service::{self, Exit, Flow, LAST_REQUEST_TIME, NoCommand, Service};
 use crate::admin::ipc::child_context::ChildContext;
 use crate::admin::ipc::message::StopMode;
 use crate::base::net::inbox::{Arrival, CANCEL_FOUND, Inboxes};
-use crate::base::net::{ConnId, Event, HIGH_WATER, Method, Net, Owner, Socket, Transport};
+use crate::base::net::{ConnId, Event, HIGH_WATER, Net, Owner, Socket, Transport};
 use crate::base::sys::{host, limits};
 use crate::base::types::SessionSlot;
 use crate::base::wire::sqlstate;
@@ -183,8 +183,7 @@ impl Gateway {
         let listeners = std::mem::take(&mut context.listeners);
         let read_only_listeners =
             listeners.iter().map(|it| it.kind.has_port(context.config.read_only_port)).collect();
-        // io_uring reads ahead, so it could take bytes that are meant for the worker.
-        let mut net = Net::new(Method::Epoll, 0, listeners.into_iter().map(Into::into).collect(), drop)?;
+        let mut net = Net::new(listeners.into_iter().map(Into::into).collect())?;
         net.keep_half_closed();
         service::watch_in(&mut net, &context)?;
         Ok(Gateway {

@@ -14,6 +14,7 @@ use super::clusters::Clusters;
 use super::failover::Failover;
 use super::file_writer::FileWriter;
 use super::lease::LeaseState;
+use super::listen;
 use super::log_collector::Collector;
 use super::nodes::Nodes;
 use super::pause::PauseState;
@@ -26,7 +27,6 @@ use super::shutdown::Stopping;
 use super::spare_workers::SpareChildren;
 use super::start::Launch;
 use super::upgrade::{Predecessor, ServiceOwner, SharedMemory, Successor, UPGRADE_IN_PROGRESS};
-use super::{SLOW_CHECK, listen};
 use crate::admin::ipc::child_context::{
     AccessConfig, ChildContext, Files, Listener, ListenerPurpose, TokenSeed,
 };
@@ -47,7 +47,7 @@ use crate::base::tls::TicketKeys;
 use crate::base::types::{NodeId, exit};
 use crate::cluster::failover::Input;
 use crate::routing::catalog::request::CatalogSocket;
-use crate::state::config::{Config, IoMethod};
+use crate::state::config::Config;
 use crate::state::shm::{EventKind, Segment};
 
 /// Requests of one child that are handled before the other children get their turn.
@@ -103,7 +103,6 @@ pub(super) struct Supervisor {
     pub(super) last_logged_event: u64,
     /// When the open incidents are checked for missing notes.
     pub(super) next_incident_check: Option<Instant>,
-    looked_for_clients_at: Instant,
     /// Signs tokens if the configuration has no secret. Equal in all children, also in restarted ones.
     pub(super) token_seed: TokenSeed,
     /// The end for requests to the catalog process, and the end of that process.
@@ -181,7 +180,6 @@ impl Supervisor {
             is_failing_over: false,
             last_logged_event: 0,
             next_incident_check: None,
-            looked_for_clients_at: Instant::now(),
             token_seed: TokenSeed::random(),
             ticket_keys: TicketKeys::new(&mut random::fill),
             access_config: AccessConfig::default(),
@@ -230,7 +228,6 @@ impl Supervisor {
             self.announce_primary();
             self.expire_incidents();
             self.log_events();
-            self.announce_missed_clients();
             self.processes.wake_watchers(&self.segment);
             let places = self.wait();
             // Signals first: a node that fails during a shutdown must not start a failover.
@@ -309,8 +306,6 @@ impl Supervisor {
             self.next_watchdog_ping,
             self.next_derivation,
             self.next_reply_check(),
-            // The reports of the checks usually come earlier.
-            self.may_miss_clients().then(|| self.looked_for_clients_at + 2 * SLOW_CHECK),
         ];
         let Some(next) = times.into_iter().flatten().min() else { return PollTimeout::NONE };
         // One millisecond more, so that the deadline has passed when poll returns.
@@ -622,30 +617,6 @@ impl Supervisor {
         match able.min_by_key(|(_, row)| row.sessions) {
             Some((worker, _)) => self.send_to_worker(worker, WorkerCommand::AcceptClients),
             None => Answer::Done,
-        }
-    }
-
-    /// See `Net::may_miss_clients`.
-    fn may_miss_clients(&self) -> bool {
-        self.config.effective_io_method() != IoMethod::Epoll
-    }
-
-    /// Sends the unused workers to a waiting client. They sleep, and the kernel may have told only a worker that hangs.
-    fn announce_missed_clients(&mut self) {
-        if !self.may_miss_clients() || self.looked_for_clients_at.elapsed() < SLOW_CHECK / 2 {
-            return;
-        }
-        self.looked_for_clients_at = Instant::now();
-        let listeners = self.listeners.iter().filter(|it| it.purpose == ListenerPurpose::Clients);
-        let mut fds: Vec<_> = listeners.map(|it| PollFd::new(it.fd.as_fd(), PollFlags::POLLIN)).collect();
-        if poll(&mut fds, PollTimeout::ZERO) == Ok(0) {
-            return;
-        }
-        for worker in 0..self.segment.sizes().workers {
-            let row = self.segment.workers.get(worker);
-            if row.listens && row.sessions == 0 {
-                self.send_to_worker(worker, WorkerCommand::AcceptClients);
-            }
         }
     }
 

@@ -20,7 +20,6 @@ use crate::admin::ipc::child_context::{AccessConfig, Files};
 use crate::auth::login_link::LoginLink;
 use crate::auth::{hba, pool_key, pool_passwd, rest_users, scram, server_password};
 use crate::base::log;
-use crate::base::net::Net;
 use crate::base::net::inbox::Inboxes;
 use crate::base::sys::file::create_private_file;
 use crate::base::sys::notify::Notifier;
@@ -30,7 +29,7 @@ use crate::base::types::{NodeId, exit};
 use crate::cluster::failover::UNSEEN;
 use crate::routing::catalog::store;
 use crate::routing::route::adaptive::Model;
-use crate::state::config::{self, Config, IoMethod, MemqcacheMethod, MoveStage, WorkFile};
+use crate::state::config::{self, Config, MemqcacheMethod, MoveStage, WorkFile};
 use crate::state::shm::{NodeStatus, Sizes};
 
 /// Configuration files that the program has written from other files, which may change.
@@ -153,7 +152,6 @@ fn prepare(
     if let Err(error) = limits::raise_open_files() {
         crate::log!(Warning, "could not raise the limit of open files: {error}");
     }
-    choose_io(config.effective_io_method())?;
     let files = files(launch, &config);
     create_pool_passwd(&files);
     if let Some(text) = pcp_file_warning(&files, &config) {
@@ -291,26 +289,6 @@ fn load_access_config(files: &Files, config: &Config) -> Result<(AccessConfig, T
     let ticket_keys = TicketKeys::new(&mut random::fill);
     let secure = config.tls_contexts(&ticket_keys).map_err(|error| error.to_string())?;
     Ok((AccessConfig { rules, tls: secure }, ticket_keys))
-}
-
-/// Chooses and logs the I/O method of the workers. Each worker opens its own ring or epoll.
-fn choose_io(wanted: IoMethod) -> Result<(), Failure> {
-    let uring = || Net::probe().map_err(|error| format!("the kernel does not allow io_uring: {error}"));
-    match wanted {
-        IoMethod::Auto | IoMethod::Epoll if crate::base::sys::support::IS_PORTABLE => {
-            crate::log!(Log, "io_method: portable")
-        }
-        IoMethod::Epoll => crate::log!(Log, "io_method: epoll"),
-        IoMethod::IoUring => {
-            uring().map_err(|text| Failure { text: format!("io_method: {text}"), exit: exit::FATAL })?;
-            crate::log!(Log, "io_method: io_uring");
-        }
-        IoMethod::Auto => match uring() {
-            Ok(()) => crate::log!(Log, "io_method: io_uring"),
-            Err(text) => crate::log!(Log, "io_method: epoll, because {}", text),
-        },
-    }
-    Ok(())
 }
 
 fn load(launch: &Launch) -> Result<Config, Failure> {

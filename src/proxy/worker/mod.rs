@@ -130,7 +130,7 @@ pub fn run(context: ChildContext) -> ! {
         Ok(mut worker) => {
             worker.divide_descriptors();
             let code = worker.run();
-            worker.net.finish();
+            worker.net.flush();
             if let Some(tracer) = worker.sessions.shared.tracer.take() {
                 tracer.finish();
             }
@@ -344,9 +344,6 @@ impl Worker {
 
     /// Does the periodic work of the worker. Called once a second.
     fn tick(&mut self, now: Instant) {
-        if self.row.listens && self.net.may_miss_clients() {
-            self.net.check_listeners();
-        }
         if self.accepting.paused_until.is_some_and(|until| until <= now) {
             self.accepting.paused_until = None;
         }

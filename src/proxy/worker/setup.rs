@@ -15,8 +15,7 @@ use crate::auth::external::ExternalLookups;
 use crate::auth::gss;
 use crate::auth::hba::{self, Hba};
 use crate::auth::scram::{self, SaltedKeys};
-use crate::base::log::{Level, Line};
-use crate::base::net::{Method, Net, Resolver, ReverseResolver};
+use crate::base::net::{Net, Resolver, ReverseResolver};
 use crate::base::sys;
 use crate::base::sys::signals::Signals;
 use crate::base::sys::socket::{KeepaliveTimes, configure_server_keepalive};
@@ -28,7 +27,6 @@ use crate::proxy::session::{SessionTable, WorkerState};
 use crate::routing::cache::QueryCache;
 use crate::routing::parser::ParserPool;
 use crate::routing::trace::Tracer;
-use crate::state::config::IoMethod;
 use crate::state::shm::WorkerRow;
 
 /// Time after which a session with more messages lets the others run.
@@ -198,8 +196,6 @@ fn worker_state(context: &ChildContext) -> WorkerState {
 }
 
 /// Opens the event loop.
-///
-/// Tests again whether io_uring works, as this process may have lower limits than the supervisor.
 fn open_net(context: &mut ChildContext) -> io::Result<Net> {
     let config = &context.config;
     let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(0);
@@ -209,15 +205,7 @@ fn open_net(context: &mut ChildContext) -> io::Result<Net> {
         count: u32::try_from(config.tcp_keepalives_count).unwrap_or(0),
     });
     let listeners = std::mem::take(&mut context.listeners).into_iter().map(Into::into).collect();
-    let wanted = context.config.effective_io_method();
-    let method = if wanted == IoMethod::Epoll { Method::Epoll } else { Method::IoUring };
-    // One client and up to two servers per session.
-    let sockets = usize::try_from(context.config.sessions_per_child).unwrap_or(1).saturating_mul(3);
-    let mut net = Net::new(method, sockets, listeners, |error| {
-        let level = if wanted == IoMethod::Auto { Level::Debug1 } else { Level::Warning };
-        let line = Line::new(level, format!("could not use io_uring: {error}; using epoll"));
-        line.hint("io_uring needs locked memory: raise the limit (ulimit -l, LimitMEMLOCK).").emit();
-    })?;
+    let mut net = Net::new(listeners)?;
     net.keep_half_closed();
     Ok(net)
 }

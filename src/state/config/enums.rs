@@ -74,8 +74,6 @@ words! {
     SslMinProtocolVersion { V1 = "TLSv1", V1_1 = "TLSv1.1", V1_2 = "TLSv1.2", V1_3 = "TLSv1.3" }
     /// `ssl_max_protocol_version`; `newest` is the newest version that OpenSSL supports.
     SslMaxProtocolVersion { Newest = "newest" | "", V1 = "TLSv1", V1_1 = "TLSv1.1", V1_2 = "TLSv1.2", V1_3 = "TLSv1.3" }
-    /// `io_method`: the event loop of a worker.
-    IoMethod { Auto = "auto", IoUring = "io_uring", Epoll = "epoll" }
     /// `pool_mode`: when a session releases a server connection. `session`: at its end; `transaction`: after each
     /// transaction; `statement`: the same, and transaction blocks are refused. The removed mode `reads` means `transaction`.
     PoolMode { Session = "session", Transaction = "transaction" | "reads", Statement = "statement" }

@@ -264,15 +264,6 @@ impl Config {
         if is_alone { Some(timeout) } else { None }
     }
 
-    /// Returns `io_method`, where `auto` becomes epoll for workers with one session. There io_uring saves
-    /// nothing and costs memory for buffers.
-    pub fn effective_io_method(&self) -> IoMethod {
-        match self.io_method {
-            IoMethod::Auto if self.sessions_per_child == 1 => IoMethod::Epoll,
-            method => method,
-        }
-    }
-
     /// True if every client on this host is an operator of the REST API, without a credential.
     pub fn is_rest_api_open(&self) -> bool {
         self.rest_api_enabled && self.trusts_local_rest_clients()

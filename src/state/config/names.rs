@@ -49,6 +49,7 @@ const OLD: &[(&str, Replacement)] = &[
     ("debug_level", Replacement::Obsolete("replaced by log_min_messages")),
     ("enable_query_cache", Replacement::Obsolete("replaced by memory_cache_enabled")),
     ("insert_batches", Replacement::Obsolete("inserts of different sessions never share a transaction")),
+    ("io_method", Replacement::Obsolete("io_uring was removed, since epoll costs no more")),
     ("late_transactions", Replacement::Obsolete("a transaction holds its connection from its first read")),
     ("mqtt_connect_timeout", Replacement::Obsolete("the limit is 10 s")),
     ("mqtt_reconnect_delay_max", Replacement::Obsolete("the delay is at most 5 s")),

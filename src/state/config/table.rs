@@ -178,8 +178,6 @@ parameters! {
             "Number of worker processes; each serves sessions_per_child clients. Maximum in dynamic mode.";
         sessions_per_child: i64 = int(1, 1, 100_000).recommended("5000"), Init,
             "Maximum number of clients of a worker; 1 is the model of pgpool-II (pgbalancer only).";
-        io_method: IoMethod = words("auto", IoMethod::WORDS), Init,
-            "Event loop of workers; auto: io_uring, but epoll if sessions_per_child = 1 (pgbalancer only).";
         pool_mode: PoolMode = words("session", PoolMode::WORDS).recommended("transaction"), Init,
             "When a session releases its server connections (pgbalancer only).";
         function_state_list: String = checked("", lists::check_function_states), Reload,

@@ -17,9 +17,6 @@ pub(super) use nix::unistd::fork;
 pub use poller::{Poller, Wakeup};
 pub use ticker::Ticker;
 
-/// True for the portable backend, which has no io_uring.
-pub const IS_PORTABLE: bool = false;
-
 /// Flags for each `send`: a closed peer raises no SIGPIPE.
 pub const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL;
 

@@ -2,7 +2,7 @@
 //!
 //! | Linux | Here |
 //! |---|---|
-//! | epoll, io_uring | mio |
+//! | epoll | mio |
 //! | eventfd | a pair of sockets |
 //! | timerfd | a thread |
 //! | signalfd | handlers, by signal-hook |
@@ -35,9 +35,6 @@ pub(super) use packets::{packet_pair, receive_packet, send_packet};
 pub use poller::{Poller, Wakeup};
 pub(super) use signals::{SignalSource, fork, prepare_signals};
 pub use ticker::Ticker;
-
-/// True for the portable backend, which has no io_uring.
-pub const IS_PORTABLE: bool = true;
 
 /// Flags for each `send`. None is needed against SIGPIPE, which Rust's runtime ignores.
 pub const SEND_FLAGS: SendFlags = SendFlags::empty();

@@ -25,7 +25,7 @@ use crate::admin::ipc::child_context::ChildContext;
 use crate::admin::ipc::message::{Request, wake_supervisor};
 use crate::admin::ipc::service_command::WatchdogCommand;
 use crate::base::log::{Level, Line};
-use crate::base::net::{ConnId, Event, Method, Net, Owner, Resolver, Transport};
+use crate::base::net::{ConnId, Event, Net, Owner, Resolver, Transport};
 use crate::base::sys::{clock, host};
 use crate::base::types::SessionSlot;
 use crate::cluster::failover::is_detached_by_operator;
@@ -189,7 +189,7 @@ impl Service for WatchdogProcess {
         self.input(Input::Leave);
         self.publish();
         self.event_sources.iter_mut().for_each(|one| one.shut_down());
-        self.net.finish();
+        self.net.flush();
     }
 
     fn sleep(&mut self, limit: Option<Duration>) -> io::Result<()> {
@@ -204,7 +204,7 @@ impl WatchdogProcess {
         let (own, others): (Vec<Member>, Vec<Member>) =
             members(config).into_iter().partition(|member| member.id == config.own_member);
         let own = own.first().ok_or_else(|| io::Error::other("this member is not in the configuration"))?;
-        let mut net = Net::new(Method::Epoll, 0, listeners(config, own)?, |_| ())?;
+        let mut net = Net::new(listeners(config, own)?)?;
         service::watch_in(&mut net, &context)?;
         let resolver = Resolver::new(net.waker(NAMES)?);
         net.listen(true)?;

@@ -15,7 +15,7 @@ use crate::admin::ipc::child_context::ChildContext;
 use crate::admin::ipc::message::{Answer, RequestId, StopMode};
 use crate::admin::ipc::pending_commands::PendingCommands;
 use crate::auth::pcp_conf::{self, PcpConf};
-use crate::base::net::{ConnId, Event, Method, Net, Owner, Peer, Socket, Transport};
+use crate::base::net::{ConnId, Event, Net, Owner, Peer, Socket, Transport};
 use crate::base::sys::memory::limit_unsent_output;
 use crate::base::sys::process;
 use crate::base::types::SessionSlot;
@@ -111,7 +111,7 @@ impl Service for PcpServer {
     }
 
     fn finish(mut self, _: &Exit) {
-        self.net.finish();
+        self.net.flush();
     }
 
     fn sleep(&mut self, limit: Option<Duration>) -> io::Result<()> {
@@ -123,7 +123,7 @@ impl Service for PcpServer {
 impl PcpServer {
     fn new(mut context: ChildContext) -> io::Result<PcpServer> {
         let listeners = std::mem::take(&mut context.listeners).into_iter().map(Into::into).collect();
-        let mut net = Net::new(Method::Epoll, 0, listeners, |_| ())?;
+        let mut net = Net::new(listeners)?;
         service::watch_in(&mut net, &context)?;
         let recovering = OnlineRecovery::new(RecoveryOwner::Pcp);
         let mut users = ReloadingFile::new(context.files.pcp.clone(), pcp_conf::load);
