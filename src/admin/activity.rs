@@ -234,11 +234,14 @@ pub fn session_snapshots(context: &Context<'_>) -> Vec<SessionSnapshot> {
 
 /// Returns the number of calls that run on the servers now, by fingerprint, user and database.
 pub fn running_calls(context: &Context<'_>) -> HashMap<StatementKey, u64> {
+    let sessions = &context.segment.sessions;
     let mut calls = HashMap::new();
     for (index, _) in workers(context.segment) {
-        for (slot, row) in sessions_of(context.segment, index) {
-            if row.status == SessionStatus::ExecuteCommand {
-                let fingerprint = context.segment.sessions.fingerprint(index, slot as usize);
+        for slot in 0..sessions.used(index) {
+            // Most sessions are idle, and a status costs much less than a row.
+            if sessions.status(index, slot) == SessionStatus::ExecuteCommand {
+                let row = sessions.get(index, slot);
+                let fingerprint = sessions.fingerprint(index, slot);
                 *calls.entry((fingerprint, row.user, row.database)).or_default() += 1;
             }
         }

@@ -14,6 +14,7 @@ import os
 import pathlib
 import subprocess
 import sys
+import time
 
 import api
 import applications
@@ -32,8 +33,8 @@ import replays
 import waits
 import report
 import workers
-from accounts import members, memory, processes
-from idle import allow_many
+from accounts import cpu, members, memory, processes
+from idle import allow_many, start_session
 from loads import BULK, MODES, Crowd, bulk, load
 from servers import Servers, answers, free_port
 from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
@@ -42,7 +43,7 @@ BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample"]
 IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-4") for count in (1000, 10000)]
 WITH_OWN_SERVERS = {**replays.PARTS, **waits.PARTS, **own_work.PARTS, "pages": pages.measure, "clusters": clusters.measure, **applications.PARTS}
 PARTS = ["peers", *WITH_OWN_SERVERS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
-         "failover", "api", "balance", "workers", "catalog"]
+         "failover", "api", "balance", "workers", "catalog", "idle"]
 
 
 def arguments():
@@ -186,6 +187,22 @@ def memories(_options, servers, targets, names, results):
     print(report.memory_table(found), flush=True)
 
 
+def idle_cpu(options, _servers, targets, _names, results):
+    """Measures the CPU time of all processes of a target while its clients send nothing."""
+    count = (options.clients or [10000])[0]
+    for name in (options.only or "pgbouncer-pool,sample-file-1n").split(","):
+        with targets.running(name, count) as (ports, roots), contextlib.ExitStack() as clients:
+            if ports:
+                for _ in range(count):
+                    clients.enter_context(start_session(ports[0])[0])
+                time.sleep(3)
+                before, began = cpu(roots), time.monotonic()
+                time.sleep(options.seconds)
+                used = (cpu(roots) - before) / (time.monotonic() - began) * 1000
+                results.setdefault("idle", {})[name] = used
+                print(f"{name}, {count} idle clients: {used:.1f} ms of CPU a second", flush=True)
+
+
 def instruction_counts(_options, servers, targets, _names, results):
     results["instructions"] = instructions.measure(servers, targets)
     print(instructions.table(results["instructions"]), flush=True)
@@ -247,7 +264,7 @@ def main():
     allow_many()
     names = options.only.split(",") if options.only else list(ABOUT | ABOUT_POOLING)
     # These parts have servers of their own, or need only the primary. They use no relays.
-    is_small = options.publish or set(options.parts.split(",")) <= {*replays.PARTS, *waits.PARTS, *own_work.PARTS, "pages", "clusters", "workers"}
+    is_small = options.publish or set(options.parts.split(",")) <= {*replays.PARTS, *waits.PARTS, *own_work.PARTS, "pages", "clusters", "workers", "idle"}
     size = {"scale": 1, "standbys": 0} if is_small else {}
     with Servers(options.bin, options.cluster, **size) as servers:
         targets = Targets(servers, os.path.abspath(options.program), options.earlier)
@@ -257,7 +274,7 @@ def main():
             targets.build_floor()
         parts = {"queries": queries, "bulk": bulks, "memory": memories, "routing": routing, "failover": failovers,
                  "instructions": instruction_counts, "builds": two_builds, "api": apis, "balance": balances,
-                 "workers": more_workers, "peers": other_poolers, "catalog": catalog_costs}
+                 "workers": more_workers, "peers": other_poolers, "catalog": catalog_costs, "idle": idle_cpu}
         parts |= {part: functools.partial(pooling_part, part) for part in pooling.PLANS}
         parts |= {part: functools.partial(part_with_own_servers, part) for part in WITH_OWN_SERVERS}
         for part in options.parts.split(","):

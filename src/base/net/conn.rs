@@ -33,6 +33,8 @@ pub(super) struct Conn {
     pub(super) is_scheduled: bool,
     /// True if the connection is scheduled for the next flush.
     pub(super) dirty: bool,
+    /// The last measurement has found no buffered data, and there was no event or output since.
+    pub(super) is_quiet: bool,
     pub(super) closing: bool,
     pub(super) close_deadline: Option<Instant>,
     /// Error of a failed write, reported to the owner in the next iteration.
@@ -56,6 +58,7 @@ impl Conn {
             is_half_closed: false,
             is_scheduled: false,
             dirty: false,
+            is_quiet: false,
             closing: false,
             close_deadline: None,
             write_error: None,
@@ -71,6 +74,7 @@ impl Conn {
         if self.write_error.is_some() {
             return;
         }
+        self.is_quiet = false;
         let mut rest = bytes;
         if bytes.len() >= WRITE_THROUGH && !self.blocked && !self.connecting {
             self.flush();
@@ -94,6 +98,7 @@ impl Conn {
 
     /// Must be called after appending to the queue; writes the added bytes at once if they are many.
     pub(super) fn on_output_added(&mut self, added: usize) {
+        self.is_quiet = false;
         if added >= WRITE_THROUGH && !self.blocked {
             self.flush();
         }

@@ -4,14 +4,17 @@
 //! not fully read are remembered here, so callers see level-triggered behavior. A socket is polled for
 //! writability only after a short write. In the portable backend of `sys`, mio takes the place of epoll.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use super::buffer_pool::BufferPool;
 use super::conn::Conn;
-use super::{Address, BufferOrigin, Chunk, CloseReason, ConnId, Event, Listener, Owner, Peer, Socket, Waker};
+use super::{
+    Address, BufferOrigin, Buffered, Chunk, CloseReason, ConnId, Event, Listener, Owner, Peer, Socket, Waker,
+};
+use crate::base::sys::memory;
 use crate::base::sys::poller::{Interest, Poller};
 
 /// Size of a receive buffer: large enough for bulk data, small enough for the L2 cache.
@@ -19,6 +22,9 @@ const BUFFER_SIZE: usize = 64 * 1024;
 
 /// Time limit for sending the remaining output of a closing connection.
 const LINGER: Duration = Duration::from_secs(10);
+
+/// A quiet socket is part of one in this many measurements: packets out of order take memory, but cause no event.
+const QUIET_MEASUREMENTS: usize = 32;
 
 /// Tokens below `FIRST_WATCHED` are listeners, those below `FIRST_CONN` other watched descriptors.
 const FIRST_CONN: usize = 4096;
@@ -44,6 +50,8 @@ pub(super) struct Epoll {
     buffer_pool: BufferPool,
     /// Kept only so that their descriptors stay open.
     wakers: Vec<Waker>,
+    /// Selects the quiet sockets of a measurement.
+    quiet_turn: usize,
 }
 
 impl Epoll {
@@ -68,6 +76,7 @@ impl Epoll {
             buffers: Vec::new(),
             buffer_pool: BufferPool::default(),
             wakers: Vec::new(),
+            quiet_turn: 0,
         })
     }
 
@@ -170,6 +179,32 @@ impl Epoll {
         })
     }
 
+    /// See `Net::measure_buffers`.
+    pub(super) fn measure_buffers(&mut self) -> HashMap<ConnId, Buffered> {
+        self.quiet_turn = (self.quiet_turn + 1) % QUIET_MEASUREMENTS;
+        let mut measured = HashMap::new();
+        for (index, place) in self.conns.iter_mut().enumerate() {
+            let Some(conn) = place else { continue };
+            if conn.is_quiet && index % QUIET_MEASUREMENTS != self.quiet_turn {
+                continue;
+            }
+            let in_process = conn.out.capacity();
+            let in_kernel: usize = memory::of_socket(conn.socket.as_fd()).into_iter().flatten().sum();
+            conn.is_quiet = in_process + in_kernel == 0;
+            if !conn.is_quiet {
+                measured
+                    .insert(ConnId::new(index as u32, conn.generation), Buffered { in_process, in_kernel });
+            }
+        }
+        measured
+    }
+
+    pub(super) fn include_quiet_sockets(&mut self) {
+        for conn in self.conns.iter_mut().flatten() {
+            conn.is_quiet = false;
+        }
+    }
+
     /// Waits for events, at most `timeout`; does not block if there are unprocessed events.
     ///
     /// # Errors
@@ -188,6 +223,7 @@ impl Epoll {
                 self.pending.push_back(Event::Watched(token - FIRST_WATCHED));
             } else if let Some(Some(conn)) = self.conns.get_mut(token - FIRST_CONN) {
                 let index = (token - FIRST_CONN) as u32;
+                conn.is_quiet = false;
                 conn.readable |= event.is_readable;
                 conn.read_closed |= event.is_read_closed;
                 if event.is_writable {

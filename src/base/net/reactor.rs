@@ -147,13 +147,15 @@ impl Net {
         self.sockets.count()
     }
 
-    /// Returns the connections that have buffered data. Makes one system call for each connection.
-    pub fn measure_buffers(&self) -> HashMap<ConnId, Buffered> {
-        let measured = self.sockets.all().map(|(id, conn)| {
-            let in_kernel = memory::of_socket(conn.socket.as_fd()).into_iter().flatten().sum();
-            (id, Buffered { in_process: conn.out.capacity(), in_kernel })
-        });
-        measured.filter(|(_, it)| it.in_process + it.in_kernel > 0).collect()
+    /// Returns the connections that have buffered data. Each socket costs a system call, so most quiet ones are left out:
+    /// those that were empty last time, and have had no event or output since.
+    pub fn measure_buffers(&mut self) -> HashMap<ConnId, Buffered> {
+        self.sockets.measure_buffers()
+    }
+
+    /// Makes the next `measure_buffers` look at all sockets.
+    pub fn include_quiet_sockets(&mut self) {
+        self.sockets.include_quiet_sockets();
     }
 
     /// Closes the connections that only wait for their peer to read the last output.

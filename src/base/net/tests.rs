@@ -507,3 +507,25 @@ fn mailed_connection_works_in_each_worker() {
         }
     }
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn quiet_socket_is_measured_again_after_output_or_an_event() {
+    let mut pair = Pair::new();
+    let is_quiet = |pair: &Pair| pair.net.sockets.peek(pair.id).unwrap().is_quiet;
+    assert!(pair.net.measure_buffers().is_empty());
+    assert!(is_quiet(&pair));
+
+    pair.net.send(pair.id, b"unread");
+    pair.net.flush();
+    for _ in 0..2 {
+        assert!(pair.net.measure_buffers()[&pair.id].in_kernel > 0);
+    }
+    assert_eq!(pair.peer_reads(100), 6);
+    assert!(pair.net.measure_buffers().is_empty());
+
+    pair.net.pause(pair.id);
+    pair.peer.write_all(b"waits").unwrap();
+    assert_eq!(pair.turn(), []);
+    assert!(!is_quiet(&pair));
+}

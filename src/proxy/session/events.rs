@@ -7,7 +7,7 @@ use crate::base::net::inbox::Arrival;
 use crate::base::tls::TlsInfo;
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::{backend, sqlstate};
-use crate::proxy::pool::{Failure, FailureKind};
+use crate::proxy::pool::{Failure, FailureKind, Pool};
 use crate::proxy::session::balanced::{Balanced, ListenerEvent};
 use crate::proxy::session::client::{Client, Ctx, Ending};
 use crate::proxy::session::commands::on_command_done;
@@ -201,7 +201,23 @@ impl Session {
         }
     }
 
-    /// Handles timeouts, and retries what the session waits for. Called once a second.
+    /// False if `tick` has nothing to do until the next step of the session, except during an online recovery.
+    pub(super) fn needs_ticks(&self, client: &Client, shared: &WorkerState, pool: &Pool) -> bool {
+        let only_awaits_client = matches!(self.kind, SessionKind::Balanced(_))
+            && client.is_active()
+            && self.is_between_transactions(client)
+            && self.is_all_answered()
+            && !self.is_queued();
+        let has_server = self.servers().is_some_and(|servers| !servers.links().is_empty());
+        !only_awaits_client
+            || (has_server && pool.settings.shares(client.key()))
+            || client.is_read_only()
+            || client.is_outdated()
+            || client.has_expiry()
+            || client.has_idle_limit(shared)
+    }
+
+    /// Handles timeouts, and retries what the session waits for. Called once a second while the session `needs_ticks`.
     pub(super) fn tick(&mut self, ctx: &mut Ctx<'_>, now: Instant) {
         if let SessionKind::Abandoned(session) = &mut self.kind {
             return session.tick(ctx);

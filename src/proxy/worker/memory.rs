@@ -140,6 +140,10 @@ impl Worker {
         let sockets = u32::try_from(self.net.count()).unwrap_or(u32::MAX);
         let may_matter =
             balance.is_tight() || u64::from(sockets) * FULL_SOCKET > balance.budget / 8 / balance.workers;
+        if balance.is_tight() || self.memory.credit == 0 {
+            // In a flood, sockets fill up before the loop gets their events.
+            self.net.include_quiet_sockets();
+        }
         let buffers = if may_matter { self.net.measure_buffers() } else { HashMap::new() };
         balance.own = self.measure(&buffers);
         if balance.is_exceeded() || (balance.is_tight() && self.memory.freed_at + TICK <= now) {

@@ -46,6 +46,10 @@ impl Client {
         self.credentials.expiry = expiry;
     }
 
+    pub(crate) fn has_expiry(&self) -> bool {
+        self.credentials.used().is_some_and(|it| it.expiry.is_some())
+    }
+
     /// True if the session must end because its token has expired.
     pub(crate) fn has_expired(&self, unix_now: u64) -> bool {
         self.credentials.used().and_then(|it| it.expiry).is_some_and(|expiry| expiry <= unix_now)

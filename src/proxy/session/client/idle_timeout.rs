@@ -7,6 +7,10 @@ use crate::proxy::session::halt::WaitFor;
 use crate::proxy::session::worker::WorkerState;
 
 impl Client {
+    pub(crate) fn has_idle_limit(&self, shared: &WorkerState) -> bool {
+        self.endpoint(shared).config.client_idle_limit.is_some()
+    }
+
     /// Returns the message and the detail for a session that has been idle for too long, also in a transaction. Called once a second.
     /// The texts are pgpool-II's.
     pub(crate) fn check_idle_time(

@@ -8,6 +8,7 @@
 
 mod batching;
 mod cancel_requests;
+mod dormant;
 mod listeners;
 mod memory;
 mod unfinished_logins;
@@ -41,7 +42,9 @@ use cancel_requests::CancelRequest;
 /// All sessions of a worker.
 pub struct SessionTable {
     slots: Vec<Option<Box<Occupant>>>,
-    /// Length up to which `slots` grows when it is needed. Periodic work reads all its entries.
+    /// For each entry of `slots`, the key of its session while that is dormant (`dormant.rs`).
+    dormant: Vec<Option<Rc<Key>>>,
+    /// Length up to which `slots` grows when it is needed.
     slot_count: usize,
     /// Maximum number of clients. The other slots are for the sessions in `WorkerState::spare_slots`.
     capacity: usize,
@@ -72,6 +75,7 @@ impl SessionTable {
         let slot_count = capacity + shared.segment.sizes().spare_slots();
         SessionTable {
             slots: Vec::new(),
+            dormant: Vec::new(),
             slot_count,
             capacity,
             free_slots: (0..slot_count as u32).rev().map(SessionSlot).collect(),
@@ -120,6 +124,7 @@ impl SessionTable {
         let index = client.slot().index();
         if index >= self.slots.len() {
             self.slots.resize_with(index + 1, || None);
+            self.dormant.resize(index + 1, None);
         }
         self.slots[index] = Some(Box::new(Occupant { client, session }));
     }
@@ -348,8 +353,12 @@ impl SessionTable {
 
     /// Tells the pool for which clients it must keep connections and passwords. Called once a second.
     pub fn note_sessions(&mut self) {
-        let clients = self.slots.iter().flatten().map(|it| &it.client).filter(|it| it.has_logged_in());
-        self.pool.note_sessions(clients.map(Client::key), self.shared.now);
+        let keys = self.slots.iter().zip(&self.dormant).filter_map(|entry| match entry {
+            (_, Some(key)) => Some(key),
+            (Some(it), None) if it.client.has_logged_in() => Some(it.client.key()),
+            _ => None,
+        });
+        self.pool.note_sessions(keys, self.shared.now);
     }
 
     /// Replaces the oldest server connection if it is older than `life`.
@@ -407,7 +416,7 @@ impl SessionTable {
         // The flag is cleared here. Each session that must still end sets it again in the step below.
         self.shared.ends_sessions = self.shared.drained_percent > 0;
         self.shared.follow_blocked_replays();
-        self.run_steps(wire, |_, _| true, |session, ctx| session.tick(ctx, now));
+        self.tick_sessions(wire, now);
         self.tick_cancel_requests(wire, now);
     }
 
@@ -674,6 +683,7 @@ impl SessionTable {
         slot: SessionSlot,
         step: impl FnOnce(&mut Session, &mut Ctx<'_>),
     ) {
+        self.end_dormancy(slot);
         let Some(place) = self.slots.get_mut(slot.index()) else { return };
         let Some(Occupant { client, session }) = place.as_deref_mut() else { return };
         // These calls swap the session's log settings with the worker's. The second calls below swap them back.
@@ -757,6 +767,7 @@ impl SessionTable {
                 session.abandon_requests(&self.shared);
             }
         }
+        self.end_dormancy(slot);
         self.shared.snapshot_lock.release(slot);
         self.shared.forget_session(slot);
         self.shared.listeners.remove_session(&mut self.pool, wire, slot);

@@ -24,7 +24,7 @@ impl SessionTable {
     /// Returns the slot of the oldest stalled login.
     pub fn stalled_login(&self) -> Option<SessionSlot> {
         let (since, slot) = self
-            .sessions()
+            .ticking_sessions()
             .filter_map(|it| Some((it.session.login()?.awaits_client_since(&it.client)?, it.client.slot())))
             .min()?;
         (since + STALL_TIME <= self.shared.now).then_some(slot)
@@ -62,7 +62,7 @@ impl SessionTable {
             let since = session.login()?.awaits_client_since(client)?;
             Some((client.peer().ip().map(throttled_address), Reverse(since), client.slot()))
         };
-        let mut logins: Vec<_> = self.sessions().filter_map(describe).collect();
+        let mut logins: Vec<_> = self.ticking_sessions().filter_map(describe).collect();
         logins.sort_unstable();
         let now = self.shared.now;
         let surplus =

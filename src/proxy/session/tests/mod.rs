@@ -4,6 +4,7 @@ mod cancelled_commit;
 mod catalog_locks;
 mod catalog_waits;
 mod connection_loss;
+mod dormant;
 mod fake_server;
 mod fast_path;
 mod fixture;
