@@ -147,7 +147,9 @@ server_tls_sslmode = {self.server_sslmode}
 
     def pool_conf(self, name, port, nodes, lines):
         lines = [*lines, *(self.pool_tls() if self.tls else [])]
-        if not name.startswith("pgpool"):
+        # An unchanged pgpool.conf has no backend_sslmode.
+        is_unchanged = "drop-in" in name and not self.tls and self.server_sslmode == "disable"
+        if not name.startswith("pgpool") and not is_unchanged:
             lines += [f"backend_sslmode{id} = {self.server_sslmode}" for id in range(len(nodes))]
         weight = (lambda id: int(id == 0)) if name.endswith("routed") else (lambda _id: 1)
         balance = "off" if name.endswith("unrouted") else "on"

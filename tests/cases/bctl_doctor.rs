@@ -298,6 +298,8 @@ mod hosts {
                 "{key}"
             );
         }
+        let (_, problems) = examine(&[("ssl", "off"), exposed[0]], "");
+        assert!(problems.iter().any(|(text, _)| text.contains("node 1 are not encrypted")), "{problems:#?}");
         let (_, problems) = examine(&[&weak[..], &exposed].concat(), "");
         for (name, _) in weak {
             assert!(

@@ -11,7 +11,7 @@ use crate::harness::certs::{Authority, CertifiedKey};
 use crate::harness::process::quoted;
 use crate::harness::recording_proxy::RecordingProxy;
 use crate::harness::tools::{self, CommandOutput};
-use crate::harness::{Balancer, Client, Cluster, crashes, process, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, crashes, process, shared, shared_with_tls, wait};
 
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
@@ -425,6 +425,21 @@ impl TlsCluster {
 }
 
 #[test]
+fn only_a_file_of_pgpool_with_ssl_off_begins_without_tls() {
+    let drop_in = || Conf::drop_in(shared_with_tls()).set("num_init_children", "2");
+    for (conf, expected) in [
+        (drop_in(), "f"),
+        (drop_in().set("ssl", "on"), "t"),
+        (drop_in().set("backend_sslmode", "prefer"), "t"),
+        (Conf::of(shared_with_tls()), "t"),
+    ] {
+        let balancer = Balancer::start(conf);
+        let sql = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+        assert_eq!(Client::connect(&balancer.target("postgres")).query_value(sql), expected);
+    }
+}
+
+#[test]
 fn server_without_tls_is_an_error_with_mode_require() {
     let conf = || Conf::of(shared());
     let all =
@@ -614,6 +629,8 @@ mod hosts {
         assert!(tls_only.is_err(), "the rule holds");
         assert_eq!(secured.session_tls_state(secured.each(conf(), "allow")), on);
         Balancer::start(secured.each(conf(), "allow"));
+        let drop_in = Conf::drop_in(&secured.cluster).set("ssl_ca_cert", "'missing.crt'");
+        assert_eq!(secured.session_tls_state(drop_in), on);
     }
 
     #[test]

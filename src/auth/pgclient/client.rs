@@ -19,9 +19,7 @@ use crate::auth::scram::{self, SaltedKeys};
 use crate::auth::server_login::{LoginError, ServerLogin, Step};
 use crate::auth::server_password::{self, PasswordRequest};
 use crate::base::sys::shortage;
-use crate::base::tls::{
-    HostNames, INVALID_AUTHORIZATION, NegotiationError, ServerTlsConfig, SslMode, Validity,
-};
+use crate::base::tls::{HostNames, NegotiationError, ServerTlsConfig, SslMode, Validity};
 use crate::base::wire::frame::{self, FrameError};
 use crate::base::wire::{PROTOCOL_3_0, ParseError, backend, frontend};
 use crate::state::config::{Backend, KerberosLogin, PasswordCommand, RequireAuth};
@@ -288,7 +286,7 @@ impl Client {
         let mode = target.tls.as_ref().map_or(SslMode::Disable, |wanted| wanted.mode);
         let (client, logged_in) = match logged_in {
             Err(ClientError::Server { code, .. })
-                if code == INVALID_AUTHORIZATION && mode.can_retry(client.stream.is_secured()) =>
+                if mode.can_retry(client.stream.is_secured(), code.as_bytes()) =>
             {
                 attempt(true)?
             }

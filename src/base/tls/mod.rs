@@ -136,9 +136,15 @@ impl SslMode {
         }
     }
 
-    /// True if a rejected connection can be tried with TLS switched on or off (`allow`, `prefer`).
-    pub fn can_retry(self, is_secured: bool) -> bool {
-        matches!((self, is_secured), (SslMode::Allow, false) | (SslMode::Prefer, true))
+    /// True if a login that was rejected with this SQLSTATE is tried with TLS switched on or off (`allow`, `prefer`).
+    pub fn can_retry(self, is_secured: bool, code: &[u8]) -> bool {
+        let is_refused = code == INVALID_AUTHORIZATION.as_bytes();
+        match (self, is_secured) {
+            // Poolers and proxies demand TLS with a protocol violation or an internal error.
+            (SslMode::Allow, false) => is_refused || matches!(code, b"08P01" | b"XX000"),
+            (SslMode::Prefer, true) => is_refused,
+            _ => false,
+        }
     }
 
     /// Checks the answer to an SSLRequest. Returns true if TLS starts now.

@@ -66,6 +66,8 @@ impl MoveServer {
             name: node.to_string(),
             target: Target {
                 application_name: "pgbalancer move",
+                // A move copies all data, perhaps to another site, so it prefers TLS with any file.
+                tls: context.config.tls_with_mode(*context.config.backend_sslmode.get(backend.id)),
                 ..Target::of(&backend, &login.user, &login.database)
             },
             secret: context.load_passwords().secret(&login.user, &login.password),

@@ -80,9 +80,14 @@ pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
         "backend_require_auth = '!password'",
     );
     for id in backends.iter().filter(|backend| !is_own_address(&backend.hostname)).map(|backend| backend.id) {
+        let text = if config.defaults_to_plain(id) {
+            format!("connections to node {id} are not encrypted unless it demands that, since ssl is off")
+        } else {
+            format!("the identity of node {id} is not verified")
+        };
         check(
             *config.backend_sslmode.get(id) != BackendSslmode::VerifyFull,
-            &format!("the identity of node {id} is not verified"),
+            &text,
             &format!("backend_sslmode{id} = 'verify-full' and backend_sslrootcert"),
         );
     }

@@ -6,7 +6,7 @@ use openssl::ssl::Ssl;
 
 use super::{Failure, Phase, Pool};
 use crate::base::net::{Address, Owner, Transport};
-use crate::base::tls::{self, Connector, INVALID_AUTHORIZATION, TlsInfo};
+use crate::base::tls::{self, Connector, TlsInfo};
 use crate::base::types::{NodeId, PoolSlot};
 use crate::base::wire::{ResponseReader, backend, frontend};
 
@@ -75,12 +75,10 @@ impl Pool {
         slot: PoolSlot,
         failure: &Failure,
     ) -> bool {
-        let code = failure.server_error.as_deref().and_then(|answer| answer.get(5..));
-        let is_tls_mismatch = code.is_some_and(|body| {
-            backend::error(body).is_ok_and(|fields| fields.code == INVALID_AUTHORIZATION.as_bytes())
-        });
+        let body = failure.server_error.as_deref().and_then(|answer| answer.get(5..));
+        let Some(Ok(fields)) = body.map(backend::error) else { return false };
         let is_secured = self.peek(slot).is_some_and(|found| found.login.tls_info.is_some());
-        is_tls_mismatch && self.reconnect_once(wire, slot, |connector| connector.mode.can_retry(is_secured))
+        self.reconnect_once(wire, slot, |connector| connector.mode.can_retry(is_secured, fields.code))
     }
 
     /// Reconnects without TLS if the mode allows that, or else fails the connection.

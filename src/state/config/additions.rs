@@ -50,11 +50,6 @@ const ADDITIONS: &[Addition] = &[
                `native_replication`, `pgpool_quirks = on` allows them.",
     },
     Addition {
-        applies: |config| !config.ssl && config.backends().iter().any(|backend| backend.tls.is_some()),
-        text: "Connections to servers use TLS if it is offered, so `hostssl` lines of their `pg_hba.conf` apply first. \
-               If these demand another password, set `backend_sslmode = disable`.",
-    },
-    Addition {
         applies: |config| config.ssl && config.ssl_min_protocol_version.word() == "TLSv1.2",
         text: "TLS versions before 1.2 are refused (`ssl_min_protocol_version`).",
     },

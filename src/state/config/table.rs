@@ -141,7 +141,7 @@ parameters! {
             "Words for the startup parameter options of all connections to the backend (pgbalancer only).";
         backend_sslmode: PerNode<BackendSslmode> =
             words("auto", BackendSslmode::WORDS).all_or_each(), Reload,
-            "libpq's sslmode for the backend; auto: prefer, with ssl_* only if ssl is on (pgbalancer only).";
+            "libpq's sslmode; auto: prefer, but allow with ssl = off and no profile (pgbalancer only).";
         backend_sslrootcert: String = text(""), Reload,
             "CA certificates for verify-ca and verify-full; '' uses ssl_ca_cert, 'none' none (pgbalancer only).";
         backend_sslcert: String = text(""), Reload,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use super::{BackendSslmode, Config, WdAuthMethod, WdLeaderElection};
+use super::{BackendSslmode, Config, Profile, WdAuthMethod, WdLeaderElection};
 use crate::base::tls::{
     Acceptor, Connector, ServerTlsConfig, Settings, SslMode, TicketKeys, TlsError, files_stamp,
 };
@@ -64,7 +64,19 @@ impl Config {
 
     /// Returns the TLS settings for a node; `None` if TLS is disabled.
     pub fn server_tls(&self, node: NodeId) -> Option<ServerTlsConfig> {
-        self.tls_with_mode(*self.backend_sslmode.get(node))
+        let mut tls = self.tls_with_mode(*self.backend_sslmode.get(node))?;
+        if self.defaults_to_plain(node) {
+            tls.mode = SslMode::Allow;
+        }
+        Some(tls)
+    }
+
+    /// True for a file of pgpool-II in which nothing asks for TLS to this node. pgpool-II uses none then.
+    pub fn defaults_to_plain(&self, node: NodeId) -> bool {
+        self.profile == Profile::Pgpool
+            && !self.ssl
+            && *self.backend_sslmode.get(node) == BackendSslmode::Auto
+            && self.backend_sslcert.is_empty()
     }
 
     /// Returns the TLS settings for a server with this `backend_sslmode`.
