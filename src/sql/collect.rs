@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashSet};
 use super::classify::constant;
 use super::code::{Access, Events};
 use super::row_choice::{Choice, OrderedJoin, choice_of_select, choice_of_window, stopped_select};
-use super::statement::{Advisory, Name, SetConfig, Statement};
+use super::statement::{Advisory, Kind, Name, SetConfig, Statement};
 use super::time_dependent::{is_time_dependent, is_transaction_time, is_transaction_time_function};
 use super::{Argument, ProcessCall};
 use crate::sql::pg_parse::{Node, NodeList, children, kinds, nodes};
@@ -37,6 +37,7 @@ pub(super) fn collect(root: Node<'_>, statement: &mut Statement) -> Result<(), T
     {
         walk.found.set_config.iter_mut().for_each(SetConfig::distrust);
     }
+    walk.found.is_lone_lock_call = is_lone_lock_call(root, walk.found);
     walk.found.process_call =
         match calls_for_process(root, walk.signals_pid.then_some(&*walk.found)).as_slice() {
             [Some(name)] => match &**name {
@@ -48,6 +49,25 @@ pub(super) fn collect(root: Node<'_>, statement: &mut Statement) -> Result<(), T
             _ => None,
         };
     Ok(())
+}
+
+/// Returns [`Statement::is_lone_lock_call`]. `found`: what the walk has collected from `root`.
+fn is_lone_lock_call(root: Node<'_>, found: &Statement) -> bool {
+    let Node::SelectStmt(select) = root else { return false };
+    if found.kind != Kind::Select || found.advisory == Advisory::default() {
+        return false;
+    }
+    let columns = certain_calls(root);
+    let [Some(function)] = columns.as_slice() else { return false };
+    let mut of_column = Advisory { uncounted: found.advisory.uncounted, ..Advisory::default() };
+    count_advisory_lock(function, &mut of_column);
+    // The key may be a set. These clauses could then hide some of the calls.
+    of_column == found.advisory
+        && select.with_clause().is_none()
+        && select.distinct_clause().is_empty()
+        && select.group_clause().is_empty()
+        && select.sort_clause().iter().next().is_none()
+        && matches!(select.limit_offset(), Node::None)
 }
 
 /// Like `certain_calls`, also for `SELECT … FROM pg_stat_activity WHERE pid = …` with one ID. `signaling`: the statement, if it

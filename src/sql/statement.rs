@@ -216,6 +216,8 @@ pub struct Statement {
     pub set_config: Vec<SetConfig>,
     /// Effect on the advisory locks of the session.
     pub advisory: Advisory,
+    /// A SELECT whose only column is its only call in `advisory`. Each execution of the call returns a row.
+    pub is_lone_lock_call: bool,
     /// Reads a setting that differs between the primary and a standby, or one that only the server knows.
     pub reads_role_setting: bool,
     /// Server processes that it cancels or terminates.
@@ -362,6 +364,7 @@ impl Statement {
             drops: Vec::new(),
             set_config: Vec::new(),
             advisory: Advisory::default(),
+            is_lone_lock_call: false,
             reads_role_setting: false,
             signaled: SignaledProcesses::default(),
             process_call: None,

@@ -301,6 +301,24 @@ fn inner_statements_have_their_own_properties() {
 }
 
 #[test]
+fn lock_call_is_lone_only_if_its_rows_show_each_execution() {
+    for (text, is_lone) in [
+        ("SELECT pg_catalog.pg_try_advisory_lock(1, hashtext(lower($1))) AS locked", true),
+        ("SELECT pg_advisory_unlock_all()", true),
+        ("SELECT NOT pg_try_advisory_lock(1)", false),
+        ("SELECT f(pg_try_advisory_lock(1))", false),
+        ("SELECT pg_advisory_lock(1), true", false),
+        ("SELECT pg_advisory_lock(pg_try_advisory_lock(1)::int)", false),
+        ("SELECT pg_advisory_lock(n) FROM t", false),
+        ("SELECT DISTINCT pg_try_advisory_lock(unnest($1))", false),
+        ("SELECT pg_try_advisory_lock(unnest($1)) OFFSET 1", false),
+        ("COPY (SELECT pg_advisory_lock(1)) TO STDOUT", false),
+    ] {
+        assert_eq!(one(text).is_lone_lock_call, is_lone, "{text}");
+    }
+}
+
+#[test]
 fn advisory_lock_calls_are_counted_if_possible() {
     let of = |takes, gives, gives_all, uncounted| Advisory {
         acquired: takes,

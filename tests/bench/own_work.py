@@ -67,6 +67,11 @@ class Locks(Load):
     title, name, texts = "an advisory lock and its unlock", "locks", ("SELECT pg_advisory_lock(7)", "SELECT pg_advisory_unlock(7)")
 
 
+class Keys(Load):
+    title, name = "an advisory lock with a computed key and its unlock", "keys"
+    texts = ("SELECT pg_try_advisory_lock(hashtext('job'))", "SELECT pg_advisory_unlock(hashtext('job'))")
+
+
 class Connects(Load):
     title, name, steps = "a client that connects for each request", "connects", 400
 
@@ -114,7 +119,7 @@ class Tables(Load):
         run(self.session, f"ALTER TABLE t{number} ADD COLUMN note int", f"TABLE t{number}")
 
 
-LOADS = [Idle, Lastval, Locks, Connects, Tables, Tenants, Roles]
+LOADS = [Idle, Lastval, Locks, Keys, Connects, Tables, Tenants, Roles]
 
 
 def counters(target):

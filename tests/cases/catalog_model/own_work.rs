@@ -195,11 +195,15 @@ fn known_locks_and_cursors_need_no_query_for_state() {
         ("SELECT pg_advisory_lock(1)", 0, "advisory_lock"),
         ("SET work_mem = '5MB'", 0, "advisory_lock"),
         ("SELECT pg_advisory_unlock(1)", 0, ""),
-        ("SELECT pg_try_advisory_lock(1)", 1, "advisory_lock"),
-        ("SELECT pg_advisory_unlock(2)", 1, "advisory_lock"),
-        ("SELECT pg_advisory_unlock(1)", 1, ""),
+        ("SELECT pg_try_advisory_lock(1)", 0, "advisory_lock"),
+        ("SELECT pg_advisory_unlock(2)", 0, "advisory_lock"),
+        ("SELECT pg_advisory_unlock(1)", 0, ""),
+        ("SELECT pg_advisory_lock(NULL)", 0, ""),
+        ("SELECT pg_advisory_lock(generate_series(1, 2))", 1, "advisory_lock"),
+        ("SELECT pg_advisory_unlock(1)", 1, "advisory_lock"),
+        ("SELECT pg_advisory_unlock(2)", 1, ""),
         ("SELECT pg_advisory_lock(1); SELECT 1 / 0", 1, "advisory_lock"),
-        ("SELECT pg_advisory_unlock_all()", 1, ""),
+        ("SELECT pg_advisory_unlock_all()", 0, ""),
         ("DECLARE c CURSOR WITH HOLD FOR SELECT 1", 0, "cursor"),
         ("CLOSE c", 0, ""),
         ("SELECT pg_advisory_lock(1)", 0, "advisory_lock"),
@@ -211,6 +215,33 @@ fn known_locks_and_cursors_need_no_query_for_state() {
         assert_eq!(pin(&mut client), cause, "{sql}");
         assert!(count(&balancer, "session_state", "queries") - before <= queries, "{sql}");
     }
+}
+
+#[test]
+fn result_of_a_lock_with_any_key_replaces_the_query_for_state() {
+    let (database, balancer, mut client) = start("CREATE TABLE t ()");
+    wait::until_true("the model", || left_state(&mut client, "TABLE t").is_empty());
+    let mut holder = Client::connect(&shared().target(0, &database));
+    holder.run(&["SELECT pg_advisory_lock(5)"]);
+    let before = count(&balancer, "session_state", "queries");
+    for (sql, key, cause) in [
+        ("SELECT pg_try_advisory_lock($1)", "5", ""),
+        ("SELECT pg_advisory_lock($1)", "1", "advisory_lock"),
+        ("SELECT pg_advisory_lock(hashtext(lower($1)))", "A", "advisory_lock"),
+        ("SELECT pg_advisory_unlock($1)", "1", "advisory_lock"),
+        ("SELECT pg_advisory_unlock($1)", "1", "advisory_lock"),
+        ("SELECT pg_advisory_unlock(hashtext($1))", "a", ""),
+    ] {
+        client.extended(sql, &[key]).succeeded();
+        assert_eq!(pin(&mut client), cause, "{sql}");
+        assert_eq!(count(&balancer, "session_state", "queries"), before, "{sql}");
+    }
+
+    // The second Execute of a portal calls nothing.
+    client.run(&["SELECT pg_advisory_lock(1)"; 2]);
+    client.parse("", "SELECT pg_advisory_unlock(1)").bind("", "", &[]).execute("", 0).execute("", 0);
+    client.sync().send().read_until_ready().succeeded();
+    assert_eq!(pin(&mut client), "advisory_lock");
 }
 
 #[test]

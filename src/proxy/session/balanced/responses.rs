@@ -272,6 +272,9 @@ impl Balanced {
         if kind == backend::PARAMETER_STATUS && self.reports_startup_setting(ctx, body) {
             return Some(ResponseAction::Drop);
         }
+        if kind == backend::DATA_ROW {
+            self.core.requests.note_lock_row(body);
+        }
         self.adapt_process_call(ctx, pid, kind, body)
     }
 

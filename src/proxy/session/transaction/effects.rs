@@ -184,13 +184,13 @@ fn note_state_changes(
     if !statement.creates_temp.is_empty() || core.state.temp_tables().used().is_some() {
         core.state.temp_tables_mut().note(statement);
     }
-    if PinnedState::is_changed_by(statement) {
+    let lock_result = request.lock_result(effect, statement);
+    if lock_result.is_none() && PinnedState::is_changed_by(statement) {
         core.state.pinned_mut().note(statement);
         note_listen(core, node, &statement.kind);
     }
     if statement.advisory != Advisory::default() {
-        let text = if request.is_simple() { effect.bytes_of(statement) } else { None };
-        core.state.pinned_mut().lock_proof().note_success(text);
+        core.state.pinned_mut().note_lock_result(statement.advisory, lock_result);
     }
     note_configs(ctx, core, node, statement);
     if matches!(

@@ -1,10 +1,11 @@
 //! Changes of the session state that wait for the success of their statements.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::ops::Range;
 use std::rc::Rc;
 
 use super::Requests;
+use crate::base::wire::backend;
 use crate::proxy::pool::PHYSICAL_REPLICATION;
 use crate::proxy::session::client::{Charge, Ctx};
 use crate::proxy::session::prepared::may_change_literals;
@@ -29,10 +30,30 @@ pub(crate) struct PendingEffect {
     ranges: OnceCell<Option<Vec<Range<usize>>>>,
     /// Result of `may_change_literals`, once it was needed.
     changes_literals: OnceCell<bool>,
+    lock_rows: Cell<LockRows>,
     _charge: Charge,
 }
 
+/// What the statements of a text with [`Statement::is_lone_lock_call`] have returned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LockRows {
+    None,
+    /// The row of the statement with this index.
+    One {
+        at: usize,
+        has_worked: bool,
+    },
+    /// Several rows, or an unexpected value.
+    Other,
+}
+
 impl PendingEffect {
+    /// Returns whether the call in one of its statements has taken or released its lock; `None` if that is unknown.
+    pub(super) fn lock_result(&self, statement: &Statement) -> Option<bool> {
+        let LockRows::One { at, has_worked } = self.lock_rows.get() else { return None };
+        (self.query.statements.element_offset(statement) == Some(at)).then_some(has_worked)
+    }
+
     pub(crate) fn has_follow_ups(&self) -> bool {
         self.has_follow_ups
     }
@@ -114,6 +135,7 @@ impl Requests {
             is_last: true,
             ranges: OnceCell::new(),
             changes_literals: OnceCell::new(),
+            lock_rows: Cell::new(LockRows::None),
             _charge,
         });
     }
@@ -139,6 +161,23 @@ impl Requests {
         let effect =
             effects.get(effects.partition_point(|it| it.preceding_statements <= done).checked_sub(1)?)?;
         Some((effect, effect.query.statements.get(done - effect.preceding_statements)?))
+    }
+
+    /// Records the body of a DataRow, if it is the result of a lone call for an advisory lock.
+    pub(crate) fn note_lock_row(&self, body: &[u8]) {
+        let Some((effect, _)) = self.running_statement().filter(|(_, it)| it.is_lone_lock_call) else {
+            return;
+        };
+        let at = self.completed_statements() - effect.preceding_statements;
+        let values = backend::data_row(body).unwrap_or_default();
+        // A boolean in either format, or `void`, which is empty. With NULL as the key, the function is not called.
+        let rows = match values.last().copied() {
+            _ if effect.lock_rows.get() != LockRows::None => LockRows::Other,
+            Some(Some([] | [b't' | 1])) => LockRows::One { at, has_worked: true },
+            Some(Some([b'f' | 0]) | None) => LockRows::One { at, has_worked: false },
+            _ => LockRows::Other,
+        };
+        effect.lock_rows.set(rows);
     }
 
     /// True if a running statement may change the session state.

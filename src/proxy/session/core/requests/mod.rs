@@ -21,7 +21,7 @@ use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::worker::WorkerState;
 use crate::routing::route::{RouteConfig, WriteKind};
-use crate::sql::{Kind, ParsedQuery, StatementEffect};
+use crate::sql::{Kind, ParsedQuery, Statement, StatementEffect};
 use crate::state::shm::TableId;
 use replay_buffer::{ReplayBuffer, ReplayEntry};
 use timing::{RunningStatements, Timing};
@@ -574,9 +574,14 @@ impl Finished {
         self.is_simple && self.completed_statements() > 1
     }
 
-    /// True for a Query message.
-    pub(crate) fn is_simple(&self) -> bool {
-        self.is_simple
+    /// Returns whether a statement of its last text has taken or released its advisory lock; `None` if that is unknown.
+    pub(crate) fn lock_result(&self, effect: &PendingEffect, statement: &Statement) -> Option<bool> {
+        // The Execute of a cursor has no statement, so its rows would count for the next one.
+        let count = effect.preceding_statements() + effect.query().statements.len();
+        if self.response.has_failed || self.completed_statements() != count {
+            return None;
+        }
+        effect.lock_result(statement)
     }
 
     pub(crate) fn completed_statements(&self) -> usize {

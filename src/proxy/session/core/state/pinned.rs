@@ -154,6 +154,15 @@ impl PinnedState {
         self.objects.cursors.remove(name);
     }
 
+    /// Records whether the call of a successful statement has taken or released its lock. `None`: that is unknown, and
+    /// `note` has counted the calls in the text.
+    pub(crate) fn note_lock_result(&mut self, call: Advisory, has_worked: Option<bool>) {
+        if has_worked == Some(true) {
+            self.note_locks(&Advisory { uncounted: false, ..call });
+        }
+        self.lock_proof.note_success(call, has_worked);
+    }
+
     fn note_locks(&mut self, advisory: &Advisory) {
         if advisory.releases_all {
             self.clear_locks();
