@@ -72,6 +72,11 @@ class Keys(Load):
     texts = ("SELECT pg_try_advisory_lock(hashtext('job'))", "SELECT pg_advisory_unlock(hashtext('job'))")
 
 
+class Resets(Load):
+    title, name = "a read and the reset of asyncpg's pool", "resets"
+    texts = (READ, "SELECT pg_advisory_unlock_all();\nCLOSE ALL;\nUNLISTEN *;\nRESET ALL;")
+
+
 class Connects(Load):
     title, name, steps = "a client that connects for each request", "connects", 400
 
@@ -119,7 +124,7 @@ class Tables(Load):
         run(self.session, f"ALTER TABLE t{number} ADD COLUMN note int", f"TABLE t{number}")
 
 
-LOADS = [Idle, Lastval, Locks, Keys, Connects, Tables, Tenants, Roles]
+LOADS = [Idle, Lastval, Locks, Keys, Resets, Connects, Tables, Tenants, Roles]
 
 
 def counters(target):

@@ -224,6 +224,30 @@ impl Effects {
             && self.calls.iter().all(is_harmless)
     }
 
+    /// True if the text with these effects only releases advisory locks and resets its session, as the pools of drivers do.
+    pub fn only_unlocks(&self, query: &ParsedQuery) -> bool {
+        let is_harmless = |call: &Call| match call.volatility {
+            Volatility::VolatileBuiltin => known_functions::is_unlock(&call.name.name),
+            volatility => volatility == Volatility::Immutable,
+        };
+        let is_reset = |kind: &Kind| {
+            matches!(
+                kind,
+                Kind::CloseCursor(_)
+                    | Kind::Unlisten(_)
+                    | Kind::Discard
+                    | Kind::Set { .. }
+                    | Kind::Reset { .. }
+                    | Kind::ResetAll
+            )
+        };
+        query.statements.iter().all(|it| (it.is_lone_lock_call && !it.modifies) || is_reset(&it.kind))
+            && !(self.lacks_facts || self.has_missing_name || self.reads_any || self.writes_any)
+            && self.relations.is_empty()
+            && self.writing_function.is_none()
+            && self.calls.iter().all(is_harmless)
+    }
+
     /// Returns the first state that the code is known to leave.
     pub fn expected_state(&self) -> Option<&LeftState> {
         self.states.iter().find(|state| state.change.is_expected())

@@ -78,6 +78,13 @@ pub(super) fn changes_nothing(name: &str) -> bool {
         || (VALUE_GENERATORS.contains(&name) && !needs_primary(name))
 }
 
+/// True for the volatile functions that count neither as a commit nor as a read of data.
+///
+/// Taking a lock does count: the next read must see what the former holder has written.
+pub(super) fn is_unlock(name: &str) -> bool {
+    is_in("pg_advisory_unlock pg_advisory_unlock_shared pg_advisory_unlock_all", name)
+}
+
 /// Returns the name of a library without its folder and its version.
 fn library_name(file: &str) -> &str {
     let file = file.rsplit('/').next().unwrap_or(file);

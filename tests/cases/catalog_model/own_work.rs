@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::migrations::{left_state, start};
 use super::{one_connection, pin};
+use crate::cases::fixture::Fixture;
 use crate::harness::balancer::Conf;
 use crate::harness::load::{self, Load};
 use crate::harness::{Balancer, Client, rest, shared, wait};
@@ -242,6 +243,28 @@ fn result_of_a_lock_with_any_key_replaces_the_query_for_state() {
     client.parse("", "SELECT pg_advisory_unlock(1)").bind("", "", &[]).execute("", 0).execute("", 0);
     client.sync().send().read_until_ready().succeeded();
     assert_eq!(pin(&mut client), "advisory_lock");
+}
+
+#[test]
+fn reset_of_asyncpg_causes_no_query_and_keeps_reads_on_the_standby() {
+    let reset = "SELECT pg_advisory_unlock_all();\nCLOSE ALL;\nUNLISTEN *;\nRESET ALL;";
+    let read = "SELECT n FROM t";
+    for mode in ["global", "session"] {
+        let fixture =
+            Fixture::new("pool_reset", |conf| conf.weights([0, 1, 0]).set("read_after_write", mode));
+        let mut client = fixture.client();
+        // The first rounds wait for the model and for the position of the standby.
+        wait::until_true("five rounds with only the resets on the primary", || {
+            let log = &fixture.cluster.primary().log;
+            let since = log.position();
+            for _ in 0..5 {
+                client.extended(read, &[]).succeeded();
+                client.run(&[reset]);
+            }
+            let statements = log.statements(since, &fixture.database);
+            statements.len() == 5 && statements.iter().all(|sql| sql.contains("pg_advisory_unlock_all"))
+        });
+    }
 }
 
 #[test]

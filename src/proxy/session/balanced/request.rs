@@ -60,8 +60,14 @@ impl Balanced {
         if self.core.state.status() != TxStatus::Idle {
             self.note_in_transaction(ctx, plan);
         }
+        let only_unlocks = !is_plain
+            && query.statements.iter().any(|it| it.is_lone_lock_call)
+            && self.facts_of(ctx, plan, query).effects.only_unlocks(query);
         // Record no more than necessary: all effects, the written tables, or only that the statement writes.
-        if !is_plain || ctx.query_cache().is_some() {
+        if only_unlocks && write == WriteKind::NamedTables && self.core.state.status() == TxStatus::Idle {
+            // It needs the primary, but commits nothing that a standby could lack.
+            self.note_effects(ctx, Plan { write: WriteKind::SessionState, ..plan }, query, text);
+        } else if !is_plain || ctx.query_cache().is_some() {
             self.note_effects(ctx, plan, query, text);
         } else if write.is_write() && ctx.routes.must_track_tables() {
             self.core.state.note_write(ctx, &mut self.core.requests, write, query, false);
@@ -79,7 +85,9 @@ impl Balanced {
         if !ctx.shared.rules.all().is_empty() {
             self.core.state.rules(ctx, query, text).count();
         }
-        self.chooser.begin_read(ctx, &self.core.servers, Some(node), query, text);
+        if !only_unlocks {
+            self.chooser.begin_read(ctx, &self.core.servers, Some(node), query, text);
+        }
         if !is_plain {
             let status = self.core.state.status();
             close_blocking_connections(ctx, &mut self.core, query, status);
