@@ -16,6 +16,8 @@ pub struct SingleExecution<'a> {
     pub bind: &'a [u8],
     /// The sync group contains a Describe of the portal.
     pub describes: bool,
+    /// A Describe of the statement precedes the Bind. True only for `read_described`.
+    pub describes_statement: bool,
     /// Of the Execute; 0 means none.
     pub row_limit: i32,
     /// False only for `read_with_optional_sync`, if no Sync follows the Execute.
@@ -53,6 +55,24 @@ impl<'a> SingleExecution<'a> {
     pub fn read_with_optional_sync(bytes: &'a [u8]) -> Option<SingleExecution<'a>> {
         let execution = SingleExecution::read_to_execute(bytes, true)?;
         Some(execution.with_sync(bytes).unwrap_or(execution))
+    }
+
+    /// Reads `Parse Describe Bind Execute Sync` without any name, as postgres.js sends it. It may have a row limit.
+    pub fn read_described(bytes: &'a [u8]) -> Option<SingleExecution<'a>> {
+        const DESCRIBE_UNNAMED: &[u8] = b"D\0\0\0\x06S\0";
+        let mut rest = bytes;
+        let (kind, body) = next(&mut rest)?;
+        if kind != frontend::PARSE || body.first() != Some(&0) {
+            return None;
+        }
+        let parse = frame::before(bytes, rest);
+        let bound = SingleExecution::read_with_row_limit(rest.strip_prefix(DESCRIBE_UNNAMED)?)?;
+        if bound.parse.is_some() || bound.describes || !bound.statement.is_empty() || !bound.portal.is_empty()
+        {
+            return None;
+        }
+        let length = parse.len() + DESCRIBE_UNNAMED.len() + bound.length;
+        Some(SingleExecution { parse: Some(parse), describes_statement: true, length, ..bound })
     }
 
     /// Returns the length of the messages up to the end of the Execute.
@@ -98,6 +118,7 @@ impl<'a> SingleExecution<'a> {
             statement,
             bind,
             describes,
+            describes_statement: false,
             row_limit,
             has_sync: false,
             length,

@@ -56,6 +56,28 @@ fn read_that_is_bound_after_a_flush_is_prepared() {
     }
 }
 
+/// postgres.js sends no Flush once it knows that the values are numbers.
+#[test]
+fn read_that_is_described_and_bound_at_once_is_prepared() {
+    let mut pair = Pair::forced();
+    let run = |pair: &mut Pair, sql: &str, value: &str| {
+        for _ in 0..8 {
+            pair.compare_until('Z', 1, |client| {
+                client.parse("", sql).describe('S', "").bind("", "", &[value]).execute("", 0).sync();
+            });
+        }
+    };
+    for next in ["BEGIN", "ROLLBACK"] {
+        assert_eq!(pair.count_prepared(|pair| run(pair, READ, "7")), 8);
+        run(&mut pair, FAILS_IF_PREPARED, "0");
+        run(&mut pair, "SELECT v FROM t WHERE n > $1 ORDER BY n LIMIT 2 OFFSET 2", "1");
+        // The session still has the statement.
+        assert!(pair.compare_until('Z', 1, |client| _ = client.bind("", "", &["5"]).execute("", 0).sync()));
+        run(&mut pair, "SELECT v FROM t WHERE n = $1", "x");
+        pair.run(next);
+    }
+}
+
 /// The failed attempt releases the lock of the first Parse, for which the migration waits.
 #[test]
 fn original_after_a_migration_returns_no_other_types() {

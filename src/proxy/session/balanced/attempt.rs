@@ -98,6 +98,8 @@ pub(super) struct Attempt {
     pub(super) watch: SlowWatch,
     /// The read is only described.
     is_description: bool,
+    /// The client describes the statement between its Parse and its Bind.
+    describes_statement: bool,
     /// The kept description that precedes the read, and must confirm its remembered types (`remembered.rs`).
     proof: Option<Substitute>,
     /// The messages of the client, and whether it expects a ReadyForQuery for them.
@@ -197,7 +199,12 @@ impl Attempt {
             && let Some(read) = self.reads.get(failed)
         {
             let answer = self.answers.get(self.first_answer() + failed);
-            let is_metadata = |kind| matches!(kind, backend::BIND_COMPLETE | backend::ROW_DESCRIPTION);
+            let is_metadata = |kind| {
+                matches!(
+                    kind,
+                    backend::PARAMETER_DESCRIPTION | backend::BIND_COMPLETE | backend::ROW_DESCRIPTION
+                )
+            };
             let length = frame::messages(answer)
                 .take_while(|(header, _)| is_metadata(header.kind))
                 .map(|(header, _)| header.length)
@@ -329,6 +336,7 @@ impl Balanced {
             reads: SmallVec::new(),
             watch: SlowWatch::default(),
             is_description: false,
+            describes_statement: false,
             proof: None,
             original: ctx.shared.scratch.buffers().take(),
             ends_request: true,
@@ -368,6 +376,7 @@ impl Balanced {
             ctx.pool.held(attempt.slot).remove_shared(proof.id);
         }
         attempt.reads.push(read?);
+        attempt.describes_statement = execution.describes_statement;
         Ok(())
     }
 
@@ -426,7 +435,9 @@ impl Balanced {
                     parsed = statements.next();
                     entries.extend(parsed.map(unnamed_parse));
                 }
-                frontend::DESCRIBE if attempt.is_description => entries.push(describe_entry(parsed)),
+                frontend::DESCRIBE if attempt.is_description || attempt.describes_statement => {
+                    entries.push(describe_entry(parsed))
+                }
                 // Without an entry or a Sync, its columns would count for a later Describe.
                 frontend::DESCRIBE if end.is_none() => entries.push(describe_entry(None)),
                 _ => {}
@@ -448,6 +459,7 @@ impl Balanced {
         }
         attempt.original.extend_from_slice(original);
         attempt.answers = HeldAnswers::reusing(out);
+        attempt.answers.joins_description = attempt.describes_statement;
         self.attempt = Some(attempt);
     }
 }

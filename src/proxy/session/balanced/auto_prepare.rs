@@ -187,6 +187,9 @@ impl Balanced {
                 out,
             );
         }
+        if read.request.is_some_and(|it| it.describes_statement) {
+            frontend::put_describe(out, frontend::STATEMENT, &shared_name(id));
+        }
         frontend::put_bind_raw(out, &shared_name(id), parameters);
         Ok(Substitute { id, is_new, values, limit: (limit < u64::MAX).then_some(limit) })
     }

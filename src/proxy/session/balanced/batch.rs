@@ -141,10 +141,11 @@ impl Balanced {
     /// Allows the statement that waits for a connection to be sent together with others.
     pub(super) fn offer_for_batch(&self, ctx: &Ctx<'_>, request: &Decoded<'_>) {
         let text = request.is_simple().then(|| request.text());
-        // A batch has no place for the proof of remembered types.
+        // A batch has no place for the proof of remembered types, or for the description of a statement.
         let needs_proof =
             matches!(&request.protocol, Protocol::Known(_, prepared) if prepared.description_key().is_some());
         if !needs_proof
+            && request.execution().is_none_or(|it| !it.describes_statement)
             && self.may_join_batch(ctx, &request.query, text)
             && let Some(plan) = ctx.client.last_plan()
         {
@@ -199,7 +200,9 @@ impl Balanced {
         let messages = match &request.protocol {
             // A simple query must drop the session's unnamed statement, which a batch does not do.
             Protocol::Simple(_) if !self.core.state.prepared().statements().contains(b"") => Messages::Simple,
-            Protocol::Known(execution, _) if execution.has_sync && execution.portal.is_empty() => {
+            Protocol::Known(execution, _)
+                if execution.has_sync && execution.portal.is_empty() && !execution.describes_statement =>
+            {
                 Messages::SingleExecution
             }
             _ => return None,

@@ -13,7 +13,7 @@ use crate::proxy::session::core::Core;
 use crate::proxy::session::halt::{Halt, WaitFor};
 use crate::proxy::session::prepared::Prepared;
 use crate::proxy::session::statements::define_statement;
-use crate::sql::ParsedQuery;
+use crate::sql::{Kind, ParsedQuery};
 
 /// The messages that execute or describe one statement.
 pub(super) struct Decoded<'a> {
@@ -95,7 +95,16 @@ impl Balanced {
         if requests.sync_group_node().is_some() && !requests.awaits_client() {
             return Ok(None);
         }
-        let (protocol, length) = match SingleExecution::read_with_optional_sync(input) {
+        let mut execution = SingleExecution::read_with_optional_sync(input);
+        // No local answer has the description of a statement, so this shape is a unit only for reads that may be prepared.
+        if execution.is_none()
+            && ctx.config.auto_prepare
+            && requests.is_all_answered()
+            && ctx.query_cache().is_none()
+        {
+            execution = SingleExecution::read_described(input);
+        }
+        let (protocol, length) = match execution {
             Some(execution) => match state.prepared().statements().get(execution.statement) {
                 Some(known) if execution.parse.is_none_or(|parse| self.is_repeated(known, parse)) => {
                     (Protocol::Known(execution, Rc::clone(known)), execution.length)
@@ -122,6 +131,11 @@ impl Balanced {
             }
             _ => return Ok(None),
         };
+        if execution.is_some_and(|it| it.describes_statement)
+            && query.single().is_none_or(|it| it.kind != Kind::Select)
+        {
+            return Ok(None);
+        }
         Ok(input.get(..length).map(|messages| Decoded { query, protocol, header, messages, input }))
     }
 

@@ -19,7 +19,8 @@ use crate::proxy::session::core::state::Portal;
 use crate::proxy::session::halt::{Step, WaitFor};
 use crate::proxy::session::prepared::Prepared;
 use crate::proxy::session::statements::{
-    PlanScope, StatementCopy, close_after_use, find_copy, forget_statement, put_with_shared_name, send_copy,
+    PlanScope, StatementCopy, close_after_use, describe_entry, find_copy, forget_statement,
+    put_with_shared_name, send_copy,
 };
 use crate::routing::route::WriteKind;
 use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
@@ -176,7 +177,12 @@ impl Balanced {
         let backend = self.core.servers.connection(ctx.pool, node);
         if execution.parse.is_some() {
             backend.statements.insert(b"", prepared.id());
-            backend.send(ctx.wire, messages, [unnamed_parse(prepared), sync]);
+            if execution.describes_statement {
+                let describe = describe_entry(Some(&**prepared));
+                backend.send(ctx.wire, messages, [unnamed_parse(prepared), describe, sync]);
+            } else {
+                backend.send(ctx.wire, messages, [unnamed_parse(prepared), sync]);
+            }
         } else if let Some(id) = copy.shared_id() {
             let renamed = ctx.shared.scratch.messages_mut();
             renamed.clear();

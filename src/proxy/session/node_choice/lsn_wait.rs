@@ -60,6 +60,7 @@ impl NodeChooser {
         self.lsn_wait.can_retry_request = ctx.routes.read_after_write != ReadAfterWrite::Off
             && requests.is_all_answered()
             && SingleExecution::read_with_row_limit(rest)
+                .or_else(|| SingleExecution::read_described(rest))
                 .is_some_and(|execution| execution.length <= MAX_REQUEST);
     }
 
