@@ -456,7 +456,7 @@ pub(crate) fn on_listener_unavailable(ctx: &mut Ctx<'_>, state: &ServerState) {
 }
 
 /// True if the result of the statement depends on the channels of its server connection.
-fn calls_listening_channels(statement: &Statement) -> bool {
+pub(crate) fn calls_listening_channels(statement: &Statement) -> bool {
     statement.run_statement().functions.iter().any(|function| *function.name == *"pg_listening_channels")
 }
 

@@ -234,3 +234,16 @@ fn logs_and_patterns_do_not_prevent_preparation() {
     }
     assert!(client.query("SHOW POOL_STATEMENTS").column("prepared").contains(&"3".to_owned()));
 }
+
+#[test]
+fn reads_of_a_listening_session_are_prepared() {
+    let mut pair = Pair::forced();
+    let read = "SELECT v FROM t WHERE n = 1";
+    pair.crowd.clients[0].run(&["LISTEN news", read]);
+    assert_eq!(pair.count_prepared(|pair| pair.compare(read)), 8);
+    pair.run("BEGIN");
+    shared().on_primary(&pair.crowd.target.database, "SELECT pg_notify('news', '') IS NULL");
+    // The Sync of an attempt must not deliver the notification within the transaction.
+    assert_eq!(pair.count_prepared(|pair| pair.compare(read)), 8);
+    pair.crowd.clients[0].simple("COMMIT").send().read_until('A');
+}

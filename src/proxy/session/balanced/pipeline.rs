@@ -18,6 +18,7 @@ use crate::base::types::PoolSlot;
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend;
 use crate::base::wire::single_execution::SingleExecution;
+use crate::proxy::session::channels::calls_listening_channels;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::halt::Halt;
@@ -178,6 +179,7 @@ impl Balanced {
         }
         let query = ctx.shared.parsed_queries.find(parse.text)?;
         if self.core.state.rules(ctx, &query, parse.text).in_force().next().is_some()
+            || query.statements.iter().any(calls_listening_channels)
             || (self.needs_time_of_primary(ctx) && has_time_keyword(execution.bind_parameters()))
         {
             return None;

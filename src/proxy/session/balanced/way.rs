@@ -197,8 +197,6 @@ impl Balanced {
         let ends_sync_group = request.is_simple() && !self.core.requests.is_all_answered();
         if plan.write != WriteKind::No {
             Some(Unprepared::Statement)
-        } else if self.channels.used().is_some() {
-            Some(Unprepared::Session)
         } else if request.execution().is_some_and(|execution| !execution.portal.is_empty()) {
             Some(Unprepared::Protocol)
         } else if has_later_request || ends_sync_group {
