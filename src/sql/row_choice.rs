@@ -140,7 +140,7 @@ pub fn skips_rows(query: &ParsedQuery, text: &[u8]) -> bool {
             .is_none_or(|at| !text[at + WORD.len()..].trim_ascii_start().starts_with(b"0"))
 }
 
-/// Returns the choice that the clauses of a SELECT make, unless all its rows are equal.
+/// Returns the choice that the clauses of a SELECT make, unless all its rows are equal or its text excludes ties.
 pub(super) fn choice_of_select(
     select: &nodes::SelectStmt,
     is_outermost: bool,
@@ -153,7 +153,7 @@ pub(super) fn choice_of_select(
         (is_present(select.limit_offset()) && !has_offset) || select.distinct_clause().iter().any(is_present);
     let is_constant =
         || is_plain(select) && select.target_list().iter().all(|it| matches!(it.val(), Node::A_Const(_)));
-    if (!skips_rows && !is_present(select.limit_count())) || is_constant() {
+    if (!skips_rows && !is_present(select.limit_count())) || is_constant() || sorts_distinct_rows(select) {
         return None;
     }
     let source = FromClause::of(select, is_cte).map(|from| {
@@ -161,6 +161,40 @@ pub(super) fn choice_of_select(
         from.with_order(keys.filter_map(|it| from.sort_column(select, it.node())).collect())
     });
     Some(Choice { is_final_limit: is_outermost && !skips_rows, has_offset, source })
+}
+
+/// True for a SELECT DISTINCT that is ordered by all its columns. It removes duplicates by the equality of that order.
+fn sorts_distinct_rows(select: &nodes::SelectStmt) -> bool {
+    let distinct = select.distinct_clause();
+    if distinct.is_empty() || distinct.iter().any(|it| !matches!(it, Node::None)) {
+        return false;
+    }
+    let sorted = select.sort_clause().iter().filter(|it| it.use_op().is_empty()).take(MAX_ITEMS);
+    let keys: Vec<Vec<String>> = sorted.map(|it| column_path(it.node()).unwrap_or_default()).collect();
+    let has_one_target = select.target_list().iter().count() == 1;
+    !keys.is_empty()
+        && select.target_list().iter().all(|target| {
+            let path = column_path(target.val()).unwrap_or_default();
+            // `t.*` and `(a).*` stand for several columns, even with an alias.
+            if path.is_empty() && matches!(target.val(), Node::ColumnRef(_) | Node::A_Indirection(_)) {
+                return false;
+            }
+            let name = target.name().or(path.last().map(String::as_str));
+            let is_target = |key: &Vec<String>| match key.as_slice() {
+                [] => false,
+                // An unqualified key means the result column of that name.
+                [only] => name == Some(only.as_str()),
+                _ => *key == path,
+            };
+            // With DISTINCT, the server accepts only result columns as sort keys.
+            has_one_target || keys.iter().any(is_target)
+        })
+}
+
+/// Returns the parts of a reference to one column.
+fn column_path(node: Node<'_>) -> Option<Vec<String>> {
+    let Node::ColumnRef(column) = node else { return None };
+    column.fields().iter().map(Node::as_str).map(|part| part.map(str::to_owned)).collect()
 }
 
 /// Returns the choice that a window of this SELECT makes.
