@@ -86,11 +86,13 @@ fn socket_kib(port: u16) -> u64 {
     queues.map(|bytes| u64::from_str_radix(bytes, 16).unwrap()).sum::<u64>() >> 10
 }
 
-/// Lets each client prepare statements that take 1.8 MB each. Returns those that are still connected.
+/// Lets each client prepare statements that take 0.9 MB each. Returns those that are still connected.
 fn prepare_statements(mut clients: Vec<Client>, count: usize) -> Vec<Client> {
-    let text = format!("SELECT 1 -- {}", "x".repeat(900_000));
+    let padding = "x".repeat(900_000);
     for number in 0..count {
         clients.retain_mut(|client| {
+            // Equal texts would share their memory.
+            let text = format!("SELECT 1 -- {} {number} {padding}", client.local_port());
             let _ = client.parse(&format!("s{number}"), &text).sync().try_send();
             loop {
                 let Ok(message) = client.read() else { return false };
@@ -115,7 +117,7 @@ fn send_unfinished(clients: &mut [Client], length: usize) {
 fn largest_session_of_all_workers_ends_at_the_total_limit() {
     let mut container = Container::start(128, |conf| conf);
     let mut clients = container.clients(6);
-    let mut large = prepare_statements(clients.split_off(5), 20).remove(0);
+    let mut large = prepare_statements(clients.split_off(5), 40).remove(0);
 
     let mut others = container.clients(40);
 
@@ -209,7 +211,7 @@ mod long {
         let container = Container::start(512, |conf| conf);
         let clients = container.clients(12);
         container.while_served("prepared statements", |_| {
-            assert!((2..12).contains(&prepare_statements(clients, 31).len()))
+            assert!((2..12).contains(&prepare_statements(clients, 62).len()))
         });
         for (count, length) in [(700, 1_000_000), (1000, 500_000)] {
             let mut clients = container.clients(count);

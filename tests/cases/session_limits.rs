@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use super::fixture::{Fixture, reads_on_node_1};
 use crate::harness::balancer::Conf;
+use crate::harness::crowd::Crowd;
+use crate::harness::process::data_memory_kib;
 use crate::harness::{Balancer, Client, shared, wait};
 
 /// Sends the queued messages; returns the SQLSTATE of an error.
@@ -127,4 +129,26 @@ fn long_password_message_is_not_buffered() {
     client.read_until('R');
     client.send_raw(b"p\0\0\x10\0");
     assert_eq!(error_of_request(&mut client).unwrap(), "08P01");
+}
+
+#[test]
+fn sessions_share_the_texts_of_their_prepared_statements() {
+    let mut crowd = Crowd::new("shared_texts", 90);
+    let worker = crowd.balancer.worker_of(&crowd.holder);
+    let padding = "x".repeat(600);
+    let prepare = |clients: &mut [Client]| {
+        for (owner, client) in clients.iter_mut().enumerate() {
+            for number in 0..50 {
+                // The same text has different names.
+                let name = format!("s{}", (owner + number) % 50);
+                let text = format!("SELECT v AS c{number} FROM t WHERE n = $1 /* {padding} */");
+                client.parse(&name, &text).describe('S', &name).sync().send().read_until_ready().succeeded();
+            }
+        }
+        data_memory_kib(worker)
+    };
+    let before = prepare(&mut crowd.clients[..10]);
+    let each = prepare(&mut crowd.clients[10..]).saturating_sub(before) / 80;
+    eprintln!("{each} kB for the statements of a client");
+    assert!(each <= 16, "{each} kB");
 }

@@ -275,13 +275,7 @@ impl Balanced {
             Protocol::Described { parse, .. } => {
                 let pid = ctx.pool.held(attempt.slot).pid;
                 let substitute = Some(self.put_description(ctx, attempt.slot, &facts, parse, &mut out)?);
-                let prepared = define_statement(
-                    ctx,
-                    &mut self.core,
-                    &request.query,
-                    parse,
-                    &messages[..request.header.length],
-                );
+                let prepared = define_statement(ctx, &mut self.core, &request.query, parse);
                 attempt.reads.push(HeldRead {
                     plan: facts,
                     prepared: Some(prepared),
@@ -627,9 +621,7 @@ impl Balanced {
         {
             if *form == Form::Parsed {
                 // The copy replaces the client's second Parse.
-                original = original
-                    .strip_prefix(prepared.message().map_or(&[][..], |parse| parse))
-                    .unwrap_or(original);
+                original = prepared.strip_parse(original).unwrap_or(original);
                 self.read_response(ctx, attempt.node, attempt.slot, PARSE_COMPLETE);
             }
             self.core.servers.send_own(ctx, attempt.node, |connection, out| {

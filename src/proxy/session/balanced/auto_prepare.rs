@@ -28,7 +28,7 @@ use super::held::Form;
 use super::slow_attempt::MIN_LIMIT;
 use crate::base::types::PoolSlot;
 use crate::base::wire::single_execution::SingleExecution;
-use crate::base::wire::{backend, frame, frontend};
+use crate::base::wire::{backend, frontend};
 use crate::proxy::pool::{ServerConn, shared_name};
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::WaitFor;
@@ -233,7 +233,7 @@ impl Balanced {
         prepared: &'a Prepared,
         request: &'a SingleExecution<'a>,
     ) -> Option<(Form, Read<'a>)> {
-        let parse = frontend::parse(frame::body(prepared.message()?)).ok()?;
+        let parse = prepared.parse()?;
         let (form, types) = match request.parse {
             Some(_) if prepared.types().is_none() => (Form::Parsed, parse.types_raw),
             Some(_) => (Form::Parsed, prepared.parameter_types()?),

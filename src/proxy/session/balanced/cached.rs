@@ -3,7 +3,7 @@
 use super::Balanced;
 use super::decode::{Decoded, Protocol};
 use crate::base::wire::backend::{TxStatus, response_rows};
-use crate::base::wire::{frame, frontend};
+use crate::base::wire::frontend;
 use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::cache::Lookup;
 use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
@@ -74,9 +74,7 @@ impl Balanced {
                 Some(parse.types_raw.to_vec())
             }
             Protocol::Known(_, prepared) => {
-                let message = prepared.message()?;
-                let definition = frontend::parse(frame::body(message)).ok()?;
-                let mut types = definition.types_raw.to_vec();
+                let mut types = prepared.parse()?.types_raw.to_vec();
                 if let Some(known) = prepared.types()
                     && !execution.describes
                 {
@@ -101,9 +99,9 @@ impl Balanced {
             call.end(None);
         }
         ctx.send(response);
-        if let Protocol::Parsed(execution, parse) = &request.protocol {
+        if let Protocol::Parsed(_, parse) = &request.protocol {
             // No server has seen this Parse, but the client may bind the statement again.
-            define_statement(ctx, &mut self.core, &request.query, parse, execution.parse.unwrap_or_default());
+            define_statement(ctx, &mut self.core, &request.query, parse);
         }
         if let Some(execution) = request.execution()
             && execution.describes

@@ -44,10 +44,8 @@ impl Balanced {
     ) -> Step {
         self.drain(ctx)?;
 
-        let mut empty = Vec::new();
-        frontend::put_parse(&mut empty, parse.name, b"", backend::NO_PARAMETERS);
         let query = ctx.shared.parsed_queries.get(b"");
-        let source = PrepareSource::Message(empty.into());
+        let source = PrepareSource::Message(backend::NO_PARAMETERS.into());
         let placeholder =
             self.core.state.new_prepared(ctx, &self.core.requests, parse.name, query, Rc::default(), source);
         let prepared = placeholder.for_console(

@@ -146,7 +146,7 @@ impl Balanced {
     #[inline(always)]
     fn is_repeated(&self, known: &Prepared, parse: &[u8]) -> bool {
         known.name().is_empty()
-            && known.message().is_some_and(|message| **message == *parse)
+            && known.strip_parse(parse).is_some()
             && (known.types().is_none() || self.copies.is_just_parsed(&self.core.requests, known.id()))
     }
 
@@ -155,7 +155,7 @@ impl Balanced {
     fn awaits_execution(&self, input: &[u8]) -> bool {
         let Some(known) = self.core.state.prepared().statements().get(b"") else { return false };
         self.copies.is_just_parsed(&self.core.requests, known.id())
-            && known.message().is_some_and(|message| input.starts_with(message))
+            && known.strip_parse(input).is_some()
             && may_continue(input)
     }
 
@@ -163,13 +163,7 @@ impl Balanced {
     #[inline(always)]
     pub(super) fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, request: &mut Decoded<'_>) {
         if let Protocol::Parsed(execution, parse) = &request.protocol {
-            let prepared = define_statement(
-                ctx,
-                &mut self.core,
-                &request.query,
-                parse,
-                execution.parse.unwrap_or_default(),
-            );
+            let prepared = define_statement(ctx, &mut self.core, &request.query, parse);
             request.protocol = Protocol::Known(*execution, prepared);
         }
     }

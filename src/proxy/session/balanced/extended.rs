@@ -42,7 +42,7 @@ impl Balanced {
     #[inline(never)]
     pub(super) fn parse_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         let is_long = header.length > MAX_STATEMENT_LENGTH;
-        // The session keeps both text and message, which takes twice the length. The factor 6 leaves room for other
+        // The input and the kept text take twice the length. The factor 6 leaves room for other
         // statements.
         if is_long && (!ctx.config.shares_connections() || ctx.exceeds_memory_limit(6 * header.length)) {
             return self.long_parse(ctx, header, rest);
@@ -85,17 +85,14 @@ impl Balanced {
                 reserve_name(ctx, &self.core.servers, node, &existing);
                 REJECTED_ID
             }
-            None => {
-                let (text, message) = self.shared_bytes(&parse, whole);
-                self.core.state.add_statement(
-                    ctx,
-                    &self.core.requests,
-                    parse.name,
-                    &query,
-                    text,
-                    PrepareSource::Message(message),
-                )
-            }
+            None => self.core.state.add_statement(
+                ctx,
+                &self.core.requests,
+                parse.name,
+                &query,
+                parse.text.into(),
+                PrepareSource::Message(parse.types_raw.into()),
+            ),
         };
         ctx.client.log_unparsed(&query, parse.text);
         if !parse.name.is_empty() {
@@ -115,16 +112,6 @@ impl Balanced {
         // A Bind that follows at once reuses this route.
         self.copies.note_parsed(&self.core.requests, id, node, write);
         Ok(header.length)
-    }
-
-    /// Returns the text and the message of a Parse. Clients without named statements repeat the same one, which is not copied again.
-    fn shared_bytes(&self, parse: &frontend::Parse<'_>, whole: &[u8]) -> (Rc<[u8]>, Rc<[u8]>) {
-        let known =
-            self.core.state.prepared().statements().get(parse.name).filter(|it| it.console().is_none());
-        match known.and_then(|it| Some((it.text(), it.message().filter(|message| ***message == *whole)?))) {
-            Some((text, message)) => (Rc::clone(text), Rc::clone(message)),
-            None => (parse.text.into(), whole.into()),
-        }
     }
 
     /// Begins the sync group on a connection that keeps its settings, if the group only repeats a SET that the connection

@@ -147,7 +147,7 @@ impl Balanced {
                 .is_none_or(|count| frontend::bound_parameter_count(values) == Some(count));
             has_all_values && (can_be_rejected || !types.has_columns())
         });
-        (may_travel && prepared.message().is_some()).then_some(copy)
+        (may_travel && prepared.parse().is_some()).then_some(copy)
     }
 
     /// Sends `[Parse] Bind [Describe] Execute Sync`, behind the Parse of the copy if the connection lacks that.

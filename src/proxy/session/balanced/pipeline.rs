@@ -193,6 +193,6 @@ impl Balanced {
         if !facts.is_repeatable || (is_trouble && !ctx.config.debug_batches) {
             return None;
         }
-        Some((Rc::new(new_statement(ctx, &mut self.core, &query, &parse, execution.parse?)), facts))
+        Some((Rc::new(new_statement(ctx, &mut self.core, &query, &parse)), facts))
     }
 }

@@ -171,13 +171,7 @@ impl Balanced {
         if !self.core.state.cached_plan(ctx, &request.query)?.has_lasting_description() {
             return None;
         }
-        let prepared = new_statement(
-            ctx,
-            &mut self.core,
-            &request.query,
-            parse,
-            &request.messages[..request.header.length],
-        );
+        let prepared = new_statement(ctx, &mut self.core, &request.query, parse);
         // The ID covers the text, the declared types, and the settings with which the literals are read.
         let (key, messages) =
             self.look_up_answer(ctx, (prepared.id(), self.core.settings_id()?, ctx.catalog_epoch()))?;

@@ -269,7 +269,7 @@ impl Balanced {
         prepared: &Prepared,
     ) -> bool {
         if let Some(text) = self.with_saved_sequences(ctx, prepared.query(), prepared.text())
-            && prepared.message().is_some()
+            && prepared.parse().is_some()
             && let Some(types) = prepared.parameter_types()
         {
             self.core.servers.send_own(ctx, node, |backend, out| {

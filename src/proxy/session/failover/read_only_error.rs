@@ -20,7 +20,7 @@ use crate::proxy::session::core::requests::Requests;
 use crate::proxy::session::core::servers::{Servers, wait_for};
 use crate::proxy::session::halt::{ClusterChange, ErrorReply, Halt};
 use crate::proxy::session::node_choice::NodeChooser;
-use crate::proxy::session::prepared::{PrepareSource, Prepared};
+use crate::proxy::session::prepared::Prepared;
 use crate::proxy::session::transaction::note_standby_rollback;
 use crate::proxy::session::worker::WorkerTask;
 use crate::routing::route::Question;
@@ -297,8 +297,7 @@ pub(crate) fn requeue_messages(ctx: &mut Ctx<'_>, core: &mut Core, messages: Vec
 fn forget_requeued_objects(ctx: &mut Ctx<'_>, core: &mut Core, messages: &[u8]) {
     for (header, whole) in frame::messages(messages) {
         let body = frame::body(whole);
-        let is_from_message =
-            |known: &Rc<Prepared>| matches!(known.source(), PrepareSource::Message(of) if **of == *whole);
+        let is_from_message = |known: &Rc<Prepared>| known.strip_parse(whole).is_some();
         match header.kind {
             frontend::PARSE => {
                 if let Ok(parse) = frontend::parse(body)

@@ -1,5 +1,6 @@
 //! A prepared statement as a value. It never changes; `state` has the registry, and `statements` copies it to the nodes.
 
+mod definition;
 mod literal_settings;
 
 use std::cell::Cell;
@@ -12,6 +13,7 @@ use crate::base::wire::backend::NO_PARAMETERS;
 use crate::base::wire::{frame, frontend};
 use crate::proxy::session::client::{Charge, Client};
 use crate::sql::{Kind, ParsedQuery, has_time_keyword, highest_parameter, may_have_returning};
+use definition::Definition;
 
 pub(super) use literal_settings::{
     LiteralSettings, may_change_literals, may_change_setting, may_have_literals,
@@ -31,18 +33,9 @@ pub(crate) struct Prepared {
     id: u64,
     /// Number that it had before the client knew its types.
     plain_id: u64,
-    /// Hash of the text and of the settings that determine its meaning.
-    meaning: u64,
-    /// Hash of all that makes it equal to a statement with another name; known together with its types.
-    content_id: Option<u64>,
     name: Box<[u8]>,
     query: Rc<ParsedQuery>,
-    text: Rc<[u8]>,
-    source: PrepareSource,
-    /// Types that the client knows, once it has described the statement.
-    types: Option<KnownTypes>,
-    /// Key among the known answers, if the types are from there. A server must then confirm them for each copy.
-    description_key: Option<u64>,
+    definition: Rc<Definition>,
     /// How often the client has executed it since its Parse or PREPARE, up to 255.
     executions: Cell<u8>,
     /// Settings with which its literals are read; `None` if it has none.
@@ -56,7 +49,7 @@ pub(crate) struct Prepared {
 /// How to prepare the statement on another node.
 #[derive(Clone)]
 pub(crate) enum PrepareSource {
-    /// Send this Parse message again.
+    /// Send its Parse message again, which has these [`frontend::Parse::types_raw`].
     Message(Rc<[u8]>),
     /// Run the text again, which is a PREPARE statement.
     Sql,
@@ -87,15 +80,15 @@ impl Prepared {
     }
 
     pub(crate) fn types(&self) -> Option<&KnownTypes> {
-        self.types.as_ref()
+        self.definition.types.as_ref()
     }
 
     pub(crate) fn source(&self) -> &PrepareSource {
-        &self.source
+        &self.definition.source
     }
 
     pub(crate) fn text(&self) -> &Rc<[u8]> {
-        &self.text
+        &self.definition.text
     }
 
     pub(crate) fn name(&self) -> &[u8] {
@@ -118,20 +111,23 @@ impl Prepared {
     /// True if a node can get the statement for an SQL command. EXECUTE cannot run a console command, so the node must not
     /// know its name then.
     pub(crate) fn can_be_copied(&self, is_executed: bool) -> bool {
-        !matches!(self.source, PrepareSource::OnlyOnNode(_)) && (self.console.is_none() || !is_executed)
+        !matches!(self.definition.source, PrepareSource::OnlyOnNode(_))
+            && (self.console.is_none() || !is_executed)
     }
 
     /// Returns the body of the ParameterDescription of a statement that returns no rows. `None`: it may return rows, or
     /// its parameters are unknown.
     pub(crate) fn parameters_without_result(&self) -> Option<&[u8]> {
         // The description of a portal tells only the columns.
-        if let Some(types) = self.types.as_ref().filter(|it| it.has_columns() || it.parameters().is_some()) {
+        if let Some(types) =
+            self.definition.types.as_ref().filter(|it| it.has_columns() || it.parameters().is_some())
+        {
             return if types.has_columns() { None } else { types.parameters() };
         }
         let has_neither = match &self.query.single()?.kind {
             Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge | Kind::Declare { .. } | Kind::Ddl => {
                 self.parsed_parameter_count()? == 0
-                    && !may_have_returning(std::str::from_utf8(&self.text).ok()?)
+                    && !may_have_returning(std::str::from_utf8(&self.definition.text).ok()?)
             }
             kind => kind.has_neither_parameters_nor_rows(),
         };
@@ -140,7 +136,7 @@ impl Prepared {
 
     /// Returns the number of parameters by the Parse message alone; `None` if only a server can tell.
     pub(crate) fn parsed_parameter_count(&self) -> Option<u16> {
-        let parse = frontend::parse(frame::body(self.message()?)).ok()?;
+        let parse = self.parse()?;
         let declared = u16::from_be_bytes(*parse.types_raw.first_chunk()?);
         let used = highest_parameter(std::str::from_utf8(parse.text).ok()?)?;
         // In PREPARE or CREATE FUNCTION, `$1` belongs to the new object.
@@ -157,30 +153,24 @@ impl Prepared {
         source: PrepareSource,
         literal_settings: Option<LiteralSettings>,
     ) -> Prepared {
-        let meaning = match &source {
-            PrepareSource::Message(message) => secret_hash(&(message, &literal_settings)),
-            PrepareSource::Sql => secret_hash(&(&text, &literal_settings)),
-            PrepareSource::OnlyOnNode(_) => unique,
+        let (meaning, types_length) = match &source {
+            PrepareSource::Message(types) => (secret_hash(&(&text, types, &literal_settings)), types.len()),
+            PrepareSource::Sql => (secret_hash(&(&text, &literal_settings)), 0),
+            PrepareSource::OnlyOnNode(_) => (unique, 0),
         };
         // No session uses the unnamed statement of another one.
         let id = if name.is_empty() { meaning } else { unique }.max(1);
-        let message = if let PrepareSource::Message(message) = &source { message.len() } else { 0 };
-
-        let _charge =
-            client.charge(size_of::<Prepared>() + 3 * name.len() + text.len() + message + query.memory());
-        let name = name.into();
+        let fixed = size_of::<Prepared>() + size_of::<Definition>();
+        let _charge = client.charge(fixed + 3 * name.len() + text.len() + types_length + query.memory());
+        let definition =
+            Definition { meaning, content_id: None, text, source, types: None, description_key: None };
         Prepared {
             _charge,
             id,
             plain_id: id,
-            content_id: None,
-            meaning,
-            name,
+            name: name.into(),
             query,
-            text,
-            source,
-            types: None,
-            description_key: None,
+            definition: definition.share(name),
             executions: Cell::new(0),
             literal_settings,
             console: None,
@@ -189,38 +179,42 @@ impl Prepared {
 
     /// Lets an empty statement stand for a console command.
     pub(crate) fn for_console(self, text: &[u8], command: ConsoleCommand, _charge: Charge) -> Prepared {
-        Prepared { _charge, text: text.into(), console: Some(Rc::new(command)), ..self }
+        let definition = Rc::new(Definition { text: text.into(), ..Definition::clone(&self.definition) });
+        Prepared { _charge, definition, console: Some(Rc::new(command)), ..self }
+    }
+
+    /// Returns a hash that is equal in all sessions that give this name to this statement.
+    fn common_origin(&self) -> u64 {
+        secret_hash(&(self.definition.meaning, &self.name))
     }
 
     /// Returns the statement with the types that the client knows now. Other sessions give it the same id, unless it is a
     /// named read: their copies may have a generic plan already (`statements::own_plans`).
     pub(crate) fn with_types(&self, types: KnownTypes) -> Prepared {
-        let parse = self.message().and_then(|message| frontend::parse(frame::body(message)).ok());
-        let is_known = !self.name.is_empty() && (types.parameters.is_some() || !self.text.contains(&b'$'));
-        let origin = if self.is_read() { self.plain_id } else { self.meaning };
-        let content = match parse {
+        let is_known =
+            !self.name.is_empty() && (types.parameters.is_some() || !self.definition.text.contains(&b'$'));
+        let origin = if self.is_read() { self.plain_id } else { self.common_origin() };
+        let content = match self.parse() {
             Some(parse) if is_known && !self.may_keep_time() => {
                 Some((parse.text, parse.types_raw, &self.literal_settings, types.parameters(), types.result))
             }
             _ => None,
         };
-        Prepared {
-            content_id: content.map(|content| secret_hash(&content).max(1)),
-            id: types.id_with(origin),
-            types: Some(types),
-            ..self.clone()
-        }
+        let content_id = content.map(|content| secret_hash(&content).max(1));
+        let id = types.id_with(origin);
+        let definition = Definition { content_id, types: Some(types), ..Definition::clone(&self.definition) };
+        Prepared { id, definition: definition.share(&self.name), ..self.clone() }
     }
 
     /// Returns the statement with the id that other sessions give it, too; `None` if it has that id, or cannot get it.
     pub(crate) fn with_common_id(&self) -> Option<Prepared> {
-        let id = self.types()?.id_with(self.meaning);
+        let id = self.types()?.id_with(self.common_origin());
         (id != self.id && !self.may_keep_time()).then(|| Prepared { id, ..self.clone() })
     }
 
     /// True if it may have a literal such as `'today'`, which keeps the time of its Parse. A shared copy would be older.
     fn may_keep_time(&self) -> bool {
-        may_have_literals(&self.text) && has_time_keyword(&self.text)
+        may_have_literals(&self.definition.text) && has_time_keyword(&self.definition.text)
     }
 
     /// True for a SELECT whose text neither changes nor locks rows.
@@ -236,16 +230,18 @@ impl Prepared {
     }
 
     pub(crate) fn content_id(&self) -> Option<u64> {
-        self.content_id
+        self.definition.content_id
     }
 
     /// Returns the statement as one with remembered types.
     pub(crate) fn remembered_as(self, key: u64) -> Prepared {
-        Prepared { description_key: Some(key), ..self }
+        let definition =
+            Rc::new(Definition { description_key: Some(key), ..Definition::clone(&self.definition) });
+        Prepared { definition, ..self }
     }
 
     pub(crate) fn description_key(&self) -> Option<u64> {
-        self.description_key
+        self.definition.description_key
     }
 
     /// Records that the client has sent a Bind or an EXECUTE for it.
@@ -256,38 +252,55 @@ impl Prepared {
 
     /// True if the client has received remembered types for this text, and has not used them yet.
     pub(crate) fn has_unused_description(&self, text: &[u8]) -> bool {
-        self.description_key.is_some() && self.executions.get() == 0 && *self.text == *text
+        self.definition.description_key.is_some()
+            && self.executions.get() == 0
+            && *self.definition.text == *text
     }
 
     /// Returns its Parse if the types are remembered ones, which a server must infer again.
     pub(crate) fn unconfirmed_parse(&self) -> Option<frontend::Parse<'_>> {
-        self.description_key?;
-        frontend::parse(frame::body(self.message()?)).ok()
+        self.definition.description_key?;
+        self.parse()
     }
 
     /// Returns the statement with another text that has the same types. A node replaces it when it needs the original again.
     pub(crate) fn with_text(&self, text: &[u8]) -> Prepared {
         let source = match self.parameter_types() {
-            Some(types) if self.message().is_some() => {
-                let mut message = Vec::new();
-                frontend::put_parse(&mut message, &self.name, text, types);
-                PrepareSource::Message(message.into())
-            }
-            _ => self.source.clone(),
+            Some(types) if self.parse().is_some() => PrepareSource::Message(types.into()),
+            _ => self.source().clone(),
         };
         let id = secret_hash(&(self.id, text)).max(1);
-        Prepared { id, content_id: None, text: text.into(), source, ..self.clone() }
+        let definition =
+            Definition { content_id: None, text: text.into(), source, ..Definition::clone(&self.definition) };
+        Prepared { id, definition: Rc::new(definition), ..self.clone() }
     }
 
     /// Returns the parameter types that the client has received, or else sent, in the format of a Parse message.
     pub(crate) fn parameter_types(&self) -> Option<&[u8]> {
-        let sent = || Some(frontend::parse(frame::body(self.message()?)).ok()?.types_raw);
+        let sent = || Some(self.parse()?.types_raw);
         self.types().and_then(KnownTypes::parameters).or_else(sent)
     }
 
-    /// Returns its Parse message, if it has one.
-    pub(crate) fn message(&self) -> Option<&Rc<[u8]>> {
-        if let PrepareSource::Message(message) = &self.source { Some(message) } else { None }
+    /// Returns its Parse message, if it has one. For a console command, the text is empty.
+    pub(crate) fn parse(&self) -> Option<frontend::Parse<'_>> {
+        let PrepareSource::Message(types_raw) = self.source() else { return None };
+        let text = if self.console.is_some() { &b""[..] } else { &self.text()[..] };
+        Some(frontend::Parse { name: &self.name, text, types_raw })
+    }
+
+    /// Returns the rest of `input`, if that begins with the Parse message of this statement.
+    pub(crate) fn strip_parse<'a>(&self, input: &'a [u8]) -> Option<&'a [u8]> {
+        let own = self.parse()?;
+        let (header, message) = frame::messages(input).next()?;
+        let mut body = frame::body(message);
+        for string in [own.name, own.text] {
+            body = body.strip_prefix(string)?.strip_prefix(b"\0")?;
+        }
+        if header.kind == frontend::PARSE && body == own.types_raw {
+            input.get(header.length..)
+        } else {
+            None
+        }
     }
 }
 

@@ -83,7 +83,7 @@ impl<'a, 'c> Imitation<'a, 'c> {
     /// Answers a Parse message.
     pub(crate) fn parse(&mut self, query: &Rc<ParsedQuery>, message: &[u8]) -> Result<&mut Self, Halt> {
         let parse = frontend::parse(frame::body(message))?;
-        let prepared = new_statement(self.ctx, self.core, query, &parse, message);
+        let prepared = new_statement(self.ctx, self.core, query, &parse);
         self.define(prepared)
     }
 
@@ -148,9 +148,8 @@ pub(crate) fn new_statement(
     core: &mut Core,
     query: &Rc<ParsedQuery>,
     parse: &Parse<'_>,
-    message: &[u8],
 ) -> Prepared {
-    let source = PrepareSource::Message(message.into());
+    let source = PrepareSource::Message(parse.types_raw.into());
     core.state.new_prepared(ctx, &core.requests, parse.name, Rc::clone(query), parse.text.into(), source)
 }
 
@@ -161,9 +160,8 @@ pub(crate) fn define_statement(
     core: &mut Core,
     query: &Rc<ParsedQuery>,
     parse: &Parse<'_>,
-    message: &[u8],
 ) -> Rc<Prepared> {
-    let prepared = Rc::new(new_statement(ctx, core, query, parse, message));
+    let prepared = Rc::new(new_statement(ctx, core, query, parse));
     core.state.prepared_mut().define(Rc::clone(&prepared));
     prepared
 }

@@ -1,0 +1,59 @@
+//! The part of a prepared statement that is equal for all sessions that prepare its text, under whichever name.
+//!
+//! * **Key:** a secret hash of the text, the declared and the described types, and the settings for its literals.
+//! * **Source:** the first named statement with that key in the worker.
+//! * **End:** with its last statement. Each session counts the whole text towards its `session_memory_limit`.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::{Rc, Weak};
+
+use super::{KnownTypes, PrepareSource};
+
+thread_local! {
+    static DEFINITIONS: RefCell<HashMap<u64, Weak<Definition>>> = RefCell::default();
+}
+
+/// The text of a statement and its types.
+#[derive(Clone)]
+pub(super) struct Definition {
+    /// Hash of the text, the declared types, and the settings that determine its meaning.
+    pub(super) meaning: u64,
+    /// Hash of all that makes it equal to a statement with another name; known together with its types.
+    pub(super) content_id: Option<u64>,
+    pub(super) text: Rc<[u8]>,
+    pub(super) source: PrepareSource,
+    /// Types that the client knows, once it has described the statement.
+    pub(super) types: Option<KnownTypes>,
+    /// Key among the known answers, if the types are from there. A server must then confirm them for each copy.
+    pub(super) description_key: Option<u64>,
+}
+
+impl Definition {
+    /// Returns an equal definition of another statement, or else this one. `name`: the name of its statement.
+    pub(super) fn share(self, name: &[u8]) -> Rc<Definition> {
+        // The next request usually replaces the unnamed statement.
+        if name.is_empty() {
+            return Rc::new(self);
+        }
+        let key = self.types.as_ref().map_or(self.meaning, |types| types.id_with(self.meaning));
+        DEFINITIONS.with_borrow_mut(|all| {
+            // `Prepared::with_text` changes the text, but not `meaning`.
+            if let Some(known) = all.get(&key).and_then(Weak::upgrade)
+                && known.text == self.text
+            {
+                return known;
+            }
+            if all.len() == all.capacity() {
+                all.retain(|_, it| it.strong_count() > 0);
+                // With room for as many again, this search is rare.
+                let used = all.len();
+                all.shrink_to(2 * used);
+                all.reserve(used);
+            }
+            let new = Rc::new(self);
+            all.insert(key, Rc::downgrade(&new));
+            new
+        })
+    }
+}
