@@ -106,6 +106,11 @@ pub struct RuleDefinition {
     /// Never prepare the statements automatically.
     #[arg(long)]
     pub no_prepare: bool,
+    /// Keep plans even if they may choose among rows that tie under a limit.
+    #[arg(long)]
+    // Earlier versions refuse a field that they do not know.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_ties: bool,
     /// Let standbys serve reads of transactions that are not READ ONLY.
     #[arg(long)]
     // Earlier versions refuse a field that they do not know.
@@ -196,6 +201,7 @@ impl RuleDefinition {
             uses_standby: self.route == Some(RuleRoute::Standby),
             timeout_ms: number(self.timeout_ms),
             prevents_preparation: self.no_prepare,
+            allows_ties: self.allow_ties,
             balances_writable_transactions: self.balance_writable_transactions,
             only_counts: self.count_only,
             created_at: now,
@@ -213,6 +219,7 @@ impl RuleDefinition {
             || self.route.is_some()
             || self.timeout_ms.is_some()
             || self.no_prepare
+            || self.allow_ties
             || self.balance_writable_transactions;
         let reason = if self.statement.is_some() && rule.fingerprint == 0 {
             "its statement is empty"
@@ -225,7 +232,7 @@ impl RuleDefinition {
         } else if self.tag.as_ref().is_some_and(|tag| !tag.contains('=')) {
             "a tag has the form key=value"
         } else if actions(&rule).is_empty() && !self.late_transactions {
-            "it needs reject, max_concurrent, route, timeout_ms, no_prepare, balance_writable_transactions or count_only"
+            "it needs reject, max_concurrent, route, timeout_ms, no_prepare, allow_ties, balance_writable_transactions or count_only"
         } else if self.balance_writable_transactions && (self.statement.is_some() || self.tag.is_some()) {
             "balance_writable_transactions applies to a user, database or application, not to a statement or tag"
         } else if limits && replicates {
@@ -283,6 +290,7 @@ fn actions(rule: &StatementRule) -> String {
         (rule.uses_standby, "on standbys"),
         (rule.timeout_ms > 0, &format!("time limit {} ms", rule.timeout_ms)),
         (rule.prevents_preparation, "not prepared"),
+        (rule.allows_ties, "ties allowed"),
         (rule.balances_writable_transactions, "writable transactions balanced"),
         (rule.only_counts, "only counting"),
     ];
@@ -335,6 +343,8 @@ report! {
         timeout_ms: Option<u64>,
         /// Statements are not prepared automatically.
         no_prepare: bool,
+        /// Kept plans may choose among rows that tie.
+        allow_ties: bool,
         /// Standbys serve reads of transactions that are not READ ONLY.
         balance_writable_transactions: bool,
         /// The actions are not applied.
@@ -374,6 +384,7 @@ pub fn statement_rules(context: &Context<'_>) -> Vec<RuleReport> {
         route: RuleRoute::of(&rule),
         timeout_ms: number_of(rule.timeout_ms),
         no_prepare: rule.prevents_preparation,
+        allow_ties: rule.allows_ties,
         balance_writable_transactions: rule.balances_writable_transactions,
         count_only: rule.only_counts,
         actions: actions(&rule),

@@ -3,6 +3,7 @@
 mod guards;
 mod local_answers;
 mod places;
+mod ties;
 mod ways;
 
 use std::time::Duration;
@@ -797,7 +798,8 @@ fn compare_random_page(pair: &mut Pair, seed: u64) {
     let (ours, direct) = (&mut pair.crowd.clients[1], &mut pair.direct);
     direct.query(&format!("BEGIN; {CHEAP_INDEXES}; SET plan_cache_mode = auto")).succeeded();
     ours.close('S', "page").parse("page", &read).describe('S', "page").sync().send().read_until_ready();
-    for value in [["0"; 6].as_slice(), &["3", "2", "0"]].concat() {
+    let is_one_row = read.ends_with("LIMIT 1") || read.ends_with("FIRST 1 ROWS ONLY");
+    for (earlier, value) in [["0"; 6].as_slice(), &["3", "2", "0"]].concat().into_iter().enumerate() {
         let text = read.replace("$1", value);
         match name {
             None => ours.simple(&text),
@@ -805,7 +807,13 @@ fn compare_random_page(pair: &mut Pair, seed: u64) {
             Some(name) => ours.bind("", name, &[value]).execute("", 0).sync(),
         };
         let expected = sorted(direct.query(&text));
-        assert_eq!(sorted(ours.send().read_until_ready()), expected, "sequence {seed}, {name:?}: {text}");
+        let found = sorted(ours.send().read_until_ready());
+        if is_one_row && *name == Some("page") && earlier >= 5 {
+            // As on a direct connection, a generic plan may choose that row.
+            assert_eq!(found.len(), expected.len(), "sequence {seed}: {text}");
+        } else {
+            assert_eq!(found, expected, "sequence {seed}, {name:?}: {text}");
+        }
     }
     direct.query("ROLLBACK").succeeded();
 }

@@ -52,6 +52,7 @@ fn ask(settings: &Settings) -> Result<(Option<FilesInUse>, LiveReports), Failure
     };
     let reports = json!({
         "nodes": nodes.value.get("nodes"),
+        "statements": api.get("/statements")?.value.get("statements"),
         "refusal": api.get("/status")?.value.get("failover_refusal"),
         "gain_warning": api.get("/gain")?.value.get("warning"),
         "pending": changes.get("parameters"),

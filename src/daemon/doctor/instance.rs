@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use super::Problem;
+use super::ties::LiveStatement;
 use crate::admin::NodeFault;
 use crate::base::sys::{clock, state_file};
 use crate::base::types::NodeId;
@@ -18,6 +19,7 @@ use crate::state::config::{Config, WorkFile};
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct LiveReports {
     pub(crate) nodes: Vec<LiveNode>,
+    pub(crate) statements: Option<Vec<LiveStatement>>,
     pub(crate) refusal: Option<LiveRefusal>,
     pub(crate) pending: Vec<LiveChange>,
     pub(crate) gain_warning: Option<String>,
@@ -59,6 +61,8 @@ pub(super) struct Instance {
     /// `work_dir`, if the instance is known to run.
     pub(super) running_in: Option<PathBuf>,
     pub(super) status: SavedStatus,
+    /// Those with the most time come first.
+    pub(super) statements: Vec<LiveStatement>,
     pub(super) refusal: Option<LiveRefusal>,
     /// Suggestion for costly checks.
     pub(super) advice: Option<String>,
@@ -99,6 +103,7 @@ impl Instance {
         let backends = config.backends();
         let configured = backends.iter().map(|backend| (backend.id, &backend.hostname, backend.port));
         if uses_file || configured.eq(live.nodes.iter().map(|node| (node.id, &node.host, node.port))) {
+            instance.statements = live.statements.unwrap_or_default();
             instance.refusal = live.refusal;
             instance.advice = live.gain_warning;
             problems.extend(live.nodes.iter().filter_map(|node| disk_problem(node, live.nodes.len() > 1)));

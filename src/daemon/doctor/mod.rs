@@ -18,6 +18,7 @@ mod replication;
 mod server;
 mod settings;
 mod single_sign_on;
+mod ties;
 
 use std::thread;
 use std::time::Duration;
@@ -197,6 +198,7 @@ fn diagnose_loaded(
     notes.extend(config.additions_to_pgpool().map(str::to_owned));
     notes.extend(instance.advice.clone());
     notes.extend(server::rights_note(config, &facts));
+    notes.extend(ties::notes(&instance.statements));
     notes.extend(replication::feedback_notes(config, &facts));
     if checks_hardening {
         notes.extend(files::short_lived_certificates(config));

@@ -45,6 +45,8 @@ row! {
         pub timeout_ms: u64,
         /// Turns `auto_prepare` off.
         pub prevents_preparation: bool,
+        /// A kept plan may choose among rows that tie.
+        pub allows_ties: bool,
         /// Turns `balance_writable_transactions` on.
         pub balances_writable_transactions: bool,
         /// The actions are not applied.

@@ -247,7 +247,8 @@ impl Balanced {
         match &request.protocol {
             Protocol::Simple(text) => {
                 let read = Read { text, types: &[], request: None };
-                let substitute = Some(self.put_prepared(ctx, attempt.slot, &facts, read, &mut out)?);
+                let substitute =
+                    Some(self.put_prepared(ctx, attempt.slot, &facts, &request.query, read, &mut out)?);
                 frontend::put_describe(&mut out, frontend::PORTAL, b"");
                 frontend::put_execute(&mut out, b"");
                 if self.core.state.transaction().is_some() {
@@ -385,7 +386,7 @@ impl Balanced {
         out: &mut Vec<u8>,
     ) -> Result<HeldRead, Unprepared> {
         let (form, read) = self.unnamed_read(prepared, execution).ok_or(Unprepared::Protocol)?;
-        let substitute = Some(self.put_prepared(ctx, slot, &plan, read, out)?);
+        let substitute = Some(self.put_prepared(ctx, slot, &plan, prepared.query(), read, out)?);
         // After an earlier Parse, `Form::response` compares the columns with those that the client knows.
         if execution.describes || execution.parse.is_none() {
             frontend::put_describe(out, frontend::PORTAL, b"");

@@ -143,10 +143,12 @@ impl Balanced {
         ctx: &mut Ctx<'_>,
         slot: PoolSlot,
         plan: &CachedPlan,
+        query: &ParsedQuery,
         read: Read<'_>,
         out: &mut Vec<u8>,
     ) -> Result<Substitute, Unprepared> {
         let settings = self.core.settings_id().ok_or(Unprepared::Session)?;
+        let allows_ties = self.core.state.rules(ctx, query, read.text).allows_ties();
         // Servers may differ in their libraries and defaults, so the connection decides.
         let connection = ctx.pool.held(slot);
         if read.request.is_none() && connection.login.path.login.needs_literals {
@@ -160,7 +162,8 @@ impl Balanced {
         let form = read.form(&mut ctx.shared.plans, plan, is_forced, literals);
         let mut preparation = plan.preparation.borrow_mut();
         let Some(form) = form else { return Err(preparation.note_unfit(Unprepared::Text)) };
-        let Some(limit) = read.limit(&form) else {
+        let limit = if allows_ties { Some(u64::MAX) } else { read.limit(&form) };
+        let Some(limit) = limit else {
             preparation.has_reached_limit = true;
             return Err(Unprepared::Limit);
         };

@@ -27,7 +27,7 @@ use crate::proxy::session::core::state::ServerState;
 use crate::proxy::session::node_choice::{obstacle_of_session, obstacle_of_statement};
 use crate::proxy::session::prepared::{CUSTOM_PLANS, Prepared};
 use crate::proxy::session::statements::{
-    PlanScope, StatementCopy, find_copy, plan_scope, put_with_shared_name,
+    PlanScope, StatementCopy, find_copy, put_with_shared_name, scope_of_bind,
 };
 use crate::proxy::session::worker::discard_measurement;
 use crate::routing::route::WriteKind;
@@ -256,7 +256,7 @@ impl Balanced {
         execution: &SingleExecution<'_>,
         messages: &[u8],
     ) -> Option<(Form, Option<Substitute>)> {
-        let scope = plan_scope(ctx, &self.core, prepared);
+        let scope = scope_of_bind(ctx, &self.core, prepared, Some(execution.bind));
         if scope == PlanScope::Execution || execution.row_limit > 0 {
             // Force a new Parse.
             batch.last_parse = 0..0;
@@ -327,7 +327,7 @@ impl Balanced {
             batch.add_closes(ctx.pool.held(batch.pool_slot));
         }
         let plan = Rc::clone(ctx.client.plan_of(query)?);
-        self.put_prepared(ctx, batch.pool_slot, &plan, read, &mut batch.out)
+        self.put_prepared(ctx, batch.pool_slot, &plan, query, read, &mut batch.out)
             .map_err(|reason| ctx.client.note_unprepared(Some(reason)))
             .ok()
     }

@@ -28,9 +28,9 @@ use crate::proxy::session::core::state::Portal;
 use crate::proxy::session::halt::{Halt, Step, WaitFor};
 use crate::proxy::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
 use crate::proxy::session::statements::{
-    Imitation, PlanScope, can_describe_empty, check_statement_name, close_after_use, close_unnamed_statement,
-    describe_entry, is_prepare_outstanding, plan_scope, prepare_empty, query_parameter_types,
-    reject_parameter_count, reject_parsed_parameter_count, reserve_name, send_parse,
+    Imitation, PlanScope, can_describe_empty, cause_of_planning, check_statement_name, close_after_use,
+    close_unnamed_statement, describe_entry, is_prepare_outstanding, plan_scope, prepare_empty,
+    query_parameter_types, reject_parameter_count, reject_parsed_parameter_count, reserve_name, send_parse,
 };
 use crate::routing::route::WriteKind;
 use crate::sql::{Kind, ParsedQuery};
@@ -219,7 +219,7 @@ impl Balanced {
                     && reject_parsed_parameter_count(ctx, &self.core.servers, node, prepared, count()));
             if !is_rejected {
                 let values = body.get(portal.len() + statement.len() + 2..).unwrap_or_default();
-                shared_id = self.copies.provide_copy(ctx, &self.core, node, prepared, values)?;
+                shared_id = self.copies.provide_copy(ctx, &self.core, node, prepared, body, values)?;
             }
             prepared.note_execution();
             close_after_use(ctx, &self.core, node, prepared);
@@ -423,14 +423,16 @@ impl Balanced {
         if ctx.client.plan_of(prepared.query()).is_none_or(|plan| plan.batch_group().is_err()) {
             self.core.requests.note_dependent_statement();
         }
-        if plan_scope(ctx, &self.core, prepared) == PlanScope::Shared {
+        let scope = plan_scope(ctx, &self.core, prepared);
+        if scope == PlanScope::Shared {
             return ctx.client.note_unprepared(None);
         }
         let of_messages = if portal.is_empty() { Unprepared::Pipeline } else { Unprepared::Protocol };
         // `on_request` may have found a reason in the values.
         let reason =
             self.obstacle_of_text(ctx, prepared.query(), prepared.text()).or(ctx.client.unprepared());
-        ctx.client.note_unprepared(reason.or(Some(of_messages)));
+        let cause = cause_of_planning(ctx, prepared, scope, reason.unwrap_or(of_messages));
+        ctx.client.note_unprepared(Some(cause));
     }
 
     pub(super) fn close_message(&mut self, ctx: &mut Ctx<'_>, target: Target<'_>, whole: &[u8]) -> Step {

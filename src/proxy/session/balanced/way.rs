@@ -23,7 +23,7 @@ use super::plan::{Messages, Plan, Planned};
 use crate::base::wire::frame::Header;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::halt::{Halt, Step, WaitFor};
-use crate::proxy::session::statements::{PlanScope, plan_scope};
+use crate::proxy::session::statements::{PlanScope, cause_of_planning, scope_of_bind};
 use crate::routing::route::WriteKind;
 use crate::sql::has_time_keyword;
 use crate::state::shm::Unprepared;
@@ -105,13 +105,16 @@ impl Balanced {
         if let Protocol::Known(execution, prepared) = &request.protocol
             && execution.parse.is_none()
         {
-            routed.scope = plan_scope(ctx, &self.core, prepared);
+            routed.scope = scope_of_bind(ctx, &self.core, prepared, Some(execution.bind));
             if routed.scope == PlanScope::Shared {
                 return Ok(Way::Forward(routed, None));
             }
         }
         Ok(match self.obstacle_of_request(ctx, request, plan) {
             None => Way::Prepared(routed),
+            Some(reason) if let Protocol::Known(_, prepared) = &request.protocol => {
+                Way::Forward(routed, Some(cause_of_planning(ctx, prepared, routed.scope, reason)))
+            }
             reason => Way::Forward(routed, reason),
         })
     }

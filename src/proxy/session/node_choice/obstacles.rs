@@ -101,17 +101,18 @@ pub(crate) fn obstacle_of_preparation(
     if effects.row_choice == RowChoice::ByExtension {
         return Some(Unprepared::Extension);
     }
-    if effects.row_choice == RowChoice::ByPlan {
+    let allows_ties = || state.rules(ctx, query, text).allows_ties();
+    if effects.row_choice == RowChoice::ByPlan && !allows_ties() {
         return Some(Unprepared::Ties);
     }
-    if effects.row_choice == RowChoice::AtLimit && skips_rows(query, text) {
+    if effects.row_choice == RowChoice::AtLimit && skips_rows(query, text) && !allows_ties() {
         return Some(Unprepared::Ties);
     }
     // A generic plan locks all partitions, so the maintenance of any of them would block the read.
     if effects.has_descendants {
         return Some(Unprepared::Tables);
     }
-    if plan.preparation.borrow().has_reached_limit {
+    if plan.preparation.borrow().has_reached_limit && !allows_ties() {
         return Some(Unprepared::Limit);
     }
     // For a rare value, a generic plan may scan a whole index. In a transaction, nothing can cancel that attempt.

@@ -4,11 +4,12 @@
 //! * **Source:** the first named statement with that key in the worker.
 //! * **End:** with its last statement. Each session counts the whole text towards its `session_memory_limit`.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
 use std::rc::{Rc, Weak};
 
 use super::{KnownTypes, PrepareSource};
+use crate::sql::FinalLimit;
 
 thread_local! {
     static DEFINITIONS: RefCell<HashMap<u64, Weak<Definition>>> = RefCell::default();
@@ -27,6 +28,8 @@ pub(super) struct Definition {
     pub(super) types: Option<KnownTypes>,
     /// Key among the known answers, if the types are from there. A server must then confirm them for each copy.
     pub(super) description_key: Option<u64>,
+    /// The limit at the end of the text, once it was needed.
+    pub(super) final_limit: OnceCell<Option<FinalLimit>>,
 }
 
 impl Definition {

@@ -3,7 +3,7 @@
 mod definition;
 mod literal_settings;
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
 use crate::admin::console::ConsoleCommand;
@@ -12,7 +12,9 @@ use crate::base::types::NodeId;
 use crate::base::wire::backend::NO_PARAMETERS;
 use crate::base::wire::{frame, frontend};
 use crate::proxy::session::client::{Charge, Client};
-use crate::sql::{Kind, ParsedQuery, has_time_keyword, highest_parameter, may_have_returning};
+use crate::sql::{
+    FinalLimit, Kind, ParsedQuery, final_limit, has_time_keyword, highest_parameter, may_have_returning,
+};
 use definition::Definition;
 
 pub(super) use literal_settings::{
@@ -162,8 +164,15 @@ impl Prepared {
         let id = if name.is_empty() { meaning } else { unique }.max(1);
         let fixed = size_of::<Prepared>() + size_of::<Definition>();
         let _charge = client.charge(fixed + 3 * name.len() + text.len() + types_length + query.memory());
-        let definition =
-            Definition { meaning, content_id: None, text, source, types: None, description_key: None };
+        let definition = Definition {
+            meaning,
+            content_id: None,
+            text,
+            source,
+            types: None,
+            description_key: None,
+            final_limit: OnceCell::new(),
+        };
         Prepared {
             _charge,
             id,
@@ -221,6 +230,14 @@ impl Prepared {
     #[inline]
     pub(crate) fn is_read(&self) -> bool {
         self.query.single().is_some_and(|it| it.kind == Kind::Select && !it.modifies && !it.row_locks)
+    }
+
+    /// Returns the limit at the end of its text, unless that has an offset. `OFFSET 0` is the first of several pages.
+    pub(crate) fn limit_without_offset(&self) -> Option<FinalLimit> {
+        if self.query.single()?.choices.iter().any(|it| it.has_offset) {
+            return None;
+        }
+        *self.definition.final_limit.get_or_init(|| final_limit(std::str::from_utf8(self.text()).ok()?))
     }
 
     /// True if a direct connection would certainly plan the next execution for its values.

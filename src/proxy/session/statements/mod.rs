@@ -37,7 +37,9 @@ pub(super) use messages::{
     can_describe_empty, close_unnamed_statement, prepare_empty, reject_parameter_count,
     reject_parsed_parameter_count, reserve_name, send_parse,
 };
-pub(super) use own_plans::{PlanScope, close_after_use, note_executes, plan_scope};
+pub(super) use own_plans::{
+    PlanScope, cause_of_planning, close_after_use, note_executes, plan_scope, scope_of_bind,
+};
 pub(super) use shared::{
     StatementCopy, check_statement_name, find_copy, put_copy, put_with_shared_name, send_copy,
 };

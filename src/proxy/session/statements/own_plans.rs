@@ -11,16 +11,22 @@
 //! | a read whose functions build the tenant or the time into a plan | `Parse` | the plan would be older than the statement |
 //! | any other | `Shared` | |
 //!
+//! From the sixth execution of a named statement, ties do not count under a limit of one row without an offset, or under a rule
+//! with `allow_ties`. A direct connection may use a generic plan then, too.
+//!
 //! Unless its scope is `Shared`, a read counts as unprepared: `auto_prepare` may give it a kept plan, under its guards.
 
 use std::rc::Rc;
 
 use crate::base::types::NodeId;
+use crate::base::wire::frontend;
 use crate::proxy::session::client::Ctx;
 use crate::proxy::session::core::Core;
 use crate::proxy::session::prepared::{PrepareSource, Prepared};
+use crate::routing::catalog::Effects;
 use crate::routing::catalog::row_choice::RowChoice;
-use crate::sql::{Kind, ParsedQuery};
+use crate::sql::{FinalLimit, Kind, ParsedQuery, StatementEffect};
+use crate::state::shm::Unprepared;
 
 /// The executions that may use one copy of a statement, and so its plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,9 +39,20 @@ pub(crate) enum PlanScope {
     Shared,
 }
 
-/// Returns the scope for the next execution of a statement.
+/// Returns the scope for the next execution of a statement, whatever its values are.
 #[inline]
 pub(crate) fn plan_scope(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared) -> PlanScope {
+    scope_of_bind(ctx, core, prepared, None)
+}
+
+/// Returns the scope for the execution with this body of a Bind message.
+#[inline]
+pub(crate) fn scope_of_bind(
+    ctx: &mut Ctx<'_>,
+    core: &Core,
+    prepared: &Prepared,
+    bind: Option<&[u8]>,
+) -> PlanScope {
     let query = prepared.query();
     let is_named = !prepared.name().is_empty();
     let widest = if is_named { PlanScope::Shared } else { PlanScope::Parse };
@@ -56,10 +73,18 @@ pub(crate) fn plan_scope(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared) ->
         RowChoice::ByExtension => true,
         RowChoice::ByKey | RowChoice::AtLimit | RowChoice::ByPlan => {
             let types = prepared.parameter_types().unwrap_or_default();
+            let choice = effects.row_choice_with(prepared.text(), types);
+            let is_exempt = || {
+                let is_one_row = choice == RowChoice::AtLimit && has_limit_of_one(prepared, effects, bind);
+                // Unknown objects may include the index of an extension.
+                let is_known = !effects.lacks_facts && !effects.writes_any;
+                is_one_row || (is_known && core.state.rules(ctx, query, prepared.text()).allows_ties())
+            };
             // Without parameters, a generic plan is the plan of its own values.
             prepared.is_read()
-                && effects.row_choice_with(prepared.text(), types).depends_on_plan()
+                && choice.depends_on_plan()
                 && prepared.text().contains(&b'$')
+                && (!is_named || prepared.is_new() || !is_exempt())
         }
     };
     if plan_chooses_rows {
@@ -72,6 +97,41 @@ pub(crate) fn plan_scope(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared) ->
     } else {
         widest
     }
+}
+
+/// True if an execution has a limit of one row, and no offset.
+fn has_limit_of_one(prepared: &Prepared, effects: &Effects, bind: Option<&[u8]>) -> bool {
+    match prepared.limit_without_offset() {
+        Some(FinalLimit::Rows(rows)) => rows == 1,
+        Some(FinalLimit::Parameter(number)) => {
+            // The client's own copy also serves other limits, so it must not reach a generic plan.
+            let uses_shared_copy = prepared.content_id().is_some()
+                && prepared.query().effect <= StatementEffect::Reads
+                && !effects.has_aging_plan();
+            uses_shared_copy
+                && bind.is_some_and(|body| matches!(frontend::bound_integer(body, number), Ok(Some(1))))
+        }
+        None => false,
+    }
+}
+
+/// Returns why an execution with this scope has no kept plan. `obstacle`: the reason of `auto_prepare`, which a statement
+/// without ties would not need.
+pub(crate) fn cause_of_planning(
+    ctx: &Ctx<'_>,
+    prepared: &Prepared,
+    scope: PlanScope,
+    obstacle: Unprepared,
+) -> Unprepared {
+    let is_for_ties = scope == PlanScope::Execution
+        && matches!(obstacle, Unprepared::Configuration | Unprepared::Unbounded)
+        && !prepared.name().is_empty()
+        && !prepared.is_new()
+        && ctx
+            .client
+            .plan_of(prepared.query())
+            .is_some_and(|plan| matches!(plan.effects.row_choice, RowChoice::AtLimit | RowChoice::ByPlan));
+    if is_for_ties { Unprepared::Ties } else { obstacle }
 }
 
 /// Records the EXECUTE commands of a text that a node is about to run.

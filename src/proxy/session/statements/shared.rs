@@ -14,7 +14,7 @@
 
 use super::StatementCopies;
 use super::messages::{put_prepare, will_skip_sync_group};
-use super::own_plans::{PlanScope, plan_scope};
+use super::own_plans::{PlanScope, scope_of_bind};
 use super::view::lists_prepared_statements;
 use crate::base::types::NodeId;
 use crate::base::wire::single_execution::SingleExecution;
@@ -128,18 +128,21 @@ pub(crate) fn send_copy(
 
 impl StatementCopies {
     /// Gives the node of the open sync group a copy for the next Bind. Returns [`StatementCopy::shared_id`].
+    ///
+    /// `bind`: the received part of its body; `values`: the same behind the names.
     pub(crate) fn provide_copy(
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &Core,
         node: NodeId,
         prepared: &Prepared,
+        bind: &[u8],
         values: &[u8],
     ) -> Result<Option<u64>, Halt> {
         ctx.may_wait_here()?;
         let may_share = prepared.content_id().is_some()
             && !self.has_changed_types(prepared, node)
-            && may_share(ctx, core, prepared);
+            && may_share(ctx, core, prepared, bind);
         let backend = core.servers.connection(ctx.pool, node);
         let copy = find_copy(core, backend, prepared, values);
         let id = match copy.shared_id {
@@ -166,7 +169,7 @@ impl StatementCopies {
 }
 
 /// True if a statement means for this session what it means for all others, and the server will run its Bind.
-fn may_share(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared) -> bool {
+fn may_share(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared, bind: &[u8]) -> bool {
     let query = prepared.query();
     query.single().is_some_and(|statement| statement.kind.has_plan())
         && core.state.is_default_state(ctx)
@@ -174,7 +177,7 @@ fn may_share(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared) -> bool {
         && !core.requests.query_failed()
         && !core.requests.has_effects()
         && !lists_prepared_statements(query)
-        && plan_scope(ctx, core, prepared) == PlanScope::Shared
+        && scope_of_bind(ctx, core, prepared, Some(bind)) == PlanScope::Shared
 }
 
 /// Appends the messages of an execution without a Parse, with the name of a shared copy in its Bind.

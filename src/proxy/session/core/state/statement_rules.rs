@@ -84,6 +84,12 @@ impl<'a> RuleMatcher<'a> {
             .any(|rule| rule.prevents_preparation || rule.max_concurrent > 0 || rule.timeout_ms > 0)
     }
 
+    /// True if a rule lets a kept plan choose among rows that tie.
+    #[inline]
+    pub(crate) fn allows_ties(self) -> bool {
+        self.in_force().any(|rule| rule.allows_ties)
+    }
+
     /// Returns the error for a blocked statement, and counts it.
     pub(crate) fn reject(self) -> Halt {
         self.count();
