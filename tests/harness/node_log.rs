@@ -17,6 +17,7 @@ pub(crate) struct Entry {
     /// Text after `statement: ` or `execute NAME: `; for other lines the whole message.
     pub(crate) text: String,
     pub(crate) is_statement: bool,
+    application: String,
 }
 
 impl NodeLog {
@@ -60,16 +61,26 @@ impl NodeLog {
         let entries = self.entries(since, database).into_iter();
         entries.filter(|entry| entry.is_statement).map(|entry| entry.text).collect()
     }
+
+    /// As `statements`, for the sessions with this `application_name`.
+    pub(crate) fn statements_of(&self, since: LogPosition, database: &str, application: &str) -> Vec<String> {
+        let entries = self.entries(since, database).into_iter();
+        entries.filter(|it| it.is_statement && it.application == application).map(|it| it.text).collect()
+    }
 }
 
 /// Parses `TIME|PID|USER|DATABASE|APPLICATION|LEVEL:  MESSAGE`.
 fn parse(line: &str) -> Option<(String, Entry)> {
     let mut fields = line.splitn(6, '|');
     let (_time, _pid, _user) = (fields.next()?, fields.next()?, fields.next()?);
-    let (database, _application) = (fields.next()?, fields.next()?);
+    let (database, application) = (fields.next()?, fields.next()?);
     let (level, message) = fields.next()?.split_once(":  ")?;
     let statement = (level == "LOG").then(|| statement(message)).flatten();
-    let entry = Entry { text: statement.unwrap_or(message).to_owned(), is_statement: statement.is_some() };
+    let entry = Entry {
+        text: statement.unwrap_or(message).to_owned(),
+        is_statement: statement.is_some(),
+        application: application.to_owned(),
+    };
     Some((database.to_owned(), entry))
 }
 

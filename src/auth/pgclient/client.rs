@@ -316,6 +316,32 @@ impl Client {
         Ok(())
     }
 
+    /// Calls `extend_preamble` and `rows` on a new connection. Takes one round trip if the server accepts all settings.
+    ///
+    /// # Errors
+    /// As for `rows`. A query that fails has run twice.
+    pub fn first_rows(
+        &mut self,
+        statements: &str,
+        query: &str,
+        limit: Duration,
+    ) -> Result<Vec<Row>, ClientError> {
+        self.preamble = Some(format!("{}{statements}; ", local_settings(self.major_version())));
+        match self.rows(query, limit) {
+            Err(error) if error.is_connection_usable() => {
+                self.preamble = None;
+                self.extend_preamble(statements, limit)?;
+                self.rows(query, limit)
+            }
+            result => result,
+        }
+    }
+
+    /// Process ID of BackendKeyData.
+    pub fn announced_pid(&self) -> i32 {
+        self.announced_pid
+    }
+
     /// True if the server process is the one that the login has announced. A pooler usually announces a number of its own.
     ///
     /// # Errors
@@ -492,7 +518,7 @@ impl Client {
         rows
     }
 
-    /// As `rows`, but passes each row to `each` as it arrives.
+    /// As `results`, but passes each row to `each` as it arrives, with the index of its result. `limit`: for each result.
     ///
     /// # Errors
     /// As for `rows`; or `each` has failed, and the connection cannot be used any more.
@@ -500,11 +526,25 @@ impl Client {
         &mut self,
         query: &str,
         limit: Duration,
-        each: &mut dyn FnMut(Row) -> Result<(), ClientError>,
+        each: &mut dyn FnMut(usize, Row) -> Result<(), ClientError>,
     ) -> Result<(), ClientError> {
-        let deadline = Instant::now() + limit;
+        let mut deadline = Instant::now() + limit;
+        let mut results: usize = 0;
         self.send_query(query, deadline)?;
-        self.read_rows(|client| client.message(deadline), each)
+        self.read_result(|client| {
+            loop {
+                match client.message(deadline)? {
+                    // The number of statements limits the whole time.
+                    (b'T', _) if results < query.split(';').count() => {
+                        results += 1;
+                        deadline = Instant::now() + limit;
+                    }
+                    (b'D', body) => each(results.saturating_sub(1), row(&body)?)?,
+                    other => return Ok(other),
+                }
+            }
+        })?;
+        Ok(())
     }
 
     /// As `rows`, but without a time limit; calls `still_waiting` whenever `interval` has passed.
@@ -563,32 +603,20 @@ impl Client {
     /// Collects the result of a query from the messages that `next` returns.
     fn read_result(
         &mut self,
-        next: impl FnMut(&mut Client) -> Result<(u8, Vec<u8>), ClientError>,
+        mut next: impl FnMut(&mut Client) -> Result<(u8, Vec<u8>), ClientError>,
     ) -> Result<Vec<Row>, ClientError> {
         let mut rows = Vec::new();
-        self.read_rows(next, &mut |row| {
-            rows.push(row);
-            Ok(())
-        })?;
-        Ok(rows)
-    }
-
-    fn read_rows(
-        &mut self,
-        mut next: impl FnMut(&mut Client) -> Result<(u8, Vec<u8>), ClientError>,
-        each: &mut dyn FnMut(Row) -> Result<(), ClientError>,
-    ) -> Result<(), ClientError> {
         let mut refused = None;
         loop {
             let (kind, body) = next(self)?;
             match kind {
-                b'D' => each(row(&body)?)?,
+                b'D' => rows.push(row(&body)?),
                 // The socket may stay open: a program that the session has started can inherit it.
                 b'E' if backend::error(&body)?.is_fatal() => return Err(ClientError::Closed),
                 b'E' => refused = Some(server_error(&body)?),
                 b'Z' => {
                     self.is_in_transaction = body != b"I";
-                    return refused.map_or(Ok(()), Err);
+                    return refused.map_or(Ok(rows), Err);
                 }
                 b'1' | b'2' | b'T' | b'C' | b'I' => (),
                 other => return Err(ClientError::Unexpected(other)),

@@ -109,16 +109,20 @@ impl Check {
         state: &mut CheckState,
     ) -> Result<Checked, ClientError> {
         let major_version = connection.major_version();
-        let is_known = self.known_versions.contains(&major_version);
-        let builtins = if is_known { None } else { Some(connection.load_builtins()?) };
+        let needs_builtins = !self.known_versions.contains(&major_version);
         let partial = match self.changed_names {
-            Some(names) => state.loader.check_partially(&mut connection, names)?,
-            None => None,
+            Some(names) if !needs_builtins => state.loader.check_partially(&mut connection, names)?,
+            _ => None,
         };
         let is_partial = partial.is_some();
-        let model =
-            if is_partial { partial } else { state.loader.check(&mut connection, self.expects_change)? };
-        state.connection = (!connection.is_limited).then_some((connection, opened_at));
+        let mut model = if is_partial {
+            partial
+        } else {
+            state.loader.check(&mut connection, self.expects_change, needs_builtins)?
+        };
+        let is_limited = connection.is_limited()?;
+        state.connection = (!is_limited).then_some((connection, opened_at));
+        let builtins = model.as_mut().and_then(|it| it.builtins.take());
         let (model, tables) = model.map(|it| (it.image, it.tables)).unzip();
         Ok(Checked { node, major_version, builtins, model, tables, is_partial })
     }

@@ -9,6 +9,8 @@
 //!
 //! Steps 2 to 4 share one snapshot. Planning costs more than most of these queries, so they are prepared, except through a pooler.
 //!
+//! The first check takes three round trips after the login: the rights of the user, the fingerprints, and all rows.
+//!
 //! After DDL for named relations, a *partial check* compares the `xmin` only in `pg_class` and `pg_index`. From the other
 //! catalogs it reads only the rows of the changed relations. After DDL for functions it also compares `pg_proc`.
 //! It finds no other DDL, so it does not replace a regular check.
@@ -31,7 +33,7 @@ use super::sources::{
 };
 use super::table_changes::{NewTables, Tables};
 use super::watch::Watch;
-use crate::auth::pgclient::client::{Client, ClientError, Target};
+use crate::auth::pgclient::client::{Client, ClientError, Row, Target};
 use crate::auth::pgclient::same_server::SERVER_START_SQL;
 use crate::auth::pool_passwd::Secret;
 use crate::sql::quote_literal;
@@ -71,6 +73,8 @@ const MAX_POOLED_ROWS: u64 = 50_000;
 /// Rows of a catalog up to which reading all of them costs less than finding the changed ones.
 pub(super) const FEW_ROWS: usize = 20;
 
+const BEGIN_SQL: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+
 const HAS_LIMIT_SQL: &str = "SELECT NOT rolsuper AND (rolconnlimit >= 0 OR datconnlimit >= 0) \
     FROM pg_roles, pg_database WHERE rolname = session_user AND datname = current_database()";
 
@@ -87,8 +91,8 @@ pub(super) type Rows = BTreeMap<Oid, (u128, Definition)>;
 pub struct Connection {
     client: Client,
     pub target: Target,
-    /// Its role or its database has a connection limit, so it may take the place of a client.
-    pub is_limited: bool,
+    /// See [`Connection::is_limited`]; `None` only during its first check.
+    is_limited: Option<bool>,
     /// The user may read the catalogs of roles.
     has_roles: bool,
     /// The texts of its prepared statements, by their numbers. `None`: the address may lead to a pooler.
@@ -113,30 +117,47 @@ impl Connection {
              SET LOCAL lock_timeout = 1000; SET LOCAL max_parallel_workers_per_gather = 0",
             timeout = SCAN_TIMEOUT.as_millis(),
         );
-        client.extend_preamble(&limits, ANSWER_TIMEOUT)?;
-        let may_prepare = client.major_version() >= 13 && client.has_announced_process(ANSWER_TIMEOUT)?;
+        let privileges = ROLE_CATALOGS.map(|catalog| format!("has_table_privilege('{catalog}', 'SELECT')"));
+        let sql = format!(
+            "SELECT pg_backend_pid(), {}, getdatabaseencoding() = 'SQL_ASCII'",
+            privileges.join(" AND ")
+        );
+        let row = client.first_rows(&limits, &sql, ANSWER_TIMEOUT)?.concat();
+        let mut fields = Fields(row.iter());
+        let is_direct = fields.number::<i32>() == Some(client.announced_pid());
+        let (has_roles, is_sql_ascii) = fields.flag().zip(fields.flag()).ok_or(MALFORMED)?;
+        let may_prepare = client.major_version() >= 13 && is_direct;
         if may_prepare {
             client.extend_preamble("SET LOCAL plan_cache_mode = force_generic_plan", ANSWER_TIMEOUT)?;
         }
-        let privileges = ROLE_CATALOGS.map(|catalog| format!("has_table_privilege('{catalog}', 'SELECT')"));
-        let sql = format!("SELECT {}, getdatabaseencoding() = 'SQL_ASCII'", privileges.join(" AND "));
-        let row = client.rows(&sql, ANSWER_TIMEOUT)?.concat();
-        let mut fields = Fields(row.iter());
-        let (has_roles, is_sql_ascii) = fields.flag().zip(fields.flag()).ok_or(MALFORMED)?;
         if is_sql_ascii {
             // Its texts need not be valid UTF-8.
             client.extend_preamble("SET LOCAL client_encoding = SQL_ASCII", ANSWER_TIMEOUT)?;
         }
-        let is_limited = has_roles
-            && Fields(client.rows(HAS_LIMIT_SQL, ANSWER_TIMEOUT)?.concat().iter()).flag().ok_or(MALFORMED)?;
         Ok(Connection {
             client,
             target: target.clone(),
-            is_limited,
+            is_limited: None,
             has_roles,
             prepared: may_prepare.then(Vec::new),
             watch: None,
         })
+    }
+
+    /// True if its role or its database has a connection limit, so that it may take the place of a client.
+    ///
+    /// # Errors
+    /// The first check has not asked for that, and the query has failed.
+    pub fn is_limited(&mut self) -> Result<bool, ClientError> {
+        if self.is_limited.is_none() {
+            let sql = self.limit_sql();
+            self.is_limited = first_flag(&self.client.rows(sql, ANSWER_TIMEOUT)?);
+        }
+        self.is_limited.ok_or(MALFORMED)
+    }
+
+    fn limit_sql(&self) -> &'static str {
+        if self.has_roles { HAS_LIMIT_SQL } else { "SELECT false" }
     }
 
     /// Returns the text that runs a query with this value for `$1`, and prepares the query at its first use.
@@ -200,16 +221,6 @@ impl Connection {
         (self.target.host.clone(), self.target.port)
     }
 
-    /// Returns the model of PostgreSQL's own objects.
-    ///
-    /// # Errors
-    /// A query has failed.
-    pub fn load_builtins(&mut self) -> Result<Image, ClientError> {
-        let all: Vec<Rows> =
-            BUILTINS.iter().map(|source| self.read(source, Keys::All)).collect::<Result<_, _>>()?;
-        Ok(assemble(definitions(&all, &[])))
-    }
-
     /// Returns the IMMUTABLE functions of users that can build the settings of one session into a plan, as `schema.name`.
     ///
     /// # Errors
@@ -235,11 +246,24 @@ impl Connection {
 
     /// Begins the transaction of a check. It is a query of its own, so that a silent server is given up soon.
     fn begin(&mut self) -> Result<(), ClientError> {
-        self.client.rows("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", ANSWER_TIMEOUT).map(drop)
+        self.client.rows(BEGIN_SQL, ANSWER_TIMEOUT).map(drop)
     }
 
-    /// Reads the fingerprints.
-    fn scan(&mut self) -> Result<Scan, ClientError> {
+    /// Begins the transaction of a check with these queries, and returns their results.
+    fn begin_with(&mut self, queries: &str) -> Result<Vec<Vec<Row>>, ClientError> {
+        if self.is_limited.is_some() {
+            self.begin()?;
+            return self.client.results(queries, SCAN_TIMEOUT);
+        }
+        // The connection is new, so the server has just answered.
+        let sql = format!("{BEGIN_SQL}; {queries}; {}", self.limit_sql());
+        let mut results = self.client.results(&sql, SCAN_TIMEOUT)?;
+        self.is_limited = results.pop().and_then(|rows| first_flag(&rows));
+        Ok(results)
+    }
+
+    /// Begins the transaction of a check, and reads the fingerprints and the defaults of `search_path`.
+    fn scan(&mut self) -> Result<(Scan, Defaults), ClientError> {
         let at = Instant::now();
         let sources = SOURCES.map(|source| self.fingerprint_sql(&source)).join(", ");
         let has_baseline = self.has_roles && self.prepared.is_some();
@@ -248,7 +272,16 @@ impl Connection {
             "SELECT {sources}, {LITERAL_CATALOGS_SQL}, {LITERAL_SETTINGS_SQL}, {server}, date_part('epoch', now())"
         );
         let sql = self.execution(&sql, None);
-        let row = self.client.rows(&sql, SCAN_TIMEOUT)?.concat();
+        let of_roles =
+            if self.has_roles { self.execution(default_paths::ROLES_SQL, None) } else { String::new() };
+        let queries = format!("{sql}; {of_roles}; {}", default_paths::SERVER_SQL);
+        let mut results = self.begin_with(&queries)?.into_iter();
+        let row = results.next().ok_or(MALFORMED)?.concat();
+        let mut defaults = Defaults::new();
+        for pair in results.flatten() {
+            let mut fields = Fields(pair.iter());
+            defaults.insert(fields.string().zip(fields.string()).ok_or(MALFORMED)?);
+        }
         let read = |mut fields: Fields<'_>| {
             let fingerprints = SOURCES.iter().map(|_| fields.number()).collect::<Option<_>>()?;
             let literal_catalogs = fields.string()?;
@@ -263,24 +296,30 @@ impl Connection {
                 baseline: has_baseline.then_some(baseline),
             })
         };
-        read(Fields(row.iter())).ok_or(MALFORMED)
+        let scan = read(Fields(row.iter())).ok_or(MALFORMED)?;
+        Ok((scan, defaults))
     }
 
-    /// Returns the defaults of `search_path`.
-    fn default_paths(&mut self) -> Result<Defaults, ClientError> {
-        let mut defaults = Defaults::new();
-        let of_roles =
-            if self.has_roles { self.execution(default_paths::ROLES_SQL, None) } else { String::new() };
-        self.client.for_each_row(
-            &format!("{of_roles}; {}", default_paths::SERVER_SQL),
-            SCAN_TIMEOUT,
-            &mut |row| {
-                let mut fields = Fields(row.iter());
-                defaults.insert(fields.string().zip(fields.string()).ok_or(MALFORMED)?);
-                Ok(())
-            },
-        )?;
-        Ok(defaults)
+    /// Reads all rows of these sources and ends the transaction, in one round trip.
+    fn commit_with(&mut self, sources: &[&Source]) -> Result<Vec<Rows>, ClientError> {
+        let mut statements = Vec::new();
+        for source in sources {
+            let (sql, _) = source.rows_sql(Keys::All, self.major_version());
+            statements.push(self.execution(&sql, None));
+        }
+        statements.push("COMMIT".to_owned());
+        let limit = if sources.is_empty() { ANSWER_TIMEOUT } else { SCAN_TIMEOUT };
+        let mut all: Vec<Vec<_>> = sources.iter().map(|_| Vec::new()).collect();
+        self.client.for_each_row(&statements.join("; "), limit, &mut |index, row| {
+            let source = sources.get(index).ok_or(MALFORMED)?;
+            let mut fields = Fields(row.iter());
+            let key: Oid = fields.number().ok_or(MALFORMED)?;
+            let version: u128 = fields.number().ok_or(MALFORMED)?;
+            let definition = (source.read)(&mut fields).ok_or(MALFORMED)?;
+            all[index].push((key, (version, definition)));
+            Ok(())
+        })?;
+        Ok(all.into_iter().map(Rows::from_iter).collect())
     }
 
     fn read(&mut self, source: &Source, keys: Keys<'_>) -> Result<Rows, ClientError> {
@@ -298,7 +337,7 @@ impl Connection {
         // A map that is built at once has full nodes.
         let mut rows = Vec::new();
         let sql = self.execution(sql, argument);
-        self.client.for_each_row(&sql, SCAN_TIMEOUT, &mut |row| {
+        self.client.for_each_row(&sql, SCAN_TIMEOUT, &mut |_, row| {
             let mut fields = Fields(row.iter());
             rows.push((fields.number().ok_or(MALFORMED)?, read(&mut fields).ok_or(MALFORMED)?));
             Ok(())
@@ -462,6 +501,8 @@ impl Scan {
 pub struct NewModel {
     pub image: Arc<Image>,
     pub tables: NewTables,
+    /// The model of PostgreSQL's own objects, if the check was asked for it.
+    pub builtins: Option<Image>,
 }
 
 impl Loader {
@@ -473,7 +514,11 @@ impl Loader {
         &mut self,
         connection: &mut Connection,
         is_expected: bool,
+        needs_builtins: bool,
     ) -> Result<Option<NewModel>, ClientError> {
+        if needs_builtins {
+            self.forget_model();
+        }
         let mut server_state = None;
         if let Some(last) = self.last_scan.as_ref().filter(|last| !last.pause().is_zero()) {
             server_state = connection.server_state()?;
@@ -484,21 +529,24 @@ impl Loader {
         } else if !is_expected && self.has_rows_of(connection) && connection.is_unchanged(&self.rows)? {
             return Ok(None);
         }
-        connection.begin()?;
-        let scan = Scan { server_state, ..connection.scan()? };
+        let (mut scan, defaults) = connection.scan()?;
+        scan.server_state = server_state;
         let has_other_input =
             self.last_scan.as_ref().is_some_and(|last| last.literal_input != scan.literal_input);
-        if self.default_paths.update(connection.default_paths()?) || has_other_input {
+        if self.default_paths.update(defaults) || has_other_input {
             self.forget_model();
         }
         let has_changed = self.last_scan.as_ref().is_none_or(|last| last.fingerprints != scan.fingerprints);
-        if has_changed {
+        let builtins = if has_changed {
             self.update(connection, &scan.fingerprints)?;
-        }
-        connection.client.rows("COMMIT", ANSWER_TIMEOUT)?;
+            self.complete(connection, &scan.fingerprints, needs_builtins)?
+        } else {
+            connection.commit_with(&[])?;
+            None
+        };
         connection.note_check(has_changed);
         self.last_scan = Some(scan);
-        Ok(has_changed.then(|| self.model()))
+        Ok(has_changed.then(|| self.model(builtins)))
     }
 
     /// Returns the model after DDL that has marked only these names; `None` if a complete check is needed.
@@ -521,14 +569,14 @@ impl Loader {
         connection.note_check(true);
         connection.begin()?;
         let is_enough = connection.update_marked(&mut self.rows, names, &mut self.changes)?;
-        connection.client.rows("COMMIT", ANSWER_TIMEOUT)?;
+        connection.commit_with(&[])?;
         if !is_enough {
             return Ok(None);
         }
         for (fingerprint, rows) in last.fingerprints.iter_mut().zip(&self.rows) {
             *fingerprint = sum_of_versions(rows);
         }
-        Ok(Some(self.model()))
+        Ok(Some(self.model(None)))
     }
 
     /// True if the rows are those of the last model, and from this server. They may be forgotten, or a failed check may have
@@ -563,13 +611,13 @@ impl Loader {
         self.last_scan.as_ref().is_some_and(|last| last.at.elapsed() < last.pause())
     }
 
-    fn model(&mut self) -> NewModel {
+    fn model(&mut self, builtins: Option<Image>) -> NewModel {
         let mut settings = self.default_paths.rows();
         settings.push(Definition::LiteralInput(self.last_scan.as_ref().map_or(0, |scan| scan.literal_input)));
         let (model, tables) = self.patch_model(&settings).unwrap_or_else(|| {
             (KeptModel::assemble(&self.rows, &settings), NewTables::All(Tables::of(&self.rows)))
         });
-        NewModel { image: Arc::clone(&self.last_model.insert(model).image), tables }
+        NewModel { image: Arc::clone(&self.last_model.insert(model).image), tables, builtins }
     }
 
     fn patch_model(&mut self, settings: &[Definition]) -> Option<(KeptModel, NewTables)> {
@@ -594,6 +642,7 @@ impl Loader {
         self.last_model = None;
     }
 
+    /// Updates the catalogs of which rows are known.
     fn update(&mut self, connection: &mut Connection, fingerprints: &[u128]) -> Result<(), ClientError> {
         if total_rows(fingerprints) > MAX_ROWS {
             let text = format!("the catalog has more than {MAX_ROWS} rows");
@@ -609,17 +658,39 @@ impl Loader {
         for ((source, rows), fingerprint) in SOURCES.iter().zip(&mut self.rows).zip(fingerprints) {
             if *fingerprint == 0 {
                 self.changes.replace(rows, keys(rows), Rows::new());
-            } else if sum_of_versions(rows) != *fingerprint {
+            } else if !rows.is_empty() && sum_of_versions(rows) != *fingerprint {
                 connection.update(source, rows, *fingerprint, &mut self.changes)?;
             }
-            debug_assert_eq!(
-                sum_of_versions(rows),
-                *fingerprint,
-                "rows of {} differ within a snapshot",
-                source.catalog
-            );
         }
         Ok(())
+    }
+
+    /// Reads the catalogs that `update` has left out, and ends the transaction. Returns [`NewModel::builtins`].
+    fn complete(
+        &mut self,
+        connection: &mut Connection,
+        fingerprints: &[u128],
+        needs_builtins: bool,
+    ) -> Result<Option<Image>, ClientError> {
+        let all: &[Source] = &SOURCES;
+        let builtins: &[Source] = &BUILTINS;
+        let missing: Vec<usize> =
+            (0..all.len()).filter(|&index| self.rows[index].is_empty() && fingerprints[index] != 0).collect();
+        let mut sources: Vec<&Source> = missing.iter().map(|&index| &all[index]).collect();
+        if needs_builtins {
+            sources.extend(builtins);
+        }
+        let mut fresh = connection.commit_with(&sources)?;
+        let builtin_rows = fresh.split_off(missing.len());
+        for (index, rows) in missing.into_iter().zip(fresh) {
+            self.changes.replace(&mut self.rows[index], Vec::new(), rows);
+        }
+        debug_assert_eq!(
+            self.rows.iter().map(sum_of_versions).collect::<Vec<u128>>(),
+            fingerprints,
+            "rows differ within a snapshot"
+        );
+        Ok(needs_builtins.then(|| assemble(definitions(&builtin_rows, &[]))))
     }
 
     /// Frees the memory of the rows. Checks stay cheap, but the next change needs all rows again.
@@ -633,6 +704,10 @@ impl Loader {
         self.last_scan = None;
         self.last_model = None;
     }
+}
+
+fn first_flag(rows: &[Row]) -> Option<bool> {
+    Fields(rows.first()?.iter()).flag()
 }
 
 fn keys(rows: &Rows) -> Vec<Oid> {

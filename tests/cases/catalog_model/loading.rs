@@ -50,6 +50,19 @@ fn union_of_300_tables_needs_few_catalog_queries() {
     assert!(statements < 100, "{statements} statements");
 }
 
+#[test]
+fn first_model_takes_three_round_trips() {
+    let application = Application::start(shared(), "", one_connection);
+    let log = &shared().primary().log;
+    let since = log.position();
+    application.client().run(&["TABLE tenant_1.open_orders"]);
+    let round_trips = wait::until("the end of the first check", wait::LIMIT, || {
+        let statements = log.statements_of(since, &application.database, "pgbalancer catalog");
+        statements.iter().position(|sql| sql.ends_with("COMMIT")).map(|index| index + 1)
+    });
+    assert_eq!(round_trips, 3);
+}
+
 /// Returns the rows that the primary reads for pgbalancer and its clients, from its start to its end.
 fn rows_read(database: &str, work: impl FnOnce(&ConnectTarget)) -> u64 {
     let count = || {

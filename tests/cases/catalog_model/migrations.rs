@@ -20,10 +20,13 @@ pub(super) fn start(schema: &str) -> (String, Balancer, Client) {
 fn count_with(word: &str, statements: &[String]) -> usize {
     let names =
         statements.iter().filter(|sql| sql.contains(word)).filter_map(|sql| sql.split_once("; EXECUTE "));
-    let executions: Vec<String> = names.map(|(_, name)| format!("EXECUTE {name}")).collect();
+    let executions: Vec<String> =
+        names.map(|(_, rest)| format!("EXECUTE {}", rest.split(';').next().unwrap())).collect();
     statements
         .iter()
-        .filter(|sql| sql.contains(word) || executions.iter().any(|it| sql.ends_with(it)))
+        .filter(|sql| {
+            sql.contains(word) || executions.iter().any(|it| sql.split("; ").any(|part| part == it.as_str()))
+        })
         .count()
 }
 
