@@ -33,6 +33,23 @@ fn auth_query_reads_password_from_primary() {
 }
 
 #[test]
+fn workers_share_the_connection_of_auth_query() {
+    let database = shared().database("shared_lookups");
+    shared().prepare(&database, "CREATE TABLE lookups (pid int)");
+    let query = "'INSERT INTO public.lookups VALUES (pg_catalog.pg_backend_pid()) \
+                 RETURNING (SELECT rolpassword FROM pg_authid WHERE rolname = $1)'";
+    // On a slow machine, a worker may stop waiting for the other one.
+    wait::until_equal("1".to_owned(), || {
+        shared().on_primary(&database, "DELETE FROM lookups");
+        let balancer =
+            start(|conf| conf.set("auth_query", query).set("auth_dbname", &format!("'{database}'")));
+        let target = balancer.target("postgres").with_user("scram_user");
+        balancer.clients_of_workers(2, |_| Client::with_password(&target, "scram_user_secret").unwrap());
+        shared().on_primary(&database, "SELECT count(DISTINCT pid) FROM lookups")
+    });
+}
+
+#[test]
 fn answer_counts_only_for_its_database_auth_user() {
     let mut balancer = start(|conf| {
         let conf = conf

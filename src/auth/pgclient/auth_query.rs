@@ -15,6 +15,7 @@ use crate::auth::pool_passwd::Secret;
 use crate::base::sys::host_addresses;
 use crate::sql::{quote_ident, quote_literal};
 pub use crate::state::config::RECOMMENDED_QUERY;
+use crate::state::shm::stable_hash;
 
 /// Body of the function in [`RECOMMENDED_QUERY`], and the query for a user that may read `pg_authid` anyway.
 pub const DIRECT_QUERY: &str = "SELECT rolpassword FROM pg_catalog.pg_authid \
@@ -162,6 +163,12 @@ impl UserQuery {
     /// Opens no connection yet.
     pub fn new(settings: LookupSettings) -> UserQuery {
         UserQuery { settings, connections: Vec::new() }
+    }
+
+    /// Returns a hash of the settings that an answer depends on.
+    pub fn settings_hash(&self) -> u64 {
+        let Target { host, port, user, database, options, .. } = &self.settings.target;
+        stable_hash(&(host, port, user, database, options, &self.settings.query))
     }
 
     /// Returns the database in which the question is asked.

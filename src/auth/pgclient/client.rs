@@ -495,11 +495,18 @@ impl Client {
         limit: Duration,
     ) -> Result<Vec<Row>, ClientError> {
         let deadline = Instant::now() + limit;
-        self.rows("BEGIN", limit)?;
+        let start = format!("BEGIN; {}", self.preamble(deadline)?);
         let values = query.contains("$1").then_some(value);
         let mut out = Vec::new();
-        frontend::put_parse(&mut out, b"", query.as_bytes(), &[]);
         let mut parameters = Vec::new();
+        frontend::TextParameters::new(&mut parameters, 0).finish();
+        // After an error the server skips all up to the Sync, so the query never runs without the settings.
+        for statement in start.split_terminator("; ") {
+            frontend::put_parse(&mut out, b"", statement.as_bytes(), &[]);
+            frontend::put_bind_raw(&mut out, b"", &parameters);
+            frontend::put_execute(&mut out, b"");
+        }
+        frontend::put_parse(&mut out, b"", query.as_bytes(), &[]);
         let mut bound = frontend::TextParameters::new(&mut parameters, values.iter().len());
         if let Some(value) = values {
             bound.push(value);
@@ -814,6 +821,19 @@ mod tests {
             assert!(refused.is_connection_usable());
             assert_eq!(refused.to_string(), "ERROR: no (42501)");
             assert_eq!(client.rows("SELECT 1", LIMIT).unwrap(), [[Some("x".to_owned()), None]]);
+        });
+    }
+
+    #[test]
+    fn query_with_a_parameter_takes_one_round_trip() {
+        let mut result = Vec::new();
+        backend::put_data_row(&mut result, &[Some(b"x"), None]);
+        backend::put_ready(&mut result, TxStatus::InTransaction);
+        backend::put_ready(&mut result, TxStatus::Idle);
+        with_server(vec![welcome(), result], |target| {
+            let mut client = Client::connect(target, None, LIMIT).unwrap().with_few_settings();
+            let rows = client.rows_with_parameter("SELECT $1, NULL", "x", LIMIT).unwrap();
+            assert_eq!(rows, [[Some("x".to_owned()), None]]);
         });
     }
 

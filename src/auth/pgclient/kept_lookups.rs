@@ -1,7 +1,7 @@
-//! Keeps one connection for the lookups of all workers, so that clients can log in while the primary is full.
+//! Keeps one connection for the lookups of all workers, so that a lookup needs no login, and works while the primary is full.
 //!
-//! Each worker opens its own connection for a lookup, and shows it to the others. Of several, only the worker with the lowest number
-//! keeps it when it is idle. A worker that gets SQLSTATE 53300 sends its question to that one (`proxy/worker/auth_query.rs`).
+//! A worker without a connection sends its questions to one that has one (`proxy/worker/lookup_thread.rs`). If there is none, or
+//! the answer is late, it opens its own. Of several, only the worker with the lowest number keeps it when it is idle.
 //!
 //! | | The workers with a connection (`state/shm/recent_logins.rs`) |
 //! |---|---|
@@ -26,8 +26,17 @@ const MARK_LIFETIME: Duration = Duration::from_secs(5);
 /// A message between two workers. The number belongs to the worker that asks.
 #[derive(Serialize, Deserialize)]
 pub enum LookupMail {
-    Question(u64, Subject, Source),
+    Question(u64, ForeignQuestion),
     Answer(u64, Result<UserRecord, LookupError>),
+}
+
+/// A lookup for another worker.
+#[derive(Serialize, Deserialize)]
+pub struct ForeignQuestion {
+    pub subject: Subject,
+    pub source: Source,
+    /// `UserQuery::settings_hash` of the worker that asks. During a reload, the other one may have other settings.
+    pub settings_hash: u64,
 }
 
 /// The workers that have a connection for the same lookups.

@@ -1,21 +1,21 @@
 //! Threads that ask the servers about users. Lookups have one per node and login, so that no other node waits for a silent host.
 //!
-//! If the server is full, a lookup goes to the worker that keeps a connection (`auth/pgclient/kept_lookups.rs`).
+//! A lookup usually goes to the worker that keeps a connection (`auth/pgclient/kept_lookups.rs`).
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use std::{io, thread};
 
 use super::Worker;
-use super::lookup_thread::{Home, Job, LookupThread, Refused};
+use super::lookup_thread::{ANSWER_TIMEOUT, Answer, Forwarded, Home, Job, LookupThread};
 use crate::admin::ipc::child_context::ChildContext;
 use crate::admin::ipc::idle_filter::IdleFilter;
 use crate::auth::pgclient::auth_query::{LookupError, LookupFailure, LookupSettings, UserQuery};
 use crate::auth::pgclient::client::Target;
-use crate::auth::pgclient::kept_lookups::LookupMail;
+use crate::auth::pgclient::kept_lookups::{ForeignQuestion, LookupMail};
 use crate::auth::pgclient::superuser::SuperuserCheck;
 use crate::auth::pgclient::user_record::Question;
 use crate::base::net::Waker;
@@ -27,16 +27,13 @@ use crate::state::shm::Purpose;
 /// Stack size of a thread with a server connection, in bytes; TLS needs the most.
 const STACK: usize = 1 << 20;
 
-/// Time for which the answer of another worker is awaited. Mail may be lost.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Threads that run `auth_query`.
 pub(super) struct AuthQueries {
     home: Home,
     queues: HashMap<(NodeId, [String; 3]), Queue>,
-    refused: Receiver<Refused>,
+    forwarded: Receiver<Forwarded>,
     /// Lookups that other workers answer, by their numbers, with their deadlines.
-    sent: HashMap<u64, (Refused, Instant)>,
+    sent: HashMap<u64, (Sender<Answer>, Instant)>,
     last_number: u64,
     /// Lookups of other workers, each with the worker and its number there.
     received: Vec<(usize, u64, Arc<UserLookup>)>,
@@ -51,12 +48,12 @@ struct Queue {
 impl AuthQueries {
     /// Wakes `waker` for every answer. `context` must still have its mailbox.
     pub(super) fn new(waker: Waker, context: &ChildContext) -> AuthQueries {
-        let (sender, refused) = channel();
+        let (sender, forwarded) = channel();
         let sender = if context.mailbox.is_some() { Some(sender) } else { None };
         AuthQueries {
-            home: Home { segment: context.segment, worker: context.index, waker, refused: sender },
+            home: Home { segment: context.segment, worker: context.index, waker, forwarded: sender },
             queues: HashMap::new(),
-            refused,
+            forwarded,
             sent: HashMap::new(),
             // A late answer for the predecessor of this worker must match no question.
             last_number: clock::monotonic_micros(),
@@ -104,11 +101,9 @@ impl AuthQueries {
         }
     }
 
-    /// Fails the lookups that another worker has not answered in time. Called once a second.
+    /// Forgets the lookups that another worker has not answered in time. Called once a second.
     pub(super) fn tick(&mut self, now: Instant) {
-        for (_, (refused, _)) in self.sent.extract_if(|_, (_, deadline)| *deadline <= now) {
-            refused.lookup.upgrade().inspect(|lookup| lookup.complete(Err(refused.error)));
-        }
+        self.sent.retain(|_, (_, deadline)| now < *deadline);
     }
 
     /// Starts a check in a thread of its own.
@@ -179,13 +174,11 @@ impl Worker {
     /// Sends questions and answers to other workers, and retries the waiting sessions. One lookup can answer several of them.
     pub(super) fn process_auth_query_results(&mut self) {
         let queries = &mut self.auth_queries;
-        for refused in queries.refused.try_iter() {
-            // The client may have left.
-            let Some(lookup) = refused.lookup.upgrade() else { continue };
+        for Forwarded { keeper, question, reply } in queries.forwarded.try_iter() {
             queries.last_number += 1;
-            let question = LookupMail::Question(queries.last_number, lookup.subject.clone(), lookup.source);
-            self.sessions.pool.post_lookup_mail(&mut self.net, refused.keeper, question);
-            queries.sent.insert(queries.last_number, (refused, self.sessions.shared.now + ANSWER_TIMEOUT));
+            let mail = LookupMail::Question(queries.last_number, question);
+            self.sessions.pool.post_lookup_mail(&mut self.net, keeper, mail);
+            queries.sent.insert(queries.last_number, (reply, self.sessions.shared.now + ANSWER_TIMEOUT));
         }
         queries.received.retain(|(worker, number, lookup)| {
             let Some(answer) = lookup.answer().get() else { return true };
@@ -206,21 +199,16 @@ impl Worker {
         let queries = &mut self.auth_queries;
         for (worker, mail) in self.sessions.pool.take_lookup_mail() {
             match mail {
-                LookupMail::Question(number, subject, source) => {
+                LookupMail::Question(number, ForeignQuestion { subject, source, settings_hash }) => {
                     let lookup = Arc::new(UserLookup::new(subject, source, self.sessions.shared.micros()));
-                    queries.start_job(&self.sessions.shared, &lookup, Job::Foreign(Arc::downgrade(&lookup)));
+                    let job = Job::Foreign(Arc::downgrade(&lookup), settings_hash);
+                    queries.start_job(&self.sessions.shared, &lookup, job);
                     queries.received.push((worker, number, lookup));
                 }
                 LookupMail::Answer(number, answer) => {
-                    if let Some((refused, _)) = queries.sent.remove(&number)
-                        && let Some(lookup) = refused.lookup.upgrade()
-                    {
-                        // The server has refused the login of this worker, so it is available.
-                        let is_lost = |error: &LookupError| error.cause == LookupFailure::Unavailable;
-                        lookup.complete(
-                            answer.map_err(|error| if is_lost(&error) { refused.error } else { error }),
-                        );
-                        queries.home.waker.wake();
+                    if let Some((reply, _)) = queries.sent.remove(&number) {
+                        // The thread may have stopped waiting.
+                        _ = reply.send(answer);
                     }
                 }
             }

@@ -1,18 +1,19 @@
 //! A thread that answers the lookups of one node and login, and decides which of its connections stay open.
 //!
-//! An idle connection is kept for the time in which the server has no free one (`auth/pgclient/kept_lookups.rs`). That is of use only
+//! An idle connection is kept for the lookups of all workers (`auth/pgclient/kept_lookups.rs`). That is of use only
 //! while the pool has connections for new clients. It is closed within [`LINGER`] if the pool has none, if the server sleeps or is
 //! no longer the primary, and if a statement needs the database for itself.
 
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use crate::admin::ipc::idle_filter::IdleFilter;
 use crate::auth::pgclient::auth_query::{LookupError, LookupFailure, UserQuery};
-use crate::auth::pgclient::kept_lookups::Keepers;
+use crate::auth::pgclient::kept_lookups::{ForeignQuestion, Keepers};
 use crate::auth::pgclient::user_record::{Subject, UserRecord};
 use crate::base::net::Waker;
+use crate::base::sys::clock;
 use crate::base::types::NodeId;
 use crate::proxy::pool::DATABASE_IN_USE_TIMEOUT;
 use crate::proxy::session::UserLookup;
@@ -25,22 +26,29 @@ const LINGER: Duration = Duration::from_secs(2);
 /// Time for which a failed login answers further lookups.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Age of a lookup at which the thread stops waiting for another worker, and logs in. That worker may be busy or hang.
+const LOGIN_DELAY: Duration = Duration::from_secs(1);
+
+/// Time for which the answer of another worker is awaited if the server is full. Mail may be lost.
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) type Answer = Result<UserRecord, LookupError>;
+
 /// A task of the thread. Lookups of clients that have left are skipped, so they delay no others.
 pub(super) enum Job {
     /// The lookup of a session of this worker.
     Own(Weak<UserLookup>),
-    /// The lookup of another worker, which is not passed on again.
-    Foreign(Weak<UserLookup>),
+    /// The lookup of another worker, with the hash of its settings. It is not passed on again.
+    Foreign(Weak<UserLookup>, u64),
     /// A statement needs the matching database for itself.
     Leave(IdleFilter),
 }
 
-/// A lookup for which the server is too full, but another worker has a connection.
-pub(super) struct Refused {
-    pub(super) lookup: Weak<UserLookup>,
+/// A question that the worker of a thread must send to the worker with the connection.
+pub(super) struct Forwarded {
     pub(super) keeper: usize,
-    /// The result if that worker does not answer.
-    pub(super) error: LookupError,
+    pub(super) question: ForeignQuestion,
+    pub(super) reply: Sender<Answer>,
 }
 
 /// The worker of a thread.
@@ -50,7 +58,7 @@ pub(super) struct Home {
     pub(super) worker: usize,
     pub(super) waker: Waker,
     /// `None` if the workers have no mailboxes. Then each one keeps its own connection.
-    pub(super) refused: Option<Sender<Refused>>,
+    pub(super) forwarded: Option<Sender<Forwarded>>,
 }
 
 /// The state of a thread.
@@ -79,12 +87,14 @@ impl LookupThread {
             match queue.recv_timeout(timeout) {
                 Ok(Job::Own(lookup)) => {
                     if let Some(lookup) = lookup.upgrade() {
-                        self.answer_own(&lookup);
+                        lookup.complete(self.answer_own(&lookup));
+                        self.home.waker.wake();
                     }
                 }
-                Ok(Job::Foreign(lookup)) => {
+                Ok(Job::Foreign(lookup, settings_hash)) => {
                     if let Some(lookup) = lookup.upgrade() {
-                        self.answer_foreign(&lookup);
+                        lookup.complete(self.answer_foreign(&lookup, settings_hash));
+                        self.home.waker.wake();
                     }
                 }
                 Ok(Job::Leave(filter)) => {
@@ -102,27 +112,58 @@ impl LookupThread {
         self.show_connections();
     }
 
-    fn answer_own(&mut self, lookup: &Arc<UserLookup>) {
-        let answer = self.fetch(&lookup.subject);
-        if let Err(error) = &answer
-            && error.cause == LookupFailure::TooManyConnections
-            && let Some(refused) = &self.home.refused
-            && let Some(keeper) = self.keepers(self.query.database_of(&lookup.subject)).workers().next()
+    fn answer_own(&mut self, lookup: &UserLookup) -> Answer {
+        self.close_needless(Some(&lookup.subject));
+        let database = self.query.database_of(&lookup.subject);
+        let has_connection = self.query.databases().any(|open| open == database);
+        let age = Duration::from_micros(clock::monotonic_micros().saturating_sub(lookup.asked_at()));
+        if !has_connection
+            && let Some(limit) = LOGIN_DELAY.checked_sub(age)
+            && let Some(answer) = self.ask_keeper(lookup, limit)
         {
-            // This fails only while the worker ends.
-            _ = refused.send(Refused { lookup: Arc::downgrade(lookup), keeper, error: error.clone() });
-        } else {
-            lookup.complete(answer);
+            return answer;
         }
-        self.home.waker.wake();
+        match self.fetch(&lookup.subject) {
+            Err(error) if error.cause == LookupFailure::TooManyConnections => {
+                self.ask_keeper(lookup, ANSWER_TIMEOUT).unwrap_or(Err(error))
+            }
+            answer => answer,
+        }
     }
 
-    fn answer_foreign(&mut self, lookup: &UserLookup) {
-        lookup.complete(self.fetch(&lookup.subject));
+    /// Returns the result of the query on the connection of another worker, if one has run it in time.
+    ///
+    /// The thread waits, so that further lookups stay in its queue, where those of clients that have left are skipped.
+    fn ask_keeper(&self, lookup: &UserLookup, limit: Duration) -> Option<Answer> {
+        let forwarded = self.home.forwarded.as_ref()?;
+        let keepers = self.keepers(self.query.database_of(&lookup.subject));
+        let keeper = keepers
+            .workers()
+            .find(|&other| other != self.home.worker && self.home.segment.workers.get(other).pid != 0)?;
+        let question = ForeignQuestion {
+            subject: lookup.subject.clone(),
+            source: lookup.source,
+            settings_hash: self.query.settings_hash(),
+        };
+        let (reply, answers) = channel::<Answer>();
+        forwarded.send(Forwarded { keeper, question, reply }).ok()?;
         self.home.waker.wake();
+        match answers.recv_timeout(limit).ok()? {
+            Err(error) if error.cause != LookupFailure::Query => None,
+            answer => Some(answer),
+        }
     }
 
-    fn fetch(&mut self, subject: &Subject) -> Result<UserRecord, LookupError> {
+    fn answer_foreign(&mut self, lookup: &UserLookup, settings_hash: u64) -> Answer {
+        self.close_needless(Some(&lookup.subject));
+        if settings_hash != self.query.settings_hash() {
+            let text = "the workers have different settings".to_owned();
+            return Err(LookupError { cause: LookupFailure::Unavailable, text });
+        }
+        self.fetch(&lookup.subject)
+    }
+
+    fn fetch(&mut self, subject: &Subject) -> Answer {
         // A client with a wrong database must not lock out the others.
         if let Some((error, at, database)) = &self.failed_login
             && at.elapsed() < RETRY_INTERVAL
@@ -130,7 +171,6 @@ impl LookupThread {
         {
             return Err(error.clone());
         }
-        self.close_needless(Some(subject));
         let answer = self.query.fetch(subject);
         if let Err(error) = &answer
             && error.cause != LookupFailure::Query
@@ -155,7 +195,7 @@ impl LookupThread {
     }
 
     fn should_keep(&self, database: &str) -> bool {
-        let Home { segment, worker, refused, .. } = &self.home;
+        let Home { segment, worker, forwarded, .. } = &self.home;
         let is_primary =
             segment.nodes.primary() == Some(self.node) && segment.nodes.get(self.node).status.is_used();
         let now = Instant::now();
@@ -165,7 +205,7 @@ impl LookupThread {
                 .iter()
                 .any(|(filter, until)| now < *until && filter.may_match_database(database));
         let is_kept_elsewhere =
-            refused.is_some() && self.keepers(database).workers().any(|other| other < *worker);
+            forwarded.is_some() && self.keepers(database).workers().any(|other| other < *worker);
         is_primary
             && !segment.nodes.is_asleep()
             && !is_unwanted
