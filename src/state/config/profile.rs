@@ -19,17 +19,42 @@ pub enum Recommended {
 /// More workers would rarely be busy, and each one makes batches smaller and moves of connections more frequent.
 const MAX_WORKERS: usize = 8;
 
+/// One worker carries over 12,000 statements a second, which keep several processors of a server busy.
+const PROCESSORS_PER_WORKER: usize = 4;
+
+const SESSIONS_PER_PROCESSOR: usize = 5000;
+
 /// Configuration directory of the service.
 pub const SERVICE_CONFIG_DIR: &str = "/etc/pgbalancer";
 
 /// `work_dir` of the service.
 pub const SERVICE_STATE_DIR: &str = "/var/lib/pgbalancer";
 
-pub(super) const WORKERS: Recommended = Recommended::Derived("one per processor, at most 8", |config| {
-    let share =
-        if config.is_only_gateway() { 1 } else { host::processors().div_ceil(config.cluster_count()) };
-    share.min(MAX_WORKERS).to_string()
-});
+pub(super) const WORKERS: Recommended =
+    Recommended::Derived("one per 4 processors, 2 to 8; 1 with one processor", |config| {
+        workers_for(processors_of(config)).to_string()
+    });
+
+pub(super) const SESSIONS: Recommended =
+    Recommended::Derived("its part of 5000 per processor (up to 8), at least 5000", |config| {
+        let workers = usize::try_from(config.num_init_children).unwrap_or(1);
+        sessions_for(processors_of(config), workers).to_string()
+    });
+
+/// Returns the part of the processors that this cluster has.
+fn processors_of(config: &Config) -> usize {
+    if config.is_only_gateway() { 1 } else { host::processors().div_ceil(config.cluster_count()) }
+}
+
+fn workers_for(processors: usize) -> usize {
+    processors.div_ceil(PROCESSORS_PER_WORKER).clamp(2, MAX_WORKERS).min(processors)
+}
+
+/// Returns the clients of each worker. With fewer workers than the default, a worker gets no further clients.
+fn sessions_for(processors: usize, workers: usize) -> usize {
+    let total = SESSIONS_PER_PROCESSOR * processors.min(MAX_WORKERS);
+    total.div_ceil(workers.max(workers_for(processors))).max(SESSIONS_PER_PROCESSOR)
+}
 
 pub(super) const CHECK_USER: Recommended =
     Recommended::Derived("sr_check_user", |config| config.sr_check_user.clone());
@@ -100,6 +125,15 @@ mod tests {
         parse_text(text, Path::new("/x/p.conf"), &|_| Err(std::io::ErrorKind::NotFound.into()))
             .unwrap()
             .config
+    }
+
+    #[test]
+    fn few_workers_share_the_clients_of_all_processors() {
+        let processors = [1, 2, 4, 8, 16, 64];
+        assert_eq!(processors.map(workers_for), [1, 2, 2, 2, 4, 8]);
+        let sessions = processors.map(|count| sessions_for(count, workers_for(count)));
+        assert_eq!(sessions, [5000, 5000, 10_000, 20_000, 10_000, 5000]);
+        assert_eq!([1, 4, 16].map(|workers| sessions_for(8, workers)), [20_000, 10_000, 5000]);
     }
 
     #[test]

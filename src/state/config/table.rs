@@ -15,7 +15,9 @@ use super::enums::*;
 use super::field::{ConfigField, PerNode};
 use super::lists;
 use super::param::*;
-use super::profile::{ALGORITHM, AUTH_QUERY, CHECK_PERIOD, CHECK_USER, PID_FILE, WORK_DIR, WORKERS};
+use super::profile::{
+    ALGORITHM, AUTH_QUERY, CHECK_PERIOD, CHECK_USER, PID_FILE, SESSIONS, WORK_DIR, WORKERS,
+};
 use super::require_auth;
 use super::timeouts;
 
@@ -176,7 +178,7 @@ parameters! {
             "How fast idle workers are stopped in dynamic mode.";
         num_init_children: i64 = int(32, 1, INT_MAX).recommended_as(WORKERS), Init,
             "Number of worker processes; each serves sessions_per_child clients. Maximum in dynamic mode.";
-        sessions_per_child: i64 = int(1, 1, 100_000).recommended("5000"), Init,
+        sessions_per_child: i64 = int(1, 1, 100_000).recommended_as(SESSIONS), Init,
             "Maximum number of clients of a worker; 1 is the model of pgpool-II (pgbalancer only).";
         pool_mode: PoolMode = words("session", PoolMode::WORDS).recommended("transaction"), Init,
             "When a session releases its server connections (pgbalancer only).";
