@@ -156,6 +156,27 @@ fn visitor_with_a_set_in_each_session_reuses_connections() {
 }
 
 #[test]
+fn workers_that_ask_often_get_connections_of_their_own() {
+    let setup = Setup::start(true, &[("num_init_children", "3"), ("default_pool_size", "40")]);
+    let mut clients = setup.balancer.clients_of_workers(3, |_| setup.client());
+    let workers: Vec<i32> = clients.iter().map(|client| setup.balancer.worker_of(client)).collect();
+    let server_port = setup.cluster.primary().port;
+    // One connection would be enough for all these statements.
+    wait::until_equal(workers, || {
+        for _ in 0..10 {
+            clients.iter_mut().for_each(|client| client.run(&[PROCESS]));
+        }
+        let mut owners = Vec::new();
+        for client in &mut clients {
+            let port = client.query_value("BEGIN; SELECT inet_client_port(), txid_current()");
+            owners.push(setup.balancer.child_with_socket(port.parse().unwrap(), server_port));
+            client.run(&["COMMIT"]);
+        }
+        owners
+    });
+}
+
+#[test]
 fn cancel_request_hits_only_its_own_statement() {
     for has_tls in [false, true] {
         let setup = Setup::start(has_tls, &[("default_pool_size", "2")]);

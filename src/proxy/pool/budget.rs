@@ -146,13 +146,23 @@ impl Pool {
             .or(lacks_descriptor.then_some(Limit::Server))
     }
 
+    /// Returns the limit that one more connection would exceed.
+    fn next_limit(&self, segment: &Segment, node: NodeId, key: &Key, waited: Duration) -> Option<Limit> {
+        let budget = &self.settings.budget;
+        let server = budget.without_reserve(segment.nodes.get(node).probe.connections);
+        Usage::count(segment, budget, node, key).plus(1).exceeded(budget, node, key, server, waited)
+    }
+
+    /// True if the limits allow one more connection.
+    pub(super) fn is_below_budget(&self, node: NodeId, key: &Key) -> bool {
+        self.shared_rows
+            .is_some_and(|(segment, _)| self.next_limit(&segment, node, key, Duration::ZERO).is_none())
+    }
+
     /// True if the limits allow one more connection, or if an idle connection could give way to it.
     pub fn has_place_for_login(&self, node: NodeId, key: &Key, waited: Duration) -> bool {
         let Some((segment, _)) = self.shared_rows else { return false };
-        let budget = &self.settings.budget;
-        let server = budget.without_reserve(segment.nodes.get(node).probe.connections);
-        let usage = Usage::count(&segment, budget, node, key).plus(1);
-        let Some(limit) = usage.exceeded(budget, node, key, server, waited) else { return true };
+        let Some(limit) = self.next_limit(&segment, node, key, waited) else { return true };
         let filter = limit.idle_filter(node, key);
         let is_idle = |row: &PoolRow| row.backend_pid != 0 && row.session_plus_1 == 0 && !row.is_exempt;
         segment.connections.distinct_rows(node).iter().any(|row| is_idle(row) && filter.matches_row(row))

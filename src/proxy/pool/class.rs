@@ -9,6 +9,8 @@ use crate::state::shm::stable_hash;
 const PROOF: u64 = 1;
 /// Set in each class, so that none is 0.
 const PRESENT: u64 = 2;
+/// Bit with which a worker shows an idle connection that it keeps (`own_connections.rs`).
+const KEPT: u64 = 4;
 /// The bits for user, database and startup options. The others stand for the defaults of the role.
 const LOGIN: u64 = u64::MAX << 32;
 
@@ -22,13 +24,22 @@ impl Class {
 
     pub(super) fn new(key: &Key, has_proof: bool) -> Class {
         let login = stable_hash(&(&key.user, &key.database, &key.target, &key.options));
-        let defaults = stable_hash(&key.defaults) & !(LOGIN | PROOF);
+        let defaults = stable_hash(&key.defaults) & !(LOGIN | PROOF | KEPT);
         Class(login & LOGIN | defaults | PRESENT | u64::from(has_proof))
+    }
+
+    /// Returns the class with the mark of a kept connection.
+    pub(super) fn kept(self) -> Class {
+        Class(self.0 | KEPT)
+    }
+
+    pub(super) fn is_kept(self) -> bool {
+        self.0 & KEPT != 0
     }
 
     /// True if a session of this class may use a connection of the other one.
     pub(super) fn may_use(self, connection: Class) -> bool {
-        self.0 | PROOF == connection.0 | PROOF && self.0 & PROOF >= connection.0 & PROOF
+        self.0 | PROOF | KEPT == connection.0 | PROOF | KEPT && self.0 & PROOF >= connection.0 & PROOF
     }
 
     /// True if both have the same user, database and startup options.
@@ -69,6 +80,7 @@ mod tests {
         let [plain, proved] = [false, true].map(|has_proof| Class::new(&key, has_proof));
         assert!(plain.may_use(plain) && proved.may_use(plain) && proved.may_use(proved));
         assert!(!plain.may_use(proved) && !proved.may_use(Class::BOUND));
+        assert!(proved.may_use(plain.kept()) && !plain.may_use(proved.kept()) && !plain.is_kept());
         assert!(!proved.may_use(Class::new(&Key::new("bob", "shop"), false)));
     }
 }

@@ -46,6 +46,7 @@ mod name_map;
 mod node_queue;
 mod open;
 mod outstanding;
+mod own_connections;
 mod parameters;
 mod plan_origins;
 #[cfg(test)]

@@ -12,7 +12,7 @@
 //! two ways:
 //!
 //! * **The receiver asks.** A session finds no idle connection in its worker, but sees one elsewhere. It waits for the answer
-//!   instead of a login, also below the limits.
+//!   instead of a login, also below the limits. A worker that asks often opens its own (`own_connections.rs`).
 //! * **The sender offers.** It releases a connection, and sees a want that has its turn (`claims.rs`).
 //!
 //! | Step | Worker 1 | Worker 2 |
@@ -40,6 +40,7 @@
 //! * Kept statements come with their catalog epoch, and are dropped unless it is the receiver's.
 //! * A lost message costs time, not a connection: an ask ends after `ASK_TIMEOUT`, and the session logs in or waits on.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -85,8 +86,9 @@ const RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 const RELAY_TIME: Duration = Duration::from_secs(1);
 const RELAY_CHECKOUTS: u64 = 500;
 
-/// Replaces `RELAY_CHECKOUTS` between busy workers, where each round trip also waits for the relaying worker.
-const BUSY_RELAY_CHECKOUTS: u64 = 16;
+/// Replaces `RELAY_CHECKOUTS` if the successor is likely to stay, and between busy workers, where each round trip also
+/// waits for the relaying worker.
+const FEW_RELAY_CHECKOUTS: u64 = 16;
 
 /// Relayed connections that a worker replaces in one second.
 const MAX_REPLACED: usize = 4;
@@ -150,6 +152,8 @@ pub(super) struct Moves {
     /// future.
     asks_paid_at: Option<Instant>,
     pub(super) refusals: u32,
+    /// Recent cost of the arrived connections (`own_connections.rs`).
+    pub(super) costs: BTreeMap<(NodeId, Rc<Key>), u32>,
     /// Estimate of the time from the sending of an offer to its arrival here. About three of ten offers take longer.
     move_time: Duration,
     /// A session has waited at a limit since the last tick.
@@ -296,7 +300,7 @@ impl Pool {
     pub(super) fn ask_before_login(
         &mut self,
         wire: &mut dyn Transport,
-        key: &Key,
+        key: &Rc<Key>,
         node: NodeId,
         request: CheckoutRequest<'_>,
         now: Instant,
@@ -307,6 +311,7 @@ impl Pool {
             && may_reuse
             && request.may_wait_for_move
             && self.settings.has_queue(key)
+            && !self.needs_own_connection(node, key)
             && self.ask_optionally(wire, (node, class(), Wish::Connection), request.holder, now)
     }
 
@@ -350,8 +355,9 @@ impl Pool {
         if paid_at > now + ASK_INTERVAL * ASK_BURST {
             return false;
         }
-        let Some(worker) = self.find_idle_elsewhere(node, true, |idle, _, _| wish.is_met_by(class, idle))
-        else {
+        let takes_kept = matches!(wish, Wish::Login);
+        let is_fit = |idle: Class, _, _| wish.is_met_by(class, idle) && (takes_kept || !idle.is_kept());
+        let Some(worker) = self.find_idle_elsewhere(node, true, is_fit) else {
             return false;
         };
         self.moves.asks_paid_at = Some(paid_at);
@@ -521,7 +527,7 @@ impl Pool {
         };
         // A TLS connection that the asking worker relays is preferred: back in that worker, it needs no relay.
         let rank = |it: &ServerConn| {
-            (it.arrival.as_ref().and_then(|it| it.relay) != Some(from), it.usage.idle_since)
+            (it.arrival.as_ref().and_then(|it| it.relay) != Some(from), it.usage.is_kept, it.usage.idle_since)
         };
         match idle().filter(|(_, it)| is_fit(it)).min_by_key(|(_, it)| rank(it)) {
             Some((slot, it)) => self.give(wire, slot, (from, class), is_reused(it), now),
@@ -557,6 +563,7 @@ impl Pool {
         }
         let mut connection = record.into_connection(self.free_row_index(node), relay, now);
         connection.conn = id;
+        self.count_arrival(&connection);
         connection.login.parameters = self.known.parameters.share(connection.login.parameters);
         // The prepared statements may be older than DDL that this worker knows of.
         if catalog_epoch.is_none() || catalog_epoch != self.epoch_of_statements(&connection) {
@@ -626,6 +633,7 @@ impl Pool {
     /// Clears the rows of connections whose receiver has ended or hangs. Called once a second.
     pub(super) fn tick_moves(&mut self, now: Instant) {
         self.moves.turn_micros(now);
+        self.tick_own_connections(now);
         self.date_distrust(now);
         // The time of a busy period must not delay the first sessions after it.
         if !std::mem::take(&mut self.moves.had_claims) {
@@ -681,12 +689,15 @@ impl Pool {
     /// Returns node and key of each closed idle connection, for which the caller opens a successor. Connections in
     /// use end at their release.
     pub fn end_lasting_relays(&mut self, wire: &mut dyn Transport, now: Instant) -> Vec<(NodeId, Rc<Key>)> {
-        let checkouts = if self.moves.patience().is_zero() { RELAY_CHECKOUTS } else { BUSY_RELAY_CHECKOUTS };
+        let is_urgent =
+            |it: &ServerConn| !self.moves.patience().is_zero() || self.may_keep_connection(it.node, &it.key);
         let is_lasting = |connection: &ServerConn| {
             connection.arrival.as_ref().is_some_and(|arrival| {
+                let checkouts = connection.usage.checkout_count.saturating_sub(arrival.checkout_count);
                 arrival.relay.is_some()
                     && arrival.at + RELAY_TIME <= now
-                    && arrival.checkout_count + checkouts <= connection.usage.checkout_count
+                    && checkouts >= FEW_RELAY_CHECKOUTS
+                    && (checkouts >= RELAY_CHECKOUTS || is_urgent(connection))
                     && !connection.attempt.is_retired
                     && !self.needs_successor(connection, now)
             })
@@ -696,9 +707,12 @@ impl Pool {
         let replace = |slot| {
             // Checked again: after the previous closes, this connection may be the last of its pool.
             let connection = self.peek(slot).filter(|it| !self.needs_successor(it, now))?;
-            let idle = connection.is_reusable().then(|| (connection.node, Rc::clone(&connection.key)));
+            let is_idle = connection.is_reusable();
+            let node = connection.node;
+            let key = Rc::clone(&connection.key);
             self.retire(wire, slot);
-            idle
+            self.plan_own_connection(node, &key);
+            is_idle.then_some((node, key))
         };
         due.into_iter().filter_map(replace).collect()
     }

@@ -260,6 +260,8 @@ pub struct Usage {
     pub(super) created_at: Instant,
     /// Only the limit of the node applies; see `CheckoutRequest::is_exempt`.
     pub is_exempt: bool,
+    /// Below the limits, it stays in this worker (`own_connections.rs`).
+    pub(super) is_kept: bool,
 }
 
 /// Error with which a server closed a connection.
@@ -353,6 +355,7 @@ impl ServerConn {
                 idle_since: now,
                 created_at: now,
                 is_exempt: false,
+                is_kept: false,
             },
         }
     }
@@ -367,7 +370,8 @@ impl ServerConn {
     /// Shows the other workers whether the connection is idle.
     #[inline]
     pub(super) fn show_phase(&self) {
-        self.show_class(matches!(self.phase, Phase::Idle).then_some(self.class));
+        let class = if self.usage.is_kept { self.class.kept() } else { self.class };
+        self.show_class(matches!(self.phase, Phase::Idle).then_some(class));
     }
 
     #[inline]
