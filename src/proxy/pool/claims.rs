@@ -21,6 +21,8 @@
 //! | has the same user and database, but needs another login | with a lead of `TURN`, or at once for [`LoginNeed::Only`] | closed |
 //! | has another user or database under the same limit | if it has no connection, or at least two fewer than the owner | closed |
 //!
+//! Between workers with lasting queues and equal shares, a TLS connection needs a lead of `TURN` (`worker_shares.rs`).
+//!
 //! A claim is at a *standstill* if its queue has not moved for `STANDSTILL`. Then shares no longer protect the users over which it
 //! has a lead of `TURN`: the transactions that hold the claimant's share may be waiting for the claimant.
 //!
@@ -67,6 +69,7 @@ use std::time::{Duration, Instant};
 
 use super::class::{Class, names_hash};
 use super::server_limits::Limit;
+use super::worker_shares::are_even;
 use super::{CheckoutRequest, Holder, Key, LoginNeed, Outcome, Phase, Pool, ServerConn, SharedPool};
 use crate::admin::ipc::idle_filter::IdleFilter;
 use crate::base::net::Transport;
@@ -219,7 +222,7 @@ impl Pool {
         let is_wanted_elsewhere = |(segment, worker): (crate::state::shm::Segment, usize)| {
             segment
                 .pool_board
-                .oldest_want(worker, self.moves.last_micros(), |_, want| want.node == node as u64)
+                .oldest_want(worker, self.moves.last_micros(), |_, _, want| want.node == node as u64)
                 .is_some()
         };
         self.claims.outsiders.iter().any(|outsider| outsider.node == node)
@@ -403,6 +406,7 @@ impl Pool {
     /// worker (`local`), and the wants of other workers. The caller serves the own shared pool.
     pub(super) fn hand_over(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) -> bool {
         self.claims.note_queue_change();
+        self.count_contested_release(slot);
         // A cancel request on its way would hit the statement of the next session.
         let Some(connection) = self.peek(slot).filter(|it| it.pending_cancels == 0) else { return false };
         let is_idle = matches!(connection.phase, Phase::Idle);
@@ -430,17 +434,20 @@ impl Pool {
         if let Some((segment, worker)) = self.rows_for_moves() {
             let class = self.offered_class(connection);
             let next_micros = self.moves.micros(next.unwrap_or(now));
-            let decide = |since: u64, want: &WantRow| {
+            let decide = |to: usize, since: u64, want: &WantRow| {
                 let lead = Duration::from_micros(next_micros.saturating_sub(since));
-                verdict(want, (connection, class), (lead, next.is_some()), now)
-                    .filter(|it| (local.is_none() || lead >= TOLERANCE) && is_allowed(it))
+                let found = verdict(want, (connection, class), (lead, next.is_some()), now)?;
+                let stays = found == Verdict::Reuse
+                    && lead < TURN
+                    && are_even(&segment, worker, to, connection.node, Class(want.class));
+                (!stays && (local.is_none() || lead >= TOLERANCE) && is_allowed(&found)).then_some(found)
             };
             while let Some(want) =
-                segment
-                    .pool_board
-                    .oldest_want(worker, self.moves.micros(now), |since, want| decide(since, want).is_some())
+                segment.pool_board.oldest_want(worker, self.moves.micros(now), |to, since, want| {
+                    decide(to, since, want).is_some()
+                })
             {
-                let is_reused = decide(want.since, &want.row) == Some(Verdict::Reuse);
+                let is_reused = decide(want.worker, want.since, &want.row) == Some(Verdict::Reuse);
                 if is_reused && !is_idle {
                     // Only idle connections move. `offer_if_idle` calls this function again after the reset.
                     return false;

@@ -65,6 +65,7 @@ mod standbys;
 mod tests;
 mod tls;
 mod unproven_logins;
+mod worker_shares;
 
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
@@ -911,6 +912,7 @@ impl Pool {
             *place = Some(backend);
         }
         self.mark_row_changed(slot);
+        self.show_shares();
         slot
     }
 
@@ -921,6 +923,7 @@ impl Pool {
         let backend = self.connections.get_mut(slot.index())?.take()?;
         self.free.push(slot);
         backend.show_class(None);
+        self.show_shares();
         if backend.attempt.has_extra_place
             && let Some((segment, worker)) = self.shared_rows
         {

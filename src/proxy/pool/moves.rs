@@ -52,6 +52,7 @@ use super::class::Class;
 use super::client_passwords::Proof;
 use super::record::Record;
 use super::server_limits::{BUDGET_INTERVAL, Limit};
+use super::worker_shares::{Contest, are_even};
 use super::{CheckoutRequest, Holder, Key, LoginNeed, Phase, Pool, ServerConn, SharedPoolKey};
 use crate::admin::ipc::idle_filter::IdleFilter;
 use crate::auth::pgclient::kept_lookups::LookupMail;
@@ -152,6 +153,7 @@ pub(super) struct Moves {
     /// future.
     asks_paid_at: Option<Instant>,
     pub(super) refusals: u32,
+    pub(super) contests: Vec<Contest>,
     /// Recent cost of the arrived connections (`own_connections.rs`).
     pub(super) costs: BTreeMap<(NodeId, Rc<Key>), u32>,
     /// Estimate of the time from the sending of an offer to its arrival here. About three of ten offers take longer.
@@ -356,7 +358,11 @@ impl Pool {
             return false;
         }
         let takes_kept = matches!(wish, Wish::Login);
-        let is_fit = |idle: Class, _, _| wish.is_met_by(class, idle) && (takes_kept || !idle.is_kept());
+        let Some((segment, own)) = self.shared_rows else { return false };
+        let is_fit = |idle: Class, worker: usize, _| {
+            wish.is_met_by(class, idle)
+                && (takes_kept || !(idle.is_kept() || are_even(&segment, worker, own, node, class)))
+        };
         let Some(worker) = self.find_idle_elsewhere(node, true, is_fit) else {
             return false;
         };
@@ -379,13 +385,15 @@ impl Pool {
         let need = claim.head.need;
         let is_asked =
             self.moves.asks.iter().any(|ask| (ask.node, ask.class, ask.holder) == (node, class, None));
-        let Some((segment, _)) = self.shared_rows else { return };
+        let Some((segment, own)) = self.shared_rows else { return };
         if is_asked || self.moves.refusals >= MAX_REFUSALS {
             return;
         }
         // A move is preferred, because a freed place still costs a login.
-        let usable = (need == LoginNeed::None)
-            .then(|| self.find_idle_elsewhere(node, true, |idle, _, _| class.may_use(idle)));
+        let is_movable = |idle: Class, worker: usize, _| {
+            class.may_use(idle) && !are_even(&segment, worker, own, node, class)
+        };
+        let usable = (need == LoginNeed::None).then(|| self.find_idle_elsewhere(node, true, is_movable));
         let found = usable.flatten().map(|worker| (worker, Wish::Connection)).or_else(|| {
             let filter = (claim.may_close && (is_late || need == LoginNeed::Only))
                 .then(|| claim.limit.idle_filter(node, &claim.head.key))?;
@@ -610,7 +618,7 @@ impl Pool {
     }
 
     /// Lets the first session of this class try to open a connection.
-    fn use_place(&mut self, node: NodeId, class: Class, now: Instant) {
+    pub(super) fn use_place(&mut self, node: NodeId, class: Class, now: Instant) {
         if let Some(head) = self.wake_first(now, |head| (head.node, head.class) == (node, class)) {
             self.full_servers.remove_limit(node, &head.key);
         }
@@ -634,6 +642,7 @@ impl Pool {
     pub(super) fn tick_moves(&mut self, now: Instant) {
         self.moves.turn_micros(now);
         self.tick_own_connections(now);
+        self.tick_shares();
         self.date_distrust(now);
         // The time of a busy period must not delay the first sessions after it.
         if !std::mem::take(&mut self.moves.had_claims) {
@@ -689,8 +698,11 @@ impl Pool {
     /// Returns node and key of each closed idle connection, for which the caller opens a successor. Connections in
     /// use end at their release.
     pub fn end_lasting_relays(&mut self, wire: &mut dyn Transport, now: Instant) -> Vec<(NodeId, Rc<Key>)> {
-        let is_urgent =
-            |it: &ServerConn| !self.moves.patience().is_zero() || self.may_keep_connection(it.node, &it.key);
+        let is_urgent = |it: &ServerConn| {
+            !self.moves.patience().is_zero()
+                || self.has_share(it.node, &it.key)
+                || self.may_keep_connection(it.node, &it.key)
+        };
         let is_lasting = |connection: &ServerConn| {
             connection.arrival.as_ref().is_some_and(|arrival| {
                 let checkouts = connection.usage.checkout_count.saturating_sub(arrival.checkout_count);

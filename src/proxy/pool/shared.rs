@@ -460,8 +460,14 @@ impl Pool {
         let unix_now = self.unix_now;
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         if backend.attempt.is_retired || backend.attempt.is_outdated {
-            shared_pool.with_queue(backend.node, |queue| queue.remove_busy(slot));
-            return self.close_connection(wire, slot);
+            let node = backend.node;
+            shared_pool.with_queue(node, |queue| queue.remove_busy(slot));
+            self.close_connection(wire, slot);
+            // If another worker took the place, it would have to give a connection back, with a relay.
+            if self.has_share(node, shared_pool.key()) {
+                self.use_place(node, shared_pool.class, now);
+            }
+            return;
         }
         backend.set_shared_holder(None);
         backend.set_idle();

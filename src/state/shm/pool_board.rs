@@ -77,6 +77,8 @@ region! {
         extra_places: Table<Word> = [sizes.nodes],
         workers: Table<WorkerWants> = [sizes.workers],
         wants: Grid<Want> = [sizes.workers, MAX_WANTS],
+        /// A `share_tag` with a number of connections (`proxy/pool/worker_shares.rs`); 0 ends the list.
+        shares: Grid<Word> = [sizes.workers, MAX_WANTS],
         /// For each row of `connections`: the class of the connection while it is idle, otherwise 0.
         idle: Cube<AtomicU64> = [sizes.workers, sizes.nodes, sizes.pools_per_worker],
         /// For each row that is in use: the class of the connection if further sessions may get it, otherwise 0.
@@ -93,7 +95,28 @@ pub struct ForeignWant {
     index: usize,
 }
 
+/// Stands for a node and a class. The lowest 16 bits are free.
+fn share_tag(node: NodeId, class: u64) -> u64 {
+    (class ^ ((node as u64) << 8)) << u16::BITS
+}
+
 impl PoolBoard {
+    /// Replaces the shares of a worker: each has a node, a class and a number of connections.
+    pub fn set_shares(&self, worker: usize, mut shares: impl Iterator<Item = (NodeId, u64, u16)>) {
+        for word in self.shares.of(worker) {
+            word.set(
+                shares.next().map_or(0, |(node, class, count)| share_tag(node, class) | u64::from(count)),
+            );
+        }
+    }
+
+    /// Returns a share of a worker; 0 if it shows none.
+    pub fn share(&self, worker: usize, node: NodeId, class: u64) -> u16 {
+        let tag = share_tag(node, class);
+        let mut words = self.shares.of(worker).iter().map(Word::get).take_while(|word| *word != 0);
+        words.find_map(|word| u16::try_from(word ^ tag).ok()).unwrap_or(0)
+    }
+
     /// Returns the words in which a worker shows its idle connections to a node, by row.
     pub fn idle_words(&self, worker: usize, node: NodeId) -> &'static [AtomicU64] {
         self.idle.of(worker, node)
@@ -132,12 +155,12 @@ impl PoolBoard {
         fence(Ordering::SeqCst);
     }
 
-    /// Returns the oldest want of another worker than `own` that `is_met` accepts.
+    /// Returns the oldest want of another worker than `own` that `is_met` accepts, by its worker, start and row.
     pub fn oldest_want(
         &self,
         own: usize,
         now: u64,
-        is_met: impl Fn(u64, &WantRow) -> bool,
+        is_met: impl Fn(usize, u64, &WantRow) -> bool,
     ) -> Option<ForeignWant> {
         let mut oldest: Option<ForeignWant> = None;
         for (worker, wants) in self.workers.iter().enumerate() {
@@ -148,8 +171,9 @@ impl PoolBoard {
                 let since = want.since.get();
                 if since != 0 && oldest.as_ref().is_none_or(|oldest| since < oldest.since) {
                     let row = want.row.get();
-                    oldest =
-                        is_met(since, &row).then_some(ForeignWant { worker, since, row, index }).or(oldest);
+                    oldest = is_met(worker, since, &row)
+                        .then_some(ForeignWant { worker, since, row, index })
+                        .or(oldest);
                 }
             }
         }
@@ -224,6 +248,7 @@ impl PoolBoard {
     /// Clears the part of a dead worker. `rows`: the number of rows that it has used for a node.
     pub(super) fn clear(&self, worker: usize, nodes: usize, rows: impl Fn(NodeId) -> usize) {
         self.workers.with(worker, |own| own.count.set(0));
+        self.set_shares(worker, std::iter::empty());
         for node in 0..nodes {
             self.free_extra_place(node, worker);
             self.idle.of(worker, node).iter().take(rows(node)).for_each(|word| word.store(0, Relaxed));
