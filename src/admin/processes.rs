@@ -2,6 +2,7 @@
 
 use super::{AdminError, Context, time_text};
 use crate::base::report::report;
+use crate::base::sys::clock;
 use crate::base::sys::process::ProcessId;
 use crate::base::types::NodeId;
 use crate::state::config::{MASK, ProcessManagementMode};
@@ -225,6 +226,8 @@ report! {
         max_pool: i64,
         /// `sessions_per_child`.
         sessions_per_child: i64,
+        /// Workers that have used over 80 % of a processor for ten seconds in the last hour.
+        saturated_workers: u64,
     }
 }
 
@@ -236,6 +239,7 @@ pub fn pool_totals(context: &Context<'_>) -> PoolTotals {
     let counts: Vec<_> = backends.iter().map(|backend| connection_counts(context, backend.id)).collect();
     let open: u64 = counts.iter().map(|it| it.open).sum();
     let in_use = counts.iter().map(|it| it.in_use).sum();
+    let hour_ago = clock::unix_seconds().saturating_sub(3600);
     PoolTotals {
         total_capacity: places as u64,
         active_connections: in_use,
@@ -244,6 +248,7 @@ pub fn pool_totals(context: &Context<'_>) -> PoolTotals {
         num_init_children: context.config.num_init_children,
         max_pool: context.config.max_pool,
         sessions_per_child: context.config.sessions_per_child,
+        saturated_workers: context.segment.workers.saturated_after(hour_ago) as u64,
     }
 }
 

@@ -51,6 +51,7 @@ fn ask(settings: &Settings) -> Result<(Option<FilesInUse>, LiveReports), Failure
         result => result?,
     };
     let reports = json!({
+        "saturated_workers": api.get("/pools/stats")?.value.get("saturated_workers"),
         "nodes": nodes.value.get("nodes"),
         "statements": api.get("/statements")?.value.get("statements"),
         "refusal": api.get("/status")?.value.get("failover_refusal"),

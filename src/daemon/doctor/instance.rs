@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::Problem;
 use super::ties::LiveStatement;
 use crate::admin::NodeFault;
-use crate::base::sys::{clock, state_file};
+use crate::base::sys::{clock, host, state_file};
 use crate::base::types::NodeId;
 use crate::cluster::status_file::{self, SavedStatus};
 use crate::cluster::succession::Record;
@@ -20,6 +20,7 @@ use crate::state::config::{Config, WorkFile};
 pub(crate) struct LiveReports {
     pub(crate) nodes: Vec<LiveNode>,
     pub(crate) statements: Option<Vec<LiveStatement>>,
+    pub(crate) saturated_workers: Option<u64>,
     pub(crate) refusal: Option<LiveRefusal>,
     pub(crate) pending: Vec<LiveChange>,
     pub(crate) gain_warning: Option<String>,
@@ -60,6 +61,8 @@ pub(super) struct Instance {
     pub(super) record: Record,
     /// `work_dir`, if the instance is known to run.
     pub(super) running_in: Option<PathBuf>,
+    /// Note on workers that lack CPU time.
+    pub(super) saturation: Option<String>,
     pub(super) status: SavedStatus,
     /// Those with the most time come first.
     pub(super) statements: Vec<LiveStatement>,
@@ -104,6 +107,10 @@ impl Instance {
         let configured = backends.iter().map(|backend| (backend.id, &backend.hostname, backend.port));
         if uses_file || configured.eq(live.nodes.iter().map(|node| (node.id, &node.host, node.port))) {
             instance.statements = live.statements.unwrap_or_default();
+            if let Some(saturated @ 1..) = live.saturated_workers {
+                let workers = usize::try_from(config.num_init_children).unwrap_or(1);
+                instance.saturation = Some(saturation_note(saturated, workers, host::processors()));
+            }
             instance.refusal = live.refusal;
             instance.advice = live.gain_warning;
             problems.extend(live.nodes.iter().filter_map(|node| disk_problem(node, live.nodes.len() > 1)));
@@ -118,4 +125,22 @@ fn disk_problem(node: &LiveNode, has_others: bool) -> Option<Problem> {
     let alternative = if has_others { ", or stop the server, so that another one takes over" } else { "" };
     let fix = format!("repair the disk on {}{alternative}", node.host);
     Some(Problem::of_node(node.id, format!("the server {}", fault.describe()), fix))
+}
+
+fn saturation_note(saturated: u64, workers: usize, processors: usize) -> String {
+    let remedy = if workers < processors {
+        let more = (2 * workers).min(processors);
+        format!(
+            "Set num_init_children = {more} and run \"pgbalancer --upgrade\", which applies it without a stop"
+        )
+    } else {
+        "This host has no processor for a further worker: add processors, or a second instance".to_owned()
+    };
+    format!("saturated workers in the last hour: {saturated}, each with nearly a whole processor. {remedy}")
+}
+
+#[test]
+fn saturation_note_suggests_no_more_workers_than_processors() {
+    assert!(saturation_note(1, 2, 3).contains("num_init_children = 3 and run \"pgbalancer --upgrade\""));
+    assert!(saturation_note(2, 2, 2).contains("no processor for a further worker"));
 }

@@ -199,6 +199,7 @@ fn diagnose_loaded(
     notes.extend(instance.advice.clone());
     notes.extend(server::rights_note(config, &facts));
     notes.extend(ties::notes(&instance.statements));
+    notes.extend(instance.saturation.clone());
     notes.extend(replication::feedback_notes(config, &facts));
     if checks_hardening {
         notes.extend(files::short_lived_certificates(config));

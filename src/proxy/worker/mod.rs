@@ -18,6 +18,7 @@ mod lookup_thread;
 mod memcached;
 mod memory;
 mod resumption;
+mod saturation;
 mod setup;
 
 use std::cell::Cell;
@@ -106,6 +107,7 @@ struct Worker {
     accepting: Accepting,
     descriptors: descriptors::Descriptors,
     memory: memory::MemoryWatch,
+    cpu_sample: saturation::CpuSample,
     /// When the last client disconnected.
     last_disconnect: Instant,
     /// When the supervisor was last told that the roles of the nodes are in doubt.
@@ -355,6 +357,7 @@ impl Worker {
         self.net.tick(now);
         self.tick_commands(now);
         self.renew_certificates();
+        self.measure_saturation(now);
     }
 
     /// Calls `step` with a session.

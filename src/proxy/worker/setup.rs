@@ -102,6 +102,7 @@ impl Worker {
             accepting: Accepting::default(),
             descriptors: Default::default(),
             memory: super::memory::MemoryWatch::new(now),
+            cpu_sample: super::saturation::CpuSample::take(now),
             last_disconnect: now,
             role_check_requested_at: None,
             row,

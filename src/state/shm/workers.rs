@@ -22,6 +22,8 @@ region! {
     /// The worker processes. Each writes its own row.
     pub struct WorkerRegion(sizes, tables: WithFormer<WorkerTable>) {
         refusing: Table<Word<bool>> = [sizes.workers],
+        /// Unix time at which each worker was last saturated; 0: never.
+        saturated_at: Table<Word> = [sizes.workers],
     }
 }
 
@@ -45,6 +47,16 @@ impl WorkerRegion {
     /// Sets the result of `is_refusing`. Only for that worker.
     pub fn set_refusing(&self, worker: usize, is_refusing: bool) {
         self.refusing.with(worker, |it| it.set(is_refusing));
+    }
+
+    /// Records that a worker has used nearly a whole processor until this Unix time.
+    pub fn note_saturation(&self, worker: usize, now: u64) {
+        self.saturated_at.with(worker, |it| it.set(now));
+    }
+
+    /// Counts the workers of this program that were saturated after this Unix time.
+    pub fn saturated_after(&self, time: u64) -> usize {
+        self.saturated_at.iter().filter(|it| it.get() > time).count()
     }
 
     /// Number of workers, including those of former programs.

@@ -135,6 +135,8 @@ fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosi
         }),
         pending: pending.map(|it| LiveChange { name: it.name, needs_restart: it.needs_restart }).collect(),
         work_dir: Some(context.files.work_dir.clone()),
+        // The report on the pools has their number.
+        saturated_workers: None,
         is_unattended: true,
         is_service_running: true,
     };
