@@ -16,7 +16,7 @@ import subprocess
 import tempfile
 import time
 
-from accounts import members, processes
+from accounts import cpu, members, processes
 from servers import SECRET
 
 HERE = pathlib.Path(__file__).parent
@@ -38,6 +38,14 @@ CLIENTS = 64
 RUNTIME, PERIOD = 500, 10000
 # Seconds in which limited workers replace the connections that have moved at the start of the load.
 LIMITED_WARM_UP = 15
+
+# Loads on a pool of 40: the script, the arguments of pgbench, and the seconds of warm-up.
+STEADY_LOADS = {
+    "100 reads a second": ("late_read.sql", ["-D", "is_quiet=0", "-c", 32, "-R", 100], WARM_UP),
+    "100 writers": ("write_transaction.sql", ["-c", 100, "-j", 2], WARM_UP + 1),
+    "login storm": ("late_read.sql", ["-D", "is_quiet=0", "-C", "-c", 16, "-j", 16], 1),
+}
+STEADY_TARGETS = ["pgbouncer", "sample-file-2w-1n", "sample-file-8w-1n"]
 
 
 @dataclasses.dataclass
@@ -110,8 +118,8 @@ class Logins:
         self.path = servers.directory / "cluster" / "node0.log"
         self.start = self.path.stat().st_size
 
-    def count(self, name):
-        pattern = rf"connection authorized: user=bencher database={database_of(name)} (?!application_name=pgbalancer catalog)"
+    def count(self, database):
+        pattern = rf"connection authorized: user=bencher database={database} (?!application_name=pgbalancer catalog)"
         return len(re.findall(pattern, self.path.read_bytes()[self.start:].decode()))
 
 
@@ -149,7 +157,7 @@ def at_limit(servers, targets, group, limit, seconds):
         for name, bench in benches.items():
             waits = [latency - limit.milliseconds for ended, latency in bench.transactions() if ended - latency / 1000 >= begin]
             most = max(sample.get(database_of(name), 0) for sample in samples)
-            rows[name] = len(waits) > 1 and (statistics.quantiles(waits, n=100, method="inclusive")[98], logins.count(name), most)
+            rows[name] = len(waits) > 1 and (statistics.quantiles(waits, n=100, method="inclusive")[98], logins.count(database_of(name)), most)
         return rows
 
 
@@ -160,7 +168,7 @@ def visitor(servers, targets):
         servers.sql(servers.ports[0], f"ALTER DATABASE {database_of(name)} CONNECTION LIMIT -1")
         with running(targets, name, count, Limit(40)) as (port, _):
             done = Bench(servers, port, database_of(name), "visitor.sql", ["-C", "-t", VISITS]).transactions()
-            rows[name] = logins.count(name) if done else None
+            rows[name] = logins.count(database_of(name)) if done else None
     return rows
 
 
@@ -183,6 +191,25 @@ def limited(servers, targets, name, count, seconds):
         for pid in its:
             subprocess.run(["chrt", "--deadline", "--reset-on-fork", *times, "--pid", "0", str(pid)], check=True)
         return sum(begin <= ended < begin + seconds for ended, _ in bench.transactions()) / seconds
+
+
+def wake_ups(pids):
+    texts = (pathlib.Path(f"/proc/{pid}/status").read_text() for pid in pids)
+    return sum(int(re.search(r"^voluntary_ctxt_switches:\s*(\d+)", text, re.M)[1]) for text in texts)
+
+
+def steady(servers, targets, name, load, seconds):
+    """Returns the transactions a second, the wake-ups and the CPU ms for each, and the server logins after the warm-up."""
+    script, arguments, warm_up = load
+    with running(targets, name, TARGETS[name], Limit(40)) as (port, root):
+        its = workers(root)
+        bench = Bench(servers, port, "bench", script, [*arguments, "-T", warm_up + seconds])
+        time.sleep(warm_up)
+        used, woken, logins, begin = cpu([root]), wake_ups(its), Logins(servers), time.time()
+        time.sleep(seconds)
+        end, woken, used, opened = time.time(), wake_ups(its) - woken, cpu([root]) - used, logins.count("bench")
+        count = sum(begin <= ended < end for ended, _ in bench.transactions())
+        return count and (count / (end - begin), woken / count, 1000 * used / count, opened)
 
 
 def measure(options, servers, targets):
@@ -213,6 +240,15 @@ def measure(options, servers, targets):
         results["limited"] = {name: round(limited(servers, targets, name, count, options.seconds))
                               for name, count in LIMITED_TARGETS.items()}
         print(column(f"workers limited to {RUNTIME / PERIOD:.0%} of a core", "reads a second", results["limited"]), flush=True)
+    for title, load in STEADY_LOADS.items():
+        if re.search(options.loads, title):
+            print(f"\n### {title}\n\n| target | transactions a second | wake-ups for each | CPU ms for each | server logins |\n"
+                  "|---|---|---|---|---|")
+            rows = results[title] = {}
+            for name in STEADY_TARGETS:
+                if not options.only or name in options.only.split(","):
+                    row = rows[name] = steady(servers, targets, name, load, options.seconds)
+                    print(f"| {name} |", "{:.0f} | {:.1f} | {:.2f} | {} |".format(*row) if row else "failed | | | |", flush=True)
     targets.tls, targets.server_sslmode = False, "disable"
     run("ALTER SYSTEM RESET log_connections")
     run("SELECT pg_reload_conf()")
