@@ -213,8 +213,90 @@ fn results_that_depend_on_more_than_tables_are_not_cached() {
     for (text, kept) in cases {
         assert_eq!(is_cached(&mut client, text), kept, "{text}");
     }
-    client.query("BEGIN").succeeded();
-    assert!(!is_cached(&mut client, "SELECT n FROM t"), "in a transaction");
+}
+
+fn check_reading_transactions(store: &str, cached: &dyn Fn(Conf) -> Conf) {
+    let fixture = Fixture::new(&format!("cache_begin_{store}"), cached);
+    let mut client = reader(&fixture);
+    let read = "SELECT n FROM t";
+    for (start, uses_cache) in [
+        (&["BEGIN"][..], true),
+        (&["BEGIN READ ONLY"], true),
+        (&["BEGIN ISOLATION LEVEL REPEATABLE READ"], false),
+        (&["BEGIN", "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"], false),
+        (&["SET default_transaction_isolation = 'repeatable read'", "BEGIN"], false),
+        (&["SET idle_in_transaction_session_timeout = '10min'", "BEGIN"], false),
+        (&["BEGIN", "SET LOCAL work_mem = 777"], false),
+        (&["BEGIN", "SELECT n FROM t FOR SHARE"], false),
+        (&["BEGIN", "SELECT pg_advisory_xact_lock(1)"], false),
+        (&["BEGIN; LOCK t"], false),
+        (&["BEGIN", "UPDATE t SET n = 1"], false),
+        (&["BEGIN", "SELECT now()"], true),
+    ] {
+        client.run(start);
+        assert_eq!(is_cached(&mut client, read), uses_cache, "{start:?}");
+        let before = cache_hits(&mut client);
+        for _ in 0..2 {
+            assert_eq!(client.extended(read, &[]).succeeded().status(), 'T', "{start:?}");
+        }
+        assert_eq!(cache_hits(&mut client) > before, uses_cache, "{start:?}");
+        client.run(&["COMMIT", "RESET ALL"]);
+    }
+}
+
+#[test]
+fn transaction_uses_the_cache_while_it_only_reads() {
+    check_reading_transactions("shmem", &cached);
+}
+
+#[test]
+fn cached_read_counts_as_a_query_of_its_transaction() {
+    let fixture = Fixture::new("cache_first_query", cached);
+    let mut client = reader(&fixture);
+    let mut other = fixture.client();
+    let read = "SELECT n FROM t";
+    assert!(is_cached(&mut client, read));
+    let before = cache_hits(&mut other);
+    for begin in ["BEGIN", "BEGIN READ ONLY"] {
+        client.run(&[begin, read]);
+        let later = fixture.cluster.on_primary(&fixture.database, "SELECT now()");
+        assert_eq!(client.query_value(&format!("SELECT now() < '{later}'")), "t", "{begin}");
+        client.run(&["COMMIT"]);
+    }
+    client.run(&["BEGIN", read]);
+    assert_eq!(client.query("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ").error_code(), "25001");
+    client.run(&["ROLLBACK", "BEGIN"]);
+    assert_eq!(client.query("SELECT n / 0 FROM t").error_code(), "22012");
+    assert_eq!(client.query(read).error_code(), "25P02");
+    client.run(&["ROLLBACK", "BEGIN", read]);
+    for _ in 0..2 {
+        client
+            .parse("", read)
+            .bind("p", "", &[])
+            .execute("p", 0)
+            .sync()
+            .send()
+            .read_until_ready()
+            .succeeded();
+        client.describe('P', "p").close('P', "p").sync().send().read_until_ready().succeeded();
+    }
+    assert_eq!(cache_hits(&mut other), before + 4);
+    other.run(&["UPDATE t SET n = 2"]);
+    assert_eq!(client.query_value(read), "2");
+}
+
+#[test]
+fn older_transaction_does_not_pass_on_a_replaced_definition() {
+    let fixture = Fixture::new("cache_old_function", cached);
+    let define =
+        |n: u32| format!("CREATE OR REPLACE FUNCTION f() RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT {n}'");
+    fixture.cluster.prepare(&fixture.database, &define(1));
+    let [mut older, mut newer] = [(); 2].map(|()| fixture.client());
+    older.run(&["BEGIN", "SELECT f()"]);
+    newer.query(&define(2)).succeeded();
+    // The server process takes no new lock, so it usually does not notice the change.
+    older.run(&["SELECT f()"]);
+    assert_eq!(newer.query_value("SELECT f()"), "2");
 }
 
 fn check_roles_are_separate(store: &str, cached: &dyn Fn(Conf) -> Conf) {
@@ -505,6 +587,12 @@ mod interop {
     #[test]
     fn cached_results_are_separate_for_each_role_and_setting() {
         with_each_cache(check_roles_are_separate);
+    }
+
+    #[test]
+    fn transaction_uses_memcached_while_it_only_reads() {
+        let memcached = Memcached::start();
+        check_reading_transactions("memcached", &|conf| memcached.enable_cache(cached(conf)));
     }
 
     #[test]

@@ -68,6 +68,11 @@ fn same_results_are_cached_except_listed_ones() {
         balancer.wait_roles();
         let mut client = Client::connect(&balancer.target(&database));
         let hits = |client: &mut Client| client.query("SHOW POOL_CACHE").column("num_cache_hits");
+        let before = hits(&mut client);
+        for _ in 0..3 {
+            client.run(&["BEGIN", "SELECT note FROM t", "COMMIT"]);
+        }
+        assert_ne!(hits(&mut client), before, "transactions store and use results");
         CACHEABLE.map(|(text, _)| {
             let before = hits(&mut client);
             assert!((0..2).all(|_| client.query(text).error().is_none()), "{text}");

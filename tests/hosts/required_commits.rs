@@ -1,5 +1,6 @@
 //! The commits that a read needs: those of its database, of its snapshot, and of its notifications.
 
+use crate::cases::query_cache::is_cached;
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, Cluster, wait};
 
@@ -70,6 +71,20 @@ fn dml_adaptive_global_keeps_databases_apart() {
     pause_current_standby(&cluster, &mut reader);
     writer.query(UNKNOWN_WRITE).succeeded();
     assert_eq!(read_node(&cluster, &mut reader), 1);
+}
+
+#[test]
+fn transaction_reads_nothing_older_than_its_cached_results() {
+    let cluster = start_cluster();
+    let balancer = start(Conf::of(&cluster).set("memory_cache_enabled", "on").set("read_after_write", "off"));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    let from_primary = format!("/*NO LOAD BALANCE*/ {READ}");
+    pause_current_standby(&cluster, &mut client);
+    client.run(&[WRITE]);
+    wait::until_true("a cached result", || is_cached(&mut client, &from_primary));
+    client.run(&["BEGIN READ ONLY"]);
+    assert_eq!(client.query_value(&from_primary), "1");
+    assert_eq!(client.query_value(READ), "1");
 }
 
 #[test]

@@ -41,7 +41,7 @@ impl Recording {
         while let Ok(Some(header)) = frame::header(self.bytes.get(self.next..).unwrap_or_default()) {
             match header.kind {
                 b'1' | b'2' | b'T' | b'n' | b'D' | b'C' => self.next += header.length,
-                b'Z' if self.is_idle() => {
+                b'Z' if self.has_succeeded() => {
                     self.bytes.truncate(self.next);
                     return RecordingState::Complete(std::mem::take(&mut self.bytes));
                 }
@@ -52,9 +52,9 @@ impl Recording {
         if is_too_large { RecordingState::NotCacheable } else { RecordingState::Incomplete }
     }
 
-    /// True if the next message is a ReadyForQuery outside a transaction.
-    fn is_idle(&self) -> bool {
-        self.bytes.get(self.next + frame::HEADER_LENGTH) == Some(&b'I')
+    /// True if the next message is a ReadyForQuery outside a failed transaction.
+    fn has_succeeded(&self) -> bool {
+        matches!(self.bytes.get(self.next + frame::HEADER_LENGTH), Some(b'I' | b'T'))
     }
 }
 
@@ -105,9 +105,9 @@ mod tests {
             "a notice"
         );
         assert_eq!(
-            add(100, 3, &[ANSWER, b"Z\0\0\0\x05T"].concat()),
+            add(100, 3, &[ANSWER, b"Z\0\0\0\x05E"].concat()),
             RecordingState::NotCacheable,
-            "in a transaction"
+            "in a failed transaction"
         );
     }
 }

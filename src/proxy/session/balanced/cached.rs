@@ -2,15 +2,15 @@
 
 use super::Balanced;
 use super::decode::{Decoded, Protocol};
-use crate::base::wire::backend::{TxStatus, response_rows};
+use crate::base::wire::backend::response_rows;
 use crate::base::wire::frontend;
 use crate::proxy::pool::OutstandingRequest;
-use crate::proxy::session::cache::Lookup;
+use crate::proxy::session::cache::{Lookup, report_hit};
 use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
 use crate::proxy::session::halt::Halt;
-use crate::proxy::session::statements::define_statement;
+use crate::proxy::session::statements::{Imitation, define_statement};
 use crate::routing::route::Question;
-use crate::sql::has_time_keyword;
+use crate::sql::{Kind, has_time_keyword};
 use crate::state::shm::StatementCount;
 
 impl Balanced {
@@ -28,6 +28,12 @@ impl Balanced {
         self.cache.stop_recording();
         let query = &request.query;
         let text = request.text();
+        if query.single().is_some_and(|it| matches!(it.kind, Kind::Begin(_)))
+            && self.core.state.transaction().is_none()
+            && self.core.requests.is_all_answered()
+        {
+            self.cache.expect_transaction(ctx);
+        }
         // A hit must not bypass a pause or a blocking rule.
         if self.core.must_wait_to_begin(ctx) || self.core.state.rules(ctx, query, text).is_blocked() {
             return Ok(None);
@@ -38,7 +44,10 @@ impl Balanced {
             return Ok(None);
         }
         match self.cache.look_up(ctx, &mut self.core, query, text, execution)? {
-            Lookup::Hit(response) => return Ok(Some(response)),
+            Lookup::Hit(response) => {
+                let may_serve = self.begin_before_cached_read(ctx)?;
+                return Ok(may_serve.then_some(response));
+            }
             // A standby's result is reusable only if the standby has the last writes to its tables, so find that out first.
             Lookup::Miss(key, table_slots) => {
                 let class = ctx.shared.class(query, text);
@@ -49,7 +58,7 @@ impl Balanced {
                     Some(question) => return Err(question.into()),
                     None => {}
                 }
-                self.cache.begin_recording(ctx, key, table_slots);
+                self.cache.begin_recording(ctx, &self.core.state, key, table_slots);
             }
             Lookup::NotCacheable => {}
         }
@@ -66,6 +75,10 @@ impl Balanced {
             || frontend::bind(execution.bind).is_err()
             || has_time_keyword(execution.bind_parameters())
         {
+            return None;
+        }
+        // In a transaction, a named portal outlives the Sync, and SQL can use it as a cursor.
+        if !execution.portal.is_empty() && self.core.state.transaction().is_some() {
             return None;
         }
         match &request.protocol {
@@ -89,10 +102,23 @@ impl Balanced {
 
     /// Counts a request that the cache answers, and sends the response.
     pub(super) fn send_cached_response(&mut self, ctx: &mut Ctx<'_>, request: &Decoded<'_>, response: &[u8]) {
+        report_hit(ctx, request.text());
+        if self.core.state.transaction().is_some() {
+            let plan = self.core.state.plan(ctx, &request.query);
+            let commit = plan.required_commit(&ctx.shared.segment, || ctx.client.key().dbname());
+            self.core.state.note_cached_read(commit);
+            self.core.state.drop_unnamed_portal();
+            self.core.requests.count_idle_in_transaction(ctx);
+            self.core.requests.note_local_answer(ctx.shared.now);
+        }
+        if request.is_simple() && self.core.state.prepared().statements().get(b"").is_some() {
+            Imitation::new(ctx, &mut self.core).drop_statement(b"");
+        }
         self.begin_request(ctx, None);
         self.chooser.begin_read(ctx, &self.core.servers, None, &request.query, request.text());
         self.close_request(&OutstandingRequest::Query);
-        self.finish_request(ctx, None, TxStatus::Idle);
+        let status = self.core.state.status();
+        self.finish_request(ctx, None, status);
         if let Some(mut call) = ctx.begin_call(&request.query, request.text(), None) {
             call.add(StatementCount::CacheHits, 1);
             call.add_rows(response_rows(response));

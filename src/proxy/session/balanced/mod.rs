@@ -278,6 +278,7 @@ impl Balanced {
             }
             error => error,
         };
+        self.cache.stop_recording();
         reject_message(ctx, &mut self.core, kind, error);
         self.chooser.forget_placement();
         ctx.shared.rules.release(ctx.client.slot());

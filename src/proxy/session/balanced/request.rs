@@ -136,6 +136,7 @@ impl Balanced {
             );
         }
         if ctx.query_cache().is_some() {
+            self.cache.review_transaction(&self.core.state, query, &known);
             self.cache.note_cached_statement(ctx, &mut self.core.state, node, executed_query);
         }
         self.core.state.note_changed_settings(executed_query, &known.effects);

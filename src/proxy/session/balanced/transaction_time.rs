@@ -7,7 +7,8 @@
 //! BEGIN; SELECT … WHERE at >= (SELECT at FROM mark); UPDATE mark SET at = now(); COMMIT
 //! ```
 //!
-//! So the primary begins the transaction before a standby gets a read, and it runs all statements that may use the time.
+//! So the primary begins the transaction before a standby or the query cache gets a read, and it runs all statements that
+//! may use the time.
 //! While the primary is unavailable, reads continue without it. Such a transaction gets 40001 if it then uses its time.
 
 use super::Balanced;
@@ -22,7 +23,7 @@ use crate::proxy::session::core::servers::Attach;
 use crate::proxy::session::core::state::starts_with_transaction_end;
 use crate::proxy::session::halt::{Halt, WaitFor};
 use crate::proxy::session::prepared::Prepared;
-use crate::routing::route::WriteKind;
+use crate::routing::route::{self, WriteKind};
 use crate::sql::{Kind, ParsedQuery, has_time_keyword};
 
 impl Balanced {
@@ -62,6 +63,23 @@ impl Balanced {
             tx.note_missed_begin();
         }
         Ok(())
+    }
+
+    /// Begins the transaction on the write node before the query cache answers a read, if its time comes from that node.
+    /// Returns false if the node accepts no connection. Safe to repeat.
+    pub(super) fn begin_before_cached_read(&mut self, ctx: &mut Ctx<'_>) -> Result<bool, Halt> {
+        if self.core.state.transaction().is_none() || self.has_begun_on_write_node(ctx) {
+            return Ok(true);
+        }
+        let has_standby = ctx.config.load_balance_mode
+            && route::candidates(&ctx.view, &ctx.routes, &|node| !node.is_primary).next().is_some();
+        if has_standby && !self.needs_time_of_primary(ctx) {
+            return Ok(true);
+        }
+        match self.core.state.write_node(ctx) {
+            Some(node) => self.begin_on_write_node(ctx, node),
+            None => Ok(false),
+        }
     }
 
     /// Rejects a statement that would get a later time than the reads of its transaction.

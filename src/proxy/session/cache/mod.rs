@@ -1,7 +1,8 @@
 //! The query cache in a session: serves cached results, records new ones, and invalidates those that its
 //! writes affect.
 //!
-//! It is not used within a transaction or a started sync group, nor while requests are outstanding. The settings
+//! It is not used within a started sync group, nor while requests are outstanding. A transaction uses it only at
+//! READ COMMITTED, and until its first statement that may do more than read. The settings
 //! that results depend on besides the statement (role, search_path, DateStyle …) are queried from the server
 //! once, and again after a statement that may have changed them.
 
@@ -28,7 +29,8 @@ use crate::routing::cache::{
     check_cacheable, find_invalidated,
 };
 use crate::routing::route::Question;
-use crate::sql::ParsedQuery;
+use crate::routing::statement::plans::CachedPlan;
+use crate::sql::{Kind, ParsedQuery};
 use crate::state::shm::PinCause;
 
 pub(super) use memcached_fetch::on_fetched;
@@ -38,6 +40,8 @@ pub(super) use memcached_fetch::on_fetched;
 pub(crate) struct ResultCacheState {
     /// Result that is being recorded.
     pending_entry: Option<Box<PendingEntry>>,
+    /// What the nodes had before the last BEGIN. `None` after any statement that may do more than read.
+    at_begin: Option<NodeCommits>,
     /// Tables written by the session, if their cached results are not invalidated yet.
     tables_to_invalidate: UnannouncedWrites,
     /// Settings that results depend on, and the number of the newest SET when they were queried.
@@ -56,14 +60,51 @@ impl ResultCacheState {
     }
 }
 
+/// The newest commit that each node is known to have at some time.
+struct NodeCommits {
+    commits: Vec<(NodeId, u64)>,
+    /// In microseconds of the monotonic clock.
+    time: u64,
+}
+
+impl NodeCommits {
+    fn current(ctx: &Ctx<'_>) -> NodeCommits {
+        let commit_log = &ctx.shared.segment.commit_log;
+        let writer = ctx.view.default_node();
+        let commit = |node: NodeId| {
+            // Replicated nodes have all commits before their clients learn of them.
+            if Some(node) == writer || ctx.routes.mode.replicates() {
+                commit_log.commits()
+            } else {
+                ctx.pool.replayed(commit_log, node).1
+            }
+        };
+        let commits = ctx.view.nodes.iter().map(|node| (node.id, commit(node.id))).collect();
+        NodeCommits { commits, time: ctx.shared.micros() }
+    }
+
+    fn version_on(&self, node: NodeId) -> Option<DataVersion> {
+        let (_, commit) = self.commits.iter().find(|(id, _)| *id == node)?;
+        Some(DataVersion { commit: *commit, queried_at: self.time })
+    }
+
+    /// Keeps only what the nodes also had at an earlier time.
+    fn limit_to(&mut self, earlier: &NodeCommits) {
+        self.time = earlier.time;
+        for (node, commit) in &mut self.commits {
+            *commit = earlier.version_on(*node).map_or(0, |version| version.commit).min(*commit);
+        }
+    }
+}
+
 /// A result that is being recorded for the cache.
 struct PendingEntry {
     key: Key,
     table_slots: Vec<u64>,
-    /// Newest commit on each node when the statement arrived, and the primary at that time.
-    commits: Vec<(NodeId, u64)>,
+    /// What the result includes at least, depending on its node.
+    commits: NodeCommits,
+    /// The primary when the statement arrived.
     primary: Option<NodeId>,
-    began: u64,
     /// Node that runs the statement.
     node: Option<NodeId>,
     recording: Recording,
@@ -74,7 +115,7 @@ pub(crate) type ResultCache = OnDemand<ResultCacheState>;
 
 /// Result of a search in the cache.
 pub(crate) enum Lookup {
-    /// The whole response.
+    /// The whole response. A caller that sends it must call `report_hit`.
     Hit(Vec<u8>),
     /// The result may be stored under this key. It depends on the tables with these slots.
     Miss(Key, Vec<u64>),
@@ -123,7 +164,7 @@ impl ResultCache {
         let Some(cache) = &ctx.query_cache().cloned() else { return Ok(Lookup::NotCacheable) };
         self.pending_entry = None;
         let plan = core.state.await_plan(ctx, query)?;
-        if ctx.routes.read_after_write.sees_other_instances() || !self.can_use_cache(core, cache) {
+        if ctx.routes.read_after_write.sees_other_instances() || !self.can_use_cache(ctx, core, cache) {
             return Ok(Lookup::NotCacheable);
         }
         if let Cacheability::NotCacheable(why) = check_cacheable(query, text, &cache.lists, &plan.effects) {
@@ -164,27 +205,23 @@ impl ResultCache {
             }
             None => Key::of_query(user, database, &settings, text),
         };
-        let answer = memcached_fetch::find_result(ctx, cache, &key)?;
-        cache.count_lookup(answer.is_some());
-        let Some(mut answer) = answer else {
+        let Some(mut answer) = memcached_fetch::find_result(ctx, cache, &key)? else {
+            cache.count_lookup(false);
             let table_slots = plan.effects.commit_places(&ctx.shared.segment, ctx.client.key().dbname());
             return Ok(Lookup::Miss(key, table_slots));
         };
-
-        ctx.log_statement(text);
-        if ctx.config.log_per_node_statement {
-            let statement = String::from_utf8_lossy(text);
-            let line = log::Line::new(log::Level::Log, "fetch from memory cache");
-            line.detail(format!("query result fetched from cache. statement: {statement}")).emit();
-        }
-        backend::put_ready(&mut answer, TxStatus::Idle);
-
+        backend::put_ready(&mut answer, core.state.status());
         Ok(Lookup::Hit(answer))
     }
 
-    fn can_use_cache(&self, core: &Core, cache: &QueryCache) -> bool {
-        let is_quiet = core.state.status() == TxStatus::Idle && core.requests.is_all_answered();
-        is_quiet
+    fn can_use_cache(&self, ctx: &Ctx<'_>, core: &Core, cache: &QueryCache) -> bool {
+        let is_allowed = match core.state.status() {
+            TxStatus::Idle => true,
+            TxStatus::InTransaction => self.at_begin.is_some() && suits_transaction(ctx, core),
+            TxStatus::Failed => false,
+        };
+        is_allowed
+            && core.requests.is_all_answered()
             && !core.requests.query_failed()
             && self.custom_settings.is_complete()
             && !core.state.pinned().has(PinCause::UnknownState)
@@ -192,22 +229,44 @@ impl ResultCache {
             && cache.is_available()
     }
 
+    /// Lets the transaction that is about to begin use the cache. No earlier request may be outstanding.
+    pub(crate) fn expect_transaction(&mut self, ctx: &Ctx<'_>) {
+        self.at_begin = Some(NodeCommits::current(ctx));
+    }
+
+    /// Excludes the transaction from the cache, unless the statement that is being sent is its BEGIN or a proven read.
+    pub(crate) fn review_transaction(&mut self, state: &ServerState, query: &ParsedQuery, plan: &CachedPlan) {
+        let is_harmless = match query.single().map(|statement| &statement.kind) {
+            Some(Kind::Begin(_)) => state.transaction().is_none(),
+            // Even a stable function may take a lock.
+            Some(Kind::Select) => {
+                plan.is_repeatable && plan.is_proven_read && plan.effects.user_function().is_none()
+            }
+            _ => false,
+        };
+        if !is_harmless {
+            self.at_begin = None;
+        }
+    }
+
     /// Records the next response, to store it after a miss.
-    pub(crate) fn begin_recording(&mut self, ctx: &Ctx<'_>, key: Key, table_slots: Vec<u64>) {
+    pub(crate) fn begin_recording(
+        &mut self,
+        ctx: &Ctx<'_>,
+        state: &ServerState,
+        key: Key,
+        table_slots: Vec<u64>,
+    ) {
         let Some(cache) = ctx.query_cache() else { return };
         let view = &ctx.view;
         let segment = &ctx.shared.segment;
-        let writer = view.default_node();
-        // Replicated nodes have all commits before their clients learn of them.
-        let has_all = |node| Some(node) == writer || ctx.routes.mode.replicates();
-        let commit = |node| {
-            if has_all(node) {
-                segment.commit_log.commits()
-            } else {
-                ctx.pool.replayed(&segment.commit_log, node).1
-            }
-        };
-        let commits = view.nodes.iter().map(|node| (node.id, commit(node.id))).collect();
+        let mut commits = NodeCommits::current(ctx);
+        if state.transaction().is_some()
+            && let Some(at_begin) = &self.at_begin
+        {
+            // A server process may not notice a REVOKE or a replaced function before its next transaction.
+            commits.limit_to(at_begin);
+        }
         // Read after the commits: if these include the invalidation by a new primary, it is visible here.
         self.pending_entry = (segment.nodes.primary() == view.primary).then(|| {
             Box::new(PendingEntry {
@@ -215,7 +274,6 @@ impl ResultCache {
                 table_slots,
                 commits,
                 primary: view.primary,
-                began: ctx.shared.micros(),
                 node: None,
                 recording: Recording::new(cache.max_result_size()),
             })
@@ -359,14 +417,13 @@ impl ResultCacheState {
             RecordingState::NotCacheable => None,
         };
         let Some(entry) = self.pending_entry.take() else { return };
-        let commit = entry.commits.iter().find(|(node, _)| Some(*node) == entry.node);
+        let moment = entry.node.and_then(|node| entry.commits.version_on(node));
         let same_primary = entry.primary == ctx.shared.segment.nodes.primary();
-        if let (Some(answer), Some((_, commit)), Some(cache)) = (answer, commit, ctx.query_cache())
+        if let (Some(answer), Some(moment), Some(cache)) = (answer, moment, ctx.query_cache())
             && same_primary
             && cache.is_available()
         {
             crate::log!(Debug1, "committing SELECT results to cache storage");
-            let moment = DataVersion { commit: *commit, queried_at: entry.began };
             let Some(name) = cache.name(&entry.key) else {
                 cache.store(&entry.key, moment, &entry.table_slots, &answer);
                 return;
@@ -374,6 +431,33 @@ impl ResultCacheState {
             let value = cache.sign_entry(&entry.key, moment, &entry.table_slots, &answer);
             ctx.shared.tasks.extend(value.map(|value| WorkerTask::StoreCachedResult { name, value }));
         }
+    }
+}
+
+/// True if the modes and the node of the open transaction allow cached results.
+fn suits_transaction(ctx: &Ctx<'_>, core: &Core) -> bool {
+    let state = &core.state;
+    // The cache may need the write node for its questions. Without the cache, a standby can still serve the read.
+    let has_write_node = state.write_node(ctx).is_some_and(|node| {
+        Some(node) == ctx.view.default_node() && core.servers.is_node_responsive(ctx, node)
+    });
+    has_write_node
+        && !state.keeps_snapshot()
+        && !state.history(&ctx.routes).unknown_setting
+        // Only a statement restarts the server's timer.
+        && !state.has_short_idle_limit()
+}
+
+/// Counts and logs a statement that the cache answers.
+pub(crate) fn report_hit(ctx: &mut Ctx<'_>, text: &[u8]) {
+    if let Some(cache) = ctx.query_cache() {
+        cache.count_lookup(true);
+    }
+    ctx.log_statement(text);
+    if ctx.config.log_per_node_statement {
+        let statement = String::from_utf8_lossy(text);
+        let line = log::Line::new(log::Level::Log, "fetch from memory cache");
+        line.detail(format!("query result fetched from cache. statement: {statement}")).emit();
     }
 }
 

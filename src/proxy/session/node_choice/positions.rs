@@ -140,9 +140,10 @@ impl NodeChooser {
         let demanded = if self.demanded_route.is_some() { self.demanded_node(ctx, core, node) } else { None };
         node = demanded.or(node);
         let is_monotonic = ctx.routes.monotonic_reads;
+        let cached = core.state.cached_commit();
+        let may_lag = ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic && cached == 0;
         // A transaction that has a snapshot on the node must stay there, and would not see newer commits anyway.
-        if (ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic) || core.has_snapshot_on(node)
-        {
+        if may_lag || core.has_snapshot_on(node) {
             return Ok(node.map(|node| self.avoid_blocked_replay(ctx, core, node)));
         }
         self.end_reads(ctx, &core.requests);
@@ -165,6 +166,7 @@ impl NodeChooser {
         }
         // The standby needs both the data that the session has read before (`seen`) and the writes that the mode demands.
         let seen = if is_monotonic { self.reads.required_commit(ctx, &core.servers, standby) } else { 0 };
+        let seen = seen.max(cached);
         let is_current = (seen == 0 || self.has_commit(ctx, core, standby, seen, Some(Move::Return))?)
             && match ctx.routes.read_after_write {
                 ReadAfterWrite::Off => true,
@@ -218,7 +220,7 @@ impl NodeChooser {
             } else {
                 0
             };
-            written.max(seen) <= core.servers.replayed(ctx, *node).1
+            written.max(seen).max(core.state.cached_commit()) <= core.servers.replayed(ctx, *node).1
                 && core.servers.is_node_responsive(ctx, *node)
         })
     }
@@ -317,7 +319,7 @@ impl NodeChooser {
         }
         // The query runs before the client's transaction begins there, so that its snapshot is not too old.
         let may_ask = !self.positions.is_done
-            && !core.servers.links().iter().any(|link| link.node() == standby && link.in_transaction())
+            && !has_joined(core, standby)
             && !shared.observed.lagging_standbys().has(standby, shared.now);
         if may_ask { Err(Question::ReplayLsn(standby, needed)) } else { Ok(false) }
     }
@@ -356,6 +358,11 @@ impl NodeChooser {
             segment.commit_log.update_commits(standby);
             return None;
         }
-        Some(Question::ReplayLsn(standby, lsn))
+        if has_joined(core, standby) { None } else { Some(Question::ReplayLsn(standby, lsn)) }
     }
+}
+
+/// True if the client's transaction is open on the standby.
+fn has_joined(core: &Core, standby: NodeId) -> bool {
+    core.servers.links().iter().any(|link| link.node() == standby && link.in_transaction())
 }

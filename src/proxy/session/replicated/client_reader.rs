@@ -12,7 +12,7 @@ use crate::base::wire::backend::TxStatus;
 use crate::base::wire::frame::{self, Header};
 use crate::base::wire::frontend::{self, Parse};
 use crate::base::wire::sqlstate;
-use crate::proxy::session::cache::Lookup;
+use crate::proxy::session::cache::{Lookup, report_hit};
 use crate::proxy::session::client::{Ctx, Ending};
 use crate::proxy::session::commands::send_console_result;
 use crate::proxy::session::halt::{ErrorReply, Halt, Step, WaitFor};
@@ -141,10 +141,13 @@ impl Replicated {
         let query = self.parse_text(ctx, text)?;
         match self.cache.look_up(ctx, &mut self.core, &query, text, None)? {
             Lookup::Hit(answer) => {
+                report_hit(ctx, text);
                 ctx.send(&answer);
                 return Ok(true);
             }
-            Lookup::Miss(key, table_slots) => self.cache.begin_recording(ctx, key, table_slots),
+            Lookup::Miss(key, table_slots) => {
+                self.cache.begin_recording(ctx, &self.core.state, key, table_slots)
+            }
             Lookup::NotCacheable => {}
         }
         Ok(false)

@@ -38,12 +38,14 @@ pub(crate) struct Transaction {
     pub(super) has_movable_reads: bool,
     /// The transaction has read on a standby while the write node was unavailable for its BEGIN.
     has_missed_begin: bool,
-    /// A simple query that no server has received has dropped the unnamed portal.
+    /// A statement that no server has received has dropped the unnamed portal.
     has_dropped_portal: bool,
     /// Node on which a statement failed; it gets all statements until ROLLBACK.
     pub(super) failed_on: Option<NodeId>,
     /// Node that serves the next read, unless only the primary can; see `transaction_reads`.
     pub(super) last_read_node: Option<NodeId>,
+    /// Newest commit that results of the query cache have shown to it. `None`: it has received no such result.
+    pub(super) cached_commit: Option<u64>,
     /// Commit that its snapshot must have; 0 until its first read is routed.
     snapshot_commit: Cell<u64>,
     /// Fingerprint of the load-balanced read that has chosen the node of its snapshot.
@@ -124,6 +126,7 @@ impl Transaction {
             has_dropped_portal: false,
             failed_on: None,
             last_read_node: None,
+            cached_commit: None,
             snapshot_commit: Cell::new(0),
             first_read: Cell::new(None),
             started,
@@ -147,7 +150,7 @@ impl Transaction {
 
     /// True if it has read, and this node may not know that.
     pub(crate) fn has_read_elsewhere(&self, node: NodeId) -> bool {
-        self.last_read_node.is_some_and(|read| read != node)
+        self.cached_commit.is_some() || self.last_read_node.is_some_and(|read| read != node)
     }
 
     /// Returns the commit that its snapshot must have: the `newest` one at the arrival of its first read. `is_retry`: the read

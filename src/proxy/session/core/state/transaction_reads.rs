@@ -56,6 +56,19 @@ impl ServerState {
         }
     }
 
+    /// Records a read that the query cache has answered. `commit`: the last one to its tables.
+    pub(crate) fn note_cached_read(&mut self, commit: u64) {
+        if let Some(tx) = &mut self.transaction {
+            tx.cached_commit = tx.cached_commit.max(Some(commit));
+        }
+    }
+
+    /// Returns the commit that a standby needs to have all that the query cache has shown to the transaction, or 0.
+    #[inline]
+    pub(crate) fn cached_commit(&self) -> u64 {
+        self.transaction.as_ref().and_then(|tx| tx.cached_commit).unwrap_or(0)
+    }
+
     /// True if the write node must serve all reads, because the transaction keeps its snapshot and may need that node.
     pub(super) fn needs_snapshot_on_write_node(&self, routes: &RouteConfig) -> bool {
         let may_need_write_node = |tx: &Transaction| {
@@ -76,11 +89,14 @@ impl ServerState {
 
     /// True if the write node could end the transaction as idle while it reads on a standby.
     pub(super) fn may_time_out_on_write_node(&self, tx: &Transaction) -> bool {
+        tx.write_node().is_some() && !self.keeps_snapshot() && self.has_short_idle_limit()
+    }
+
+    /// True if a server could end a transaction as idle while its reads are answered elsewhere.
+    pub(crate) fn has_short_idle_limit(&self) -> bool {
         /// Some providers set a limit of a day, which must not end load balancing.
         const HARMLESS: std::time::Duration = std::time::Duration::from_secs(3600);
-        tx.write_node().is_some()
-            && !self.keeps_snapshot()
-            && self.gucs.transaction_limits()[0].get().is_some_and(|limit| limit < HARMLESS)
+        self.gucs.transaction_limits()[0].get().is_some_and(|limit| limit < HARMLESS)
     }
 
     /// True in a transaction that is not READ ONLY; always false with `pgpool_quirks`.
