@@ -120,5 +120,5 @@ class Servers:
             time.sleep(0.1)
 
     def pids(self):
-        files = (self.directory / "cluster").glob("node*/postmaster.pid")
+        files = sorted((self.directory / "cluster").glob("node*/postmaster.pid"))
         return [int(file.read_text().splitlines()[0]) for file in files]

@@ -5,8 +5,8 @@ The pooler is beside the application, and 1 ms before its server. The targets ta
 import contextlib
 import itertools
 import re
+import struct
 import subprocess
-import sys
 import time
 
 from accounts import members, processes
@@ -23,8 +23,13 @@ LIST_TABLE = b"CREATE TABLE items (id int, name text, price numeric, day date, n
 ROW = b"(%d, 'Item number %d', 19.95, '2026-01-01'::date, NULL)"
 
 
+def relay_counts(target):
+    """Returns the number of all round trips, and of those in sequence."""
+    return struct.unpack("2q", (target.directory / "round_trips").read_bytes())
+
+
 def round_trips(target):
-    return int.from_bytes((target.directory / "round_trips").read_bytes(), sys.byteorder)
+    return relay_counts(target)[0]
 
 
 def measure_waits(kind, targets, rounds):

@@ -4,10 +4,12 @@
  *
  *   delay PORT SERVER_PORT [FILE]
  *
- * FILE has the number of round trips, as a 64-bit integer of this machine.
+ * FILE has two 64-bit integers of this machine: the number of round trips, and the length of their longest sequence.
+ * Round trips that overlap count once in a sequence, and those of checks not at all. Several relays can share the file.
  */
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <stdatomic.h>
 #include <sys/epoll.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
@@ -17,6 +19,9 @@
 #include "floor.h"
 
 enum { MOST = 65536, DELAY_NS = 1000000 };
+
+/* Part of the startup packet of a connection for checks. */
+static const char CHECKS[] = "\0database\0postgres";
 
 /* Bytes on their way to a server. Without bytes: the end of the connection. */
 struct packet {
@@ -28,8 +33,10 @@ struct packet {
 };
 
 static struct packet *first, *last;
-static int epoll, peer[MOST], is_client[MOST], owes_answer[MOST];
-static long long unshared, *round_trips = &unshared;
+static int epoll, peer[MOST], is_client[MOST], owes_answer[MOST], is_check[MOST];
+static struct { _Atomic long long all, in_sequence; } unshared, *round_trips = &unshared;
+/* For each server connection, the length of the sequence when its request was sent. */
+static long long sent_after[MOST];
 
 static long long now(void) {
     struct timespec time;
@@ -49,7 +56,7 @@ static void accept_client(int listener, const char *port) {
     peer[client] = server;
     peer[server] = client;
     is_client[client] = 1;
-    is_client[server] = 0;
+    is_client[server] = is_check[server] = 0;
     watch(client);
     watch(server);
 }
@@ -72,8 +79,12 @@ static void receive(int from) {
     }
     if (is_client[from]) {
         owes_answer[peer[from]] = length > 0;
-    } else {
-        *round_trips += owes_answer[from];
+        sent_after[peer[from]] = round_trips->in_sequence;
+        is_check[peer[from]] |= buffer[0] == 0 && memmem(buffer, length, CHECKS, sizeof CHECKS);
+    } else if (owes_answer[from]) {
+        round_trips->all++;
+        if (!is_check[from])
+            atomic_compare_exchange_strong(&round_trips->in_sequence, &sent_after[from], sent_after[from] + 1);
         owes_answer[from] = 0;
     }
     if (is_client[from])
@@ -102,7 +113,7 @@ int main(int count, char **words) {
         return 2;
     }
     if (count == 4) {
-        int file = open(words[3], O_RDWR | O_CREAT | O_TRUNC, 0600);
+        int file = open(words[3], O_RDWR | O_CREAT, 0600);
         need(file >= 0 && ftruncate(file, sizeof *round_trips) == 0, words[3]);
         round_trips = mmap(NULL, sizeof *round_trips, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
         need(round_trips != MAP_FAILED, "mmap");
