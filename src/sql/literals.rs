@@ -27,6 +27,7 @@ use super::tokens::token_end;
 /// OIDs of the types of parameters.
 const UNSPECIFIED: u32 = 0;
 const INT8: u32 = 20;
+const INT2: u32 = 21;
 const INT4: u32 = 23;
 const NUMERIC: u32 = 1700;
 
@@ -210,7 +211,9 @@ pub fn computes_with_parameter(text: &str, types: &[u8], is_function: impl Fn(&s
                         types.get(2..)?.chunks(4).nth(usize::from(number).checked_sub(1)?)
                     });
                 let has_type = declared.is_some_and(|oid| oid != [0; 4]);
-                let behind = if !has_type && tokens.is(at + 2, "::") { at + 4 } else { at + 2 };
+                let is_safe_cast =
+                    !has_type || declared.is_some_and(|oid| tokens.is_any(at + 3, safe_casts(oid)));
+                let behind = if is_safe_cast && tokens.is(at + 2, "::") { at + 4 } else { at + 2 };
                 let is_call = |(head, _): &(usize, bool)| match tokens.get(*head).trim_matches('"') {
                     _ if tokens.is_any(*head, &["lower", "upper"]) => false,
                     name => is_function(name) || (has_type && name.eq_ignore_ascii_case("cast")),
@@ -225,6 +228,16 @@ pub fn computes_with_parameter(text: &str, types: &[u8], is_function: impl Fn(&s
         }
         false
     })
+}
+
+/// Returns the names of the integer types that hold each value of the type with this OID.
+fn safe_casts(oid: &[u8]) -> &'static [&'static str] {
+    match <[u8; 4]>::try_from(oid).map(u32::from_be_bytes) {
+        Ok(INT2) => &["smallint", "int2", "integer", "int", "int4", "bigint", "int8"],
+        Ok(INT4) => &["integer", "int", "int4", "bigint", "int8"],
+        Ok(INT8) => &["bigint", "int8"],
+        _ => &[],
+    }
 }
 
 /// True if the text has a parameter, and calls one of these functions with any argument.
@@ -529,6 +542,10 @@ mod tests {
             assert!(!computes(text, &[]), "{text}");
         }
         assert!(computes("a = $1::uuid", &[0, 1, 0, 0, 0, 25]));
+        for (oid, can_fail) in [(21, false), (23, false), (20, true), (25, true)] {
+            assert_eq!(computes("a = $1::INTEGER", &[0, 1, 0, 0, 0, oid]), can_fail, "{oid}");
+            assert!(computes("a = $1::INTEGER + 1", &[0, 1, 0, 0, 0, oid]), "{oid}");
+        }
     }
 
     #[test]

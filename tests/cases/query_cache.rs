@@ -232,6 +232,7 @@ fn check_reading_transactions(store: &str, cached: &dyn Fn(Conf) -> Conf) {
         (&["BEGIN; LOCK t"], false),
         (&["BEGIN", "UPDATE t SET n = 1"], false),
         (&["BEGIN", "SELECT now()"], true),
+        (&["DO $$BEGIN SET default_transaction_isolation = 'repeatable read'; END$$", "BEGIN"], false),
     ] {
         client.run(start);
         assert_eq!(is_cached(&mut client, read), uses_cache, "{start:?}");

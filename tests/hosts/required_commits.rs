@@ -82,7 +82,7 @@ fn transaction_reads_nothing_older_than_its_cached_results() {
     pause_current_standby(&cluster, &mut client);
     client.run(&[WRITE]);
     wait::until_true("a cached result", || is_cached(&mut client, &from_primary));
-    client.run(&["BEGIN READ ONLY"]);
+    client.run(&["BEGIN READ ONLY", READ]);
     assert_eq!(client.query_value(&from_primary), "1");
     assert_eq!(client.query_value(READ), "1");
 }

@@ -205,6 +205,7 @@ export interface Responses {
     idle_connections: number
     max_pool: number
     num_init_children: number
+    saturated_workers: number
     sessions_per_child: number
     total_capacity: number
     utilization_percent: number
@@ -410,6 +411,7 @@ export interface Responses {
   'statements/rules': {
     rules: Array<{
       actions: string
+      allow_ties: boolean
       application: string | null
       balance_writable_transactions: boolean
       conditions: string

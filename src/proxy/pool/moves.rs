@@ -390,8 +390,9 @@ impl Pool {
             return;
         }
         // A move is preferred, because a freed place still costs a login.
+        let has_no_other_way = is_late && !claim.may_close;
         let is_movable = |idle: Class, worker: usize, _| {
-            class.may_use(idle) && !are_even(&segment, worker, own, node, class)
+            class.may_use(idle) && (has_no_other_way || !are_even(&segment, worker, own, node, class))
         };
         let usable = (need == LoginNeed::None).then(|| self.find_idle_elsewhere(node, true, is_movable));
         let found = usable.flatten().map(|worker| (worker, Wish::Connection)).or_else(|| {

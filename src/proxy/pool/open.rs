@@ -43,7 +43,9 @@ impl Pool {
         backend.login.has_unverified_password = request.is_unverified;
         backend.login.requires_proof = request.client_secret.is_some();
         backend.usage.is_exempt = request.is_exempt;
-        self.keep_if_needed(&mut backend);
+        if request.login_need == LoginNeed::None && !request.is_unverified {
+            self.keep_if_needed(&mut backend);
+        }
         self.choose_passwords(&mut backend, request, now);
         backend.login.need = request.login_need;
         backend.login.fit.is_for_new_client = request.is_new_client;

@@ -98,6 +98,16 @@ fn note_lock_calls(core: &mut Core, node: NodeId, query: &ParsedQuery, effects: 
     }
 }
 
+/// Records an Execute of a named portal with a row limit. FETCH can continue that portal, and its locks are not counted.
+pub(crate) fn note_suspended_portal(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, query: &ParsedQuery) {
+    if ctx.routes.follows_state
+        && ctx.config.shares_connections()
+        && query.statements.iter().any(|it| it.is_lone_lock_call)
+    {
+        ask_server_later(core, node, "");
+    }
+}
+
 /// Has the server asked for its state after the transaction.
 pub(crate) fn ask_server_later(core: &mut Core, node: NodeId, source: &str) {
     if let Some(link) = core.servers.attached_server(node) {

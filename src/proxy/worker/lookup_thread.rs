@@ -4,6 +4,7 @@
 //! while the pool has connections for new clients. It is closed within [`LINGER`] if the pool has none, if the server sleeps or is
 //! no longer the primary, and if a statement needs the database for itself.
 
+use std::collections::VecDeque;
 use std::sync::Weak;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
@@ -31,6 +32,9 @@ const LOGIN_DELAY: Duration = Duration::from_secs(1);
 
 /// Time for which the answer of another worker is awaited if the server is full. Mail may be lost.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval in which a thread that waits for another worker looks for jobs.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(super) type Answer = Result<UserRecord, LookupError>;
 
@@ -73,36 +77,30 @@ pub(super) struct LookupThread {
     unwanted: Vec<(IdleFilter, Instant)>,
     /// With its time, and the database of its subject.
     failed_login: Option<(LookupError, Instant, Option<String>)>,
+    /// Own lookups that have arrived during a wait for another worker.
+    postponed: VecDeque<Job>,
 }
 
 impl LookupThread {
     pub(super) fn new(home: Home, node: NodeId, login: [String; 3], query: UserQuery) -> LookupThread {
-        LookupThread { home, node, login, query, shown: Vec::new(), unwanted: Vec::new(), failed_login: None }
+        LookupThread {
+            home,
+            node,
+            login,
+            query,
+            shown: Vec::new(),
+            unwanted: Vec::new(),
+            failed_login: None,
+            postponed: VecDeque::new(),
+        }
     }
 
     /// Runs the jobs until the queue is closed.
     pub(super) fn run(mut self, queue: &Receiver<Job>) {
         loop {
             let timeout = if self.query.databases().next().is_some() { LINGER } else { Duration::MAX };
-            match queue.recv_timeout(timeout) {
-                Ok(Job::Own(lookup)) => {
-                    if let Some(lookup) = lookup.upgrade() {
-                        lookup.complete(self.answer_own(&lookup));
-                        self.home.waker.wake();
-                    }
-                }
-                Ok(Job::Foreign(lookup, settings_hash)) => {
-                    if let Some(lookup) = lookup.upgrade() {
-                        lookup.complete(self.answer_foreign(&lookup, settings_hash));
-                        self.home.waker.wake();
-                    }
-                }
-                Ok(Job::Leave(filter)) => {
-                    let now = Instant::now();
-                    self.unwanted.retain(|(_, until)| now < *until);
-                    self.unwanted.push((filter, now + DATABASE_IN_USE_TIMEOUT));
-                    self.close_needless(None);
-                }
+            match self.postponed.pop_front().map_or_else(|| queue.recv_timeout(timeout), Ok) {
+                Ok(job) => self.run_job(job, queue),
                 Err(RecvTimeoutError::Timeout) => self.close_needless(None),
                 Err(RecvTimeoutError::Disconnected) => break,
             }
@@ -112,20 +110,43 @@ impl LookupThread {
         self.show_connections();
     }
 
-    fn answer_own(&mut self, lookup: &UserLookup) -> Answer {
+    fn run_job(&mut self, job: Job, queue: &Receiver<Job>) {
+        match job {
+            Job::Own(lookup) => {
+                if let Some(lookup) = lookup.upgrade() {
+                    lookup.complete(self.answer_own(&lookup, queue));
+                    self.home.waker.wake();
+                }
+            }
+            Job::Foreign(lookup, settings_hash) => {
+                if let Some(lookup) = lookup.upgrade() {
+                    lookup.complete(self.answer_foreign(&lookup, settings_hash));
+                    self.home.waker.wake();
+                }
+            }
+            Job::Leave(filter) => {
+                let now = Instant::now();
+                self.unwanted.retain(|(_, until)| now < *until);
+                self.unwanted.push((filter, now + DATABASE_IN_USE_TIMEOUT));
+                self.close_needless(None);
+            }
+        }
+    }
+
+    fn answer_own(&mut self, lookup: &UserLookup, queue: &Receiver<Job>) -> Answer {
         self.close_needless(Some(&lookup.subject));
         let database = self.query.database_of(&lookup.subject);
         let has_connection = self.query.databases().any(|open| open == database);
         let age = Duration::from_micros(clock::monotonic_micros().saturating_sub(lookup.asked_at()));
         if !has_connection
             && let Some(limit) = LOGIN_DELAY.checked_sub(age)
-            && let Some(answer) = self.ask_keeper(lookup, limit)
+            && let Some(answer) = self.ask_keeper(lookup, limit, queue)
         {
             return answer;
         }
         match self.fetch(&lookup.subject) {
             Err(error) if error.cause == LookupFailure::TooManyConnections => {
-                self.ask_keeper(lookup, ANSWER_TIMEOUT).unwrap_or(Err(error))
+                self.ask_keeper(lookup, ANSWER_TIMEOUT, queue).unwrap_or(Err(error))
             }
             answer => answer,
         }
@@ -133,8 +154,9 @@ impl LookupThread {
 
     /// Returns the result of the query on the connection of another worker, if one has run it in time.
     ///
-    /// The thread waits, so that further lookups stay in its queue, where those of clients that have left are skipped.
-    fn ask_keeper(&self, lookup: &UserLookup, limit: Duration) -> Option<Answer> {
+    /// The thread waits, so that further own lookups can be skipped if their clients leave. It runs all other jobs meanwhile,
+    /// because the keeper of one database may be waiting for this thread as the keeper of another.
+    fn ask_keeper(&mut self, lookup: &UserLookup, limit: Duration, queue: &Receiver<Job>) -> Option<Answer> {
         let forwarded = self.home.forwarded.as_ref()?;
         let keepers = self.keepers(self.query.database_of(&lookup.subject));
         let keeper = keepers
@@ -148,9 +170,24 @@ impl LookupThread {
         let (reply, answers) = channel::<Answer>();
         forwarded.send(Forwarded { keeper, question, reply }).ok()?;
         self.home.waker.wake();
-        match answers.recv_timeout(limit).ok()? {
-            Err(error) if error.cause != LookupFailure::Query => None,
-            answer => Some(answer),
+        let deadline = Instant::now() + limit;
+        loop {
+            let job = queue.try_recv().ok();
+            let pause = if job.is_some() { Duration::ZERO } else { POLL_INTERVAL };
+            match job {
+                Some(job @ Job::Own(_)) => self.postponed.push_back(job),
+                Some(job) => {
+                    self.run_job(job, queue);
+                    self.show_connections();
+                }
+                None => {}
+            }
+            match answers.recv_timeout(pause) {
+                Ok(Err(error)) if error.cause != LookupFailure::Query => return None,
+                Ok(answer) => return Some(answer),
+                Err(RecvTimeoutError::Timeout) if Instant::now() < deadline => {}
+                Err(_) => return None,
+            }
         }
     }
 

@@ -17,6 +17,7 @@ const MAX_NAME_LENGTH: usize = 256;
 pub struct CustomSettings {
     names: BTreeSet<String>,
     has_unknown_name: bool,
+    has_hidden_isolation: bool,
 }
 
 impl CustomSettings {
@@ -26,6 +27,8 @@ impl CustomSettings {
         let mut is_changed = false;
         for statement in &query.statements {
             for change in own_changes(statement.run_statement()) {
+                self.has_hidden_isolation |=
+                    sets_isolation(&change) && !matches!(statement.kind, Kind::Set { .. });
                 is_changed |= self.note_change(&change);
             }
         }
@@ -34,6 +37,7 @@ impl CustomSettings {
 
     /// Records the settings that the code of a query may change; returns whether there are any.
     pub fn note_code(&mut self, effects: &Effects) -> bool {
+        self.has_hidden_isolation |= effects.states.iter().any(|left| sets_isolation(&left.change));
         effects.states.iter().fold(false, |is_changed, left| self.note_change(&left.change) | is_changed)
     }
 
@@ -64,10 +68,19 @@ impl CustomSettings {
         !self.has_unknown_name
     }
 
+    /// True if something other than a SET statement may have changed the default isolation level.
+    pub fn has_hidden_isolation(&self) -> bool {
+        self.has_hidden_isolation
+    }
+
     /// Returns the names in alphabetical order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.names.iter().map(String::as_str)
     }
+}
+
+fn sets_isolation(change: &StateChange) -> bool {
+    matches!(change, StateChange::Setting(name) if name.eq_ignore_ascii_case("default_transaction_isolation"))
 }
 
 /// Returns the changes that the text shows. DDL and planning do not count as unknown code here.

@@ -127,7 +127,15 @@ mod tests {
         assert_eq!((counted, segment.failures.get(CountedFailure::Pcp)), (vec![CountedFailure::Pcp], 2));
         let shown =
             [&CountedFailure::SCRIPTS[..], &CountedFailure::LOGINS, &CountedFailure::TIMEOUTS].concat();
-        let shown = [shown, vec![CountedFailure::BlockedStatement, CountedFailure::OwnError]].concat();
+        let shown = [
+            shown,
+            vec![
+                CountedFailure::BlockedStatement,
+                CountedFailure::OwnError,
+                CountedFailure::DroppedTempTables,
+            ],
+        ]
+        .concat();
         assert!(shown.into_iter().eq(CountedFailure::iter()));
         assert_eq!(CountedFailure::FollowPrimaryCommand.name(), "follow_primary_command");
     }

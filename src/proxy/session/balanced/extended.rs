@@ -22,6 +22,7 @@ use crate::proxy::pool::{OutstandingRequest, Reply, shared_name};
 use crate::proxy::session::client::{
     Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names,
 };
+use crate::proxy::session::code::note_suspended_portal;
 use crate::proxy::session::core::requests::StatementKind;
 use crate::proxy::session::core::servers::{Attach, wait_to_begin};
 use crate::proxy::session::core::state::Portal;
@@ -392,6 +393,9 @@ impl Balanced {
             );
             self.core.servers.log_sent_message(ctx, node, "Execute: ", prepared.text());
             self.note_stepwise_execution(ctx, prepared, execute.portal);
+            if execute.max_rows > 0 && !execute.portal.is_empty() {
+                note_suspended_portal(ctx, &mut self.core, node, prepared.query());
+            }
             if let Some(pid) = portal.signaled_pid() {
                 self.core.requests.note_signaled_process(pid);
             }

@@ -14,6 +14,7 @@ use crate::base::wire::frontend;
 use crate::base::wire::single_execution::SingleExecution;
 use crate::proxy::pool::{CopyUse, OutstandingRequest, Reply};
 use crate::proxy::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
+use crate::proxy::session::code::note_suspended_portal;
 use crate::proxy::session::core::requests::StatementKind;
 use crate::proxy::session::core::state::Portal;
 use crate::proxy::session::halt::{Step, WaitFor};
@@ -232,6 +233,9 @@ impl Balanced {
         self.core.requests.time(ctx, plan.node, kind, prepared.text(), self.chooser.rule());
         if execution.row_limit != 0 {
             self.core.requests.note_portal(execution.row_limit, false);
+            if !execution.portal.is_empty() {
+                note_suspended_portal(ctx, &mut self.core, plan.node, prepared.query());
+            }
         }
     }
 

@@ -66,7 +66,7 @@ impl Balanced {
     }
 
     /// Begins the transaction on the write node before the query cache answers a read, if its time comes from that node.
-    /// Returns false if the node accepts no connection. Safe to repeat.
+    /// Returns false if a server must run the read. Safe to repeat.
     pub(super) fn begin_before_cached_read(&mut self, ctx: &mut Ctx<'_>) -> Result<bool, Halt> {
         if self.core.state.transaction().is_none() || self.has_begun_on_write_node(ctx) {
             return Ok(true);
@@ -74,7 +74,8 @@ impl Balanced {
         let has_standby = ctx.config.load_balance_mode
             && route::candidates(&ctx.view, &ctx.routes, &|node| !node.is_primary).next().is_some();
         if has_standby && !self.needs_time_of_primary(ctx) {
-            return Ok(true);
+            // The first read chooses the node that gives the transaction its time.
+            return Ok(ctx.routes.quirks || self.core.has_open_transaction());
         }
         match self.core.state.write_node(ctx) {
             Some(node) => self.begin_on_write_node(ctx, node),

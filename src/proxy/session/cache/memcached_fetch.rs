@@ -15,7 +15,10 @@ pub(super) fn find_result(ctx: &mut Ctx<'_>, cache: &QueryCache, key: &Key) -> R
     match earlier.filter(|fetch| fetch.name == name) {
         // Checked only now, to include commits since the request was sent.
         Some(Fetch { response: Some(value), .. }) => {
-            return Ok(value.and_then(|sealed| cache.read_signed(key, &sealed, now, notified)));
+            let result = value.as_ref().and_then(|sealed| cache.read_signed(key, sealed, now, notified));
+            // The message may still wait for a connection, and would lose it during a second request.
+            ctx.client.message_mut().rare.fetch = Some(Fetch { name, response: Some(value) });
+            return Ok(result);
         }
         Some(_) => {}
         None => {

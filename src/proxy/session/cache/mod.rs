@@ -184,7 +184,9 @@ impl ResultCache {
             self.custom_settings.note_code(effects);
             self.unresolved.remove_last();
         }
-        if !self.custom_settings.is_complete() {
+        let has_unknown_level =
+            self.custom_settings.has_hidden_isolation() && core.state.transaction().is_some();
+        if has_unknown_level || !self.custom_settings.is_complete() {
             return Ok(Lookup::NotCacheable);
         }
         let newest = core.state.gucs().newest();

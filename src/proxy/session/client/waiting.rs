@@ -65,11 +65,12 @@ impl Client {
     pub(crate) fn begin_wait(&mut self, reason: WaitFor) {
         self.input.wait = Some(reason);
         if let Some(rare) = self.message.rare.used_mut() {
-            // These answers would be too old after another wait, which may take any time.
+            // This answer would be too old after another wait, which may take any time.
             if reason != WaitFor::SuperuserCheck {
                 rare.superuser_check = None;
             }
-            if reason != WaitFor::Memcached {
+            // A response of memcached stays, since it is checked at each use.
+            if reason != WaitFor::Memcached && rare.fetch.as_ref().is_some_and(|it| it.response.is_none()) {
                 rare.fetch = None;
             }
         }

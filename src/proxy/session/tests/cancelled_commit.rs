@@ -99,8 +99,9 @@ fn cancelled_commit_without_sync_fails_its_sync_group() {
 
 #[test]
 fn cancelled_commit_at_own_sync_fails_the_sync_group() {
-    let mut fixture = idle();
-    fixture.client_sends(&execute(WRITE));
+    // Routing does not look for writes then. A known write would get no such Sync.
+    let mut fixture = SessionFixture::new("query_timeout = 5\nload_balance_mode = off");
+    fixture.client_sends(&execute("SELECT 1"));
     fixture.step(|session, ctx| session.balanced().unwrap().drain(ctx).unwrap_or_default());
     let response = [BOUND, &complete("INSERT 0 1", TxStatus::Idle)].concat();
     assert_eq!(time_out(&mut fixture, &sync_group(WRITE), &response), "1, 2, E 08007, Z I");

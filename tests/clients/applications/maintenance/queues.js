@@ -5,6 +5,9 @@ const queues = require('../job_queues.js');
 const emit = (operation, error = null) => console.log(JSON.stringify([operation, error]));
 const fail = (operation) => (error) => emit(operation, `${error.code ?? 'Error'}: ${error.message ?? error}`);
 
+// graphile-worker does not catch the loss of a connection while it completes a job. That counts as an error on either side.
+process.on('unhandledRejection', fail('log'));
+
 async function main() {
   const queue = await queues[process.argv[2]](() => emit('job'), fail('log'));
   for (;;) {
