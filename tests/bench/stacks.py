@@ -50,8 +50,8 @@ STATEMENTS = {
 # The kinds of requests, with the rows that they read.
 ROWS = {"reads": 5, "write": 5, "lock": 2, "ties": 5}
 # The targets, with their standbys and parameters. The last one shows the cost of the standby's position, by not asking for it.
-PEER, ONE, TWO, STALE = "pgbouncer", "1 server", "2 servers", "2, read_after_write = off"
-TARGETS = {PEER: (0, []), ONE: (0, []), TWO: (1, []), STALE: (1, ["read_after_write=off"])}
+PEER, ONE, TWO, STALE = "pgbouncer", "1 server", "2 servers", "2, without positions"
+TARGETS = {PEER: (0, []), ONE: (0, []), TWO: (1, []), STALE: (1, ["read_after_write=off", "monotonic_reads=off"])}
 # Requests for each of --seconds: those of the warm-up, and those of a round.
 WARM_UP, ROUND = 40, 15
 # Columns of a round, behind those of `counting`. All columns are per request.
