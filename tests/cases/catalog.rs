@@ -1,7 +1,7 @@
 //! Routing of reads by the catalog: views, partitions, temporary objects created inside functions,
 //! and DDL of other sessions.
 
-use super::fixture::{Fixture, PRIMARY, STANDBY, reads_on_node_1};
+use super::fixture::{BOTH, Fixture, PRIMARY, STANDBY, reads_on_node_1};
 use crate::harness::{Client, wait};
 
 /// Two workers with one session each: a session profits from lookups of another only if they are shared.
@@ -67,7 +67,7 @@ fn temporary_tables_created_by_functions_are_found() {
         ("SELECT n FROM parent WHERE n = 2", PRIMARY),
         ("DROP TABLE \"hidden one\"", PRIMARY),
         ("SELECT n + 1 FROM t", STANDBY),
-        ("DISCARD ALL", PRIMARY),
+        ("DISCARD ALL", BOTH),
         ("SELECT n FROM parent WHERE n = 3", STANDBY),
     ]);
 }
