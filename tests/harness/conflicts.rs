@@ -75,5 +75,12 @@ impl Conflicts {
             self.primary.run(&["VACUUM (TRUNCATE off) public.churn", change]);
             self.standbys.iter_mut().all(|standby| standby.query_value(&older) == "0")
         });
+
+        // WAL of these VACUUMs that is not yet replayed would cancel the next read, before the test has seen it stall.
+        let flushed = self.primary.query_value("SELECT pg_current_wal_flush_lsn()");
+        let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{flushed}'");
+        for standby in &mut self.standbys {
+            wait::until_true("the replay of VACUUM", || standby.query_value(&replayed) == "t");
+        }
     }
 }
