@@ -251,7 +251,8 @@ fn clone_running_nodes(recipe: &mut Recipe) {
 fn restore_in_place(recipe: &mut Recipe) {
     let primary = recipe.settle();
     let backup = recipe.copy_files(primary);
-    recipe.sql_on(primary, "SELECT txid_current()");
+    // A commit without a change is not flushed at once. The standby could miss it, and then the backup would lead to the fork.
+    recipe.sql_on(primary, "CREATE TABLE after_backup ()");
     recipe.lose_commit(primary, "SELECT txid_current()");
     recipe.put_files_back(primary, &backup);
 
