@@ -592,11 +592,10 @@ mod interop {
         let conf =
             conf().set("mqtt_enabled", "on").set("mqtt_port", &broker.port.to_string()).set("mqtt_qos", "1");
         let fixture = UpgradeFixture::start(conf.set("rest_api_enabled", "on"));
-        all.wait_on_topic("pgbalancer/status", |got| got.payload == "online");
+        let status = all.wait_status("pgbalancer", "online");
         let mut session = Client::connect(&fixture.target());
         fixture.upgrade();
-        let told =
-            || all.all().into_iter().filter(|got| got.topic == "pgbalancer/status").collect::<Vec<_>>();
+        let told = || all.all().into_iter().filter(|got| got.topic == status.topic).collect::<Vec<_>>();
         wait::until_true("the new program to be there for good", || {
             rest::get(&fixture.balancer, "/api/v1/mqtt").success_json()["connected"] == true
                 && told().last().is_some_and(|got| got.payload == "online")

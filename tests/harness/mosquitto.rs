@@ -165,6 +165,12 @@ impl Subscriber {
         wait::until(what, wait::LIMIT, || self.all().into_iter().find(|got| fits(got)))
     }
 
+    /// Waits until any instance has this status below a prefix, and returns the first such message.
+    pub(crate) fn wait_status(&self, prefix: &str, status: &str) -> ReceivedMessage {
+        let start = format!("{prefix}/status/");
+        self.wait(status, |got| got.topic.starts_with(&start) && got.payload == status)
+    }
+
     /// Waits for a message of a topic that fits, and returns the first one.
     pub(crate) fn wait_on_topic(
         &self,

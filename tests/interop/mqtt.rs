@@ -3,6 +3,7 @@
 
 mod broker;
 mod flood;
+mod names;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -45,19 +46,19 @@ fn node_status_is_published_and_retained() {
     let broker = Mosquitto::start();
     let all = broker.subscribe(&["-t", "pgbalancer/#"]);
     let mut balancer = Balancer::start(conf(&broker));
-    all.wait_on_topic("pgbalancer/status", |got| got.payload == "online");
+    all.wait_status("pgbalancer", "online");
     post(&balancer, "/api/v1/nodes/2/detach", "").success_json();
     let down = all.wait_on_topic("pgbalancer/nodes/2/status", |got| got.json()["status"] == "down").json();
     assert_eq!((&down["node_id"], down["timestamp"].is_u64()), (&json!(2), true), "{down}");
     let change =
         all.wait_on_topic("pgbalancer/nodes/status", |got| got.json()["new_status"] == "down").json();
     assert_eq!((&change["event"], &change["node_id"]), (&json!("node_status_change"), &json!(2)), "{change}");
-    let late = broker.subscribe(&["-t", "pgbalancer/nodes/+/status", "-t", "pgbalancer/status"]);
+    let late = broker.subscribe(&["-t", "pgbalancer/nodes/+/status", "-t", "pgbalancer/status/+"]);
     late.wait_on_topic("pgbalancer/nodes/2/status", |got| got.retained && got.json()["status"] == "down");
     late.wait_on_topic("pgbalancer/nodes/0/status", |got| got.retained && got.json()["status"] == "up");
     assert_eq!(get(&balancer, "/api/v1/status").success_json()["mqtt_enabled"], true);
     balancer.stop();
-    late.wait_on_topic("pgbalancer/status", |got| !got.retained && got.payload == "offline");
+    assert!(!late.wait_status("pgbalancer", "offline").retained);
     all.wait_on_topic("pgbalancer/events/stop", |got| got.json()["new"] == "fast");
 }
 
@@ -164,7 +165,7 @@ fn every_kind_of_event_matches_the_asyncapi_document() {
     on("nodes/2/events", &|event| event["event"] == "promote");
     balancer.stop();
     on("events/stop", &|_| true);
-    all.wait_on_topic("pgbalancer/status", |got| got.payload == "offline");
+    all.wait_status("pgbalancer", "offline");
 
     for (line, child) in &mut lines {
         wait::until_equal(Some(Some(0)), || child.try_wait().unwrap().map(|status| status.code()));
@@ -189,7 +190,9 @@ fn clusters_are_listed_and_have_their_own_topics() {
     let all = broker.subscribe(&["-t", "pgbalancer/#"]);
     let main = conf(&broker).with_row(0, "invoices", "billing");
     let mut balancer = Balancer::start_with_clusters(main, &[("billing", Conf::of(shared()))]);
-    all.wait_on_topic("pgbalancer/clusters/billing/status", |got| got.payload == "online");
+    let of_main = all.wait_status("pgbalancer", "online").topic;
+    let of_billing = all.wait_status("pgbalancer/clusters/billing", "online").topic;
+    assert_eq!(of_billing.replace("/clusters/billing", ""), of_main, "both name the same instance");
     all.wait_on_topic("pgbalancer/clusters", |got| got.json()["clusters"][1]["name"] == "billing");
     balancer.rewrite(|conf| conf.with_row(1, "taxes", "billing"));
     balancer.reload();
@@ -254,7 +257,7 @@ fn killed_mqtt_process_is_replaced_without_lost_events() {
     pause();
     crashes::kill(pid);
     balancer.wait_log(&format!("MQTT process with pid: {pid} was terminated by sigkill"));
-    all.wait_on_topic("pgbalancer/status", |got| got.payload == "offline");
+    all.wait_status("pgbalancer", "offline");
     let last = |topic: &str| BTreeSet::from_iter(numbers(&all, topic)).len();
     wait::until_equal((2, 2), || (last("pgbalancer/events/pause"), last("pgbalancer/events/resume")));
     all.wait_on_topic("pgbalancer/events/process_crash", |got| got.json()["new"] == "MQTT");
@@ -366,9 +369,10 @@ fn bctl_shows_publishes_and_subscribes() {
         all.wait_on_topic(&topic, |got| got.payload == message);
     }
     output(&mut bctl(&balancer, &["mqtt", "publish", "--retain", "kept/x", "y z"]));
+    let online = format!("{} online", all.wait_status("pgbalancer", "online").topic);
     for (words, line) in [
         (["-v", "mqtt-subscribe", "kept/+"].as_slice(), "kept/x y z"),
-        (&["mqtt-monitor"], "pgbalancer/status online"),
+        (&["mqtt-monitor"], online.as_str()),
         (
             &["-j", "mqtt", "subscribe", "kept/#"],
             "{\"payload\":\"y z\",\"retained\":true,\"topic\":\"kept/x\"}",

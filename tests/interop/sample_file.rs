@@ -181,7 +181,7 @@ fn sample_file_serves_all_commands_through_a_promotion() {
     let [all, status, failover, health] = ["#", "nodes/status", "cluster/failover", "health"]
         .map(|topic| site.broker.subscribe(&["-t", &format!("pgbalancer/{topic}")]));
     site.balancer.start_again(&[]);
-    all.wait_on_topic("pgbalancer/status", |got| got.payload == "online");
+    all.wait_status("pgbalancer", "online");
     site.wait_node(0, "up primary");
     site.wait_node(1, "up standby");
     assert_eq!(site.write(), site.cluster.nodes[0].port);

@@ -2,8 +2,12 @@
 
 use serde_json::{Map, Value, json};
 
-use super::topic::{TOPICS, Topic, event_names};
+use super::topic::{TOPICS, Topic};
 use crate::base::identity;
+use crate::state::config::mqtt_topics::event_names;
+
+/// Description of `instance`, in addresses and in payloads.
+const INSTANCE: &str = "Name of the publishing instance: its host name and port, or its own mqtt_client_id.";
 
 /// Returns the AsyncAPI 3.0 document.
 pub fn document() -> Value {
@@ -22,7 +26,8 @@ pub fn document() -> Value {
         "info": {
             "title": "pgbalancer",
             "version": identity::VERSION,
-            "description": "MQTT messages of pgbalancer, a load balancer and connection pooler for PostgreSQL.",
+            "description": "MQTT messages of pgbalancer, a load balancer and connection pooler for PostgreSQL. \
+                            The parameter mqtt_topics can change the addresses.",
             "license": {"name": "PostgreSQL"},
         },
         "defaultContentType": "application/json",
@@ -39,6 +44,9 @@ fn channel(topic: &Topic) -> Value {
     let mut parameters = Map::new();
     let prefix = json!({"description": "mqtt_topic_prefix", "default": "pgbalancer"});
     parameters.insert("prefix".to_owned(), prefix);
+    if topic.address.contains("{instance}") {
+        parameters.insert("instance".to_owned(), json!({"description": INSTANCE}));
+    }
     if topic.address.contains("{id}") {
         parameters.insert("id".to_owned(), json!({"description": "Node number."}));
     }
@@ -46,8 +54,14 @@ fn channel(topic: &Topic) -> Value {
         let names: Vec<&str> = event_names().collect();
         parameters.insert("event".to_owned(), json!({"description": "Type of the event.", "enum": names}));
     }
-    let schema = (topic.schema)();
+    let mut schema = (topic.schema)();
     let is_text = schema["type"] == "string";
+    if !is_text {
+        schema["properties"]["instance"] = json!({"description": INSTANCE, "type": "string"});
+        if let Some(Value::Array(required)) = schema.get_mut("required") {
+            required.push(json!("instance"));
+        }
+    }
     json!({
         "address": format!("{{prefix}}/{}", topic.address),
         "description": topic.about,

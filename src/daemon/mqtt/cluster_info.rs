@@ -2,6 +2,7 @@
 
 use crate::admin::{self, Context, NodeReport};
 use crate::state::config::Config;
+use crate::state::config::mqtt_topics::TopicNames;
 use crate::state::shm::NodeStatus;
 
 /// State of a node.
@@ -27,8 +28,8 @@ pub struct NodeInfo {
 /// Nodes and enabled kinds of messages.
 #[derive(Clone, Debug)]
 pub struct ClusterInfo {
-    /// `mqtt_topic_prefix`.
-    pub prefix: String,
+    /// Names of the instance and of its topics.
+    pub names: TopicNames,
     /// `mqtt_publish_node_status`.
     pub node_status: bool,
     /// `mqtt_publish_failover`.
@@ -44,7 +45,7 @@ impl ClusterInfo {
     /// Reads the parameters only; collecting the state of the nodes costs time.
     pub fn from_config(config: &Config) -> ClusterInfo {
         ClusterInfo {
-            prefix: config.mqtt_topic_prefix.clone(),
+            names: TopicNames::configured(config),
             node_status: config.mqtt_publish_node_status,
             failover: config.mqtt_publish_failover,
             health_check: config.mqtt_publish_health_check,

@@ -3,13 +3,14 @@
 use super::cluster_info::{ClusterInfo, NodeInfo};
 use super::payload::{
     ClusterEvent, ClusterList, Connections, Failover, FailoverEvent, HealthCheck, ListedCluster, Missed,
-    NodeEvent, NodeHealth, NodeRole, NodeState, NodeStatusChange, Queries,
+    NodeEvent, NodeHealth, NodeRole, NodeState, NodeStatusChange, Queries, WithInstance,
 };
 use super::time::iso;
 use super::topic::{self, Topic};
 use crate::admin::{IncidentReport, status_text};
 use crate::daemon::service::json;
 use crate::state::config::Config;
+use crate::state::config::mqtt_topics::event_name;
 use crate::state::shm::{EventKind, EventRow, Ring};
 
 /// MQTT message.
@@ -24,7 +25,7 @@ pub struct Message {
 /// Returns the messages of an event, without those that the configuration disables.
 pub fn messages(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
     let happening = || ClusterEvent {
-        event: topic::event_name(row.kind),
+        event: event_name(row.kind),
         id: row.number,
         node_id: row.node(),
         old: row.old.to_string(),
@@ -48,7 +49,7 @@ pub fn messages(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
         EventKind::Ai => vec![message(cluster, &topic::AI, "", &happening())],
         kind => {
             let mut all = node_messages(row, cluster);
-            all.push(message(cluster, &topic::EVENTS, topic::event_name(kind), &happening()));
+            all.push(message(cluster, &topic::EVENTS, event_name(kind), &happening()));
             all
         }
     }
@@ -292,23 +293,22 @@ pub fn disconnect_message(cluster: &ClusterInfo) -> Message {
 
 fn status_message(cluster: &ClusterInfo, word: &str) -> Message {
     Message {
-        topic: format!("{}/{}", cluster.prefix, topic::STATUS.address),
+        topic: cluster.names.pattern(topic::STATUS.address),
         payload: word.as_bytes().to_vec(),
         retained: true,
     }
 }
 
-/// `place` replaces the placeholder in the topic's address.
+/// `placeholder` replaces `{id}` or `{event}` in the topic's address.
 fn message(
     cluster: &ClusterInfo,
     topic: &Topic,
     placeholder: &str,
     payload: &impl serde::Serialize,
 ) -> Message {
-    let words = topic.address.split('/').map(|word| if word.starts_with('{') { placeholder } else { word });
     Message {
-        topic: std::iter::once(cluster.prefix.as_str()).chain(words).collect::<Vec<_>>().join("/"),
-        payload: json::text(payload).into_bytes(),
+        topic: cluster.names.topic(topic.address, placeholder),
+        payload: json::text(&WithInstance { payload, instance: &cluster.names.instance }).into_bytes(),
         retained: topic.retained,
     }
 }

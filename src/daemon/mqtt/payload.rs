@@ -7,6 +7,14 @@ use serde::Serialize;
 
 use crate::admin::IncidentReport;
 
+/// Any JSON payload, with the name of the instance that publishes it.
+#[derive(Serialize)]
+pub(super) struct WithInstance<'a, T> {
+    #[serde(flatten)]
+    pub payload: T,
+    pub instance: &'a str,
+}
+
 /// The clusters of the service.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct ClusterList {
@@ -14,7 +22,7 @@ pub(super) struct ClusterList {
     pub clusters: Vec<ListedCluster>,
 }
 
-/// One cluster. Its own topic `status` tells whether it runs.
+/// One cluster. Its own topic `status/{instance}` tells whether it runs.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct ListedCluster {
     /// Name of the cluster.

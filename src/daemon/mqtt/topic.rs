@@ -1,4 +1,4 @@
-//! Table of MQTT topics. Addresses follow `mqtt_topic_prefix`; `{id}` and `{event}` are placeholders.
+//! Table of MQTT topics. Addresses follow `mqtt_topic_prefix`; `{instance}`, `{id}` and `{event}` are placeholders.
 
 use serde_json::{Value, json};
 
@@ -7,11 +7,10 @@ use super::payload::{
     NodeHealth, NodeRole, NodeState, NodeStatusChange, Queries,
 };
 use crate::daemon::service::json::schema;
-use crate::state::shm::EventKind;
 
 /// Topic and its documentation.
 pub struct Topic {
-    /// Address after the prefix.
+    /// Default address after the prefix.
     pub address: &'static str,
     /// Description for the documents.
     pub about: &'static str,
@@ -23,8 +22,8 @@ pub struct Topic {
 
 /// "online" or "offline"; also the last will of the connection.
 pub const STATUS: Topic = Topic {
-    address: "status",
-    about: "Connection of pgbalancer to the broker: online, or offline (also its last will).",
+    address: "status/{instance}",
+    about: "Connection of the instance to the broker: online, or offline (also its last will).",
     retained: true,
     schema: || json!({"type": "string", "enum": ["online", "offline"]}),
 };
@@ -162,23 +161,15 @@ pub fn find(topic: &str) -> Option<&'static Topic> {
     TOPICS.iter().find(|row| fits(row.address))
 }
 
-/// Returns the value of `{event}` for an event.
-pub fn event_name(kind: EventKind) -> &'static str {
-    match kind {
-        EventKind::Reload => "config_reload",
-        kind => kind.name(),
-    }
-}
-
-/// Returns the event names used in the topic `events/{event}`.
-pub fn event_names() -> impl Iterator<Item = &'static str> {
-    let elsewhere = [EventKind::Failover, EventKind::HealthCheck, EventKind::Statistics, EventKind::Ai];
-    EventKind::ALL.into_iter().filter(move |kind| !elsewhere.contains(kind)).map(event_name)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::config::mqtt_topics::ADDRESSES;
+
+    #[test]
+    fn every_topic_can_be_renamed() {
+        assert_eq!(TOPICS.iter().map(|row| row.address).collect::<Vec<_>>(), ADDRESSES);
+    }
 
     #[test]
     fn topics_are_found_by_address() {

@@ -90,7 +90,7 @@ report! {
         /// Topic with its prefix; {id} and {event} are placeholders.
         topic: String => bctl(1, "Topic"),
         /// Description of the messages.
-        about: &'static str => bctl(3, "About"),
+        about: String => bctl(3, "About"),
         /// True if the broker keeps the last message.
         retained: bool => bctl(2, "Retained"),
     }

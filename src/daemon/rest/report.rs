@@ -12,6 +12,7 @@ use crate::admin::{self, AdminError, NodeReport, PoolReport, WatchdogReport};
 use crate::base::identity;
 use crate::base::report::timestamp;
 use crate::daemon::mqtt::topic::{CLUSTERS, TOPICS};
+use crate::state::config::mqtt_topics::TopicNames;
 use crate::state::config::{self, ParamDescription};
 use crate::state::shm::{MemberRow, RecoveryRow, WorkerRow};
 
@@ -224,20 +225,25 @@ pub(super) fn watchdog_status(view: &ReportContext<'_>, _: &MatchedEndpoint) -> 
 pub(super) fn mqtt(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Mqtt> {
     let config = view.admin.config;
     let row = view.admin.segment.mqtt.get();
-    let prefix = &config.mqtt_topic_prefix;
+    let names = TopicNames::configured(config);
     let used = TOPICS.iter().filter(|topic| config.has_gateway() || topic.address != CLUSTERS.address);
     let topics = used.map(|topic| MqttTopic {
-        topic: format!("{prefix}/{}", topic.address),
-        about: topic.about,
+        topic: names.pattern(topic.address),
+        about: topic.about.to_owned(),
         retained: topic.retained,
+    });
+    let of_events = names.of_single_events().into_iter().map(|(event, topic)| MqttTopic {
+        topic,
+        about: format!("Events of the type {event}."),
+        retained: false,
     });
     Ok(Mqtt {
         enabled: config.mqtt_enabled,
         connected: row.is_connected,
         broker: config.broker().address(),
         version: config.mqtt_version.word(),
-        client_id: config.mqtt_client_id.clone(),
-        topic_prefix: prefix.clone(),
+        client_id: config.unique_mqtt_client_id(),
+        topic_prefix: config.mqtt_topic_prefix.clone(),
         qos: config.mqtt_qos,
         connected_at: timestamp(row.connected_at),
         connections: row.connections,
@@ -248,7 +254,7 @@ pub(super) fn mqtt(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Mqtt
         missed: row.missed,
         queued: row.queued,
         queue_size: config.mqtt_queue_size,
-        topics: topics.collect(),
+        topics: topics.chain(of_events).collect(),
     })
 }
 

@@ -21,6 +21,7 @@ mod members;
 mod memory;
 mod migrate;
 mod mqtt;
+pub mod mqtt_topics;
 mod names;
 mod own_logins;
 pub mod param;

@@ -1,7 +1,18 @@
-//! `mqtt_broker`: a host, or a URL with scheme and port that override `mqtt_port` and `mqtt_tls`.
+//! Address of the MQTT broker, and the names of this instance there.
+//!
+//! `mqtt_broker` is a host, or a URL with scheme and port that override `mqtt_port` and `mqtt_tls`.
+
+use std::sync::LazyLock;
 
 use super::Config;
 use crate::base::net::{join_port, split_port};
+use crate::base::sys::host;
+
+/// Default of `mqtt_client_id`. Copies of a sample file have it too, so it never counts as unique.
+pub(super) const DEFAULT_CLIENT_ID: &str = "pgbalancer";
+
+/// Read once, so that `offline` goes to the same topic as `online` if the host is renamed.
+static HOST_NAME: LazyLock<String> = LazyLock::new(host::name);
 
 /// Address of an MQTT broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,11 +78,72 @@ impl Config {
         // Cannot fail: the value was parsed when the configuration was loaded.
         broker.unwrap_or_else(|_| Broker { host: self.mqtt_broker.clone(), port, tls: self.mqtt_tls })
     }
+
+    /// Returns the name of this instance in topics and payloads.
+    ///
+    /// Unlike `instance_id` it survives a reboot, so that `online` replaces the retained `offline`.
+    pub fn mqtt_instance(&self) -> String {
+        let name = self.chosen_mqtt_name().map_or_else(|| self.default_mqtt_name(), str::to_owned);
+        // The name is one level of a topic.
+        name.replace(|c: char| !c.is_alphanumeric() && !matches!(c, '-' | '.' | ':'), "_")
+    }
+
+    /// Returns the client ID for the broker. A chosen ID is unchanged, because access rules may depend on it.
+    pub fn unique_mqtt_client_id(&self) -> String {
+        if self.chosen_mqtt_name().is_some() {
+            return self.mqtt_client_id.clone();
+        }
+        format!("{DEFAULT_CLIENT_ID}-{}{}", self.mqtt_instance(), self.mqtt_cluster_suffix())
+    }
+
+    fn chosen_mqtt_name(&self) -> Option<&str> {
+        let id = self.mqtt_client_id.as_str();
+        let suffix = self.mqtt_cluster_suffix();
+        let name = id.strip_suffix(suffix.as_str()).unwrap_or(id);
+        (name != DEFAULT_CLIENT_ID).then_some(name)
+    }
+
+    fn default_mqtt_name(&self) -> String {
+        let name = format!("{}-{}", HOST_NAME.as_str(), self.port);
+        match self.listen_addresses.first().map(String::as_str) {
+            None | Some("" | "*" | "0.0.0.0" | "::" | "localhost" | "127.0.0.1") => name,
+            // Another instance may have the same port on another address of the host.
+            Some(address) => format!("{name}-{address}"),
+        }
+    }
+
+    /// Returns the text that `MainSettings` appends to the client ID of the main file.
+    fn mqtt_cluster_suffix(&self) -> String {
+        match &self.cluster {
+            Some(cluster) if self.is_further_cluster() => format!("-{cluster}"),
+            _ => String::new(),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn client_ids_differ_between_instances_and_clusters() {
+        let main = Config::default();
+        let id = main.unique_mqtt_client_id();
+        assert!(id.starts_with("pgbalancer-") && id.ends_with("-9999"), "{id}");
+        let neighbour = Config { listen_addresses: vec!["10.0.0.2".to_owned()], ..Config::default() };
+        assert_eq!(neighbour.unique_mqtt_client_id(), format!("{id}-10.0.0.2"));
+        let billing = |id: &str| Config {
+            cluster: Some("billing".to_owned()),
+            mqtt_client_id: id.to_owned(),
+            ..Config::default()
+        };
+        for config in [billing("pgbalancer"), billing("pgbalancer-billing")] {
+            assert_eq!(config.unique_mqtt_client_id(), format!("{id}-billing"));
+            assert_eq!(config.mqtt_instance(), main.mqtt_instance());
+        }
+        assert_eq!(billing("a/#-billing").unique_mqtt_client_id(), "a/#-billing");
+        assert_eq!(billing("a/#-billing").mqtt_instance(), "a__");
+    }
 
     #[test]
     fn brokers() {

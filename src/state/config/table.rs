@@ -14,6 +14,8 @@ use super::databases::check_name;
 use super::enums::*;
 use super::field::{ConfigField, PerNode};
 use super::lists;
+use super::mqtt::DEFAULT_CLIENT_ID;
+use super::mqtt_topics::check_topics;
 use super::param::*;
 use super::profile::{
     ALGORITHM, AUTH_QUERY, CHECK_PERIOD, CHECK_USER, PID_FILE, SESSIONS, WORK_DIR, WORKERS,
@@ -858,10 +860,12 @@ parameters! {
             "Port of the broker (pgbalancer only).";
         mqtt_version: MqttVersion = words("3.1.1", MqttVersion::WORDS), Reload,
             "MQTT protocol version (pgbalancer only).";
-        mqtt_client_id: String = checked("pgbalancer", mqtt_client_id), Reload,
-            "Client identifier, which must be unique at the broker (pgbalancer only).";
+        mqtt_client_id: String = checked(DEFAULT_CLIENT_ID, mqtt_client_id), Reload,
+            "Unique client identifier; the default gets host name and port appended (pgbalancer only).";
         mqtt_topic_prefix: String = checked("pgbalancer", mqtt_prefix), Reload,
             "Prefix of all topics (pgbalancer only).";
+        mqtt_topics: String = checked("", check_topics), Reload,
+            "Other names for topics, as in 'health:checks, events/lag:alerts' (pgbalancer only).";
         mqtt_username: String = text(""), Reload,
             "User name at the broker; '' logs in without one (pgbalancer only).";
         mqtt_password: String = text("").hidden(), Reload,

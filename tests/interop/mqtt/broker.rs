@@ -98,7 +98,9 @@ fn broker_restarts_under_load_lose_no_messages() {
             // Duplicates must come from the broker: pgbalancer has published nothing twice.
             let log = broker.log();
             let is_new = |line: &&str| {
-                line.contains("Received PUBLISH from pgbalancer (d0") && line.contains("/pause'")
+                line.contains("Received PUBLISH from pgbalancer-")
+                    && line.contains(" (d0")
+                    && line.contains("/pause'")
             };
             assert!(log.lines().filter(is_new).count() <= pauses);
         }
@@ -241,7 +243,7 @@ fn tls(broker: &Mosquitto, all: &Subscriber, version: &str, files: [&Path; 4]) {
     balancer.rewrite(|conf| conf.set("mqtt_tls_cert_file", &quoted(cert)));
     balancer.reload();
     wait_connected(&balancer);
-    all.wait_on_topic("pgbalancer/status", |got| got.payload == "online");
+    all.wait_status("pgbalancer", "online");
     // A certificate for another host.
     balancer.rewrite(|conf| conf.set("mqtt_broker", &format!("'mqtts://127.0.0.2:{}'", broker.port)));
     balancer.reload();
@@ -254,12 +256,12 @@ fn reload_switches_to_another_broker() {
     let (first, second) = (Mosquitto::start(), Mosquitto::start());
     let (of_first, of_second) = (first.subscribe(&["-t", "#"]), second.subscribe(&["-t", "#"]));
     let mut balancer = Balancer::start(conf(&first));
-    of_first.wait_on_topic("pgbalancer/status", |got| got.payload == "online");
+    of_first.wait_status("pgbalancer", "online");
     let port = second.port.to_string();
     balancer.rewrite(|conf| conf.set("mqtt_port", &port).set("mqtt_topic_prefix", "'elsewhere'"));
     balancer.reload();
-    of_first.wait_on_topic("pgbalancer/status", |got| got.payload == "offline");
-    of_second.wait_on_topic("elsewhere/status", |got| got.payload == "online");
+    of_first.wait_status("pgbalancer", "offline");
+    of_second.wait_status("elsewhere", "online");
     pause(&balancer);
     of_second.wait_on_topic("elsewhere/events/pause", |_| true);
     assert!(!of_first.all().iter().any(|got| got.topic.ends_with("events/pause")));

@@ -79,5 +79,5 @@ fn ten_thousand_events_at_once_are_published_or_counted() {
         .collect();
     assert_eq!(failovers, (1..=10).collect(), "rare events are not lost among many others");
     publisher.shut_down(Instant::now() + Duration::from_secs(5));
-    all.wait_on_topic("pgbalancer/status", |got| got.payload == "offline");
+    all.wait_status("pgbalancer", "offline");
 }

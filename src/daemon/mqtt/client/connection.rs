@@ -51,7 +51,7 @@ impl BrokerSettings {
         BrokerSettings {
             broker: config.broker(),
             version: config.mqtt_version,
-            client_id: config.mqtt_client_id.clone(),
+            client_id: config.unique_mqtt_client_id(),
             username: config.mqtt_username.clone(),
             password: config.mqtt_password.clone(),
             files: [

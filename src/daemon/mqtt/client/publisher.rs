@@ -15,6 +15,7 @@ use crate::daemon::mqtt::{
 use crate::daemon::supervisor::SLOW_CHECK;
 use crate::log;
 use crate::state::config::Config;
+use crate::state::config::mqtt_topics::TopicNames;
 use crate::state::shm::{MqttRow, Ring, Segment};
 
 /// Maximum delay between attempts to connect.
@@ -106,7 +107,7 @@ impl Publisher {
     /// disconnects.
     #[must_use]
     pub fn reload(&mut self, config: Config) -> bool {
-        let wanted = |config: &Config| (BrokerSettings::configured(config), config.mqtt_topic_prefix.clone());
+        let wanted = |config: &Config| (BrokerSettings::configured(config), TopicNames::configured(config));
         if wanted(&config) != wanted(&self.config) {
             return false;
         }
