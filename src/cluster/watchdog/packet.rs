@@ -29,7 +29,6 @@ pub mod kind {
     pub const JOIN: u8 = b'J';
     pub const VOTES_WANTED: u8 = b'K';
     pub const BEACON: u8 = b'M';
-    pub const QUORUM_LOST: u8 = b'Q';
     pub const REJECT: u8 = b'R';
     pub const STAND_FOR_LEADER: u8 = b'S';
     pub const LEAVE: u8 = b'X';
