@@ -115,3 +115,47 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}{{ $value }} clients of {{ $labels.instance }} wait because of the rule {{ $labels.rule }}'}
+      - alert: PgbalancerProcessCrashed
+        expr: increase(pgbalancer_process_crashes_total[15m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}A process of {{ $labels.instance }} has crashed ({{ $labels.process }})'}
+      - alert: PgbalancerInternalError
+        expr: increase(pgbalancer_process_panics_total[15m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}A process of {{ $labels.instance }} has logged a PANIC ({{ $labels.process }})'}
+      - alert: PgbalancerRestarted
+        expr: changes(pgbalancer_start_time_seconds[15m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}pgbalancer on {{ $labels.instance }} has been restarted'}
+      - alert: PgbalancerProcessSilent
+        expr: |
+          pgbalancer_open_incidents{kind="process_silent"} > 0
+            or increase(pgbalancer_events_total{kind="process_silent"}[5m]) > 0
+        labels: {severity: critical}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}A process of {{ $labels.instance }} has stopped answering'}
+      - alert: PgbalancerSupervisorSilent
+        expr: pgbalancer_supervisor_silent_seconds > 15
+        labels: {severity: critical}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}The supervisor of {{ $labels.instance }} does not answer, so no failover would run'}
+      - alert: PgbalancerSaturated
+        expr: |
+          pgbalancer_saturated_workers > 0
+            or rate(pgbalancer_process_cpu_seconds_total{process="gateway"}[5m]) / pgbalancer_processes > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}A {{ or $labels.process "worker" }} of {{ $labels.instance }} uses nearly a whole processor'}
+      - alert: PgbalancerManyDescriptors
+        expr: pgbalancer_process_descriptors_ratio > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}A process of {{ $labels.instance }} is near its limit of open files ({{ $labels.process }})'}
+      - alert: PgbalancerFailoverWouldFail
+        expr: pgbalancer_failover_ready == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}The rehearsed failure of node {{ $labels.node_id }} ({{ $labels.hostname }}) shows a problem'}
+      - alert: PgbalancerRejoinWouldFail
+        expr: pgbalancer_rejoin_ready == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}The server of node {{ $labels.node_id }} ({{ $labels.hostname }}) may not rejoin after a failover'}

@@ -21,7 +21,7 @@ const MAX_TEXT_CHARACTERS: usize = 500;
 const MAX_FILE_BYTES: u64 = 16 << 10;
 
 /// Whether a server could rejoin after a failover.
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct WatchReport {
     /// Data directory of the server.
     pub(crate) data_directory: String,
@@ -32,7 +32,7 @@ pub(crate) struct WatchReport {
 }
 
 /// The last report of a node.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ReceivedReport {
     pub(crate) report: WatchReport,
     /// Unix time.

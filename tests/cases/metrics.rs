@@ -4,7 +4,7 @@ use super::rest::start;
 use crate::harness::balancer::Conf;
 use crate::harness::promtool::Page;
 use crate::harness::rest::{get, post, request};
-use crate::harness::{Balancer, Client, shared, wait};
+use crate::harness::{Balancer, Client, crashes, shared, wait};
 
 fn page(balancer: &Balancer) -> Page {
     Page::parse(&get(balancer, "/metrics").body)
@@ -41,6 +41,32 @@ fn metrics_page_is_valid_for_prometheus() {
     assert!(page.samples.len() > 150, "{}", page.samples.len());
     assert_eq!(page.sum("pgpool2_pool_nodes_status"), 2.0);
     assert!(page.sum("process_resident_memory_bytes") > 1e6 && page.sum("process_cpu_seconds_total") > 0.0);
+}
+
+/// Returns the sample whose first label has this value.
+fn labelled(page: &Page, name: &str, label: &str) -> f64 {
+    page.samples.iter().find(|(there, labels, _)| there == name && labels[0].1 == label).unwrap().2
+}
+
+#[test]
+fn killed_workers_are_counted_and_keep_their_cpu_time() {
+    let balancer = start(|conf| conf.set("num_init_children", "1"));
+    let of_workers = |name: &str| labelled(&page(&balancer), name, "worker");
+    assert_eq!(of_workers("pgbalancer_process_crashes_total"), 0.0);
+    for count in [1.0, 2.0] {
+        let client = Client::connect(&balancer.target("postgres"));
+        let before = of_workers("pgbalancer_process_cpu_seconds_total");
+        crashes::kill(balancer.worker_of(&client));
+        wait::until_equal(count, || of_workers("pgbalancer_process_crashes_total"));
+        wait::until_true("the next measurement", || {
+            let after = of_workers("pgbalancer_process_cpu_seconds_total");
+            assert!(after >= before, "{before} s, then {after} s");
+            after > before
+        });
+    }
+    assert_eq!(labelled(&page(&balancer), "pgbalancer_events_total", "process_crash"), 2.0);
+    wait::until_equal(1.0, || of_workers("pgbalancer_processes"));
+    wait::until_true("the memory of the worker", || of_workers("pgbalancer_process_memory_bytes") > 0.0);
 }
 
 #[test]

@@ -105,16 +105,6 @@ pub fn own_cpu_seconds() -> f64 {
     seconds(usage.user_time()) + seconds(usage.system_time())
 }
 
-/// Memory of this process that is not swapped out, in bytes.
-pub fn own_memory() -> u64 {
-    #[cfg(target_os = "macos")]
-    if let Some(usage) = super::macos::usage(super::process::own_id()) {
-        return usage.ri_resident_size;
-    }
-    let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    kibibytes(&text, "VmRSS:").unwrap_or(0).saturating_mul(1024)
-}
-
 /// Parses a line "NAME: NUMBER kB" of /proc.
 pub(super) fn kibibytes(text: &str, name: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
@@ -152,6 +142,5 @@ mod tests {
         assert!(load() >= 0.0);
         assert!((0.0..=1.0).contains(&available_memory()) && available_memory() > 0.0);
         assert!(own_cpu_seconds() > 0.0);
-        assert!(own_memory() > 1 << 20);
     }
 }

@@ -42,3 +42,4 @@ pub mod terminal;
 pub mod ticker;
 pub mod title;
 pub mod twin_file;
+pub mod usage;

@@ -7,8 +7,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
+use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
+use nix::sys::time::TimeValLike;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, Uid, User, chdir, dup2_stderr, dup2_stdin, dup2_stdout, getppid, setsid};
 
@@ -44,6 +46,8 @@ pub struct Reaped {
     pub pid: ProcessId,
     /// How it ended.
     pub ending: Ending,
+    /// Its CPU time, with that of the children that it has reaped.
+    pub cpu_micros: u64,
 }
 
 /// Forks. The child runs `child` and exits with its result; the parent gets the child's id.
@@ -109,23 +113,22 @@ fn write_profile() {
 
 /// Reaps the next child that has ended, if there is one. Never blocks.
 pub fn reap() -> Option<Reaped> {
-    loop {
+    let before = cpu_micros_of_reaped();
+    let (pid, ending) = loop {
         match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-            Ok(WaitStatus::Exited(pid, code)) => return Some(Reaped::new(pid, Ending::Exited(code))),
-            Ok(WaitStatus::Signaled(pid, signal, _)) => {
-                return Some(Reaped::new(pid, Ending::Killed(signal as i32)));
-            }
+            Ok(WaitStatus::Exited(pid, code)) => break (pid, Ending::Exited(code)),
+            Ok(WaitStatus::Signaled(pid, signal, _)) => break (pid, Ending::Killed(signal as i32)),
             Ok(WaitStatus::StillAlive) => return None,
             Ok(_) | Err(Errno::EINTR) => {}
             Err(_) => return None,
         }
-    }
+    };
+    Some(Reaped { pid: pid.as_raw(), ending, cpu_micros: cpu_micros_of_reaped().saturating_sub(before) })
 }
 
-impl Reaped {
-    fn new(pid: Pid, ending: Ending) -> Reaped {
-        Reaped { pid: pid.as_raw(), ending }
-    }
+fn cpu_micros_of_reaped() -> u64 {
+    getrusage(UsageWho::RUSAGE_CHILDREN)
+        .map_or(0, |usage| (usage.user_time() + usage.system_time()).num_microseconds().unsigned_abs())
 }
 
 /// Sends a signal to a process.

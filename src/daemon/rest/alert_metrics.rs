@@ -6,16 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use strum::IntoEnumIterator;
 
 use super::metrics::MetricsData;
+use super::process_metrics::RecentUsage;
 use super::prometheus_text::Page;
 use super::statements::{EarlierTimes, statement_metrics};
+use crate::admin::watch_report::ReceivedReport;
 use crate::admin::{self, TrafficRow};
+use crate::base::types::NodeId;
 use crate::routing::route;
 use crate::state::shm::{CountedFailure, OTHERS, PinCause};
 
 /// Maximum number of users and databases with metrics of their own.
 const MAX_USERS: usize = 200;
 
-/// Data of earlier pages.
+/// Data that is kept between pages.
 #[derive(Default)]
 pub struct MetricsHistory {
     /// Whether each user and database has metrics of its own; the others share one label. A pair keeps its label while it
@@ -23,6 +26,9 @@ pub struct MetricsHistory {
     users: RefCell<BTreeMap<(String, String), bool>>,
     pages: Cell<u64>,
     statements: RefCell<EarlierTimes>,
+    pub(super) usage: RefCell<RecentUsage>,
+    /// The last report of each node to this process. A page must not wait for their files.
+    pub(super) watch_reports: RefCell<BTreeMap<NodeId, ReceivedReport>>,
 }
 
 impl MetricsHistory {
@@ -62,6 +68,7 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
     failures(page, data);
     statement_rules(page, data);
     faults(page, data);
+    rejoins(page, data, &history.watch_reports.borrow());
     page.node_metric(
         "backend_replication_lag_unknown",
         "gauge",
@@ -99,6 +106,27 @@ fn faults(page: &mut Page, data: &MetricsData<'_>) {
     page.metric("failover_refused_loss_bytes", "gauge", about, bytes);
     let about = "Time in which the primary wrote that WAL; NaN if unknown.";
     page.metric("failover_refused_loss_seconds", "gauge", about, seconds);
+}
+
+/// As for `bctl doctor`, each node must report if there is a token, and otherwise those that have done so before.
+fn rejoins(page: &mut Page, data: &MetricsData<'_>, reports: &BTreeMap<NodeId, ReceivedReport>) {
+    let config = data.context.config;
+    let has_token = !config.rest_api_server_token.is_empty();
+    let watched: Vec<_> =
+        data.nodes.iter().filter(|node| has_token || reports.contains_key(&node.id)).collect();
+    if watched.is_empty() {
+        return;
+    }
+    let about = "1 if the watch of the server reports that it could rejoin; 0 after a problem, or without a recent report.";
+    page.family("rejoin_ready", "gauge", about);
+    let backends = config.backends();
+    for node in watched {
+        let backend = backends.iter().find(|backend| backend.id == node.id);
+        let is_ready = reports.get(&node.id).zip(backend).is_some_and(|(last, backend)| {
+            last.is_current(config, backend, data.context.now) && last.report.problem.is_none()
+        });
+        page.node_sample("rejoin_ready", node, &[], u8::from(is_ready));
+    }
 }
 
 fn traces(page: &mut Page, data: &MetricsData<'_>) {

@@ -13,8 +13,15 @@ pub const CLUSTER_HEADER: &str = "pgbalancer-cluster";
 /// Sites use `cluster` for their clusters of Kubernetes.
 const LABEL: &str = "pgbalancer_cluster";
 
-/// The only metrics of a main file without servers. The others would report a cluster without a primary.
-const MAIN_FILE_METRICS: &str = "pgbalancer_config_";
+/// Prefixes of the only metrics of a main file without servers. The others would report a cluster without a primary.
+const MAIN_FILE_METRICS: [&str; 6] = [
+    "pgbalancer_config_",
+    "pgbalancer_events_",
+    "pgbalancer_open_incidents",
+    "pgbalancer_process",
+    "pgbalancer_supervisor_",
+    "process_",
+];
 
 report! {
     /// The clusters of the service.
@@ -74,7 +81,7 @@ pub(super) fn merge_metrics(listed: &[String], pages: &BTreeMap<String, String>)
         let is_main_file = cluster == MAIN_CLUSTER && !listed.contains(cluster);
         for family in page.trim_start_matches("# HELP ").split("\n# HELP ") {
             let name = family.split(' ').next().unwrap_or_default();
-            if is_main_file && !name.starts_with(MAIN_FILE_METRICS) {
+            if is_main_file && !MAIN_FILE_METRICS.iter().any(|prefix| name.starts_with(prefix)) {
                 continue;
             }
             let mut lines = family.lines();

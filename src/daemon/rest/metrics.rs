@@ -7,6 +7,7 @@ use super::alert_metrics::alert_metrics;
 use super::error::ApiError;
 use super::pgbouncer_exporter::pgbouncer_metrics;
 use super::pgpool_exporter::exporter_metrics;
+use super::process_metrics::{process_metrics, standard_metrics};
 use super::prometheus_text::Page;
 use super::request::MatchedEndpoint;
 use crate::admin::{self, Context, NodeReport, Overview, PoolTotals, Role, WatchdogReport};
@@ -52,8 +53,10 @@ pub(super) fn metrics(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<S
     if let Ok(report) = admin::watchdog(context) {
         watchdog(&mut page, &report);
     }
+    let mut usage = view.metrics_history.usage.borrow_mut();
+    process_metrics(&mut page, context, &mut usage);
     let mut page = page.with_prefix("process_");
-    own_process(&mut page, view);
+    standard_metrics(&mut page, &usage);
     if context.config.rest_api_exporter_metrics {
         page = page.with_prefix("pgpool2_");
         exporter_metrics(&mut page, &data, view.metrics_history.count_page(), begun.elapsed());
@@ -137,14 +140,6 @@ fn nodes_in_use(page: &mut Page, data: &MetricsData<'_>) {
             page.node_sample("backend_errors_total", node, &[("severity", severity)], count);
         }
     }
-}
-
-/// Standard metrics of the REST process, with the names of the Prometheus client libraries.
-fn own_process(page: &mut Page, view: &ReportContext<'_>) {
-    let cpu = "CPU time of the process that serves this page.";
-    page.metric("cpu_seconds_total", "counter", cpu, view.host.own_cpu_seconds);
-    let memory = "Memory of the process that serves this page.";
-    page.metric("resident_memory_bytes", "gauge", memory, view.host.own_memory);
 }
 
 fn pools_and_processes(page: &mut Page, data: &MetricsData<'_>) {
@@ -434,11 +429,14 @@ mod tests {
         let files =
             ConfigFilesRow { pending_restart: 2, certificate_end: Some(9), ..ConfigFilesRow::default() };
         segment.program.set_config_files(&files);
-        let host = Host { own_cpu_seconds: 1.5, own_memory: 4096, ..Host::default() };
+        segment.processes.count_panic(segment.processes.kind("gateway"));
+        segment.workers.note_saturation(0, context(&segment, &config).now);
+        segment.workers.note_saturation(1, 1);
+        config.rest_api_server_token = "token".to_owned();
         let view = ReportContext {
             admin: context(&segment, &config),
             queries_per_second: 0.0,
-            host,
+            host: Host::default(),
             history: &History::default(),
             metrics_history: &MetricsHistory::default(),
             rehearsal: Some(&[]),
@@ -493,8 +491,11 @@ mod tests {
             "pgbalancer_user_statement_seconds_total{user=\"bob\",database=\"db\"} 90",
             "pgbalancer_watchdog_state 0",
             "pgbalancer_watchdog_quorum 0",
-            "process_cpu_seconds_total 1.5",
-            "process_resident_memory_bytes 4096",
+            "pgbalancer_process_panics_total{process=\"gateway\"} 1",
+            "pgbalancer_process_crashes_total{process=\"gateway\"} 0",
+            "pgbalancer_events_total{kind=\"process_crash\"} 0",
+            "pgbalancer_open_incidents{kind=\"lag\"} 0",
+            "pgbalancer_saturated_workers 1",
         ] {
             assert!(page.lines().any(|there| there == line), "{line}\n{page}");
         }
@@ -696,6 +697,9 @@ names.
 `PGPOOL EXPLAIN ROUTE` explains the `rule` of a statement in `pgbalancer_primary_reads_total`. `continuation` stands for reads
 that must follow an open batch, cursor or failed transaction. Metrics by `user` and `database` name the first 200 pairs;
 the others are added up as `(others)`.
+
+`process` is `supervisor`, `worker`, or the name of a service in the log, such as `gateway`. Parser processes add only their CPU
+time, to the kind of their parent and when they end. Scripts and the old program of an upgrade do not count.
 
 With [several clusters](../clusters.md#operate), each sample has the label `pgbalancer_cluster`. The gauge `pgbalancer_cluster_up` is 1 if
 a cluster runs and has returned its metrics.

@@ -22,6 +22,7 @@ mod metrics;
 mod openapi;
 mod pgbouncer_exporter;
 mod pgpool_exporter;
+mod process_metrics;
 mod prometheus_text;
 mod reference_page;
 mod report;
@@ -87,15 +88,11 @@ impl ReportContext<'_> {
     }
 }
 
-/// Load of the host, and resources used by the REST process.
+/// Load of the host.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Host {
     /// Load average of the last minute, divided by the number of processors.
     pub load: f64,
     /// Share of the memory that is available, 0 to 1.
     pub available_memory: f64,
-    /// CPU time of the process in seconds.
-    pub own_cpu_seconds: f64,
-    /// Memory of the process in bytes.
-    pub own_memory: u64,
 }

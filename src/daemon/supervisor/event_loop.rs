@@ -25,7 +25,7 @@ use super::script::Scripts;
 use super::settings::SettingsState;
 use super::shutdown::Stopping;
 use super::spare_workers::SpareChildren;
-use super::start::Launch;
+use super::start::{Launch, count_panics};
 use super::upgrade::{Predecessor, ServiceOwner, SharedMemory, Successor, UPGRADE_IN_PROGRESS};
 use crate::admin::ipc::child_context::{
     AccessConfig, ChildContext, Files, Listener, ListenerPurpose, TokenSeed,
@@ -203,6 +203,7 @@ impl Supervisor {
         self.step_manager(Input::Time);
         self.configure_clusters();
         loop {
+            self.segment.processes.note_supervisor_alive();
             self.follow_move();
             self.maintain_settings();
             self.update_derived_files();
@@ -387,16 +388,20 @@ impl Supervisor {
     }
 
     fn fork(&mut self, place: usize) -> io::Result<()> {
+        let Some(slot) = self.processes.slots.get(place) else { return Ok(()) };
+        let kind = slot.role.metrics_kind(&self.segment);
         let mut ends = Some(socket::seqpacket_pair()?);
         let parent = process::own_id();
         let pid = process::fork(|| match ends.take() {
             Some((ours, theirs)) => {
                 // If the child kept this end open, it would not notice the supervisor's death.
                 drop(ours);
+                count_panics(self.segment.processes, kind);
                 self.run_child(place, theirs, parent)
             }
             None => 0,
         })?;
+        self.segment.processes.note_start(place, kind, pid);
         let Some((ours, _theirs)) = ends else { return Ok(()) };
         let Some(slot) = self.processes.slots.get_mut(place) else { return Ok(()) };
         let is_new = slot.started(Child::new(pid, Some(ours), Instant::now())) > 1;
@@ -476,7 +481,7 @@ impl Supervisor {
     }
 
     pub(super) fn reap(&mut self) {
-        while let Some(Reaped { pid, ending }) = process::reap() {
+        while let Some(Reaped { pid, ending, cpu_micros }) = process::reap() {
             self.file_writer.reaped(pid);
             self.note_cluster_exit(pid, ending);
             if self.successor_ended(pid, ending) || self.script_reaped(pid, ending) {
@@ -490,6 +495,7 @@ impl Supervisor {
             if self.stopping.is_none() || ending != Ending::Exited(0) {
                 log_ending(slot.role.label, pid, ending);
             }
+            self.segment.processes.note_end(place, slot.role.metrics_kind(&self.segment), cpu_micros);
             let served = slot.role.serves_clients();
             (slot.role.clear)(&self.segment, slot.index);
             slot.exited(Instant::now(), ending, self.stopping.is_none() || slot.role.is_logger);
@@ -551,6 +557,7 @@ impl Supervisor {
             Request::AskPool(worker, question) => {
                 answer = self.send_to_worker(worker, WorkerCommand::AskPool(question))
             }
+            Request::RunTurn => {}
             Request::RenewCertificates => self.renew_certificates(),
             Request::NodeMoved(node) => answer = self.on_node_moved(node, false),
             Request::AddressChanged(node) => answer = self.on_node_moved(node, true),

@@ -99,6 +99,9 @@ impl Supervisor {
             Ending::Killed(signal) => format!("ended by signal {signal}"),
         };
         self.note_process(EventKind::ProcessCrash, place, &how, pid);
+        if let Some(slot) = self.processes.slots.get(place) {
+            self.segment.processes.count_crash(slot.role.metrics_kind(&self.segment));
+        }
     }
 
     fn note_process(&self, kind: EventKind, place: usize, how: &str, pid: ProcessId) {

@@ -11,7 +11,7 @@ use crate::admin::ipc::message::FromSupervisor;
 use crate::base::sys::process::{Ending, ProcessId, send_signal};
 use crate::base::sys::signals::{Number, WAKE};
 use crate::state::config::Config;
-use crate::state::shm::Segment;
+use crate::state::shm::{ProcessKind, Segment};
 
 /// A kind of child process.
 pub struct Role {
@@ -45,6 +45,11 @@ impl Role {
     /// True for the workers and the gateway. A smart shutdown waits for them.
     pub fn has_clients(&self) -> bool {
         matches!(self.listener_purpose, Some(ListenerPurpose::Clients | ListenerPurpose::Gateway))
+    }
+
+    /// Returns its kind in the metrics.
+    pub(super) fn metrics_kind(&self, segment: &Segment) -> ProcessKind {
+        segment.processes.kind(if self.serves_clients() { "worker" } else { self.process })
     }
 
     /// True for workers, which serve PostgreSQL clients.

@@ -30,7 +30,7 @@ use crate::cluster::failover::UNSEEN;
 use crate::routing::catalog::store;
 use crate::routing::route::adaptive::Model;
 use crate::state::config::{self, Config, MemqcacheMethod, MoveStage, WorkFile};
-use crate::state::shm::{NodeStatus, Sizes};
+use crate::state::shm::{NodeStatus, ProcessKind, ProcessRegion, Sizes};
 
 /// Configuration files that the program has written from other files, which may change.
 pub trait DerivedFiles: std::fmt::Debug + Send + Sync {
@@ -191,6 +191,7 @@ fn prepare(
         }
         None => log::to_stderr(),
     }
+    count_panics(segment.processes, segment.processes.note_supervisor(process::own_id()));
     log_password_notes(&files);
     log_missing_logins(launch, &files, &config);
     // Before the first fork, so that no signal to a new child is lost.
@@ -397,6 +398,33 @@ fn log_panics() {
     std::panic::set_hook(Box::new(|panic| crate::log!(Panic, "{panic}")));
 }
 
+/// As [`log_panics`], and counts them for this kind of process. The hook also sees the panics that are caught.
+pub(super) fn count_panics(processes: ProcessRegion, kind: ProcessKind) {
+    std::panic::set_hook(Box::new(move |panic| {
+        processes.count_panic(kind);
+        crate::log!(Panic, "{panic}");
+    }));
+}
+
 fn fatal(what: &str, error: impl std::fmt::Display) -> Failure {
     Failure { text: format!("{what}: {error}"), exit: exit::FATAL }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::shm::Segment;
+
+    #[test]
+    fn caught_panic_of_a_child_is_counted() {
+        let processes = Segment::create(Sizes::default()).unwrap().processes;
+        let kind = processes.kind("gateway");
+        let child = process::fork(|| {
+            count_panics(processes, kind);
+            let caught: std::thread::Result<()> = std::panic::catch_unwind(|| panic!("on purpose"));
+            i32::from(caught.is_ok())
+        });
+        process::wait_for(child.unwrap());
+        assert_eq!(processes.groups()[0].panics, 1);
+    }
 }

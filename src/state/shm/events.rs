@@ -48,6 +48,8 @@ region! {
         /// Number of the last event of each ring.
         last_numbers: &'static [Word; Ring::ALL.len()],
         failovers: &'static [Word; FailoverReason::ALL.len()],
+        /// Events of each kind since the start, without the restored ones.
+        totals: &'static [Word; EventKind::ALL.len()],
         /// Number of events that each buffer has received.
         counts: &'static [Word; BUFFERS],
         rings: Grid<Row<EventRow>> = [Ring::ALL.len(), EVENTS],
@@ -98,7 +100,17 @@ impl EventRings {
             values,
             ..EventRow::default()
         };
+        self.count(kind);
         self.store(&row);
+    }
+
+    pub(super) fn count(&self, kind: EventKind) {
+        self.totals.with(kind as usize, Word::increment);
+    }
+
+    /// Number of events of a kind since the start. An incident counts once.
+    pub fn total(&self, kind: EventKind) -> u64 {
+        self.totals.with(kind as usize, Word::get)
     }
 
     /// Stores an event under its number, which becomes the last one of its ring. Only for the supervisor.

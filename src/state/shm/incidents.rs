@@ -102,12 +102,16 @@ impl EventRings {
             ..EventRow::default()
         };
         if note.ended_at_millis.is_some() {
+            if known.is_none() {
+                self.count(note.kind);
+            }
             self.store_end(&row, ENDED, now_millis);
             slot.inspect(|slot| slot.set(&EventRow::default()));
             return true;
         }
         let Some(slot) = slot else { return false };
         if known.is_none() {
+            self.count(note.kind);
             self.store(&row);
         }
         slot.set(&row);
@@ -223,6 +227,8 @@ mod tests {
         events.expire_incidents(200, 300);
         assert_eq!(listed(&events), ["ended over 95", "interrupted again 200"]);
         assert_eq!((events.last(Ring::Events), events.open_incidents().len()), (4, 0));
+        events.note_incident(&lag("b", "short", Some(400)), 400);
+        assert_eq!(events.total(EventKind::Lag), 3);
     }
 
     #[test]

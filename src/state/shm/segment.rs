@@ -15,6 +15,7 @@ use super::gain::GainStats;
 use super::host_names::HostNames;
 use super::incidents::OpenIncidents;
 use super::peers::ChangeMarkers;
+use super::processes::ProcessRegion;
 use super::region::Allocator;
 use super::{
     AskedTexts, AuthThrottle, CacheRegion, CatalogRegion, CommitLog, ConnectionRegion, Counters,
@@ -96,6 +97,7 @@ pub struct Regions {
     pub counters: Counters,
     pub routing: RoutingStats,
     pub gain: GainStats,
+    pub processes: ProcessRegion,
     pub mqtt: MqttRegion,
     pub database_holds: DatabaseHolds,
     pub rules: RuleRegion,
@@ -162,6 +164,7 @@ impl Regions {
             counters: Counters::declare(memory, sizes.workers),
             routing: RoutingStats::declare(memory),
             gain: GainStats::declare(memory, sizes.workers),
+            processes: ProcessRegion::declare(memory),
             mqtt: MqttRegion::declare(memory),
             database_holds: DatabaseHolds::declare(memory, generation),
             rules: RuleRegion::declare(memory, generation),

@@ -256,12 +256,10 @@ impl RestServer {
 
     /// Returns the load of the host. Reading it takes several files, so that happens at most once per tick.
     fn host(&self) -> Host {
-        let known = self.host.get().unwrap_or_else(|| Host {
-            load: host::load(),
-            available_memory: host::available_memory(),
-            own_cpu_seconds: host::own_cpu_seconds(),
-            own_memory: host::own_memory(),
-        });
+        let known = self
+            .host
+            .get()
+            .unwrap_or_else(|| Host { load: host::load(), available_memory: host::available_memory() });
         self.host.set(Some(known));
         known
     }

@@ -1,4 +1,4 @@
-//! Stores the reports of `pgbalancer rejoin --watch` for `doctor`.
+//! Stores the reports of `pgbalancer rejoin --watch` for `doctor` and the metrics.
 
 use hyper::Response;
 use tokio::task::spawn_blocking;
@@ -24,6 +24,7 @@ impl RestServer {
             let view = admin_context(&context, AccessLevel::Viewer);
             let node = admin::find_node(&view, found.path_number()?)?;
             let received = ReceivedReport::new(parse_body(body)?, view.config, &node, view.now);
+            self.metrics_history.watch_reports.borrow_mut().insert(node.id, received.clone());
             (received, context.files.work_dir.join(WorkFile::WatchReport(node.id).name()))
         };
         // A stalled disk must hold one thread at most, also after the client has left.
