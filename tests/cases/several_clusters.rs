@@ -6,11 +6,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use openssl::ssl::{SslConnector, SslMethod};
+use openssl::ssl::{SslConnector, SslMethod, SslStream};
 
-use crate::harness::balancer::Conf;
+use crate::harness::balancer::{Conf, Program};
 use crate::harness::certs::Authority;
 use crate::harness::client::PROTOCOL_3_0;
+use crate::harness::message::{Message, Report};
 use crate::harness::process::quoted;
 use crate::harness::{Balancer, Client, crashes, process, shared, tools, wait};
 
@@ -23,26 +24,54 @@ fn cluster(name: &str) -> Conf {
 
 /// `shop` is in the main cluster, `invoices` in `billing`, and all other names in `rest`.
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
+    start_by(&[], change)
+}
+
+/// As `start`, with these words before the command.
+fn start_by(launcher: &[&str], change: impl FnOnce(Conf) -> Conf) -> Balancer {
     let main =
         cluster("main").with_row(0, "shop", "").with_row(1, "invoices", "billing").with_row(2, "*", "rest");
-    let balancer = Balancer::start_with_clusters(
-        change(main),
-        &[("billing", cluster("billing")), ("rest", cluster("rest"))],
-    );
+    let mut balancer = Balancer::prepare(Program::under_test(), change(main));
+    balancer.launcher = launcher.iter().copied().map(str::to_owned).collect();
+    for name in ["billing", "rest"] {
+        balancer.write_cluster(name, &cluster(name));
+    }
+    balancer.start_prepared();
     for name in ["billing", "rest"] {
         balancer.wait_log(&format!("[{name}] pgbalancer successfully started"));
     }
     balancer
 }
 
-fn start_with_tls(authority: &Authority) -> Balancer {
+fn with_tls(conf: Conf, authority: &Authority) -> Conf {
     let pair = authority.sign("server", "localhost", "DNS:localhost");
-    start(|conf| {
-        conf.set("ssl", "on")
-            .set("ssl_cert", &quoted(&pair.cert))
-            .set("ssl_key", &quoted(&pair.key))
-            .set("ssl_ca_cert", &quoted(&authority.cert()))
-    })
+    conf.set("ssl", "on")
+        .set("ssl_cert", &quoted(&pair.cert))
+        .set("ssl_key", &quoted(&pair.key))
+        .set("ssl_ca_cert", &quoted(&authority.cert()))
+}
+
+fn start_with_tls(authority: &Authority) -> Balancer {
+    start(|conf| with_tls(conf, authority))
+}
+
+fn tls_connector(authority: &Authority) -> SslConnector {
+    let mut connector = SslConnector::builder(SslMethod::tls()).unwrap();
+    connector.set_ca_file(authority.cert()).unwrap();
+    connector.set_alpn_protos(b"\x0apostgresql").unwrap();
+    connector.build()
+}
+
+fn open_tls(balancer: &Balancer, connector: &SslConnector) -> SslStream<TcpStream> {
+    let socket = TcpStream::connect(("127.0.0.1", balancer.port)).unwrap();
+    socket.set_read_timeout(Some(wait::LIMIT)).unwrap();
+    socket.set_nodelay(true).unwrap();
+    connector.connect("localhost", socket).unwrap()
+}
+
+fn packet(kind: &str, body: impl AsRef<[u8]>) -> Vec<u8> {
+    let body = body.as_ref();
+    [kind.as_bytes(), &(body.len() as u32 + 4).to_be_bytes(), body].concat()
 }
 
 /// Returns the cluster that serves a name, or the SQLSTATE of the refusal.
@@ -119,17 +148,9 @@ fn certificate_and_channel_binding_reach_the_cluster() {
 fn relayed_client_gets_all_responses_after_its_last_input() {
     let authority = Authority::new();
     let balancer = start_with_tls(&authority);
-    let mut connector = SslConnector::builder(SslMethod::tls()).unwrap();
-    connector.set_ca_file(authority.cert()).unwrap();
-    connector.set_alpn_protos(b"\x0apostgresql").unwrap();
-    let socket = TcpStream::connect(("127.0.0.1", balancer.port)).unwrap();
-    socket.set_read_timeout(Some(wait::LIMIT)).unwrap();
-    let mut stream = connector.build().connect("localhost", socket).unwrap();
-    let packet = |kind: &str, body: &str| {
-        [kind.as_bytes(), &(body.len() as u32 + 4).to_be_bytes(), body.as_bytes()].concat()
-    };
+    let mut stream = open_tls(&balancer, &tls_connector(&authority));
     stream.write_all(&packet("", "\0\x03\0\0user\0postgres\0database\0invoices\0\0")).unwrap();
-    let query = packet("Q", &format!("SELECT 'marker', pg_sleep(0.002){}\0", " ".repeat(3000)));
+    let query = packet("Q", format!("SELECT 'marker', pg_sleep(0.002){}\0", " ".repeat(3000)));
     stream.write_all(&query.repeat(500)).unwrap();
     stream.shutdown().unwrap();
     let mut responses = Vec::new();
@@ -195,6 +216,103 @@ fn frozen_cluster_delays_no_login_and_no_cancel_request() {
             assert_eq!(client.join().unwrap(), "rest");
         }
     });
+}
+
+/// Logs in with TLS until a client is refused. Returns the admitted clients and the refusal.
+fn take_all_places(
+    balancer: &Balancer,
+    connector: &SslConnector,
+    database: &str,
+) -> (Vec<SslStream<TcpStream>>, Report) {
+    let startup = packet("", format!("\0\x03\0\0user\0postgres\0database\0{database}\0\0"));
+    let mut admitted = Vec::new();
+    loop {
+        let mut stream = open_tls(balancer, connector);
+        stream.write_all(&startup).unwrap();
+        loop {
+            let mut header = [0_u8; 5];
+            stream.read_exact(&mut header).unwrap();
+            let [kind, length @ ..] = header;
+            let mut body = vec![0_u8; u32::from_be_bytes(length) as usize - 4];
+            stream.read_exact(&mut body).unwrap();
+            match kind {
+                b'E' => return (admitted, Message { kind: 'E', body }.report()),
+                b'Z' => break,
+                _ => {}
+            }
+        }
+        admitted.push(stream);
+    }
+}
+
+fn cancel_request(pid: i32, key: &[u8]) -> Vec<u8> {
+    let code = 80_877_102_i32.to_be_bytes();
+    packet("", [code.as_slice(), pid.to_be_bytes().as_slice(), key].concat())
+}
+
+/// Checks that a single request cancels a statement, without and with TLS.
+fn assert_can_cancel(balancer: &Balancer, connector: &SslConnector, client: &mut Client) {
+    for uses_tls in [false, true] {
+        client.simple("DO $$ BEGIN RAISE NOTICE 'runs'; PERFORM pg_sleep(60); END $$").send().read_until('N');
+        if uses_tls {
+            let mut stream = open_tls(balancer, connector);
+            stream.write_all(&cancel_request(client.pid, &client.key)).unwrap();
+            assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+        } else {
+            client.cancel();
+        }
+        assert_eq!(client.read_until_ready().error_code(), "57014");
+    }
+}
+
+#[test]
+fn busy_cluster_borrows_open_files_and_can_still_cancel() {
+    let authority = Authority::new();
+    let connector = tls_connector(&authority);
+    // With one processor there is one gateway process.
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap();
+    let processor = allowed.trim().split([',', '-']).next().unwrap();
+    let launcher = ["taskset", "-c", processor, "prlimit", "--nofile=256:256"];
+    let balancer = start_by(&launcher, |conf| with_tls(conf, &authority));
+    let mut client = Client::connect(&balancer.target("invoices"));
+
+    // A client needs two descriptors. Each cluster has a reserve of 11, and 96 can be lent.
+    let mut admitted = Vec::new();
+    for (database, count) in [("invoices", 54), ("shop", 6), ("other", 6)] {
+        let (clients, refusal) = take_all_places(&balancer, &connector, database);
+        assert_eq!((clients.len(), refusal.code.as_str()), (count, "53300"), "{database}: {refusal:?}");
+        admitted.extend(clients);
+    }
+
+    // Requests for no session wait for the frozen cluster, and take all its places for copies.
+    let frozen = balancer.cluster_pid("rest");
+    process::signal_with_children(frozen, Signal::SIGSTOP);
+    let mut strays: Vec<_> = (0..10).map(|_| open_tls(&balancer, &connector)).collect();
+    for stray in &mut strays {
+        stray.write_all(&cancel_request(1, b"none")).unwrap();
+    }
+    assert_can_cancel(&balancer, &connector, &mut client);
+    process::signal_with_children(frozen, Signal::SIGCONT);
+    for stray in &mut strays {
+        assert_eq!(stray.read(&mut [0]).unwrap(), 0);
+    }
+    assert!(!balancer.log_contains("could not pass a cancel request"));
+    drop(admitted);
+}
+
+#[test]
+fn full_instance_without_a_gateway_can_still_cancel() {
+    let authority = Authority::new();
+    let connector = tls_connector(&authority);
+    let conf = cluster("main").set("sessions_per_child", "3").set("reserved_connections", "1");
+    // Otherwise a connection ends if a busy host delays its first packet.
+    let conf = conf.set("max_unfinished_logins", "0");
+    let balancer = Balancer::start(with_tls(conf, &authority));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    let (_admitted, refusal) = take_all_places(&balancer, &connector, "postgres");
+    assert_eq!(refusal.code, "53300");
+    assert_can_cancel(&balancer, &connector, &mut client);
 }
 
 #[test]

@@ -203,7 +203,7 @@ pub(crate) struct Balancer {
     instance_conf: Conf,
     conf: Conf,
     /// Command that starts the program, and the program's options. Empty if it is started directly.
-    launcher: Vec<String>,
+    pub(crate) launcher: Vec<String>,
     options: Vec<&'static str>,
 }
 

@@ -18,12 +18,14 @@
 //! Without TLS the socket itself is sent, and the gateway has no further work. The state of TLS cannot leave its process, so
 //! the worker gets one end of a socket pair, and the gateway *relays* the bytes.
 //!
-//! * **A cluster fails alone.** Nothing waits for an inbox. Each cluster has its own queue, and its own share of the descriptors.
+//! * **A cluster fails alone.** Nothing waits for an inbox. Each cluster has its own queue, and a reserve of descriptors (`places.rs`).
 //! * **Clients of a paused name wait here,** because a reload may give the name to another cluster before it is resumed.
 //! * **A cancel request names no database,** so each cluster gets a copy. Its client waits for the cluster that has the session.
 //! * **The workers decide.** They refuse a name that is not theirs, so an outdated table here cannot lead to the wrong servers.
 
+mod cancel;
 mod greeting;
+mod places;
 mod queue;
 
 use std::cmp::Reverse;
@@ -45,14 +47,13 @@ use crate::base::wire::sqlstate;
 use crate::base::wire::startup::Startup;
 use crate::state::config::{Config, MAIN_CLUSTER};
 use crate::state::view::ClusterView;
+use cancel::CancelCopy;
 use greeting::{Greeting, Refusal, Step, choose_cluster};
-use queue::{Place, Queue, Waiting};
+use places::{OpenFiles, Place};
+use queue::{Queue, Waiting};
 
 /// Interval for checking time limits.
 const TICK: Duration = Duration::from_secs(1);
-
-/// Clients of one process that have not named their database. Each may have the buffers of a handshake, about 50 kB.
-const MAX_GREETINGS: usize = 2000;
 
 /// The gateway has no sessions. This owner only lets a client end its input, and still get responses.
 const CLIENT: Owner = Owner::Client(SessionSlot(0));
@@ -85,8 +86,8 @@ struct Gateway {
     relays: HashMap<ConnId, (ConnId, Place)>,
     /// Relays to workers that must learn of the end of the input, once they have all of it.
     ending: Vec<ConnId>,
-    /// The client of each copy of a cancel request, and when it was accepted.
-    cancels: HashMap<ConnId, (ConnId, Instant)>,
+    /// The copies of cancel requests.
+    cancels: HashMap<ConnId, CancelCopy>,
     /// Tells which names are paused.
     view: ClusterView,
     /// The generation of the segment for that view.
@@ -96,8 +97,7 @@ struct Gateway {
     next_tick: Instant,
     /// There are further gateway processes.
     has_siblings: bool,
-    /// The limit of descriptors.
-    open_files: usize,
+    open_files: OpenFiles,
     is_stopping: bool,
     /// End of the time in which a fast shutdown relays the last errors of the workers.
     stop_by: Option<Instant>,
@@ -125,6 +125,7 @@ impl Service for Gateway {
         for waiting in std::mem::take(&mut self.arrived) {
             self.enqueue(waiting);
         }
+        self.copy_cancel_requests();
         let pause = self
             .queues
             .iter_mut()
@@ -202,7 +203,7 @@ impl Gateway {
             needs_turn: false,
             next_tick: Instant::now(),
             has_siblings: process_count(&context.config) > 1,
-            open_files: limits::open_files(),
+            open_files: OpenFiles(limits::open_files()),
             is_stopping: false,
             stop_by: None,
             context,
@@ -255,7 +256,7 @@ impl Gateway {
 
     fn accept(&mut self, listener: usize) -> io::Result<()> {
         let Some((socket, peer)) = self.net.accept(listener)? else { return Ok(()) };
-        if self.greetings.len() >= MAX_GREETINGS.min(self.open_files / 8) {
+        if self.greetings.len() >= self.open_files.for_greetings() {
             self.end_oldest_greeting();
         }
         let arrival = Arrival::of(&socket, peer, self.read_only_listeners.get(listener) == Some(&true));
@@ -290,12 +291,8 @@ impl Gateway {
             if let Err(refusal) = self.continue_greeting(id) {
                 self.refuse(id, &refusal);
             }
-        } else if bytes == CANCEL_FOUND
-            && let Some(&(client, _)) = self.cancels.get(&id)
-        {
-            for (copy, _) in self.cancels.extract_if(|copy, (of, _)| *of == client && *copy != id) {
-                self.net.close(copy);
-            }
+        } else if bytes == CANCEL_FOUND {
+            self.on_session_found(id);
         }
     }
 
@@ -314,7 +311,7 @@ impl Gateway {
                     self.net.send(id, answer);
                     self.net.secure(id, CLIENT, ssl, &received);
                 }
-                Step::Cancel => self.copy_cancel_request(id),
+                Step::Cancel => self.enqueue_cancel_request(id),
                 Step::Route(startup) => self.end_greeting(id, startup)?,
                 Step::Close(reason) => {
                     crate::log!(Log, "{reason}");
@@ -327,9 +324,12 @@ impl Gateway {
 
     /// Prepares the connection for a worker.
     fn end_greeting(&mut self, id: ConnId, startup: Startup) -> Result<(), Refusal> {
-        let place = self.take_place(&choose_cluster(&self.context.config, &startup)?)?;
+        let cluster = choose_cluster(&self.context.config, &startup)?;
+        let cluster_count = self.context.config.cluster_count();
+        let place =
+            self.open_files.take_place(&cluster, cluster_count, &mut self.queues, &mut self.paused)?;
         let socket = if self.net.is_encrypted(id) {
-            let (own, theirs) = self.open_pair()?;
+            let (own, theirs) = open_pair(&mut self.net)?;
             self.relays.insert(id, (own, place.clone()));
             self.relays.insert(own, (id, place.clone()));
             theirs
@@ -339,65 +339,10 @@ impl Gateway {
                 .ok_or_else(|| (sqlstate::PROTOCOL_VIOLATION, "the client does not read".to_owned()))?
         };
         if let Some(Greeting { arrival, accepted_at, .. }) = self.greetings.remove(&id) {
-            self.arrived.push(Waiting {
-                socket,
-                arrival,
-                startup: Some(startup),
-                accepted_at,
-                _place: place,
-            });
+            self.arrived.push(Waiting { socket, arrival, startup: Some(startup), accepted_at, place });
         }
         self.needs_turn = true;
         Ok(())
-    }
-
-    fn copy_cancel_request(&mut self, client: ConnId) {
-        let Some(Greeting { arrival, accepted_at, .. }) = self.greetings.remove(&client) else { return };
-        // A removed cluster may still have sessions.
-        for name in self.context.config.further_clusters().into_iter().chain([MAIN_CLUSTER]) {
-            self.queues.entry(name.to_owned()).or_default();
-        }
-        for cluster in self.queues.keys().cloned().collect::<Vec<_>>() {
-            match self.take_place(&cluster).and_then(|place| Ok((place, self.open_pair()?))) {
-                Ok((place, (copy, socket))) => {
-                    self.cancels.insert(copy, (client, accepted_at));
-                    let waiting = Waiting {
-                        socket,
-                        arrival: arrival.clone(),
-                        startup: None,
-                        accepted_at,
-                        _place: place,
-                    };
-                    self.queues.entry(cluster).or_default().waiting.push_front(waiting);
-                }
-                Err((_, text)) => {
-                    crate::log!(Log, "could not pass a cancel request to cluster \"{cluster}\": {text}")
-                }
-            }
-        }
-        self.close_if_cancelled(client);
-        self.needs_turn = true;
-    }
-
-    fn close_if_cancelled(&mut self, client: ConnId) {
-        if self.cancels.values().all(|(of, _)| *of != client) {
-            self.net.close(client);
-        }
-    }
-
-    /// Returns the gateway's end of a new socket pair, and the end for a worker.
-    fn open_pair(&mut self) -> Result<(ConnId, Socket), Refusal> {
-        let (own, theirs) = Socket::pair().map_err(too_many_clients)?;
-        Ok((self.net.add(own, Owner::Relay).map_err(too_many_clients)?, theirs))
-    }
-
-    /// The clusters divide half of the descriptors. The rest is for greetings, cancel requests and closing connections.
-    fn take_place(&mut self, cluster: &str) -> Result<Place, Refusal> {
-        let share = self.open_files / 2 / self.context.config.cluster_count();
-        let place = self.queues.entry(cluster.to_owned()).or_default().take_place(share);
-        place.ok_or_else(|| {
-            too_many_clients("the cluster uses its share of the open files (ulimit -Hn, LimitNOFILE)")
-        })
     }
 
     fn enqueue(&mut self, waiting: Waiting) {
@@ -429,8 +374,15 @@ impl Gateway {
             }
             queue.retain(|it| !is_late(it.accepted_at));
         }
+        for queue in self.queues.values_mut() {
+            while queue.cancel_requests.front().is_some_and(|it| is_late(it.accepted_at))
+                && let Some(request) = queue.cancel_requests.pop_front()
+            {
+                request.finish(&mut self.net);
+            }
+        }
         let greetings = self.greetings.iter().map(|(id, greeting)| (*id, greeting.accepted_at));
-        let cancels = self.cancels.iter().map(|(id, (_, accepted_at))| (*id, *accepted_at));
+        let cancels = self.cancels.iter().map(|(id, copy)| (*id, copy.request.accepted_at));
         let late: Vec<_> =
             greetings.chain(cancels).filter(|(_, accepted_at)| is_late(*accepted_at)).collect();
         for (id, _) in late {
@@ -453,10 +405,18 @@ impl Gateway {
             self.relays.remove(&other);
             self.net.close_when_sent(other);
         }
-        if let Some((client, _)) = self.cancels.remove(&id) {
-            self.close_if_cancelled(client);
+        if let Some(copy) = self.cancels.remove(&id) {
+            copy.request.finish(&mut self.net);
+            // Another request may wait for the place.
+            self.needs_turn = true;
         }
     }
+}
+
+/// Returns the gateway's end of a new socket pair, and the end for a worker.
+fn open_pair(net: &mut Net) -> Result<(ConnId, Socket), Refusal> {
+    let (own, theirs) = Socket::pair().map_err(too_many_clients)?;
+    Ok((net.add(own, Owner::Relay).map_err(too_many_clients)?, theirs))
 }
 
 fn too_many_clients(reason: impl std::fmt::Display) -> Refusal {

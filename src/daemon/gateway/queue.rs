@@ -6,7 +6,9 @@ use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use super::cancel::CancelRequest;
 use super::greeting::Refusal;
+use super::places::Place;
 use crate::base::net::inbox::{Arrival, ClusterFile, Inboxes};
 use crate::base::net::{Peer, Socket};
 use crate::base::wire::backend::{self, Notice};
@@ -27,7 +29,7 @@ pub(super) struct Waiting {
     /// `None` for a cancel request.
     pub(super) startup: Option<Startup>,
     pub(super) accepted_at: Instant,
-    pub(super) _place: Place,
+    pub(super) place: Place,
 }
 
 impl Waiting {
@@ -47,24 +49,18 @@ pub(super) fn report(peer: Peer, (code, message): &Refusal) -> Vec<u8> {
     response
 }
 
-/// Counts a descriptor towards the share of a cluster, for as long as it exists.
-#[derive(Clone, Default)]
-pub(super) struct Place(Rc<()>);
-
 #[derive(Default)]
 pub(super) struct Queue {
     pub(super) waiting: VecDeque<Waiting>,
-    places: Place,
+    /// Requests that have no copy for this cluster yet, the oldest first.
+    pub(super) cancel_requests: VecDeque<Rc<CancelRequest>>,
+    pub(super) client_places: Place,
+    pub(super) cancel_places: Place,
     /// Since when nothing could be sent.
     blocked_since: Option<Instant>,
 }
 
 impl Queue {
-    /// Returns a place, unless the cluster has this many already.
-    pub(super) fn take_place(&self, limit: usize) -> Option<Place> {
-        (Rc::strong_count(&self.places.0) <= limit).then(|| self.places.clone())
-    }
-
     /// Sends the connections in their order. Returns the pause until the next attempt, if any are left.
     pub(super) fn send(&mut self, inboxes: &Inboxes, cluster: &str, now: Instant) -> Option<Duration> {
         while let Some(first) = self.waiting.front() {
