@@ -1,22 +1,15 @@
-//! Estimates what pgbalancer has gained over direct connections since its start, and names the reads that could gain more.
+//! Reports what pgbalancer has saved since its start, what it has asked the servers itself, and which reads could gain more.
 //!
-//! pgbalancer cannot see the CPU of a server. It sees the time from each request to its answer, and calls that server time.
-//!
-//! | Part | Estimate | Measured in |
+//! | Figure | Meaning | Measured in |
 //! |---|---|---|
-//! | preparation | the typical time of the original text, minus the time of each prepared call | `routing/statement/saving.rs` |
-//! | logins | client logins minus server logins, each at the time of the fastest server login | `proxy/pool/open.rs` |
-//! | warm caches | once per session and statement: the time of its very first execution, minus the present time | `state/shm/gain.rs` |
-//! | query cache | each hit at the median time of its statement | the statistics of statements |
-//! | attempts | prepared forms that were given up, or were far slower | `proxy/session/balanced/attempt.rs`, read batches |
-//! | checks | all logins and queries of pgbalancer itself | `auth/pgclient/cost.rs`, `Pool::count_own_query` |
-//! | resets | `reset_query_list` | `proxy/pool/reset.rs` |
+//! | plans | prepared calls; the typical time of the original text, minus the time of each | `routing/statement/saving.rs` |
+//! | attempts | time of prepared forms that were given up, or were far slower | `proxy/session/balanced/attempt.rs`, read batches |
+//! | logins | client logins minus server logins | `proxy/pool/open.rs` |
+//! | round trips | requests that were answered without a server | `proxy/session/balanced/local.rs` |
+//! | own work | logins and queries of pgbalancer itself | `auth/pgclient/cost.rs`, `Pool::count_own_queries` |
 //!
-//! For example, statements and logins took 58 s, and checks 2 s. Preparation has saved 30 s, logins 4 s and warm caches 8 s. So
-//! direct connections would have needed 100 s instead of 60 s, and the gain is 40%.
-//!
-//! Waits for locks, disks and the network are in both totals, so they move the share towards zero. The gains of batches and of
-//! statements that pgbalancer answers itself are left out, and so is the time of commands that are sent with a request of a client.
+//! There is no total, because pgbalancer cannot see the CPU of a server. The response time of a check is mostly the delay of the
+//! network. That delay cancels out only between two forms of the same read.
 
 use std::fmt;
 
@@ -38,28 +31,29 @@ const MIN_CALLS: u64 = 10;
 /// Characters of a statement that a terminal shows at its start, and at its end.
 const SHOWN_TEXT: usize = 48;
 
-/// Own work above which the report warns: its share of the work for clients, and its milliseconds.
-const LARGE_SHARE: f64 = 0.25;
-const LARGE_MS: f64 = 5000.0;
+/// Fewest own queries for a warning.
+const MANY_QUERIES: u64 = 10_000;
 
-/// What this instance has gained over direct connections since its start. All times are estimates.
+/// What this instance has saved since its start, and what it has asked the servers itself.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct GainReport {
-    /// The result in one sentence.
+    /// The savings in one sentence.
     pub summary: String,
-    /// `saved_ms` as a share of the time with direct connections; null without statements or their statistics.
-    pub saved_share: Option<f64>,
-    /// Sum of the parts; negative if pgbalancer has cost more than it has saved.
-    pub saved_ms: f64,
-    /// Time that the servers have taken for clients and for pgbalancer.
-    pub server_ms: f64,
-    /// Savings and costs.
-    pub parts: Vec<GainPart>,
-    /// The parts `checks` and `resets` by purpose.
-    #[serde(default)]
+    /// Reads that `auto_prepare` has run as a prepared statement; null if `max_tracked_statements` is 0.
+    pub saved_plans: Option<u64>,
+    /// Estimate of the response time that they have saved; negative if they were slower, null if unknown.
+    pub saved_plans_ms: Option<f64>,
+    /// Response time lost by prepared forms that were given up, or were far slower.
+    pub failed_attempts_ms: f64,
+    /// `client_logins` minus `server_logins`, at least 0.
+    pub saved_logins: u64,
+    /// Requests that were answered without a server, such as a BEGIN or a hit of the query cache.
+    pub saved_round_trips: u64,
+    /// Statements of clients that the servers have run.
+    pub client_statements: u64,
+    /// Logins and queries of pgbalancer itself, by purpose.
     pub own_work: Vec<OwnWork>,
-    /// Set if that work is large beside the work for clients; names its main cause and a remedy.
-    #[serde(default)]
+    /// Set if clients cause more such queries than they send statements; names the main cause and a remedy.
     pub warning: Option<String>,
     /// Waiting time that `describe_from_memory` could have saved; 0 while it is on.
     #[serde(default)]
@@ -76,29 +70,16 @@ pub struct GainReport {
     pub candidates: Vec<GainCandidate>,
 }
 
-/// A saving or a cost.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct GainPart {
-    /// `preparation`, `logins`, `warm_caches`, `query_cache`, `attempts`, `checks` or `resets`.
-    pub name: String,
-    /// The same for people.
-    pub title: String,
-    /// Negative for a cost.
-    pub saved_ms: f64,
-}
-
 /// Logins and queries of pgbalancer itself.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct OwnWork {
     /// `health_checks`, `replication_checks`, `catalog`, `passwords`, `login_checks`, `session_state`, `sequences`, `wal_positions`,
-    /// `restoring`, `resets` or `other`.
+    /// `restoring`, `resets`, `attempts` or `other`.
     pub purpose: String,
     /// Logins to servers; `server_logins` does not include them.
     pub logins: u64,
     /// Queries.
     pub queries: u64,
-    /// Time that the servers have taken for both.
-    pub server_ms: f64,
 }
 
 /// A read that could gain from preparation.
@@ -114,7 +95,7 @@ pub struct GainCandidate {
     pub text: String,
     /// Calls with this obstacle.
     pub calls: u64,
-    /// Their share of `server_ms`. Preparation saves only a part of it.
+    /// Their share of the time of all statements. Preparation saves only a part of it.
     pub share: f64,
     /// Name of the obstacle, as in `PGPOOL EXPLAIN ROUTE`.
     pub obstacle: String,
@@ -129,51 +110,29 @@ pub fn gain(context: &Context<'_>) -> GainReport {
     let segment = context.segment;
     let statements = statements(context);
     let totals = (0..segment.sizes().workers).flat_map(|worker| segment.traffic.session_totals(worker));
-    let (client_logins, statement_micros) = totals.fold((0, 0), |(logins, micros), it| {
+    let (client_logins, statement_micros) = totals.fold((0_u64, 0_u64), |(logins, micros), it| {
         (logins + it.now.get(SessionCount::Logins), micros + it.now.statement_micros())
     });
-    let (server_logins, login_micros) = segment.gain.server_logins();
-    let login_ms = login_micros as f64 / 1e3;
-    let saved_logins = client_logins as f64 - server_logins as f64;
-    // A session with a new server process finds no warm caches, however fast its statements happen to be.
-    let reuse = saved_logins.max(0.0) / client_logins.max(1) as f64;
+    let client_statements: u64 =
+        (0..segment.sizes().nodes).flat_map(|node| segment.traffic.latency(node)).sum();
+    let server_logins = segment.gain.server_logins();
+    let saved_logins = client_logins.saturating_sub(server_logins);
+    let saved_round_trips = segment.gain.saved_round_trips();
     let time = |kind| segment.gain.micros(kind) as f64 / 1e3;
-    let sum = |value: fn(&StatementReport) -> f64| statements.iter().map(value).sum::<f64>();
-    let own_work = own_work(segment);
-    let own_ms: f64 = own_work.iter().map(|it| it.server_ms).sum();
-    let resets_ms = cost_ms(segment, Purpose::Resets);
-    let parts = [
-        ("preparation", "Prepared reads", sum(|it| it.saved_ms) + time(GainTime::KeptDescriptions)),
-        ("logins", "Logins", saved_logins * login_ms),
-        ("warm_caches", "Warm server caches", reuse * time(GainTime::WarmCaches)),
-        ("query_cache", "Query cache", sum(|it| it.cache_hits as f64 * it.p50_ms.unwrap_or_default())),
-        ("attempts", "Failed attempts", -time(GainTime::Attempts)),
-        ("checks", "Checks", resets_ms - own_ms),
-        ("resets", "Resets", -resets_ms),
-    ];
-    let saved_ms: f64 = parts.iter().map(|part| part.2).sum();
-    let other_ms = time(GainTime::OutsideCalls) + own_ms;
-    let server_ms = statement_micros as f64 / 1e3 + server_logins as f64 * login_ms + other_ms;
-    let is_measured = server_ms + saved_ms > 0.0 && sum(|it| it.total_ms) > 0.0;
-    let direct_ms = is_measured.then_some(server_ms + saved_ms);
+    let plans: u64 = statements.iter().map(|it| it.prepared).sum();
+    let plans_ms = statements.iter().map(|it| it.saved_ms).sum::<f64>() + time(GainTime::KeptDescriptions);
+    let is_tracked = segment.sizes().statements > 0;
     let (peak_clients, peak_connections) = segment.connection_peaks();
-    let saved_share = direct_ms.map(|direct| saved_ms / direct);
     GainReport {
-        summary: match saved_share {
-            None if segment.sizes().statements == 0 => {
-                "The gain is unknown, because max_tracked_statements is 0.".to_owned()
-            }
-            None => "The gain is unknown: no statement has been measured yet.".to_owned(),
-            Some(share) => summary(share, saved_ms),
-        },
-        saved_share,
-        saved_ms,
-        server_ms,
-        parts: parts
-            .map(|(name, title, saved_ms)| GainPart { name: name.into(), title: title.into(), saved_ms })
-            .into(),
-        own_work,
-        warning: warning(|purpose| cost_ms(segment, purpose), server_ms - own_ms),
+        summary: summary(is_tracked.then_some((plans, plans_ms)), saved_logins, saved_round_trips),
+        saved_plans: is_tracked.then_some(plans),
+        saved_plans_ms: is_tracked.then_some(plans_ms),
+        failed_attempts_ms: time(GainTime::Attempts),
+        saved_logins,
+        saved_round_trips,
+        client_statements,
+        own_work: own_work(segment),
+        warning: warning(|purpose| segment.gain.cost(purpose).queries, client_statements),
         describe_from_memory_ms: if context.config.describe_from_memory
             || !context.config.shares_connections()
         {
@@ -185,7 +144,7 @@ pub fn gain(context: &Context<'_>) -> GainReport {
         server_logins,
         peak_clients,
         peak_connections,
-        candidates: candidates(statements, server_ms, context.config),
+        candidates: candidates(statements, statement_micros as f64 / 1e3, context.config),
     }
 }
 
@@ -193,39 +152,32 @@ pub fn gain(context: &Context<'_>) -> GainReport {
 pub fn own_work(segment: &Segment) -> Vec<OwnWork> {
     let report = |purpose: Purpose| {
         let cost = segment.gain.cost(purpose);
-        OwnWork {
-            purpose: <&str>::from(purpose).to_owned(),
-            logins: cost.logins,
-            queries: cost.queries,
-            server_ms: cost_ms(segment, purpose),
-        }
+        OwnWork { purpose: <&str>::from(purpose).to_owned(), logins: cost.logins, queries: cost.queries }
     };
     Purpose::iter().map(report).collect()
 }
 
-fn cost_ms(segment: &Segment, purpose: Purpose) -> f64 {
-    segment.gain.cost(purpose).time.as_secs_f64() * 1e3
-}
-
-/// Returns [`GainReport::warning`]. `client_ms`: the server time for clients.
-fn warning(cost_ms: impl Fn(Purpose) -> f64, client_ms: f64) -> Option<String> {
-    let costs: Vec<_> = Purpose::iter().filter_map(|it| Some((cost_ms(it), cause_and_remedy(it)?))).collect();
-    let total: f64 = costs.iter().map(|(millis, _)| millis).sum();
-    if total < LARGE_MS.max(client_ms * LARGE_SHARE) {
+/// Returns [`GainReport::warning`].
+fn warning(queries: impl Fn(Purpose) -> u64, client_statements: u64) -> Option<String> {
+    let counts: Vec<_> =
+        Purpose::iter().filter_map(|it| Some((queries(it), cause_and_remedy(it)?))).collect();
+    let total: u64 = counts.iter().map(|(count, _)| count).sum();
+    if total <= MANY_QUERIES.max(client_statements) {
         return None;
     }
-    let (_, advice) = costs.iter().max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let (_, advice) = counts.iter().max()?;
     Some(format!(
-        "the servers have taken {} for queries of pgbalancer, and {} for clients. The largest part is for {advice}",
-        time_text(total),
-        time_text(client_ms)
+        "{client_statements} statements of clients have caused {total} queries of pgbalancer. The largest part is for {advice}"
     ))
 }
 
-/// `None` for work that does not depend on the clients: beside an idle application, it is always large.
+/// `None` for work that does not depend on the clients: beside an idle application, it is always large. Also for attempts,
+/// whose commands are sent with the reads that they make faster.
 fn cause_and_remedy(purpose: Purpose) -> Option<&'static str> {
     Some(match purpose {
-        Purpose::HealthChecks | Purpose::ReplicationChecks | Purpose::Other => return None,
+        Purpose::HealthChecks | Purpose::ReplicationChecks | Purpose::Attempts | Purpose::Other => {
+            return None;
+        }
         Purpose::Catalog => {
             "the catalogs: avoid frequent DDL, and let each database keep a pooled connection."
         }
@@ -240,14 +192,19 @@ fn cause_and_remedy(purpose: Purpose) -> Option<&'static str> {
     })
 }
 
-fn summary(share: f64, saved_ms: f64) -> String {
-    match (share * 100.0).round() {
-        percent @ 1.0.. => format!("Saved about {percent} % of the server time."),
-        0.0.. => "Used about as much server time as direct connections.".to_owned(),
-        percent @ -100.0.. => format!("Used about {} % more server time than direct connections.", -percent),
-        // Checks also run without clients, so the share has no limit on an idle system.
-        _ => format!("Used about {} more server time than direct connections.", time_text(-saved_ms)),
-    }
+/// `plans`: their number, and the milliseconds that they have saved.
+fn summary(plans: Option<(u64, f64)>, logins: u64, round_trips: u64) -> String {
+    let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    let rest = format!("{} and {}", counted(logins, "login"), counted(round_trips, "round trip"));
+    let Some((count, millis)) = plans else {
+        return format!("Saved {rest}. Plans are not counted: max_tracked_statements is 0.");
+    };
+    let time = match millis {
+        1.0.. => format!(" (about {})", time_text(millis)),
+        ..=-1.0 => format!(" (but about {} slower)", time_text(-millis)),
+        _ => String::new(),
+    };
+    format!("Saved {}{time}, {rest}.", counted(count, "plan"))
 }
 
 /// Returns the reads that could gain most, in the order of their shares.
@@ -380,37 +337,27 @@ impl fmt::Display for GainReport {
         // Clients choose the names and texts, which must not control the terminal.
         let mut line = |text: &str| writeln!(out, "{}", text.replace(char::is_control, " "));
         line(&self.summary)?;
-        for part in self.parts.iter().filter(|it| self.saved_share.is_some() && it.saved_ms.abs() >= 1.0) {
-            let verb = if part.saved_ms < 0.0 { "cost" } else { "saved" };
-            line(&format!("  {:<19} {verb:<5} {:>9}", part.title, time_text(part.saved_ms.abs())))?;
-        }
-        if !self.own_work.is_empty() {
-            line(&format!(
-                "{:<21} {:>15} {:>9} {:>7}",
-                "Checks and resets", "server time", "queries", "logins"
-            ))?;
-        }
-        for it in self.own_work.iter().filter(|it| it.queries + it.logins > 0) {
-            let title = it.purpose.replace('_', " ");
-            line(&format!(
-                "  {title:<19} {:>15} {:>9} {:>7}",
-                time_text(it.server_ms),
-                it.queries,
-                it.logins
-            ))?;
+        if self.failed_attempts_ms >= 1.0 {
+            line(&format!("Failed attempts to prepare took {}.", time_text(self.failed_attempts_ms)))?;
         }
         if let Some(warning) = &self.warning {
             line(&format!("Warning: {warning}"))?;
         }
-        let own_logins: u64 = self.own_work.iter().map(|it| it.logins).sum();
+        line(&format!("Statements:  {} of clients on the servers", self.client_statements))?;
         line(&format!(
-            "Logins:      {} of clients, {} to servers, and {own_logins} more for checks",
+            "Logins:      {} of clients, {} to servers for them",
             self.client_logins, self.server_logins
         ))?;
         line(&format!(
             "Connections: {} of clients, {} to the busiest server, at the peak",
             self.peak_clients, self.peak_connections
         ))?;
+        if !self.own_work.is_empty() {
+            line("Own work of pgbalancer     queries   logins")?;
+        }
+        for it in self.own_work.iter().filter(|it| it.queries > 0 || it.logins > 0) {
+            line(&format!("  {:<20} {:>11} {:>8}", it.purpose.replace('_', " "), it.queries, it.logins))?;
+        }
         if self.describe_from_memory_ms >= 1.0 {
             let time = time_text(self.describe_from_memory_ms);
             line(&format!(
@@ -424,7 +371,7 @@ impl fmt::Display for GainReport {
         for (number, it) in (1..).zip(&self.candidates) {
             line(&format!("{number}. {}", it.short_text()))?;
             line(&format!(
-                "   {:.0} % of the server time, {} calls by {}@{}",
+                "   {:.0} % of the time of all statements, {} calls by {}@{}",
                 it.share * 100.0,
                 it.calls,
                 it.user,
@@ -438,15 +385,10 @@ impl fmt::Display for GainReport {
 }
 
 #[test]
-fn summary_tells_gains_from_losses() {
-    for (share, start) in [
-        (0.404, "Saved about 40 %"),
-        (-0.004, "Used about as much"),
-        (-0.07, "Used about 7 % more"),
-        (-30.0, "Used about 2.5 s more"),
-    ] {
-        assert!(summary(share, -2500.0).starts_with(start), "{share}");
-    }
+fn summary_tells_gains_from_losses_and_from_unknown_figures() {
+    assert_eq!(summary(Some((9, 2500.0)), 1, 0), "Saved 9 plans (about 2.5 s), 1 login and 0 round trips.");
+    assert!(summary(Some((9, -7.0)), 0, 0).contains("7 ms slower"));
+    assert!(summary(None, 0, 0).contains("Plans are not counted"));
 }
 
 #[test]
@@ -456,9 +398,11 @@ fn read_that_was_slower_when_prepared_is_no_candidate() {
 
 #[test]
 fn only_large_work_that_clients_cause_gives_a_warning() {
-    let warn = |purpose, millis, client_ms| warning(|it| if it == purpose { millis } else { 1.0 }, client_ms);
-    assert!(warn(Purpose::Catalog, 11_000.0, 700.0).unwrap().contains("is for the catalogs"));
-    assert_eq!(warn(Purpose::Catalog, 11_000.0, 70_000.0), None);
-    assert_eq!(warn(Purpose::Catalog, 200.0, 1.0), None);
-    assert_eq!(warn(Purpose::HealthChecks, 11_000.0, 700.0), None);
+    let warn = |purpose: Purpose, count: u64, statements| {
+        warning(|it| if it == purpose { count } else { 1 }, statements)
+    };
+    assert!(warn(Purpose::Catalog, 11_000, 700).unwrap().contains("is for the catalogs"));
+    assert_eq!(warn(Purpose::Catalog, 11_000, 70_000), None);
+    assert_eq!(warn(Purpose::Catalog, 200, 1), None);
+    assert_eq!(warn(Purpose::HealthChecks, 11_000, 700), None);
 }

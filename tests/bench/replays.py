@@ -89,11 +89,6 @@ class Target(Programs):
     def cpu(self, table):
         return [sum(table[pid][1] for pid in members(roots, table)) for roots in (self.servers.pids(), self.roots)]
 
-    def gain(self):
-        """Returns the milliseconds of `bctl gain`: the server time, the saved time, and its parts."""
-        report = self.report("gain")
-        return {"server": report["server_ms"], "saved": report["saved_ms"], **{it["name"]: it["saved_ms"] for it in report["parts"]}}
-
     def logins(self, database):
         return int(*self.sql(f"SELECT sessions FROM pg_stat_database WHERE datname = '{database}'"))
 
@@ -258,13 +253,11 @@ def measure_site(kind, targets, rounds):
         floor.client.choose_reads(itertools.chain(*requests), [row.split(b"|") for row in floor.sql(KEYS, kind.title)])
         warm_up(players, kind.title, requests)
         before = *ours.calls(), ours.logins(kind.title)
-        gain = ours.gain()
         for own in measured:
             # No target always has the same place in the turns.
             players.append(players.pop(0))
             with counting(players, cells):
                 play_round(players, own, kind.rate)
-        gain = {name: (total - gain[name]) / rounds / size for name, total in ours.gain().items()}
         with counting(players, idle):
             time.sleep(SECONDS)
         prepared, calls, logins = (new - old for new, old in zip((*ours.calls(), ours.logins(kind.title)), before))
@@ -275,7 +268,6 @@ def measure_site(kind, targets, rounds):
     return {"cells": {name: [without_delay(row, *idle[name]) for row in rows] for name, rows in cells.items()},
             "requests": size, "rate": size / median(cells, ours.name, ELAPSED), "planning": planning,
             "prepared": prepared / calls, "statements": calls / rounds / size, "logins": logins / rounds / size,
-            "gain": gain,
             "idle": median(idle, ours.name, SERVER) / median(idle, ours.name, ELAPSED),
             "obstacles": {**obstacles.seconds, "checks, background and ends of sessions": {"": rest}}}
 
@@ -295,19 +287,10 @@ def print_ratios(title, unit, rows, column, pairs):
         print_row("geometric mean", "", *(f"{statistics.geometric_mean(values):.2f}" for values in zip(*ratios)))
 
 
-def print_gains(results):
-    print_head("saving over direct connections", "application", "measured server CPU", "reported by `bctl gain`", "its ms per request")
-    for site, found in results.items():
-        gain, measured = found["gain"], 1 - quotient(found["cells"], "pgbalancer", "direct", SERVER)
-        print_row(site, f"{measured:.0%}", f"{gain['saved'] / (gain['saved'] + gain['server']):.0%}",
-                  "; ".join(f"{name} {millis:.2f}" for name, millis in gain.items() if abs(millis) >= 0.01))
-
-
 def print_sites(results, names):
     rows, ours = {site: (found["cells"], found["requests"]) for site, found in results.items()}, names[2:-1]
     print_ratios("server CPU, checks included", " per request", rows, SERVER,
                  [*((name, "direct") for name in names[1:]), *((name, "pgbouncer") for name in names[2:])])
-    print_gains(results)
     print_ratios("CPU of the pooler", " per request", rows, POOLER, [(name, "pgbouncer") for name in ours])
     print_head("planning, ms per request", "application", *names[:-1])
     for site, found in results.items():

@@ -24,37 +24,37 @@ fn report(crowd: &Crowd) -> Value {
     rest::get(&crowd.balancer, "/api/v1/gain").success_json()
 }
 
-fn part(crowd: &Crowd, name: &str) -> f64 {
+fn figure(crowd: &Crowd, name: &str) -> f64 {
+    report(crowd)[name].as_f64().unwrap()
+}
+
+fn own_queries(crowd: &Crowd, purpose: &str) -> u64 {
     let report = report(crowd);
-    report["parts"].as_array().unwrap().iter().find(|it| it["name"] == name).unwrap()["saved_ms"]
-        .as_f64()
-        .unwrap()
+    let work = report["own_work"].as_array().unwrap().iter().find(|it| it["purpose"] == purpose);
+    work.unwrap()["queries"].as_u64().unwrap()
 }
 
 #[test]
-fn checks_cost_time_and_preparation_saves_it() {
+fn savings_stand_beside_the_counts_of_own_work() {
     let mut crowd = start(|conf| conf);
-    assert_eq!(report(&crowd)["saved_share"], Value::Null);
-    crowd.holder.query(JOIN).succeeded();
-    let first = report(&crowd);
-    assert!(first["saved_share"].as_f64().unwrap() < 0.0 && part(&crowd, "checks") < 0.0, "{first}");
-    assert!(bctl(&crowd.balancer, &["gain"]).succeeded().out.contains("more server time than direct"));
+    let first = bctl(&crowd.balancer, &["gain"]).succeeded().out;
+    assert!(first.starts_with("Saved ") && first.contains("  login checks "), "{first}");
     let mut reads = new_joins();
-    wait::until_true("a saving", || {
-        let (read, before) = (reads.next().unwrap(), part(&crowd, "preparation"));
+    wait::until_true("saved plans", || {
+        let (read, before) = (reads.next().unwrap(), figure(&crowd, "saved_plans_ms"));
         (0..40).for_each(|_| drop(crowd.holder.query(&read).succeeded()));
-        part(&crowd, "preparation") > before
+        figure(&crowd, "saved_plans_ms") > before
     });
-    let last = report(&crowd);
-    let saved: f64 =
-        last["parts"].as_array().unwrap().iter().map(|it| it["saved_ms"].as_f64().unwrap()).sum();
-    let expected = saved / (saved + last["server_ms"].as_f64().unwrap());
-    assert!((last["saved_share"].as_f64().unwrap() - expected).abs() < 1e-6, "{last}");
-    assert_eq!(part(&crowd, "warm_caches"), 0.0, "a single session");
+    assert!(figure(&crowd, "saved_plans") > 0.0 && figure(&crowd, "client_statements") >= 39.0);
+    wait::until_true("an empty transaction without a server", || {
+        let before = figure(&crowd, "saved_round_trips");
+        crowd.holder.run(&["BEGIN", "COMMIT"]);
+        figure(&crowd, "saved_round_trips") == before + 2.0
+    });
 }
 
 #[test]
-fn short_sessions_save_logins_connections_and_cold_caches() {
+fn short_sessions_save_logins_and_connections() {
     let crowd = start(|conf| conf);
     let before = report(&crowd);
     let mut clients: Vec<_> = (0..20).map(|_| Client::connect(&crowd.target)).collect();
@@ -64,7 +64,7 @@ fn short_sessions_save_logins_connections_and_cold_caches() {
     let growth = |name: &str| after[name].as_u64().unwrap() - before[name].as_u64().unwrap();
     assert_eq!((growth("client_logins"), growth("server_logins")), (20, 0));
     assert!((1..=3).contains(&after["peak_connections"].as_u64().unwrap()), "{after}");
-    assert!(part(&crowd, "logins") > 0.0 && part(&crowd, "warm_caches") > 0.0, "{after}");
+    assert!(growth("saved_logins") > 0, "{after}");
 }
 
 #[test]
@@ -84,16 +84,18 @@ fn connections_to_several_servers_are_not_added_up() {
 fn failed_attempts_and_resets_are_costs() {
     let mut crowd = start(|conf| conf.set("debug_batches", "on"));
     for read in ["SELECT v / (n - n) FROM t WHERE n = 1", "SELECT now(), v / (n - n) FROM t WHERE n = 1"] {
-        let before = part(&crowd, "attempts");
+        let before = figure(&crowd, "failed_attempts_ms");
+        let queries = own_queries(&crowd, "attempts");
         wait::until_true(read, || {
-            crowd.holder.query(read).error().is_some() && part(&crowd, "attempts") < before
+            crowd.holder.query(read).error().is_some() && figure(&crowd, "failed_attempts_ms") > before
         });
+        assert!(own_queries(&crowd, "attempts") > queries, "{read}");
     }
     wait::until_true("a reset", || {
         let mut client = Client::connect(&crowd.target);
         client.query("CREATE TEMPORARY TABLE own ()").succeeded();
         client.terminate();
-        part(&crowd, "resets") < 0.0
+        own_queries(&crowd, "resets") > 0
     });
 }
 

@@ -255,9 +255,9 @@ async function floodIsExplained(page) {
 
 async function firstStatementIsLimited(page) {
   const gain = page.locator('.gain summary');
-  await see(gain, /about .* server time/);
+  await see(gain, /Saved .* round trip/);
   await gain.click();
-  await see(page.locator('.gain dl'), 'Checks');
+  await see(page.locator('.gain dl'), 'login checks');
   await checkAccessibility(page, 'details of the gain');
   await gain.click();
   await see(firstStatement(page).filter({ hasText: 'forecast' }), /^\d{2,3} %$/);

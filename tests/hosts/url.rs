@@ -203,7 +203,7 @@ fn clients_of_two_users_share_five_connections_each() {
     drop(pooler);
     let output = fs::read_to_string(path).unwrap();
     assert!(
-        output.contains("server time") && output.contains(" to the busiest server, at the peak"),
+        output.contains(" round trip") && output.contains(" to the busiest server, at the peak"),
         "the gain at Ctrl-C: {output}"
     );
     assert!(home.temporary_directories().is_empty());

@@ -6,7 +6,7 @@ import { abridged } from './statements'
 export function Gain() {
   const { data: gain, error } = usePolled('gain', 10)
   if (!gain) return error ? <p class="hint">The gain is unknown: {error}</p> : null
-  const parts = gain.parts.filter((part) => gain.saved_share !== null && Math.abs(part.saved_ms) >= 1)
+  const work = gain.own_work.filter((it) => it.queries + it.logins > 0)
   return (
     <details class="card gain">
       <summary>
@@ -17,7 +17,7 @@ export function Gain() {
             : `${plural(gain.server_logins, 'login')} instead of ${number(gain.client_logins)} · up to ${plural(gain.peak_connections, 'connection')} per server for ${plural(gain.peak_clients, 'client')}`}
         </small>
         {gain.warning && <small>{gain.warning}</small>}
-        <span class="more">{(gain.saved_share ?? 0) > 0 ? 'Why not more?' : 'Details'}</span>
+        <span class="more">Details</span>
       </summary>
       <div>
         <section>
@@ -29,25 +29,29 @@ export function Gain() {
                 <code>{abridged(read.text) || `Statement ${read.fingerprint}`}</code>
               </a>
               <small>
-                {percent(read.share)} of the server time. {read.explanation}
+                {percent(read.share)} of the time of all statements. {read.explanation}
               </small>
               {read.remedy}
             </p>
           ))}
         </section>
         <section>
-          <h2>Server time since the start</h2>
+          <h2>Own work of pgbalancer</h2>
           <dl>
-            {parts.map(({ title, saved_ms }) => (
+            {work.map(({ purpose, queries, logins }) => (
               <div>
-                <dt>{title}</dt>
+                <dt>{purpose.replace('_', ' ')}</dt>
                 <dd>
-                  {saved_ms < 0 ? 'cost' : 'saved'} {millis(Math.abs(saved_ms))}
+                  {number(queries)} {queries === 1 ? 'query' : 'queries'}
+                  {logins > 0 && `, ${plural(logins, 'login')}`}
                 </dd>
               </div>
             ))}
           </dl>
-          <small>The servers took {millis(gain.server_ms)}. Savings are estimated from response times. Checks also run without clients.</small>
+          <small>
+            Beside {plural(gain.client_statements, 'statement')} of clients. Checks also run without clients.
+            {gain.failed_attempts_ms >= 1 && ` Failed attempts to prepare took ${millis(gain.failed_attempts_ms)}.`}
+          </small>
         </section>
       </div>
     </details>

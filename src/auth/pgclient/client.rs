@@ -254,9 +254,8 @@ impl Client {
     ) -> Result<Client, ClientError> {
         let deadline = Instant::now() + limits.whole;
         let attempt = |again| -> Result<(Client, Result<(), ClientError>), ClientError> {
-            let begin = Instant::now();
             let stream = Stream::open(&target.host, target.port, limits.connect, deadline)?;
-            let meter = Meter::new(target.purpose, begin.elapsed());
+            let meter = Meter::new(target.purpose);
             let stream = match &target.tls {
                 Some(wanted) => stream.negotiate_tls(&target.host, wanted, again, deadline)?,
                 None => stream,
@@ -429,7 +428,6 @@ impl Client {
             let (kind, body) = self.message(deadline)?;
             match kind {
                 b'R' => {
-                    self.meter.on_challenge();
                     out.clear();
                     logged_in =
                         login.on_authentication(backend::authentication(&body)?, &mut out, &mut keys)?
@@ -633,9 +631,6 @@ impl Client {
 
     fn send(&mut self, bytes: &[u8], deadline: Instant) -> Result<(), ClientError> {
         self.stream.set_timeout(remaining(deadline)?)?;
-        if !bytes.is_empty() {
-            self.meter.on_request();
-        }
         Ok(self.stream.write_all(bytes)?)
     }
 

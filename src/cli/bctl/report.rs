@@ -259,10 +259,10 @@ pub(super) fn gain(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     let answer = api.get("/gain")?;
     out.print_report(&answer, |format| match serde_json::from_value::<GainReport>(answer.value.clone()) {
         Ok(report) if format == Format::Table => {
-            let parts =
-                report.parts.iter().map(|it| vec![escape_control(&it.title), format!("{:.1}", it.saved_ms)]);
-            let table = table::of_rows(&["Part", "Saved ms"], parts.collect(), &[]);
-            format!("{table}{}", GainReport { parts: Vec::new(), ..report })
+            let fields =
+                [plain("Own Work", "purpose"), plain("Queries", "queries"), plain("Logins", "logins")];
+            let table = table::of_objects(&objects(&answer.value, "own_work"), &fields);
+            format!("{}{table}", GainReport { own_work: Vec::new(), ..report })
         }
         Ok(report) => report.to_string(),
         // A server of another version may have other fields.

@@ -354,7 +354,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     report!(
         Viewer,
         "/api/v1/gain",
-        "Server time, logins and connections that pgbalancer has saved, and the reads that could gain more.",
+        "Plans, logins and round trips that pgbalancer has saved, its own queries, and the reads that could gain more.",
         admin::gain => admin::GainReport
     ),
     report!(

@@ -216,12 +216,11 @@ fn own_work(page: &mut Page, data: &MetricsData<'_>) {
     let families = [
         ("own_logins_total", "Logins of pgbalancer itself to servers, by purpose."),
         ("own_queries_total", "Queries of pgbalancer itself, by purpose."),
-        ("own_server_seconds_total", "Time that the servers have taken for these logins and queries."),
     ];
     for (column, (name, about)) in families.into_iter().enumerate() {
         page.family(name, "counter", about);
         for it in &work {
-            let values = [it.logins as f64, it.queries as f64, it.server_ms / 1e3];
+            let values = [it.logins as f64, it.queries as f64];
             page.sample(name, &[("purpose", &it.purpose)], values[column]);
         }
     }

@@ -51,7 +51,6 @@ impl Pool {
         connection.set_phase(Phase::CheckedOut);
         connection.is_clean = false;
         connection.attempt.deadline = Some(now + TIME_LIMIT);
-        connection.results.asked_at = Some(now);
         wire.send(connection.conn, &connection.put_catalog_check(&question.snapshot));
         connection.results.catalog_check =
             Some(Box::new(CatalogCheck { question, is_genuine: false, result: PoolResult::Failed }));
@@ -78,7 +77,7 @@ impl Pool {
         }
         let is_reusable = is_valid && connection.can_release_shared();
         self.reports.push(Report::Catalog(PoolAnswer { question: check.question, result: check.result }));
-        self.count_own_query(slot, Purpose::Catalog, now);
+        self.count_own_queries(Purpose::Catalog, 1);
         if is_reusable {
             self.release_unchanged(wire, slot, now);
         } else {

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::class::Class;
 use super::login::{Login, Progress};
@@ -15,6 +15,7 @@ use crate::auth::server_login::ServerLogin;
 use crate::base::net::{Address, Owner, Resolved, Transport};
 use crate::base::sys::shortage;
 use crate::base::types::{NodeId, PoolSlot};
+use crate::base::wire::{frame, frontend};
 use crate::state::shm::{Cost, Purpose};
 
 /// Longest message accepted during startup: errors and parameters are short.
@@ -332,8 +333,7 @@ impl Pool {
         let Some(backend) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else { return };
         let Phase::Login(login) = &mut backend.phase else { return };
         // The exchanges of the login also serve to measure the network delay.
-        let sent_at = login.sent_at.take();
-        if let Some(sent) = sent_at {
+        if let Some(sent) = login.sent_at.take() {
             self.round_trips.note(backend.node, now.saturating_duration_since(sent));
         }
         let mut out = Vec::new();
@@ -353,16 +353,20 @@ impl Pool {
         if !out.is_empty() {
             login.sent_at = Some(now);
             wire.send(backend.conn, &out);
+            let queries = frame::messages(&out).filter(|(header, _)| header.kind == frontend::QUERY);
+            self.count_own_queries(Purpose::LoginChecks, queries.count());
+        }
+        if result.is_err() {
+            self.count_cost(Purpose::Other, Cost::LOGIN);
         }
         match result {
             Ok(Progress::More) => {}
             Ok(Progress::Ready) => {
-                backend.results.asked_at = sent_at;
-                let login_time = sent_at.unwrap_or(now).saturating_duration_since(backend.usage.created_at);
-                self.count_own_query(slot, Purpose::LoginChecks, now);
                 if self.fit_defaults(wire, slot, found.unwrap_or_default()) {
-                    self.count_login(slot, login_time);
+                    self.count_login(slot);
                     self.on_login_complete(wire, slot, now);
+                } else {
+                    self.count_cost(Purpose::Restoring, Cost::LOGIN);
                 }
             }
             // Each of these guards starts a new login if it returns true. The session then keeps waiting.
@@ -395,12 +399,12 @@ impl Pool {
         })
     }
 
-    /// Counts a completed login. `time` does not include its queries.
-    fn count_login(&self, slot: PoolSlot, time: Duration) {
+    /// Counts a completed login.
+    fn count_login(&self, slot: PoolSlot) {
         if self.has_equal_idle(slot) {
-            self.count_cost(Purpose::LoginChecks, Cost::of_login(time));
+            self.count_cost(Purpose::LoginChecks, Cost::LOGIN);
         } else if let Some((segment, _)) = self.shared_rows {
-            segment.gain.count_server_login(time);
+            segment.gain.count_server_login();
         }
     }
 

@@ -499,6 +499,11 @@ impl ServerConn {
         }
     }
 
+    /// True if the next response belongs to the deferred BEGIN of the client.
+    pub fn is_beginning(&self) -> bool {
+        matches!(self.outstanding.front(), Some(OutstandingRequest::Begin))
+    }
+
     /// True if it waits until the standby has replayed a WAL position.
     pub fn is_waiting_for_lsn(&self) -> bool {
         self.outstanding.iter().any(|request| matches!(request, OutstandingRequest::WaitForLsn(_)))

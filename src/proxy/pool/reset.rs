@@ -120,7 +120,6 @@ impl Pool {
             }
             let mut out = Vec::new();
             backend.put_query(&mut out, query.as_bytes(), InternalQuery::Reset);
-            backend.results.asked_at = Some(now);
             wire.send(backend.conn, &out);
             // One query at a time: `on_reset_data` calls this function again after ReadyForQuery.
             return;
@@ -170,7 +169,7 @@ impl Pool {
         match self.read_reset_response(slot, bytes) {
             Ok(false) => {}
             Ok(true) => {
-                self.count_own_query(slot, Purpose::Resets, now);
+                self.count_own_queries(Purpose::Resets, 1);
                 self.send_next_reset_query(wire, slot, now);
             }
             Err(text) => {
@@ -180,12 +179,9 @@ impl Pool {
         }
     }
 
-    /// Counts the internal query that has just been answered. One that was sent with other messages has no time of its own.
-    pub fn count_own_query(&mut self, slot: PoolSlot, purpose: Purpose, now: Instant) {
-        let Some(connection) = self.get(slot) else { return };
-        let node = connection.node;
-        let time = now.saturating_duration_since(connection.results.asked_at.take().unwrap_or(now));
-        self.count_cost(purpose, Cost::of_query(self.round_trips.server_time(node, time)));
+    /// Counts queries that no client has sent.
+    pub fn count_own_queries(&self, purpose: Purpose, count: usize) {
+        self.count_cost(purpose, Cost::of_queries(count));
     }
 
     pub(super) fn count_cost(&self, purpose: Purpose, cost: Cost) {

@@ -171,8 +171,6 @@ pub struct RowState {
 pub struct Results {
     /// Body of the ErrorResponse to an internal query.
     pub internal_error: Option<Rc<[u8]>>,
-    /// When a reset query or a separate internal query was sent.
-    pub asked_at: Option<Instant>,
     /// Result of a catalog query.
     pub catalog_result: Option<Vec<u8>>,
     pub(super) catalog_check: Option<Box<CatalogCheck>>,

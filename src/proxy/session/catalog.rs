@@ -186,7 +186,7 @@ pub(crate) fn on_catalog_result(
 ) -> Option<CatalogAnswer> {
     let answer = ctx.pool.held(slot).results.catalog_result.take();
     let (question, epoch) = core.servers.end_catalog_query()?;
-    ctx.pool.count_own_query(slot, question.purpose(), ctx.shared.now);
+    ctx.pool.count_own_queries(question.purpose(), 1);
     if error.is_some() && question.is_kept() {
         // The question is repeated.
         ctx.pool.held(slot).remove_own_statement(&question::question_sql(&question));

@@ -88,11 +88,6 @@ impl Saving {
         self.description.compare(time.as_secs_f32()).0
     }
 
-    /// Returns the typical microseconds of the original text, with its separate description; 0: unknown.
-    pub fn original_micros(&self) -> u64 {
-        ((self.execution.typical + self.description.typical) * 1e6) as u64
-    }
-
     pub(super) fn excuse_delays(&mut self) {
         self.delays = 0.0;
     }

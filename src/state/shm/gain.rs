@@ -1,13 +1,4 @@
-//! Server time that pgbalancer has saved or used, beyond the counters of single statements. `admin/gain.rs` explains the estimate.
-//!
-//! The time of the first execution of each statement is remembered, too:
-//!
-//! | | |
-//! |---|---|
-//! | Key | fingerprint, in all databases and workers |
-//! | Source | the first successful execution, for which a server process has had to fill its caches |
-//! | End | with the program |
-//! | If full | a statement displaces the one in its cell. That one then seems to gain nothing from warm caches |
+//! What pgbalancer has saved, beyond the counters of single statements, and its own logins and queries. See `admin/gain.rs`.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -15,24 +6,17 @@ use std::time::Duration;
 use strum::{EnumCount, EnumIter, IntoStaticStr};
 
 use super::Segment;
-use super::region::{Entries, Grid, Table, Word, region};
+use super::region::{Entries, Grid, Word, region};
 use crate::base::sys::clock;
-
-const CELLS: usize = 65_536;
 
 /// A sum of microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount)]
 pub enum GainTime {
-    /// Used for clients, but in no call of a statement: separate Parse requests, and abandoned batches.
-    OutsideCalls,
     /// Saved by describing kept statements.
     KeptDescriptions,
-    /// Saved because a server process had run a statement for an earlier session.
-    WarmCaches,
     /// Lost by prepared forms that have failed or were far slower.
     Attempts,
-
-    /// The part of `OutsideCalls` that `describe_from_memory` can save.
+    /// Used for separate Parse requests that `describe_from_memory` can save.
     AvoidableDescriptions,
 }
 
@@ -58,7 +42,9 @@ pub enum Purpose {
     Restoring,
     /// `reset_query_list`.
     Resets,
-    /// Reports, commands, failovers and discovery.
+    /// Prepared forms that were given up, and the commands that protect a transaction from them.
+    Attempts,
+    /// Reports, commands, failovers, discovery, shared listeners, native replication, and failed logins of pools.
     Other,
 }
 
@@ -67,17 +53,13 @@ pub enum Purpose {
 pub struct Cost {
     pub logins: u64,
     pub queries: u64,
-    /// Response time without the delay of the network.
-    pub time: Duration,
 }
 
 impl Cost {
-    pub fn of_login(time: Duration) -> Cost {
-        Cost { logins: 1, queries: 0, time }
-    }
+    pub const LOGIN: Cost = Cost { logins: 1, queries: 0 };
 
-    pub fn of_query(time: Duration) -> Cost {
-        Cost { logins: 0, queries: 1, time }
+    pub fn of_queries(count: usize) -> Cost {
+        Cost { logins: 0, queries: count as u64 }
     }
 }
 
@@ -86,17 +68,15 @@ region! {
     pub struct GainStats(_, workers: usize) {
         /// Each worker has a row, so that workers share no cache line.
         times: Grid<Word> = [workers, GainTime::COUNT],
-        /// Logins, queries and microseconds for each purpose. The row after those of the workers is for `pgclient`.
-        costs: Grid<Word> = [workers.saturating_add(1), 3 * Purpose::COUNT],
+        /// Requests that were answered without a server.
+        round_trips: Grid<Word> = [workers, 1],
+        /// Logins and queries for each purpose. The row after those of the workers is for `pgclient`.
+        costs: Grid<Word> = [workers.saturating_add(1), 2 * Purpose::COUNT],
         server_logins: &'static Word,
-        /// Microseconds of the fastest of them.
-        login_micros: &'static Word,
         most_clients: &'static Word,
         most_connections: &'static Word,
         /// Unix time at which both were last compared with the present.
         peaks_checked_at: &'static Word,
-        /// Each word has 32 bits of a fingerprint, and the microseconds.
-        first_executions: Table<Word> = [CELLS],
     }
 }
 
@@ -113,8 +93,8 @@ impl GainStats {
 
     /// Adds a login or a query of pgbalancer. `worker`: `None` outside of the pools.
     pub fn add_cost(&self, worker: Option<usize>, purpose: Purpose, cost: Cost) {
-        let sums = self.costs.of(worker.unwrap_or(self.workers)).iter().skip(3 * purpose as usize);
-        for (sum, value) in sums.zip([cost.logins, cost.queries, clock::micros(cost.time)]) {
+        let sums = self.costs.of(worker.unwrap_or(self.workers)).iter().skip(2 * purpose as usize);
+        for (sum, value) in sums.zip([cost.logins, cost.queries]) {
             sum.fetch_add(value, Relaxed);
         }
     }
@@ -123,10 +103,10 @@ impl GainStats {
     pub fn cost(&self, purpose: Purpose) -> Cost {
         let sum = |field: usize| {
             (0..=self.workers)
-                .map(|row| self.costs.of(row).with(3 * purpose as usize + field, Word::get))
+                .map(|row| self.costs.of(row).with(2 * purpose as usize + field, Word::get))
                 .sum()
         };
-        Cost { logins: sum(0), queries: sum(1), time: Duration::from_micros(sum(2)) }
+        Cost { logins: sum(0), queries: sum(1) }
     }
 
     /// Returns the sum over all processes.
@@ -136,31 +116,23 @@ impl GainStats {
     }
 
     /// Counts a completed login of a pool to a server.
-    pub fn count_server_login(&self, time: Duration) {
-        let micros = clock::micros(time);
-        let fastest = self.login_micros.get();
+    pub fn count_server_login(&self) {
         self.server_logins.increment();
-        if fastest == 0 || micros < fastest {
-            self.login_micros.set(micros);
-        }
     }
 
-    /// Returns the number of these logins, and the microseconds of the fastest one.
-    pub fn server_logins(&self) -> (u64, u64) {
-        (self.server_logins.get(), self.login_micros.get())
+    /// Returns the number of these logins.
+    pub fn server_logins(&self) -> u64 {
+        self.server_logins.get()
     }
 
-    /// Counts what warm caches have saved a session at its first execution of a statement. `micros`: the time without preparation.
-    pub fn count_first_use(&self, worker: usize, fingerprint: u64, micros: u64) {
-        let Some(cell) = self.first_executions.get(fingerprint as usize % CELLS) else { return };
-        let known = cell.get();
-        let mask = u64::from(u32::MAX);
-        if known & !mask != fingerprint & !mask {
-            return cell.set((fingerprint & !mask) | micros.min(mask));
-        }
-        // A login fills caches from the catalogs, too. A first execution that took longer has waited for a disk or a lock.
-        let saved = (known & mask).saturating_sub(micros).min(self.login_micros.get());
-        self.add_micros(worker, GainTime::WarmCaches, saved.cast_signed());
+    /// Counts a request that was answered without a server.
+    pub fn count_saved_round_trip(&self, worker: usize) {
+        self.round_trips.of(worker).with(0, |sum| sum.fetch_add(1, Relaxed));
+    }
+
+    /// Returns the number of these requests in all workers.
+    pub fn saved_round_trips(&self) -> u64 {
+        (0..self.workers).map(|row| self.round_trips.of(row).with(0, Word::get)).sum()
     }
 }
 

@@ -57,7 +57,7 @@ use crate::proxy::session::statements::{
     StatementCopy, close_after_use, define_statement, describe_entry, put_copy,
 };
 use crate::routing::statement::plans::CachedPlan;
-use crate::state::shm::{GainTime, Unprepared};
+use crate::state::shm::{GainTime, Purpose, Unprepared};
 
 const SAVEPOINT: &str = "SAVEPOINT pgbalancer_attempt";
 const RELEASE: &str = "RELEASE pgbalancer_attempt";
@@ -404,11 +404,13 @@ impl Balanced {
         original: &[u8],
         end: Option<OutstandingRequest>,
     ) {
-        let connection = ctx.pool.held(attempt.slot);
         if matches!(attempt.undo, Undo::Savepoint) {
-            put_command(connection, RELEASE, RELEASE_PORTAL, &mut out);
+            put_command(ctx.pool.held(attempt.slot), RELEASE, RELEASE_PORTAL, &mut out);
             frontend::put_close(&mut out, frontend::PORTAL, RELEASE_PORTAL);
+            // With its SAVEPOINT.
+            ctx.pool.count_own_queries(Purpose::Attempts, 2);
         }
+        let connection = ctx.pool.held(attempt.slot);
         let is_in_transaction = !matches!(attempt.undo, Undo::Nothing);
         // Within a transaction, an additional Sync ends nothing.
         if end.is_some() || is_in_transaction {
@@ -577,6 +579,7 @@ impl Balanced {
         }
 
         if !commands.is_empty() {
+            ctx.pool.count_own_queries(Purpose::Attempts, 1);
             frontend::put_close(&mut commands, frontend::PORTAL, b"");
             frontend::put_sync(&mut commands);
             ctx.pool
@@ -615,6 +618,7 @@ impl Balanced {
     /// Sends the client's own messages. Their entries are in the queue already.
     fn send_original(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt) {
         ctx.shared.count_time(GainTime::Attempts, ctx.shared.now - attempt.sent);
+        ctx.pool.count_own_queries(Purpose::Attempts, 1);
         let mut original = &*attempt.original;
         // The client knows the types of the statement. The attempt may have released its locks, so they may have changed.
         if let [HeldRead { form, prepared: Some(prepared), .. }] = &*attempt.reads

@@ -161,6 +161,12 @@ impl Balanced {
         request: &Decoded<'_>,
         answer: LocalAnswer,
     ) -> Step {
+        // Without a Sync, the client does not wait for this answer.
+        if !matches!(answer, LocalAnswer::Console(_) | LocalAnswer::Aborted)
+            && request.execution().is_none_or(|it| it.has_sync)
+        {
+            ctx.shared.segment.gain.count_saved_round_trip(ctx.shared.worker);
+        }
         match answer {
             LocalAnswer::Console(command) => {
                 self.answer_console_query(ctx, &command, request.text())?;

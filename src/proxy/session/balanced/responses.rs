@@ -21,7 +21,7 @@ use crate::proxy::session::failover::{is_recovery_conflict, on_recovery_conflict
 use crate::proxy::session::node_choice::is_failed_wait;
 use crate::proxy::session::statements::{CHANGED_TYPES, on_statement_closed};
 use crate::state::config::LogBackendMessages;
-use crate::state::shm::ConflictOutcome;
+use crate::state::shm::{ConflictOutcome, Purpose};
 
 /// What to do with a server message.
 pub(crate) enum ResponseAction {
@@ -104,6 +104,7 @@ impl Balanced {
         let backend = ctx.pool.held(slot);
         let internal_query = backend.internal_query();
         let is_internal = internal_query.is_some();
+        let ends_statement = header.kind == backend::COMMAND_COMPLETE && !backend.is_beginning();
         let mut missing_row = None;
         match header.kind {
             backend::READY_FOR_QUERY => return self.on_ready(ctx, node, slot, body),
@@ -117,6 +118,9 @@ impl Balanced {
             | backend::COMMAND_COMPLETE
                 if backend.on_hidden_statement(header.kind) =>
             {
+                if ends_statement && !is_internal {
+                    ctx.pool.count_own_queries(Purpose::Restoring, 1);
+                }
                 return ResponseAction::Drop;
             }
             backend::PARSE_COMPLETE if backend.on_parse_complete() == Reply::Hide => {

@@ -67,8 +67,6 @@ impl Ctx<'_> {
         let backend = self.pool.held(slot);
         log_internal(&self.config, backend.node, backend.pid, description);
         let mut out = Vec::new();
-        // Behind another request, its own time is unknown.
-        backend.results.asked_at = backend.outstanding.is_empty().then_some(self.shared.now);
         put(backend, &mut out);
         self.wire.send(backend.conn, &out);
     }

@@ -78,12 +78,6 @@ impl Call {
         self.unprepared = Some(reason);
     }
 
-    /// Records the client that has made the call; returns whether its session runs the statement for the first time.
-    #[inline(always)]
-    pub(crate) fn note_session(&self, client: &Client) -> bool {
-        self.statement.note_session(client.number())
-    }
-
     #[inline]
     pub(crate) fn add_rows(&mut self, rows: u64) {
         self.rows = self.rows.wrapping_add(rows);

@@ -9,7 +9,9 @@ use super::listener::{Connection, Listener};
 use crate::auth::pgclient::settings::own_settings;
 use crate::base::net::Transport;
 use crate::base::types::{NodeId, PoolSlot, SessionSlot};
+use crate::base::wire::frame;
 use crate::proxy::pool::{Key, ListenerId, Pool};
+use crate::state::shm::Purpose;
 use crate::state::view::ClusterView;
 
 /// Minimum time between two attempts to open a connection.
@@ -190,6 +192,7 @@ impl Listeners {
                 && let Some(connection) = pool.peek(pool_slot)
             {
                 wire.send(connection.conn, &listener.out);
+                pool.count_own_queries(Purpose::Other, frame::messages(&listener.out).count());
                 listener.out.clear();
             }
         }

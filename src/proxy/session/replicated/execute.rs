@@ -18,7 +18,7 @@ use crate::proxy::session::transaction::close_blocking_connections;
 use crate::proxy::session::worker::WorkerTask;
 use crate::routing::catalog::{Effects, NameMask};
 use crate::sql::Kind;
-use crate::state::shm::{Cause, SessionStatus};
+use crate::state::shm::{Cause, Purpose, SessionStatus};
 
 /// Name of internal statements and portals. The unnamed ones belong to the client.
 const INTERNAL_NAME: &[u8] = b"pgbalancer";
@@ -335,6 +335,7 @@ impl Replicated {
         for text in texts {
             log_internal(&ctx.config, node, pid, text);
         }
+        ctx.pool.count_own_queries(Purpose::Other, 1);
         self.push_awaited_reply(ctx, node, reply);
         self.core.servers.send_to(ctx, node, &out);
     }

@@ -27,38 +27,16 @@ pub(crate) struct TrackedStatement {
     load: Cell<(u64, f64)>,
     /// The reason that the row describes.
     reason: RefCell<Option<Reason>>,
-    /// Number of the newest session that has run it, and a bit for each of the sessions up to that one that has not.
-    sessions: Cell<(u64, u64)>,
 }
 
 impl TrackedStatement {
     fn new(slot: StatementSlot) -> Rc<TrackedStatement> {
-        Rc::new(TrackedStatement {
-            slot,
-            load: Cell::default(),
-            reason: RefCell::default(),
-            sessions: Cell::default(),
-        })
+        Rc::new(TrackedStatement { slot, load: Cell::default(), reason: RefCell::default() })
     }
 
     #[inline]
     pub(crate) fn slot(&self) -> StatementSlot {
         self.slot
-    }
-
-    /// Records a call by the session with this number; returns whether it is the first one of that session.
-    ///
-    /// False if a session has run the statement that is more than 63 sessions younger.
-    #[inline(always)]
-    pub(crate) fn note_session(&self, number: u64) -> bool {
-        let (newest, missing) = self.sessions.get();
-        let shifted = |bits: u64, by: u64| if by < u64::BITS.into() { bits << by } else { 0 };
-        match newest.checked_sub(number).map(|age| shifted(1, age) & missing) {
-            Some(0) => return false,
-            Some(bit) => self.sessions.set((newest, missing ^ bit)),
-            None => self.sessions.set((number, !(shifted(!missing, number - newest) | 1))),
-        }
-        true
     }
 
     /// Records why the statement needs the primary.
@@ -177,14 +155,6 @@ mod tests {
             table.find(owner, fingerprint).cloned().unwrap_or_else(|| table.add(owner, &label, "", now));
         found.slot.add(StatementCount::Calls, calls);
         found
-    }
-
-    #[test]
-    fn each_session_has_one_first_call() {
-        let segment = Segment::create(Sizes { workers: 1, statements: 1, ..Sizes::default() }).unwrap();
-        let statement = TrackedStatement::new(segment.statements.slot(0, 0).unwrap());
-        let calls = [105, 103, 105, 107, 103, 104, 106, 104, 900, 107, 899].into_iter();
-        assert!(calls.filter(|it| statement.note_session(*it)).eq([105, 103, 107, 104, 106, 900, 899]));
     }
 
     #[test]

@@ -31,8 +31,8 @@ pub(super) struct Timing {
     is_parsing: bool,
     /// Its statement is unnamed, and outside of a transaction.
     is_avoidable: bool,
-    /// Duration of that request. While it runs, the low bits of its start: a field of its own would enlarge each session.
-    parse_micros: u32,
+    /// The low bits of its start in microseconds: an `Instant` would enlarge each session.
+    parse_start: u32,
 }
 
 /// Running statements. Most clients have only one, which needs no memory of its own.
@@ -224,15 +224,14 @@ impl Requests {
     pub(crate) fn time_description(&mut self, shared: &WorkerState, is_avoidable: bool) {
         self.timing.is_avoidable = is_avoidable;
         self.timing.is_parsing = self.queue.len() == 1;
-        self.timing.parse_micros = if self.timing.is_parsing { shared.micros() as u32 } else { 0 };
+        self.timing.parse_start = shared.micros() as u32;
     }
 
     #[inline(never)]
     fn end_description(&mut self, ctx: &Ctx<'_>) {
         self.timing.is_parsing = false;
-        self.timing.parse_micros = (ctx.shared.micros() as u32).wrapping_sub(self.timing.parse_micros);
-        let time = Duration::from_micros(self.timing.parse_micros.into());
-        ctx.shared.count_time(GainTime::OutsideCalls, time);
+        let micros = (ctx.shared.micros() as u32).wrapping_sub(self.timing.parse_start);
+        let time = Duration::from_micros(micros.into());
         if self.timing.is_avoidable
             && ctx.client.last_plan().is_some_and(|plan| plan.has_lasting_description())
         {
@@ -252,7 +251,6 @@ impl Requests {
     /// Counts the running statement as failed, since its answer will not come.
     pub(super) fn count_abandoned(&mut self, now: Instant) {
         self.timing.is_parsing = false;
-        self.timing.parse_micros = 0;
         let micros =
             self.running_since().map_or(0, |since| clock::micros(now.saturating_duration_since(since)));
         if let Some(Running { call: Some(call), node, .. }) = self.first_running() {
@@ -359,11 +357,6 @@ impl Requests {
         ctx.client.counts().count_statement(running.node, micros);
         if let Some(call) = &running.call {
             call.end(Some((running.node, micros)));
-            let parse_micros =
-                if self.timing.is_parsing { 0 } else { std::mem::take(&mut self.timing.parse_micros) };
-            if call.note_session(ctx.client) && self.timing.failed.is_none() {
-                count_first_use(ctx, running, micros + u64::from(parse_micros));
-            }
         }
         if let Some(span) = &running.span
             && let Some(tracer) = &shared.tracer
@@ -406,18 +399,6 @@ impl Requests {
             log_slow(running, ctx.client.last_statement(), micros);
         }
         ctx.client.shorten_last_statement();
-    }
-}
-
-/// Counts the gain of a statement that a new server process would have run with cold caches.
-#[cold]
-fn count_first_use(ctx: &Ctx<'_>, running: &Running, micros: u64) {
-    let Some(query) = running.kind.query() else { return };
-    // The gain of the prepared form is counted already.
-    let plan = if running.is_batched { ctx.client.plan_of(query) } else { None };
-    let unprepared = plan.map_or(0, |plan| plan.preparation.borrow().saving.original_micros());
-    if let Some(text) = query.known_fingerprint() {
-        ctx.shared.segment.gain.count_first_use(ctx.shared.worker, text.key, micros.max(unprepared));
     }
 }
 

@@ -15,6 +15,7 @@ const MAX_DELAY: u64 = 10_000;
 impl Servers {
     /// Records that the standby has replayed the position of the wait.
     pub(crate) fn on_lsn_replayed(&self, ctx: &mut Ctx<'_>, node: NodeId) {
+        ctx.pool.count_own_queries(Purpose::WalPositions, 1);
         let backend = self.connection(ctx.pool, node);
         if let Some(lsn) = backend.on_lsn_replayed() {
             ctx.shared.segment.commit_log.note_replayed_on(node, backend.login.server_start, lsn);
@@ -75,9 +76,9 @@ pub(crate) fn end_internal_query(
     match purpose {
         // `on_catalog_result` knows the question.
         InternalQuery::CatalogQuery => {}
-        InternalQuery::WaitForLsn => ctx.pool.count_own_query(slot, Purpose::WalPositions, ctx.shared.now),
-        Discard(Leftover::Sequences) => ctx.pool.count_own_query(slot, Purpose::Sequences, ctx.shared.now),
-        _ => ctx.pool.count_own_query(slot, Purpose::Restoring, ctx.shared.now),
+        InternalQuery::WaitForLsn => ctx.pool.count_own_queries(Purpose::WalPositions, 1),
+        Discard(Leftover::Sequences) => ctx.pool.count_own_queries(Purpose::Sequences, 1),
+        _ => ctx.pool.count_own_queries(Purpose::Restoring, 1),
     }
     let backend = ctx.pool.held(slot);
     ctx.client.wake();

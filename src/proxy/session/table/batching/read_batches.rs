@@ -18,7 +18,7 @@ use crate::base::types::{NodeId, PoolSlot};
 use crate::proxy::session::balanced::{BatchedStatement, Held, HeldAnswers};
 use crate::proxy::session::worker::{discard_measurement, end_measurement};
 use crate::routing::route::adaptive::Outcome;
-use crate::state::shm::{GainTime, Unprepared};
+use crate::state::shm::{GainTime, Purpose, Unprepared};
 
 /// Time without an answer after which the reads of a batch are sent again, one by one: the server may wait for a lock.
 const OVERDUE: Duration = Duration::from_millis(250);
@@ -246,7 +246,7 @@ impl SessionTable {
             member.give_up(self.pool.get(batch.pool_slot), is_cause.then_some((reason, time)));
             if is_cause {
                 self.shared.count_time(GainTime::Attempts, time);
-                self.shared.count_time(GainTime::OutsideCalls, time);
+                self.pool.count_own_queries(Purpose::Attempts, 1);
             }
         }
     }
