@@ -113,22 +113,22 @@ report! {
         #[serde(skip_serializing_if = "Option::is_none")]
         member: Option<String> => bctl(2, "Member").optional(),
         /// Process ID of the worker.
-        pid: i32 => bctl(3, "PID").show(2, "pool_pid"),
+        pid: i32 => bctl(3, "PID").show(2, "pool_pid").minor(),
         /// User name.
         user: String => bctl(4, "User").show(4, "username"),
         /// Method and identity of a single sign-on, such as oauth:alice; only for such sessions.
         #[serde(skip_serializing_if = "Option::is_none")]
-        system_user: Option<String> => bctl(5, "System User").show(10, "system_user").optional(),
+        system_user: Option<String> => bctl(5, "System User").minor().show(10, "system_user").optional(),
         /// Database name.
         database: String => bctl(6, "Database").show(3, "database"),
         /// Its application_name.
         application: String => bctl(7, "Application").show(5, "application_name"),
         /// Client address and port, or `[local]`.
-        client: String => bctl(8, "Client").show(6, "client"),
+        client: String => bctl(8, "Client").minor().show(6, "client"),
         /// idle, active, idle in transaction, authentication, or abandoned: the client has gone, and its statement still runs.
-        state: &'static str => bctl(9, "State").show(7, "status"),
+        state: &'static str => bctl(9, "State").show(7, "status").major(),
         /// Time of the connection (unix seconds).
-        connected_at: u64 => bctl(16, "Connected").show(8, "client_connection_time").time(),
+        connected_at: u64 => bctl(16, "Connected").minor().show(8, "client_connection_time").time(),
         /// Node for reads, if it was chosen for the whole session.
         node: Option<usize> => show(9, "load_balance_node"),
         /// Process ID of the server connection that runs the statement.
@@ -136,25 +136,25 @@ report! {
         /// Node of this server connection.
         backend_node: Option<usize> => bctl(11, "Node").read_as("backend_node|node"),
         /// `name` of this node.
-        backend_node_name: Option<String> => bctl(12, "Host").optional(),
+        backend_node_name: Option<String> => bctl(12, "Host").minor().optional(),
         /// All server connections of the session.
         servers: Vec<SessionServer>,
         /// Running statement, or the last one of an open transaction; null without the role operator.
-        statement: Option<String> => bctl(19, "Statement"),
+        statement: Option<String> => bctl(19, "Statement").major(),
         /// Fingerprint of this statement, by which it can be blocked; null if it is unknown.
-        fingerprint: Option<String> => bctl(18, "Fingerprint"),
+        fingerprint: Option<String> => bctl(18, "Fingerprint").minor(),
         /// Seconds in the current state.
-        duration: Option<f64> => bctl(17, "Duration").seconds(),
+        duration: Option<f64> => bctl(17, "Duration").major().seconds(),
         /// What the session waits for. lock: a lock on the server; connection: a server connection; primary: a new
         /// primary, or the end of a switchover; rule: its turn under a rule;
         /// pause: the end of a pause; client: the next statement.
-        wait: Option<&'static str> => bctl(10, "Wait"),
+        wait: Option<&'static str> => bctl(10, "Wait").major(),
         /// Process IDs on `backend_node` that hold the lock.
-        blocked_by: Vec<i32> => bctl(14, "Blocked By"),
+        blocked_by: Vec<i32> => bctl(14, "Blocked By").major(),
         /// Why the session keeps a server connection between its transactions; null if it does not.
         pinned_by: Option<String>,
         /// The same in plain words.
-        pin_reason: Option<String> => bctl(15, "Pinned By"),
+        pin_reason: Option<String> => bctl(15, "Pinned By").major(),
     }
 }
 
@@ -324,19 +324,19 @@ report! {
         /// Node number.
         node: usize => bctl(1, "Node"),
         /// `name` of this node.
-        node_name: Option<String> => bctl(2, "Host").optional(),
+        node_name: Option<String> => bctl(2, "Host").minor().optional(),
         /// Process ID on the server; 0: a prepared transaction.
-        backend_pid: i32 => bctl(3, "PID"),
+        backend_pid: i32 => bctl(3, "PID").major(),
         /// Number of processes in front of it in its chain; 0 for the one that blocks all others.
         depth: usize,
         /// Process IDs that block it.
-        blocked_by: Vec<i32> => bctl(4, "Blocked By"),
+        blocked_by: Vec<i32> => bctl(4, "Blocked By").major(),
         /// Lock that it waits for.
-        lock: Option<String> => bctl(11, "Lock"),
+        lock: Option<String> => bctl(11, "Lock").major(),
         /// Session ID, if the process serves a client of pgbalancer.
         session: Option<String> => bctl(6, "Session"),
         /// Client address: of the client of pgbalancer, or else as the server knows it.
-        client: Option<String> => bctl(5, "Client"),
+        client: Option<String> => bctl(5, "Client").minor(),
         /// User name.
         user: String => bctl(7, "User"),
         /// Database name.
@@ -348,7 +348,7 @@ report! {
         /// Seconds in this state.
         duration: Option<f64> => bctl(10, "Duration").seconds(),
         /// Running or last statement; null without the role operator.
-        statement: Option<String> => bctl(12, "Statement"),
+        statement: Option<String> => bctl(12, "Statement").major(),
     }
 }
 

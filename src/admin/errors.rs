@@ -70,11 +70,11 @@ report! {
         /// Error code.
         sqlstate: String => bctl(1, "SQLSTATE"),
         /// Name of the code or its class; null for a rare class.
-        condition: Option<&'static str> => bctl(2, "Condition"),
+        condition: Option<&'static str> => bctl(2, "Condition").major(),
         /// Number of errors.
-        count: u64 => bctl(3, "Count"),
+        count: u64 => bctl(3, "Count").major(),
         /// Time of the first error (unix seconds).
-        first_at: u64 => bctl(4, "First").time(),
+        first_at: u64 => bctl(4, "First").minor().time(),
         /// Time of the last error (unix seconds).
         last_at: u64 => bctl(5, "Last").time(),
         /// User name; null before the login.
@@ -82,9 +82,9 @@ report! {
         /// Database name; null before the login.
         database: Option<String> => bctl(7, "Database"),
         /// Fingerprint of the statement; null if it is unknown, or if the error has ended the session.
-        fingerprint: Option<String> => bctl(8, "Fingerprint"),
+        fingerprint: Option<String> => bctl(8, "Fingerprint").minor(),
         /// Text without literals; null without the role operator, or if the statistics lack the statement.
-        text: Option<String> => bctl(9, "Statement"),
+        text: Option<String> => bctl(9, "Statement").major(),
     }
 }
 

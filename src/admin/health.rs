@@ -30,7 +30,7 @@ report! {
         /// Failed checks.
         fail_count: u64 => bctl(9, "Failed"),
         /// Checks skipped because the node was down.
-        skip_count: u64 => bctl(10, "Skipped"),
+        skip_count: u64 => bctl(10, "Skipped").minor(),
         /// Number of retries.
         retry_count: u64 => bctl(11, "Retries"),
         /// Average number of retries per check.
@@ -44,7 +44,7 @@ report! {
         /// Average duration in milliseconds.
         average_duration: f64 => bctl(16, "Average (ms)").detail(),
         /// Last check (unix seconds).
-        last_health_check: Option<u64> => bctl(17, "Last").time(),
+        last_health_check: Option<u64> => bctl(17, "Last").minor().time(),
         /// Last successful check (unix seconds).
         last_successful_health_check: Option<u64> => bctl(18, "Last Good").time().detail(),
         /// Last skipped check (unix seconds).

@@ -43,12 +43,12 @@ report! {
         /// Description of the server's fault; empty if none is known.
         fault: &'static str => bctl(6, "Fault").detail(),
         /// Load balancing weight, relative to the other nodes.
-        weight: f64 => bctl(8, "Weight"),
+        weight: f64 => bctl(8, "Weight").minor(),
         /// Role in pgbalancer: primary, standby, main or replica; unknown while no node can be asked.
         #[schemars(with = "String")]
         role: Role => bctl(9, "Role").column("Role", 7),
         /// Replication delay in bytes; null if unknown.
-        replication_lag: Option<u64> => bctl(13, "Replication Lag").column("Rep Lag", 8),
+        replication_lag: Option<u64> => bctl(13, "Replication Lag").bytes().column("Rep Lag", 8),
         /// Result of a connection attempt: up, down or unknown.
         #[serde(serialize_with = "serialize_pg_status")]
         #[schemars(with = "String")]

@@ -332,7 +332,7 @@ report! {
         /// Condition: the tag.
         tag: Option<String>,
         /// All conditions in words.
-        conditions: String => bctl(2, "Conditions").show(2, "conditions"),
+        conditions: String => bctl(2, "Conditions").major().show(2, "conditions"),
         /// Statements are rejected.
         reject: bool,
         /// Statements that may run at once.
@@ -350,21 +350,21 @@ report! {
         /// The actions are not applied.
         count_only: bool,
         /// All actions in words.
-        actions: String => bctl(3, "Actions").show(3, "actions"),
+        actions: String => bctl(3, "Actions").major().show(3, "actions"),
         /// Reason, which rejected clients get.
-        reason: String => bctl(8, "Reason").show(9, "reason"),
+        reason: String => bctl(4, "Reason").major().show(9, "reason"),
         /// Time of the command (unix seconds).
         created_at: u64,
         /// End of the rule (unix seconds).
         expires_at: Option<u64> => bctl(9, "Expires").show(8, "expires").time(),
         /// Statements that were executed or rejected.
-        matched: u64 => bctl(4, "Matched").show(4, "matched"),
+        matched: u64 => bctl(5, "Matched").show(4, "matched"),
         /// Statements that had to wait.
-        queued: u64 => bctl(5, "Queued").show(5, "queued"),
+        queued: u64 => bctl(6, "Queued").show(5, "queued"),
         /// Statements that count towards `max_concurrent` now.
-        running: u64 => bctl(6, "Running").show(6, "running"),
+        running: u64 => bctl(7, "Running").show(6, "running"),
         /// Statements in the queue now.
-        waiting: u64 => bctl(7, "Waiting").show(7, "waiting"),
+        waiting: u64 => bctl(8, "Waiting").show(7, "waiting"),
     }
 }
 

@@ -26,21 +26,21 @@ report! {
         /// Equal for all literals; null in the row for all other statements.
         fingerprint: Option<String> => bctl(1, "Fingerprint").show(1, "fingerprint"),
         /// Database name.
-        database: String => bctl(9, "Database").show(2, "database"),
+        database: String => bctl(10, "Database").show(2, "database"),
         /// User name.
-        user: String => bctl(10, "User").show(3, "username"),
+        user: String => bctl(11, "User").show(3, "username"),
         /// Text without literals and comments; empty without the role operator.
-        text: String => bctl(4, "Statement").show(22, "statement"),
+        text: String => bctl(2, "Statement").major().show(22, "statement"),
         /// True for a SELECT.
         is_read: bool,
         /// Finished calls, including errors and cache hits.
-        calls: u64 => bctl(3, "Calls").show(4, "calls"),
+        calls: u64 => bctl(5, "Calls").show(4, "calls"),
         /// Failed and rejected calls.
-        errors: u64 => bctl(6, "Errors").show(5, "errors"),
+        errors: u64 => bctl(7, "Errors").show(5, "errors"),
         /// Returned or changed rows.
-        rows: u64 => bctl(7, "Rows").show(6, "rows"),
+        rows: u64 => bctl(8, "Rows").show(6, "rows"),
         /// Time on servers.
-        total_ms: f64 => bctl(2, "Time ms").show(7, "total_ms").decimals(3),
+        total_ms: f64 => bctl(4, "Time ms").show(7, "total_ms").decimals(3),
         /// Average duration; null if no server has got the statement.
         mean_ms: Option<f64> => show(8, "mean_ms").decimals(3),
         /// Median duration.
@@ -48,9 +48,9 @@ report! {
         /// 95th percentile.
         p95_ms: Option<f64> => show(10, "p95_ms").decimals(3),
         /// 99th percentile.
-        p99_ms: Option<f64> => bctl(8, "p99 ms").show(11, "p99_ms").decimals(3),
+        p99_ms: Option<f64> => bctl(9, "p99 ms").show(11, "p99_ms").decimals(3),
         /// Time waiting for a connection.
-        wait_ms: f64 => bctl(5, "Wait ms").show(12, "wait_ms").decimals(3),
+        wait_ms: f64 => bctl(6, "Wait ms").show(12, "wait_ms").decimals(3),
         /// Answers from the query cache.
         cache_hits: u64 => show(14, "cache_hits"),
         /// Calls in read batches.
@@ -65,7 +65,7 @@ report! {
         primary_calls: u64,
         /// Their main routing rule.
         route: Option<MainCause>
-            => bctl(11, "On Primary").show(19, "primary_reason").read_as("route.text").show_with(cause_text),
+            => bctl(3, "On Primary").major().show(19, "primary_reason").read_as("route.text").show_with(cause_text),
         /// Calls that have pinned a session.
         pins: u64 => show(18, "pins"),
         /// Their main cause.

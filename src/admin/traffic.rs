@@ -27,7 +27,7 @@ report! {
         /// Node number.
         node: NodeId => bctl(1, "Node").show(1, "node_id"),
         /// `name` of this node.
-        node_name: Option<String> => bctl(2, "Host").optional(),
+        node_name: Option<String> => bctl(2, "Host").minor().optional(),
         /// User name.
         user: String => bctl(3, "User").show(2, "username"),
         /// Database name.

@@ -104,6 +104,19 @@ pub enum Unit {
     Time,
     /// Duration in seconds.
     Seconds,
+    /// Size in bytes.
+    Bytes,
+    /// Part of a whole, from 0 to 1.
+    Share,
+}
+
+/// Which columns `bctl` leaves out first on a narrow terminal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Importance {
+    Minor,
+    #[default]
+    Normal,
+    Major,
 }
 
 /// How tables present a field.
@@ -122,6 +135,7 @@ pub struct Field {
     pub is_detail: bool,
     /// See [`Field::optional`].
     pub is_optional: bool,
+    pub importance: Importance,
     bctl_place: Option<u8>,
     nested: Vec<Field>,
     show: Option<(u8, &'static str)>,
@@ -159,6 +173,26 @@ impl Field {
     /// Declares the value as a duration in seconds.
     pub fn seconds(self) -> Field {
         Field { unit: Unit::Seconds, ..self }
+    }
+
+    /// Declares the value as a size in bytes.
+    pub fn bytes(self) -> Field {
+        Field { unit: Unit::Bytes, ..self }
+    }
+
+    /// Declares the value as a part of 1.
+    pub fn share(self) -> Field {
+        Field { unit: Unit::Share, ..self }
+    }
+
+    /// Lets a narrow terminal lose the column first.
+    pub fn minor(self) -> Field {
+        Field { importance: Importance::Minor, ..self }
+    }
+
+    /// Lets a narrow terminal lose the column last: it has the state, its cause, or the subject of the row.
+    pub fn major(self) -> Field {
+        Field { importance: Importance::Major, ..self }
     }
 
     /// Sets the number of decimals in `SHOW`.

@@ -2,8 +2,10 @@
 //! their effect on the cluster.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
+use nix::pty::{Winsize, openpty};
 use serde_json::Value;
 
 use crate::harness::balancer::Conf;
@@ -65,6 +67,19 @@ impl RestFixture {
         let ran = self.run(line);
         assert_eq!(ran.code, 0, "{line}: {}{}", ran.out, ran.err);
         ran.out
+    }
+
+    /// Returns what a command prints on a terminal of this width.
+    fn on_terminal(&self, words: &[&str], columns: u16) -> Vec<String> {
+        let size = Winsize { ws_row: 30, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
+        let pair = openpty(&size, None).unwrap();
+        let mut slave = fs::File::from(pair.slave);
+        let lines = BufReader::new(fs::File::from(pair.master)).lines().map(Result::unwrap);
+        let reader = std::thread::spawn(move || lines.take_while(|it| it != "END").collect::<Vec<_>>());
+        let status = self.command(words).env("NO_COLOR", "1").stdout(slave.try_clone().unwrap()).status();
+        assert!(status.unwrap().success(), "{words:?}");
+        slave.write_all(b"END\n").unwrap();
+        reader.join().unwrap()
     }
 
     fn json(&self, line: &str) -> Value {
@@ -147,6 +162,29 @@ fn other_report_commands_work_in_all_formats() {
     let process = &fixture.json("bctl -j processes")["processes"][0]["pid"];
     assert_eq!(&fixture.json(&format!("bctl -j processes {process}"))["pid"], process);
     drop(client);
+}
+
+#[test]
+fn tables_fit_a_terminal_and_stay_whole_in_a_pipe() {
+    let fixture = RestFixture::new(shared(), |conf| conf);
+    let mut client = Client::connect(&fixture.balancer.target("postgres"));
+    client.query(&format!("SELECT {}1", "missing_column, ".repeat(20)));
+    let commands = "status,nodes,nodes 1,processes,pools,traffic,gain,ai,health,sessions,rules,errors,members,\
+        locks,cache,watchdog,events,config show,top --once,statements top,statements slower,\
+        statements blocked,route SELECT";
+    for command in commands.split(',') {
+        let words: Vec<&str> = std::iter::once("-t").chain(command.split(' ')).collect();
+        for columns in [80, 100] {
+            let lines = fixture.on_terminal(&words, columns);
+            let text = lines.join("\n");
+            let table = lines.iter().filter(|it| it.starts_with(['┌', '│']) || it.starts_with("Left out"));
+            let widest = table.map(|it| it.chars().count()).max();
+            assert!(widest.is_some_and(|it| it <= usize::from(columns)), "{command}:\n{text}");
+            assert!(command != "sessions" || text.contains("Left out: "), "{text}");
+        }
+    }
+    let piped = fixture.run_successfully("bctl -t sessions");
+    assert!(piped.contains("│ Fingerprint ") && !piped.contains("Left out"), "{piped}");
 }
 
 #[test]

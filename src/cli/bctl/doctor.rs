@@ -134,11 +134,7 @@ pub(super) fn run(
             let nodes =
                 |one: &Problem| one.nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             let row = |one: &Problem| vec![nodes(one), escape_control(&one.text), escape_control(&one.fix)];
-            print(&table::of_rows(
-                &["Nodes", "Problem", "Solution"],
-                problems.iter().map(row).collect(),
-                &[],
-            ));
+            print(&table::of_rows(&["Nodes", "Problem", "Solution"], problems.iter().map(row).collect()));
             print_lines(&diagnosis.describe_notes(unverified));
         }
         _ if out.quiet && problems.is_empty() => {}

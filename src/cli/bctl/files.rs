@@ -95,7 +95,7 @@ pub(super) fn diff(api: &mut Api<'_>, out: Output, path: &Path) -> Result<bool, 
             let result = json!({ "file": file, "same": found.is_empty(), "differences": listed });
             out.print_json(&result.to_string());
         }
-        Format::Table => print(&table::of_rows(&["Name", "File", "Server"], rows.collect(), &[])),
+        Format::Table => print(&table::of_rows(&["Name", "File", "Server"], rows.collect())),
         Format::Default => {
             for row in rows {
                 if let [name, here, there] = row.as_slice() {

@@ -34,6 +34,11 @@ pub(super) fn format_value(value: &Value, unit: Unit) -> String {
             _ => "never".to_owned(),
         },
         (Unit::Seconds, Value::Number(_)) => format!("{} seconds", scalar(value)),
+        // The original `bctl` prints a bare 0.
+        (Unit::Bytes, Value::Number(number)) if number.as_u64() != Some(0) => format!("{number} bytes"),
+        (Unit::Share, Value::Number(number)) => {
+            format!("{} %", scalar(&Value::from(number.as_f64().unwrap_or_default() * 100.0)))
+        }
         _ => scalar(value),
     }
 }
@@ -83,6 +88,8 @@ mod tests {
             (json!([0, 2]), Unit::Plain, "0, 2"),
             (json!([]), Unit::Plain, "-"),
             (json!(7), Unit::Seconds, "7 seconds"),
+            (json!(7), Unit::Bytes, "7 bytes"),
+            (json!(0.125), Unit::Share, "12.5 %"),
             (json!("a\u{1b}[31m\nb"), Unit::Plain, "a\\u{1b}[31m\\nb"),
         ] {
             assert_eq!(format_value(&value, unit), expected);

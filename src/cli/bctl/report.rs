@@ -231,9 +231,9 @@ pub(super) fn cache(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     out.print_report(&answer, |format| {
         let members = answer.value.as_object().into_iter().flatten();
         let rows: Vec<Vec<String>> =
-            members.map(|(key, value)| vec![title_case(key), format_value(value, Unit::Plain)]).collect();
+            members.map(|(key, value)| vec![title_case(key), format_value(value, cache_unit(key))]).collect();
         let fields = match format {
-            Format::Table => table::of_rows(&["Name", "Value"], rows, &[]),
+            Format::Table => table::of_rows(&["Name", "Value"], rows),
             _ => rows
                 .iter()
                 .fold("Query Cache:\n".to_owned(), |text, row| text + "  " + &row.join(": ") + "\n"),
@@ -244,6 +244,10 @@ pub(super) fn cache(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
         }
     });
     Ok(())
+}
+
+fn cache_unit(key: &str) -> Unit {
+    if key == "hit_ratio" { Unit::Share } else { Unit::Plain }
 }
 
 /// Converts `hit_ratio` to `Hit Ratio`.
@@ -278,7 +282,7 @@ pub(super) fn traffic(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
         let latency = latencies(&answer.value);
         match format {
             _ if latency.is_empty() => listed,
-            Format::Table => listed + &table::of_rows(&["Up To", "Statements"], latency, &[]),
+            Format::Table => listed + &table::of_rows(&["Up To", "Statements"], latency),
             _ => latency
                 .iter()
                 .fold(listed + "Latency:\n", |text, row| format!("{text}  up to {}\n", row.join(": "))),
@@ -361,7 +365,7 @@ pub(super) fn format_list(objects: &[Value], list: &List, format: Format) -> Str
         return format!("{table}Total {}: {total}\n", list.plural);
     }
     let mut text = format!("{}\n  Total {}: {total}\n", list.heading, title_case(list.plural));
-    let id = fields.first().filter(|field| field.title == "ID");
+    let id = fields.first().filter(|field| field.title == "ID" || field.key == "id");
     for (number, object) in (1..).zip(objects) {
         let number = id.and_then(|id| id.value_in(object)).unwrap_or_else(|| number.to_string());
         text += &format!("  {} {number}:\n{}\n", list.singular, table::block(object, &fields, 4));
@@ -393,6 +397,12 @@ mod tests {
         let rows = latencies(&answer);
         assert_eq!(rows, [["1 ms", "5"], ["10 ms", "6"], ["any time", "7"]]);
         assert!(latencies(&json!({})).is_empty());
+    }
+
+    #[test]
+    fn nodes_are_headed_by_their_own_numbers() {
+        let text = format_list(&[json!({ "id": 0 })], &lists::ADAPTIVE_NODES, Format::Default);
+        assert!(text.contains("  Node 0:\n"), "{text}");
     }
 
     #[test]

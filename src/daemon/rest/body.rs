@@ -154,7 +154,7 @@ report! {
         /// Statements per second, during the last ten seconds.
         queries_per_second: f64 => bctl(3, "Queries Per Second"),
         /// Hit ratio of the query cache, 0 to 1; null if the cache is off.
-        cache_hit_ratio: Option<f64> => bctl(4, "Cache Hit Ratio"),
+        cache_hit_ratio: Option<f64> => bctl(4, "Cache Hit Ratio").share(),
     }
 
     /// Worker process.
@@ -200,7 +200,7 @@ report! {
         /// Process ID of the worker.
         pid: i32 => bctl(1, "PID"),
         /// Slot number.
-        pool_id: usize => bctl(2, "Pool"),
+        pool_id: usize => bctl(2, "Pool").minor(),
         /// Node number.
         backend_id: usize => bctl(3, "Node"),
         /// Database name; empty if there is no connection.
@@ -226,7 +226,7 @@ report! {
         /// True if a client uses the connection.
         connected: bool => bctl(8, "Connected"),
         /// State of the client.
-        status: &'static str => bctl(9, "Status"),
+        status: &'static str => bctl(9, "Status").major(),
     }
 }
 

@@ -37,7 +37,7 @@ report! {
         /// Names of its databases; `*` stands for all others.
         databases: Vec<String> => bctl(7, "Databases"),
         /// healthy, degraded, paused or down (no primary) if it runs; otherwise failed (cannot start), no_answer, or denied (needs a login).
-        state: &'static str => bctl(2, "State"),
+        state: &'static str => bctl(2, "State").major(),
         /// Name of its primary.
         primary: Option<String> => bctl(3, "Primary"),
         /// Configured nodes; null without an answer.
@@ -47,7 +47,7 @@ report! {
         /// Connected clients.
         connections: Option<u64> => bctl(6, "Connections"),
         /// Why it cannot start; null without the role operator.
-        failure: Option<String> => bctl(8, "Failure").optional(),
+        failure: Option<String> => bctl(8, "Failure").major().optional(),
     }
 }
 

@@ -34,15 +34,15 @@ report! {
         /// second_primary, blocked_pool, refused_logins, lag, recovery_conflict, slow_statement or migration. Readings:
         /// health_check, statistics, process_start or ai. A stream may also contain missed, which reports lost
         /// events.
-        kind: &'static str => bctl(3, "Kind"),
+        kind: &'static str => bctl(3, "Kind").major(),
         /// The node concerned.
         node: Option<usize> => bctl(4, "Node"),
         /// Previous value.
-        old: String => bctl(5, "Old"),
+        old: String => bctl(5, "Old").minor(),
         /// New value. For an incident: ongoing, ended or interrupted.
         new: String => bctl(6, "New"),
         /// Reason.
-        reason: String => bctl(7, "Reason"),
+        reason: String => bctl(7, "Reason").major(),
         /// Number of the `failover_start` of which this event is a step. Only lists have it, because a cause precedes the start.
         #[serde(skip_serializing_if = "Option::is_none")]
         failover: Option<u64>,

@@ -30,7 +30,7 @@ pub(in crate::cli::bctl) fn run(
     if out.format == Format::Json {
         print(&format!("{:#}\n", json!({ "statements": select(fetch(api)?, options) })));
     } else if options.once || !io::stdin().is_terminal() || !io::stdout().is_terminal() {
-        print(&render(select(fetch(api)?, options)));
+        print(&render(fetch(api)?, options));
     } else {
         let mut first = None;
         super::refresh(api, out, |api| {
@@ -42,7 +42,7 @@ pub(in crate::cli::bctl) fn run(
                     ("the start of pgbalancer", rows)
                 }
             };
-            Ok(format!("Totals since {since}; q quits\n{}", render(select(rows, options))))
+            Ok(format!("Totals since {since}; q quits\n{}", render(rows, options)))
         })?;
     }
     Ok(())
@@ -78,11 +78,17 @@ fn select(mut rows: Vec<Value>, options: &TopStatements) -> Vec<Value> {
     rows
 }
 
-fn render(mut rows: Vec<Value>) -> String {
+fn render(rows: Vec<Value>, options: &TopStatements) -> String {
+    let mut rows = select(rows, options);
     for text in rows.iter_mut().filter_map(|row| row.get_mut("text")) {
         *text = json!(crate::sql::shorten(text.as_str().unwrap_or_default(), TEXT_WIDTH));
     }
-    table::of_objects(&rows, &StatementReport::bctl_fields())
+    let sorted_by = COUNTERS[options.sort as usize];
+    let fields: Vec<_> = StatementReport::bctl_fields()
+        .into_iter()
+        .map(|field| if field.key == sorted_by { field.major() } else { field })
+        .collect();
+    table::of_objects(&rows, &fields)
 }
 
 #[cfg(test)]

@@ -26,9 +26,9 @@ report! {
         /// Database name.
         database: String => bctl(9, "Database"),
         /// Text without literals; null without the role operator, or if the statistics lack the statement.
-        text: Option<String> => bctl(10, "Statement"),
+        text: Option<String> => bctl(10, "Statement").major(),
         /// `slow_ms` divided by `usual_ms`.
-        factor: u64 => bctl(2, "Times Slower"),
+        factor: u64 => bctl(2, "Times Slower").major(),
         /// Typical duration before.
         usual_ms: f64 => bctl(6, "Usual ms"),
         /// Typical duration of the slow calls.
@@ -36,9 +36,9 @@ report! {
         /// Start (unix seconds).
         since: u64 => bctl(3, "Since").time(),
         /// End (unix seconds); null while it lasts.
-        until: Option<u64> => bctl(4, "Until").time(),
+        until: Option<u64> => bctl(4, "Until").minor().time(),
         /// Tables that DDL has changed right before the start.
-        ddl_tables: Vec<String> => bctl(5, "After DDL On"),
+        ddl_tables: Vec<String> => bctl(5, "After DDL On").major(),
     }
 }
 

@@ -61,7 +61,7 @@ report! {
         /// Statements that failed because of the node.
         failed_queries: u64 => bctl(10, "Failed").show(13, "failed_queries"),
         /// Recent share of statements that failed because of the node, 0 to 1.
-        error_rate: f64 => bctl(4, "Error Rate").show(6, "error_rate").decimals(4),
+        error_rate: f64 => bctl(4, "Error Rate").share().show(6, "error_rate").decimals(4),
         /// Expected load according to recent statements, 0 to 1.
         predicted_load: f64 => show(4, "predicted_load").decimals(3),
         /// Health: 1 without errors, near 0 if nearly all statements fail.
