@@ -9,7 +9,7 @@ report! {
     pub struct IncidentReport {
         /// Number of the event for its start. The event for its end has the same value here.
         id: u64,
-        /// second_primary, blocked_pool, refused_logins, lag, recovery_conflict, slow_statement or migration.
+        /// second_primary, blocked_pool, refused_logins, lag, recovery_conflict, node_slow, slow_statement or migration.
         kind: &'static str,
         /// The pool, node, statement or database concerned.
         subject: String,

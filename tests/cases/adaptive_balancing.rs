@@ -338,3 +338,44 @@ fn single_node_is_not_measured() {
     client.query_value("SELECT 1");
     assert_eq!(client.query("SHOW POOL_AI").column("total_queries"), ["0"]);
 }
+
+mod long {
+    use serde_json::Value;
+
+    use super::*;
+    use crate::harness::load::{self, Load};
+
+    #[test]
+    fn standby_that_becomes_slow_is_an_incident_with_a_low_health_score() {
+        let fixture =
+            BalancingFixture::new("node_slow", "adaptive", |conf| conf.set("ai_exploration_rate", "0.5"));
+        let set_delay = |seconds: &str| {
+            let sql = format!(
+                "CREATE OR REPLACE FUNCTION alike() RETURNS int STABLE LANGUAGE plpgsql AS $$ BEGIN
+                 IF inet_server_port() = {} THEN PERFORM pg_sleep({seconds}); END IF; RETURN 1; END $$",
+                fixture.ports[0]
+            );
+            shared().prepare(&fixture.door.database, &sql);
+        };
+        let incident = |state: &str| -> Value {
+            wait::until(&format!("the incident to be {state}"), 2 * wait::LIMIT, || {
+                let events = get(&fixture.balancer, "/api/v1/events?follow=0").success_json();
+                let is_it = |it: &&Value| it["kind"] == "node_slow" && it["node"] == 1 && it["new"] == state;
+                events["events"].as_array().unwrap().iter().find(is_it).map(|it| it["incident"].clone())
+            })
+        };
+        let _reads =
+            Load::start(&fixture.door, 1, |client, _, _| load::run(client, "SELECT alike()").map(drop));
+        let mut client = fixture.client();
+        wait::until_true("reads on the standby", || standby_column(&mut client, "total_queries")[0] > 100.0);
+        // The detector must see the usual speed first. It looks once a second, and shows nothing of that.
+        wait::hold(Duration::from_secs(5));
+        set_delay("0.5");
+        let begun = incident("ongoing");
+        assert!(begun["summary"].as_str().unwrap().starts_with("node 1 answers "), "{begun}");
+        assert!(standby_column(&mut client, "health_score")[0] < 0.5);
+        fixture.balancer.wait_log("times slower than node 2");
+        set_delay("0");
+        assert_eq!(incident("ended")["id"], begun["id"]);
+    }
+}

@@ -25,6 +25,7 @@ mod migrations;
 mod pools;
 mod primaries;
 mod saved;
+mod slow_nodes;
 
 pub use conflicts::{ConflictDetector, FEEDBACK_ADVICE};
 pub use lag::LagDetector;
@@ -33,6 +34,7 @@ pub use migrations::MigrationDetector;
 pub use pools::{PoolDetector, explain_blocked_pool};
 pub use primaries::SecondPrimaryDetector;
 pub use saved::SavedEvents;
+pub use slow_nodes::SlowNodeDetector;
 
 use crate::base::sys::clock;
 

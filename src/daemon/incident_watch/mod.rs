@@ -1,19 +1,21 @@
-//! Runs the detectors for lag, conflicts with recovery, refused logins, second primaries and blocked pools once a second, and saves the events.
+//! Runs the detectors for nodes, logins and pools once a second, and saves the events.
 //!
 //! It reads only shared memory. The servers are asked when an incident begins, for its cause.
 
 mod causes;
 mod event_file;
 
+use std::collections::BTreeMap;
 use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 use super::service::{self, Flow, NoCommand, Service};
 use crate::admin::incident::{
-    ConflictDetector, LagDetector, LoginDetector, Now, PoolDetector, SecondPrimaryDetector,
+    ConflictDetector, LagDetector, LoginDetector, Now, PoolDetector, SecondPrimaryDetector, SlowNodeDetector,
 };
 use crate::admin::ipc::child_context::ChildContext;
 use crate::admin::ipc::message::{Request, StopMode};
+use crate::routing::route::{self, adaptive::AdaptiveSettings};
 use causes::Causes;
 use event_file::EventFile;
 
@@ -30,6 +32,7 @@ pub fn run(context: ChildContext) -> ! {
             logins: LoginDetector::default(),
             pools: PoolDetector::default(),
             primaries: SecondPrimaryDetector::default(),
+            slow_nodes: SlowNodeDetector::default(),
             causes: Causes::new(),
             file: EventFile::new(&context),
             context,
@@ -45,6 +48,7 @@ struct Watch {
     logins: LoginDetector,
     pools: PoolDetector,
     primaries: SecondPrimaryDetector,
+    slow_nodes: SlowNodeDetector,
     causes: Causes,
     file: EventFile,
 }
@@ -89,6 +93,12 @@ impl Watch {
         ));
         if config.defers_to_site() {
             notes.extend(self.primaries.update(&nodes, now));
+        }
+        if let Some(model) = route::adaptive_model(segment) {
+            let used = nodes.iter().filter(|(_, row)| row.status.is_used());
+            let reads: BTreeMap<_, _> =
+                used.map(|(id, _)| (*id, segment.counters.node_totals(*id).select)).collect();
+            notes.extend(self.slow_nodes.update(&model, &AdaptiveSettings::from(config), &reads, now));
         }
         for note in notes {
             // The next look repeats a lost note. Without its last note, an incident expires.

@@ -186,7 +186,8 @@ fn statements(page: &mut Page, data: &MetricsData<'_>) {
     for (end, count) in ends {
         page.sample("transactions_total", &[("status", end)], data.sum(count));
     }
-    let batches: [(&str, &str, Count); 3] = [
+    let reads: [(&str, &str, Count); 4] = [
+        ("backend_reads_total", "SELECT statements sent to the node.", |totals| totals.select),
         ("read_batches_total", "Batches of reads that were sent together.", |totals| totals.read_batches),
         ("batched_reads_total", "Reads in these batches.", |totals| totals.batched_reads),
         (
@@ -195,7 +196,7 @@ fn statements(page: &mut Page, data: &MetricsData<'_>) {
             |totals| totals.repeated_reads,
         ),
     ];
-    for (name, about, count) in batches {
+    for (name, about, count) in reads {
         page.family(name, "counter", about);
         for (node, totals) in data.nodes_with_totals() {
             page.node_sample(name, node, &[], count(totals));
@@ -249,7 +250,7 @@ fn adaptive_balancing(page: &mut Page, data: &MetricsData<'_>) {
             page.node_sample(name, node, &[], value(known));
         }
     };
-    let health = "1 without errors of the node, near 0 if nearly all statements fail.";
+    let health = "1 if the node is fast and without errors, near 0 if it is very slow or fails.";
     each("backend_health_score", health, |node| node.health_score);
     each("ai_response_time_seconds", "Recent average duration of statements.", |node| {
         node.avg_response_time / 1000.0

@@ -1,6 +1,6 @@
 //! Keeps the state of adaptive routing in `ai_state_file` across restarts.
 //!
-//! Records an event when the health score of a node crosses a threshold.
+//! Records an event when errors move the health score of a node across a threshold.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -105,9 +105,11 @@ impl Supervisor {
     fn check_health_scores(&mut self) {
         let Some(model) = route::adaptive_model(&self.segment) else { return };
         let settings = AdaptiveSettings::from(&self.config);
-        for known in model.report(&settings, clock::monotonic_micros()).nodes {
+        let now = clock::monotonic_micros();
+        for known in model.report(&settings, now).nodes {
             let node = known.id;
-            let health = known.health_score;
+            // A slow node is an incident instead.
+            let health = model.health_by_errors(&settings, node, now);
             let was_failing = self.adaptive_state.failing.contains(&node);
             let (old, new) = match was_failing {
                 false if health < FAILING => ("well", "failing"),
@@ -119,7 +121,10 @@ impl Supervisor {
             } else {
                 self.adaptive_state.failing.insert(node);
             }
-            let why = format!("its health score is {health:.2}, its error rate {:.2}", known.error_rate);
+            let why = format!(
+                "its health score is {:.2}, its error rate {:.2}",
+                known.health_score, known.error_rate
+            );
             crate::log!(Log, "adaptive routing considers node {node} {new}: {why}");
             self.segment.events.note(EventKind::Ai, Some(node), old, new, &why);
         }

@@ -440,6 +440,8 @@ code! {
         Rewind = 29,
         /// A standby was promoted, but the primary still runs and keeps the writes.
         SecondPrimary = 30,
+        /// A node answers much more slowly than before, and than the others.
+        NodeSlow = 31,
     }
 }
 
@@ -459,7 +461,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 31] = [
+    pub const ALL: [EventKind; 32] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -491,15 +493,17 @@ impl EventKind {
         EventKind::RecoveryConflict,
         EventKind::Rewind,
         EventKind::SecondPrimary,
+        EventKind::NodeSlow,
     ];
 
     /// The kinds that have a start and an end, the worst first.
-    pub const INCIDENTS: [EventKind; 7] = [
+    pub const INCIDENTS: [EventKind; 8] = [
         EventKind::SecondPrimary,
         EventKind::BlockedPool,
         EventKind::RefusedLogins,
         EventKind::Lag,
         EventKind::RecoveryConflict,
+        EventKind::NodeSlow,
         EventKind::SlowStatement,
         EventKind::Migration,
     ];
@@ -538,6 +542,7 @@ impl EventKind {
             EventKind::BlockedPool => "blocked_pool",
             EventKind::RefusedLogins => "refused_logins",
             EventKind::Lag => "lag",
+            EventKind::NodeSlow => "node_slow",
             EventKind::SlowStatement => "slow_statement",
             EventKind::Migration => "migration",
             EventKind::RecoveryConflict => "recovery_conflict",

@@ -70,6 +70,10 @@ pub(super) struct NodeMeasurements<'a> {
     pub(super) mean_concurrency: &'a AtomicU64,
     /// Mean latency, for reports.
     pub(super) latency: &'a AtomicU64,
+    /// Fastest read since [`Model::take_speed`], with its class; 0 if there was none.
+    pub(super) fastest_read: &'a AtomicU64,
+    /// How many times slower the node is according to its open incident; 0 without one.
+    pub(super) incident_factor: &'a AtomicU64,
 }
 
 impl NodeMeasurements<'_> {
@@ -150,7 +154,9 @@ impl<'a> Model<'a> {
         else {
             return None;
         };
-        let [mean_concurrency, latency, ..] = self.node_line(node, 2)? else { return None };
+        let [mean_concurrency, latency, fastest_read, incident_factor, ..] = self.node_line(node, 2)? else {
+            return None;
+        };
         Some(NodeMeasurements {
             relative_latency,
             recent_slowdown,
@@ -162,6 +168,8 @@ impl<'a> Model<'a> {
             returned_at,
             mean_concurrency,
             latency,
+            fastest_read,
+            incident_factor,
         })
     }
 

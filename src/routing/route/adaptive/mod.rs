@@ -14,6 +14,7 @@ mod layout;
 mod outcome;
 mod report;
 mod settings;
+mod speed;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ pub use layout::Model;
 pub use outcome::Outcome;
 pub use report::{NodeReport, Report, Score};
 pub use settings::{AdaptiveSettings, Algorithm};
+pub use speed::{ClassTimes, NodeSpeed};
 pub use state::{MAX_STATE, StateError};
 pub use tracker::{ChoiceReason, RunningStatement};
 

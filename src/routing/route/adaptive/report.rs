@@ -8,6 +8,9 @@ use super::settings::AdaptiveSettings;
 use crate::base::report::report;
 use crate::base::types::NodeId;
 
+/// Slowness that does not lower the health score. Equal nodes on a busy host come close to it.
+const TOLERATED_SLOWNESS: f32 = 2.0;
+
 /// Score of a candidate.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Score {
@@ -64,7 +67,7 @@ report! {
         error_rate: f64 => bctl(4, "Error Rate").share().show(6, "error_rate").decimals(4),
         /// Expected load according to recent statements, 0 to 1.
         predicted_load: f64 => show(4, "predicted_load").decimals(3),
-        /// Health: 1 without errors, near 0 if nearly all statements fail.
+        /// Health: 1 if the node is fast and without errors, near 0 if it is very slow or fails.
         health_score: f64 => bctl(3, "Health").show(5, "health_score").decimals(3),
         /// Statements running on the node.
         in_flight: u64 => bctl(6, "In Flight").show(8, "in_flight"),
@@ -108,6 +111,9 @@ impl Model<'_> {
             rows.map(|row| of(&row)).fold(0, u64::saturating_add)
         };
         let known = |mean: Mean| if mean.weight > 0.0 { f64::from(mean.mean) } else { 0.0 };
+        let slowness =
+            Mean::load(measurements.relative_latency).with_prior(1.0, 1.0, now, settings.time_constant);
+        let factor = (slowness / TOLERATED_SLOWNESS).max(count(measurements.incident_factor) as f32).max(1.0);
         Some(NodeReport {
             id: node,
             avg_response_time: known(Mean::load(measurements.latency)) / 1000.0,
@@ -121,19 +127,20 @@ impl Model<'_> {
                     / estimate.capacity)
                     .min(1.0),
             ),
-            health_score: f64::from(estimate.health),
+            health_score: f64::from(estimate.health / factor),
             in_flight: estimate.concurrency.count() as u64,
             room: f64::from(estimate.capacity),
             warm: f64::from(estimate.warm),
-            slowness: f64::from(Mean::load(measurements.relative_latency).with_prior(
-                1.0,
-                1.0,
-                now,
-                settings.time_constant,
-            )),
+            slowness: f64::from(slowness),
             chosen_queries: sum(|row| count(row.chosen)),
             exploration_queries: sum(|row| count(row.explored)),
         })
+    }
+
+    /// Returns the part of the health score that depends on errors.
+    pub fn health_by_errors(&self, settings: &AdaptiveSettings, node: NodeId, now: u64) -> f64 {
+        self.measurements(node)
+            .map_or(0.0, |known| f64::from(self.health(&known, now, settings.time_constant)))
     }
 
     pub(super) fn error_rate(&self, settings: &AdaptiveSettings, node: NodeId, now: u64) -> f64 {

@@ -46,6 +46,8 @@ pub struct RunningStatement {
     cost: u32,
     /// True if it was sent only to measure the node.
     explored: bool,
+    /// True if the model has chosen its node, so that it is a read.
+    is_balanced: bool,
     /// True if it counts as a long statement.
     is_long: bool,
     /// True if its class has enough samples on this node to do without this one.
@@ -95,6 +97,7 @@ impl Model<'_> {
             class,
             cost,
             explored,
+            is_balanced: why != ChoiceReason::Given,
             is_long,
             is_well_known,
             concurrency: Concurrency::default(),
@@ -248,6 +251,9 @@ impl Model<'_> {
         let is_rare = own.as_ref().is_none_or(|slot| Mean::load(slot.overall).weight < MIN_SAMPLES);
         if let Some(slot) = &own {
             learn_class(slot);
+            if statement.is_balanced {
+                measurements.note_read(statement.class, latency);
+            }
         }
         if is_rare && let Some(slot) = self.group_slot(statement.class) {
             learn_class(&slot);
