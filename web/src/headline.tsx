@@ -53,6 +53,7 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
       .map((one) => ({ text: `${titleOf(one)}.`, about: `${withNames(one.cause)} Since ${time(one.started_at)}.`, page: page ?? statementPageOf(one) }))
   const waiting = when(longest >= LONG_POOL_WAIT, `${waitingText(sum(pools, (pool) => pool.waiting))} for a connection, up to ${duration(longest)}.`, 'pools')
   return [
+    incidents('process_silent', 'history'),
     when(status.paused, 'New transactions are paused.'),
     when(group !== undefined && !group.quorum, 'The watchdog has no quorum.', 'history'),
     waiting.length > 0 ? waiting : incidents('blocked_pool', 'pools'),
@@ -62,6 +63,7 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
     cluster.behind,
     incidents('lag', 'history', cluster.behind.map(({ node }) => `${node}`)),
     incidents('recovery_conflict', 'history'),
+    incidents('node_slow', 'routing'),
     incidents('slow_statement'),
     when(queued > 0, `Rules have queued ${plural(queued, 'statement')}.`, 'statements'),
     when(status.connections > status.max_connections * MAX_CLIENTS, 'Most client slots are in use.', 'sessions'),

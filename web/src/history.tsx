@@ -4,9 +4,9 @@ import type { Event, History, Node, NodeHistory } from './api'
 import { Chart, line } from './chart'
 import { ErrorList } from './errors'
 import { entriesOf, EventList } from './events'
-import { bytes, clock, duration, millis, number, plural, spanOf } from './format'
+import { bytes, clock, duration, millis, number, percent, plural, spanOf, sum } from './format'
 import { usePolled } from './live'
-import { nameOf } from './names'
+import { hasSeveralNodes, nameOf } from './names'
 import { HOUR, RangeChoice, rangeFor } from './range'
 import { toneOf } from './state'
 
@@ -30,8 +30,7 @@ export function HistoryPage({ nodes, history: lastHour, events }: HistoryPagePro
   }
   const isNear = (event: Event) => selected === undefined || (spanOf(event)[0] - AROUND <= selected && selected <= spanOf(event)[1] + AROUND)
   const near = events && entriesOf(events).filter(({ event, steps }) => [event, ...steps].some(isNear))
-  const byNode = (values: (node: NodeHistory) => (number | null)[]) =>
-    history?.nodes.map((node) => ({ id: node.node, label: nameOf(node.node), values: values(node) })) ?? []
+  const byNode = (values: (node: NodeHistory) => (number | null)[]) => linesOf(history, values)
   const charts = { times: history?.at ?? [], events, onSelect: select }
   const hasStandbys = nodes.some((node) => node.role === 'standby')
   return (
@@ -69,7 +68,7 @@ export function HistoryPage({ nodes, history: lastHour, events }: HistoryPagePro
       {history !== undefined && history.at.length > 0 ? (
         <div class="charts">
           <Chart title="Statements per second" lines={byNode((node) => node.statements)} format={number} {...charts} />
-          <Chart title="Latency" lines={byNode((node) => node.latency_ms)} format={millis} {...charts} />
+          <BalanceCharts history={history} events={events} onSelect={select} />
           {hasStandbys &&
             (isTimed(history) ? (
               <Chart title="Replication delay" key="s" lines={byNode((node) => node.lag_seconds)} format={duration} {...charts} />
@@ -83,6 +82,22 @@ export function HistoryPage({ nodes, history: lastHour, events }: HistoryPagePro
         <p class="empty">{history ? 'The first measurements follow in a few seconds.' : 'Loading …'}</p>
       )}
       <ErrorList />
+    </>
+  )
+}
+
+function linesOf(history: History | undefined, values: (node: NodeHistory) => (number | null)[]) {
+  return history?.nodes.map((node) => ({ id: node.node, label: nameOf(node.node), values: values(node) })) ?? []
+}
+
+/** The latency of each node, and the share of the reads that it gets. */
+export function BalanceCharts({ history, ...marks }: { history: History; events?: Event[]; onSelect?: (time: number) => void }) {
+  const totals = history.at.map((_, at) => sum(history.nodes, (node) => node.reads[at]))
+  const shares = (node: NodeHistory) => node.reads.map((reads, at) => (reads !== null && totals[at] ? reads / totals[at] : null))
+  return (
+    <>
+      <Chart title="Latency" times={history.at} lines={linesOf(history, (node) => node.latency_ms)} format={millis} {...marks} />
+      {hasSeveralNodes() && <Chart title="Share of the reads" times={history.at} lines={linesOf(history, shares)} format={percent} {...marks} />}
     </>
   )
 }

@@ -140,7 +140,7 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
         {page === 'statements' && <StatementsPage history={history} query={query} mayChange={identity.may_change} />}
         {page === 'pools' && <PoolsPage nodes={known} />}
         {page === 'sessions' && <SessionsPage nodes={known} query={query} mayChange={identity.may_change} />}
-        {page === 'routing' && <RoutingPage nodes={known} query={query} />}
+        {page === 'routing' && <RoutingPage nodes={known} history={history} events={events} query={query} />}
         {page === 'history' && <HistoryPage nodes={known} history={history} events={events} query={query} />}
         {page === 'settings' && <SettingsPage status={status.data} mayChange={identity.may_change} />}
       </main>

@@ -1,17 +1,20 @@
 // Explains where a statement runs and why, and shows what adaptive load balancing has learned.
 import { useEffect, useState } from 'preact/hooks'
 import { causeText, routeRemedy } from './advice'
-import { type Node, post, type Route, type Score } from './api'
+import { type Event, type History, type Node, post, type Route, type Score } from './api'
 import { duration, number, percent } from './format'
+import { BalanceCharts } from './history'
 import { usePolled } from './live'
 import { hasSeveralNodes, nameOf } from './names'
 
 interface RoutingPageProps {
   nodes: Node[]
+  history?: History
+  events?: Event[]
   query: URLSearchParams
 }
 
-export function RoutingPage({ nodes, query }: RoutingPageProps) {
+export function RoutingPage({ nodes, history, events, query }: RoutingPageProps) {
   const [route, setRoute] = useState<Route | string>()
   const sql = query.get('sql') ?? ''
   const explain = async (fields: Record<string, string>) => {
@@ -54,7 +57,7 @@ export function RoutingPage({ nodes, query }: RoutingPageProps) {
         <p class="hint">The statement does not run. The answer is that for a new session, outside a transaction.</p>
       </form>
       <div aria-live="polite">{typeof route === 'string' ? <p class="banner bad">{route}</p> : route && <RouteResult route={route} nodes={nodes} />}</div>
-      {hasSeveralNodes() && <AdaptiveState />}
+      {hasSeveralNodes() && <AdaptiveState history={history} events={events} />}
     </>
   )
 }
@@ -108,12 +111,17 @@ function Scores({ scores }: { scores: Score[] }) {
 }
 
 /** What adaptive load balancing has measured. */
-function AdaptiveState() {
+function AdaptiveState({ history, events }: Pick<RoutingPageProps, 'history' | 'events'>) {
   const { data } = usePolled('ai-stats', 5)
   if (data === undefined) return null
   return (
     <section>
       <h2>Load balancing</h2>
+      {history !== undefined && history.at.length > 0 && (
+        <div class="charts">
+          <BalanceCharts history={history} events={events} />
+        </div>
+      )}
       {data.enabled ? (
         <>
           <p class="hint">
@@ -129,7 +137,7 @@ function AdaptiveState() {
                 <th scope="col">Load</th>
                 <th scope="col">Running</th>
                 <th scope="col">Errors</th>
-                <th scope="col">State</th>
+                <th scope="col">Health</th>
               </tr>
             </thead>
             <tbody>
@@ -141,7 +149,10 @@ function AdaptiveState() {
                   <td>{percent(node.current_load)}</td>
                   <td>{node.in_flight}</td>
                   <td>{percent(node.error_rate)}</td>
-                  <td>{node.health_score < 0.5 ? 'avoided because of errors' : node.warm < 1 ? `warming up, ${percent(node.warm)}` : 'normal'}</td>
+                  <td>
+                    {percent(node.health_score)}
+                    {node.health_score < 0.5 ? ', slow or failing' : node.warm < 1 && ', warming up'}
+                  </td>
                 </tr>
               ))}
             </tbody>

@@ -18,6 +18,7 @@ const EFFECTS: Effect[] = [
   { label: 'Use only standbys', body: () => ({ route: 'standby' }) },
   { label: 'Use only the primary', body: () => ({ route: 'primary' }) },
   { label: 'Never prepare it automatically', body: () => ({ no_prepare: true }) },
+  { label: 'Keep its plan even if rows tie; pages of a list may then miss or repeat rows', body: () => ({ allow_ties: true }) },
   { label: 'Reject it with an error', body: () => ({ reject: true }) },
 ]
 
