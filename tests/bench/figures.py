@@ -1,9 +1,10 @@
-"""Draws the chart, and rewrites the tables of README.md and doc/benchmarks.md, from the results of `scripts/bench --publish`.
+"""Draws the charts, and rewrites the tables of README.md and doc/benchmarks.md, from the results of `scripts/bench --publish`.
 
 A page marks a generated block with the lines <!-- figures: NAME --> and <!-- end -->.
 """
 import argparse
 import json
+import math
 import pathlib
 import re
 import sys
@@ -11,6 +12,7 @@ import sys
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "doc/benchmarks/results.json"
 CHART = ROOT / "doc/benchmarks/applications.svg"
+LATENCY_CHART = ROOT / "doc/benchmarks/slow-standby.svg"
 PAGES = [ROOT / "README.md", ROOT / "doc/benchmarks.md"]
 # The poolers, with the colours of their bars.
 POOLERS = {"pgbouncer": "#aab2bd", "pgbalancer": "#2563c9"}
@@ -92,20 +94,29 @@ def conditions_sentence(results):
     return "\n".join(f"Measured {run}" + (f" ({', '.join(parts)})." if len(runs) > 1 else ".") for run, parts in runs.items())
 
 
+def svg(title, height, elements):
+    """Returns a chart. It has its own background, for pages with a dark theme."""
+    return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" role="img" fill="#1f2933" '
+                      'font-family="system-ui, Helvetica, Arial, sans-serif" font-size="14">',
+                      f"<title>{title}</title>",
+                      '<rect width="100%" height="100%" rx="8" fill="#fff"/>',
+                      f'<text x="16" y="28" font-size="16" font-weight="600">{title}</text>',
+                      *elements, "</svg>\n"])
+
+
+def legend(number, colour, text):
+    x = 16 + 170 * number
+    return f'<rect x="{x}" y="43" width="12" height="12" fill="{colour}"/><text x="{x + 18}" y="54">{text}</text>'
+
+
 def chart(sites):
-    """Returns an SVG with two bars for each application. It has its own background, for pages with a dark theme."""
+    """Returns an SVG with two bars for each application."""
     title, bottom = "CPU time of the PostgreSQL server; less is better", TOP + ROW * len(sites)
     direct = round(LONGEST / max(1, *(ratio for site in sites.values() for ratio in site["to_direct"].values())))
-    lines = [f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {bottom + 8}" width="{WIDTH}" role="img" fill="#1f2933" '
-             'font-family="system-ui, Helvetica, Arial, sans-serif" font-size="14">',
-             f"<title>{title}</title>",
-             '<rect width="100%" height="100%" rx="8" fill="#fff"/>',
-             f'<text x="16" y="28" font-size="16" font-weight="600">{title}</text>',
-             f'<text x="{LEFT + direct}" y="{TOP - 14}" text-anchor="middle">direct: 100 %</text>',
+    lines = [f'<text x="{LEFT + direct}" y="{TOP - 14}" text-anchor="middle">direct: 100 %</text>',
              f'<path d="M{LEFT + direct} {TOP - 8}V{bottom - 6}" stroke="#616e7c" stroke-dasharray="3"/>']
     for number, (name, colour) in enumerate(POOLERS.items()):
-        x = 16 + 170 * number
-        lines.append(f'<rect x="{x}" y="43" width="12" height="12" fill="{colour}"/><text x="{x + 18}" y="54">behind {name}</text>')
+        lines.append(legend(number, colour, f"behind {name}"))
     for row, (application, site) in enumerate(by_gain(sites)):
         lines.append(f'<text x="16" y="{TOP + ROW * row + 22}">{application}</text>')
         for number, (name, colour) in enumerate(POOLERS.items()):
@@ -115,7 +126,35 @@ def chart(sites):
             lines += [f'<rect x="{LEFT}" y="{y}" width="{length}" height="16" rx="2" fill="{colour}"/>',
                       f'<text x="{LEFT + length + 6}" y="{y + 13}" font-size="13" stroke="#fff" stroke-width="5" '
                       f'stroke-linejoin="round" paint-order="stroke">{percent(ratio)}</text>']
-    return "\n".join([*lines, "</svg>\n"])
+    return svg(title, bottom + 8, lines)
+
+
+def latency_chart(scene):
+    """Returns an SVG with a line for each program."""
+    programs, (slow_from, slow_until) = scene["p95_ms"], scene["slow"]
+    left, right, bottom, steps = 72, WIDTH - 28, 252, 4
+    seconds = len(programs["pgbalancer"])
+    step = 5 * math.ceil(max(map(max, programs.values())) / steps / 5)
+
+    def x(second):
+        return round(left + (right - left) * second / seconds)
+
+    def y(ms):
+        return round(bottom - (bottom - TOP) * ms / (step * steps), 1)
+
+    lines = [f'<path d="M{x(slow_from)} {TOP - 24}H{x(slow_until)}V{bottom}H{x(slow_from)}z" fill="#fdf3dc"/>',
+             f'<text x="{x((slow_from + slow_until) / 2)}" y="{TOP - 7}" text-anchor="middle">one standby is slow</text>']
+    for ms in range(0, step * steps + 1, step):
+        lines += [f'<path d="M{left} {y(ms)}H{right}" stroke="#e1e5ea"/>',
+                  f'<text x="{left - 8}" y="{y(ms) + 4}" font-size="13" text-anchor="end">{ms} ms</text>']
+    for second in range(0, seconds + 1, 5):
+        lines.append(f'<text x="{x(second)}" y="{bottom + 20}" font-size="13" text-anchor="middle">{second} s</text>')
+    for number, (name, latencies) in enumerate(programs.items()):
+        colour = POOLERS.get(name, "#8793a1")
+        points = " ".join(f"{x(second + 0.5)},{y(ms)}" for second, ms in enumerate(latencies))
+        lines += [legend(number, colour, name),
+                  f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2.5" stroke-linejoin="round"/>']
+    return svg("Latency of reads, 95th percentile; less is better", bottom + 34, lines)
 
 
 BLOCKS = {"sites": sites_table, "waits": waits_table, "pages": pages_table, "peers": peers_table, "strict-reads": strict_reads_table,
@@ -129,7 +168,7 @@ def generated():
     blocks |= {"own-cpu": own_cpu_sentence(results["sites"]["figures"]), "conditions": conditions_sentence(results)}
     marked = re.compile(r"(<!-- figures: (\S+) -->).*?(<!-- end -->)", re.S)
     texts = {page: marked.sub(lambda match: f"{match[1]}\n\n{blocks[match[2]]}\n\n{match[3]}", page.read_text()) for page in PAGES}
-    return texts | {CHART: chart(results["sites"]["figures"])}
+    return texts | {CHART: chart(results["sites"]["figures"]), LATENCY_CHART: latency_chart(results["slow-standby"]["figures"])}
 
 
 def rewrite():

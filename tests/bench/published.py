@@ -19,6 +19,7 @@ import own_work
 import pages
 import peers
 import replays
+import slow_standby
 import waits
 from replays import POOLER, SERVER
 from report import medians, quotient
@@ -80,7 +81,7 @@ def migrations(options, targets):
 
 
 PARTS = {"sites": sites, "waits": waiting_times, "pages": loads, "peers": failures, "strict-reads": strict_reads, "migrations": migrations,
-         "own-work": own_work.measure}
+         "own-work": own_work.measure, "slow-standby": slow_standby.measure}
 
 
 def conditions(options):
