@@ -1,15 +1,16 @@
 //! Reports on incidents.
 
 use crate::base::report::report;
+use crate::base::sys::clock;
 use crate::state::shm::{EventKind, EventRow, Segment};
 
 report! {
     /// A state with a start, an end and a cause.
     #[derive(Debug, Clone, PartialEq)]
     pub struct IncidentReport {
-        /// Number of the event for its start. The event for its end has the same value here.
+        /// Number of the event for its start. The event for its end has the same value here. 0 for a silent supervisor.
         id: u64,
-        /// second_primary, blocked_pool, refused_logins, lag, recovery_conflict, node_slow, slow_statement or migration.
+        /// process_silent, second_primary, blocked_pool, refused_logins, lag, recovery_conflict, node_slow, slow_statement or migration.
         kind: &'static str,
         /// The pool, node, statement or database concerned.
         subject: String,
@@ -43,7 +44,23 @@ impl IncidentReport {
 /// Returns the open incidents, the worst first. A migration is no problem in itself.
 pub(super) fn current_problems(segment: &Segment) -> Vec<IncidentReport> {
     let open = segment.events.open_incidents();
-    open.iter().filter(|row| row.kind != EventKind::Migration).filter_map(IncidentReport::of).collect()
+    let recorded = open.iter().filter(|row| row.kind != EventKind::Migration).filter_map(IncidentReport::of);
+    silent_supervisor(segment).into_iter().chain(recorded).collect()
+}
+
+/// Only the supervisor records events, so each report must look for this incident.
+fn silent_supervisor(segment: &Segment) -> Option<IncidentReport> {
+    let silence = segment.life_signs.supervisor_silence()?;
+    Some(IncidentReport {
+        id: 0,
+        kind: EventKind::ProcessSilent.name(),
+        subject: "supervisor".to_owned(),
+        summary: "no sign of life from the supervisor process".to_owned(),
+        cause: "It is stopped or hangs, so no failover runs, and the states of the nodes may be outdated."
+            .to_owned(),
+        started_at: clock::since_epoch().saturating_sub(silence).as_secs_f64(),
+        ended_at: None,
+    })
 }
 
 /// Returns the last incidents that have ended within the hour before `now` (Unix seconds), the latest first.

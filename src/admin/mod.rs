@@ -96,7 +96,7 @@ pub use operator_command::{
 };
 pub use overview::{
     FailoverRefusal, Overview, clients_of_old_program, needs_reserved_connections, overview, primary,
-    readiness,
+    readiness, service_readiness,
 };
 pub use processes::{
     ConnectionCounts, PoolReport, PoolTotals, connection_counts, connections_by_process, find_process,

@@ -151,8 +151,9 @@ pub fn primary(context: &Context<'_>) -> Option<NodeId> {
 /// # Errors
 /// The reason why it would not be served.
 pub fn readiness(context: &Context<'_>) -> Result<(), String> {
-    if context.segment.pause.is_draining() {
-        return Err("draining: this instance is shutting down".to_owned());
+    service_readiness(context.segment)?;
+    if context.segment.life_signs.are_workers_silent() {
+        return Err("no worker gives a sign of life".to_owned());
     }
     // In a pause the servers may restart. Clients must still reach this instance, in order to wait here.
     if !super::is_paused(context) {
@@ -166,6 +167,22 @@ pub fn readiness(context: &Context<'_>) -> Result<(), String> {
         Err("all client slots are in use".to_owned())
     } else if listening.all(|(worker, _)| segment.workers.is_refusing(worker)) {
         Err("the limit of open files or total_memory_limit allows no further client".to_owned())
+    } else {
+        Ok(())
+    }
+}
+
+/// The part of [`readiness`] that, in the main cluster, concerns all clusters of the service.
+///
+/// # Errors
+/// The reason why new clients should go elsewhere.
+pub fn service_readiness(segment: &Segment) -> Result<(), String> {
+    if segment.pause.is_draining() {
+        Err("draining: this instance is shutting down".to_owned())
+    } else if segment.life_signs.supervisor_silence().is_some() {
+        Err("the supervisor gives no sign of life".to_owned())
+    } else if segment.life_signs.is_gateway_silent() {
+        Err("the gateway gives no sign of life".to_owned())
     } else {
         Ok(())
     }

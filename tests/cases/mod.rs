@@ -106,6 +106,7 @@ mod session_state;
 mod several_clusters;
 mod shared_statements;
 mod show;
+mod silent_processes;
 mod small_pool;
 mod statement_history;
 mod statement_rules;

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
-use crate::harness::{ConnectTarget, process, rejoin, tools, wait};
+use crate::harness::balancer::Conf;
+use crate::harness::{Balancer, Client, ConnectTarget, process, rejoin, seeds, shared, tools, wait};
 use crate::hosts::failover::wait_statuses;
 use crate::hosts::safe_failover::Trial;
 
@@ -106,4 +107,27 @@ fn busy_servers_stay_in_use_and_the_memory_levels_off() {
     );
     let (middle, last) = (sizes[ROUNDS / 2], sizes[ROUNDS - 1]);
     assert!(middle > 0 && last * 1000 <= middle * (1000 + GROWTH_LIMIT));
+}
+
+#[test]
+fn overloaded_host_gets_no_process_replaced() {
+    let balancer = Balancer::start(Conf::of(shared()).without_health_checks());
+    let mut client = Client::connect(&balancer.target("postgres"));
+    // The worst case: the supervisor gets much more CPU time than the worker, which may be a scheduling group of its own.
+    let worker = balancer.worker_of(&client).to_string();
+    let _ = std::fs::write(format!("/proc/{worker}/autogroup"), "19");
+    tools::run(process::as_server_user("renice".as_ref()).args(["-n", "19", "-p", worker.as_str()]))
+        .succeeded();
+    let end = Instant::now() + Duration::from_secs(seeds::number("OVERLOAD_SECONDS").unwrap_or(600));
+    std::thread::scope(|scope| {
+        for _ in 0..32 * std::thread::available_parallelism().unwrap().get() {
+            scope.spawn(|| {
+                while Instant::now() < end {
+                    std::hint::spin_loop();
+                }
+            });
+        }
+    });
+    assert_eq!(client.query_value("SELECT 1"), "1");
+    assert!(!balancer.log_contains("no sign of life for a minute"), "{}", balancer.log());
 }

@@ -24,6 +24,7 @@ mod logins;
 mod migrations;
 mod pools;
 mod primaries;
+mod processes;
 mod saved;
 mod slow_nodes;
 
@@ -33,6 +34,7 @@ pub use logins::LoginDetector;
 pub use migrations::MigrationDetector;
 pub use pools::{PoolDetector, explain_blocked_pool};
 pub use primaries::SecondPrimaryDetector;
+pub use processes::{SilentGroup, SilentProcessDetector};
 pub use saved::SavedEvents;
 pub use slow_nodes::SlowNodeDetector;
 

@@ -27,6 +27,11 @@ pub struct PoolDetector {
 }
 
 impl PoolDetector {
+    /// True if no client has waited long lately.
+    pub fn is_idle(&self) -> bool {
+        self.episodes.is_empty()
+    }
+
     /// Looks at the waiting sessions of all workers.
     pub fn update(&mut self, segment: &Segment, now: Now) -> Vec<IncidentNote> {
         for (pool, (clients, longest_wait)) in long_waits(segment, now) {

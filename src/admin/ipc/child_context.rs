@@ -18,7 +18,7 @@ pub use crate::base::sys::socket::ListenerKind;
 use crate::base::tls::TicketKeys;
 use crate::routing::catalog::request::CatalogSocket;
 use crate::state::config::{self, Config, TlsContexts};
-use crate::state::shm::Segment;
+use crate::state::shm::{Pulse, Segment};
 
 /// Time after which a child reads valid TLS files again that it could not load.
 const CERTIFICATE_RETRY: Duration = Duration::from_secs(3);
@@ -33,6 +33,8 @@ pub struct ChildContext {
     pub config_path: PathBuf,
     /// Shared memory segment.
     pub segment: Segment,
+    /// Takes the signs of life of this process.
+    pub pulse: Pulse,
     /// Listening sockets of the role, non-blocking; empty for roles without any.
     pub listeners: Vec<Listener>,
     /// Connection to the supervisor.

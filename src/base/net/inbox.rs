@@ -45,6 +45,8 @@ pub enum ClusterFile {
     Pid,
     /// The error from the cluster's last start.
     Error,
+    /// The last report of the main supervisor on a silent gateway.
+    Silence,
 }
 
 impl ClusterFile {

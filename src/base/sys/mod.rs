@@ -31,6 +31,7 @@ pub mod poll;
 pub mod poller;
 pub mod process;
 pub mod random;
+pub mod run_state;
 pub mod shell;
 pub mod shortage;
 pub mod signals;

@@ -1,9 +1,10 @@
 //! Runs the detectors for nodes, logins and pools once a second, and saves the events.
 //!
-//! It reads only shared memory. The servers are asked when an incident begins, for its cause.
+//! It reads shared memory, and the report on a silent gateway. The servers are asked when an incident begins, for its cause.
 
 mod causes;
 mod event_file;
+mod gateway;
 
 use std::collections::BTreeMap;
 use std::ops::DerefMut;
@@ -18,15 +19,22 @@ use crate::admin::ipc::message::{Request, StopMode};
 use crate::routing::route::{self, adaptive::AdaptiveSettings};
 use causes::Causes;
 use event_file::EventFile;
+use gateway::GatewayWatch;
 
 /// Time between two looks.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time without a read or a waiting client after which every second look is left out.
+const IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// Watches until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
     service::run("incident watch", || {
         Ok(Watch {
             next_look: Instant::now(),
+            reads: 0,
+            active_at: Instant::now(),
+            gateway: GatewayWatch::default(),
             lag: LagDetector::default(),
             conflicts: ConflictDetector::default(),
             logins: LoginDetector::default(),
@@ -43,6 +51,11 @@ pub fn run(context: ChildContext) -> ! {
 struct Watch {
     context: ChildContext,
     next_look: Instant,
+    /// Reads of all nodes until the last look.
+    reads: u64,
+    /// The last look that has found new reads, or waiting clients.
+    active_at: Instant,
+    gateway: GatewayWatch,
     lag: LagDetector,
     conflicts: ConflictDetector,
     logins: LoginDetector,
@@ -62,9 +75,9 @@ impl Service for Watch {
 
     fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
         if now >= self.next_look {
-            self.next_look = now + INTERVAL;
             self.file.save_if_due(now);
             self.look();
+            self.next_look = now + self.choose_interval(now);
         }
         Ok(Some(self.next_look - now))
     }
@@ -79,12 +92,25 @@ impl Service for Watch {
 }
 
 impl Watch {
+    fn choose_interval(&mut self, now: Instant) -> Duration {
+        let ChildContext { segment, config, .. } = &self.context;
+        let reads: u64 = config.backends().iter().map(|it| segment.counters.node_totals(it.id).select).sum();
+        if reads != self.reads || !self.pools.is_idle() {
+            self.reads = reads;
+            self.active_at = now;
+        }
+        if now < self.active_at + IDLE_TIME { INTERVAL } else { 2 * INTERVAL }
+    }
+
     fn look(&mut self) {
         let ChildContext { segment, config, supervisor, .. } = &self.context;
         let now = Now::read();
         let nodes: Vec<_> = config.backends().iter().map(|it| (it.id, segment.nodes.get(it.id))).collect();
         let mut notes = [self.lag.update(&nodes, now), self.pools.update(segment, now)].concat();
         self.causes.explain(&self.context, &mut notes);
+        if config.is_further_cluster() {
+            notes.extend(self.gateway.update(segment, now));
+        }
         notes.extend(self.logins.update(&segment.refused_logins, now));
         notes.extend(self.conflicts.update(
             &segment.recovery_conflicts,

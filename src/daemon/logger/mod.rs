@@ -22,6 +22,7 @@ use crate::base::log::{self, Assembler};
 use crate::base::sys::signals::{Signal, Signals};
 use crate::base::sys::{clock, process};
 use crate::state::config::Config;
+use crate::state::shm::LifeSign;
 use file::LogFile;
 use rotation::Settings;
 
@@ -90,7 +91,9 @@ impl Logger {
                 return 0;
             }
             ending = ending || self.supervisor_is_gone();
+            self.context.pulse.note(LifeSign::Resting);
             self.wait(ending);
+            self.context.pulse.note(LifeSign::Awake);
             self.handle_signals();
         }
     }

@@ -121,7 +121,7 @@ pub(super) struct Nodes {
 report! {
     /// State of the cluster, and health check statistics.
     pub(crate) struct Health {
-        /// healthy (all nodes), degraded (some nodes, no primary, or an open incident) or down (no node is healthy).
+        /// healthy (all nodes), degraded (some nodes, no primary, or an open incident) or down (no node is healthy, or all workers or the gateway are silent).
         health: &'static str => bctl(1, "Health"),
         /// Results of the checks.
         checks: Checks => bctl_nested(2, Checks::bctl_fields()),

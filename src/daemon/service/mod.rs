@@ -27,6 +27,8 @@
 //! 3. The frame delivers a reload, then commands and answers, then a stop. Signals and messages travel separately, and
 //!    this order keeps a stop from overtaking a command, such as the one that stops the other members.
 //!
+//! Each turn is a sign of life (`daemon/supervisor/roll_call.rs`), so work that may block for seconds belongs in a thread.
+//!
 //! # Wake-ups
 //!
 //! A wake-up is the signal `WAKE`. It has no content, and only causes another turn.
@@ -67,6 +69,8 @@ use crate::admin::ipc::message::{Answer, FromSupervisor, RequestId, StopMode};
 use crate::base::net::Net;
 use crate::base::sys::signals::{Signal, Signals, WAKE};
 use crate::base::sys::{async_fd, poll, process};
+use crate::daemon::supervisor::SLOW_CHECK;
+use crate::state::shm::LifeSign;
 
 /// Why a service ends.
 pub(super) enum Exit {
@@ -137,6 +141,8 @@ pub(super) fn run<S: Service>(name: &str, start: impl FnOnce() -> io::Result<S>)
     let mut service = signals().and_then(|_| start()).unwrap_or_else(|error| exit(name, error.into()));
     let Err(reason) = serve(&mut service);
     if !matches!(reason, Exit::Failed(_)) {
+        // The watchdog waits for its scripts here.
+        service.context().pulse.note(LifeSign::Resting);
         service.finish(&reason);
     }
     exit(name, reason)
@@ -176,12 +182,19 @@ async fn serve_async(service: &mut impl Service) -> Flow<Infallible> {
             () = tokio::time::sleep(limit.unwrap_or_default()), if limit.is_some() => {}
         }
         deliver(service)?;
+        service.context().pulse.note(LifeSign::Awake);
     }
 }
 
 /// Sleeps at most for `limit`, and delivers the input. A long procedure inside `advance` calls this for its pauses.
 pub(super) fn wait(service: &mut impl Service, limit: Option<Duration>) -> Flow {
+    let pulse = service.context().pulse;
+    // A short sleep is no rest: the gateway works in it.
+    if limit.is_none_or(|limit| limit > SLOW_CHECK) {
+        pulse.note(LifeSign::Resting);
+    }
     service.sleep(limit)?;
+    pulse.note(LifeSign::Awake);
     deliver(service)
 }
 

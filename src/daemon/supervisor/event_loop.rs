@@ -21,6 +21,7 @@ use super::pause::PauseState;
 use super::pidfile::PidFile;
 use super::process_table::{Child, ProcessTable, State, log_ending};
 use super::replies::{DeferredRequest, Outcome, Wait};
+use super::roll_call::RollCall;
 use super::script::Scripts;
 use super::settings::SettingsState;
 use super::shutdown::Stopping;
@@ -48,7 +49,7 @@ use crate::base::types::{NodeId, exit};
 use crate::cluster::failover::Input;
 use crate::routing::catalog::request::CatalogSocket;
 use crate::state::config::Config;
-use crate::state::shm::{EventKind, Segment};
+use crate::state::shm::{EventKind, LifeSign, Segment};
 
 /// Requests of one child that are handled before the other children get their turn.
 const MAX_REQUESTS_PER_TURN: usize = 32;
@@ -66,6 +67,7 @@ pub(super) struct Supervisor {
     pub(super) listeners: Vec<Listener>,
     pub(super) pid_file: PidFile,
     pub(super) processes: ProcessTable,
+    pub(super) roll_call: RollCall,
     pub(super) clusters: Clusters,
     pub(super) stopping: Option<Stopping>,
     /// Only with `logging_collector = on`.
@@ -158,6 +160,7 @@ impl Supervisor {
             listeners,
             pid_file,
             processes,
+            roll_call: RollCall::new(Instant::now()),
             clusters: Clusters::default(),
             stopping: None,
             lease: LeaseState::default(),
@@ -227,6 +230,7 @@ impl Supervisor {
             self.notify_watchdog();
             self.update_adaptive_state();
             self.announce_primary();
+            self.call_roll();
             self.expire_incidents();
             self.log_events();
             self.processes.wake_watchers(&self.segment);
@@ -308,7 +312,7 @@ impl Supervisor {
             self.next_derivation,
             self.next_reply_check(),
         ];
-        let Some(next) = times.into_iter().flatten().min() else { return PollTimeout::NONE };
+        let next = times.into_iter().flatten().fold(self.roll_call.due, Instant::min);
         // One millisecond more, so that the deadline has passed when poll returns.
         let wait = next.saturating_duration_since(Instant::now()).saturating_add(Duration::from_millis(1));
         PollTimeout::try_from(wait).unwrap_or(PollTimeout::MAX)
@@ -446,11 +450,15 @@ impl Supervisor {
             Ok(false) => return 0,
             Err(error) => crate::log!(Warning, "could not set up the process: {error}"),
         }
+        let pulse = self.segment.life_signs.pulse(place);
+        // The former child in this slot may have left `Resting`.
+        pulse.note(LifeSign::Awake);
         (role.run)(ChildContext {
             index,
             config: self.config.clone(),
             config_path: self.launch.config_path.clone(),
             segment: self.segment,
+            pulse,
             listeners: std::mem::take(&mut self.listeners),
             supervisor: ToSupervisor::new(theirs),
             catalog,

@@ -4,6 +4,7 @@
 //! passes in; children talk to it through `ipc::message`.
 
 mod adaptive_state;
+mod attendance;
 mod cluster_move;
 mod clusters;
 mod config_files;
@@ -22,6 +23,7 @@ mod process_table;
 mod promotion;
 mod reload;
 mod replies;
+mod roll_call;
 mod scram_salts;
 mod script;
 mod script_files;

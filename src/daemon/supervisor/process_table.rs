@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use super::attendance::Attendance;
 use super::spare_workers::workers_at_start;
 use crate::admin::ipc::child_context::{ChildContext, ListenerPurpose};
 use crate::admin::ipc::exit_code::{NO_RESTART, RESTART};
@@ -92,11 +93,12 @@ pub(super) struct Child {
     pub(super) since: Instant,
     /// Replies for which its socket had no room.
     pub(super) replies: VecDeque<FromSupervisor>,
+    pub(super) attendance: Attendance,
 }
 
 impl Child {
     pub(super) fn new(pid: ProcessId, socket: Option<OwnedFd>, since: Instant) -> Child {
-        Child { pid, socket, since, replies: VecDeque::new() }
+        Child { pid, socket, since, replies: VecDeque::new(), attendance: Attendance::default() }
     }
 }
 

@@ -40,7 +40,7 @@ use crate::proxy::session::{Ctx, Session, SessionTable, WorkerTask};
 use crate::routing::catalog::request::CatalogMessage;
 use crate::routing::parser::ParserPool;
 use crate::state::config::ProcessManagementMode;
-use crate::state::shm::{UpgradeStage, WorkerRow};
+use crate::state::shm::{LifeSign, UpgradeStage, WorkerRow};
 use auth_query::AuthQueries;
 use command::CommandRequester;
 use delayed_auth_errors::{DelayedError, DelayedErrors};
@@ -163,6 +163,9 @@ impl Worker {
                     wake_supervisor();
                 }
                 timeout = self.timeout();
+                if self.is_unused() {
+                    self.context.pulse.note(LifeSign::Resting);
+                }
             }
             let listens = if is_steady { Ok(()) } else { self.listen() };
             // Batches do not use the ticker: most end at once, so each would cost two system calls or an idle
@@ -172,6 +175,7 @@ impl Worker {
                 crate::log!(Fatal, "worker could not wait for events: {}", e);
                 return FAILED;
             }
+            self.context.pulse.note(LifeSign::Awake);
             // The state is refreshed before the events, so that new statements are routed by the current roles of
             // the nodes.
             is_steady = !self.refresh_state() && timeout.is_none() && !self.sessions.must_quiesce();

@@ -442,6 +442,8 @@ code! {
         SecondPrimary = 30,
         /// A node answers much more slowly than before, and than the others.
         NodeSlow = 31,
+        /// A process of pgbalancer gives no sign of life.
+        ProcessSilent = 32,
     }
 }
 
@@ -461,7 +463,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 32] = [
+    pub const ALL: [EventKind; 33] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -494,10 +496,12 @@ impl EventKind {
         EventKind::Rewind,
         EventKind::SecondPrimary,
         EventKind::NodeSlow,
+        EventKind::ProcessSilent,
     ];
 
     /// The kinds that have a start and an end, the worst first.
-    pub const INCIDENTS: [EventKind; 8] = [
+    pub const INCIDENTS: [EventKind; 9] = [
+        EventKind::ProcessSilent,
         EventKind::SecondPrimary,
         EventKind::BlockedPool,
         EventKind::RefusedLogins,
@@ -529,6 +533,7 @@ impl EventKind {
             EventKind::Promotion => "promotion",
             EventKind::Role => "role",
             EventKind::ProcessCrash => "process_crash",
+            EventKind::ProcessSilent => "process_silent",
             EventKind::Recovery => "recovery",
             EventKind::Rewind => "rewind",
             EventKind::ProcessStart => "process_start",

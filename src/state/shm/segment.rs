@@ -14,6 +14,7 @@ use super::former::{Directory, FormerSegment, WithFormer};
 use super::gain::GainStats;
 use super::host_names::HostNames;
 use super::incidents::OpenIncidents;
+use super::life_signs::LifeSigns;
 use super::peers::ChangeMarkers;
 use super::processes::ProcessRegion;
 use super::region::Allocator;
@@ -88,6 +89,7 @@ pub struct Regions {
     pub memory: MemoryRegion,
     pub pause: PauseRegion,
     pub lease: LeaseRegion,
+    pub life_signs: LifeSigns,
     pub cluster_move: MoveRegion,
     pub recovery: RecoveryRegion,
     pub snapshot_turns: SnapshotTurns,
@@ -155,6 +157,7 @@ impl Regions {
             memory: MemoryRegion::declare(memory, memory_table),
             pause: PauseRegion::declare(memory, generation),
             lease: LeaseRegion::declare(memory, generation),
+            life_signs: LifeSigns::declare(memory),
             cluster_move: MoveRegion::declare(memory, generation),
             recovery: RecoveryRegion::declare(memory, generation),
             snapshot_turns: SnapshotTurns::declare(memory, generation),

@@ -15,7 +15,7 @@ use super::RestServer;
 use super::connection::Origin;
 use super::relay::ANSWER_TIMEOUT;
 use super::reply::{self, JSON, ResponseBody};
-use crate::admin::AccessLevel;
+use crate::admin::{AccessLevel, service_readiness};
 use crate::auth::token::Role;
 use crate::base::net::inbox::Inboxes;
 use crate::base::sys::clock;
@@ -233,9 +233,8 @@ impl ServiceRequest<'_> {
 
     /// Succeeds as soon as one cluster is ready. The outage of a cluster hits all instances, which must go on serving the others.
     async fn readiness(&self) -> Result<Response<ResponseBody>, ApiError> {
-        if self.server.context.borrow().segment.pause.is_draining() {
-            return Err(ApiError::new(503, "draining: this instance is shutting down"));
-        }
+        let segment = self.server.context.borrow().segment;
+        service_readiness(&segment).map_err(|why| ApiError::new(503, why))?;
         let mut answers = self.ask_all(self.clusters.clone(), "/readyz");
         while let Some(answer) = answers.join_next().await {
             if answer.is_ok_and(|it| it.status == 200) {

@@ -34,7 +34,7 @@ use crate::base::sys::signals::Number;
 use crate::base::sys::socket::{send_packet, seqpacket_pair};
 use crate::base::types::{NodeId, exit};
 use crate::cluster::failover::{NodeStates, Request};
-use crate::state::shm::{Cause, WriteLease};
+use crate::state::shm::{Cause, IncidentNote, WriteLease};
 
 /// Environment variable with the descriptors of the link and the listeners: `LINK,SOCKET,SOCKET…`.
 const VARIABLE: &str = "PGBALANCER_TAKEOVER";
@@ -75,6 +75,8 @@ enum UpgradeMessage {
     Membership { lease: WriteLease, was_leader: bool },
     /// From the new program: a change of the lease.
     Lease(WriteLease),
+    /// From the old program: its workers or its gateway are silent.
+    Silence(IncidentNote),
 }
 
 fn send_message(link: &OwnedFd, message: &impl Serialize) -> io::Result<()> {
@@ -478,6 +480,16 @@ impl Supervisor {
         send_message(&successor.link, &UpgradeMessage::LookForClients).is_ok()
     }
 
+    /// Records an incident of silent processes in the program that owns the service.
+    pub(super) fn note_silence(&mut self, note: IncidentNote) {
+        if self.service_owner != ServiceOwner::New {
+            self.note_incident(&note);
+        } else if let Some(successor) = &self.successor {
+            // The next roll call repeats a lost note.
+            let _ = send_message(&successor.link, &UpgradeMessage::Silence(note));
+        }
+    }
+
     fn read_predecessor_messages(&mut self) {
         while let Some(predecessor) = &mut self.predecessor {
             match receive::<UpgradeMessage>(&predecessor.link) {
@@ -491,6 +503,7 @@ impl Supervisor {
                 Received::Message(UpgradeMessage::Membership { lease, was_leader }) => {
                     self.inherit_lease(lease, was_leader)
                 }
+                Received::Message(UpgradeMessage::Silence(note)) => self.note_silence(note),
                 Received::Message(UpgradeMessage::Quiet(number)) => predecessor.drained_hold = number,
                 Received::Message(UpgradeMessage::Nodes(told, _)) => self.inherit_nodes(told),
                 Received::Message(UpgradeMessage::NodeFailed { node, reason, cause, by }) => {

@@ -1,0 +1,208 @@
+//! Finds the children that give no sign of life, and replaces such workers and gateways.
+//!
+//! Each turn of a child's event loop leaves a sign in shared memory. At each roll call the supervisor takes these signs, and
+//! *asks* a child without one: it sends a wake-up, which causes a turn. For example, a worker begins to hang at second 0:
+//!
+//! | Second | Roll call |
+//! |---|---|
+//! | 2 | takes its last sign, `Awake` |
+//! | 5.5 | finds no sign, and asks |
+//! | 12.5 | misses the answer for the second time: the incident begins |
+//! | 65 | kills the worker, which is then replaced as after a crash |
+//!
+//! * **Idle children stay asleep,** since there may be thousands. One whose last sign is `Resting` runs no code that could hang.
+//!   All are asked while the kernel reports a stopped child, or a worker owes an answer. The kernel reports no debugger and no
+//!   frozen cgroup, so resting children are also asked in turn.
+//! * **Silence is counted in roll calls,** and not by the clock. So a freeze of the whole program counts as one.
+//! * **A starved child is never killed.** A wait for a processor or a disk makes an incident, but does not count for the minute.
+//! * **Other services are only reported.** They serve no client, and may be in the middle of a recovery or a move.
+
+use std::time::{Duration, Instant};
+
+use super::attendance::Attendance;
+use super::event_loop::Supervisor;
+use super::file_writer::FileUpdate;
+use super::process_table::{Child, Role, State};
+use super::upgrade::ServiceOwner;
+use crate::admin::incident::{Now, SilentGroup, SilentProcessDetector};
+use crate::admin::ipc::service_command::{CheckCommand, MoveCommand, ServiceCommand};
+use crate::base::net::inbox::{ClusterFile, Inboxes};
+use crate::base::sys::process::send_signal;
+use crate::base::sys::run_state::{self, RunState};
+use crate::base::sys::signals::{Number, WAKE};
+use crate::base::sys::{clock, host};
+use crate::state::config::MAIN_CLUSTER;
+use crate::state::shm::LifeSigns;
+
+/// Rest after which a service is asked.
+const MAX_SERVICE_REST: Duration = Duration::from_secs(140);
+
+/// Names of the kinds that readiness depends on.
+const WORKER: &str = "worker";
+const GATEWAY: &str = "gateway";
+
+/// State between two roll calls.
+pub(super) struct RollCall {
+    pub(super) due: Instant,
+    /// Every second call asks the worker that has rested longest.
+    asks_resting_worker: bool,
+    detector: SilentProcessDetector,
+}
+
+impl RollCall {
+    pub(super) fn new(now: Instant) -> RollCall {
+        RollCall { due: now, asks_resting_worker: true, detector: SilentProcessDetector::default() }
+    }
+}
+
+impl Supervisor {
+    /// Holds a roll call if one is due.
+    pub(super) fn call_roll(&mut self) {
+        if Instant::now() < self.roll_call.due {
+            return;
+        }
+        let signs = self.segment.life_signs;
+        let mut children: Vec<(&Role, &mut Child)> = Vec::new();
+        for (place, slot) in self.processes.slots.iter_mut().enumerate() {
+            // The services of a program that stops may wait for their last work. The shutdown limits that.
+            if (self.stopping.is_none() || slot.role.has_clients())
+                && let State::Running(child) = &mut slot.state
+            {
+                child.attendance.note_call(signs.pulse(place).take());
+                if child.attendance.is_late() {
+                    examine(slot.role, child);
+                }
+                children.push((slot.role, child));
+            }
+        }
+        self.roll_call.asks_resting_worker = !self.roll_call.asks_resting_worker;
+        if self.roll_call.asks_resting_worker {
+            ask_resting_worker(&mut children);
+        }
+        ask_doubtful(&mut children);
+        let groups = silent_groups(&children);
+        self.report_silence(groups);
+        self.roll_call.due = Instant::now() + LifeSigns::INTERVAL;
+    }
+
+    fn report_silence(&mut self, mut groups: Vec<SilentGroup>) {
+        if self.service_owner == ServiceOwner::New {
+            // They accept no clients any more, so readiness does not depend on them.
+            for group in &mut groups {
+                group.name.insert_str(0, "old ");
+            }
+        }
+        for note in self.roll_call.detector.update(&groups, Now::read()) {
+            self.note_silence(note);
+        }
+        let signs = self.segment.life_signs;
+        signs.note_roll_call(groups.iter().any(|group| group.name == WORKER && group.is_outage()));
+        if self.config.has_gateway() {
+            let gateway = groups.iter().find(|group| group.name == GATEWAY);
+            signs.set_gateway_silent(gateway.is_some_and(SilentGroup::is_outage));
+            if let Some(group) = gateway
+                && let Some(inboxes) = Inboxes::get()
+                && let Ok(text) = serde_json::to_string(group)
+            {
+                let path = inboxes.path(MAIN_CLUSTER, ClusterFile::Silence);
+                self.file_writer.replace(FileUpdate {
+                    path,
+                    text,
+                    mode: 0o600,
+                    label: "report on the gateway",
+                });
+            }
+        }
+    }
+}
+
+/// Finds out why a child owes an answer, and kills it if that is due.
+fn examine(role: &Role, child: &mut Child) {
+    let state = RunState::of(child.pid);
+    // A move waits for its servers in its main thread, perhaps for hours.
+    if role.process == MoveCommand::PROCESS && state != RunState::Stopped {
+        child.attendance = Attendance::default();
+        return;
+    }
+    child.attendance.note_state(state, host::load());
+    if role.has_clients() && child.attendance.is_lost() {
+        crate::log!(
+            Warning,
+            "killing {} {}: it has given no sign of life for a minute",
+            name_of(role),
+            child.pid
+        );
+        // A child that has exited is reaped next.
+        let _ = send_signal(child.pid, Number::SIGKILL);
+    }
+}
+
+fn ask_resting_worker(children: &mut [(&Role, &mut Child)]) {
+    let workers = children.iter_mut().filter(|(role, _)| role.serves_clients());
+    if let Some((_, child)) = workers.max_by_key(|(_, child)| child.attendance.rest())
+        && child.attendance.rest().is_some()
+    {
+        ask(child);
+    }
+}
+
+fn ask_doubtful(children: &mut [(&Role, &mut Child)]) {
+    let asks_all = run_state::has_stopped_child()
+        || children.iter().any(|(role, child)| role.serves_clients() && child.attendance.is_late());
+    for (role, child) in children {
+        let has_rested_long = !role.serves_clients() && child.attendance.rest() >= Some(MAX_SERVICE_REST);
+        if asks_all || has_rested_long || child.attendance.is_missing() {
+            ask(child);
+        }
+    }
+}
+
+fn ask(child: &mut Child) {
+    child.attendance.note_question();
+    // A child that has exited is reaped next.
+    let _ = send_signal(child.pid, WAKE);
+}
+
+fn silent_groups(children: &[(&Role, &mut Child)]) -> Vec<SilentGroup> {
+    let mut groups: Vec<SilentGroup> = Vec::new();
+    for (role, child) in children {
+        let Some((silence, state)) = child.attendance.silence() else { continue };
+        let name = name_of(role);
+        if let Some(group) = groups.iter_mut().find(|group| group.name == name) {
+            group.silent += 1;
+            continue;
+        }
+        groups.push(SilentGroup {
+            name: name.to_owned(),
+            silent: 1,
+            total: children.iter().filter(|(other, _)| other.process == role.process).count(),
+            cause: format!("Process {} {}.", child.pid, describe(state)),
+            silent_millis: clock::micros(silence) / 1000,
+            seen_at: clock::monotonic_micros(),
+        });
+    }
+    groups
+}
+
+/// Returns the name that the documents use. Two labels are those of pgpool-II's log.
+fn name_of(role: &Role) -> &'static str {
+    if role.serves_clients() {
+        WORKER
+    } else if role.has_clients() {
+        GATEWAY
+    } else if role.process == CheckCommand::PROCESS {
+        "replication check"
+    } else {
+        role.label
+    }
+}
+
+fn describe(state: RunState) -> &'static str {
+    match state {
+        RunState::Runnable(_) => "computes without a pause, or the host gives it no CPU time",
+        RunState::Blocked => "hangs in a system call, or its cgroup is frozen",
+        RunState::InDiskWait => "waits for a disk, or for swapped memory",
+        RunState::Stopped => "was stopped by a signal or a debugger",
+        RunState::Unknown => "does not answer the supervisor",
+    }
+}

@@ -1,0 +1,92 @@
+//! Signs of life of all processes. `daemon/supervisor/roll_call.rs` explains them.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::region::{Table, Word, region};
+use crate::base::sys::clock;
+use crate::base::types::MAX_NODES;
+
+/// Room for the children that are no workers: a health check for each node, and the other services.
+const MAX_SERVICES: usize = MAX_NODES + 64;
+
+/// What a child was doing at its last sign of life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LifeSign {
+    /// It works, or will wake up within a second.
+    Awake = 1,
+    /// It waits for work, perhaps for ever.
+    Resting = 2,
+}
+
+/// The place for the signs of one child.
+#[derive(Clone, Copy)]
+pub struct Pulse(Option<&'static Word>);
+
+impl Pulse {
+    /// Gives a sign of life. Only for the event loop of the child.
+    #[inline]
+    pub fn note(self, sign: LifeSign) {
+        if let Some(word) = self.0 {
+            word.set(sign as u64);
+        }
+    }
+
+    /// Returns the last sign since the previous call. Only for the supervisor.
+    pub fn take(self) -> Option<LifeSign> {
+        // A child without a place cannot answer, and must not be killed for that.
+        let Some(word) = self.0 else { return Some(LifeSign::Awake) };
+        let number = word.swap(0, Ordering::AcqRel);
+        [LifeSign::Awake, LifeSign::Resting].into_iter().find(|sign| *sign as u64 == number)
+    }
+}
+
+region! {
+    /// The signs of the children, and the results of the last roll call.
+    pub struct LifeSigns(sizes) {
+        /// CLOCK_MONOTONIC in microseconds; 0: there was none yet.
+        roll_call_at: &'static Word,
+        are_workers_silent: &'static Word<bool>,
+        is_gateway_silent: &'static Word<bool>,
+        /// A cache line for each slot of the supervisor, because workers write in each turn.
+        pulses: Table<[Word; 8]> = [sizes.workers.saturating_add(MAX_SERVICES)],
+    }
+}
+
+impl LifeSigns {
+    /// Time between two roll calls. A hanging child is noticed within four of them.
+    pub const INTERVAL: Duration = Duration::from_millis(3500);
+
+    /// Returns the place of the child in a slot of the supervisor.
+    pub fn pulse(&self, slot: usize) -> Pulse {
+        Pulse(self.pulses.get(slot).and_then(|line| line.first()))
+    }
+
+    /// Records a roll call, which is the supervisor's own sign of life.
+    pub fn note_roll_call(&self, are_workers_silent: bool) {
+        self.are_workers_silent.set(are_workers_silent);
+        self.roll_call_at.set(clock::monotonic_micros());
+    }
+
+    /// Returns the time since the last roll call, if the supervisor counts as silent.
+    pub fn supervisor_silence(&self) -> Option<Duration> {
+        let last = self.roll_call_at.get();
+        let age = Duration::from_micros(clock::monotonic_micros().saturating_sub(last));
+        (last != 0 && age >= 4 * Self::INTERVAL).then_some(age)
+    }
+
+    /// True if all workers are silent.
+    pub fn are_workers_silent(&self) -> bool {
+        self.are_workers_silent.get()
+    }
+
+    /// True if all processes of the gateway are silent.
+    pub fn is_gateway_silent(&self) -> bool {
+        self.is_gateway_silent.get()
+    }
+
+    /// Only for the main supervisor, and in a further cluster for the incident watch.
+    pub fn set_gateway_silent(&self, is_silent: bool) {
+        self.is_gateway_silent.set(is_silent);
+    }
+}
