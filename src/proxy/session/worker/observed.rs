@@ -8,6 +8,11 @@ use crate::base::types::NodeId;
 const POSITION_QUERY_INTERVAL: Duration = Duration::from_millis(2);
 /// Time for which a worker no longer waits for a standby that has not caught up in time.
 const WAIT_PAUSE: Duration = Duration::from_millis(200);
+/// Of this many reads that want a turn for [`Move::Balance`], one gets it. A limit by time alone would delay most reads of a
+/// light load, which gains the least from a move.
+const READS_PER_TURN: u32 = 16;
+/// Turns that a worker can take ahead of that rate, to spread its sessions quickly.
+const ADVANCE_TURNS: u32 = 32;
 
 /// What sessions have found out about the nodes themselves.
 #[derive(Default)]
@@ -62,6 +67,8 @@ pub(crate) enum Move {
 pub(crate) struct MoveTurns {
     next_return: Option<Instant>,
     next_balance: Option<Instant>,
+    /// Reads that must still ask to make up for the past turns of [`Move::Balance`].
+    owed_reads: u32,
 }
 
 impl LaggingStandbys {
@@ -91,14 +98,46 @@ impl LaggingStandbys {
 impl MoveTurns {
     /// Takes the turn, if it has come.
     pub(crate) fn take(&mut self, purpose: Move, now: Instant) -> bool {
-        let (next, interval) = match purpose {
-            Move::Return => (&mut self.next_return, Duration::from_millis(5)),
-            Move::Balance => (&mut self.next_balance, Duration::from_millis(20)),
+        let (next, interval, cost) = match purpose {
+            Move::Return => (&mut self.next_return, Duration::from_millis(5), 0),
+            Move::Balance => {
+                self.owed_reads = self.owed_reads.saturating_sub(1);
+                if self.owed_reads > ADVANCE_TURNS * READS_PER_TURN {
+                    return false;
+                }
+                (&mut self.next_balance, Duration::from_millis(20), READS_PER_TURN)
+            }
         };
         let has_come = next.is_none_or(|next| now >= next);
         if has_come {
             *next = Some(now + interval);
+            self.owed_reads += cost;
         }
         has_come
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_reads_wait_for_a_move_at_any_load() {
+        let (mut turns, mut now) = (MoveTurns::default(), Instant::now());
+        let mut count_turns = |purpose: Move, reads: u32, pause: Duration| {
+            let mut count = 0;
+            for _ in 0..reads {
+                now += pause;
+                count += u32::from(turns.take(purpose, now));
+            }
+            count
+        };
+        let (light, heavy) = (Duration::from_millis(50), Duration::from_micros(100));
+        assert_eq!(count_turns(Move::Balance, 2000, heavy), 10);
+        assert_eq!(count_turns(Move::Balance, ADVANCE_TURNS, light), ADVANCE_TURNS);
+        // This uses up the rest of the advance.
+        count_turns(Move::Balance, 100, light);
+        assert_eq!(count_turns(Move::Balance, 1600, light), 100);
+        assert_eq!(count_turns(Move::Return, 100, light), 100);
     }
 }
