@@ -65,6 +65,15 @@ def own_work_table(loads):
                    pair(load, "megabytes", 0)] for load in loads.values()])
 
 
+def stacks_table(requests):
+    def joined(values, form):
+        return " / ".join(format(value, form) for value in values)
+
+    return table(["request", "round trips, pgbouncer", "round trips", "server CPU", "with checks and replication", "waiting time"],
+                 [[title, f"{row['round_trips'][0]:g}", joined(row["round_trips"][1:], "g"),
+                   *(joined(row[figure], ".2f") for figure in ("server", "with_checks", "wait"))] for title, row in requests.items()])
+
+
 def peers_table(columns):
     return table(["", *columns], [[title, *(column[title] for column in columns.values())] for title in columns["pgbalancer"]])
 
@@ -158,13 +167,13 @@ def latency_chart(scene):
 
 
 BLOCKS = {"sites": sites_table, "waits": waits_table, "pages": pages_table, "peers": peers_table, "strict-reads": strict_reads_table,
-          "migrations": migrations_sentence, "own-work": own_work_table}
+          "migrations": migrations_sentence, "own-work": own_work_table, "stacks": stacks_table}
 
 
 def generated():
     """Returns the text that each file should have."""
     results = json.loads(RESULTS.read_text())
-    blocks = {name: write(results[name]["figures"]) for name, write in BLOCKS.items()}
+    blocks = {name: write(results[name]["figures"]) if name in results else "No run is published." for name, write in BLOCKS.items()}
     blocks |= {"own-cpu": own_cpu_sentence(results["sites"]["figures"]), "conditions": conditions_sentence(results)}
     marked = re.compile(r"(<!-- figures: (\S+) -->).*?(<!-- end -->)", re.S)
     texts = {page: marked.sub(lambda match: f"{match[1]}\n\n{blocks[match[2]]}\n\n{match[3]}", page.read_text()) for page in PAGES}

@@ -20,6 +20,7 @@ import pages
 import peers
 import replays
 import slow_standby
+import stacks
 import waits
 from replays import POOLER, SERVER
 from report import medians, quotient
@@ -80,8 +81,18 @@ def migrations(options, targets):
     return {title: quotient(cells, "pgbalancer", "direct", SERVER) for title, cells in found.items()}
 
 
+def driver_stacks(options, targets):
+    def row(cells):
+        ours = (stacks.ONE, stacks.TWO, stacks.STALE)
+        return {"round_trips": [replays.median(cells, name, stacks.IN_SEQUENCE) for name in (stacks.PEER, *ours)],
+                **{figure: [quotient(cells, name, stacks.PEER, column) for name in ours]
+                   for figure, column in (("server", stacks.SESSIONS), ("with_checks", SERVER), ("wait", stacks.WAIT))}}
+
+    return {title: row(found["cells"]) for title, found in stacks.measure(options, targets).items()}
+
+
 PARTS = {"sites": sites, "waits": waiting_times, "pages": loads, "peers": failures, "strict-reads": strict_reads, "migrations": migrations,
-         "own-work": own_work.measure, "slow-standby": slow_standby.measure}
+         "own-work": own_work.measure, "slow-standby": slow_standby.measure, "stacks": driver_stacks}
 
 
 def conditions(options):

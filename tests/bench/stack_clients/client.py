@@ -14,8 +14,8 @@ def statements(kind, key, email):
     """Returns the texts of a request, with their values."""
     if kind == "lock":
         return [(SQL["LOCK"], key), (SQL["UNLOCK"], key)]
-    if kind == "ties":
-        return [(SQL["TIES"], key % 200)]
+    if kind in ("ties", "allow_ties"):
+        return [(SQL[kind.upper()], key % 200)]
     write = [(SQL["WRITE"], key)] if kind == "write" else []
     return [(SQL["BY_NUMBER"], key), *write, (SQL["BY_TEXT"], email), (SQL["BY_LIST"], [key, key + 1, key + 2])]
 
