@@ -287,6 +287,32 @@ fn cached_read_counts_as_a_query_of_its_transaction() {
 }
 
 #[test]
+fn cached_read_leaves_its_portal() {
+    let fixture = Fixture::new("cache_portal", cached);
+    let mut client = reader(&fixture);
+    let mut other = fixture.client();
+    let mut read_from_cache = |client: &mut Client| {
+        wait::until_true("a cached read", || {
+            let before = cache_hits(&mut other);
+            client.run(&["ROLLBACK", "BEGIN"]);
+            client.parse("", "SELECT n FROM t WHERE n > $1").bind("", "", &["-1"]).execute("", 0);
+            assert_eq!(client.sync().send().read_until_ready().kinds(), "12DCZ");
+            cache_hits(&mut other) > before
+        });
+    };
+    read_from_cache(&mut client);
+    assert_eq!(client.execute("", 0).describe('P', "").sync().send().read_until_ready().kinds(), "CTZ");
+    read_from_cache(&mut client);
+    assert_eq!(client.describe('P', "").execute("", 0).sync().send().read_until_ready().kinds(), "TCZ");
+    read_from_cache(&mut client);
+    client.run(&["SELECT now()"]);
+    assert_eq!(client.execute("", 0).sync().send().read_until_ready().error_code(), "34000");
+    read_from_cache(&mut client);
+    assert_eq!(client.execute("missing", 0).sync().send().read_until_ready().error_code(), "34000");
+    assert_eq!(client.execute("", 0).sync().send().read_until_ready().error_code(), "25P02");
+}
+
+#[test]
 fn older_transaction_does_not_pass_on_a_replaced_definition() {
     let fixture = Fixture::new("cache_old_function", cached);
     let define =

@@ -325,6 +325,16 @@ impl ServerConn {
         self.put_hidden_close(out, HIDDEN_NAME.into());
     }
 
+    /// Appends a read that leaves the unnamed portal at its end. Its rows are hidden, and the unnamed statement stays in place.
+    pub fn put_hidden_read(&mut self, out: &mut Vec<u8>, text: &[u8], types: &[u8], parameters: &[u8]) {
+        self.put_hidden_close(out, HIDDEN_NAME.into());
+        self.put_hidden_parse(out, HIDDEN_NAME, 0, text, types);
+        frontend::put_bind_raw(out, HIDDEN_NAME, parameters);
+        frontend::put_execute(out, b"");
+        self.outstanding.0.push_back(OutstandingRequest::Prepare { name: Box::default(), id: 0 });
+        self.put_hidden_close(out, HIDDEN_NAME.into());
+    }
+
     /// Appends a message that fails. The client gets the ErrorResponse with the body `error` for it.
     pub fn put_rejection(&mut self, out: &mut Vec<u8>, error: Rc<[u8]>) {
         frontend::put_describe(out, frontend::STATEMENT, MISSING_NAME);
@@ -502,6 +512,12 @@ impl ServerConn {
     /// True if the next response belongs to the deferred BEGIN of the client.
     pub fn is_beginning(&self) -> bool {
         matches!(self.outstanding.front(), Some(OutstandingRequest::Begin))
+    }
+
+    /// True if a row that arrives now belongs to `put_hidden_read`.
+    #[inline]
+    pub fn hides_rows(&self) -> bool {
+        matches!(self.outstanding.front(), Some(OutstandingRequest::Prepare { .. }))
     }
 
     /// True if it waits until the standby has replayed a WAL position.

@@ -1,15 +1,19 @@
 //! Answers requests from the query cache.
 
+use std::rc::Rc;
+
 use super::Balanced;
 use super::decode::{Decoded, Protocol};
+use crate::base::types::NodeId;
 use crate::base::wire::backend::response_rows;
 use crate::base::wire::frontend;
 use crate::proxy::pool::OutstandingRequest;
 use crate::proxy::session::cache::{Lookup, report_hit};
 use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
+use crate::proxy::session::core::state::Portal;
 use crate::proxy::session::halt::Halt;
 use crate::proxy::session::statements::{Imitation, define_statement};
-use crate::routing::route::Question;
+use crate::routing::route::{Question, WriteKind};
 use crate::sql::{Kind, has_time_keyword};
 use crate::state::shm::StatementCount;
 
@@ -134,6 +138,40 @@ impl Balanced {
             && !execution.statement.is_empty()
         {
             self.copies.learn_cached_types(ctx, &mut self.core, execution.statement, response);
+        }
+        if self.core.state.transaction().is_some()
+            && let Some(execution) = request.execution()
+            && let Some(prepared) = self.core.state.prepared().statements().get(execution.statement).cloned()
+        {
+            let portal = Portal::of_cached_read(ctx.client, prepared, execution.bind_parameters());
+            self.core.state.prepared_mut().bind(b"", portal);
+        }
+    }
+
+    /// Gives a node the portal of a cached read before the client uses it again. The read has no side effects, so it runs there.
+    pub(super) fn restore_cached_portal(&mut self, ctx: &mut Ctx<'_>, node: NodeId, name: &[u8]) {
+        let known = self.core.state.prepared().portals().get(name);
+        let Some((prepared, parameters)) = known.and_then(Portal::cached_read) else { return };
+        let types = prepared.parameter_types().unwrap_or_default();
+        self.core.servers.send_own(ctx, node, |backend, out| {
+            backend.put_hidden_read(out, prepared.text(), types, parameters)
+        });
+        // A failed transaction rejects the read, with the error that each use of the portal must get.
+        if self.core.state.failed_on().is_none() {
+            let portal = Portal::new(Some(node), Some(Rc::clone(prepared)), WriteKind::No, None);
+            portal.note_execute(name, 0);
+            self.core.state.prepared_mut().bind(name, portal);
+        }
+    }
+
+    /// Drops the portal of a cached read, as a simple query does on a server.
+    #[inline]
+    pub(super) fn drop_cached_portal(&mut self) {
+        let state = &mut self.core.state;
+        if state.transaction().is_some()
+            && state.prepared().portals().get(b"").and_then(Portal::cached_read).is_some()
+        {
+            state.drop_unnamed_portal();
         }
     }
 }

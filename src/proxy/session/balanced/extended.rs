@@ -349,7 +349,9 @@ impl Balanced {
             }
             node
         } else {
-            self.node_for_portal(ctx, target.name)?
+            let node = self.node_for_portal(ctx, target.name)?;
+            self.restore_cached_portal(ctx, node, target.name);
+            node
         };
         self.core.servers.log_sent_message(ctx, node, "", b"D message");
         self.core.requests.note_sync_group_message();
@@ -379,6 +381,7 @@ impl Balanced {
             self.apply_rules_to_portal(ctx, prepared.query(), prepared.text())?;
         }
         let node = self.node_for_portal(ctx, portal)?;
+        self.restore_cached_portal(ctx, node, portal);
         let known = self.core.state.prepared().portals().get(portal);
         let has_run = known.is_some_and(|it| it.note_execute(portal, execute.max_rows));
         let known = known.cloned();

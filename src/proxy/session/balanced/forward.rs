@@ -254,6 +254,7 @@ impl Balanced {
 
     #[inline(always)]
     fn begin_simple_statement(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: Rc<ParsedQuery>, text: &[u8]) {
+        self.drop_cached_portal();
         self.begin_statement(ctx, plan, &query, text);
         ctx.client.log_unparsed(&query, text);
         if logs_messages(&ctx.config) {

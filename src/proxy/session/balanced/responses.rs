@@ -165,6 +165,7 @@ impl Balanced {
                 self.core.requests.count_rows((header.kind == backend::EMPTY_QUERY_RESPONSE).then_some(0));
                 self.core.requests.complete_statement(ctx, b"");
             }
+            backend::DATA_ROW if backend.hides_rows() => return ResponseAction::Drop,
             // A DataRow is parsed only for internal queries.
             backend::DATA_ROW if internal_query == Some(InternalQuery::CatalogQuery) => {
                 on_internal_message(backend, header.kind, body);
@@ -269,6 +270,7 @@ impl Balanced {
         let backend = ctx.pool.held(slot);
         if backend.internal_query().is_some()
             || backend.outstanding.front() == Some(&OutstandingRequest::FollowUp)
+            || (kind == backend::DATA_ROW && backend.hides_rows())
         {
             return None;
         }

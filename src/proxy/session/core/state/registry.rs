@@ -43,7 +43,8 @@ share_default!(PreparedStatements);
 /// A bound portal.
 #[derive(Clone, Default)]
 pub(crate) struct Portal {
-    /// `None`: pgbalancer answers for it, as it belongs to the console or to a transaction without server.
+    /// `None`: pgbalancer answers for it, as it belongs to the console or to a transaction without server. Or the query
+    /// cache has answered its read.
     node: Option<NodeId>,
     prepared: Option<Rc<Prepared>>,
     write: WriteKind,
@@ -57,6 +58,13 @@ pub(crate) struct Portal {
     signals_in_binary: bool,
     /// Its statement with the values of the parameters, if they decide about settings.
     bound: Option<Rc<ParsedQuery>>,
+    cached: Option<Rc<CachedBind>>,
+}
+
+/// The Bind of a read that the query cache has answered.
+struct CachedBind {
+    parameters: Box<[u8]>,
+    _charge: Charge,
 }
 
 /// The portal of a console command.
@@ -362,6 +370,18 @@ impl Portal {
         signaled_pid: Option<i32>,
     ) -> Portal {
         Portal { node, prepared, write, signaled_pid, ..Portal::default() }
+    }
+
+    /// Creates the portal of a read that the query cache has answered. `parameters`: the Bind behind its names.
+    pub(crate) fn of_cached_read(client: &mut Client, prepared: Rc<Prepared>, parameters: &[u8]) -> Portal {
+        let bind = CachedBind { parameters: parameters.into(), _charge: client.charge(parameters.len()) };
+        Portal { prepared: Some(prepared), cached: Some(Rc::new(bind)), ..Portal::default() }
+    }
+
+    /// Returns the statement and the parameters of such a portal.
+    pub(crate) fn cached_read(&self) -> Option<(&Rc<Prepared>, &[u8])> {
+        let bind = self.cached.as_ref()?;
+        Some((self.prepared.as_ref()?, &*bind.parameters))
     }
 
     /// Creates the portal of a console command.
