@@ -78,6 +78,29 @@ fn read_that_is_described_and_bound_at_once_is_prepared() {
     }
 }
 
+#[test]
+fn described_read_has_the_parameter_types_of_a_direct_migration() {
+    let mut pair = Pair::forced();
+    let run = |pair: &mut Pair| {
+        assert!(pair.compare_until('Z', 1, |client| {
+            client.parse("", "SELECT v FROM t WHERE n = $1").describe('S', "");
+            client.bind("", "", &["7"]).execute("", 0).sync();
+        }));
+    };
+    // The attempt has no transaction, begins one, or has a savepoint.
+    for (new_type, start) in
+        [("int8", vec![]), ("int2", vec!["BEGIN"]), ("int4", vec!["BEGIN", "SELECT now()"])]
+    {
+        wait::until_true("a prepared read", || pair.count_prepared(run) == 1);
+        pair.direct.query(&format!("ALTER TABLE t ALTER n TYPE {new_type}")).succeeded();
+        for sql in start {
+            pair.run(sql);
+        }
+        run(&mut pair);
+        pair.run("COMMIT");
+    }
+}
+
 /// The failed attempt releases the lock of the first Parse, for which the migration waits.
 #[test]
 fn original_after_a_migration_returns_no_other_types() {

@@ -36,7 +36,7 @@ use std::time::Instant;
 use smallvec::SmallVec;
 
 use super::Balanced;
-use super::auto_prepare::{Read, Substitute};
+use super::auto_prepare::{Read, Substitute, needs_guard};
 use super::decode::{Decoded, Protocol};
 use super::forward::unnamed_parse;
 use super::held::{Form, Held, HeldAnswers, HeldRead, MAX_HELD, PARSE_COMPLETE};
@@ -100,6 +100,8 @@ pub(super) struct Attempt {
     is_description: bool,
     /// The client describes the statement between its Parse and its Bind.
     describes_statement: bool,
+    /// The description of a guard precedes that of the statement.
+    has_guard: bool,
     /// The kept description that precedes the read, and must confirm its remembered types (`remembered.rs`).
     proof: Option<Substitute>,
     /// The messages of the client, and whether it expects a ReadyForQuery for them.
@@ -129,10 +131,11 @@ impl Attempt {
         self.original.capacity() + self.answers.memory()
     }
 
-    /// Returns the index of the first read's answer. The SAVEPOINT comes before it, a guard, or a guard with a proof.
+    /// Returns the index of the first read's answer. A SAVEPOINT, guards and a proof come before it.
     fn first_answer(&self) -> usize {
         usize::from(matches!(self.undo, Undo::Savepoint) || self.is_description)
             + 2 * usize::from(self.proof.is_some())
+            + usize::from(self.has_guard)
     }
 
     /// Returns the index of the read that has caused the flaw, and the flaw.
@@ -163,7 +166,8 @@ impl Attempt {
     fn give_up(&mut self, status: TxStatus) -> Vec<&str> {
         let has_failed = status == TxStatus::Failed;
         let needs_savepoint = matches!(self.undo, Undo::Savepoint);
-        let has_savepoint = needs_savepoint && (1..=self.reads.len() + 1).contains(&self.answers.count());
+        let has_savepoint =
+            needs_savepoint && (1..=self.first_answer() + self.reads.len()).contains(&self.answers.count());
         let is_final = match self
             .error
             .as_deref()
@@ -332,6 +336,7 @@ impl Balanced {
             watch: SlowWatch::default(),
             is_description: false,
             describes_statement: false,
+            has_guard: false,
             proof: None,
             original: ctx.shared.scratch.buffers().take(),
             ends_request: true,
@@ -372,6 +377,7 @@ impl Balanced {
         }
         attempt.reads.push(read?);
         attempt.describes_statement = execution.describes_statement;
+        attempt.has_guard = needs_guard(execution);
         Ok(())
     }
 
@@ -456,7 +462,7 @@ impl Balanced {
         }
         attempt.original.extend_from_slice(original);
         attempt.answers = HeldAnswers::reusing(out);
-        attempt.answers.joins_description = attempt.describes_statement;
+        attempt.answers.described_execution = attempt.describes_statement.then_some(attempt.first_answer());
         self.attempt = Some(attempt);
     }
 }

@@ -94,6 +94,11 @@ fn guard_of(effects: &Effects) -> Option<String> {
     (text.is_ascii() && !tables.is_empty()).then_some(text)
 }
 
+/// True if the client gets the parameter types of the kept statement, so that a guard must precede it (`put_description`).
+pub(super) fn needs_guard(execution: &SingleExecution<'_>) -> bool {
+    execution.describes_statement && frontend::bound_parameter_count(execution.bind_parameters()) != Some(0)
+}
+
 /// Appends the Parse of a statement that the connection keeps. `bytes`: its estimated memory on the server.
 fn put_kept_statement(
     connection: &mut ServerConn,
@@ -167,13 +172,17 @@ impl Balanced {
             preparation.has_reached_limit = true;
             return Err(Unprepared::Limit);
         };
+        let has_guard = read.request.is_some_and(needs_guard);
+        // A guard covers only a statement that was parsed together with it, so that one has an ID of its own.
+        let settings = if has_guard { !settings } else { settings };
         let id = statement_id(&form, settings, Some(preparation.attempt()), ctx.shared.clock.unix_now);
         let parameters = read.request.map_or(&**literals, |it| it.bind_parameters());
         let values = FixedState::with_seed(id).hash_one(parameters);
         if !is_forced && preparation.avoids(values) {
             return Err(Unprepared::Slower);
         }
-        let is_new = connection.shared_statements.get(&id).is_none();
+        let is_new = connection.shared_statements.get(&id).is_none()
+            || (has_guard && connection.shared_statements.get(&!id).is_none());
         if is_new {
             if form.may_skip_error {
                 return Err(preparation.note_unfit(Unprepared::Text));
@@ -182,6 +191,13 @@ impl Balanced {
             if !is_forced && !preparation.note_variant(id) {
                 return Err(Unprepared::Measuring);
             }
+            if has_guard {
+                // The guard covers tables, but no functions of users.
+                let guard = guard_of(&plan.effects).filter(|_| plan.effects.user_function().is_none());
+                let Some(guard) = guard else { return Err(Unprepared::Protocol) };
+                let bytes = plan_bytes(&plan.effects, &form.text) / 4;
+                put_kept_statement(connection, !id, (guard.as_bytes(), &[]), bytes, out);
+            }
             put_kept_statement(
                 connection,
                 id,
@@ -189,6 +205,9 @@ impl Balanced {
                 plan_bytes(&plan.effects, &form.text),
                 out,
             );
+        }
+        if has_guard {
+            frontend::put_describe(out, frontend::STATEMENT, &shared_name(!id));
         }
         if read.request.is_some_and(|it| it.describes_statement) {
             frontend::put_describe(out, frontend::STATEMENT, &shared_name(id));

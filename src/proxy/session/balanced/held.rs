@@ -56,8 +56,8 @@ pub(crate) struct HeldAnswers {
     ends: SmallVec<[usize; 4]>,
     /// The next answer describes a statement, so it ends with the columns.
     is_description: bool,
-    /// The description of a statement is the start of the answer to its execution.
-    pub(super) joins_description: bool,
+    /// Index of the answer in which an execution follows the description of its statement.
+    pub(super) described_execution: Option<usize>,
     has_failed: bool,
 }
 
@@ -69,7 +69,7 @@ impl HeldAnswers {
             backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE => return Held::Kept,
             backend::BIND_COMPLETE | backend::DATA_ROW => false,
             backend::PARAMETER_DESCRIPTION => {
-                self.is_description = !self.joins_description;
+                self.is_description = self.described_execution != Some(self.ends.len());
                 false
             }
             backend::ROW_DESCRIPTION | backend::NO_DATA => std::mem::take(&mut self.is_description),
