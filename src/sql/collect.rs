@@ -368,7 +368,7 @@ impl<'a, 's> Walk<'a, 's> {
         {
             let is_last = self.found.choices.len() == MAX_CHOICES;
             self.found.choices.push(if is_last {
-                Choice { is_final_limit: false, has_offset: false, source: None }
+                Choice { is_final_limit: false, has_offset: false, sorts_by_positions: false, source: None }
             } else {
                 choice
             });

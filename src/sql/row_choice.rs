@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::collect::relation_name;
 use super::statement::{Name, ParsedQuery};
-use super::tokens::scan;
+use super::tokens::{marks, scan};
 use crate::sql::pg_parse::kinds::{A_Expr_Kind, BoolExprType, JoinType, SubLinkType};
 use crate::sql::pg_parse::{Node, nodes};
 
@@ -27,6 +27,8 @@ pub struct Choice {
     pub is_final_limit: bool,
     /// The choice has a literal offset next to its limit.
     pub has_offset: bool,
+    /// The statement is a SELECT DISTINCT with one constant sort key for each column. See [`has_distinct_positions`].
+    pub sorts_by_positions: bool,
     /// `None`: the rows do not come from a plain join of named relations.
     pub source: Option<OrderedJoin>,
 }
@@ -160,13 +162,59 @@ pub(super) fn choice_of_select(
         let keys = select.sort_clause().iter().filter(|it| it.use_op().is_empty()).take(MAX_ITEMS);
         from.with_order(keys.filter_map(|it| from.sort_column(select, it.node())).collect())
     });
-    Some(Choice { is_final_limit: is_outermost && !skips_rows, has_offset, source })
+    let sorts_by_positions = is_outermost && has_position_for_each_column(select);
+    Some(Choice { is_final_limit: is_outermost && !skips_rows, has_offset, sorts_by_positions, source })
+}
+
+/// True for DISTINCT without ON.
+fn is_distinct(select: &nodes::SelectStmt) -> bool {
+    !select.distinct_clause().is_empty() && select.distinct_clause().iter().all(|it| matches!(it, Node::None))
+}
+
+/// True if a target may stand for several columns, as `t.*` and `(a).*` do, even with an alias.
+fn may_expand(value: Node<'_>) -> bool {
+    matches!(value, Node::ColumnRef(_) | Node::A_Indirection(_)) && column_path(value).is_none()
+}
+
+/// True for a SELECT DISTINCT whose sort keys are constants, and as many as its columns.
+fn has_position_for_each_column(select: &nodes::SelectStmt) -> bool {
+    let count = select.sort_clause().iter().count();
+    is_distinct(select)
+        && count <= MAX_ITEMS
+        && count == select.target_list().iter().count()
+        && select.sort_clause().iter().all(|it| matches!(it.node(), Node::A_Const(_)))
+        && !select.target_list().iter().any(|it| may_expand(it.val()))
+}
+
+/// True if the outermost ORDER BY consists of plain positions, and repeats none. The server rejects those without a column.
+pub fn has_distinct_positions(text: &[u8]) -> bool {
+    std::str::from_utf8(text).ok().and_then(sort_positions).is_some_and(|mut positions| {
+        positions.sort_unstable();
+        positions.is_sorted_by(|left, right| left < right)
+    })
+}
+
+/// Returns the positions between the outermost ORDER BY and its limit; `None` if there is anything else.
+fn sort_positions(text: &str) -> Option<Vec<u16>> {
+    let words = marks(text)?;
+    let at = words.windows(2).position(|it| it[0].is_word(text, "order") && it[1].is_word(text, "by"))?;
+    let end = words
+        .iter()
+        .skip(at)
+        .find(|it| ["limit", "offset", "fetch"].iter().any(|word| it.is_word(text, word)))?;
+    let is_direction =
+        |word: &str| ["asc", "desc", "nulls", "first", "last"].iter().any(|it| word.eq_ignore_ascii_case(it));
+    let position_of = |key: &str| {
+        let mut parts = key.split_ascii_whitespace();
+        let position = parts.next()?.parse::<u16>().ok()?;
+        parts.all(is_direction).then_some(position)
+    };
+    text.get(words.get(at + 1)?.end..end.start)?.split(',').map(position_of).collect()
 }
 
 /// True for a SELECT DISTINCT that is ordered by all its columns. It removes duplicates by the equality of that order.
 fn sorts_distinct_rows(select: &nodes::SelectStmt) -> bool {
-    let distinct = select.distinct_clause();
-    if distinct.is_empty() || distinct.iter().any(|it| !matches!(it, Node::None)) {
+    if !is_distinct(select) {
         return false;
     }
     let sorted = select.sort_clause().iter().filter(|it| it.use_op().is_empty()).take(MAX_ITEMS);
@@ -175,8 +223,7 @@ fn sorts_distinct_rows(select: &nodes::SelectStmt) -> bool {
     !keys.is_empty()
         && select.target_list().iter().all(|target| {
             let path = column_path(target.val()).unwrap_or_default();
-            // `t.*` and `(a).*` stand for several columns, even with an alias.
-            if path.is_empty() && matches!(target.val(), Node::ColumnRef(_) | Node::A_Indirection(_)) {
+            if may_expand(target.val()) {
                 return false;
             }
             let name = target.name().or(path.last().map(String::as_str));
@@ -207,7 +254,7 @@ pub(super) fn choice_of_window(
     let keys = window.partition_clause().iter().chain(sorted).take(MAX_ITEMS);
     let source = FromClause::of(select, is_cte)
         .map(|from| from.with_order(keys.filter_map(|key| from.column(key)).collect()));
-    Choice { is_final_limit: false, has_offset: false, source }
+    Choice { is_final_limit: false, has_offset: false, sorts_by_positions: false, source }
 }
 
 /// True unless it is VALUES or a set operation.

@@ -612,6 +612,23 @@ fn reads_whose_rows_depend_on_the_plan_get_their_own() {
 }
 
 #[test]
+fn positions_of_all_distinct_columns_exclude_ties() {
+    let mut pair = Pair::forced().with_skewed_data();
+    let mut count = |read: &str| {
+        pair.count_prepared(|pair| pair.compare(&format!("SELECT DISTINCT {read} LIMIT 2 OFFSET 1")))
+    };
+    for read in ["day, shop FROM p ORDER BY 1, 2", "day, -shop FROM p ORDER BY 2 DESC, 1 NULLS FIRST"] {
+        wait::until_true(read, || count(read) > 0);
+    }
+    // The first text shares its parse result with one above.
+    for read in
+        ["day, shop FROM p ORDER BY 1, 1", "day, shop FROM p ORDER BY 1, (1)", "day, * FROM p ORDER BY 1, 2"]
+    {
+        assert_eq!(count(read), 0, "{read}");
+    }
+}
+
+#[test]
 fn only_keys_of_the_result_exclude_ties() {
     let mut pair = Pair::forced().with_skewed_data();
     let mut check = |schema: &str, read: &str, is_proven: bool| {

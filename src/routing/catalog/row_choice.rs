@@ -37,7 +37,7 @@ use serde::{Deserialize, Serialize};
 
 use super::definition::Attribute;
 use super::model::{FIRST_USER_OID, Oid};
-use crate::sql::{Column, OrderedJoin};
+use crate::sql::{Column, OrderedJoin, has_distinct_positions};
 use crate::state::shm::stable_hash;
 
 /// OIDs of `real`, `double precision` and `char(n)`. Several keys can be equal to one such value.
@@ -91,6 +91,8 @@ pub enum RowChoice {
     None,
     /// Keys exclude ties.
     ByKey,
+    /// DISTINCT excludes ties, unless the text repeats a position, as in `ORDER BY 1, 1`.
+    ByPositions,
     /// Only if the answer reaches the limit at the end of the text.
     AtLimit,
     /// The set of rows may depend on the plan in any execution.
@@ -108,7 +110,8 @@ impl RowChoice {
             INEXACT_TYPES.contains(&oid) || (oid >= FIRST_USER_OID && comparisons != Comparisons::Builtin)
         };
         if (self != RowChoice::None && types.iter().any(is_inexact))
-            || (self == RowChoice::ByKey && may_equal_null(text))
+            || (matches!(self, RowChoice::ByKey | RowChoice::ByPositions) && may_equal_null(text))
+            || (self == RowChoice::ByPositions && !has_distinct_positions(text))
         {
             self.max(RowChoice::ByPlan)
         } else {

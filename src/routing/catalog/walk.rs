@@ -333,6 +333,8 @@ impl<'a> Walk<'a> {
     fn examine_choice(&mut self, choice: &Choice, path: &Path) -> RowChoice {
         if !self.repeats_rows && choice.source.as_ref().is_some_and(|join| self.is_unique(join, path)) {
             RowChoice::ByKey
+        } else if choice.sorts_by_positions {
+            RowChoice::ByPositions
         } else if choice.is_final_limit {
             RowChoice::AtLimit
         } else {

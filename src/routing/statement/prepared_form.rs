@@ -141,7 +141,7 @@ fn preparable_literals(text: &str, effects: &Effects) -> Option<Vec<Literal>> {
 /// Returns [`PreparedForm::limit`].
 fn safe_limit(text: &str, types: &[u8], effects: &Effects) -> Option<FinalLimit> {
     match effects.row_choice_with(text.as_bytes(), types) {
-        RowChoice::None | RowChoice::ByKey => Some(FinalLimit::Rows(u64::MAX)),
+        RowChoice::None | RowChoice::ByKey | RowChoice::ByPositions => Some(FinalLimit::Rows(u64::MAX)),
         RowChoice::AtLimit => final_limit(text),
         RowChoice::ByPlan | RowChoice::ByExtension => None,
     }

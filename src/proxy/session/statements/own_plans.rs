@@ -71,7 +71,7 @@ pub(crate) fn scope_of_bind(
     let plan_chooses_rows = match effects.row_choice {
         RowChoice::None => false,
         RowChoice::ByExtension => true,
-        RowChoice::ByKey | RowChoice::AtLimit | RowChoice::ByPlan => {
+        RowChoice::ByKey | RowChoice::ByPositions | RowChoice::AtLimit | RowChoice::ByPlan => {
             let types = prepared.parameter_types().unwrap_or_default();
             let choice = effects.row_choice_with(prepared.text(), types);
             let is_exempt = || {
