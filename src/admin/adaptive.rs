@@ -42,6 +42,12 @@ pub fn adaptive_report(context: &Context<'_>) -> AdaptiveReport {
     let mut report = model.map_or(nothing, |model| model.report(&settings, clock::monotonic_micros()));
     let backends = context.config.backends();
     report.nodes.retain(|node| backends.iter().any(|backend| backend.id == node.id));
+    for node in &mut report.nodes {
+        // The model sees no errors of a node that gets no statements.
+        if !context.segment.nodes.get(node.id).status.is_used() {
+            node.health_score = 0.0;
+        }
+    }
     AdaptiveReport {
         enabled: context.config.is_adaptive(),
         algorithm: settings.algorithm().word(),

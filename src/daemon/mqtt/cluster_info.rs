@@ -17,7 +17,7 @@ pub struct NodeInfo {
     pub role: &'static str,
     /// Reason of the status.
     pub reason: String,
-    /// Share of successful health checks, 0 to 1.
+    /// Health score of [`admin::adaptive_report`].
     pub health_score: Option<f64>,
     /// Open connections to the node.
     pub connections: u64,
@@ -56,7 +56,11 @@ impl ClusterInfo {
 
     /// Reads the parameters and the current state of all nodes.
     pub fn from_context(context: &Context<'_>) -> ClusterInfo {
-        let nodes = admin::nodes(context).into_iter().map(|report| node_info(context, report));
+        let measured = admin::adaptive_report(context).backends;
+        let nodes = admin::nodes(context).into_iter().map(|report| {
+            let health_score = measured.iter().find(|it| it.id == report.id).map(|it| it.health_score);
+            node_info(context, report, health_score)
+        });
         ClusterInfo { nodes: nodes.collect(), ..ClusterInfo::from_config(context.config) }
     }
 
@@ -70,9 +74,7 @@ impl ClusterInfo {
     }
 }
 
-fn node_info(context: &Context<'_>, report: NodeReport) -> NodeInfo {
-    let counts = context.segment.nodes.health(report.id);
-    let checks = counts.success + counts.fail;
+fn node_info(context: &Context<'_>, report: NodeReport, health_score: Option<f64>) -> NodeInfo {
     let links = admin::connection_counts(context, report.id);
     let sizes = context.segment.sizes();
     let places = sizes.workers.saturating_mul(sizes.sessions_per_worker).max(1);
@@ -83,7 +85,7 @@ fn node_info(context: &Context<'_>, report: NodeReport) -> NodeInfo {
         status: report.status,
         role: report.role.name(),
         reason: report.reason,
-        health_score: (checks > 0).then(|| counts.success as f64 / checks as f64),
+        health_score,
         connections: links.open,
         load: links.in_use as f64 / places as f64,
     }

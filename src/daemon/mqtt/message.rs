@@ -169,9 +169,7 @@ fn health_check(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
         response_time_ms,
         reason: row.reason.to_string(),
     };
-    let success = event_value(row, "success").unwrap_or(0);
-    let fail = event_value(row, "fail").unwrap_or(0);
-    let checks = success.saturating_add(fail);
+    let health_score = node_info(cluster, node).and_then(|facts| facts.health_score);
     let of_all = HealthCheck {
         event: "health_check",
         id: row.number,
@@ -179,7 +177,8 @@ fn health_check(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
         node_id: node,
         status: row.new.to_string(),
         response_time_ms,
-        health_score: (checks > 0).then(|| success as f64 / checks as f64),
+        // The status of the node changes only after this event.
+        health_score: if node_health.healthy { health_score } else { Some(0.0) },
         connections: node_info(cluster, node).map_or(0, |facts| facts.connections),
         load: node_info(cluster, node).map_or(0.0, |facts| facts.load),
         retries: event_value(row, "retries").unwrap_or(0),
@@ -398,7 +397,7 @@ mod tests {
         let health = json(&all[0]);
         assert_eq!(
             (health["response_time_ms"].as_f64(), health["health_score"].as_f64()),
-            (Some(1.5), Some(0.75))
+            (Some(1.5), Some(0.5))
         );
         assert_eq!((health["retries"].as_u64(), health["connections"].as_u64()), (Some(1), Some(2)));
         let all =

@@ -69,7 +69,7 @@ pub(super) struct NodeStatusChange {
     pub new_status: String,
     /// Reason.
     pub reason: String,
-    /// Share of successful health checks, 0 to 1; null before the first check.
+    /// Health score as in `bctl ai`, 0 to 1; null in a snapshot.
     pub health_score: Option<f64>,
     /// Current state of all nodes.
     pub nodes: Vec<NodeState>,
@@ -133,7 +133,7 @@ pub(super) struct HealthCheck {
     pub status: String,
     /// Duration of the check in milliseconds.
     pub response_time_ms: f64,
-    /// Share of successful health checks, 0 to 1.
+    /// Health score as in `bctl ai`, 0 to 1; 0 if this check has failed.
     pub health_score: Option<f64>,
     /// Open connections to the node.
     pub connections: u64,
