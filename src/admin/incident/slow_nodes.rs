@@ -129,7 +129,8 @@ impl SlowNodeDetector {
         for (&node, past) in &mut self.nodes {
             past.streak = past.streak.filter(|streak| now.since(streak.seen_at) < MAX_READ_AGE);
             let streak = past.streak.filter(|streak| streak.looks >= MIN_SLOW_LOOKS);
-            model.set_incident_factor(node, streak.map(|streak| streak.last.factor()));
+            let micros = past.streak.map(|streak| streak.last.micros);
+            model.set_slowdown(node, micros, streak.map(|streak| streak.last.factor()));
             if let Some(streak) = streak {
                 let known = self.episodes.observe(node, now.since(streak.started_at), now);
                 let usual_share = past.usual_share.max(known.usual_share);
@@ -222,7 +223,11 @@ mod tests {
             }
             let now = Now { monotonic: at * 1000, unix: at * 1000 };
             for note in detector.update(&model, &settings, &reads, now) {
-                found.push((note, model.report(&settings, micros).nodes[1].health_score));
+                let shown = model.report(&settings, micros).nodes[1];
+                if found.is_empty() {
+                    assert!(shown.avg_response_time >= 100.0 && shown.slowness >= 99.0, "{shown:?}");
+                }
+                found.push((note, shown.health_score));
             }
         }
         found

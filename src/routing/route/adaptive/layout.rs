@@ -74,6 +74,8 @@ pub(super) struct NodeMeasurements<'a> {
     pub(super) fastest_read: &'a AtomicU64,
     /// How many times slower the node is according to its open incident; 0 without one.
     pub(super) incident_factor: &'a AtomicU64,
+    /// Microseconds of the last slow read, while no fast one has followed; otherwise 0.
+    pub(super) slow_read: &'a AtomicU64,
 }
 
 impl NodeMeasurements<'_> {
@@ -154,7 +156,9 @@ impl<'a> Model<'a> {
         else {
             return None;
         };
-        let [mean_concurrency, latency, fastest_read, incident_factor, ..] = self.node_line(node, 2)? else {
+        let [mean_concurrency, latency, fastest_read, incident_factor, slow_read, ..] =
+            self.node_line(node, 2)?
+        else {
             return None;
         };
         Some(NodeMeasurements {
@@ -170,6 +174,7 @@ impl<'a> Model<'a> {
             latency,
             fastest_read,
             incident_factor,
+            slow_read,
         })
     }
 

@@ -53,7 +53,7 @@ report! {
     pub struct NodeReport {
         /// Node number.
         id: NodeId => bctl(1, "Node").show(1, "node_id"),
-        /// Recent average duration of statements in milliseconds.
+        /// Recent average duration of statements in milliseconds; for a node that has become slow, at least its last slow read.
         avg_response_time: f64 => bctl(2, "Response Time (ms)").show(2, "avg_response_time").decimals(3),
         /// Running statements as a share of the node's capacity, 0 to 1.
         current_load: f64 => bctl(8, "Load").show(3, "current_load").decimals(3),
@@ -110,13 +110,17 @@ impl Model<'_> {
             let rows = (0..self.workers).filter_map(|worker| self.row(worker, node));
             rows.map(|row| of(&row)).fold(0, u64::saturating_add)
         };
-        let known = |mean: Mean| if mean.weight > 0.0 { f64::from(mean.mean) } else { 0.0 };
+        // The means of an avoided node still consist of its old, fast answers.
+        let slow_read = count(measurements.slow_read) as f32;
+        let incident_factor = count(measurements.incident_factor) as f32;
+        let latency = Mean::load(measurements.latency);
+        let micros = if latency.weight > 0.0 { latency.mean.max(slow_read) } else { 0.0 };
         let slowness =
             Mean::load(measurements.relative_latency).with_prior(1.0, 1.0, now, settings.time_constant);
-        let factor = (slowness / TOLERATED_SLOWNESS).max(count(measurements.incident_factor) as f32).max(1.0);
+        let factor = (slowness / TOLERATED_SLOWNESS).max(incident_factor).max(1.0);
         Some(NodeReport {
             id: node,
-            avg_response_time: known(Mean::load(measurements.latency)) / 1000.0,
+            avg_response_time: f64::from(micros) / 1000.0,
             current_load: f64::from((estimate.concurrency.count() / estimate.capacity).min(1.0)),
             total_queries: sum(|row| count(row.total)),
             successful_queries: sum(|row| count(row.ok)),
@@ -131,7 +135,7 @@ impl Model<'_> {
             in_flight: estimate.concurrency.count() as u64,
             room: f64::from(estimate.capacity),
             warm: f64::from(estimate.warm),
-            slowness: f64::from(slowness),
+            slowness: f64::from(slowness.max(incident_factor)),
             chosen_queries: sum(|row| count(row.chosen)),
             exploration_queries: sum(|row| count(row.explored)),
         })

@@ -55,9 +55,10 @@ impl Model<'_> {
         })
     }
 
-    /// Sets how many times slower than the others a node has become, for its health score.
-    pub fn set_incident_factor(&self, node: NodeId, factor: Option<f32>) {
+    /// Sets for reports the time of a node's last slow read, and the factor of its incident.
+    pub fn set_slowdown(&self, node: NodeId, micros: Option<f32>, factor: Option<f32>) {
         if let Some(measurements) = self.measurements(node) {
+            measurements.slow_read.store(micros.unwrap_or(0.0) as u64, Ordering::Relaxed);
             measurements.incident_factor.store(factor.unwrap_or(0.0) as u64, Ordering::Relaxed);
         }
     }
