@@ -83,6 +83,7 @@ fn find_incidents_after(delay: Duration) {
     incident(&balancer, "lag", "ongoing");
     let health = bctl(&balancer, "health");
     assert!(health.contains("degraded") && health.contains("behind the primary, ongoing"), "{health}");
+    assert!(health.find("Problems:").unwrap() < health.rfind("Retries").unwrap(), "{health}");
     assert_eq!(get(&balancer, "/readyz").status, 200);
     let repaired = now();
     blocker.run(&["COMMIT"]);

@@ -215,8 +215,7 @@ fn print_with_list(
     out.print_report(&answer, |format| {
         let objects = objects(&answer.value, list.key);
         let listed = if objects.is_empty() { String::new() } else { format_list(&objects, list, format) };
-        // At the end, so that a long list does not push the incidents off the screen.
-        let listed = listed + &format_incidents(&answer.value);
+        let listed = format_incidents(&answer.value) + &listed;
         match format {
             Format::Table => table::of_object(&answer.value, fields) + &listed,
             _ => format!("{heading}{}{listed}", table::block(&answer.value, fields, 0)),
