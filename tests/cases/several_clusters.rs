@@ -302,6 +302,22 @@ fn busy_cluster_borrows_open_files_and_can_still_cancel() {
 }
 
 #[test]
+fn cancel_request_passes_clients_that_wait_for_a_slot() {
+    let authority = Authority::new();
+    let connector = tls_connector(&authority);
+    let balancer =
+        start(|conf| with_tls(conf, &authority).set("num_init_children", "1").set("sessions_per_child", "1"));
+    let mut client = Client::connect(&balancer.target("shop"));
+    let mut waiting = open_tls(&balancer, &connector);
+    waiting.write_all(&packet("", "\0\x03\0\0user\0postgres\0database\0shop\0\0")).unwrap();
+    assert_can_cancel(&balancer, &connector, &mut client);
+    drop(client);
+    let mut kind = [0_u8];
+    waiting.read_exact(&mut kind).unwrap();
+    assert_eq!(&kind, b"R");
+}
+
+#[test]
 fn full_instance_without_a_gateway_can_still_cancel() {
     let authority = Authority::new();
     let connector = tls_connector(&authority);

@@ -88,6 +88,10 @@ impl Epoll {
         self.poller.add(fd, FIRST_WATCHED + number, Interest::Readable)
     }
 
+    pub(super) fn unwatch(&mut self, fd: BorrowedFd<'_>) -> io::Result<()> {
+        self.poller.delete(fd)
+    }
+
     /// Starts or stops accepting clients. Idle processes wait on the same sockets; the kernel wakes one of
     /// them.
     ///

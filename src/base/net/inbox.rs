@@ -37,6 +37,8 @@ pub const CANCEL_FOUND: &[u8] = b"F";
 pub enum ClusterFile {
     /// The inbox of the workers, for an [`Arrival`].
     Clients,
+    /// The same for cancel requests. Workers read it also when their client slots are in use.
+    Cancels,
     /// The inbox of the REST process.
     Admin,
     /// The settings that the cluster gets from the main file.

@@ -44,6 +44,14 @@ impl Net {
         self.sockets.watch(fd.as_fd(), number)
     }
 
+    /// Ends [`Net::watch`]. Closing is not enough if another process has the descriptor too.
+    ///
+    /// # Errors
+    /// Errors of epoll_ctl.
+    pub fn unwatch(&mut self, fd: impl AsFd) -> io::Result<()> {
+        self.sockets.unwatch(fd.as_fd())
+    }
+
     /// Creates a waker with which another thread triggers `Watched(number)`.
     ///
     /// # Errors

@@ -1,7 +1,7 @@
 //! The connections that wait in the gateway for one cluster.
 
 use std::collections::VecDeque;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -33,6 +33,18 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
+    fn send(&self, inboxes: &Inboxes, cluster: &str) -> io::Result<()> {
+        let send_to = |inbox: ClusterFile| inboxes.send(cluster, inbox, &self.arrival, self.socket.as_fd());
+        if self.startup.is_some() {
+            return send_to(ClusterFile::Clients);
+        }
+        match send_to(ClusterFile::Cancels) {
+            // A cluster that still runs the previous version has only one inbox.
+            Err(error) if error.kind() != ErrorKind::WouldBlock => send_to(ClusterFile::Clients),
+            result => result,
+        }
+    }
+
     pub(super) fn refuse(&self, refusal: &Refusal) {
         if self.startup.is_some() {
             // The client may have left.
@@ -63,16 +75,20 @@ pub(super) struct Queue {
 impl Queue {
     /// Sends the connections in their order. Returns the pause until the next attempt, if any are left.
     pub(super) fn send(&mut self, inboxes: &Inboxes, cluster: &str, now: Instant) -> Option<Duration> {
-        while let Some(first) = self.waiting.front() {
-            if let Err(error) =
-                inboxes.send(cluster, ClusterFile::Clients, &first.arrival, first.socket.as_fd())
-            {
+        let mut at = 0;
+        while let Some(first) = self.waiting.get(at) {
+            if let Err(error) = first.send(inboxes, cluster) {
                 let may_start = || {
                     first.startup.is_some()
                         && now < first.accepted_at + START_TIME
                         && inboxes.failure(cluster).is_none()
                 };
                 let reason = match error.kind() {
+                    ErrorKind::WouldBlock if first.startup.is_none() => {
+                        // The inbox of the clients may have room.
+                        at += self.waiting.iter().skip(at).take_while(|it| it.startup.is_none()).count();
+                        continue;
+                    }
                     ErrorKind::WouldBlock => break,
                     ErrorKind::NotFound | ErrorKind::ConnectionRefused if may_start() => break,
                     ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
@@ -85,7 +101,7 @@ impl Queue {
                     format!("cluster \"{cluster}\" is not available: {reason}"),
                 ));
             }
-            self.waiting.pop_front();
+            self.waiting.remove(at);
             self.blocked_since = None;
         }
         self.waiting.front()?;

@@ -116,6 +116,7 @@ impl Opening<'_> {
         }
         if config.cluster.is_some() {
             self.open_inbox(ClusterFile::Clients, ListenerPurpose::Clients)?;
+            self.open_inbox(ClusterFile::Cancels, ListenerPurpose::Clients)?;
         }
         self.open_listeners(&ListenerConfig {
             purpose: ListenerPurpose::Pcp,

@@ -86,6 +86,7 @@ use replicated::Replicated;
 use walsender::Walsender;
 
 pub use self::core::servers::LostConnection;
+pub(crate) use client::log_cancel_request;
 pub use client::{Client, Ctx};
 pub use handler::SessionEvent;
 pub use table::SessionTable;

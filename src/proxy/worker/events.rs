@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use super::memory::BULK_DATA;
-use super::{MAILBOX, RESOLVER, SIGNALS, SUPERVISOR, TICKER, Worker};
+use super::{CANCELS, MAILBOX, RESOLVER, SIGNALS, SUPERVISOR, TICKER, Worker};
 use crate::admin::ipc::message::{FromSupervisor, Request, WorkerCommand};
 use crate::base::net::inbox::{Arrival, ClusterFile, Inboxes};
 use crate::base::net::{Event, HostName, Owner, Socket};
@@ -117,6 +117,7 @@ impl Worker {
                 }
                 self.process_lookup_mail();
             }
+            CANCELS => self.receive_cancel_requests(),
             TICKER => self.timer.ticker.consume_ticks(),
             _ => {}
         }

@@ -54,6 +54,7 @@ const SUPERVISOR: usize = 1;
 const RESOLVER: usize = 2;
 const TICKER: usize = 3;
 const MAILBOX: usize = 4;
+const CANCELS: usize = 5;
 
 /// Maximum time that a new worker waits for the state of the nodes before it serves clients.
 const NODES_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -95,6 +96,7 @@ struct Worker {
     commands: PendingCommands<CommandRequester>,
     /// Clients that have sent a cancel request, and wait for its end.
     cancelling_clients: Vec<(Ticket, SessionSlot)>,
+    cancel_inbox: cancel::CancelInbox,
     client_trial: Option<client_trial::RunningTrial>,
     last_ticket: u64,
     started_at: Instant,
@@ -225,7 +227,7 @@ impl Worker {
     }
 
     fn is_unused(&self) -> bool {
-        self.sessions.count() == 0 && self.delayed_errors.is_empty()
+        self.sessions.count() == 0 && self.delayed_errors.is_empty() && self.cancel_inbox.is_idle()
     }
 
     /// Accepts clients while there is room, and publishes that to the other workers.
@@ -252,6 +254,7 @@ impl Worker {
                 self.send_to_supervisor(&Request::WorkerFull);
             }
         }
+        self.cancel_inbox.listen(&mut self.net, self.stopping)?;
         self.net.listen(listens)
     }
 
@@ -360,6 +363,7 @@ impl Worker {
         self.maintain_relays();
         self.net.tick(now);
         self.tick_commands(now);
+        self.cancel_inbox.forget_closed();
         self.renew_certificates();
         self.measure_saturation(now);
     }

@@ -36,6 +36,7 @@ impl Worker {
     #[inline(never)]
     pub(super) fn new(mut context: ChildContext) -> io::Result<Box<Worker>> {
         let signals = Signals::new()?;
+        let cancel_inbox = super::cancel::CancelInbox::take_from(&mut context.listeners);
         let read_only_listeners =
             context.listeners.iter().map(|it| it.kind.has_port(context.config.read_only_port)).collect();
         let inbox = context.listeners.iter().find(|it| matches!(it.kind, ListenerKind::Inbox(_)));
@@ -95,6 +96,7 @@ impl Worker {
             delayed_errors: super::DelayedErrors::default(),
             commands: PendingCommands::new(&context.config),
             cancelling_clients: Vec::new(),
+            cancel_inbox,
             last_ticket: 0,
             client_trial: None,
             stopping: false,

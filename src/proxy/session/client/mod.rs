@@ -42,7 +42,7 @@ pub use context::Ctx;
 pub(super) use database::is_console;
 pub(super) use input::{MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names};
 pub(super) use memory::{Charge, memory_exceeded, memory_limit};
-pub(super) use protocol_log::log_cancel_request;
+pub(crate) use protocol_log::log_cancel_request;
 pub(super) use statistics::Call;
 
 /// One client connection. What every query reads comes first, to keep it in few cache lines.
