@@ -134,7 +134,7 @@ groups:
         labels: {severity: critical}
         annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}A process of {{ $labels.instance }} has stopped answering'}
       - alert: PgbalancerSupervisorSilent
-        expr: pgbalancer_supervisor_silent_seconds > 15
+        expr: pgbalancer_supervisor_silent_seconds > 0
         labels: {severity: critical}
         annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}The supervisor of {{ $labels.instance }} does not answer, so no failover would run'}
       - alert: PgbalancerSaturated

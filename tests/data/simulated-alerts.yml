@@ -28,7 +28,7 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'pgbalancer_supervisor_silent_seconds{instance="faulty"}', values: '0+60x20'}
-      - {series: 'pgbalancer_supervisor_silent_seconds{instance="sound"}', values: '3x20'}
+      - {series: 'pgbalancer_supervisor_silent_seconds{instance="sound"}', values: '0x20'}
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertname="PgbalancerSupervisorSilent",alertstate="firing"})
         eval_time: 20m

@@ -60,8 +60,6 @@ pub enum Request {
     NodeStates(failover::NodeStates),
     /// The assumed primary refused a write: check the roles now.
     CheckRoles,
-    /// Run a turn of the event loop, which answers `ProcessRegion::ask_supervisor`.
-    RunTurn,
     /// A certificate, key or authority has changed.
     RenewCertificates,
     /// The host name of this node has another address. Repeated by each worker that notices it.

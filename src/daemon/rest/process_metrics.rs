@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::prometheus_text::Page;
 use crate::admin::Context;
 use crate::base::sys::process::{self, ProcessId};
-use crate::base::sys::{clock, limits, usage};
+use crate::base::sys::{limits, usage};
 use crate::state::shm::{EventKind, ProcessGroup, ProcessRegion};
 
 /// Time for which a measurement is used. It reads three files for each process.
@@ -87,8 +87,8 @@ pub(super) fn process_metrics(page: &mut Page, context: &Context<'_>, recent: &m
     let saturated = context.segment.workers.saturated_after(context.now.saturating_sub(SATURATION_SECONDS));
     let about = "Workers with several clients that use over 80% of a processor.";
     page.metric("saturated_workers", "gauge", about, saturated);
-    let silence = region.supervisor_silent_seconds(clock::monotonic_micros());
-    let about = "Time for which the supervisor has not answered. Each page asks it.";
+    let silence = context.segment.life_signs.supervisor_silence().unwrap_or_default().as_secs();
+    let about = "Time since the last sign of life of the supervisor; 0 unless it counts as silent.";
     page.metric("supervisor_silent_seconds", "gauge", about, silence);
 }
 

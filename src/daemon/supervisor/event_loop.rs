@@ -206,7 +206,6 @@ impl Supervisor {
         self.step_manager(Input::Time);
         self.configure_clusters();
         loop {
-            self.segment.processes.note_supervisor_alive();
             self.follow_move();
             self.maintain_settings();
             self.update_derived_files();
@@ -565,7 +564,6 @@ impl Supervisor {
             Request::AskPool(worker, question) => {
                 answer = self.send_to_worker(worker, WorkerCommand::AskPool(question))
             }
-            Request::RunTurn => {}
             Request::RenewCertificates => self.renew_certificates(),
             Request::NodeMoved(node) => answer = self.on_node_moved(node, false),
             Request::AddressChanged(node) => answer = self.on_node_moved(node, true),

@@ -55,8 +55,6 @@ record! {
 region! {
     /// The supervisor and its children.
     pub struct ProcessRegion(sizes) {
-        /// Since when the supervisor owes a sign of life (CLOCK_MONOTONIC in microseconds); 0: it owes none.
-        supervisor_asked_at: &'static Word,
         used_kinds: &'static Word,
         kinds: Table<KindRecord> = [MAX_KINDS],
         /// The supervisor, followed by the slots of its children.
@@ -147,28 +145,6 @@ impl ProcessRegion {
         }
         groups
     }
-
-    /// Asks the supervisor for a sign of life. Returns false if it owes one already. Only for the REST process.
-    pub fn ask_supervisor(&self, now_micros: u64) -> bool {
-        let is_new = self.supervisor_asked_at.get() == 0;
-        if is_new {
-            self.supervisor_asked_at.set(now_micros);
-        }
-        is_new
-    }
-
-    /// Gives that sign of life.
-    pub fn note_supervisor_alive(&self) {
-        self.supervisor_asked_at.set(0);
-    }
-
-    /// Returns the whole seconds for which the supervisor has owed it.
-    pub fn supervisor_silent_seconds(&self, now_micros: u64) -> u64 {
-        match self.supervisor_asked_at.get() {
-            0 => 0,
-            asked_at => now_micros.saturating_sub(asked_at) / 1_000_000,
-        }
-    }
 }
 
 #[cfg(test)]
@@ -186,15 +162,5 @@ mod tests {
         let found: Vec<_> = processes.groups().into_iter().map(|it| (it.pids, it.ended_cpu_micros)).collect();
         assert_eq!(found, [(vec![10], 0), (vec![12], 500)]);
         assert_eq!([700, 200, 800].map(|micros| processes.raise_cpu_micros(kind, micros)), [700, 700, 800]);
-    }
-
-    #[test]
-    fn silence_of_the_supervisor_counts_from_the_first_question() {
-        let processes = Segment::create(Sizes::default()).unwrap().processes;
-        assert!(processes.ask_supervisor(1_000_000));
-        assert!(!processes.ask_supervisor(5_000_000));
-        assert_eq!(processes.supervisor_silent_seconds(9_000_000), 8);
-        processes.note_supervisor_alive();
-        assert_eq!(processes.supervisor_silent_seconds(9_000_000), 0);
     }
 }

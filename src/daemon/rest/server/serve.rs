@@ -18,7 +18,6 @@ use super::connection::Origin;
 use super::login_check::LoginCheck;
 use super::reply::{self, JSON, ResponseBody};
 use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message;
 use crate::admin::{self, AccessLevel, Actor, Command, Context};
 use crate::auth::token::Role;
 use crate::base::sys::{clock, file};
@@ -231,12 +230,8 @@ impl RestServer {
             Content::Json(_) | Content::Events => JSON,
         };
         let context = self.context.borrow();
-        let is_metrics = matches!(found.endpoint.access, AccessLevel::Metrics);
-        if is_metrics && context.segment.processes.ask_supervisor(clock::monotonic_micros()) {
-            // If the socket is full, its other requests cause a turn.
-            let _ = context.supervisor.send(&message::Request::RunTurn);
-        }
-        let is_rehearsed = is_metrics && doctor::is_rehearsed(&context.config);
+        let is_rehearsed =
+            matches!(found.endpoint.access, AccessLevel::Metrics) && doctor::is_rehearsed(&context.config);
         let forecasts = is_rehearsed.then(|| self.self_check.borrow_mut().rehearse(&context));
         let bytes = report(
             &ReportContext { rehearsal: forecasts.as_deref(), ..self.view(&context, is_operator) },
