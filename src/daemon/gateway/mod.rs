@@ -46,6 +46,7 @@ use crate::base::types::SessionSlot;
 use crate::base::wire::sqlstate;
 use crate::base::wire::startup::Startup;
 use crate::state::config::{Config, MAIN_CLUSTER};
+use crate::state::shm::LifeSign;
 use crate::state::view::ClusterView;
 use cancel::CancelCopy;
 use greeting::{Greeting, Refusal, Step, choose_cluster};
@@ -165,6 +166,7 @@ impl Service for Gateway {
         {
             self.net.wait(Some(rest))?;
             while let Some(event) = self.net.next_event() {
+                self.context.pulse.note(LifeSign::Awake);
                 self.on_event(event)?;
             }
             self.ending.retain(|id| self.relays.contains_key(id) && !self.net.end_output(*id));

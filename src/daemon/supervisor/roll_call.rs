@@ -15,6 +15,8 @@
 //!   frozen cgroup, so resting children are also asked in turn.
 //! * **Silence is counted in roll calls,** and not by the clock. So a freeze of the whole program counts as one.
 //! * **A starved child is never killed.** A wait for a processor or a disk makes an incident, but does not count for the minute.
+//! * **Slow work is no silence.** Workers and gateways also leave a sign for each event: a turn may have a thousand, each of
+//!   which waits for a slow reader of the log.
 //! * **Other services are only reported.** They serve no client, and may be in the middle of a recovery or a move.
 
 use std::time::{Duration, Instant};

@@ -182,6 +182,7 @@ impl Worker {
             // the nodes.
             is_steady = !self.refresh_state() && timeout.is_none() && !self.sessions.must_quiesce();
             while let Some(event) = self.net.next_event() {
+                self.context.pulse.note(LifeSign::Awake);
                 is_steady &= matches!(event, Event::Received(..));
                 if let Some(code) = self.handle_safely(event) {
                     return code;
