@@ -124,9 +124,9 @@ groups:
         labels: {severity: warning}
         annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}A process of {{ $labels.instance }} has logged a PANIC ({{ $labels.process }})'}
       - alert: PgbalancerRestarted
-        expr: changes(pgbalancer_start_time_seconds[15m]) > 0
+        expr: time() - (pgbalancer_supervisor_recovery_time_seconds > 0) < 900
         labels: {severity: warning}
-        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}pgbalancer on {{ $labels.instance }} has been restarted'}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}pgbalancer on {{ $labels.instance }} has been restarted after a crash'}
       - alert: PgbalancerProcessSilent
         expr: |
           pgbalancer_open_incidents{kind="process_silent"} > 0

@@ -70,6 +70,17 @@ fn killed_workers_are_counted_and_keep_their_cpu_time() {
 }
 
 #[test]
+fn only_a_start_after_a_crash_is_a_recovery() {
+    let mut balancer = start(|conf| conf);
+    balancer.kill();
+    balancer.start_again(&[]);
+    assert!(page(&balancer).sum("pgbalancer_supervisor_recovery_time_seconds") > 0.0);
+    balancer.stop();
+    balancer.start_again(&[]);
+    assert_eq!(page(&balancer).sum("pgbalancer_supervisor_recovery_time_seconds"), 0.0);
+}
+
+#[test]
 fn metrics_parser_detects_invalid_pages() {
     let good = "# HELP a_total A.\n# TYPE a_total counter\na_total{x=\"1\\\"2\"} 1\n";
     assert_eq!(Page::parse(good).faults, [""; 0]);

@@ -162,8 +162,7 @@ fn wait_for_sample(prometheus: &Prometheus, balancer: &Balancer, selector: &str)
 }
 
 fn cause_restart_alert(alerts: &mut Alerts, balancer: &mut Balancer) {
-    // The time of the start has whole seconds.
-    wait_for_sample(&alerts.prometheus, balancer, "pgbalancer_uptime_seconds > 0");
+    wait_for_sample(&alerts.prometheus, balancer, "pgbalancer_supervisor_recovery_time_seconds == 0");
     balancer.kill();
     balancer.start_prepared();
     alerts.expect(&["Restarted"]);

@@ -90,6 +90,8 @@ pub(super) fn process_metrics(page: &mut Page, context: &Context<'_>, recent: &m
     let silence = context.segment.life_signs.supervisor_silence().unwrap_or_default().as_secs();
     let about = "Time since the last sign of life of the supervisor; 0 unless it counts as silent.";
     page.metric("supervisor_silent_seconds", "gauge", about, silence);
+    let about = "Start time in unix seconds, if the run before has left its pid file behind; otherwise 0.";
+    page.metric("supervisor_recovery_time_seconds", "gauge", about, region.recovered_at());
 }
 
 /// Appends the sums of all kinds, with the names of the Prometheus client libraries.

@@ -145,6 +145,9 @@ fn prepare(
     if inheritance.is_none() {
         check_pid_file(&pid_file)?;
     }
+    // A shutdown removes the file, except that of a further cluster.
+    let follows_crash =
+        inheritance.is_none() && !config.is_further_cluster() && pid_file.check() == PidFileState::Stale;
     let membership = prepare_directories(&config, membership)?;
     log_panics();
     let mut collector =
@@ -192,6 +195,9 @@ fn prepare(
         None => log::to_stderr(),
     }
     count_panics(segment.processes, segment.processes.note_supervisor(process::own_id()));
+    if follows_crash {
+        segment.processes.note_recovery(clock::unix_seconds());
+    }
     log_password_notes(&files);
     log_missing_logins(launch, &files, &config);
     // Before the first fork, so that no signal to a new child is lost.

@@ -55,6 +55,8 @@ record! {
 region! {
     /// The supervisor and its children.
     pub struct ProcessRegion(sizes) {
+        /// Unix time of the start, if the run before had no shutdown; otherwise 0.
+        recovered_at: &'static Word,
         used_kinds: &'static Word,
         kinds: Table<KindRecord> = [MAX_KINDS],
         /// The supervisor, followed by the slots of its children.
@@ -106,6 +108,16 @@ impl ProcessRegion {
     /// Counts a process that was killed, or has exited with an error.
     pub fn count_crash(&self, kind: ProcessKind) {
         self.kinds.with(kind.0, |it| it.crashes.increment());
+    }
+
+    /// Records that this start follows a run without a shutdown.
+    pub fn note_recovery(&self, unix_seconds: u64) {
+        self.recovered_at.set(unix_seconds);
+    }
+
+    /// Returns the time of that start; 0 after a planned one.
+    pub fn recovered_at(&self) -> u64 {
+        self.recovered_at.get()
     }
 
     /// Counts a panic. For any process.
