@@ -30,6 +30,7 @@ use crate::base::sys::signals::Number;
 use crate::base::sys::{file, poll};
 use crate::base::types::exit;
 use crate::state::config::{Config, MAIN_CLUSTER, MainSettings};
+use crate::state::shm::ProcessRegion;
 
 /// Environment variable with the descriptors of a [`Membership`].
 const VARIABLE: &str = "PGBALANCER_CLUSTER";
@@ -345,6 +346,10 @@ impl Supervisor {
         };
         if let Ending::Killed(_) = ending {
             log_ending(&format!("cluster \"{name}\""), pid, ending);
+        }
+        if matches!(ending, Ending::Killed(_) | Ending::Exited(process::PANICKED)) {
+            let processes = self.segment.processes;
+            processes.count_crash(processes.kind(ProcessRegion::SUPERVISOR));
         }
         if let Some(failure) = Inboxes::get().and_then(|inboxes| inboxes.failure(name)) {
             crate::log!(Warning, "cluster \"{name}\" cannot start, and its databases are refused: {failure}");
