@@ -91,6 +91,7 @@ impl ParseCache {
             }
             return Ok(known);
         }
+
         // The properties of some texts depend on their literals.
         let known = self.entries.get(text).cloned().ok_or(has_key)?;
         self.add_template(place, Template::new(text, std::iter::empty()), &known);
@@ -125,6 +126,7 @@ impl ParseCache {
         if found.parse == ParseOutcome::TooLong {
             return found;
         }
+
         // A syntax error can be caused by a number, so only successful results are shared between numbers.
         if has_key && found.parse == ParseOutcome::Ok && found.is_independent_of_literals() {
             self.insert(self.key.bytes.as_slice().into(), Rc::clone(&found));

@@ -91,6 +91,7 @@ impl Manager {
         if self.mandate == Mandate::Pending && !self.scripts.postponed.is_empty() {
             return;
         }
+
         let alone = self.main().is_none();
         let Some(search) = self.search.as_mut().filter(|search| !search.begun) else { return };
         if alone {
@@ -99,6 +100,7 @@ impl Manager {
                 "find_primary_node_repeatedly: all of the backends are down. Giving up finding primary node";
             return self.log(Level::Log, text);
         }
+
         search.begun = true;
         search.until = self.rules.search_primary_node_timeout.map(|limit| self.now + limit);
         search.next_check = self.now + CHECK_INTERVAL;
@@ -110,12 +112,14 @@ impl Manager {
         let Some(search) = &mut self.search else { return };
         if search.until.is_some_and(|until| until <= self.now) {
             self.search = None;
+            // A reload may have removed the limit since the search began.
             let limit = self.rules.search_primary_node_timeout.unwrap_or_default().as_secs();
             let text = format!(
                 "no primary node was found within search_primary_node_timeout ({limit} s): sessions no longer wait for one"
             );
             return self.log(Level::Warning, text);
         }
+
         if search.next_check <= self.now {
             search.next_check = self.now + CHECK_INTERVAL;
             self.act(Action::CheckNodes);
@@ -131,6 +135,7 @@ impl Manager {
         {
             self.begin_following(before, change.is_promotion);
         }
+
         let number = self.primary.map_or("-1".to_owned(), |id| id.to_string());
         self.log(Level::Log, format!("failover: set new primary node: {number}"));
         if let Some(main) = self.main() {

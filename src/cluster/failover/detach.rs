@@ -44,6 +44,8 @@ impl Manager {
         if let Some(refused) = self.refuse_before_first_primary(id, reason) {
             return refused;
         }
+
+        // Look for a reason to keep the node.
         let switched_off = match cause {
             Cause::Session => (!self.rules.failover_on_backend_error).then_some("failover_on_backend_error"),
             Cause::Shutdown => {
@@ -66,6 +68,7 @@ impl Manager {
         if let Some(refused) = self.disallowed_for(cause, id, by) {
             return refused;
         }
+
         // This instance may be the only one that cannot reach the node. If the members agree, the request
         // returns as `FailureConfirmed`.
         if self.rules.use_watchdog {
@@ -155,12 +158,14 @@ impl Manager {
             self.act(Action::WriteStatusFile);
             return Reply::Done;
         }
+
         if let Some(refused) = self.refuse_detach(id, by).or_else(|| self.refuse_detach_of_primary(id)) {
             return refused;
         }
         if gracefully {
             return self.plan_detach(id, by);
         }
+
         let replaces_primary = self.rules.streaming && self.primary == Some(id);
         if replaces_primary && let Some(refused) = self.occupied(true) {
             return refused;
@@ -256,16 +261,19 @@ impl Manager {
         let before =
             before.unwrap_or(PreviousRoles { primary: self.primary, main: self.main().or(self.last_main) });
         let target = target.or_else(|| self.cancel_conflicting_plan(id));
+
         let (what, kind) = match to {
             NodeStatus::Quarantine => ("quarantine", ChangeKind::Quarantine),
             _ => ("degeneration", ChangeKind::Failover),
         };
         let place = self.address_text(id);
         self.log_with(Level::Log, format!("=== Starting {what}. shutdown {place} ==="), reason);
+
         // The status changes before any script runs, so that sessions stop using the node at once.
         self.set_status(id, to, reason);
         self.note_lost_node(id);
         self.change().node_changes.push(NodeChange { kind, node: id });
+
         if before.primary == Some(id) {
             self.failover_reason = why;
             self.lose_primary();
@@ -284,12 +292,14 @@ impl Manager {
             // The script may promote one of the remaining nodes.
             self.lose_primary();
         }
+
         self.write_status_file();
         if self.main().is_none() {
             self.log(Level::Log, "failover: no valid backend node found");
             // The network of this host may be the cause, so these nodes may return without `auto_failback`.
             self.lost_together = self.nodes.iter().map(|node| node.id).collect();
         }
+
         if to == NodeStatus::Down {
             // The job is queued even without `failover_command`: `start_job` then turns it into a promotion
             // by SQL, if one is needed and allowed.

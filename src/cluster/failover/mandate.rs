@@ -76,6 +76,7 @@ impl Manager {
         if !promotes || self.primary.is_some() || is_permitted {
             return Some(work);
         }
+
         let postponed = &mut self.scripts.postponed;
         // One attempt by SQL is enough, and jobs of a node that fails again and again must not pile up.
         postponed.retain(|old| match (old, &work) {
@@ -83,6 +84,7 @@ impl Manager {
             (old, new) => !matches!((old, new), (Work::Task(_), Work::Task(_))),
         });
         postponed.push(work);
+
         // No election will grant the mandate. An operator's command proceeds, and an automatic failover is
         // reported as refused.
         if self.mandate == Mandate::Contested {

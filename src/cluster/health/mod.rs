@@ -168,6 +168,7 @@ impl Checker {
         if let Some(left) = since.and_then(|since| left(since, period, now.at)) {
             return Step::Wait(Some(if self.declared_down { left.min(STATUS_CHECK_INTERVAL) } else { left }));
         }
+
         self.counts.total += 1;
         if is_detached(status) {
             self.counts.skip += 1;
@@ -176,6 +177,7 @@ impl Checker {
             self.stage = Stage::Resting(Some(now.at));
             return Step::Wait(Some(period));
         }
+
         self.stage = Stage::Probing(Round { begun: now.at, retries: 0 });
         Step::Probe
     }
@@ -261,6 +263,7 @@ impl Checker {
             self.stage = Stage::Pausing(round, now.at);
             return vec![log(format!("health check retrying on DB node: {node} (round:{})", round.retries))];
         }
+
         self.count_failure(now);
         self.finish(now, round);
         // The node was detached during the attempt, or the check was disabled: no failover is requested.
@@ -272,6 +275,7 @@ impl Checker {
                 "health check failed on node {node} but failover is disallowed for the node"
             ))];
         }
+
         let timer = u8::from(timed_out);
         let failed = log(format!("health check failed on node {node} (timeout:{timer})"));
         // A node in quarantine is out of use already. It is checked only to notice its return.
@@ -302,6 +306,7 @@ impl Checker {
         if let Some(class) = counts.classes.get_mut(latency_class(micros)) {
             *class += 1;
         }
+
         let is_first = counts.success + counts.fail == 1;
         counts.last = now.unix;
         counts.duration = counts.duration.saturating_add(took);

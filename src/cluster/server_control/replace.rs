@@ -41,6 +41,7 @@ pub fn replace_primary(
     });
     let mut failover =
         Failover { seen, task, record, policy, abandoned: Vec::new(), stopped: Vec::new(), stranded };
+
     let is_stopped = |node: &CheckedNode| {
         // A former primary that has rejoined still has the fence of its writes.
         node.answer()
@@ -49,6 +50,7 @@ pub fn replace_primary(
     // An interrupted attempt may have left fences. This attempt takes them over, so that they are released
     // below.
     failover.stopped = failover.seen.select(is_stopped);
+
     let result = failover.run();
     let guarded = if result.is_err() { failover.guard_standbys() } else { Vec::new() };
     // Queries on these standbys may block the replay. Ending those queries lets the next attempt succeed.
@@ -59,6 +61,7 @@ pub fn replace_primary(
         Err(Obstacle::NoQuorum { nodes, .. }) => failover.seen.unblock(nodes),
         _ => {}
     }
+
     // After a promotion, the other standbys keep their fence until `ServerTask::Follow` re-points them. They
     // are released here if no server was promoted, or if `follow_primary_command` re-points them.
     let mut released = failover.stopped;
@@ -75,6 +78,7 @@ pub fn replace_primary(
     released.retain(|id| !failover.seen.node(*id).and_then(CheckedNode::answer).is_some_and(keeps_fence));
     // The new primary always loses its fence, which marks its promotion as finished.
     released.extend(result.as_ref().ok().filter(|node| !released.contains(node)));
+
     failover.seen.change(&released, Change::Release);
     result
 }
@@ -110,6 +114,7 @@ pub fn promote(servers: &mut dyn Servers, node: NodeId, may_abandon: bool) -> Re
             Reply::Failed(why) => Some(why.reason),
             _ => (may_abandon && now >= answered_at + SILENCE_TIME).then(|| "it does not answer".to_owned()),
         };
+
         if let Some(why) = problem {
             return Err(format!("could not promote node {node}: {why}"));
         }
@@ -133,11 +138,13 @@ impl Failover<'_> {
     fn run(&mut self) -> Result<NodeId, Refusal> {
         // `--accept-loss` runs no test that would fill the last seconds of a start permit.
         self.await_restart(if self.task.accepts_loss { Duration::ZERO } else { SILENT_TEST_TIME })?;
+
         // The forecast changes no server. If it ends in a refusal, replication is not interrupted in vain.
         let forecast = self.decide(false);
         if let Ok(Successor::Running(node)) = forecast {
             return Ok(self.keep(node));
         }
+
         // `--accept-loss` overrides a refusal, and skips the test whether the standbys still reach the
         // primary.
         if let Some(node) = self.task.preferred
@@ -152,6 +159,7 @@ impl Failover<'_> {
             self.stop_receivers();
             return promote(self.seen.servers, node, true).map(|()| node).map_err(promotion_failed);
         }
+
         let forecast = forecast?;
         let isolation = self.isolate_standbys();
         if let Successor::Elected { node, loss } = forecast
@@ -159,6 +167,7 @@ impl Failover<'_> {
         {
             return Err(Refusal { obstacle, candidate: Some(node), loss: Some(loss) });
         }
+
         // The WAL receivers were told to stop, so the election can use final positions. If a promotion fails,
         // the election is repeated without that node.
         let mut failure = None;
@@ -183,11 +192,13 @@ impl Failover<'_> {
                 let refusal = Refusal { obstacle, candidate: self.task.preferred, loss: None };
                 return Err(failure.map_or(refusal, promotion_failed));
             }
+
             let lack = if loss.bytes == 0 { String::new() } else { format!(", which lacks {loss}") };
             self.seen.servers.say(&format!("promoting node {node}{lack}"));
             let Err(why) = promote(self.seen.servers, node, self.policy.is_sole_promoter) else {
                 return Ok(node);
             };
+
             self.seen.servers.say(&why);
             failure = Some(why);
             self.abandoned.push(node);

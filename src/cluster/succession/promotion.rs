@@ -285,6 +285,7 @@ impl Election<'_> {
         if let Some(refusal) = self.refuse_changed_primary(assessment) {
             return Err(refusal);
         }
+
         // A server that may have been the primary of another instance is never passed over, and never recommended.
         let used = self.nodes.iter().find(|node| assessment.maybe_used.contains(&node.id()));
         let mut decision = self.choose(assessment, used).or_else(|refusal| {
@@ -294,6 +295,7 @@ impl Election<'_> {
             };
             self.compare_all(refusal, assessment)
         });
+
         if let Err(Refusal { obstacle: Obstacle::Forked(sides), .. }) = &mut decision {
             for node in self.nodes {
                 if node.claims_primary() && assessment.standing(node.id()) != Standing::Foreign {
@@ -311,6 +313,7 @@ impl Election<'_> {
         if self.nodes.iter().any(|node| standing(node) == Standing::Primary) {
             return None;
         }
+
         if self.record.is_upgraded(old) {
             return Some(Refusal {
                 obstacle: Obstacle::Upgraded(old.id()),
@@ -322,6 +325,7 @@ impl Election<'_> {
             return None;
         }
         self.record.find_rolled_back(self.nodes)?;
+
         let best = self
             .nodes
             .iter()
@@ -358,6 +362,7 @@ impl Election<'_> {
             return true;
         };
         let quorum = quorum.original();
+
         // `rejoin` lets a former primary wait without a source, and rewinds it after the promotion.
         let awaits_rewind = |it: &Answer| it.in_recovery && it.has_no_source() && !it.is_held();
         let would_confirm = |other: &&CheckedNode| {
@@ -378,6 +383,7 @@ impl Election<'_> {
     fn choose(&self, assessment: &Assessment, used: Option<&CheckedNode>) -> Result<Successor, Refusal> {
         let nodes_with =
             |standing| self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing);
+
         // Servers that may be the primary already are examined first: a promotion beside them would split the
         // data.
         if let Some(node) =
@@ -394,6 +400,7 @@ impl Election<'_> {
                 old.map_or(Obstacle::LaterTimeline(node.id()), |old| Obstacle::Forked(Sides::of(old, node)));
             return Err(Refusal { obstacle, candidate: None, loss: None });
         }
+
         // A promoted server competes with the standbys, because an interrupted failover may have promoted it.
         let promoted = nodes_with(Standing::Ahead).filter(|node| node.claims_primary());
         let mut candidates: Vec<&CheckedNode> =
@@ -403,6 +410,7 @@ impl Election<'_> {
             used.is_none_or(|used| node.id() == used.id() && assessment.maybe_used.len() == 1)
         });
         let best = candidates.iter().max_by_key(|node| self.rank(node, assessment)).map(|node| node.id());
+
         let branch = |node: &CheckedNode| node.answer().and_then(Answer::branch);
         let has_primary = |standby: &CheckedNode| {
             candidates.iter().any(|node| node.claims_primary() && branch(node) == branch(standby))
@@ -421,6 +429,7 @@ impl Election<'_> {
                 loss: None,
             });
         }
+
         let refuse = |obstacle, loss| Err(Refusal { obstacle, candidate: best, loss });
         let Some(node) = best else {
             return match used {
@@ -433,12 +442,15 @@ impl Election<'_> {
         if candidates.iter().all(|node| self.detached.contains(&node.id())) {
             return refuse(Obstacle::NoCandidate, None);
         }
+
         // A forecast assumes that the catch-up succeeds, so `node` is judged by the WAL of `source`.
         let catch_up = if self.is_final { None } else { self.find_catch_up() };
         let (node, source) = catch_up.unwrap_or((node, node));
         let Some((primary, reach)) = self.record.primary.as_ref().zip(assessment.reach(source)) else {
             return refuse(Obstacle::NeverObserved, None);
         };
+
+        // Judge what this promotion would lose.
         let loss =
             if self.has_all_wal(primary, reach, assessment) { Loss::NONE } else { primary.loss(reach) };
         let expiry = || self.find_expiry(primary, reach, |node| self.is_covered(node, reach, assessment));
@@ -521,11 +533,13 @@ impl Election<'_> {
             let assessment = &assessment;
             self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing)
         };
+
         let standbys = || nodes_with(Standing::Standby).filter(|node| !self.abandoned.contains(&node.id()));
         let source = standbys().max_by_key(|node| self.rank(node, &assessment))?;
         let wanted = standbys()
             .filter(|node| self.may_promote(node) && !self.detached.contains(&node.id()))
             .max_by_key(|node| (node.preference(), self.rank(node, &assessment)))?;
+
         let is_better = wanted.preference() > source.preference() && self.preferred != Some(source.id());
         let is_behind = assessment.reach(wanted.id()) < assessment.reach(source.id());
         // A later timeline may win or stop the election, unless it is an unused promotion with less WAL than the source.
@@ -562,6 +576,7 @@ impl Election<'_> {
                 matches!(it.startup_wait, StartupWait::Session | StartupWait::Operator),
             ))
         });
+
         (
             timeline,
             assessment.reach(id),
@@ -591,6 +606,7 @@ impl Election<'_> {
         if let Some(old) = old.filter(|old| matches!(old.reply, Reply::Refused(_))) {
             return Some(Obstacle::PrimaryRuns(old.id()));
         }
+
         let quorum = Quorum::parse(&primary.synchronous.standby_names);
         // Another standby may show that the primary wrote more than was observed.
         let known = self.nodes.iter().filter_map(|node| assessment.reach(node.id())).max().unwrap_or(0);
@@ -599,6 +615,7 @@ impl Election<'_> {
         if !is_allowed && (quorum.is_none() || primary.synchronous.is_optional) {
             return Some(Obstacle::LossLimit);
         }
+
         // With asynchronous replication, the loss limits are the only condition.
         let quorum = quorum?;
         // The count below covers only commits after `since`. Other standbys may have confirmed the earlier
@@ -610,6 +627,7 @@ impl Election<'_> {
         if self.has_all_wal(primary, reach, assessment) {
             return None;
         }
+
         let may_confirm = |node: &&CheckedNode| {
             let address = node.address();
             address != primary.address

@@ -77,6 +77,7 @@ pub fn plan_repairs(
                 [must_follow.then_some(Change::Follow(primary.id())), is_needless.then_some(Change::Release)]
             }
         };
+
         repairs.extend(changes.into_iter().flatten().map(|change| (node.id(), change)));
     }
     repairs
@@ -110,6 +111,7 @@ impl Strays {
     ) -> Vec<(NodeId, Change)> {
         let before = std::mem::take(&mut self.0);
         let Some(primary) = primary else { return Vec::new() };
+
         for (node, answer) in nodes.iter().filter_map(|node| Some((node, node.answer()?))) {
             let has_other_source = answer.source.as_ref().is_some_and(|it| it.address.is_some())
                 && !answer.is_pointed_at(&primary.backend);
@@ -125,6 +127,7 @@ impl Strays {
                 self.0.insert(node.id(), before.get(&node.id()).copied().unwrap_or(now));
             }
         }
+
         let due = self.0.iter().filter(|(_, since)| now >= *since + Strays::GRACE_SECONDS);
         due.map(|(id, _)| (*id, Change::Follow(primary.id()))).collect()
     }

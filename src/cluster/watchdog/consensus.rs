@@ -77,6 +77,7 @@ impl Watchdog {
         let own = &self.setup.rules;
         let rules = QuorumRules { vote_lifetime: own.vote_lifetime.max(slowest), ..own.clone() };
         let verdict = self.consensus.votes.vote(&rules, seen, node, member, self.now);
+
         self.log(
             Level::Log,
             format!(
@@ -88,6 +89,7 @@ impl Watchdog {
         for (text, detail) in vote_messages(verdict, &rules, seen.1, &name) {
             self.log_with(Level::Log, text, detail);
         }
+
         if verdict == Decision::BuildingConsensus {
             self.broadcast(kind::VOTES_WANTED, &[]);
         }
@@ -99,6 +101,7 @@ impl Watchdog {
         if let Some((text, detail)) = proposal.decision_message(verdict) {
             self.log_with(Level::Log, text, detail);
         }
+
         let Request::Failed { node, reason, cause } = proposal.request.clone() else {
             if verdict != Decision::WillBeDone {
                 let text = format!(
@@ -109,6 +112,7 @@ impl Watchdog {
             }
             return;
         };
+
         match verdict {
             Decision::Proceed => {
                 self.consensus.failed.remove(&node);
@@ -141,6 +145,7 @@ impl Watchdog {
         if self.state != MemberState::Leader || !self.is_confirmed {
             return self.reply_error(id, command);
         }
+
         let proposal =
             from_json(data).and_then(|function| Proposal::from(&function, &format!("member {id}")));
         let known =
@@ -166,6 +171,7 @@ impl Watchdog {
                 (verdict, _) => verdict,
             },
         };
+
         self.reply(id, kind::RESULT, command, encode_decision(verdict, command));
         if verdict == Decision::BuildingConsensus {
             self.repeat_proposals();
@@ -220,6 +226,7 @@ impl Watchdog {
         self.consensus.primary = primary;
         let statuses = &self.consensus.statuses;
         self.consensus.failed.retain(|node, _| statuses.get(*node) != Some(&NodeStatus::Down));
+
         match self.state {
             MemberState::Leader if changes => {
                 self.broadcast(kind::FAILOVER_BEGINS, &[]);
@@ -272,6 +279,7 @@ impl Watchdog {
     fn follow_statuses(&mut self, is_new: bool) {
         let Some(leader) = self.leader else { return };
         let Some(servers) = &self.consensus.reported else { return };
+
         let Consensus { statuses, primary, .. } = &self.consensus;
         let news = servers.changes(statuses);
         let becomes = |node: NodeId| news.iter().find(|(id, _)| *id == node).map(|(_, status)| *status);
@@ -282,6 +290,7 @@ impl Watchdog {
         if news.is_empty() && (next == *primary || !is_new) {
             return;
         }
+
         let hold = if next.is_none() && primary.is_some() { QueryHold::Writes } else { QueryHold::Nothing };
         // The reason keeps this member from attaching the node if it becomes the leader.
         let why = |node: NodeId| {
@@ -292,6 +301,7 @@ impl Watchdog {
             }
         };
         let nodes = news.iter().map(|(node, status)| (*node, *status, why(*node))).collect();
+
         let name = self.name_of(leader);
         for (node, status) in news {
             let (to, there) = if status == NodeStatus::Down { ("down", "DOWN") } else { ("UP", "UP") };

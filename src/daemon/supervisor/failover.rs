@@ -39,6 +39,7 @@ impl Failover {
             let reason = segment.nodes.get(node.id).reason;
             node.is_detached = failover::is_detached_by_operator(node.status, reason.as_str());
         }
+
         let mut manager = Manager::new(Rules::configured(config), nodes);
         for backend in config.backends() {
             match segment.nodes.get(backend.id).reason.as_str() {
@@ -47,6 +48,7 @@ impl Failover {
                 _ => {}
             }
         }
+
         Failover {
             manager,
             scripts: Scripts::default(),
@@ -97,6 +99,7 @@ impl Supervisor {
             }
             ServiceOwner::New => return Outcome::Answered(self.forward_to_successor(request, by)),
         }
+
         if let Some(answer) = self.refuse_failover_in_pause(&request) {
             return Outcome::Answered(answer);
         }
@@ -107,6 +110,8 @@ impl Supervisor {
         if let Some(answer) = self.refuse_false_primary(&request) {
             return Outcome::Answered(answer);
         }
+
+        // This process decides.
         let promoted = match &request {
             failover::Request::Promote { node, .. } | failover::Request::AcceptLoss { node } => Some(*node),
             failover::Request::PromoteBySql(request) => Some(request.node),
@@ -151,6 +156,7 @@ impl Supervisor {
             if matches!(action, Action::WriteStatusFile | Action::Run(_) | Action::RunTask(..)) {
                 self.announce_cluster_changes(&mut last_generation);
             }
+
             match action {
                 Action::Log { level, text, detail } if detail.is_empty() => Line::new(level, text).emit(),
                 Action::Log { level, text, detail } => Line::new(level, text).detail(detail).emit(),
@@ -191,11 +197,13 @@ impl Supervisor {
                 Action::AnswerDeferred(ticket, reply) => self.end_wait(&Wait::Manager(ticket), &reply.into()),
             }
         }
+
         self.segment.nodes.set_awaits_first_primary(self.failover.manager.awaits_first_primary());
         if !self.failover.manager.may_be_promoting() {
             self.segment.nodes.with_start_permit(StartPermit::end_promotion);
         }
         self.announce_cluster_changes(&mut last_generation);
+
         // These inputs were deferred, so that the manager's next actions cannot overtake the actions above.
         for input in later {
             self.step_manager(input);
@@ -215,6 +223,7 @@ impl Supervisor {
                 .hint("First set rest_api_enabled = on, and restart pgbalancer.")
                 .emit();
         }
+
         self.segment.nodes.set_refusal(&row.unwrap_or_default());
         if let Some(refusal) = refusal {
             self.segment.events.note(

@@ -123,12 +123,14 @@ impl Session {
     #[inline(always)]
     fn step(&mut self, ctx: &mut Ctx<'_>, event: impl FnOnce(&mut Session, &mut Ctx<'_>)) {
         event(self, ctx);
+
         // Handlers only mark the client as woken or closed. Acting on these marks here means that no handler is re-entered.
         while !ctx.client.is_closed() {
             if ctx.client.is_woken() {
                 self.retry(ctx);
                 continue;
             }
+
             // The session can do no more for now, so other sessions get the connections and permits that it does not use.
             if let SessionKind::Balanced(session) = &mut self.kind
                 && session.has_spare_connection(ctx)
@@ -143,6 +145,7 @@ impl Session {
             if ctx.shared.ends_sessions {
                 self.end_if_unwanted(ctx);
             }
+
             // The steps above may have woken or closed the session.
             if !ctx.client.is_woken() && !ctx.client.is_closed() {
                 if cfg!(debug_assertions)
@@ -153,6 +156,7 @@ impl Session {
                 return;
             }
         }
+
         self.end(ctx);
     }
 
@@ -166,6 +170,7 @@ impl Session {
             SessionKind::Replicated(session) => session.before_input(ctx),
             _ => {}
         }
+
         if ctx.client.input().is_empty() {
             // The usual case: handle the messages in the receive buffer, and copy only the unconsumed rest.
             let used = self.consume(ctx, bytes);
@@ -176,6 +181,7 @@ impl Session {
                 self.consume_input(ctx);
             }
         }
+
         // Only a blocked session is paused. Any other session needs more bytes to complete its message.
         if ctx.client.input().len() > MAX_INPUT && ctx.client.is_blocked() {
             ctx.wire.pause(ctx.client.conn());
@@ -192,6 +198,7 @@ impl Session {
         ctx.client.end_wait();
         ctx.shared.position_queries.withdraw(ctx.client.slot());
         self.with_core(|core| core.servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
+
         match &mut self.kind {
             SessionKind::Login(login) => {
                 if let Some((stage, core)) = login.resume(ctx) {
@@ -201,6 +208,7 @@ impl Session {
             SessionKind::Replicated(session) => session.resume(ctx),
             _ => {}
         }
+
         self.consume_input(ctx);
         if ctx.client.wait().is_none() && !self.is_queued() {
             // A login or a replicated request ends its wait without consuming a message.
@@ -226,6 +234,7 @@ impl Session {
             if ctx.shared.ends_sessions && (self.is_expired(ctx) || self.has_lost_database(ctx)) {
                 break;
             }
+
             let rest = bytes.get(at..).unwrap_or_default();
             let step = match &mut self.kind {
                 _ if ctx.is_client_backlogged() => Err(WaitFor::Output.into()),
@@ -239,6 +248,7 @@ impl Session {
                 SessionKind::Console(session) => session.on_message(ctx, rest),
                 SessionKind::Abandoned(_) | SessionKind::Closed => Ok(rest.len()),
             };
+
             match step {
                 Ok(used) => at += used,
                 Err(halt) => {
@@ -269,6 +279,7 @@ impl Session {
     fn end(&mut self, ctx: &mut Ctx<'_>) {
         // Ask before the server connections are released: they know whether the client has only a part of a message.
         let is_mid_message = self.is_mid_message(ctx);
+
         self.with_core(|core| core.servers.stop_waiting_for_connection(ctx.pool, ctx.client.slot()));
         let abandoned = self.balanced().and_then(|session| Abandoned::take_over(ctx, session.core_mut()));
         if let Some(session) = self.handler_mut() {
@@ -278,6 +289,7 @@ impl Session {
             SessionKind::Abandoned(session) => session.end(ctx),
             _ => ctx.close_socket(is_mid_message),
         }
+
         if let Some(abandoned) = abandoned {
             self.kind = SessionKind::Abandoned(Box::new(abandoned));
             ctx.continue_without_client();

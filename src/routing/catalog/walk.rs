@@ -140,6 +140,8 @@ impl<'a> Walk<'a> {
         for statement in &query.statements {
             self.visit_statement(statement.run_statement(), &origin);
         }
+
+        // Visit all that the statements reach. A visit may queue further objects.
         while let Some(step) = self.todo.pop_front() {
             let is_known = match step.class {
                 Class::Relation => self.visit_relation(step),
@@ -151,6 +153,8 @@ impl<'a> Walk<'a> {
                 self.add_unknown_code(String::new());
             }
         }
+
+        // Find out whether another plan could return other rows.
         let summary: Option<Summary> = self.model.get(Key::Summary);
         for choice in query.statements.iter().flat_map(|it| &it.choices) {
             self.effects.comparisons = summary.unwrap_or_default().comparisons;
@@ -170,6 +174,8 @@ impl<'a> Walk<'a> {
             self.add_row_choice(RowChoice::ByPlan);
             self.add_unknown_code("too many objects".to_owned());
         }
+
+        // Add what follows from all objects together.
         let mut effects = self.effects;
         if self.may_call_any {
             add_any_function(&mut effects, summary);
@@ -183,6 +189,8 @@ impl<'a> Walk<'a> {
         effects.writes_any |= effects.writing_function.is_some()
             && query.statements.iter().any(|it| matches!(it.kind, Kind::Declare { .. }));
         effects.uses_time = query.reads_transaction_time || effects.time_reader.is_some();
+
+        // Find out what happens to sequences.
         let is_update =
             |it: &Statement| it.kind == Kind::Update && it.events == Events::UPDATE && !it.sets_default;
         let only_updates = query.statements.iter().all(is_update)
@@ -192,6 +200,7 @@ impl<'a> Walk<'a> {
         effects.sequences.may_advance |= effects.writes_any
             || effects.sequences.is_opaque
             || query.statements.iter().any(Statement::changes_definitions);
+
         effects.written.sort_unstable();
         effects.written.dedup();
         effects
@@ -284,6 +293,7 @@ impl<'a> Walk<'a> {
         if may_run_any_code(statement) {
             self.may_call_any = true;
         }
+
         match &statement.kind {
             Kind::Lock { .. } => return,
             Kind::Declare { inner, .. } => self.visit_statement(inner, origin),
@@ -295,6 +305,7 @@ impl<'a> Walk<'a> {
             Kind::Call if statement.functions.is_empty() => self.effects.sequences.is_opaque = true,
             _ => {}
         }
+
         for name in &statement.relations {
             // CREATE TABLE AS may read another table of the same name.
             let is_written = statement.events != Events::NONE && statement.written.contains(name);
@@ -304,6 +315,7 @@ impl<'a> Walk<'a> {
                 origin,
             );
         }
+
         for name in &statement.functions {
             // `date(x)` is a cast. An older server lacks the function that the grammar puts in the place of EXTRACT.
             let exists = self.push_name(Access::Call, name, origin)
@@ -315,6 +327,7 @@ impl<'a> Walk<'a> {
                 self.add_unknown_code(format!("function {name}"));
             }
         }
+
         for (access, name) in &statement.mentions {
             self.push_name(*access, name, origin);
         }
@@ -397,6 +410,7 @@ impl<'a> Walk<'a> {
             self.effects.sequences.may_advance |= is_write;
             RelationKind::Missing
         };
+
         self.effects.relations.push(UsedRelation { name: name.clone(), kind, ..UsedRelation::default() });
     }
 
@@ -420,6 +434,8 @@ impl<'a> Walk<'a> {
         let relation: Relation = self.model.object(Class::Relation, oid)?;
         let Relation { kind, table, is_unlogged, has_row_security, .. } = relation;
         let name = written_as.unwrap_or_else(|| origin.shorten(&relation.name));
+
+        // The effects of the relation itself.
         if kind != RelationKind::Catalog {
             self.effects.depends_on |= relation.names;
         }
@@ -431,6 +447,8 @@ impl<'a> Walk<'a> {
         // A plan has several copies of the definition of a view.
         let column_bytes = if kind == RelationKind::View { 4096 } else { 512 };
         self.effects.plan_bytes += 16_384 + usize::from(relation.columns) * column_bytes;
+
+        // The code that runs when it is read, locked or written.
         let is_visible_view = kind == RelationKind::View && origin.via != Via::Code;
         let inner = Origin {
             via: if is_visible_view { Via::View(name.clone()) } else { Via::Code },
@@ -447,6 +465,7 @@ impl<'a> Walk<'a> {
             self.effects.written_oids.push(oid);
             self.visit_write(&relation, events, &origin);
         }
+
         let is_plain = kind == RelationKind::Table && !is_unlogged && !has_row_security;
         if is_plain && self.effects.relations.len() >= MAX_RELATIONS {
             self.effects.reads_any = true;
@@ -472,6 +491,7 @@ impl<'a> Walk<'a> {
             let path = if body.is_deferred { Rc::default() } else { Rc::clone(&inner.path) };
             self.visit_body(body, ("relation", &relation.name), true, &Origin { path, ..inner.clone() });
         }
+
         match relation.kind {
             RelationKind::View if relation.replaced | events != relation.replaced => {
                 for (_, base) in relation.on_read.objects.iter().filter(|(access, _)| *access == Access::Read)
@@ -503,12 +523,15 @@ impl<'a> Walk<'a> {
         if access == Access::Field && !function.takes_row {
             return Some(());
         }
+
         let name = match written_as {
             Some(name) if access == Access::Call => name,
             _ => origin.shorten(&function.name),
         };
         let via = if access == Access::Operator { Via::Code } else { origin.via.clone() };
         let is_builtin = function.name.schema.as_deref() == Some("pg_catalog");
+
+        // The effects of the call itself.
         self.repeats_rows |= function.returns_set && origin.via == Via::Text;
         self.effects.may_stop_early |= via != Via::Text && is_extreme(&name.name);
         if is_builtin && &*name.name == "any_value" {
@@ -519,6 +542,8 @@ impl<'a> Walk<'a> {
         }
         self.effects.built_in_settings |= function.built_in_settings;
         self.effects.changed_settings |= function.own_settings;
+
+        // Work out the origin of all that the function uses.
         let mut inner = origin.in_code();
         if !is_builtin {
             inner.function.get_or_insert_with(|| Rc::new(name.clone()));
@@ -542,6 +567,7 @@ impl<'a> Walk<'a> {
                 role: function.role.map(Rc::from).or(role),
             });
         }
+
         self.push_dependents(&function.name, true, &mut inner);
         let may_write = function.volatility.may_write();
         inner.is_immutable |= function.volatility == Volatility::Immutable;
@@ -549,6 +575,8 @@ impl<'a> Walk<'a> {
             function.volatility == Volatility::Immutable && !function.is_compiled;
         self.effects.shows_calls |= function.volatility == Volatility::StableUserDefined
             && (function.is_compiled || function.body.code.shows_calls);
+
+        // Follow its body.
         if function.is_opaque {
             self.add_unknown_tables(may_write, &inner);
         }
@@ -603,6 +631,7 @@ impl<'a> Walk<'a> {
         if code.changes_definitions && origin.path.settings.schemas().is_some_and(is_temporary) {
             self.effects.add_state(StateChange::Objects, || format!("{kind} {}", name.name));
         }
+
         // Frequent code has DDL in a rare branch, for example for the partition of a new month. If each call counted, all
         // statements would keep waiting for checks that find nothing. A partition counts as its parent, and DDL next to
         // temporary objects is mostly about them. Checks find the rest.
@@ -611,6 +640,7 @@ impl<'a> Walk<'a> {
             self.effects.changes_definitions |=
                 code.changes_others || (code.changes_tables && !code.adds_partition);
         }
+
         if code.reads_time || code.changes.contains(&StateChange::Unknown) {
             self.note_time(name, origin);
         }
@@ -626,6 +656,7 @@ impl<'a> Walk<'a> {
         self.effects.may_leave_database |= body.changes_shared_objects;
         self.effects.has_login_command |= body.has_login_command;
         self.effects.is_time_dependent |= body.is_time_dependent;
+
         self.visit_code(code, origin);
         for (access, oid) in &body.objects {
             self.inexact.has_unnamed_operator |= *access == Access::Operator && *oid >= FIRST_USER_OID;

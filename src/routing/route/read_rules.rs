@@ -12,6 +12,7 @@ impl RoutingInput<'_> {
         if self.follows_snapshot() && !self.needs_primary(statement) {
             return route_to(Target::LoadBalanceNode, Reason::SnapshotNode, WriteKind::No);
         }
+
         // The text alone can rule out a standby, as FOR UPDATE does. Such a statement counts as a write.
         if let Some(reason) = self.statement_reason(statement) {
             return route_to(Target::Primary, reason, self.write_kind(statement).max(WriteKind::NamedTables));
@@ -25,6 +26,7 @@ impl RoutingInput<'_> {
             };
             return route_to(Target::Primary, reason, write);
         }
+
         // The remaining rules use the catalog. If its facts are missing, `function` is `Reason::NoFacts`, which
         // sends the read to the primary.
         let function = match self.writing_function() {
@@ -33,6 +35,7 @@ impl RoutingInput<'_> {
         };
         let obstacle = if self.effects.lacks_facts { Ok(None) } else { self.read_obstacle(statement) };
         let reads_time = statement.reads_transaction_time && self.needs_time_from_write_node();
+
         // Each of these reasons leads to the primary. Their order only decides which reason is reported.
         let reason = obstacle
             .clone()
@@ -42,6 +45,7 @@ impl RoutingInput<'_> {
             .or(reads_time.then_some(Reason::TransactionTime))
             .or_else(|| Some(function?.0.clone()))
             .or_else(|| self.state_reason());
+
         match (reason, obstacle) {
             (Some(reason), _) => {
                 // A writing function counts as a write even if another reason came first.
@@ -72,6 +76,7 @@ impl RoutingInput<'_> {
                 of_functions().max(WriteKind::NamedTables)
             }
         };
+
         match &statement.kind {
             Kind::Select | Kind::CopyTo { .. } if statement.modifies || statement.row_locks => {
                 of_tables().max(of_functions())
@@ -103,6 +108,7 @@ impl RoutingInput<'_> {
         if self.config.allow_sql_comments {
             return true;
         }
+
         let blank = |byte: &u8| byte.is_ascii_whitespace() || *byte == 0x0b;
         let text = self.text;
         let skipped = if self.config.ignore_leading_white_space {
@@ -110,6 +116,7 @@ impl RoutingInput<'_> {
         } else {
             0
         };
+
         let Some(first) = text.get(skipped).map(u8::to_ascii_lowercase) else { return true };
         match first {
             // SELECT or SHOW, WITH, TABLE, a query in parentheses, or a leading empty statement.

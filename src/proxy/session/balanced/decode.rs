@@ -82,6 +82,7 @@ impl Balanced {
         if header.length > MAX_STATEMENT_LENGTH {
             return Ok(None);
         }
+
         if header.kind == frontend::QUERY {
             // The encoding and the route depend on the settings and the transaction status that earlier requests leave.
             if requests.outstanding() > 0 {
@@ -92,6 +93,8 @@ impl Balanced {
             let query = ctx.parse(text, state.gucs().encoding())?;
             return Ok(Some(Decoded { query, protocol: Protocol::Simple(text), header, messages, input }));
         }
+
+        // Extended protocol: find the messages that belong together.
         if requests.sync_group_node().is_some() && !requests.awaits_client() {
             return Ok(None);
         }
@@ -104,6 +107,8 @@ impl Balanced {
         {
             execution = SingleExecution::read_described(input);
         }
+
+        // Find the statement that they name.
         let (protocol, length) = match execution {
             Some(execution) => match state.prepared().statements().get(execution.statement) {
                 Some(known) if execution.parse.is_none_or(|parse| self.is_repeated(known, parse)) => {
@@ -119,6 +124,8 @@ impl Balanced {
             None if self.awaits_execution(input) => return Err(Halt::Incomplete),
             None => return Ok(None),
         };
+
+        // Get its parse result.
         let query = match &protocol {
             Protocol::Known(_, known) if known.can_be_copied(true) => Rc::clone(known.query()),
             Protocol::Parsed(_, parse) if state.prepared().unused_description(parse.text).is_some() => {
@@ -131,6 +138,7 @@ impl Balanced {
             }
             _ => return Ok(None),
         };
+
         if execution.is_some_and(|it| it.describes_statement)
             && query.single().is_none_or(|it| it.kind != Kind::Select)
         {

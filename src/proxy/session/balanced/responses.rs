@@ -70,10 +70,12 @@ impl Balanced {
         {
             return false;
         }
+
         let status = self.core.state.status();
         let Some((response, rows)) = take_plain_response(ctx.pool.held(slot), bytes, status) else {
             return false;
         };
+
         self.core.requests.count_rows(rows);
         // Commits are recorded before the client learns of them, so that its next read finds them (`read_after_write`).
         self.finish_request(ctx, Some(node), status);
@@ -95,6 +97,7 @@ impl Balanced {
         if ctx.config.log_backend_messages != LogBackendMessages::None {
             ctx.client.log_server_message(ctx.config.log_backend_messages, node, header.kind);
         }
+
         let body = whole.map(frame::body).unwrap_or_default();
         if self.core.requests.has_effects()
             && let Some(action) = self.adapt_result(ctx, slot, header.kind, body)
@@ -178,6 +181,7 @@ impl Balanced {
             }
             _ => {}
         }
+
         if !is_internal {
             self.core.requests.note_sync_group_answer(node, header.kind);
         }
@@ -227,6 +231,7 @@ impl Balanced {
         if is_foreign_name && !is_internal {
             return ResponseAction::ReportApplicationName;
         }
+
         if !is_internal && !self.core.requests.has_effects() {
             // A reload of the server may have changed how literals are read.
             backend.close_shared(0);
@@ -317,12 +322,14 @@ impl Balanced {
     /// Handles ReadyForQuery, which ends the oldest request of the connection: a client request or an internal one.
     fn on_ready(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, body: &[u8]) -> ResponseAction {
         let backend = ctx.pool.held(slot);
+        // A malformed status counts as unchanged.
         let status = backend::ready(body).unwrap_or(backend.tx);
         let (ended, skipped) = backend.on_ready(status);
         // A skipped Parse or Close was recorded when it was sent, and must be undone.
         if !skipped.is_empty() {
             self.core.state.prepared_mut().revert_skipped(Some(backend), skipped);
         }
+
         let shown = match ended {
             Some(OutstandingRequest::Internal(_)) => Vec::new(),
             _ => std::mem::take(&mut backend.results.shown_settings),
@@ -376,8 +383,10 @@ impl Balanced {
         body: &[u8],
         internal_query: Option<InternalQuery>,
     ) -> ResponseAction {
+        // A malformed error has no fields, but still fails its request.
         let mut fields = backend::error(body).unwrap_or_default();
         let backend = ctx.pool.held(slot);
+
         // To make a request fail on its server, pgbalancer refers to a missing statement. The client gets the real reason
         // instead of that 26000. The name is compared because an earlier EXECUTE of the text may have named another
         // statement.
@@ -406,8 +415,11 @@ impl Balanced {
         if let Some(body) = &own_error {
             fields = backend::error(body).unwrap_or_default();
         }
+
         ctx.count_error(node, &fields);
         self.note_missing_sequence_value(ctx, &fields);
+
+        // Errors of pgbalancer's own messages are not for the client.
         let backend = ctx.pool.held(slot);
         if is_before_simple_query(backend) && !fields.is_fatal() {
             // The server would skip everything up to a Sync, which a simple query does not have.
@@ -423,6 +435,8 @@ impl Balanced {
             }
             return ResponseAction::Drop;
         }
+
+        // Decide whether the request runs again.
         let pid = backend.pid;
         let simple = matches!(backend.outstanding.front(), Some(OutstandingRequest::Query));
         if is_recovery_conflict(ctx, node, &fields)
@@ -446,6 +460,8 @@ impl Balanced {
             ctx.client.log_error(node, pid, &fields, simple);
             self.count_failed_message(ctx, slot);
         }
+
+        // Record what the error does to the connection.
         let backend = ctx.pool.held(slot);
         if fields.is_fatal() {
             // The server closes the connection now; the client is answered when it is closed.
@@ -459,6 +475,8 @@ impl Balanced {
         if will_be_retried {
             return ResponseAction::Drop;
         }
+
+        // The error is final, and the client gets it.
         self.core.requests.fail_statement(ctx, node, fields.code);
         self.forget_description(ctx);
         match own_error {
@@ -552,6 +570,7 @@ fn take_plain_response<'a>(
                     | OutstandingRequest::Describe { statement: None, reply: Reply::Forward }
             )
     };
+
     let mut rows = Some(0);
     let is_plain = backend.stream.is_between_messages()
         && backend.results.shutdown_notice.is_none()
@@ -560,6 +579,7 @@ fn take_plain_response<'a>(
     if !is_plain {
         return None;
     }
+
     backend.on_all_answered(status);
     Some((bytes, rows))
 }
@@ -571,6 +591,7 @@ fn is_plain_answer(bytes: &[u8], status: TxStatus, rows: &mut Option<u64>) -> bo
     if status == TxStatus::Failed || *end != [backend::READY_FOR_QUERY, 0, 0, 0, 5, status.byte()] {
         return false;
     }
+
     while let Ok(Some(header)) = frame::header(rest)
         && matches!(
             header.kind,

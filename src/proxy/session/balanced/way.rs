@@ -57,6 +57,7 @@ impl Balanced {
         let Some(mut request) = self.decode(ctx, header, input)? else {
             return self.on_undecoded_message(ctx, header, input);
         };
+
         let (routed, reason) = match self.choose_way(ctx, &mut request)? {
             Way::Local(answer) => return self.answer_locally(ctx, &request, answer),
             Way::Batch => {
@@ -71,6 +72,7 @@ impl Balanced {
             Way::Forward(routed, reason) => (routed, reason),
             Way::Stepwise => return self.forward_message(ctx, header, input),
         };
+
         ctx.client.note_unprepared(reason);
         self.forward_request(ctx, &request, routed)
     }
@@ -87,6 +89,8 @@ impl Balanced {
         if request.is_simple() && request.query.signals_process {
             signaled_pid = self.signal_session(ctx, &request.query, request.text(), None)?;
         }
+
+        // Choose the node, and take a connection to it.
         let cached = self.cached_route(ctx, &request.query);
         let plan = match self.messages_of(ctx, request, cached.is_some())? {
             None => return Ok(Way::Stepwise),
@@ -110,6 +114,8 @@ impl Balanced {
                 return Ok(Way::Forward(routed, None));
             }
         }
+
+        // The node is known. Prepare the statement, unless something speaks against it.
         Ok(match self.obstacle_of_request(ctx, request, plan) {
             None => Way::Prepared(routed),
             Some(reason) if let Protocol::Known(_, prepared) = &request.protocol => {
@@ -139,6 +145,7 @@ impl Balanced {
                 execution.describes && !execution.statement.is_empty() && prepared.types().is_none(),
             ),
         };
+
         // The session learns a new name or its types from single replies, and the query cache records them. Saved values of
         // sequences need another text, and a parameter value such as `now` needs the time of the primary.
         if teaches_statement
@@ -149,6 +156,7 @@ impl Balanced {
         {
             return Ok(None);
         }
+
         let is_whole = execution.has_sync && self.core.requests.is_all_answered();
         if is_whole && is_plain {
             return Ok(Some(Messages::SingleExecution));
@@ -196,6 +204,7 @@ impl Balanced {
             Some(reason) => return Some(reason),
             None => {}
         }
+
         let has_later_request = !lacks_sync && !request.is_last();
         let ends_sync_group = request.is_simple() && !self.core.requests.is_all_answered();
         if plan.write != WriteKind::No {

@@ -70,6 +70,7 @@ impl NodeChooser {
             let write = if runs { self.known_write_kind(ctx, core, query, text) } else { WriteKind::No };
             return Some(Placement::Node { node, write });
         }
+
         // SQL such as FETCH can name a portal, which exists only on the node of its Bind.
         if let Some(portal) = core.state.portal_used_as_cursor(query)
             && let Some(node) = portal.node()
@@ -77,13 +78,16 @@ impl NodeChooser {
         {
             return Some(Placement::Node { node, write: portal.write() });
         }
+
         if let Some(node) = read_only_transaction_node(core, query) {
             return Some(Placement::Node { node, write: WriteKind::No });
         }
+
         // A prepared statement that cannot be copied must run on the node that has it.
         if let Some(node) = core.state.only_node_with_statement(query) {
             return Some(Placement::Node { node, write: WriteKind::AnyTable });
         }
+
         if let Some(group_node) = core.requests.sync_group_node()
             && Some(group_node) == core.state.write_node(ctx)
             && core.requests.has_effects()
@@ -136,6 +140,8 @@ impl NodeChooser {
         } else {
             route.reason.rule_number()
         };
+
+        // Turn the target of the route into a node.
         let write_node = core.state.write_node(ctx);
         let node = match &route.target {
             // Without a transaction, COMMIT and ROLLBACK give the same result on every node.
@@ -159,6 +165,7 @@ impl NodeChooser {
             }
             Target::Prepared(_) => write_node,
         };
+
         match node {
             // A sync group on the primary stays there: a move needs a Sync, which would commit its implicit transaction too
             // early.
@@ -184,6 +191,7 @@ impl NodeChooser {
         {
             return Placement::Node { node, write: WriteKind::No };
         }
+
         let attached = core.servers.links().iter().map(|link| link.node());
         let attached = attached
             .filter(|node| core.servers.is_node_responsive(ctx, *node))
@@ -211,7 +219,6 @@ impl NodeChooser {
                 core.state.prepared().statements().get(&core.state.gucs().encoding().name(name)).cloned()
         {
             // Resolved only once: prepared statements may execute each other.
-
             decision = self.decide(ctx, core, prepared.query(), prepared.text());
             let write_node = core.state.write_node(ctx);
             if let Decision::Route(route) = &mut decision
@@ -224,6 +231,7 @@ impl NodeChooser {
                 // A standby could not prepare the statement. For example, it may not have replayed a CREATE TABLE yet.
                 route.target = Target::Primary;
             }
+
             // The rules have seen only the text of the prepared statement, and the hint may precede the EXECUTE.
             if let Decision::Route(route) = &mut decision
                 && route.reason == Reason::Read

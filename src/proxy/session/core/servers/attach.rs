@@ -66,6 +66,7 @@ impl Servers {
 
     /// Records that a connection is open now.
     pub(crate) fn on_opened(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
+        // The connection may have been closed since the pool has queued this event.
         let Some(link) = self.links.iter_mut().find(|link| link.pool_slot == slot) else { return };
         link.opening = false;
         ctx.client.message_mut().connection.stop_clock();
@@ -116,6 +117,7 @@ impl Core {
         {
             return;
         }
+
         self.servers.discard(ctx, node);
         if let Checkout::Opening(slot) = ctx.open_connection(node) {
             ctx.pool.held(slot).login.stays_unused = true;
@@ -149,6 +151,7 @@ impl Core {
         if is_write_node {
             self.restart_transaction_if_promoted(ctx, node);
         }
+
         let explicit = self.state.transaction().is_some();
         let Some(link) = self.servers.links.iter_mut().find(|link| link.node == node) else {
             return Attach::Wait(WaitFor::Connection);
@@ -167,9 +170,11 @@ impl Core {
             // Unlike a single write, a transaction could not be repeated after the standby's error.
             return Attach::Wait(WaitFor::Cluster);
         }
+        // A link outlives a failed login until the pool reports the failure.
         let Some(backend) = ctx.pool.get(link.pool_slot) else {
             return Attach::Wait(WaitFor::Connection);
         };
+
         // An internal query of an earlier call is still running.
         if !backend.outstanding.is_empty() && must_await(backend) {
             return Attach::Wait(WaitFor::InternalQuery);
@@ -183,6 +188,8 @@ impl Core {
             // Sync.
             return Attach::Ready(link.pool_slot);
         }
+
+        // Collect all that the connection lacks, to send it in one piece.
         let out = ctx.shared.scratch.messages_mut();
         out.clear();
         // The Close messages must not join an unfinished sync group, in which the server skips them after an error.
@@ -191,6 +198,7 @@ impl Core {
         {
             put_closes(backend, out);
         }
+
         let inside = self.state.transaction().is_some_and(|tx| link.has_transaction(tx));
         let parsed = &mut ctx.shared.parsed_queries;
         let mut wait = false;
@@ -204,6 +212,7 @@ impl Core {
             }
             wait |= put_settings(&ctx.config, parsed, backend, texts, Delivery::to(link, &self.state), out);
         }
+
         // An outstanding request may be changing `application_name`, so the name is compared only when all are
         // answered.
         if needs_name
@@ -213,10 +222,12 @@ impl Core {
             wait |=
                 self.state.put_application_name(ctx.client.application_name(), backend, inside, wait, out);
         }
+
         // LISTEN takes effect only at commit, so it must run before BEGIN.
         if is_write_node && !inside && self.servers.must_list_channels {
             wait |= put_channels(&self.state, link, backend, out);
         }
+
         let at_begin = self.state.gucs().at_begin();
         // A node joins the client's transaction only when a statement of that transaction needs the node.
         if !inside && let Some(tx) = self.state.transaction_mut() {
@@ -228,6 +239,7 @@ impl Core {
                     put_settings(&ctx.config, parsed, backend, after, Delivery::to(link, &self.state), out);
             }
         }
+
         link.guc_version = link.guc_version.updated(self.state.gucs().newest(), is_write_node);
         if !out.is_empty() {
             ctx.wire.send(backend.conn, out);
@@ -247,6 +259,7 @@ impl Core {
         if needs_transaction {
             return self.attach_with_state(ctx, node, false);
         }
+
         if let Some(incomplete) = self.connect_node(ctx, node) {
             return incomplete;
         }
@@ -313,6 +326,7 @@ impl Core {
         if self.servers.shared_pooling.is_waiting {
             return Checkout::Full;
         }
+
         let request = CheckoutRequest {
             takes_any_settings: self.servers.has_shared_pool(),
             // With other connections, a session waits only for its write node (`wait_for_budget`).
@@ -321,6 +335,7 @@ impl Core {
                 && !self.servers.is_avoided(ctx.shared.now, node),
             ..ctx.client.checkout_request(ctx.client.message().connection.duration(ctx.shared.now))
         };
+
         let checkout = ctx.pool.checkout(ctx.wire, ctx.client.key(), node, request, ctx.shared.now);
         if !matches!(checkout, Checkout::Full) {
             ctx.count_checkout(node, &checkout);
@@ -409,7 +424,6 @@ pub(crate) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>) {
 /// returns whether that is necessary. The transaction must not be open there.
 pub(crate) fn put_channels(
     state: &ServerState,
-
     link: &mut AttachedServer,
     server: &mut ServerConn,
     out: &mut Vec<u8>,

@@ -48,6 +48,7 @@ impl Core {
         let since = may_wait.then(|| ctx.client.message().connection.since.unwrap_or(now));
         let is_short_read = self.state.transaction().is_none()
             && query.and_then(|query| ctx.client.plan_of(query)).is_some_and(|plan| plan.is_short_read());
+
         let (_, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
         let checkout =
             ctx.pool.checkout_shared(shared_pool, node, ctx.client.slot(), is_short_read, since, now);
@@ -102,12 +103,14 @@ impl Core {
             cleanup: Cleanup::default(),
         };
         link.is_unadjusted = !opening && self.reuse_server_state(ctx, &mut link);
+
         // Most sessions use one or two nodes, and `push` alone would allocate room for four.
         self.servers.links.reserve_exact(1);
         self.servers.links.push(link);
         if !ctx.client.message().connection.awaits_repetition {
             self.adjust_settings(ctx, node);
         }
+
         // A login may fail and send the session back to its queue. That must not restart `query_wait_timeout`.
         if !opening {
             ctx.client.message_mut().connection.stop_clock();
@@ -122,6 +125,7 @@ impl Core {
         let statements = self.state.prepared().statements();
         let is_known = |name: &[u8], id: &u64| statements.get(name).is_some_and(|known| known.id() == *id);
         backend.statements_to_close.extend(backend.statements.take_unless(is_known));
+
         // A new or reset connection has only its startup settings.
         if backend.shared_pool.is_none() {
             return false;
@@ -165,6 +169,7 @@ impl Core {
         else {
             return;
         };
+
         let version = self.version_of_shared_pool();
         let link = &mut self.servers.links[at];
         link.is_unadjusted = false;
@@ -172,6 +177,7 @@ impl Core {
         let own = self.servers.shared_pooling.shared_pool.as_ref().map(|(_, pool)| pool);
         let backend = ctx.pool.held(link.pool_slot);
         let change = backend.change_pool(own);
+
         let mut out = Vec::new();
         put_settings(
             &ctx.config,
@@ -253,6 +259,7 @@ impl Core {
         let Some((_, shared_pool)) = &self.servers.shared_pooling.shared_pool else { return };
         let settings = self.state.gucs();
         let primary = ctx.view.primary_or_home();
+
         let mut at = 0;
         while let Some(link) = self.servers.links.get(at) {
             // A connection that lacks a SET of the session stays attached: the shared pool promises that setting.
