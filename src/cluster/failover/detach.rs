@@ -111,7 +111,8 @@ impl Manager {
     /// although the primary is about to start.
     fn refuse_before_first_primary(&mut self, id: NodeId, reason: &str) -> Option<Reply> {
         let limit = self.rules.search_primary_node_timeout;
-        let may_start = limit.is_none_or(|limit| self.now < self.started_at.unwrap_or_default() + limit);
+        debug_assert!(self.started_at.is_some(), "the first step notes the start");
+        let may_start = self.started_at.zip(limit).is_none_or(|(start, limit)| self.now < start + limit);
         if !self.rules.streaming || self.had_primary || !may_start {
             return None;
         }

@@ -303,9 +303,7 @@ impl Checker {
         let took = u64::try_from(lasted.as_millis()).unwrap_or(u64::MAX);
         let micros = u64::try_from(lasted.as_micros()).unwrap_or(u64::MAX);
         counts.micros = counts.micros.saturating_add(micros);
-        if let Some(class) = counts.classes.get_mut(latency_class(micros)) {
-            *class += 1;
-        }
+        counts.classes[latency_class(micros)] += 1;
 
         let is_first = counts.success + counts.fail == 1;
         counts.last = now.unix;

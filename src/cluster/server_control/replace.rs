@@ -170,7 +170,7 @@ impl Failover<'_> {
 
         // The WAL receivers were told to stop, so the election can use final positions. If a promotion fails,
         // the election is repeated without that node.
-        let mut failure = None;
+        let mut failure: Option<String> = None;
         loop {
             self.catch_up();
             if failure.is_none() {
@@ -182,8 +182,8 @@ impl Failover<'_> {
                 }
                 Ok(Successor::Running(node)) => return Ok(node),
                 Ok(Successor::Elected { node, loss }) => (node, loss),
-                Err(Refusal { obstacle: Obstacle::NoCandidate, .. }) if failure.is_some() => {
-                    return Err(promotion_failed(failure.unwrap_or_default()));
+                Err(Refusal { obstacle: Obstacle::NoCandidate, .. }) if let Some(why) = &failure => {
+                    return Err(promotion_failed(why.clone()));
                 }
                 Err(refusal) => return Err(refusal),
             };

@@ -52,7 +52,10 @@ impl Watchdog {
         match confirmed_leader {
             Some(leader) if leader == self.setup.own => self.decide_own_proposal(proposal),
             Some(leader) => {
-                let Some(function) = proposal.to_command() else { return };
+                let Some(function) = proposal.to_command() else {
+                    debug_assert!(false, "only requests that the members decide on are proposed");
+                    return self.apply_decision(proposal, Decision::Refused);
+                };
                 let id = self.send(leader, kind::FAILOVER_COMMAND, to_json(&function));
                 self.consensus.sent.insert(id, (proposal, self.now + ANSWER_TIMEOUT));
             }
@@ -70,7 +73,10 @@ impl Watchdog {
 
     /// Counts a vote, and asks the other members for theirs if more are needed.
     fn count_vote(&mut self, proposal: &Proposal, member: usize) -> Decision {
-        let Some(node) = proposal.node() else { return Decision::Refused };
+        let Some(node) = proposal.node() else {
+            debug_assert!(false, "each proposal that comes to a vote names a node");
+            return Decision::Refused;
+        };
         let seen = (self.quorum, self.remote());
         let there = self.peers.values().filter(|peer| peer.is_active());
         let slowest = there.map(|peer| peer.vote_lifetime).max().unwrap_or_default();

@@ -117,8 +117,10 @@ impl Supervisor {
             failover::Request::PromoteBySql(request) => Some(request.node),
             _ => None,
         };
-        let outcome =
-            self.step_manager(Input::Request { request, by }).unwrap_or(Outcome::Answered(Answer::Done));
+        let Some(outcome) = self.step_manager(Input::Request { request, by }) else {
+            debug_assert!(false, "the manager answers each request");
+            return Outcome::Answered(Answer::Refused("the result of the request is unknown".to_owned()));
+        };
         if let Some(node) = promoted
             && !matches!(outcome, Outcome::Answered(Answer::Refused(_)))
         {

@@ -235,7 +235,7 @@ impl Session {
                 break;
             }
 
-            let rest = bytes.get(at..).unwrap_or_default();
+            let rest = &bytes[at..];
             let step = match &mut self.kind {
                 _ if ctx.is_client_backlogged() => Err(WaitFor::Output.into()),
                 // A long pipeline must not starve other sessions. The first message always runs, so each turn makes

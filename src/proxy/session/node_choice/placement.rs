@@ -120,13 +120,10 @@ impl NodeChooser {
             // An internal query would end the sync group on the primary, and commit its first part. The primary can run any
             // statement.
             Decision::QueryCatalog(_)
-                if core.requests.sync_group_node().is_some()
-                    && core.requests.sync_group_node() == core.state.write_node(ctx) =>
+                if let Some(node) = core.requests.sync_group_node()
+                    && Some(node) == core.state.write_node(ctx) =>
             {
-                return Placement::Node {
-                    node: core.requests.sync_group_node().unwrap_or_default(),
-                    write: WriteKind::No,
-                };
+                return Placement::Node { node, write: WriteKind::No };
             }
             Decision::QueryCatalog(question) => return Placement::QueryCatalog(question),
         };
@@ -171,11 +168,11 @@ impl NodeChooser {
             // early.
             Some(node)
                 if Some(node) != write_node
-                    && core.requests.sync_group_node().is_some()
-                    && core.requests.sync_group_node() == write_node =>
+                    && let Some(group_node) = core.requests.sync_group_node()
+                    && Some(group_node) == write_node =>
             {
                 self.rule = 0;
-                Placement::Node { node: write_node.unwrap_or_default(), write: route.write }
+                Placement::Node { node: group_node, write: route.write }
             }
             Some(node) => Placement::Node { node, write: route.write },
             None => Placement::NoNode,

@@ -146,6 +146,9 @@ impl Core {
     }
 
     /// Sends what an attached connection lacks of the session's state, beyond the settings of its shared pool.
+    ///
+    /// # Panics
+    /// If `node` is not attached. The panic ends only this session.
     pub(super) fn update_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, needs_name: bool) -> Attach {
         let is_write_node = self.state.write_node(ctx) == Some(node);
         if is_write_node {
@@ -153,9 +156,8 @@ impl Core {
         }
 
         let explicit = self.state.transaction().is_some();
-        let Some(link) = self.servers.links.iter_mut().find(|link| link.node == node) else {
-            return Attach::Wait(WaitFor::Connection);
-        };
+        let link =
+            self.servers.links.iter_mut().find(|link| link.node == node).expect("the node is attached");
         link.was_primary |= is_write_node;
         if link.opening {
             return Attach::Wait(WaitFor::Connection);
@@ -264,9 +266,10 @@ impl Core {
             return incomplete;
         }
         self.adjust_settings(ctx, node);
-        let Some(link) = self.servers.attached_server(node).filter(|link| !link.opening) else {
+        let link = self.servers.attached_server(node).expect("the node is attached");
+        if link.opening {
             return Attach::Wait(WaitFor::Connection);
-        };
+        }
         if must_await(ctx.pool.held(link.pool_slot)) {
             Attach::Wait(WaitFor::InternalQuery)
         } else {

@@ -256,7 +256,8 @@ impl Core {
 
     #[inline(never)]
     fn release_unpinned(&mut self, ctx: &mut Ctx<'_>) {
-        let Some((_, shared_pool)) = &self.servers.shared_pooling.shared_pool else { return };
+        let (_, shared_pool) =
+            self.servers.shared_pooling.shared_pool.as_ref().expect("the session has a shared pool");
         let settings = self.state.gucs();
         let primary = ctx.view.primary_or_home();
 
