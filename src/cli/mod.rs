@@ -45,13 +45,14 @@ use std::process::ExitCode;
 
 use crate::base::identity;
 use crate::base::sys::notify::Notifier;
-use crate::base::sys::title;
+use crate::base::sys::{threads, title};
 use crate::base::types::exit;
 use crate::daemon::supervisor::{self, Launch, Program};
 use arguments::{Action, Arguments};
 
 /// Runs the program that the file name in `argv[0]` selects; any other name runs the server.
 pub fn main() -> ExitCode {
+    threads::note_start();
     let mut words = std::env::args_os();
     let name = words.next().unwrap_or_default();
     match Path::new(&name).file_name().and_then(OsStr::to_str).unwrap_or_default() {

@@ -64,9 +64,10 @@ pub fn spawn(successor: SpawnOptions<'_>) -> io::Result<ProcessId> {
 
 /// Reads and removes an environment variable, so that child processes do not see it.
 ///
-/// Call it before starting threads.
+/// Call it before starting threads. Debug builds check that.
 pub fn take_variable(name: &str) -> Option<OsString> {
     let value = std::env::var_os(name)?;
+    super::threads::debug_assert_alone();
     // SAFETY: the caller has no threads, so no other code uses the environment meanwhile.
     unsafe { std::env::remove_var(name) };
     Some(value)

@@ -40,6 +40,7 @@ pub mod state_file;
 pub mod support;
 pub mod syslog;
 pub mod terminal;
+pub mod threads;
 pub mod ticker;
 pub mod title;
 pub mod twin_file;

@@ -59,6 +59,7 @@ pub struct Reaped {
 /// # Errors
 /// The limit of processes is reached, or no memory is available.
 pub fn fork(child: impl FnOnce() -> i32) -> io::Result<ProcessId> {
+    super::threads::debug_assert_alone();
     // SAFETY: the child gets a copy of this thread only; other threads would leave their locks held forever.
     // The rule above excludes them, and glibc itself makes malloc usable in the child.
     match unsafe { backend::fork() }? {
@@ -257,6 +258,7 @@ pub fn set_undumpable() -> io::Result<()> {
 /// # Errors
 /// The fork fails, or the child cannot open `/` or /dev/null.
 pub fn daemonise(parent: impl FnOnce(ProcessId) -> i32) -> io::Result<()> {
+    super::threads::debug_assert_alone();
     // SAFETY: as for `fork`: no threads yet.
     if let ForkResult::Parent { child } = unsafe { backend::fork() }? {
         exit_now(parent(child.as_raw()));

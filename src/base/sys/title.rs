@@ -39,6 +39,7 @@ mod imp {
 
     /// Moves the environment to free its memory. `prefix` precedes every title, for example `pgpool: `.
     pub fn prepare(prefix: &str) {
+        crate::base::sys::threads::debug_assert_alone();
         let argv = ARGV.load(Ordering::Relaxed);
         if argv.is_null() {
             return;

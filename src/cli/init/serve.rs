@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use nix::unistd::{Uid, mkdtemp};
 
@@ -14,17 +15,24 @@ use super::plan::{Plan, Purpose};
 use super::promotion::Promotion;
 use super::{Options, files, servers, with_own_files};
 use crate::base::sys::process::{is_alive, own_id};
-use crate::base::sys::terminal;
+use crate::base::sys::{terminal, threads};
 use crate::base::types::exit;
 use crate::daemon::supervisor::{self, Launch, PidFile};
 
 const DIRECTORY_PREFIX: &str = "pgbalancer-url.";
 const CONFIG_FILE: &str = "pgbalancer.conf";
 
+/// Time in which the resolver gives up on three silent name servers, with its default settings.
+const LOOKUP_TIME: Duration = Duration::from_secs(30);
+
 /// Runs in the foreground until shutdown. `parent`: the place for the temporary directory, if not the usual one.
 pub(in crate::cli) fn run(options: &Options, launch: &Launch, parent: Option<PathBuf>) -> u8 {
     match prepare(options, launch, &parent.unwrap_or_else(usual_parent)) {
-        Ok((launch, _directory)) => supervisor::start(&launch, crate::cli::child_processes::CHILD_PROCESSES),
+        Ok((launch, _directory)) => {
+            // A name lookup that has timed out still runs in its thread, and the supervisor forks.
+            threads::wait_for_others(LOOKUP_TIME);
+            supervisor::start(&launch, crate::cli::child_processes::CHILD_PROCESSES)
+        }
         Err(text) => {
             eprintln!("{text}");
             exit::FATAL
