@@ -190,7 +190,10 @@ impl Checker {
         status: NodeStatus,
         rules: &Rules,
     ) -> Vec<Report> {
-        let Stage::Probing(round) = self.stage else { return Vec::new() };
+        let Stage::Probing(round) = self.stage else {
+            debug_assert!(false, "each result belongs to an attempt");
+            return Vec::new();
+        };
         match outcome {
             Outcome::LoggedIn => self.logged_in(now, round, status),
             Outcome::Refused(text) => {
