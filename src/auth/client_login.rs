@@ -500,12 +500,17 @@ mod tests {
         for secret in [secret("pw").unwrap(), Secret::Md5(md5::stored_password("ann", "pw")), verifier] {
             assert_eq!(check_password("ann", &secret, "pw"), Ok(()), "{secret:?}");
             for wrong in ["", "p", "pw ", "Pw"] {
-                assert!(check_password("ann", &secret, wrong).is_err(), "{secret:?} takes {wrong}");
+                assert_eq!(
+                    check_password("ann", &secret, wrong).unwrap_err(),
+                    "password does not match",
+                    "{secret:?} takes {wrong}"
+                );
             }
         }
         let hashed = Secret::Md5(md5::stored_password("ann", "pw"));
-        assert!(check_password("bob", &hashed, "pw").is_err());
-        assert!(check_password("ann", &secret("AESab==").unwrap(), "ab==").is_err());
+        assert_eq!(check_password("bob", &hashed, "pw").unwrap_err(), "password does not match");
+        let error = check_password("ann", &secret("AESab==").unwrap(), "ab==").unwrap_err();
+        assert!(error.contains("unable to decrypt password"), "{error}");
     }
 
     #[test]

@@ -144,7 +144,7 @@ mod tests {
         let (found, warning) = read("a", 0o640).unwrap();
         assert!(found == key("a") && warning.unwrap().contains("has group or world access"));
         assert_eq!(read("\na", 0o600), Err("first line is empty".to_owned()));
-        assert!(PoolKey::read(dir.path()).is_err());
+        assert_eq!(PoolKey::read(dir.path()).err().unwrap().to_string(), "not a plain file");
     }
 
     proptest! {

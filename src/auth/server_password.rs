@@ -259,10 +259,18 @@ mod tests {
     fn only_a_single_line_is_a_password() {
         assert_eq!(parse_output("to ken=\n"), Ok("to ken=".to_owned().into()));
         assert_eq!(parse_output("token\r\n"), Ok("token".to_owned().into()));
-        for output in
-            ["", "\n", "a\nb\n", "a\n\n", "\u{1}", "a\0", "\u{fffd}x", &"x".repeat(MAX_PASSWORD + 1)]
-        {
-            assert!(parse_output(output).is_err(), "{output:?}");
+        for (output, why) in [
+            ("", "printed nothing"),
+            ("\n", "printed nothing"),
+            ("a\nb\n", "a single line of text"),
+            ("a\n\n", "a single line of text"),
+            ("\u{1}", "a single line of text"),
+            ("a\0", "a single line of text"),
+            ("\u{fffd}x", "a single line of text"),
+            ("x".repeat(MAX_PASSWORD + 1).as_str(), TOO_LONG),
+        ] {
+            let error = parse_output(output).unwrap_err();
+            assert!(error.contains(why), "{output:?}: {error}");
         }
     }
 

@@ -203,8 +203,8 @@ mod tests {
         #[test]
         fn random_text_is_rejected(text in "\\PC{0,80}", parts in "[A-Za-z0-9_-]{0,40}\\.[A-Za-z0-9_-]{0,40}\\.[A-Za-z0-9_-]{0,40}") {
             let tokens = Tokens::new(b"secret");
-            prop_assert!(tokens.check(&text, NOW).is_err());
-            prop_assert!(tokens.check(&parts, NOW).is_err());
+            prop_assert_eq!(tokens.check(&text, NOW).err(), Some(TokenError::Malformed));
+            prop_assert_eq!(tokens.check(&parts, NOW).err(), Some(TokenError::Malformed));
         }
     }
 }

@@ -355,12 +355,13 @@ mod tests {
         }
         assert_eq!(columns.expand_defaults("INSERT INTO t VALUES (1, 2, 'a', 'u')", None), Ok(None));
         assert_eq!(Columns::parse("a\u{2}1").expand_defaults("INSERT INTO t DEFAULT VALUES", None), Ok(None));
-        for refused in [
-            "INSERT INTO t SELECT * FROM s",
-            "INSERT INTO t (SELECT 1) UNION SELECT 2",
-            "SELECT 1; INSERT INTO t VALUES (1)",
+        for (refused, why) in [
+            ("INSERT INTO t SELECT * FROM s", "SELECT * without column names"),
+            ("INSERT INTO t (SELECT 1) UNION SELECT 2", "an INSERT of this form"),
+            ("SELECT 1; INSERT INTO t VALUES (1)", "several statements"),
         ] {
-            assert!(columns.expand_defaults(refused, None).is_err(), "{refused}");
+            let error = columns.expand_defaults(refused, None).unwrap_err().0;
+            assert!(error.contains(why), "{refused:?}: {error}");
         }
     }
 }

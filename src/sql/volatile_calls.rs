@@ -476,7 +476,8 @@ mod tests {
         ] {
             assert_eq!(seeded(text), (uses_random, replaced.map(str::to_owned)), "{text}");
         }
-        assert!(find_volatile_calls("not now() SQL").is_err());
+        let error = find_volatile_calls("not now() SQL").err().unwrap().0;
+        assert!(error.contains("cannot be parsed as a whole"), "{error}");
     }
 
     #[test]

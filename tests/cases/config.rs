@@ -165,7 +165,12 @@ fn check_temp_table_accepts_old_boolean_values() {
         let (output, _) = check(&format!("check_temp_table = {word}\n"));
         assert!(output.status.success(), "{}", printed(&output));
     }
-    assert!(!check("check_temp_table = perhaps\n").0.status.success());
+    let (output, _) = check("check_temp_table = perhaps\n");
+    assert!(
+        !output.status.success() && printed(&output).contains("\"perhaps\" is not"),
+        "{}",
+        printed(&output)
+    );
 }
 
 mod hosts {

@@ -135,7 +135,7 @@ fn containers_start_with_variables_for_pgpool() {
 fn containers_with_wrong_variables_name_each_mistake() {
     let mut container = Container::start("PGPOOL_BACKEND_NODES=db PGPOOL_ENABLE_TLS=maybe");
     let status = wait::until("the end of the program", wait::LIMIT, || container.child.try_wait().unwrap());
-    assert!(!status.success());
+    assert_eq!(status.code(), Some(1));
     for name in
         ["PGPOOL_BACKEND_NODES", "PGPOOL_ENABLE_TLS", "PGPOOL_ADMIN_PASSWORD", "PGPOOL_POSTGRES_PASSWORD"]
     {

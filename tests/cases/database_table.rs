@@ -80,7 +80,8 @@ fn fixed_superuser_gives_no_rights_in_the_console() {
     connect(&balancer, "b").query(set).succeeded();
     let mut client = Client::connect(&balancer.target("a").with_user("ann"));
     assert_eq!(client.query_value("SHOW is_superuser"), "on");
-    assert!(client.query(set).error().is_some());
+    let error = client.query(set).error().unwrap().message;
+    assert!(error.contains("permission denied to set parameter"), "{error}");
     let error = client.query("PGPOOL PAUSE").error().unwrap();
     assert!(error.message.contains("superuser"), "{error:?}");
     let _role = Client::connect(&balancer.target("b").with_user("alice"));

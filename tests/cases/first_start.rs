@@ -55,7 +55,10 @@ fn terminal_shows_an_incident_with_its_cause() {
     let started = start(|_, _| {});
     started.word_after("Log:");
     for _ in 0..10 {
-        assert!(Client::with_password(&started.target.with_user("scram_user"), "wrong").is_err());
+        assert_eq!(
+            Client::with_password(&started.target.with_user("scram_user"), "wrong").err().unwrap().code,
+            "28P01"
+        );
     }
     assert_eq!(started.word_after("10 logins refused. 10 ×"), "wrong");
 }

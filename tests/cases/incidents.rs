@@ -49,7 +49,7 @@ fn event_file(balancer: &Balancer) -> PathBuf {
 /// Makes logins that the server refuses.
 pub(crate) fn refuse_logins(balancer: &Balancer, count: usize) {
     for _ in 0..count {
-        assert!(Client::try_connect(&balancer.target("no\nsuch"), &[]).is_err());
+        assert_eq!(Client::try_connect(&balancer.target("no\nsuch"), &[]).err().unwrap().code, "3D000");
     }
 }
 
@@ -75,9 +75,8 @@ fn find_incidents_after(delay: Duration) {
         client.simple("UPDATE orders SET note = 'secret' WHERE id = 1").send();
     }
     for _ in 0..176 {
-        assert!(
-            Client::with_password(&balancer.target(&database).with_user("scram_user"), "secret").is_err()
-        );
+        let login = Client::with_password(&balancer.target(&database).with_user("scram_user"), "secret");
+        assert_eq!(login.err().unwrap().code, "28P01");
     }
     incident(&balancer, "blocked_pool", "ongoing");
     incident(&balancer, "lag", "ongoing");

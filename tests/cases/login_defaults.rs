@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::harness::balancer::Conf;
+use crate::harness::client::assert_closed;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, shared, wait};
 
 const MODES: [&str; 3] = ["session", "transaction", "statement"];
@@ -78,10 +79,8 @@ fn assert_like_direct(cluster: &Cluster, cases: &[Case]) {
         reconnect();
         for (client, mode) in old.iter_mut().zip(MODES) {
             if before.contains("SET role") && change.contains("REVOKE") {
-                assert!(
-                    client.try_query("DELETE FROM public.open").is_err(),
-                    "continues as another role, {mode}"
-                );
+                // The session must not continue as another role.
+                assert_closed(client.try_query("DELETE FROM public.open"));
                 continue;
             }
             let found = describe(client);

@@ -1,7 +1,7 @@
 //! PROXY protocol: rules, limits and logs see the client behind a TCP balancer.
 
 use crate::harness::balancer::Conf;
-use crate::harness::client::PROTOCOL_3_0;
+use crate::harness::client::{PROTOCOL_3_0, assert_closed};
 use crate::harness::{Balancer, Client, shared, wait};
 
 fn start(networks: &str, rule: &str, change: impl FnOnce(Conf) -> Conf) -> Balancer {
@@ -67,7 +67,8 @@ fn only_listed_networks_send_exactly_one_header() {
     }
     let assert_refused = |mut client: Client| {
         client.send_raw(HEADER.as_bytes());
-        assert!(client.read().is_err(), "as in PostgreSQL, a packet of invalid length gets no answer");
+        // As in PostgreSQL, a packet of invalid length gets no answer.
+        assert_closed(client.read());
     };
     assert_refused(open(&balancer, HEADER));
     balancer.stop();

@@ -123,7 +123,7 @@ fn errors_are_grouped_by_sqlstate_user_and_statement() {
         client.query("UPDATE t SET n = n").error().unwrap();
         client.extended("UPDATE t SET n = n", &[]).error().unwrap();
     }
-    assert!(Client::try_connect(&balancer.target("secret"), &[]).is_err());
+    assert_eq!(Client::try_connect(&balancer.target("secret"), &[]).err().unwrap().code, "3D000");
     let user = &row(&balancer, "UPDATE")["user"];
     let expected = json!([
         ["22003", user, "SELECT ?::int", 3],

@@ -626,7 +626,7 @@ mod hosts {
         Balancer::start(secured.each(conf(), "prefer"));
         secured.rules("hostnossl all postgres all reject\n");
         let tls_only = Client::try_connect(&secured.cluster.target(0, "postgres"), &[]);
-        assert!(tls_only.is_err(), "the rule holds");
+        assert_eq!(tls_only.err().unwrap().code, "28000", "the rule holds");
         assert_eq!(secured.session_tls_state(secured.each(conf(), "allow")), on);
         Balancer::start(secured.each(conf(), "allow"));
         let drop_in = Conf::drop_in(&secured.cluster).set("ssl_ca_cert", "'missing.crt'");

@@ -311,7 +311,11 @@ fn watchdog_messages_continue_after_an_upgrade() {
     UnixDatagram::unbound().unwrap().send_to(b"stopped", &path).unwrap();
     wait_heard("stopped");
     while told.recv_timeout(Duration::from_millis(10)).is_ok() {}
-    assert!(told.recv_timeout(Duration::from_secs(1)).is_err(), "watchdog message of a stopped process");
+    assert_eq!(
+        told.recv_timeout(Duration::from_secs(1)).err(),
+        Some(std::sync::mpsc::RecvTimeoutError::Timeout),
+        "watchdog message of a stopped process"
+    );
     kill(new, Signal::SIGCONT).unwrap();
     wait_heard("WATCHDOG=1");
     kill(new, Signal::SIGTERM).unwrap();

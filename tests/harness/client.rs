@@ -14,6 +14,14 @@ use super::wait;
 pub(crate) const PROTOCOL_3_0: i32 = 0x3_0000;
 const CANCEL_REQUEST: i32 = 80_877_102;
 
+/// Checks that an exchange has failed because the peer has closed the connection, not by a timeout.
+#[track_caller]
+pub(crate) fn assert_closed<T>(result: io::Result<T>) {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    let kind = result.err().map(|error| error.kind());
+    assert!(matches!(kind, Some(UnexpectedEof | ConnectionReset | BrokenPipe)), "not closed: {kind:?}");
+}
+
 pub(crate) struct Client {
     stream: TcpStream,
     out: Vec<u8>,

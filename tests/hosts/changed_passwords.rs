@@ -119,7 +119,7 @@ fn sessions_keep_their_connections_without_a_new_password() {
     write_at_once(&mut old);
     wait::hold(Duration::from_millis(2500));
     write_at_once(&mut old);
-    assert!(Client::with_password(&site.target, "password_user_secret").is_err());
+    assert_eq!(Client::with_password(&site.target, "password_user_secret").err().unwrap().code, "28P01");
 
     old.into_iter().for_each(Client::terminate);
     wait::until_equal(String::new(), processes);

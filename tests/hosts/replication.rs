@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use super::failover::{conf, start, wait_statuses};
 use crate::harness::balancer::Conf;
 use crate::harness::certs::Authority;
+use crate::harness::client::assert_closed;
 use crate::harness::pcp::tool;
 use crate::harness::process::quoted;
 use crate::harness::process::{self, as_server_user};
@@ -193,7 +194,7 @@ fn read_stream_error(client: &mut Client) -> (String, String) {
         let message = client.read().expect("an error before the end of the connection");
         if message.kind == 'E' {
             let report = message.report();
-            assert!(client.read().is_err(), "the connection is closed after the error");
+            assert_closed(client.read());
             return (report.code, report.message);
         }
     }

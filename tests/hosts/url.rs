@@ -183,7 +183,11 @@ fn clients_of_two_users_share_five_connections_each() {
             && log.contains("Dashboard: http://localhost:")
     );
     assert!(log.contains("primary node is 0"), "the checks can log in");
-    assert!(TcpStream::connect(("127.0.0.2", port)).is_err(), "only localhost");
+    assert_eq!(
+        TcpStream::connect(("127.0.0.2", port)).unwrap_err().kind(),
+        std::io::ErrorKind::ConnectionRefused,
+        "only localhost"
+    );
     let rules = pgbalancer::auth::hba::load(&home.temporary_directories()[0].join("pool_hba.conf")).unwrap();
     assert_eq!([false, true].map(|has_tls| rules.find_remote_access(None, has_tls).is_some()), [false, true]);
     let pid = pooler.child.id() as i32;
@@ -376,7 +380,11 @@ fn single_server_sleeps_until_the_next_client() {
         assert!(!pooler.psql(USER, "", "SELECT").ok);
         wait::hold(Duration::from_millis(500));
     }
-    assert!(provider.accept().is_err(), "a connection during the sleep");
+    assert_eq!(
+        provider.accept().unwrap_err().kind(),
+        std::io::ErrorKind::WouldBlock,
+        "a connection during the sleep"
+    );
     std::thread::scope(|scope| {
         scope.spawn(|| assert_eq!(pooler.sql("TABLE t"), "1"));
         wait::until_true("the first connection", || provider.accept().is_ok());

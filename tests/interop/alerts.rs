@@ -208,7 +208,7 @@ fn cause_rule_alerts(alerts: &mut Alerts, balancer: &Balancer) {
     };
     let [mut holder, mut others @ ..] = [(); 3].map(|()| Client::connect(&balancer.target("postgres")));
     set_rule(r#""reject": true"#);
-    (0..35).for_each(|_| assert!(holder.query(SQL).error().is_some()));
+    (0..35).for_each(|_| assert_eq!(holder.query(SQL).error_code(), "57B01"));
     alerts.expect(&["OwnErrors"]);
     set_rule(r#""max_concurrent": 1"#);
     holder.query("SELECT pg_advisory_lock(1)").succeeded();

@@ -265,7 +265,9 @@ mod long {
         client.query("SELECT max(item) FROM stock").succeeded();
         browse(&cluster, balancer.rest_port(), "changes", |change| match change {
             "change the configuration" => balancer.rewrite(|conf| conf.set("max_pool", "7")),
-            "run the statement" => assert!(client.query("SELECT max(item) FROM stock").error().is_some()),
+            "run the statement" => {
+                assert_eq!(client.query("SELECT max(item) FROM stock").error_code(), "57B01")
+            }
             "kill node 1" => {
                 cluster.wait_streaming(1, 2);
                 crate::hosts::failover::wait_statuses(&balancer, ["up", "up", "up"]);

@@ -26,13 +26,13 @@ const DIRECTIVES: [&str; 5] = [
     "include_if_exists gone",
     "# x \\",
 ];
-const INVALID: [&str; 6] = [
-    "include gone",
-    "include_dir gone",
-    "local all /( trust",
-    "host all all all peer",
-    "local @gone all trust",
-    "include rules",
+const INVALID: [(&str, &str); 6] = [
+    ("include gone", "could not open file"),
+    ("include_dir gone", "could not open directory"),
+    ("local all /( trust", "invalid regular expression"),
+    ("host all all all peer", "only supported on local sockets"),
+    ("local @gone all trust", "could not open file"),
+    ("include rules", "nested too deeply"),
 ];
 
 fn word<'a>(rng: &mut Rng, words: &'a str) -> &'a str {
@@ -127,10 +127,11 @@ fn compare_files(rounds: u64) {
         }
     }
     assert!(seen.len() >= 5, "{seen:?}");
-    for line in INVALID {
+    for (line, why) in INVALID {
         write("rules", line);
         assert_ne!(admin.query_value("SELECT count(error) FROM pg_hba_file_rules"), "0", "{line}");
-        assert!(hba::load(&balancer.dir.path().join("pool_hba.conf")).is_err(), "{line}");
+        let error = hba::load(&balancer.dir.path().join("pool_hba.conf")).err().unwrap();
+        assert!(error.contains(why), "{error}");
     }
     compare_expressions(&backend, rounds * 200);
 }

@@ -142,7 +142,10 @@ fn unix_socket_has_configured_mode_and_accepts_tools() {
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&file).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o700);
     assert_eq!(debian_tool(&balancer, &format!("pcp_node_count -h {dir}")).succeeded().out, "3\n");
-    assert!(TcpStream::connect(("127.0.0.1", balancer.pcp_port())).is_err());
+    assert_eq!(
+        TcpStream::connect(("127.0.0.1", balancer.pcp_port())).unwrap_err().kind(),
+        std::io::ErrorKind::ConnectionRefused
+    );
     drop(balancer);
     assert!(!file.exists());
 }

@@ -301,6 +301,7 @@ mod long {
 
     #[test]
     fn write_without_a_lease_is_found_as_a_stale_read() {
-        assert!(super::simulate(200, false).is_err());
+        let error = super::simulate(200, false).unwrap_err();
+        assert!(error.contains("stale read of table"), "{error}");
     }
 }

@@ -306,7 +306,8 @@ mod tests {
         for slot in 0..all {
             assert_eq!(outside.submit((slot as u32, 1), ldap()), Ok(()));
         }
-        assert!(outside.submit((9999, 1), ldap()).is_err(), "the queue is full");
+        let error = outside.submit((9999, 1), ldap()).unwrap_err();
+        assert!(error.contains("other clients are already waiting"), "{error}");
         let ip = IpAddr::from([10, 0, 0, 1]);
         outside.submit((7, 7), LookupRequest::Host(ip)).unwrap();
         assert_eq!(collect(&mut outside, 1), [((7, 7), LookupResult::Host(Some("10.0.0.1".into())))]);

@@ -54,7 +54,14 @@ fn only_named_principals_of_the_realm_are_authorized() {
     for principal in ["ann@A", r"ann\@b@A", r"ann\\@A"] {
         assert_eq!(options.authorize(principal, "app"), Ok(()));
     }
-    for principal in ["ann", "ann@a", r"ann\@A", r"ann@B\@A", "WELLKNOWN/ANONYMOUS@A"] {
-        assert!(options.authorize(principal, "app").is_err(), "{principal}");
+    for (principal, why) in [
+        ("ann", "has no realm"),
+        ("ann@a", "is not in the realm"),
+        (r"ann\@A", "has no realm"),
+        (r"ann@B\@A", "is not in the realm"),
+        ("WELLKNOWN/ANONYMOUS@A", "is anonymous"),
+    ] {
+        let error = options.authorize(principal, "app").unwrap_err();
+        assert!(error.contains(why), "{principal:?}: {error}");
     }
 }

@@ -268,12 +268,15 @@ mod tests {
             answer("r=rOprNGfwEbeRWgbNEkqOx,s=AAAA,i=2000000000").err(),
             Some(ScramError::Iterations(2_000_000_000))
         );
-        assert!(answer("r=rOprNGfwEbeRWgbNEkqOx,s=AAAA,i=0").is_err());
+        assert_eq!(
+            answer("r=rOprNGfwEbeRWgbNEkqOx,s=AAAA,i=0").err(),
+            Some(ScramError::Malformed("invalid iteration count"))
+        );
         let mut last = |text: &str| answer(SERVER_FIRST).unwrap().server_final(text.as_bytes());
         let forged = SERVER_FINAL.replace("6rri", "7rri");
         assert_eq!(last(&forged), Err(ScramError::ServerSignature));
         assert_eq!(last("e=other-error"), Err(ScramError::Refused("other-error".into())));
-        assert!(last("v=AAAA").is_err());
+        assert_eq!(last("v=AAAA"), Err(ScramError::Malformed("invalid signature in server-final")));
     }
 
     #[test]

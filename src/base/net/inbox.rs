@@ -250,5 +250,8 @@ fn only_the_service_can_state_facts_about_a_connection() {
     send(&service);
     let mut copied = [0; 1 + SIGNATURE_LENGTH];
     receive_with_descriptor(&inbox, &mut copied).unwrap();
-    assert!(service.verify::<u8>(ClusterFile::Clients, &copied, Some(other.into())).is_err());
+    assert_eq!(
+        service.verify::<u8>(ClusterFile::Clients, &copied, Some(other.into())).unwrap_err().to_string(),
+        "it does not come from this service"
+    );
 }

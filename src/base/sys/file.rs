@@ -109,6 +109,9 @@ mod tests {
         assert_eq!(fs::read(&other).unwrap(), b"mine");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
-        assert!(replace_durably(&dir.path().join("no/f"), b"", 0o600).is_err());
+        assert_eq!(
+            replace_durably(&dir.path().join("no/f"), b"", 0o600).unwrap_err().kind(),
+            io::ErrorKind::NotFound
+        );
     }
 }

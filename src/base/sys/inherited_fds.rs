@@ -167,9 +167,10 @@ mod tests {
             ListenerKind::Unix(path)
         );
         let (pair, _) = UnixStream::pair().unwrap();
-        assert!(listener_kind(&pair.into()).is_err());
+        let expected = if cfg!(target_os = "linux") { Errno::EINVAL } else { Errno::EAFNOSUPPORT };
+        assert_eq!(listener_kind(&pair.into()).unwrap_err().raw_os_error(), Some(expected as i32));
         let file = std::fs::File::open("/dev/null").unwrap();
-        assert!(listener_kind(&file.into()).is_err());
+        assert_eq!(listener_kind(&file.into()).unwrap_err().raw_os_error(), Some(Errno::ENOTSOCK as i32));
     }
 
     #[test]
@@ -206,7 +207,11 @@ mod tests {
     fn closed_and_owned_descriptors_are_rejected() {
         let owned = File::open("/dev/null").unwrap();
         for number in [-1, 0, 2, 1_000_000, owned.as_raw_fd()] {
-            assert!(take_inherited_fd(number).is_err(), "{number}");
+            assert_eq!(
+                take_inherited_fd(number).unwrap_err().raw_os_error(),
+                Some(Errno::EBADF as i32),
+                "{number}"
+            );
         }
     }
 }

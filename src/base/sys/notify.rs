@@ -208,7 +208,9 @@ mod tests {
     fn missing_variable_is_ignored_and_missing_socket_fails() {
         Notifier::default().ready().unwrap();
         for name in ["/nowhere/notify", ""] {
-            assert!(Notifier { socket: Some(name.into()), watchdog_timeout: None }.stopping().is_err());
+            let error =
+                Notifier { socket: Some(name.into()), watchdog_timeout: None }.stopping().unwrap_err();
+            assert!(matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidInput), "{error}");
         }
     }
 }

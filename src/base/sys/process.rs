@@ -312,7 +312,7 @@ mod tests {
     #[test]
     fn groups_are_never_signalled() {
         for pid in [0, -1] {
-            assert!(send_signal(pid, Signal::SIGTERM).is_err());
+            assert_eq!(send_signal(pid, Signal::SIGTERM).unwrap_err().kind(), io::ErrorKind::InvalidInput);
             assert!(!is_alive(pid));
         }
         assert!(is_alive(own_id()));

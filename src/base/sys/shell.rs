@@ -148,6 +148,6 @@ mod tests {
         }
         assert!(!has_processes(pid));
         signal(pid, Signal::SIGKILL).unwrap();
-        assert!(signal(1, Signal::SIGTERM).is_err());
+        assert_eq!(signal(1, Signal::SIGTERM).unwrap_err().kind(), io::ErrorKind::InvalidInput);
     }
 }

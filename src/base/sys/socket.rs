@@ -414,7 +414,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         fs::write(&path, "x").unwrap();
-        assert!(listen_unix(&path, 4, 0o777, None).is_err());
+        assert_eq!(listen_unix(&path, 4, 0o777, None).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
         assert!(path.exists());
     }
 

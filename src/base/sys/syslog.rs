@@ -113,7 +113,8 @@ mod tests {
         let error = (0..100_000).find_map(|_| log.write(Priority::Info, "more").err()).unwrap();
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
         drop(daemon);
-        assert!(log.write(Priority::Info, "gone").is_err());
+        let error = log.write(Priority::Info, "gone").unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
         std::fs::remove_file(&path).unwrap();
         let daemon = UnixDatagram::bind(&path).unwrap();
         log.write(Priority::Info, "back").unwrap();

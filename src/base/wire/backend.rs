@@ -631,7 +631,12 @@ mod tests {
         for status in [TxStatus::Idle, TxStatus::InTransaction, TxStatus::Failed] {
             assert_eq!(ready(&body(b'Z', |out| put_ready(out, status))), Ok(status));
         }
-        assert!(ready(b"X").is_err() && ready(b"").is_err() && ready(b"II").is_err());
+        assert_eq!(
+            ready(b"X"),
+            Err(ParseError::Invalid { message: "ReadyForQuery", problem: "unknown transaction status" })
+        );
+        assert_eq!(ready(b""), Err(ParseError::Short { message: "ReadyForQuery" }));
+        assert_eq!(ready(b"II"), Err(ParseError::Trailing { message: "ReadyForQuery" }));
     }
 
     #[test]
@@ -656,7 +661,7 @@ mod tests {
         );
         assert_eq!(authentication(&[0, 0, 0, 3]), Ok(Authentication::CleartextPassword));
         assert_eq!(authentication(&[0, 0, 0, 9]), Ok(Authentication::Unsupported(9)));
-        assert!(authentication(&[0, 0, 0, 5, 1, 2]).is_err());
+        assert_eq!(authentication(&[0, 0, 0, 5, 1, 2]), Err(ParseError::Short { message: "Authentication" }));
     }
 
     #[test]
@@ -684,7 +689,10 @@ mod tests {
         let want = Negotiate { newest_minor: 2, unknown: vec![b"_pq_.a", b"_pq_.b"] };
         assert_eq!(negotiate(&bytes), Ok(want));
         // A count larger than the message fails at the first missing string.
-        assert!(negotiate(b"\0\x03\0\0\xff\xff\xff\xff").is_err());
+        assert_eq!(
+            negotiate(b"\0\x03\0\0\xff\xff\xff\xff"),
+            Err(ParseError::Unterminated { message: "NegotiateProtocolVersion" })
+        );
     }
 
     #[test]

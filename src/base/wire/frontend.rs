@@ -531,7 +531,10 @@ mod tests {
         assert_eq!(parse(b"\0\0\0\x01\0\0\0"), Err(ParseError::Short { message: "Parse" }));
         assert_eq!(close(b"Xa\0").map_err(|e| e.message()), Err("Close"));
         assert_eq!(execute(b"a\0\0\0\0"), Err(ParseError::Short { message: "Execute" }));
-        assert!(sasl_initial(b"SCRAM-SHA-256\0\xff\xff\xff\xfe").is_err());
+        assert_eq!(
+            sasl_initial(b"SCRAM-SHA-256\0\xff\xff\xff\xfe").err(),
+            Some(ParseError::Invalid { message: "SASLInitialResponse", problem: "negative length" })
+        );
     }
 
     #[test]
@@ -544,7 +547,10 @@ mod tests {
             let want = BindHead { portal: b"portal", statement: b"statement" };
             assert_eq!(bind_head(&body[..length]), Ok(Some(want)));
         }
-        assert!(bind_head(&vec![b'x'; MAX_BIND_HEAD]).is_err());
+        assert_eq!(
+            bind_head(&vec![b'x'; MAX_BIND_HEAD]),
+            Err(ParseError::Invalid { message: "Bind", problem: "its names are too long" })
+        );
     }
 
     #[test]
@@ -608,6 +614,6 @@ mod tests {
             assert_eq!(bound_integer(&bind(formats, value), 2), Ok(expected), "{formats:?} {value:?}");
         }
         assert_eq!(bound_integer(&bind(&[], b"1"), 3), Ok(None));
-        assert!(bound_integer(b"\0s\0", 1).is_err());
+        assert_eq!(bound_integer(b"\0s\0", 1), Err(ParseError::Short { message: "Bind" }));
     }
 }

@@ -164,8 +164,12 @@ mod tests {
             assert_eq!(forwarded, [0, 0, 0, 1, 3].map(|at| sent[at]).concat(), "{first} {second}");
             assert!(reader.is_between_messages());
         }
-        for mut refused in [sent[1], &sent[1][..5], b"d\0\0\0\x01"] {
-            assert!(ResponseReader::default().next_whole(&mut refused, 8).is_err());
+        for (mut refused, error) in [
+            (sent[1], FrameError::TooLong),
+            (&sent[1][..5], FrameError::TooLong),
+            (&b"d\0\0\0\x01"[..], FrameError::Length { kind: b'd', length: 1 }),
+        ] {
+            assert_eq!(ResponseReader::default().next_whole(&mut refused, 8).err(), Some(error));
         }
     }
 }

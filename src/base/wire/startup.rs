@@ -299,7 +299,9 @@ mod tests {
         ] {
             assert_eq!(replication(value), Ok(want), "{value}");
         }
-        assert!(replication("o").is_err() && replication("").is_err());
+        for value in ["o", ""] {
+            assert_eq!(replication(value), Err(StartupError::Replication(value.to_owned())));
+        }
     }
 
     #[test]

@@ -542,7 +542,8 @@ mod tests {
             assert!(weight(good).is_ok(), "{good}");
         }
         for bad in ["", "-1", "x", "100000001", "1e9", "NaN", "1 2"] {
-            assert!(weight(bad).is_err(), "{bad}");
+            let error = weight(bad).unwrap_err();
+            assert!(error.contains("a weight is a number from 0 to"), "{error}");
         }
     }
 }

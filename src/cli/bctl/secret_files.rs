@@ -62,8 +62,13 @@ mod tests {
         for text in ["secret", "secret\n", "secret\r\nsecond\n"] {
             assert_eq!(*password(file(text, 0o600).path()).unwrap(), "secret");
         }
-        for wrong in ["", "\nsecret", &"x".repeat(2000)] {
-            assert!(password(file(wrong, 0o600).path()).is_err());
+        for (wrong, why) in [
+            ("", "contains no password"),
+            ("\nsecret", "contains no password"),
+            ("x".repeat(2000).as_str(), "is longer than"),
+        ] {
+            let error = password(file(wrong, 0o600).path()).unwrap_err().text();
+            assert!(error.contains(why), "{wrong:?}: {error}");
         }
     }
 

@@ -122,7 +122,9 @@ mod tests {
     fn invalid_hosts_are_refused() {
         for host in ["", "unix:", "a b", "user@host", "http://host", "h/x", "[::1", "::g", "h:1", "h\r\nX: y"]
         {
-            assert!(ApiAddress::new(host, 1).is_err(), "{host}");
+            let why = if host == "unix:" { "missing path" } else { "invalid host" };
+            let error = ApiAddress::new(host, 1).err().unwrap();
+            assert!(error.contains(why), "{error}");
         }
     }
 }

@@ -256,7 +256,8 @@ mod tests {
             assert!(settled(&none, &[env], "").unwrap_err().contains(says), "{env:?}");
         }
         let both = Options { table: true, json: true, ..Options::default() };
-        assert!(settled(&both, &[], "").is_err());
-        assert!(toml::from_str::<File>("hots = 'x'").is_err());
+        assert_eq!(settled(&both, &[], "").unwrap_err(), "--table and --json are mutually exclusive");
+        let error = toml::from_str::<File>("hots = 'x'").err().unwrap().to_string();
+        assert!(error.contains("unknown field `hots`"), "{error}");
     }
 }

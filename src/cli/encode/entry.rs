@@ -104,7 +104,8 @@ mod tests {
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o640);
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
         for user in ["a:b", "a\nb", "#a"] {
-            assert!(write(&path, user, "s").is_err());
+            let error = write(&path, user, "s").unwrap_err().text;
+            assert!(error.contains("invalid user name"), "{error}");
         }
     }
 }

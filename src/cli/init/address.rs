@@ -60,7 +60,18 @@ fn addresses_are_parsed() {
         assert_eq!((address.host.as_str(), address.port), (host, port), "{text}");
         assert_eq!(address.to_string().parse(), Ok(address));
     }
-    for wrong in ["", ":5432", "db1:", "db1:0", "db1:99999", "db1:x", "it's", "a\nb", "[::1]x"] {
-        assert!(wrong.parse::<Address>().is_err(), "{wrong}");
+    for (wrong, why) in [
+        ("", "invalid host name"),
+        (":5432", "invalid host name"),
+        ("db1:", "invalid port"),
+        ("db1:0", "invalid port"),
+        ("db1:99999", "invalid port"),
+        ("db1:x", "invalid port"),
+        ("it's", "invalid host name"),
+        ("a\nb", "invalid host name"),
+        ("[::1]x", "invalid port"),
+    ] {
+        let error = wrong.parse::<Address>().unwrap_err();
+        assert!(error.contains(why), "{wrong:?}: {error}");
     }
 }

@@ -435,6 +435,7 @@ mod tests {
         ] {
             assert!(convert(&format!("{text}\n{more}")).err().unwrap().contains(expected), "{more}");
         }
-        assert!(pgcat::convert("[general").is_err());
+        let error = pgcat::convert("[general").err().unwrap();
+        assert!(error.contains("TOML parse error"), "{error}");
     }
 }

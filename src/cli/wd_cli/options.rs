@@ -252,6 +252,8 @@ mod tests {
     fn inform_requires_search_criteria() {
         assert_eq!(read("-I dead -n 2").unwrap().action, Action::Inform(false));
         assert!(read("-I DEAD").unwrap_err().starts_with("ERROR: Missing node search criteria."));
-        assert!(read("-I DEAD -a").is_err() && read("-I NO -n 1").is_err() && read("-I DEAD -n x").is_err());
+        assert!(read("-I DEAD -a").unwrap_err().contains("Invalid option \"-a --all\""));
+        assert!(read("-I NO -n 1").unwrap_err().contains("Invalid node status \"NO\""));
+        assert!(read("-I DEAD -n x").unwrap_err().contains("node-id can only contain numeric values"));
     }
 }

@@ -169,7 +169,8 @@ mod tests {
         assert_eq!(tell(2, 2), Ok(IpcRequest::StatusChange(LivenessEvent::Alive(2))));
         assert_eq!(tell(0, 1), Ok(IpcRequest::StatusChange(LivenessEvent::Isolated(why()))));
         assert_eq!(tell(0, 2), Ok(IpcRequest::StatusChange(LivenessEvent::Connected)));
-        assert!(tell(-1, 1).is_err() && tell(1, 9).is_err());
+        assert_eq!(tell(-1, 1).unwrap_err(), "there is no member -1");
+        assert_eq!(tell(1, 9).unwrap_err(), "there is no node status 9");
         let said = "{\"NodeID\":1,\"NodeStatus\":1,\"Message\":\"no\\nanswer\"}\0";
         assert_eq!(
             request(b'2', said, ""),
@@ -197,7 +198,8 @@ mod tests {
             IpcRequest::read(kind, data, "k", 0)
         };
         assert_eq!(asked(ask_list("k")), Ok(IpcRequest::List(None)));
-        assert!(asked(ask_list("other")).is_err());
+        let error = asked(ask_list("other")).unwrap_err();
+        assert!(error.contains("the key is not wd_authkey"), "{error}");
         let why = "\"cut\" off".to_owned();
         assert_eq!(
             asked(encode_status_change("k", 2, false, &why)),
@@ -214,18 +216,18 @@ mod tests {
         assert_eq!(answer(Ok(Some(json!({ "a": 1 })))), Ok(json!({ "a": 1 })));
         assert_eq!(answer(Ok(None)), Ok(Value::Null));
         assert_eq!(answer(Err("no".to_owned())), Err("no".to_owned()));
-        assert!(parse_answer(RESULT_BAD, b"").is_err() && parse_answer(b'5', b"x").is_err());
+        assert!(parse_answer(RESULT_BAD, b"").unwrap_err().contains("no reason given"));
+        assert_eq!(parse_answer(b'5', b"x").unwrap_err(), "the members are electing a leader");
     }
 
     #[test]
     fn invalid_requests_are_rejected() {
-        assert!(
-            request(b'3', "x", "").is_err()
-                && request(b'f', "{}", "").is_err()
-                && request(b'3', "{}", "").is_err()
-        );
+        assert!(request(b'3', "x", "").unwrap_err().contains("is not valid JSON"));
+        assert!(request(b'f', "{}", "").unwrap_err().contains("is not available"));
+        assert!(request(b'3', "{}", "").unwrap_err().contains("has no number \"NodeID\""));
         assert_eq!(head([b'3', 0, 0, 1, 0]), Ok((b'3', 256)));
-        assert!(head([b'3', 0xff, 0, 0, 0]).is_err());
+        let error = head([b'3', 0xff, 0, 0, 0]).unwrap_err();
+        assert!(error.contains("a command is no longer than"), "{error}");
         assert_eq!(answer(Ok(None)), b"7\0\0\0\0");
         assert_eq!(answer(Err("no".to_owned())), b"6\0\0\0\x11{\"MESSAGE\":\"no\"}\0");
     }

@@ -97,8 +97,10 @@ mod tests {
     #[test]
     fn invalid_header_is_rejected_before_its_data() {
         for wrong in [*b"A\0\0\0\x01\xff\0\0\0", *b"\0\0\0\0\x01\0\0\0\0"] {
-            assert!(Packet::take_from(&mut wrong.to_vec()).is_err());
+            let error = Packet::take_from(&mut wrong.to_vec()).err().unwrap();
+            assert!(error.contains("invalid watchdog packet"), "{error}");
         }
-        assert!(Packet::take_from(&mut b"GET / HTTP/1.1\r\n".to_vec()).is_err());
+        let error = Packet::take_from(&mut b"GET / HTTP/1.1\r\n".to_vec()).err().unwrap();
+        assert!(error.contains("invalid watchdog packet of type 71"), "{error}");
     }
 }

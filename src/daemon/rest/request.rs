@@ -293,8 +293,8 @@ mod tests {
         let events = found("/api/v1/events?since=5&follow=0&x=%41+b");
         assert_eq!((events.query_number("since"), events.query_number("until")), (Ok(Some(5)), Ok(None)));
         assert_eq!(events.query[2].1, "A b");
-        assert!(found("/api/v1/events?since=").query_number("since").is_err());
-        assert!(found("/api/v1/events?since=-1").query_number("since").is_err());
+        assert_eq!(found("/api/v1/events?since=").query_number("since").unwrap_err().status, 400);
+        assert_eq!(found("/api/v1/events?since=-1").query_number("since").unwrap_err().status, 400);
     }
 
     proptest! {

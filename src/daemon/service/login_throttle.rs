@@ -93,7 +93,7 @@ mod tests {
         for _ in 0..MAX_FAILURES {
             attempts.record_failure(None, now);
         }
-        assert!(attempts.check(None, now).is_err());
+        assert_eq!(attempts.check(None, now), Err(WINDOW.as_secs() + 1));
         attempts.reset(None);
         assert_eq!(attempts.check(None, now), Ok(()));
     }
@@ -105,7 +105,7 @@ mod tests {
         for host in 0..MAX_FAILURES {
             attempts.record_failure(peer(&format!("2001:db8::{host:x}")), now);
         }
-        assert!(attempts.check(peer("2001:db8::ffff"), now).is_err());
+        assert_eq!(attempts.check(peer("2001:db8::ffff"), now), Err(WINDOW.as_secs() + 1));
         for host in 0..2 * MAX_ADDRESSES as u32 {
             attempts.record_failure(Some(IpAddr::V4(host.into())), now);
         }

@@ -321,7 +321,8 @@ mod tests {
         assert_eq!(all("127.0.0.2"), ["127.0.0.2:5"]);
         assert_eq!(all("::1"), ["[::1]:5"]);
         assert_eq!(all("[::1]"), ["[::1]:5"]);
-        assert!(addresses("no such host", 5).is_err());
+        let error = addresses("no such host", 5).unwrap_err().to_string();
+        assert!(error.contains("failed to lookup address"), "{error}");
     }
 
     /// Configuration with these ports and this socket directory.
@@ -361,10 +362,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
-        assert!(open(&config(port, free(), dir.path()), None).is_err());
-        assert!(open(&config(free(), port, dir.path()), None).is_err());
+        let failure = |port, pcp_port| match open(&config(port, pcp_port, dir.path()), None).err() {
+            Some(ListenError::Address(_, _, error) | ListenError::File(_, error)) => error.kind(),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(failure(port, free()), io::ErrorKind::AddrInUse);
+        assert_eq!(failure(free(), port), io::ErrorKind::AddrInUse);
         let both = free();
-        assert!(open(&config(both, both, dir.path()), None).is_err(), "clients and PCP cannot share a port");
+        assert_eq!(failure(both, both), io::ErrorKind::AddrInUse, "clients and PCP cannot share a port");
         assert_eq!(files(dir.path()), 0);
     }
 
@@ -391,7 +396,11 @@ mod tests {
             assert!(std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
             listeners = next;
             let other = listen_tcp((Ipv4Addr::LOCALHOST, port).into(), 1);
-            assert!(other.is_err(), "no other program may listen there");
+            assert_eq!(
+                other.unwrap_err().kind(),
+                io::ErrorKind::AddrInUse,
+                "no other program may listen there"
+            );
         }
     }
 
@@ -451,7 +460,8 @@ mod tests {
         let second = open(&config, Some(&mut first)).unwrap();
         assert_eq!((first.len(), second.len()), (0, 4));
         let wrong = Config { pcp_listen_addresses: vec!["no such host".to_owned()], ..config };
-        assert!(open(&wrong, Some(&mut inherited(second))).is_err());
+        let error = open(&wrong, Some(&mut inherited(second))).err().unwrap().to_string();
+        assert!(error.contains("could not listen on no such host"), "{error}");
         assert_eq!(files(dir.path()), 2);
     }
 }

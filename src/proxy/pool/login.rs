@@ -285,5 +285,6 @@ fn server_must_complete_the_authentication() {
     let mut login =
         Login::start("ann", "shop", None, &[], ServerLogin::new("ann", None, String::new()), &mut out);
     let header = crate::base::wire::frame::header(ready).unwrap().unwrap();
-    assert!(login.on_message(header, ready, &mut out, &mut SaltedKeys::new()).is_err());
+    let error = login.on_message(header, ready, &mut out, &mut SaltedKeys::new()).err().unwrap().text;
+    assert!(error.contains("authentication message out of order"), "{error}");
 }

@@ -151,6 +151,7 @@ mod tests {
         assert!(read_nodes(&path).unwrap_err().ends_with("is ignored: another user can write it"));
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
         std::fs::write(&path, "[").unwrap();
-        assert!(read_nodes(&path).is_err());
+        let error = read_nodes(&path).unwrap_err();
+        assert!(error.contains("is ignored: EOF while parsing a list"), "{error}");
     }
 }

@@ -207,7 +207,8 @@ mod tests {
         let is_listed = |address: &str| is_in_networks(&list, address.parse().unwrap());
         assert_eq!(["10.0.0.9", "::ffff:10.0.0.9", "192.0.2.1", "fd00::1"].map(is_listed), [true; 4]);
         assert_eq!(["10.0.1.9", "192.0.2.2", "::1"].map(is_listed), [false; 3]);
-        assert!(check_networks("10.0.0.0/33").is_err() && check_networks("::1, localhost").is_err());
+        assert!(check_networks("10.0.0.0/33").unwrap_err().contains("\"10.0.0.0/33\" is neither"));
+        assert!(check_networks("::1, localhost").unwrap_err().contains("\"localhost\" is neither"));
     }
 
     #[test]
@@ -220,7 +221,8 @@ mod tests {
             assert_eq!(limit_in_list(list, name), most, "{name}");
         }
         for wrong in ["ann", "ann:", ":5", "ann:-1", "ann:x", "ann:5,bob"] {
-            assert!(check_limits(wrong).is_err(), "{wrong}");
+            let error = check_limits(wrong).unwrap_err();
+            assert!(error.contains("is not name:limit"), "{error}");
         }
         assert_eq!(limit_in_list("", "ann"), None);
     }
@@ -239,8 +241,19 @@ mod tests {
         ];
         assert_eq!(read, expected);
         assert_eq!(parse_redirects(""), Ok(Vec::new()));
-        for wrong in ["a", "a:b", "a:1(", "a:1(2)", "a:1(NaN)", "a:-1", "a(:1", "a:1(0.5", "a:(0.5)"] {
-            assert!(parse_redirects(wrong).is_err(), "{wrong}");
+        for (wrong, why) in [
+            ("a", "there is no colon"),
+            ("a:b", "the node is a number"),
+            ("a:1(", "the weight is a number"),
+            ("a:1(2)", "the weight is a number"),
+            ("a:1(NaN)", "the weight is a number"),
+            ("a:-1", "the node is a number"),
+            ("a(:1", "not a valid regular expression"),
+            ("a:1(0.5", "the weight is a number"),
+            ("a:(0.5)", "the node is a number"),
+        ] {
+            let error = parse_redirects(wrong).unwrap_err();
+            assert!(error.contains(why), "{wrong:?}: {error}");
         }
     }
 
@@ -251,7 +264,8 @@ mod tests {
         assert_eq!((found[1].object.as_str(), found[1].is_function), ("put", true));
         assert_eq!(found[1].dependent, "s.table_3");
         for wrong in ["a", "a:", ":b"] {
-            assert!(parse_relationships(wrong).is_err(), "{wrong}");
+            let error = parse_relationships(wrong).err().unwrap();
+            assert!(error.contains("is not table:table"), "{error}");
         }
     }
 }

@@ -837,7 +837,8 @@ mqtt_topic_prefix = 'pgbalancer'
             format!("{}:2: the value holds a zero byte or is not UTF-8", path.display())
         );
         assert_eq!(errors.len(), 1);
-        assert!(load(dir.path()).is_err());
+        let errors = load(dir.path()).err().unwrap().errors;
+        assert!(errors[0].text.contains("Is a directory"), "{errors:?}");
     }
 
     #[test]

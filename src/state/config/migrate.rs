@@ -287,7 +287,8 @@ mod tests {
     fn file_with_errors_is_rejected() {
         let refused = rewrite(b"logdir = x\nport = y\n", Path::new("p.conf"), &read_nothing).unwrap_err();
         assert_eq!((refused.errors.len(), refused.notes.len()), (1, 1));
-        assert!(migrate(Path::new("/nowhere/p.conf")).is_err());
+        let errors = migrate(Path::new("/nowhere/p.conf")).err().unwrap().errors;
+        assert!(errors[0].text.contains("cannot read \"/nowhere/p.conf\""), "{errors:?}");
     }
 
     proptest! {

@@ -160,10 +160,21 @@ mod tests {
             assert_eq!(Broker::parse(text, 1883, false).unwrap().address(), expected, "{text}");
         }
         assert_eq!(Broker::parse("b", 8884, true).unwrap().address(), "mqtts://b:8884");
-        for wrong in
-            ["", "mqtt://", "http://b", "b:0", "b:70000", "b:x", "a b", "u@b", "mqtt://b/x", "[::1", "b:"]
-        {
-            assert!(Broker::parse(wrong, 1883, false).is_err(), "{wrong}");
+        for (wrong, why) in [
+            ("", "no valid host name"),
+            ("mqtt://", "no valid host name"),
+            ("http://b", "is not mqtt"),
+            ("b:0", "is not a port"),
+            ("b:70000", "is not a port"),
+            ("b:x", "is not a port"),
+            ("a b", "no valid host name"),
+            ("u@b", "no valid host name"),
+            ("mqtt://b/x", "no valid host name"),
+            ("[::1", "no valid host name"),
+            ("b:", "is not a port"),
+        ] {
+            let error = Broker::parse(wrong, 1883, false).err().unwrap();
+            assert!(error.contains(why), "{wrong:?}: {error}");
         }
     }
 }

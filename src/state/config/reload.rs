@@ -240,9 +240,11 @@ mod tests {
     fn missing_or_invalid_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("p.conf");
-        assert!(reload(&Config::default(), &path).is_err());
+        let errors = reload(&Config::default(), &path).err().unwrap().errors;
+        assert!(errors[0].text.contains("cannot read"), "{errors:?}");
         std::fs::write(&path, "port = x\n").unwrap();
-        assert!(reload(&Config::default(), &path).is_err());
+        let errors = reload(&Config::default(), &path).err().unwrap().errors;
+        assert!(errors[0].text.contains("\"x\" is not a whole number"), "{errors:?}");
         std::fs::write(&path, "log_statement = on\n").unwrap();
         let running = load::load(&path).unwrap().config;
         assert!(reload(&running, &path).is_ok_and(|result| result.changed.is_empty()));

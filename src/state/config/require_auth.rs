@@ -75,8 +75,14 @@ fn lists_allow_or_forbid_methods() {
     assert_eq!(allowed(rule("md5, scram-sha-256")), [false, false, true, true]);
     assert_eq!(allowed(rule("!password,!md5")), [true, false, false, true]);
     assert_eq!(allowed(rule("md5").cleartext_rule()), [true, false, true, true]);
-    for wrong in ["scram", "md5,", "md5,!none", "!md5,none"] {
-        assert!(RequireAuth::parse(wrong).is_err(), "{wrong}");
+    for (wrong, why) in [
+        ("scram", "is not one of"),
+        ("md5,", "is not one of"),
+        ("md5,!none", "cannot be mixed"),
+        ("!md5,none", "cannot be mixed"),
+    ] {
+        let error = RequireAuth::parse(wrong).err().unwrap();
+        assert!(error.contains(why), "{wrong:?}: {error}");
     }
 }
 

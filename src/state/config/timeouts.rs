@@ -147,8 +147,19 @@ mod tests {
         ] {
             assert_eq!(parse(text), Ok(Timeout::from_millis(millis)), "{text}");
         }
-        for wrong in ["", "-1", "-1s", "x", "5 parsecs", "nan", "inf", "1e99", "25d"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+        for (wrong, why) in [
+            ("", "not a whole number"),
+            ("-1", "at least 0"),
+            ("-1s", "at least 0"),
+            ("x", "not a whole number"),
+            ("5 parsecs", "unknown unit"),
+            ("nan", "at least 0"),
+            ("inf", "longer than 24 days"),
+            ("1e99", "longer than 24 days"),
+            ("25d", "longer than 24 days"),
+        ] {
+            let error = parse(wrong).unwrap_err();
+            assert!(error.contains(why), "{wrong:?}: {error}");
         }
     }
 
@@ -183,8 +194,16 @@ mod tests {
     #[test]
     fn invalid_lists_are_rejected() {
         assert!(check_list("").is_ok());
-        for wrong in ["ann:5", "user:ann", "user::5", "group:ann:5", "user:ann:x", "user:ann:5,bob"] {
-            assert!(check_list(wrong).is_err(), "{wrong}");
+        for (wrong, why) in [
+            ("ann:5", "is not user:name:time"),
+            ("user:ann", "is not user:name:time"),
+            ("user::5", "is not user:name:time"),
+            ("group:ann:5", "is not user:name:time"),
+            ("user:ann:x", "not a whole number"),
+            ("user:ann:5,bob", "is not user:name:time"),
+        ] {
+            let error = check_list(wrong).unwrap_err();
+            assert!(error.contains(why), "{wrong:?}: {error}");
         }
     }
 }

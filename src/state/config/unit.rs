@@ -170,10 +170,20 @@ mod tests {
         ] {
             assert_eq!(parse(text, unit), Ok(number), "{text}");
         }
-        let bad =
-            ["", "x", "-", "1.5GB", "08", "5 parsecs", "1KB", "99999999999999999999", "9999999999TB", "0x"];
-        for text in bad {
-            assert!(parse(text, Unit::Bytes).is_err(), "{text}");
+        for (text, why) in [
+            ("", "not a whole number"),
+            ("x", "not a whole number"),
+            ("-", "not a whole number"),
+            ("1.5GB", "not a whole number"),
+            ("08", "not a whole number"),
+            ("5 parsecs", "unknown unit"),
+            ("1KB", "unknown unit"),
+            ("99999999999999999999", "too large"),
+            ("9999999999TB", "too large"),
+            ("0x", "not a whole number"),
+        ] {
+            let error = parse(text, Unit::Bytes).unwrap_err();
+            assert!(error.contains(why), "{text:?}: {error}");
         }
         assert_eq!(
             parse("5s", Unit::None),

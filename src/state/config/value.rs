@@ -252,7 +252,8 @@ mod tests {
             assert_eq!(parse_bool(text), Ok(false), "{text}");
         }
         for text in ["", "o", "ai", "2", "truely", "enable", "01"] {
-            assert!(parse_bool(text).is_err(), "{text}");
+            let error = parse_bool(text).unwrap_err();
+            assert!(error.contains("is not a boolean"), "{error}");
         }
     }
 
@@ -273,7 +274,9 @@ mod tests {
         assert_eq!(kind.parse("80"), Err("\"80\" is outside of the range 1024 to 65535".to_owned()));
         let kind = Kind::Float { default: 0.5, least: 0.0, most: 1.0 };
         assert_eq!(kind.parse("0.25"), Ok(Value::Float(0.25)));
-        assert!(kind.parse("NaN").is_err() && kind.parse("inf").is_err() && kind.parse("x").is_err());
+        assert!(kind.parse("NaN").unwrap_err().contains("outside of the range"));
+        assert!(kind.parse("inf").unwrap_err().contains("outside of the range"));
+        assert!(kind.parse("x").unwrap_err().contains("is not a number"));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::{await_sleep, clients, direct, on_both, one_connection, start};
 use crate::cases::fixture::reads_on_node_1;
+use crate::harness::client::assert_closed;
 use crate::harness::{Client, shared, wait};
 
 const TERMINATE_BUSY: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = current_database()
@@ -114,6 +115,6 @@ fn terminate_before_the_login_gets_no_answer() {
     on_both("", one_connection, |target| {
         let mut client = Client::open(target);
         client.send_raw(b"X\0\0\0\x04");
-        assert!(client.read_bytes(1).is_err());
+        assert_closed(client.read_bytes(1));
     });
 }

@@ -86,7 +86,8 @@ fn server_that_another_instance_may_have_used_is_not_passed_over() {
     let promoted = || Some(primary(&[90], 200));
     assert_eq!(elect(&record, promoted(), at_100("b")), Ok(2));
     record.note_time(100);
-    assert!(elect(&record, promoted(), at_100("b")).is_err());
+    let result = elect(&record, promoted(), at_100("b"));
+    assert!(matches!(result, Err(Obstacle::Forked(_))), "{result:?}");
 }
 
 /// Returns the record that a process finds which starts at this second.
@@ -250,11 +251,13 @@ fn known_rival_stops_no_election_after_a_power_failure() {
     record.note_rivals(&nodes, &assess(&nodes, &record, context), None);
     assert_eq!(elect_among(&record, [at_100("old"), at_100("a"), rival()]), Ok(0));
     assert_eq!(elect_among(&record, [Some(primary(&[], 100)), at_100("a"), rival()]), Ok(0));
-    for other in [None, Some(standby("a", &[90], 95))] {
-        assert!(elect_among(&record, [at_100("old"), other, rival()]).is_err());
-    }
+    let with = |other| elect_among(&record, [at_100("old"), other, rival()]);
+    assert_eq!(with(None), Err(Obstacle::LaterTimeline(2)));
+    let result = with(Some(standby("a", &[90], 95)));
+    assert!(matches!(result, Err(Obstacle::Forked(_))), "{result:?}");
     record.distrust();
-    assert!(elect_among(&record, [at_100("old"), at_100("a"), rival()]).is_err());
+    let result = elect_among(&record, [at_100("old"), at_100("a"), rival()]);
+    assert!(matches!(result, Err(Obstacle::Forked(_))), "{result:?}");
 }
 
 #[test]
@@ -267,7 +270,7 @@ fn later_timeline_with_the_wal_of_all_nodes_is_elected() {
         let with = |third| elect_among(record, [at_100("old"), later(), third]);
         assert_eq!(with(at_100("b")), Ok(1));
         assert_eq!(with(Some(primary(&[100, 200], 300))), Ok(2));
-        assert!(with(None).is_err());
+        assert!(matches!(with(None), Err(Obstacle::LaterTimeline(1) | Obstacle::Forked(_))));
         assert_eq!(with(at_100("b").map(|it| streaming(0, it))), Err(Obstacle::StillStreaming(2)));
     }
     assert_eq!(elect_among(&disputed, [at_100("old"), Some(primary(&[100], 200)), at_100("b")]), Ok(1));

@@ -42,19 +42,28 @@ fn member_is_identified_by_number_ports_host_and_key() {
     assert_eq!(info.node_name, "h1:9999 Linux h");
     assert_eq!(here.recognise(None, &add(&info)), Ok(1));
     let other_host = Info { host_name: "x".to_owned(), ..info.clone() };
-    assert!(here.recognise(Some([10, 0, 0, 1].into()), &add(&other_host)).is_err());
-    for wrong in [
-        Info { pgpool_node_id: 0, ..info.clone() },
-        Info { pgpool_node_id: 2, ..info.clone() },
-        Info { wd_port: 1, ..info.clone() },
-        Info { pgpool_port: 1, ..info.clone() },
-        Info { auth_key: None, ..info.clone() },
-        Info { beacon: Beacon { state: 7, ..info.beacon.clone() }, ..info.clone() },
+    let (unknown, unsigned) = ("is not in the configuration", "has another wd_authkey");
+    let error = here.recognise(Some([10, 0, 0, 1].into()), &add(&other_host)).unwrap_err();
+    assert!(error.contains(unknown), "{error}");
+    for (wrong, why) in [
+        (Info { pgpool_node_id: 0, ..info.clone() }, unknown),
+        (Info { pgpool_node_id: 2, ..info.clone() }, unknown),
+        (Info { wd_port: 1, ..info.clone() }, unknown),
+        (Info { pgpool_port: 1, ..info.clone() }, unknown),
+        (Info { auth_key: None, ..info.clone() }, unsigned),
+        (Info { beacon: Beacon { state: 7, ..info.beacon.clone() }, ..info.clone() }, unsigned),
     ] {
-        assert!(here.recognise(None, &add(&wrong)).is_err(), "{wrong:?}");
+        let error = here.recognise(None, &add(&wrong)).unwrap_err();
+        assert!(error.contains(why), "{error}");
     }
-    assert!(here.recognise(None, &Packet { kind: kind::INFO, ..add(&info) }).is_err());
-    assert!(here.recognise(None, &Packet { data: b"{}".to_vec(), ..add(&info) }).is_err());
+    assert_eq!(
+        here.recognise(None, &Packet { kind: kind::INFO, ..add(&info) }).unwrap_err(),
+        "its first packet is not ADD"
+    );
+    assert_eq!(
+        here.recognise(None, &Packet { data: b"{}".to_vec(), ..add(&info) }).unwrap_err(),
+        "its node information is invalid"
+    );
 }
 
 /// A pgpool-II exits when it receives REJECT, or the service message that its version is wrong.

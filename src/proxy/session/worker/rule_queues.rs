@@ -351,9 +351,11 @@ mod tests {
         let id = one.all()[0].id;
         let slot = SessionSlot(0);
         let mut tasks = Vec::new();
-        assert!(one.acquire(slot, id, 1, None).is_ok() && other.acquire(slot, id, 2, None).is_err());
+        assert_eq!(one.acquire(slot, id, 1, None), Ok(()));
+        assert_eq!(other.acquire(slot, id, 2, None), Err(Duration::ZERO));
         one.release(slot);
-        assert!(one.acquire(slot, id, 3, None).is_err() && one.next_granted(&mut tasks, 3).is_none());
+        assert_eq!(one.acquire(slot, id, 3, None), Err(Duration::ZERO));
+        assert!(one.next_granted(&mut tasks, 3).is_none());
         assert!(matches!(tasks[..], [WorkerTask::Wake(1)]));
         assert_eq!(other.next_granted(&mut tasks, 3), Some(slot));
     }
