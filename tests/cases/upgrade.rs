@@ -402,19 +402,24 @@ fn upgrade_keeps_settings_events_and_history() {
 }
 
 #[test]
-fn rule_of_an_earlier_version_applies_until_dropped() {
+fn upgrade_from_a_version_without_state_is_refused() {
     let mut balancer = Balancer::prepare(Program::under_test(), conf());
-    let fingerprint = pgbalancer::admin::StatementFingerprint::of("SELECT 1 + 1");
-    let rule = serde_json::json!({"name": format!("block-{fingerprint}"), "fingerprint": fingerprint, "rejects": true});
-    process::write(&balancer.dir.path().join("pgbalancer_blocked_statements"), rule.to_string());
-    balancer.start_again(&[]);
-    let mut client = Client::connect(&balancer.target("postgres"));
-    assert_eq!(client.query("SELECT 1 + 1").error_code(), "57B01");
-    client.query("PGPOOL UNBLOCK 'SELECT 1 + 1'").succeeded();
-    client.terminate();
-    balancer.stop();
-    balancer.start_again(&[]);
-    Client::connect(&balancer.target("postgres")).query("SELECT 1 + 1").succeeded();
+    let script = balancer.dir.path().join("first-release");
+    let program = balancer.program_path();
+    let text = format!("#!/bin/bash\nunset PGBALANCER_STATE\nexec -a \"$0\" {} \"$@\"\n", program.display());
+    process::write_script(&script, text);
+    balancer.start_as(&script);
+    let fixture = UpgradeFixture { balancer };
+    let mut old = Client::connect(&fixture.target());
+    let first = fixture.pid();
+
+    fixture.balancer.signal(Signal::SIGUSR2);
+    fixture.balancer.wait_log("the running program is older than version 1.1.0");
+    fixture.balancer.wait_log("the old one stays in service");
+
+    assert_eq!(fixture.pid(), first);
+    assert_eq!(old.query_value("SELECT 1"), "1");
+    assert_eq!(query_over_unix_socket(&fixture.balancer.unix_target("postgres"), "SELECT 1"), "1");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
 use super::file_writer::FileUpdate;
-use super::upgrade::{ServiceOwner, legacy};
+use super::upgrade::ServiceOwner;
 use crate::admin::ipc::message::{Answer, Request, WorkerCommand};
 use crate::admin::operator::{Change, Entry, OperatorSettings, Setting};
 use crate::admin::{Command, Weight, describe_rule, read_rule};
@@ -214,37 +214,32 @@ impl Supervisor {
         for backend in self.config.backends() {
             self.record_node_status(backend.id, 0);
         }
-        let saved = self.read_settings(WorkFile::Settings);
-        let entries = inherited.unwrap_or_else(|| {
-            // An old program that has passed no settings writes only the file of the rules.
-            let text = if self.service_owner == ServiceOwner::Current { saved.clone() } else { None };
-            let text = text.or_else(|| self.read_settings(WorkFile::LegacyRules)).or_else(|| saved.clone());
-            text.unwrap_or_default().lines().filter_map(parse_line).collect()
-        });
+        let saved = self.read_settings();
+        let entries = inherited.unwrap_or_else(|| saved.lines().filter_map(parse_line).collect());
         for entry in entries {
             if let Answer::Refused(why) = self.adopt(entry.clone()) {
                 crate::log!(Warning, "could not restore the setting {:?}: {why}", entry.0);
             }
         }
-        self.settings.saved = Some(saved.unwrap_or_default());
+        self.settings.saved = Some(saved);
         for rule in self.segment.rules.all() {
             crate::log!(Log, "restored {}", describe_rule(&rule));
         }
     }
 
-    /// Returns `None` if the file does not exist.
-    fn read_settings(&self, file: WorkFile) -> Option<String> {
-        let path = self.config.work_file(file);
+    /// Returns an empty text if the file is missing or unreadable.
+    fn read_settings(&self) -> String {
+        let path = self.config.work_file(WorkFile::Settings);
         match state_file::read_text(&path, MAX_FILE_BYTES) {
-            Ok(text) => Some(text),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             Err(error) => {
                 crate::log!(
                     Warning,
                     "could not read {}, so its rules are not restored: {error}",
                     path.display()
                 );
-                Some(String::new())
+                String::new()
             }
         }
     }
@@ -272,7 +267,7 @@ impl Supervisor {
 }
 
 fn parse_line(line: &str) -> Option<Entry> {
-    let entry = serde_json::from_str(line).ok().or_else(|| legacy::parse_rule(line));
+    let entry = serde_json::from_str(line).ok();
     if entry.is_none() {
         crate::log!(Warning, "ignored a line of the saved settings in work_dir: {line:?}");
     }

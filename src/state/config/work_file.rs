@@ -13,8 +13,6 @@ pub enum WorkFile {
     PrimaryRecord,
     /// Settings of operators that survive a restart.
     Settings,
-    /// Rules for statements, as earlier versions have saved them.
-    LegacyRules,
     /// Secret for the SCRAM salts of users that do not exist.
     Salts,
     /// Members known to the instance on this port.
@@ -41,7 +39,6 @@ impl WorkFile {
             WorkFile::Status => "pgpool_status".into(),
             WorkFile::PrimaryRecord => "pgbalancer_primary.json".into(),
             WorkFile::Settings => "pgbalancer_settings".into(),
-            WorkFile::LegacyRules => "pgbalancer_blocked_statements".into(),
             WorkFile::Salts => "pgbalancer_salts".into(),
             WorkFile::Members(port) => format!("pgbalancer_members.{port}"),
             WorkFile::Events(port) => format!("pgbalancer_events.{port}"),

@@ -24,6 +24,10 @@ const STATE: &str = "PGBALANCER_STATE";
 /// Environment variable with the descriptor of the keys, with which logins continue while a provider is down.
 const OAUTH_KEYS: &str = "PGBALANCER_OAUTH_KEYS";
 
+/// Reason to refuse an old program that passes no [`Handover`]. Its sessions would ignore the commands of operators.
+const TOO_OLD: &str =
+    "the running program is older than version 1.1.0: upgrade to 1.2.0 first, or restart the service";
+
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Handover {
@@ -64,7 +68,9 @@ impl Supervisor {
         if let Some(inheritance) = inheritance {
             let link = nix::sys::stat::fstat(&inheritance.link)?.st_ino;
             state = take_file(STATE)?.map(|json| serde_json::from_slice::<Handover>(&json)).transpose()?;
-            state.take_if(|state| state.link != link);
+            if state.as_ref().is_none_or(|state| state.link != link) {
+                return Err(io::Error::other(TOO_OLD));
+            }
             self.service_owner = ServiceOwner::Old;
             self.segment.lease.set_upgrade_stage(UpgradeStage::Waiting);
             self.set_other_program(true);
@@ -80,7 +86,7 @@ impl Supervisor {
         self.restore_settings(is_inherited.then_some(settings));
         self.end_overrides(overrides, &self.config.clone());
         // Only now, because the old program must stay unchanged if this one fails to start.
-        self.predecessor = inheritance.take().map(|inheritance| Predecessor::new(inheritance, !is_inherited));
+        self.predecessor = inheritance.take().map(Predecessor::new);
         Ok(())
     }
 }

@@ -8,7 +8,6 @@
 
 mod handover;
 mod lease;
-pub(super) mod legacy;
 mod memory;
 mod nodes;
 
@@ -79,7 +78,7 @@ enum UpgradeMessage {
     Silence(IncidentNote),
 }
 
-fn send_message(link: &OwnedFd, message: &impl Serialize) -> io::Result<()> {
+fn send_message(link: &OwnedFd, message: &UpgradeMessage) -> io::Result<()> {
     send_packet(link, &serde_json::to_vec(message)?)
 }
 
@@ -175,18 +174,16 @@ pub(super) struct Predecessor {
     cancels: Vec<Ticket>,
     /// Last query hold that its transactions no longer block.
     drained_hold: u64,
-    /// The old program needs the formats of [`legacy`].
-    is_legacy: bool,
 }
 
 impl Predecessor {
-    fn new(inheritance: InheritedFds, is_legacy: bool) -> Predecessor {
+    fn new(inheritance: InheritedFds) -> Predecessor {
         let path = |listener: Inherited| match listener.kind {
             ListenerKind::Unix(path) | ListenerKind::Inbox(path) => Some(path),
             ListenerKind::Tcp(_) => None,
         };
         let unwanted = inheritance.listeners.into_iter().filter_map(path).collect();
-        Predecessor { link: inheritance.link, unwanted, cancels: Vec::new(), drained_hold: 0, is_legacy }
+        Predecessor { link: inheritance.link, unwanted, cancels: Vec::new(), drained_hold: 0 }
     }
 }
 
@@ -434,16 +431,10 @@ impl Supervisor {
 
     /// Passes a request that concerns its sessions to the old program.
     pub(super) fn forward_to_predecessor(&self, request: message::Request) -> Answer {
-        let Some(Predecessor { link, is_legacy, .. }) = &self.predecessor else {
+        let Some(Predecessor { link, .. }) = &self.predecessor else {
             return Answer::Refused("the old program has ended".to_owned());
         };
-        let sent = match legacy::translate(&request, &self.config) {
-            Some(request) if *is_legacy => {
-                send_message(link, &serde_json::json!({"SessionCommand": request}))
-            }
-            _ => send_message(link, &UpgradeMessage::SessionCommand(request)),
-        };
-        match sent {
+        match send_message(link, &UpgradeMessage::SessionCommand(request)) {
             Ok(()) => Answer::Done,
             Err(error) => Answer::Refused(format!("could not reach the old program: {error}")),
         }
