@@ -157,12 +157,6 @@ impl Epoll {
         self.insert(socket, owner, false)
     }
 
-    /// True if there is no connection.
-    #[cfg(test)]
-    pub(super) fn is_empty(&self) -> bool {
-        self.conns.len() == self.free.len()
-    }
-
     /// True if a closing connection still has output to send, so `tick` must be called.
     pub(super) fn is_closing(&self) -> bool {
         self.conns.iter().flatten().any(|conn| conn.closing)

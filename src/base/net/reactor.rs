@@ -17,7 +17,7 @@ use crate::base::sys::memory;
 
 /// All sockets of one process.
 pub struct Net {
-    pub(super) sockets: Box<Epoll>,
+    pub(super) sockets: Epoll,
     tls_streams: TlsStreams,
     pub(super) mailbox: Option<Box<Mailbox>>,
 }
@@ -28,11 +28,7 @@ impl Net {
     /// # Errors
     /// If the process has no free descriptor.
     pub fn new(listeners: Vec<Listener>) -> io::Result<Net> {
-        Ok(Net {
-            sockets: Box::new(Epoll::new(listeners)?),
-            tls_streams: TlsStreams::default(),
-            mailbox: None,
-        })
+        Ok(Net { sockets: Epoll::new(listeners)?, tls_streams: TlsStreams::default(), mailbox: None })
     }
 
     /// Reports `Watched(number)` when `fd` is readable. The caller must keep `fd` open and read it until it
@@ -137,12 +133,6 @@ impl Net {
         self.sockets.peek(id).is_some_and(|conn| {
             conn.queued() == 0 && rustix::net::shutdown(&conn.socket, rustix::net::Shutdown::Write).is_ok()
         })
-    }
-
-    /// True if there is no connection.
-    #[cfg(test)]
-    pub(super) fn is_empty(&self) -> bool {
-        self.sockets.is_empty()
     }
 
     /// True if a closing connection still has output to send, so `tick` must be called.

@@ -156,7 +156,7 @@ fn tls_connection_drains_pauses_and_closes() {
         seen.extend(pair.turn());
     }
     assert_eq!(seen, [Seen::Drained, Seen::Closed]);
-    assert!(pair.net.is_empty());
+    assert_eq!(pair.net.count(), 0);
     thread.join().unwrap();
 }
 
@@ -267,7 +267,7 @@ fn closing_connection_reports_no_data() {
     while pair.peer_reads(64 * 1024) > 0 {
         assert_eq!(pair.turn(), []);
     }
-    assert!(pair.net.is_empty());
+    assert_eq!(pair.net.count(), 0);
 }
 
 #[test]
@@ -297,7 +297,7 @@ fn half_closed_client_can_read() {
     pair.peer.shutdown(std::net::Shutdown::Both).unwrap();
     pair.net.tick(Instant::now());
     assert_eq!(pair.turn(), [Seen::Closed]);
-    assert!(pair.net.is_empty());
+    assert_eq!(pair.net.count(), 0);
 }
 
 #[test]
@@ -360,7 +360,7 @@ fn close_during_send_frees_the_connection() {
     pair.net.flush();
     assert_eq!(pair.turn(), []);
     pair.net.close(pair.id);
-    assert!(pair.net.is_empty());
+    assert_eq!(pair.net.count(), 0);
     assert_eq!(pair.net.queued(pair.id), 0);
     let until = Instant::now() + Duration::from_secs(20);
     let mut buffer = [0; 65536];

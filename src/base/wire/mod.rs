@@ -20,8 +20,6 @@ pub use response_reader::{Piece, ResponseReader};
 
 /// Protocol version 3.0, which every client and server speaks.
 pub const PROTOCOL_3_0: u32 = 0x0003_0000;
-/// Protocol version 3.2: as 3.0, with cancel keys of up to 256 bytes.
-pub const PROTOCOL_3_2: u32 = 0x0003_0002;
 /// Request code of SSLRequest, in place of the protocol version.
 pub const SSL_REQUEST: u32 = 80_877_103;
 /// Request code of GSSENCRequest, in place of the protocol version.

@@ -241,8 +241,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::base::wire::PROTOCOL_3_0;
     use crate::base::wire::frontend::{put_cancel, put_startup};
-    use crate::base::wire::{PROTOCOL_3_0, PROTOCOL_3_2};
+
+    const PROTOCOL_3_2: u32 = 0x0003_0002;
 
     fn built(version: u32, options: &[(&str, &str)]) -> Result<FirstPacket, StartupError> {
         let mut packet = Vec::new();
