@@ -406,6 +406,16 @@ pub fn put_parse(out: &mut Vec<u8>, name: &[u8], text: &[u8], types_raw: &[u8]) 
     });
 }
 
+/// Appends Close, Parse, Bind and Execute for a text without parameters. The statement and the portal stay open.
+///
+/// The Close removes an earlier statement of that name, which an error may have left.
+pub fn put_named_execution(out: &mut Vec<u8>, portal: &[u8], statement: &[u8], text: &[u8]) {
+    put_close(out, STATEMENT, statement);
+    put_parse(out, statement, text, &[]);
+    put_bind(out, portal, statement);
+    put_execute(out, portal);
+}
+
 /// Appends a Describe message; `kind` is `S` or `P`.
 pub fn put_describe(out: &mut Vec<u8>, kind: u8, name: &[u8]) {
     put_target(out, DESCRIBE, kind, name);

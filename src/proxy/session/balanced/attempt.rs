@@ -709,8 +709,5 @@ fn put_command(connection: &mut ServerConn, text: &str, portal: &[u8], out: &mut
     if connection.shared_statements.get(&COMMAND_ID).is_none() {
         connection.add_shared(COMMAND_ID, 0);
     }
-    frontend::put_close(out, frontend::STATEMENT, &name);
-    frontend::put_parse(out, &name, text.as_bytes(), &[]);
-    frontend::put_bind(out, portal, &name);
-    frontend::put_execute(out, portal);
+    frontend::put_named_execution(out, portal, &name, text.as_bytes());
 }

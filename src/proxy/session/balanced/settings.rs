@@ -102,10 +102,7 @@ impl Balanced {
             self.core.requests.note_follow_ups();
             self.core.servers.send_own(ctx, node, |backend, out| {
                 frontend::put_close(out, frontend::PORTAL, NAME);
-                frontend::put_close(out, frontend::STATEMENT, NAME);
-                frontend::put_parse(out, NAME, sql.as_bytes(), &[]);
-                frontend::put_bind(out, NAME, NAME);
-                frontend::put_execute(out, NAME);
+                frontend::put_named_execution(out, NAME, NAME, sql.as_bytes());
                 backend.statements_to_close.push(NAME.into());
             });
         }

@@ -321,11 +321,7 @@ impl Replicated {
             frontend::put_query(&mut out, &encode(&texts.join("; ")));
         } else {
             for text in texts {
-                // A failed attempt may have left the statement behind.
-                frontend::put_close(&mut out, frontend::STATEMENT, INTERNAL_NAME);
-                frontend::put_parse(&mut out, INTERNAL_NAME, &encode(text), &[]);
-                frontend::put_bind(&mut out, INTERNAL_NAME, INTERNAL_NAME);
-                frontend::put_execute(&mut out, INTERNAL_NAME);
+                frontend::put_named_execution(&mut out, INTERNAL_NAME, INTERNAL_NAME, &encode(text));
                 frontend::put_close(&mut out, frontend::PORTAL, INTERNAL_NAME);
                 frontend::put_close(&mut out, frontend::STATEMENT, INTERNAL_NAME);
             }

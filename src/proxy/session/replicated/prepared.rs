@@ -235,10 +235,12 @@ impl Replicated {
 /// Returns messages that run a PREPARE. A simple query would remove the client's unnamed statement and portal.
 fn repeat_prepare(prepare: &ReplicatedStatement) -> Vec<u8> {
     let mut out = Vec::new();
-    frontend::put_close(&mut out, frontend::STATEMENT, REPEATED_PREPARE);
-    frontend::put_parse(&mut out, REPEATED_PREPARE, &prepare.encode(&prepare.sql_text()), NO_PARAMETERS);
-    frontend::put_bind(&mut out, REPEATED_PREPARE, REPEATED_PREPARE);
-    frontend::put_execute(&mut out, REPEATED_PREPARE);
+    frontend::put_named_execution(
+        &mut out,
+        REPEATED_PREPARE,
+        REPEATED_PREPARE,
+        &prepare.encode(&prepare.sql_text()),
+    );
     frontend::put_close(&mut out, frontend::PORTAL, REPEATED_PREPARE);
     frontend::put_close(&mut out, frontend::STATEMENT, REPEATED_PREPARE);
     out
