@@ -232,7 +232,17 @@ impl Supervisor {
         let path = self.config.work_file(WorkFile::Settings);
         match state_file::read_text(&path, MAX_FILE_BYTES) {
             Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let rules = path.with_file_name("pgbalancer_blocked_statements");
+                if rules.exists() {
+                    crate::log!(
+                        Warning,
+                        "the rules of version 1.0.0 in {} are not restored: set them again, and remove the file",
+                        rules.display()
+                    );
+                }
+                String::new()
+            }
             Err(error) => {
                 crate::log!(
                     Warning,
