@@ -2,6 +2,7 @@
 //!
 //! PostgreSQL refuses to run as root, so as root the servers and their files belong to the user `postgres`.
 
+use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -264,13 +265,15 @@ pub(crate) fn seconds_to_keepalive(local: u16, remote: u16) -> Option<u64> {
 
 /// Returns a field of /proc/net/tcp.
 fn socket_field(local: u16, remote: u16, index: usize) -> Option<String> {
-    let table = std::fs::read_to_string("/proc/thread-self/net/tcp").ok()?;
-    let (local, remote) = (format!(":{local:04X}"), format!(":{remote:04X}"));
-    table.lines().find_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let found = words.get(1)?.ends_with(&local) && words.get(2)?.ends_with(&remote);
-        found.then(|| words.get(index).map(|field| (*field).to_owned())).flatten()
-    })
+    let table = BufReader::new(std::fs::File::open("/proc/thread-self/net/tcp").ok()?);
+    let (local, remote) = (format!("{local:04X}"), format!("{remote:04X}"));
+    // Other tests leave thousands of rows, which a debug build splits slowly. They begin as "7: 0100007F:1538 0100007F:A3C2".
+    let row = table.lines().map_while(Result::ok).find(|row| {
+        row.split_once(':').is_some_and(|(_, ends)| {
+            ends.get(10..14) == Some(local.as_str()) && ends.get(24..28) == Some(remote.as_str())
+        })
+    })?;
+    row.split_whitespace().nth(index).map(str::to_owned)
 }
 
 pub(crate) fn has_socket(pid: i32, inode: &str) -> bool {

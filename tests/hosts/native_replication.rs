@@ -33,9 +33,7 @@ pub(crate) fn assert_equal_on_nodes(cluster: &Cluster, nodes: &[usize], sql: &st
 
 /// Query for the number of rows and a checksum of a table.
 pub(crate) fn checksum_query(table: &str) -> String {
-    format!(
-        "SELECT count(*) || ' ' || md5(coalesce(string_agg(t::text, ',' ORDER BY t::text), '')) FROM {table} t"
-    )
+    format!("SELECT count(*) || ' ' || coalesce(sum(hashtextextended(t::text, 0)), 0) FROM {table} t")
 }
 
 #[test]

@@ -431,7 +431,7 @@ mod tests {
         // Answered requests are removed even if requests follow without a pause.
         answer(&mut requests);
         send(&mut requests, "SELECT 1");
-        for _ in 0..4 * MAX_BUFFERED {
+        for _ in 0..4 * MAX_BUFFERED / "SELECT 1".len() {
             send(&mut requests, "SELECT 1");
             answer(&mut requests);
         }
