@@ -380,24 +380,21 @@ export interface Responses {
       user: string
     }>
     client_logins: number
+    client_statements: number
     describe_from_memory_ms: number
+    failed_attempts_ms: number
     own_work: Array<{
       logins: number
       purpose: string
       queries: number
-      server_ms: number
-    }>
-    parts: Array<{
-      name: string
-      saved_ms: number
-      title: string
     }>
     peak_clients: number
     peak_connections: number
-    saved_ms: number
-    saved_share: number | null
+    saved_logins: number
+    saved_plans: number | null
+    saved_plans_ms: number | null
+    saved_round_trips: number
     server_logins: number
-    server_ms: number
     summary: string
     warning: string | null
   }
