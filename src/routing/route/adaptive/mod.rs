@@ -3,8 +3,12 @@
 //! A [`Model`] is an array of words in shared memory that all workers use without locks: finished statements
 //! update it, routing reads it. Time and random numbers are arguments, so that the simulation in
 //! `tests/simulation/balancer` runs the same code. It must not know hard limits (node state, weight 0, delay,
-//! redirect lists, reads that must see a write): the caller removes those nodes. Method and sources:
-//! doc/adaptive.md.
+//! redirect lists, reads that must see a write): the caller removes those nodes.
+//!
+//! Each node gets a score from its expected latency, load, errors and replication delay. A random draw that favours
+//! low scores keeps the workers from choosing the same node at the same time. The method builds on two choices
+//! (Mitzenmacher, 2001), peak EWMA (Finagle), C3 (Suresh et al., 2015), Prequal (Wydrowski et al., 2024), TCP Vegas
+//! (Brakmo and Peterson, 1995) and size-based assignment (Harchol-Balter, 2002).
 
 mod choose;
 mod classes;

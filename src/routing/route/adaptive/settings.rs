@@ -4,7 +4,7 @@ pub use crate::state::config::LoadBalanceAlgorithm as Algorithm;
 
 use crate::state::config::Config;
 
-/// Settings of `load_balance_algorithm` and `ai_*`; doc/adaptive.md describes their effect.
+/// Settings of `load_balance_algorithm` and `ai_*`; doc/ref/configuration.md describes their effect.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct AdaptiveSettings {
     pub(super) algorithm: Algorithm,
