@@ -16,8 +16,7 @@ jobs:
       fail-fast: false
       matrix:
         command:
-          # A job may take six hours, so the fuzz targets get less time.
-          - make test-long FUZZ_SECONDS=120
+          - make test-long
           # The expensive cases, with the versions of PostgreSQL that .ci/run leaves out.
           - make test-interop PGBALANCER_SERVERS='14 16'
           - make test-interop PGBALANCER_SERVERS='17 18'
