@@ -13,4 +13,5 @@ mod one_month;
 mod one_year;
 mod patroni_waits;
 mod rest_schema;
+mod soak;
 mod statement_flood;
