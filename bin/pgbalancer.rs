@@ -1,3 +1,3 @@
 fn main() -> std::process::ExitCode {
-    pgbalancer::main()
+    pgbalancer::cli::main()
 }

@@ -40,5 +40,5 @@ jobs:
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
           command: check
-          arguments: --all-features --config .config/deny.toml
+          arguments: --workspace --all-features --config .config/deny.toml
           command-arguments: advisories

@@ -65,7 +65,7 @@ impl Context<'_> {
     }
 
     /// True if the reader may see the name, the addresses and the counters of this user.
-    pub fn may_see(&self, user: &str) -> bool {
+    pub(crate) fn may_see(&self, user: &str) -> bool {
         self.has_access(AccessLevel::Viewer) || self.has_rights_of(user)
     }
 

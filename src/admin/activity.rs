@@ -12,9 +12,9 @@ use super::nodes::node_names;
 use super::processes::{pools_in_use, sessions_of, workers};
 use super::sessions::report_of;
 use super::{Context, SessionInfo, StatementFingerprint, StatementKey, own_member_name, state_text};
-use crate::base::report::report;
-use crate::base::types::NodeId;
-use crate::state::shm::SessionStatus;
+use base::report::report;
+use base::types::NodeId;
+use state::shm::SessionStatus;
 
 /// Returns a row for each process of a server that serves a client or waits for a lock.
 ///
@@ -216,7 +216,7 @@ pub fn session_snapshots(context: &Context<'_>) -> Vec<SessionSnapshot> {
                 let wait = context.segment.sessions.wait(index, slot as usize);
                 (
                     wait.statement.to_string(),
-                    crate::base::sys::clock::unix_millis().saturating_sub(wait.since_millis),
+                    base::sys::clock::unix_millis().saturating_sub(wait.since_millis),
                 )
             });
             sessions.push(SessionSnapshot {
@@ -414,9 +414,9 @@ pub fn locks(
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{NOW, config, context, segment};
     use super::*;
-    use crate::state::shm::{PoolRow, SessionRow, WaitRow, WorkerRow};
+    use crate::fixtures::{NOW, config, context, segment};
+    use state::shm::{PoolRow, SessionRow, WaitRow, WorkerRow};
 
     fn process(node: NodeId, pid: i32, blocked_by: &[i32]) -> ServerProcess {
         let lock = (!blocked_by.is_empty()).then(|| "ShareLock on transactionid 7".to_owned());

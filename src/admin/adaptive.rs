@@ -4,11 +4,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Context;
-use crate::base::report::report;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::routing::route;
-use crate::routing::route::adaptive::{AdaptiveSettings, NodeReport, Report, Score};
+use base::report::report;
+use base::sys::clock;
+use base::types::NodeId;
+use routing::route;
+use routing::route::adaptive::{AdaptiveSettings, NodeReport, Report, Score};
 
 report! {
     /// State of adaptive load balancing.

@@ -1,8 +1,8 @@
 //! Report on the query cache.
 
 use super::Context;
-use crate::base::report::report;
-use crate::state::shm::ResultCounter;
+use base::report::report;
+use state::shm::ResultCounter;
 
 report! {
     /// Query cache statistics.
@@ -68,9 +68,9 @@ pub fn cache(context: &Context<'_>) -> CacheReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::{Reply, Request, handle};
-    use crate::state::config::Config;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::{Reply, Request, handle};
+    use state::config::Config;
+    use state::shm::{Segment, Sizes};
 
     fn row(sizes: Sizes, fill: impl FnOnce(&Segment)) -> Vec<String> {
         let segment = Segment::create(sizes).unwrap();
@@ -79,7 +79,7 @@ mod tests {
         let context = Context {
             segment: &segment,
             config: &config,
-            access: crate::admin::AccessLevel::User,
+            access: crate::AccessLevel::User,
             session: None,
             now: 0,
         };

@@ -3,10 +3,10 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::Context;
-use crate::base::net::join_port;
-use crate::base::report::report;
-use crate::base::sys::host::{is_own_address, is_wildcard};
-use crate::state::config::Config;
+use base::net::join_port;
+use base::report::report;
+use base::sys::host::{is_own_address, is_wildcard};
+use state::config::Config;
 
 /// Characters that are encoded in a part of a URL.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');

@@ -8,9 +8,9 @@ use clap::ValueEnum;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
-use crate::base::sys::file;
-use crate::base::types::NodeId;
-use crate::state::config::{Config, MoveNode, WorkFile, read_move_file};
+use base::sys::file;
+use base::types::NodeId;
+use state::config::{Config, MoveNode, WorkFile, read_move_file};
 
 /// Kind of a difference that stops a move unless it is accepted.
 #[derive(

@@ -7,8 +7,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{Context, StatementFingerprint, statement_texts};
-use crate::base::report::report;
-use crate::state::shm::{ErrorGroup, FixedStr};
+use base::report::report;
+use state::shm::{ErrorGroup, FixedStr};
 
 /// Names of frequent SQLSTATEs of PostgreSQL and pgbalancer, each before the name of its class.
 const CONDITIONS: &[(&str, &str)] = &[

@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 use strum::IntoEnumIterator;
 
 use super::{Context, StatementReport, statements};
-use crate::routing::statement::preparation::LONG_READ;
-use crate::state::config::Config;
-use crate::state::shm::{GainTime, Purpose, Segment, SessionCount, Unprepared};
+use routing::statement::preparation::LONG_READ;
+use state::config::Config;
+use state::shm::{GainTime, Purpose, Segment, SessionCount, Unprepared};
 
 /// Number of reads that the report names.
 const CANDIDATES: usize = 3;

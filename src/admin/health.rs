@@ -2,8 +2,8 @@
 
 use super::nodes::{self, status_text};
 use super::{Context, time_text};
-use crate::base::report::{report, timestamp};
-use crate::state::shm::NodeStatus;
+use base::report::{report, timestamp};
+use state::shm::NodeStatus;
 
 report! {
     /// Health check statistics of a node since the start.

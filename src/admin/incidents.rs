@@ -1,8 +1,8 @@
 //! Reports on incidents.
 
-use crate::base::report::report;
-use crate::base::sys::clock;
-use crate::state::shm::{EventKind, EventRow, Segment};
+use base::report::report;
+use base::sys::clock;
+use state::shm::{EventKind, EventRow, Segment};
 
 report! {
     /// A state with a start, an end and a cause.

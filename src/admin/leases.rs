@@ -1,12 +1,12 @@
 //! Which members need write leases, and why writes wait for one. `watchdog::lease` has the protocols.
 
 use super::members::{Instance, instances};
-use crate::base::types::NodeId;
-use crate::cluster::watchdog::QuorumRules;
-use crate::cluster::watchdog::lease::LeaseVote;
-use crate::state::config::Config;
-use crate::state::shm::{Membership, PromotionNeed, Segment};
-use crate::state::view::NO_LEASE;
+use base::types::NodeId;
+use cluster::watchdog::QuorumRules;
+use cluster::watchdog::lease::LeaseVote;
+use state::config::Config;
+use state::shm::{Membership, PromotionNeed, Segment};
+use state::view::NO_LEASE;
 
 /// Whether any member needs a lease to use the primary. The variants are ordered by increasing demand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,8 +1,8 @@
 //! The members of the election, as the member channel and its reports need them.
 
-use crate::cluster::watchdog::{self, Member};
-use crate::state::config::{Config, WdLeaderElection};
-use crate::state::shm::{FixedStr, MemberRow, Segment};
+use cluster::watchdog::{self, Member};
+use state::config::{Config, WdLeaderElection};
+use state::shm::{FixedStr, MemberRow, Segment};
 
 /// A member, possibly this one.
 #[derive(Clone, Copy)]

@@ -1,8 +1,8 @@
 //! Faults of a server that the status of its node does not show. All reports take them from here.
 
-use crate::auth::pgclient::same_server::POOLER;
-use crate::base::types::NodeId;
-use crate::state::shm::{NodeRow, PgRole, PgStatus, Segment, Standing};
+use auth::pgclient::same_server::POOLER;
+use base::types::NodeId;
+use state::shm::{NodeRow, PgRole, PgStatus, Segment, Standing};
 
 /// The most serious fault of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,10 +85,10 @@ impl NodeFault {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{config, context, segment};
     use super::super::{nodes, overview};
     use super::*;
-    use crate::state::shm::Probe;
+    use crate::fixtures::{config, context, segment};
+    use state::shm::Probe;
 
     #[test]
     fn node_with_a_fault_is_not_healthy() {

@@ -7,13 +7,13 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 
 use super::{Context, NodeFault, connection_counts, time_text};
-use crate::base::net::join_port;
-use crate::base::report::{report, timestamp};
-use crate::base::types::NodeId;
-use crate::cluster::failover;
-use crate::cluster::probe::seconds_text;
-use crate::state::config::{Backend, ClusteringMode, Config, ShowRow};
-use crate::state::shm::{NodeRow, NodeStatus, PgRole, PgStatus, Segment, Standing};
+use base::net::join_port;
+use base::report::{report, timestamp};
+use base::types::NodeId;
+use cluster::failover;
+use cluster::probe::seconds_text;
+use state::config::{Backend, ClusteringMode, Config, ShowRow};
+use state::shm::{NodeRow, NodeStatus, PgRole, PgStatus, Segment, Standing};
 
 /// Number of check periods, plus seconds, after which a result of the replication check is outdated.
 ///
@@ -460,7 +460,7 @@ mod tests {
             (["10.0.0.1", "/run/pg.d"], ["10.0.0.1", "/run/pg.d:5433"]),
         ] {
             let lines = format!("backend_hostname0 = '{}'\nbackend_hostname1 = '{}'", hosts[0], hosts[1]);
-            assert_eq!(Vec::from_iter(node_names(&crate::admin::tests::config(&lines)).into_values()), names);
+            assert_eq!(Vec::from_iter(node_names(&crate::fixtures::config(&lines)).into_values()), names);
         }
     }
 }

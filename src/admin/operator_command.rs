@@ -10,12 +10,12 @@ use super::{
     AdminError, Context, MoveOptions, RuleDefinition, SessionId, StatementFingerprint, describe_rule,
     find_session,
 };
-use crate::base::sys::signals::Signal;
-use crate::base::types::NodeId;
-use crate::cluster::recovery;
-use crate::cluster::watchdog::ClusterCommand;
-use crate::state::config::{Backend, ClusteringMode};
-use crate::state::shm::{NodeStatus, PgRole};
+use base::sys::signals::Signal;
+use base::types::NodeId;
+use cluster::recovery;
+use cluster::watchdog::ClusterCommand;
+use state::config::{Backend, ClusteringMode};
+use state::shm::{NodeStatus, PgRole};
 
 /// An operator command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -330,8 +330,8 @@ impl fmt::Display for Actor {
 /// Logs a command with its origin and result.
 pub fn audit(actor: &Actor, command: &Command, result: &Result<(), AdminError>) {
     match result {
-        Ok(()) => crate::log!(Log, "{}: {}: done", actor, command),
-        Err(error) => crate::log!(Log, "{}: {}: refused: {}", actor, command, error),
+        Ok(()) => base::log!(Log, "{}: {}: done", actor, command),
+        Err(error) => base::log!(Log, "{}: {}: refused: {}", actor, command, error),
     }
 }
 
@@ -436,9 +436,9 @@ fn check_in_use(context: &Context<'_>, node: NodeId) -> Result<(), AdminError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{config, context, segment};
     use super::*;
-    use crate::cluster::recovery::RecoveryError;
+    use crate::fixtures::{config, context, segment};
+    use cluster::recovery::RecoveryError;
 
     #[test]
     fn stop_modes_are_parsed_by_first_letter() {

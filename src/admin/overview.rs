@@ -3,12 +3,12 @@
 use super::incidents::{IncidentReport, current_problems};
 use super::nodes::{self, node_names, node_row};
 use super::{Context, NodeFault, lease_wait, process_workers, status_text, workers};
-use crate::base::report::report;
-use crate::base::types::NodeId;
-use crate::cluster::succession::Refusal;
-use crate::state::config::{Backend, Config};
-use crate::state::shm::{QueryHold, RefusalRow, Segment};
-use crate::state::view::ClusterView;
+use base::report::report;
+use base::types::NodeId;
+use cluster::succession::Refusal;
+use state::config::{Backend, Config};
+use state::shm::{QueryHold, RefusalRow, Segment};
+use state::view::ClusterView;
 
 report! {
     /// Overview of the server.
@@ -116,7 +116,7 @@ pub fn overview(context: &Context<'_>) -> Overview {
         paused: super::is_paused(context),
         status: "running",
         incidents: current_problems(segment),
-        version: crate::base::identity::VERSION,
+        version: base::identity::VERSION,
         ai_enabled: config.is_adaptive(),
         rest_api_enabled: config.rest_api_enabled,
         mqtt_enabled: config.mqtt_enabled,
@@ -233,9 +233,9 @@ fn check_cluster(context: &Context<'_>) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{NOW, config, context, segment};
     use super::*;
-    use crate::state::shm::{NodeStatus, PgStatus, Probe, WorkerRow};
+    use crate::fixtures::{NOW, config, context, segment};
+    use state::shm::{NodeStatus, PgStatus, Probe, WorkerRow};
 
     #[test]
     fn clients_nodes_and_workers_are_counted() {
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn writes_go_only_to_the_node_of_the_lease() {
-        use crate::state::shm::{Probe, WriteLease};
+        use state::shm::{Probe, WriteLease};
         let config = config("failover_by_sql = on\nuse_watchdog = on\nwd_leader_election = kubernetes");
         let segment = segment(1);
         for (node, diverged, writer) in [(0, false, Some(0)), (1, false, None), (0, true, None)] {

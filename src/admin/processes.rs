@@ -1,12 +1,12 @@
 //! Reports on worker processes, their clients and their pooled connections.
 
 use super::{AdminError, Context, time_text};
-use crate::base::report::report;
-use crate::base::sys::clock;
-use crate::base::sys::process::ProcessId;
-use crate::base::types::NodeId;
-use crate::state::config::{MASK, ProcessManagementMode};
-use crate::state::shm::{FixedStr, PoolRow, Segment, SessionRow, SessionStatus, WorkerRow};
+use base::report::report;
+use base::sys::clock;
+use base::sys::process::ProcessId;
+use base::types::NodeId;
+use state::config::{MASK, ProcessManagementMode};
+use state::shm::{FixedStr, PoolRow, Segment, SessionRow, SessionStatus, WorkerRow};
 
 /// Returns the rows of `SHOW pool_processes`: one per client, and one per worker without clients.
 pub(super) fn processes(context: &Context<'_>) -> Vec<Vec<String>> {

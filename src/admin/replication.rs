@@ -4,11 +4,11 @@
 //! this report.
 
 use super::Context;
-use crate::auth::pgclient::conninfo::Source;
-use crate::base::report::report;
-use crate::base::types::NodeId;
-use crate::cluster::probe;
-use crate::state::config::Backend;
+use auth::pgclient::conninfo::Source;
+use base::report::report;
+use base::types::NodeId;
+use cluster::probe;
+use state::config::Backend;
 
 /// Returns one row with the state of a server's replication.
 ///
@@ -262,8 +262,8 @@ fn cause(server: &ServerReplication, unreceived: u64, unreplayed: u64) -> Option
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{config, context, segment};
     use super::*;
+    use crate::fixtures::{config, context, segment};
 
     fn row(values: &[&str]) -> Vec<Option<String>> {
         values.iter().map(|value| (!value.is_empty()).then(|| (*value).to_owned())).collect()

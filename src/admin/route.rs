@@ -3,16 +3,16 @@
 use super::Context;
 use super::adaptive::NodeScore;
 use super::nodes::node_names;
-use crate::base::report::report;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::routing::route::{
+use base::report::report;
+use base::sys::clock;
+use base::types::NodeId;
+use routing::route::{
     self, ClusterView, Effects, Question, RouteConfig, SessionView, SharedWrites, Target,
     choose_balance_node, node_for_read,
 };
-use crate::sql::ParsedQuery;
-use crate::state::position::parse_last_record_end;
-use crate::state::shm::Segment;
+use sql::ParsedQuery;
+use state::position::parse_last_record_end;
+use state::shm::Segment;
 
 /// A statement to route, with the session that would run it.
 #[derive(Debug, Clone, Default)]
@@ -187,9 +187,9 @@ fn up_to_date_node(
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{config, context, segment};
     use super::*;
-    use crate::routing::catalog::sketch::Sketch;
+    use crate::fixtures::{config, context, segment};
+    use routing::catalog::sketch::Sketch;
 
     fn of(conf: &str, sql: &str, user: &str, draw: f64) -> RouteReport {
         let segment = segment(1);
@@ -201,7 +201,7 @@ mod tests {
             .unlogged_tables("u")
             .functions("f", 'v', "")
             .functions("g", 's', "");
-        let query = crate::sql::parse_query(sql);
+        let query = sql::parse_query(sql);
         route(
             &context,
             &request,

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::processes::{sessions_of, workers};
 use super::{AdminError, Context};
-use crate::base::net::join_port;
-use crate::base::sys::process::ProcessId;
-use crate::base::types::NodeId;
-use crate::state::shm::{FixedStr, PinCause, Segment, SessionRow, SessionStatus, WorkerRow};
+use base::net::join_port;
+use base::sys::process::ProcessId;
+use base::types::NodeId;
+use state::shm::{FixedStr, PinCause, Segment, SessionRow, SessionStatus, WorkerRow};
 
 /// Identifies a session; never reused: PID of the worker, slot in the worker, and a sequential number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,7 +136,7 @@ impl SessionInfo {
     }
 
     /// Returns [`SessionInfo::pinned_by`] in plain words.
-    pub fn pin_reason(&self) -> Option<String> {
+    pub(crate) fn pin_reason(&self) -> Option<String> {
         self.pin_cause.explain(self.pin_detail.as_str())
     }
 }
@@ -151,9 +151,9 @@ pub fn find_session(segment: &Segment, id: SessionId) -> Option<(usize, SessionR
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{NOW, config, context, segment};
     use super::*;
-    use crate::state::shm::WorkerRow;
+    use crate::fixtures::{NOW, config, context, segment};
+    use state::shm::WorkerRow;
 
     #[test]
     fn session_id_has_only_one_valid_form() {

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::SessionId;
 use super::sessions::{find_session, sessions_in};
-use crate::state::config::Config;
-use crate::state::shm::Segment;
+use state::config::Config;
+use state::shm::Segment;
 
 /// A call of one of these functions, with the rights of its caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,9 +7,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{AdminError, Context};
-use crate::base::report::report;
-use crate::sql;
-use crate::state::shm::{FixedStr, MAX_RULE_REASON, RuleCount, StatementRule};
+use base::report::report;
+use state::shm::{FixedStr, MAX_RULE_REASON, RuleCount, StatementRule};
 
 const REMOVED_ACTION: &str = "late_transactions was removed and has no effect";
 
@@ -61,6 +60,7 @@ pub enum RuleRoute {
 
 impl RuleRoute {
     /// Returns the route that a rule demands.
+    #[inline]
     pub fn of(rule: &StatementRule) -> Option<RuleRoute> {
         rule.uses_primary.then_some(RuleRoute::Primary).or(rule.uses_standby.then_some(RuleRoute::Standby))
     }
@@ -179,7 +179,7 @@ impl RuleDefinition {
     }
 
     /// Returns the rule as it is stored at this time (Unix seconds).
-    pub fn to_rule(&self, now: u64) -> StatementRule {
+    pub(crate) fn to_rule(&self, now: u64) -> StatementRule {
         fn stored<const N: usize>(text: Option<&str>) -> FixedStr<N> {
             // A NUL would end the text in the protocol, and a line break would forge lines of the log.
             text.unwrap_or_default().replace(char::is_control, " ").as_str().into()
@@ -239,7 +239,7 @@ impl RuleDefinition {
             "in this backend_clustering_mode, rules can only reject and count"
         } else {
             if self.late_transactions {
-                crate::log!(Warning, "rule {:?}: {REMOVED_ACTION}", rule.name);
+                base::log!(Warning, "rule {:?}: {REMOVED_ACTION}", rule.name);
             }
             return Ok(());
         };
@@ -306,7 +306,7 @@ pub fn read_rule(json: &str) -> Result<StatementRule, serde_json::Error> {
     if serde_json::from_str::<serde_json::Value>(json)?.get("begins_late")
         == Some(&serde_json::Value::Bool(true))
     {
-        crate::log!(Warning, "rule {:?}: {REMOVED_ACTION}", rule.name);
+        base::log!(Warning, "rule {:?}: {REMOVED_ACTION}", rule.name);
     }
     Ok(rule)
 }

@@ -8,10 +8,10 @@ use serde_json::Value;
 use strum::{EnumMessage, IntoEnumIterator};
 
 use super::{AccessLevel, Context, StatementFingerprint};
-use crate::base::report::report;
-use crate::base::types::NodeId;
-use crate::routing::route;
-use crate::state::shm::{
+use base::report::report;
+use base::types::NodeId;
+use routing::route;
+use state::shm::{
     BatchObstacle, FixedStr, PinCause, StatementCount, StatementDetails, StatementLabel, StatementTotals,
     Unprepared,
 };

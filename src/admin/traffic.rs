@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use super::Context;
 use super::nodes::node_names;
-use crate::base::report::report;
-use crate::base::types::NodeId;
-use crate::state::shm::{LATENCY_BOUNDS, Traffic};
+use base::report::report;
+use base::types::NodeId;
+use state::shm::{LATENCY_BOUNDS, Traffic};
 
 /// Statements by node, user and database.
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
@@ -101,8 +101,8 @@ pub fn traffic(context: &Context<'_>) -> TrafficReport {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{config, context, segment};
     use super::*;
+    use crate::fixtures::{config, context, segment};
 
     #[test]
     fn counters_of_all_workers_are_added() {

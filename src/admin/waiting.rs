@@ -3,8 +3,8 @@
 use super::Context;
 use super::activity::wait_reason;
 use super::processes::workers;
-use crate::base::sys::clock;
-use crate::state::shm::SessionStatus;
+use base::sys::clock;
+use state::shm::SessionStatus;
 
 /// States in which a statement waits.
 const WAITING: [SessionStatus; 3] =
@@ -47,9 +47,9 @@ pub fn waiting_clients(context: &Context<'_>) -> Vec<WaitReport> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{config, context, segment};
     use super::*;
-    use crate::state::shm::{SessionRow, WaitRow, WorkerRow};
+    use crate::fixtures::{config, context, segment};
+    use state::shm::{SessionRow, WaitRow, WorkerRow};
 
     #[test]
     fn waiting_clients_are_counted_by_reason() {

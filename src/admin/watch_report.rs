@@ -9,12 +9,12 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::sys::{file, state_file};
-use crate::base::tls::server_token;
-use crate::state::config::{Backend, Config};
+use base::sys::{file, state_file};
+use base::tls::server_token;
+use state::config::{Backend, Config};
 
 /// Time between two reports.
-pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
+pub const INTERVAL: Duration = Duration::from_secs(10);
 /// Seconds for which a report counts. Each silent instance or server delays the next one.
 const LIFETIME: u64 = 45;
 const MAX_TEXT_CHARACTERS: usize = 500;
@@ -22,19 +22,19 @@ const MAX_FILE_BYTES: u64 = 16 << 10;
 
 /// Whether a server could rejoin after a failover.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct WatchReport {
+pub struct WatchReport {
     /// Data directory of the server.
-    pub(crate) data_directory: String,
+    pub data_directory: String,
     /// Why it could not rejoin; null if it could.
-    pub(crate) problem: Option<String>,
+    pub problem: Option<String>,
     /// True if `rejoin.json` is in the data directory.
-    pub(crate) has_secrets_in_data: bool,
+    pub has_secrets_in_data: bool,
 }
 
 /// The last report of a node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ReceivedReport {
-    pub(crate) report: WatchReport,
+pub struct ReceivedReport {
+    pub report: WatchReport,
     /// Unix time.
     received_at: u64,
     /// Result of [`describe_link`] at that time.
@@ -48,13 +48,13 @@ fn describe_link(config: &Config, node: &Backend) -> String {
 }
 
 /// Shortens a text from another host, and replaces its control characters.
-pub(crate) fn limit_text(text: &str) -> String {
+pub fn limit_text(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARACTERS).map(|it| if it.is_control() { ' ' } else { it }).collect()
 }
 
 impl ReceivedReport {
     /// Limits the texts, which come from another host.
-    pub(crate) fn new(mut report: WatchReport, config: &Config, node: &Backend, now: u64) -> ReceivedReport {
+    pub fn new(mut report: WatchReport, config: &Config, node: &Backend, now: u64) -> ReceivedReport {
         for text in report.problem.iter_mut().chain([&mut report.data_directory]) {
             *text = limit_text(text);
         }
@@ -62,16 +62,23 @@ impl ReceivedReport {
     }
 
     /// True if the report is recent, and was received with the present token and addresses.
-    pub(crate) fn is_current(&self, config: &Config, node: &Backend, now: u64) -> bool {
+    pub fn is_current(&self, config: &Config, node: &Backend, now: u64) -> bool {
         now.abs_diff(self.received_at) <= LIFETIME && self.link == describe_link(config, node)
     }
 
-    pub(crate) fn save(&self, path: &Path) -> io::Result<()> {
+    /// Replaces the file with this report.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn save(&self, path: &Path) -> io::Result<()> {
         file::replace(path, &serde_json::to_vec(self)?, 0o600)
     }
 
     /// Returns `None` if the node has never reported.
-    pub(crate) fn load(path: &Path) -> io::Result<Option<ReceivedReport>> {
+    ///
+    /// # Errors
+    /// The file cannot be read, or is invalid.
+    pub fn load(path: &Path) -> io::Result<Option<ReceivedReport>> {
         match state_file::read(path, MAX_FILE_BYTES) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -81,7 +88,7 @@ impl ReceivedReport {
 }
 
 /// Returns the command that sets a server up, or gives it the present token. `config`: the file of its cluster.
-pub(crate) fn install_command(config: &Path, host: &str, options: &str) -> String {
+pub fn install_command(config: &Path, host: &str, options: &str) -> String {
     format!(
         "sudo pgbalancer -f {} init --print-rejoin | ssh {host} sudo pgbalancer rejoin --install {options}",
         config.display()

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{AdminError, Context};
-use crate::state::shm::{MemberRow, MemberState, WatchdogRow};
+use state::shm::{MemberRow, MemberState, WatchdogRow};
 
 /// Placeholder of pgpool-II's tools for unknown values.
 const NOT_SET: &str = "Not_Set";
@@ -130,8 +130,8 @@ fn or_not_set(text: &str) -> &str {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::admin::tests::{config, context, segment};
-    use crate::state::shm::Segment;
+    use crate::fixtures::{config, context, segment};
+    use state::shm::Segment;
 
     /// Adds the members 0 (standby), 1 (lost) and 2 (leader).
     pub(crate) fn with_members(segment: &Segment) {
@@ -153,7 +153,7 @@ pub(crate) mod tests {
         }
         let row = WatchdogRow {
             is_running: true,
-            started_at: crate::admin::tests::NOW - 60,
+            started_at: crate::fixtures::NOW - 60,
             leader_plus_1: 3,
             quorum: 1,
             remote_members: 2,

@@ -14,7 +14,7 @@ use super::pool_passwd::Secret;
 use super::scram::{
     self, MECHANISM, MECHANISM_PLUS, ProvedKeys, SaltedKeys, ScramError, ServerExchange, ServerProof,
 };
-use crate::base::wire::{ParseError, backend, frontend};
+use base::wire::{ParseError, backend, frontend};
 
 /// The remedy for clients that demand channel binding and are asked for a cleartext password.
 pub const NO_CHANNEL_BINDING: &str = "channel_binding=require needs SCRAM, and so the password hashes: give clients \
@@ -345,8 +345,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::auth::scram::ClientExchange;
-    use crate::base::wire::backend::Authentication;
+    use crate::scram::ClientExchange;
+    use base::wire::backend::Authentication;
 
     /// Constant "random" bytes.
     fn sevens(bytes: &mut [u8]) {
@@ -366,7 +366,7 @@ mod tests {
     /// Bodies of the frames in `bytes`.
     fn bodies(mut bytes: &[u8]) -> Vec<&[u8]> {
         let mut found = Vec::new();
-        while let Some(head) = crate::base::wire::frame::header(bytes).unwrap() {
+        while let Some(head) = base::wire::frame::header(bytes).unwrap() {
             found.push(&bytes[5..head.length]);
             bytes = &bytes[head.length..];
         }
@@ -441,7 +441,7 @@ mod tests {
 
     #[test]
     fn scram_works_with_password_and_verifier() {
-        let verifier = Secret::Scram(crate::auth::scram::Verifier::derive("pw", b"salt", 10));
+        let verifier = Secret::Scram(crate::scram::Verifier::derive("pw", b"salt", 10));
         for secret in [secret("pw"), Some(verifier)] {
             assert_eq!(scram_client(AuthMethod::Scram, secret.as_ref(), "pw"), Outcome::Accepted);
             let want = Outcome::rejected(ScramError::WrongPassword.to_string());
@@ -451,7 +451,7 @@ mod tests {
 
     #[test]
     fn md5_method_uses_scram_for_user_with_verifier() {
-        let verifier = Secret::Scram(crate::auth::scram::Verifier::derive("pw", b"salt", 10));
+        let verifier = Secret::Scram(crate::scram::Verifier::derive("pw", b"salt", 10));
         assert_eq!(scram_client(AuthMethod::Md5, Some(&verifier), "pw"), Outcome::Accepted);
     }
 
@@ -496,7 +496,7 @@ mod tests {
 
     #[test]
     fn cleartext_password_is_checked_against_each_secret() {
-        let verifier = Secret::Scram(crate::auth::scram::Verifier::derive("pw", b"salt", 10));
+        let verifier = Secret::Scram(crate::scram::Verifier::derive("pw", b"salt", 10));
         for secret in [secret("pw").unwrap(), Secret::Md5(md5::stored_password("ann", "pw")), verifier] {
             assert_eq!(check_password("ann", &secret, "pw"), Ok(()), "{secret:?}");
             for wrong in ["", "p", "pw ", "Pw"] {

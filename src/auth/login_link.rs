@@ -16,7 +16,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-use crate::base::sys::{pipe, random};
+use base::sys::{pipe, random};
 
 /// Time in which a link must be used.
 pub const LIFETIME: Duration = Duration::from_secs(5 * 60);

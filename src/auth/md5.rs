@@ -19,7 +19,7 @@ pub fn response(user: &str, password: &str, salt: [u8; 4]) -> String {
 
 /// Computes the client's response to `salt` from the stored form.
 /// So the stored form is as secret as the password.
-pub fn response_from_stored(stored: &str, salt: [u8; 4]) -> String {
+pub(crate) fn response_from_stored(stored: &str, salt: [u8; 4]) -> String {
     let digits = stored.strip_prefix("md5").unwrap_or(stored);
     std::mem::take(&mut *salted_hash(digits.as_bytes(), &salt))
 }

@@ -18,7 +18,7 @@ use openssl::pkcs5::bytes_to_key;
 use openssl::symm::{Cipher, decrypt, encrypt};
 use zeroize::Zeroizing;
 
-use crate::base::sys::process;
+use base::sys::process;
 
 /// Name of the key file in the home directory.
 const FILE: &str = ".pgpoolkey";

@@ -15,9 +15,9 @@ use zeroize::Zeroizing;
 use super::md5;
 use super::pool_key::PoolKey;
 use super::scram::{ProvedKeys, Verifier};
-use crate::base::sys::file::FileStamp;
-use crate::log;
-use crate::state::config::Config;
+use base::log;
+use base::sys::file::FileStamp;
+use state::config::Config;
 
 /// Prefix of a plain password with `%XX` for characters that the files cannot contain.
 const ENCODED: &str = "URL-ENCODED$";

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::sys::clock::monotonic_micros;
+use base::sys::clock::monotonic_micros;
 
 pub(super) const SECOND: u64 = 1_000_000;
 

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 use super::pcp_conf;
 use super::scram::Verifier;
 use super::token::Role;
-use crate::state::config::Config;
+use state::config::Config;
 
 /// Maximum length of a user name, as in pcp.conf.
 const MAX_USER: usize = 128;

@@ -9,9 +9,9 @@ use super::gss::{SILENT_KDC, SentTicket, TicketRequest};
 use super::md5;
 use super::pool_passwd::Secret;
 use super::scram::{Binding, ClientExchange, ClientProof, MECHANISM, MECHANISM_PLUS, SaltedKeys, ScramError};
-use crate::base::wire::backend::Authentication;
-use crate::base::wire::frontend;
-use crate::state::config::RequireAuth;
+use base::wire::backend::Authentication;
+use base::wire::frontend;
+use state::config::RequireAuth;
 
 /// Authentication method requested by a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -300,8 +300,8 @@ impl ServerLogin {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::client_login::{ClientLogin, Outcome};
-    use crate::auth::scram::{ServerExchange, Verifier};
+    use crate::client_login::{ClientLogin, Outcome};
+    use crate::scram::{ServerExchange, Verifier};
 
     fn login(secret: &str) -> ServerLogin {
         ServerLogin::new("ann", Secret::parse(secret).as_ref(), "nonce".into())

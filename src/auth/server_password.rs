@@ -14,11 +14,11 @@ use zeroize::Zeroizing;
 use super::pool_passwd::Secret;
 use super::refreshing_cache::{POLL_INTERVAL, Record, RefreshingCache, SECOND};
 use super::scram::derive_process_key;
-use crate::base::sys::clock::monotonic_micros;
-use crate::base::sys::command::{self, CommandResult};
-use crate::base::sys::random;
-use crate::state::config::PasswordCommand;
-use crate::state::shm::{ResultSlot, Segment, SharedResults};
+use base::sys::clock::monotonic_micros;
+use base::sys::command::{self, CommandResult};
+use base::sys::random;
+use state::config::PasswordCommand;
+use state::shm::{ResultSlot, Segment, SharedResults};
 
 /// Error if the password would be sent to a server without a verified certificate.
 pub const UNVERIFIED: &str =
@@ -152,7 +152,7 @@ impl PasswordRequest {
             Err(error) => error.to_string(),
         };
         let text = format!("backend_password_command for user \"{}\": {problem}", self.user);
-        crate::log!(Warning, "{text}");
+        base::log!(Warning, "{text}");
         Err(text)
     }
 
@@ -303,8 +303,8 @@ mod tests {
 
     #[test]
     fn command_runs_once_for_all_logins() {
-        crate::auth::scram::set_mock_secret([7; 32]);
-        share_results(Segment::create(crate::state::shm::Sizes::default()).unwrap());
+        crate::scram::set_mock_secret([7; 32]);
+        share_results(Segment::create(state::shm::Sizes::default()).unwrap());
         let directory = tempfile::tempdir().unwrap();
         let runs = directory.path().join("runs");
         let line = format!("sleep 0.1; echo x >>{}; echo \"$PGUSER@$PGHOST:$PGPORT\"", runs.display());

@@ -13,7 +13,7 @@ use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConf
 use ureq::typestate::AgentScope;
 use ureq::{Agent, Body};
 
-use crate::base::tls::{LastValid, read_private_key};
+use crate::tls::{LastValid, read_private_key};
 
 /// Maximum size of a response in bytes.
 const MAX_RESPONSE_SIZE: u64 = 4 << 20;
@@ -29,7 +29,7 @@ const MAX_CLIENT_AGE: Duration = Duration::from_secs(60);
 static RECENT_CLIENTS: Mutex<Vec<(u64, Instant, HttpClient)>> = Mutex::new(Vec::new());
 
 /// Returns the settings of every HTTP client. The caller adds its time limits, and checks the status of responses.
-pub(crate) fn configure(trusted: RootCerts, identity: Option<ClientCert>) -> ConfigBuilder<AgentScope> {
+pub fn configure(trusted: RootCerts, identity: Option<ClientCert>) -> ConfigBuilder<AgentScope> {
     let tls = TlsConfig::builder().provider(TlsProvider::NativeTls).root_certs(trusted).client_cert(identity);
     Agent::config_builder()
         .tls_config(tls.build())
@@ -41,7 +41,7 @@ pub(crate) fn configure(trusted: RootCerts, identity: Option<ClientCert>) -> Con
 }
 
 /// Why a request has failed.
-pub(crate) enum HttpError {
+pub enum HttpError {
     /// The server has answered with this error status.
     Refused(u16, String),
     /// There is no usable answer in time.
@@ -56,7 +56,7 @@ impl From<HttpError> for String {
 
 /// HTTP client for JSON, with limits for time and size.
 #[derive(Clone)]
-pub(crate) struct HttpClient(Agent);
+pub struct HttpClient(Agent);
 
 impl HttpClient {
     /// Creates a client. `limit`: time for a request and its response; `ca_file`: accepted certificates, or those of the
@@ -64,7 +64,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// The file cannot be used.
-    pub(crate) fn new(
+    pub fn new(
         limit: Duration,
         ca_file: Option<&Path>,
         identity: Option<ClientCert>,
@@ -82,7 +82,7 @@ impl HttpClient {
     }
 
     /// As `new`, with certificates that are loaded already.
-    pub(crate) fn trusting(limit: Duration, trusted: RootCerts, identity: Option<ClientCert>) -> HttpClient {
+    pub fn trusting(limit: Duration, trusted: RootCerts, identity: Option<ClientCert>) -> HttpClient {
         HttpClient(configure(trusted, identity).timeout_global(Some(limit)).build().new_agent())
     }
 
@@ -90,15 +90,15 @@ impl HttpClient {
     ///
     /// # Errors
     /// There is no usable answer in time.
-    pub(crate) fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, String> {
+    pub fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, String> {
         Ok(read(url, self.0.get(url).call())?)
     }
 
     /// As `get`; also returns the time on the server's clock, if the response tells it.
-    pub(crate) fn get_dated<T: DeserializeOwned>(
-        &self,
-        url: &str,
-    ) -> Result<(T, Option<SystemTime>), String> {
+    ///
+    /// # Errors
+    /// There is no usable answer in time.
+    pub fn get_dated<T: DeserializeOwned>(&self, url: &str) -> Result<(T, Option<SystemTime>), String> {
         let response = self.0.get(url).call();
         let header = |name: &str| response.as_ref().ok()?.headers().get(name)?.to_str().ok();
         // The date of a cached response may be old.
@@ -108,7 +108,10 @@ impl HttpClient {
     }
 
     /// As `post`, with the fields of a form.
-    pub(crate) fn post_form<T: DeserializeOwned>(
+    ///
+    /// # Errors
+    /// There is no usable answer in time.
+    pub fn post_form<T: DeserializeOwned>(
         &self,
         url: &str,
         token: &str,
@@ -121,7 +124,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// There is no usable answer in time.
-    pub(crate) fn get_as<T: DeserializeOwned>(&self, url: &str, token: &str) -> Result<T, HttpError> {
+    pub fn get_as<T: DeserializeOwned>(&self, url: &str, token: &str) -> Result<T, HttpError> {
         read(url, self.0.get(url).header("Authorization", token).call())
     }
 
@@ -129,12 +132,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// There is no usable answer in time.
-    pub(crate) fn put<T: DeserializeOwned>(
-        &self,
-        url: &str,
-        token: &str,
-        body: &Value,
-    ) -> Result<T, HttpError> {
+    pub fn put<T: DeserializeOwned>(&self, url: &str, token: &str, body: &Value) -> Result<T, HttpError> {
         let request = self.0.put(url).content_type("application/json").header("Authorization", token);
         read(url, request.send(body.to_string()))
     }
@@ -143,7 +141,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// There is no usable answer in time.
-    pub(crate) fn post<T: DeserializeOwned>(
+    pub fn post<T: DeserializeOwned>(
         &self,
         url: &str,
         token: Option<&str>,
@@ -181,7 +179,7 @@ fn read<T: DeserializeOwned>(
 ///
 /// # Errors
 /// The file cannot be read or has no certificates, and was never valid.
-pub(crate) fn root_certificates(file: Option<&Path>) -> Result<RootCerts, String> {
+pub fn root_certificates(file: Option<&Path>) -> Result<RootCerts, String> {
     static AUTHORITIES: LastValid<PathBuf, RootCerts> = LastValid::new();
     let Some(path) = file else { return Ok(RootCerts::PlatformVerifier) };
     AUTHORITIES.update(path.to_owned(), read_certificates(path).map(RootCerts::from))
@@ -191,7 +189,7 @@ pub(crate) fn root_certificates(file: Option<&Path>) -> Result<RootCerts, String
 ///
 /// # Errors
 /// The files cannot be used, and were never valid.
-pub(crate) fn client_certificate(cert: &Path, key: &Path) -> Result<ClientCert, String> {
+pub fn client_certificate(cert: &Path, key: &Path) -> Result<ClientCert, String> {
     static PAIRS: LastValid<[PathBuf; 2], ClientCert> = LastValid::new();
     let pair = read_certificates(cert).and_then(|chain| {
         let pem = read_private_key(key, chain.first().map(Certificate::der).unwrap_or_default())?;
@@ -207,7 +205,10 @@ fn read_certificates(path: &Path) -> Result<Vec<Certificate<'static>>, String> {
 }
 
 /// Returns the certificates in a PEM text, which must have at least one.
-pub(crate) fn parse_certificates(text: &[u8]) -> Result<Vec<Certificate<'static>>, String> {
+///
+/// # Errors
+/// The text is invalid, or has no certificate.
+pub fn parse_certificates(text: &[u8]) -> Result<Vec<Certificate<'static>>, String> {
     let certificates = parse_pem(text).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(Ok(certificate)),
         Ok(_) => None,

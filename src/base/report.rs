@@ -31,11 +31,12 @@
 
 use serde_json::Value;
 
-use crate::base::sys::clock;
+use crate::sys::clock;
 
-/// Declares a struct with public fields that implements [`Report`], `Serialize` and `JsonSchema`.
+/// Declares a struct with public fields that implements `Report`, `Serialize` and `JsonSchema`.
 ///
-/// The calls after `=>` are methods of [`Field`]. Tables find a value by the name of its field, so serde must not rename it.
+/// The calls after `=>` are methods of `Field`. Tables find a value by the name of its field, so serde must not rename it.
+#[macro_export]
 macro_rules! report {
     ($($(#[$meta:meta])* $visibility:vis struct $name:ident {
         $($(#[$field_meta:meta])* $field:ident: $kind:ty $(=> $($method:ident($($argument:expr),*)).+)?,)*
@@ -46,17 +47,17 @@ macro_rules! report {
             $($(#[$field_meta])* pub $field: $kind,)*
         }
 
-        impl $crate::base::report::Report for $name {
-            fn columns() -> Vec<$crate::base::report::Column<Self>> {
-                vec![$($($crate::base::report::Column {
-                    field: $crate::base::report::Field::new(stringify!($field))$(.$method($($argument),*))+,
+        impl $crate::report::Report for $name {
+            fn columns() -> Vec<$crate::report::Column<Self>> {
+                vec![$($($crate::report::Column {
+                    field: $crate::report::Field::new(stringify!($field))$(.$method($($argument),*))+,
                     read: |row: &Self| serde_json::to_value(&row.$field).unwrap_or_default(),
                 },)?)*]
             }
         }
     )*};
 }
-pub(crate) use report;
+pub use report;
 
 /// A struct that `report!` has declared.
 pub trait Report: Sized {

@@ -66,3 +66,8 @@ pub struct Ticket {
     /// Number within that worker.
     pub number: u64,
 }
+
+impl Ticket {
+    /// Worker number in the tickets of the channel process.
+    pub const OF_CHANNEL: usize = usize::MAX - 1;
+}

@@ -7,7 +7,7 @@ use clap::error::ErrorKind;
 use clap::{ArgAction, Parser};
 
 use super::init::{Options, Url};
-use crate::admin::ipc::message::StopMode;
+use admin::ipc::message::StopMode;
 
 /// Does not repeat the word, which may contain a password.
 const STRAY_WORD: &str =

@@ -1,19 +1,19 @@
 //! The table from which the supervisor starts its children. Only `cli` knows both the workers and the services.
 
-use crate::admin::ipc::child_context::{ChildContext, ListenerPurpose};
-use crate::admin::ipc::service_command::{
+use admin::ipc::child_context::{ChildContext, ListenerPurpose};
+use admin::ipc::service_command::{
     CatalogCommand, ChannelCommand, CheckCommand, HealthCommand, MoveCommand, ServiceCommand, WatchdogCommand,
 };
-use crate::base::log::{Level, Line};
-use crate::daemon::checks::{health_check, replication_check};
-use crate::daemon::members::{channel, watchdog};
-use crate::daemon::supervisor::Role;
-use crate::daemon::{
+use base::log::{Level, Line};
+use daemon::checks::{health_check, replication_check};
+use daemon::members::{channel, watchdog};
+use daemon::supervisor::Role;
+use daemon::{
     catalog, certificate_watch, cluster_move, discovery, gateway, incident_watch, logger, pcp, rest,
 };
-use crate::proxy::worker;
-use crate::routing::route;
-use crate::state::shm::{RecoveryOwner, Ring, Segment};
+use proxy::worker;
+use routing::route;
+use state::shm::{RecoveryOwner, Ring, Segment};
 
 /// Child processes in starting order. A smart shutdown waits for those that serve clients.
 pub(super) const CHILD_PROCESSES: &[Role] = &[
@@ -68,7 +68,7 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
         indexes: |config| (0..usize::from(config.mqtt_enabled)).collect(),
         clear: |segment, _| segment.mqtt.repair(),
         watches: count_events,
-        ..role("mqtt", "MQTT", crate::daemon::mqtt::client::run)
+        ..role("mqtt", "MQTT", daemon::mqtt::client::run)
     },
     Role {
         indexes: |config| (0..usize::from(config.use_watchdog)).collect(),
@@ -85,7 +85,7 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
         indexes: |config| {
             // The slots of a failed copy must be removed, even if the operator has given the move up.
             let has_work = config.cluster_move.is_open()
-                || config.work_file(crate::state::config::WorkFile::MoveAttempt).exists();
+                || config.work_file(state::config::WorkFile::MoveAttempt).exists();
             (0..usize::from(!config.cluster_move_target.is_empty() || has_work)).collect()
         },
         clear: |segment, _| segment.cluster_move.set_command(false),

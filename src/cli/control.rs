@@ -6,16 +6,16 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::admin::ipc::message::StopMode;
-use crate::base::identity;
-use crate::base::log::{Level, Line, Settings};
-use crate::base::net::inbox::ClusterFile;
-use crate::base::sys::process::{ProcessId, is_alive, send_signal};
-use crate::base::sys::signals::Signal;
-use crate::base::types::exit;
-use crate::daemon::doctor;
-use crate::daemon::supervisor::{self, Launch, PidFile, UPGRADE_PATIENCE};
-use crate::state::config::{self, Config, InvalidConfig, Loaded, log_settings};
+use admin::ipc::message::StopMode;
+use base::identity;
+use base::log::{Level, Line, Settings};
+use base::net::inbox::ClusterFile;
+use base::sys::process::{ProcessId, is_alive, send_signal};
+use base::sys::signals::Signal;
+use base::types::exit;
+use daemon::doctor;
+use daemon::supervisor::{self, Launch, PidFile, UPGRADE_PATIENCE};
+use state::config::{self, Config, InvalidConfig, Loaded, log_settings};
 
 /// Interval after which the stop signal is sent again.
 const STOP_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -129,7 +129,7 @@ pub(super) fn reload(launch: &Launch) -> u8 {
     let mut rejections = supervisor::check_clusters(launch, &config);
     rejections.extend(supervisor::check(launch, &config).err());
     for text in &rejections {
-        crate::log!(Fatal, "a file was rejected, and its old content stays in force: {text}");
+        base::log!(Fatal, "a file was rejected, and its old content stays in force: {text}");
     }
     if rejections.is_empty() { exit::OK } else { exit::USAGE }
 }
@@ -153,7 +153,7 @@ pub(super) fn upgrade(path: &Path) -> u8 {
     }
     for (name, old, before, file) in clusters {
         if wait_for_successor(&file, old, before) != exit::OK {
-            crate::log!(
+            base::log!(
                 Fatal,
                 "cluster \"{name}\" keeps the old program; the service goes on trying to upgrade it"
             );
@@ -174,7 +174,7 @@ fn wait_for_successor(file: &PidFile, old: ProcessId, before: Option<u64>) -> u8
         let is_replaced = file.inode() != before;
         match file.read() {
             Some(new) if new != old && is_alive(new) => {
-                crate::log!(Log, "process {new} has taken over from {old}");
+                base::log!(Log, "process {new} has taken over from {old}");
                 return exit::OK;
             }
             // The old process has written its own PID again: the upgrade has failed.
@@ -182,7 +182,7 @@ fn wait_for_successor(file: &PidFile, old: ProcessId, before: Option<u64>) -> u8
             _ => sleep(POLL_INTERVAL),
         }
     }
-    crate::log!(Fatal, "no new process has taken over from {old}: see its log for the reason");
+    base::log!(Fatal, "no new process has taken over from {old}: see its log for the reason");
     exit::FATAL
 }
 
@@ -203,7 +203,7 @@ pub(super) fn stop(path: &Path, mode: StopMode) -> u8 {
 /// `None`.
 fn signal_supervisor(file: &PidFile, signal: Signal, failure: &str) -> Option<ProcessId> {
     let Some(pid) = file.read() else {
-        crate::log!(Fatal, "could not read pid file");
+        base::log!(Fatal, "could not read pid file");
         return None;
     };
     match send_signal(pid, signal.number()) {
@@ -216,7 +216,7 @@ fn signal_supervisor(file: &PidFile, signal: Signal, failure: &str) -> Option<Pr
 }
 
 fn log_stop_request(pid: ProcessId) {
-    crate::log!(Log, "stop request sent to {} (pid: {pid}). waiting for termination...", identity::program());
+    base::log!(Log, "stop request sent to {} (pid: {pid}). waiting for termination...", identity::program());
 }
 
 fn wait_for_end(pid: ProcessId, mode: StopMode) {
@@ -249,7 +249,7 @@ fn load(path: &Path) -> Result<Config, ()> {
     match config::load(path) {
         Ok(loaded) => {
             // Messages of a command go to standard error, wherever the server logs.
-            crate::base::log::configure(Settings {
+            base::log::configure(Settings {
                 json: false,
                 stderr: true,
                 syslog: None,
@@ -258,7 +258,7 @@ fn load(path: &Path) -> Result<Config, ()> {
             // Notes about single lines were logged at the start.
             let missing = loaded.notes.iter().filter(|note| note.place.is_none());
             for note in missing {
-                crate::log!(Warning, "{note}");
+                base::log!(Warning, "{note}");
             }
             Ok(loaded.config)
         }

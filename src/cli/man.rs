@@ -114,7 +114,7 @@ pub(super) fn escaped(text: &str) -> String {
 
 #[test]
 fn manual_page_is_up_to_date() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/doc/man/pgbalancer.8");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../doc/man/pgbalancer.8");
     if std::env::var_os("UPDATE_MAN").is_some() {
         std::fs::write(path, page()).unwrap();
     }

@@ -3,9 +3,9 @@
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
-use crate::base::identity;
-use crate::base::sys::process;
-use crate::state::config::{self, Config};
+use base::identity;
+use base::sys::process;
+use state::config::{self, Config};
 
 /// Returns the version line in the format that scripts parse.
 pub(super) fn version() -> String {

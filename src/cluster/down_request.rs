@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 const OPEN: &str = "down";
 const DONE: &str = "already_down";

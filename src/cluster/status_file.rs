@@ -7,9 +7,9 @@
 //! integers of 4 bytes in native byte order: 0 unused, 1 waiting, 2 up, 3 down.
 
 use super::failover::{DETACHED, FAILED_PRIMARY};
-use crate::base::log::Level;
-use crate::base::types::{MAX_NODES, NodeId};
-use crate::state::shm::NodeStatus;
+use base::log::Level;
+use base::types::{MAX_NODES, NodeId};
+use state::shm::NodeStatus;
 
 /// Maximum file size in bytes; the rest has no meaning.
 pub const MAX_BYTES: u64 = (MAX_NODES * 16) as u64;

@@ -7,9 +7,9 @@ use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 use super::service::{self, Flow, NoCommand, Service};
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::Request;
-use crate::base::tls::files_stamp;
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::Request;
+use base::tls::files_stamp;
 
 /// Time between two looks at the files.
 const INTERVAL: Duration = Duration::from_secs(2);

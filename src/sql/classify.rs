@@ -9,8 +9,8 @@ use super::newer_syntax::NULL_SETTING;
 use super::other_databases::{affects_other_databases, has_login_command, may_change_shared_objects};
 use super::statement::{AffectedResults, BeginOptions, Isolation, Kind, Name, Statement, is_false};
 use super::{Argument, DatabaseAction, SetConfig, quote_ident};
-use crate::sql::pg_parse::kinds::{self, DiscardMode, TransactionStmtKind, VariableSetKind};
-use crate::sql::pg_parse::{self, ConstValue, Node, NodeList, nodes};
+use crate::pg_parse::kinds::{self, DiscardMode, TransactionStmtKind, VariableSetKind};
+use crate::pg_parse::{self, ConstValue, Node, NodeList, nodes};
 
 /// Returns the properties of one statement.
 pub(super) fn statement(node: Node<'_>) -> Result<Statement, TooDeep> {

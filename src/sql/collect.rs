@@ -11,7 +11,7 @@ use super::row_choice::{Choice, OrderedJoin, choice_of_select, choice_of_window,
 use super::statement::{Advisory, Kind, Name, SetConfig, Statement};
 use super::time_dependent::{is_time_dependent, is_transaction_time, is_transaction_time_function};
 use super::{Argument, ProcessCall};
-use crate::sql::pg_parse::{Node, NodeList, children, kinds, nodes};
+use crate::pg_parse::{Node, NodeList, children, kinds, nodes};
 
 /// Maximum depth of nodes.
 const MAX_DEPTH: usize = 1000;

@@ -10,7 +10,7 @@ use super::quote_ident;
 use super::statement::is_false;
 use super::tokens::marks;
 use super::volatile_calls::find_volatile_calls;
-use crate::sql::pg_parse::{Node, nodes};
+use crate::pg_parse::{Node, nodes};
 
 /// Format of the rows that a COPY reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

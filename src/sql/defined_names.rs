@@ -3,11 +3,11 @@
 use super::classify::constant;
 use super::collect::{is_temp, qualified_name, relation_name};
 use super::statement::{AffectedResults, DdlCode, Name, Statement};
-use crate::sql::pg_parse::kinds::AlterTableType::{
+use crate::pg_parse::kinds::AlterTableType::{
     AT_AddColumn, AT_AddConstraint, AT_AlterColumnType, AT_ColumnDefault, AT_DropColumn, AT_DropConstraint,
     AT_DropNotNull, AT_SetNotNull, AT_ValidateConstraint,
 };
-use crate::sql::pg_parse::{Node, kinds, nodes};
+use crate::pg_parse::{Node, kinds, nodes};
 
 /// Types of PostgreSQL that the grammar leaves without a schema. Any other one may be a domain.
 const PLAIN_TYPES: &str =

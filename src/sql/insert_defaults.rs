@@ -11,7 +11,7 @@ use super::quote_ident;
 use super::statement::Name;
 use super::tokens::{Mark, marks};
 use super::volatile_calls::{NotReplicable, find_volatile_calls};
-use crate::sql::pg_parse::{Node, nodes};
+use crate::pg_parse::{Node, nodes};
 
 /// Columns of a table, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@
 //! older text is only classified, never executed.
 
 use super::tokens::{Mark, all_marks};
-use crate::sql::pg_parse::{self, Node, Refusal};
+use crate::pg_parse::{self, Node, Refusal};
 
 /// Value that stands for NULL in SET. Unlike an empty string, it empties a list of names.
 pub(super) const NULL_SETTING: &str = "\u{1}\u{2}";

@@ -4,7 +4,7 @@
 
 use super::statement::{Kind, ParsedQuery, Statement};
 use super::tokens::token_end;
-use crate::sql::pg_parse::{Node, kinds};
+use crate::pg_parse::{Node, kinds};
 
 /// Shared catalogs that decide about privileges and settings. Superusers can write them directly.
 const SHARED_CATALOGS: [&str; 6] = [

@@ -207,7 +207,7 @@ mod tests {
         assert_eq!(cache.entries.len(), 3);
         assert_eq!(cache.bytes, cache.entries.iter().map(|(text, query)| cost(text, query)).sum::<usize>());
 
-        crate::sql::allow_long_texts();
+        crate::allow_long_texts();
         let mut cache = ParseCache::new(1_000_000);
         for n in 0..200 {
             cache.get(format!("SELECT a{n} /*+ {} */", "x".repeat(MAX_KEY - 100)).as_bytes());

@@ -6,19 +6,19 @@
 
 use std::cell::Cell;
 
-pub use pg_raw_parse::list::NodeList;
+pub(crate) use pg_raw_parse::list::NodeList;
 use pg_raw_parse::walk::{Recurse, walk_manual};
-pub use pg_raw_parse::{ConstValue, Node, nodes};
+pub(crate) use pg_raw_parse::{ConstValue, Node, nodes};
 
 /// Constants of PostgreSQL's headers for kinds of statements.
-pub mod kinds {
+pub(crate) mod kinds {
     use pg_raw_parse::raw::SQLValueFunctionOp;
-    pub use pg_raw_parse::raw::{A_Expr_Kind, BoolExprType, JoinType, SubLinkType};
-    pub use pg_raw_parse::raw::{AlterTableType, DiscardMode, TransactionStmtKind, VariableSetKind};
+    pub(crate) use pg_raw_parse::raw::{A_Expr_Kind, BoolExprType, JoinType, SubLinkType};
+    pub(crate) use pg_raw_parse::raw::{AlterTableType, DiscardMode, TransactionStmtKind, VariableSetKind};
     use pg_raw_parse::raw::{DropBehavior, ObjectType, OnCommitAction};
 
     /// True if a DROP with this object type drops relations.
-    pub fn is_relation(kind: ObjectType::Type) -> bool {
+    pub(crate) fn is_relation(kind: ObjectType::Type) -> bool {
         matches!(
             kind,
             ObjectType::OBJECT_TABLE
@@ -30,38 +30,38 @@ pub mod kinds {
     }
 
     /// True for functions and procedures.
-    pub fn is_routine(kind: ObjectType::Type) -> bool {
+    pub(crate) fn is_routine(kind: ObjectType::Type) -> bool {
         [ObjectType::OBJECT_FUNCTION, ObjectType::OBJECT_PROCEDURE, ObjectType::OBJECT_ROUTINE]
             .contains(&kind)
     }
 
     /// True if a DROP with this object type drops indexes.
-    pub fn is_index(kind: ObjectType::Type) -> bool {
+    pub(crate) fn is_index(kind: ObjectType::Type) -> bool {
         kind == ObjectType::OBJECT_INDEX
     }
 
     /// True if a DROP or TRUNCATE with this behavior affects objects that it does not name.
-    pub fn is_cascade(behavior: DropBehavior::Type) -> bool {
+    pub(crate) fn is_cascade(behavior: DropBehavior::Type) -> bool {
         behavior == DropBehavior::DROP_CASCADE
     }
 
     /// True if a RENAME with this object type renames a database.
-    pub fn is_database(kind: ObjectType::Type) -> bool {
+    pub(crate) fn is_database(kind: ObjectType::Type) -> bool {
         kind == ObjectType::OBJECT_DATABASE
     }
 
     /// True if a RENAME with this object type renames a column.
-    pub fn is_column(kind: ObjectType::Type) -> bool {
+    pub(crate) fn is_column(kind: ObjectType::Type) -> bool {
         kind == ObjectType::OBJECT_COLUMN
     }
 
     /// True for the type of event triggers.
-    pub fn is_event_trigger(kind: ObjectType::Type) -> bool {
+    pub(crate) fn is_event_trigger(kind: ObjectType::Type) -> bool {
         kind == ObjectType::OBJECT_EVENT_TRIGGER
     }
 
     /// True if all databases share the objects of this type.
-    pub fn is_shared(kind: ObjectType::Type) -> bool {
+    pub(crate) fn is_shared(kind: ObjectType::Type) -> bool {
         matches!(
             kind,
             ObjectType::OBJECT_ROLE
@@ -72,12 +72,12 @@ pub mod kinds {
     }
 
     /// True if a temporary relation is dropped at the end of the transaction that creates it.
-    pub fn is_dropped_at_commit(action: OnCommitAction::Type) -> bool {
+    pub(crate) fn is_dropped_at_commit(action: OnCommitAction::Type) -> bool {
         action == OnCommitAction::ONCOMMIT_DROP
     }
 
     /// Returns the type of CURRENT_TIMESTAMP and similar functions; `None` if the function returns no time.
-    pub fn moment(function: SQLValueFunctionOp::Type) -> Option<&'static str> {
+    pub(crate) fn moment(function: SQLValueFunctionOp::Type) -> Option<&'static str> {
         use SQLValueFunctionOp as Op;
         match function {
             Op::SVFOP_CURRENT_DATE => Some("date"),
@@ -90,11 +90,11 @@ pub mod kinds {
     }
 
     /// `DECLARE … WITH HOLD`.
-    pub const CURSOR_OPT_HOLD: i32 = pg_raw_parse::raw::CURSOR_OPT_HOLD as i32;
+    pub(crate) const CURSOR_OPT_HOLD: i32 = pg_raw_parse::raw::CURSOR_OPT_HOLD as i32;
     /// Weakest mode of `LOCK TABLE` that is not allowed on a standby.
-    pub const ROW_EXCLUSIVE_LOCK: i32 = 3;
+    pub(crate) const ROW_EXCLUSIVE_LOCK: i32 = 3;
     /// `relpersistence` of a temporary relation.
-    pub const PERSISTENCE_TEMP: u8 = b't';
+    pub(crate) const PERSISTENCE_TEMP: u8 = b't';
 }
 
 /// Maximum length of a text outside of parser processes.
@@ -117,7 +117,7 @@ pub fn can_parse(text: &[u8]) -> bool {
 
 /// Why a text could not be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     /// The grammar does not accept the text, or it contains a NUL.
     Syntax,
     /// The library failed on a text that the grammar accepted.
@@ -130,7 +130,7 @@ pub enum Refusal {
 ///
 /// # Errors
 /// The text is too long or has a syntax error, or the parser or `read` panics.
-pub fn with_statements<T>(text: &str, read: impl FnOnce(&[Node<'_>]) -> T) -> Result<T, Refusal> {
+pub(crate) fn with_statements<T>(text: &str, read: impl FnOnce(&[Node<'_>]) -> T) -> Result<T, Refusal> {
     if !can_parse(text.as_bytes()) {
         return Err(Refusal::TooLong);
     }
@@ -149,7 +149,7 @@ pub fn with_statements<T>(text: &str, read: impl FnOnce(&[Node<'_>]) -> T) -> Re
 ///
 /// `node` must be an expression, a list or one of SELECT, INSERT, UPDATE, DELETE, MERGE: the library's
 /// walker supports no others.
-pub fn children<'a>(node: Node<'a>, mut each: impl FnMut(Node<'a>)) {
+pub(crate) fn children<'a>(node: Node<'a>, mut each: impl FnMut(Node<'a>)) {
     let _: Option<()> = walk_manual(node, |child| match child {
         // Lists of lists (VALUES) are never deeper than the grammar builds them, so descending is safe.
         Node::NodeList(_) => Recurse::yes(),

@@ -2,7 +2,7 @@
 
 use super::newer_syntax::with_statements;
 use super::tokens::{marks, token_end};
-use crate::sql::pg_parse::Node;
+use crate::pg_parse::Node;
 
 /// Returns where the inner statement of a PREPARE begins, and the number of declared parameter types.
 pub fn inner_of_prepare(text: &str) -> Option<(usize, usize)> {

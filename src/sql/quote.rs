@@ -1,6 +1,6 @@
 //! Quotes values and names for internal queries.
 
-use crate::base::wire::encoding::ClientEncoding;
+use base::wire::encoding::ClientEncoding;
 
 /// Returns an expression for a text that is valid with any standard_conforming_strings and client_encoding.
 pub fn quote_literal(text: &str) -> String {

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::collect::relation_name;
 use super::statement::{Name, ParsedQuery};
 use super::tokens::{marks, scan};
-use crate::sql::pg_parse::kinds::{A_Expr_Kind, BoolExprType, JoinType, SubLinkType};
-use crate::sql::pg_parse::{Node, nodes};
+use crate::pg_parse::kinds::{A_Expr_Kind, BoolExprType, JoinType, SubLinkType};
+use crate::pg_parse::{Node, nodes};
 
 /// Limits for the work of a proof. Further columns and conditions are ignored, which only weakens it.
 const MAX_TABLES: usize = 16;

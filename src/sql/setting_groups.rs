@@ -29,7 +29,7 @@ impl SettingGroups {
     /// The role. The right to use a schema, or to call a function that is inlined, is checked only for a new plan.
     pub const ROLE: SettingGroups = SettingGroups(4);
     /// Further settings of casts and formats. An IMMUTABLE function of users can build them in.
-    pub const FORMATS: SettingGroups = SettingGroups(8);
+    pub(crate) const FORMATS: SettingGroups = SettingGroups(8);
     /// All other settings, such as custom ones. Only an IMMUTABLE function that asks for them can build them in.
     pub const OTHER: SettingGroups = SettingGroups(16);
     pub const ALL: SettingGroups = SettingGroups(31);
@@ -183,7 +183,7 @@ pub(super) fn may_be_time(literal: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::parse_query;
+    use crate::parse_query;
 
     #[test]
     fn literals_of_times_are_told_from_other_texts() {

@@ -1,7 +1,7 @@
 //! Tests of the parser: tables of statements with their properties, and random texts.
 
 use super::*;
-use crate::sql::pg_parse::with_statements;
+use crate::pg_parse::with_statements;
 use proptest::prelude::*;
 
 fn one(text: &str) -> Statement {
@@ -525,7 +525,7 @@ const PIECES: [&str; 60] = [
 
 /// Checks that the library handles everything its grammar accepts; `facts` would hide such failures.
 fn harmless(text: &str) {
-    let read = |nodes: &[crate::sql::pg_parse::Node<'_>]| {
+    let read = |nodes: &[crate::pg_parse::Node<'_>]| {
         for node in nodes {
             let _ = classify::statement(*node);
         }

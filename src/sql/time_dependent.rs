@@ -3,7 +3,7 @@
 //! Functions are not checked here, since the catalog has their volatility.
 
 use super::tokens::{any_of, first_byte};
-use crate::sql::pg_parse::{ConstValue, Node, kinds, nodes};
+use crate::pg_parse::{ConstValue, Node, kinds, nodes};
 
 /// Words that PostgreSQL reads relative to the current date or time, in any input of these types.
 const TIME_KEYWORDS: [&[u8]; 4] = [b"now", b"today", b"tomorrow", b"yesterday"];
@@ -71,7 +71,7 @@ fn is_time(name: Option<&nodes::TypeName>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::sql::parse_query;
+    use crate::parse_query;
 
     #[test]
     fn start_time_of_the_transaction_is_recognized() {

@@ -13,8 +13,8 @@ use super::classify::constant;
 use super::collect::qualified_name;
 use super::newer_syntax::with_statements;
 use super::tokens::scan;
-use crate::base::sys::random;
-use crate::sql::pg_parse::{Node, children, kinds, nodes};
+use crate::pg_parse::{Node, children, kinds, nodes};
+use base::sys::random;
 
 /// Separates the values in the answer; PostgreSQL's texts for these types do not contain it.
 pub const SEPARATOR: char = '\u{1}';
@@ -148,13 +148,13 @@ impl VolatileCalls {
     }
 
     /// True if the text returns another UUID for each row.
-    pub fn has_uuids_per_row(&self) -> bool {
+    pub(crate) fn has_uuids_per_row(&self) -> bool {
         self.replaced.iter().any(|(_, replacement)| *replacement == Replacement::Uuid)
     }
 
     /// Returns the text with UUIDs that depend only on setseed(), and with given OIDs of new large objects;
     /// `None` if it has neither.
-    pub fn with_replacements(&self, text: &str, new_oid: &mut dyn FnMut() -> u32) -> Option<String> {
+    pub(crate) fn with_replacements(&self, text: &str, new_oid: &mut dyn FnMut() -> u32) -> Option<String> {
         let mut out = String::new();
         let mut from = 0;
         for (at, replacement) in &self.replaced {

@@ -2,9 +2,9 @@
 //!
 //! Routing depends only on this snapshot and never reads shared memory, so that decisions are reproducible.
 
-use crate::base::types::NodeId;
-use crate::state::config::Config;
-use crate::state::shm::{DatabaseHold, FixedStr, NodeStatus, PgRole, QueryHold, Segment};
+use crate::config::Config;
+use crate::shm::{DatabaseHold, FixedStr, NodeStatus, PgRole, QueryHold, Segment};
+use base::types::NodeId;
 
 /// Maximum number of retries if the state changes while it is copied.
 /// Later changes are seen in the next turn.

@@ -1,19 +1,19 @@
-//! The boundaries between the areas of `src/`, and the order of the parts within them.
+//! The order of the parts within the areas of `src/`. The compiler guards the boundaries between the areas.
 
 use std::path::{Path, PathBuf};
 
-/// Each area with the areas that it may use, and its parts. A part uses only parts before it; `*` stands for all that are not named.
-const AREAS: [(&str, &str, &str); 10] = [
-    ("base", "", "types identity sys log report ffi tls http_client wire net *"),
-    ("sql", "base", "pg_parse *"),
-    ("state", "base", "shm config *"),
-    ("auth", "base sql state", "* pgclient"),
-    ("cluster", "base sql state auth", "discovery * recovery server_control watchdog"),
-    ("routing", "base sql state auth", "* parser cache route trace"),
-    ("admin", "base sql state auth cluster routing", "* operator incident console ipc"),
-    ("proxy", "base sql state auth routing admin", "pool session *"),
-    ("daemon", "base sql state auth cluster routing admin", "supervisor *"),
-    ("cli", "base sql state auth cluster routing admin proxy daemon", "*"),
+/// Each area with its parts. A part uses only parts before it; `*` stands for all that are not named.
+const AREAS: [(&str, &str); 10] = [
+    ("base", "types identity sys log report ffi tls http_client wire net *"),
+    ("sql", "pg_parse *"),
+    ("state", "shm config *"),
+    ("auth", "* pgclient"),
+    ("cluster", "discovery * recovery server_control watchdog"),
+    ("routing", "* parser cache route trace"),
+    ("admin", "* operator incident console ipc"),
+    ("proxy", "pool session *"),
+    ("daemon", "supervisor *"),
+    ("cli", "*"),
 ];
 
 /// Returns the path below `src/` and the text of each file of an area.
@@ -26,26 +26,17 @@ fn sources(area: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn areas_use_only_what_they_may() {
+fn parts_of_an_area_use_only_those_before_them() {
     let mut wrong = Vec::new();
-    for (area, allowed, parts) in AREAS {
+    for (area, parts) in AREAS {
         let position = |part: &str| parts.split(' ').position(|name| name == part);
         let rank = |part: &str| position(part).or(position("*"));
         for (file, text) in sources(area) {
-            let module: Vec<&str> =
-                file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
-            for path in uses(&module, &text) {
-                let mut names = path.split("::");
-                let is_allowed = match (names.next().unwrap(), names.next()) {
-                    (used, part) if used == area => {
-                        part.and_then(rank) <= rank(module.get(1).unwrap_or(&"*"))
-                    }
-                    (used, _) => {
-                        allowed.split(' ').any(|name| name == used)
-                            || AREAS.iter().all(|(name, ..)| *name != used)
-                    }
-                };
-                if !is_allowed {
+            let name = file.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/lib");
+            let module: Vec<&str> = name.split('/').skip(1).collect();
+            // All parts may use the macro `log!`.
+            for path in uses(&module, &text).into_iter().filter(|path| !path.is_empty() && path != "log") {
+                if path.split("::").next().and_then(rank) > rank(module.first().unwrap_or(&"*")) {
                     wrong.push(format!("{file} uses {path}"));
                 }
             }
@@ -57,24 +48,11 @@ fn areas_use_only_what_they_may() {
 /// A re-export would let an area reach another one that it may not use. The three lowest are open to all above them.
 #[test]
 fn no_export_crosses_a_boundary() {
-    for (area, ..) in AREAS {
-        for (file, text) in sources(area) {
-            let exports =
-                text.lines().filter_map(|line| line.trim().strip_prefix("pub")?.split_once(" use crate::"));
-            exports.for_each(|(_, path)| {
-                assert!(
-                    [area, "base", "sql", "state"].iter().any(|name| path.starts_with(name)),
-                    "{file} exports {path}"
-                )
-            });
+    for (file, text) in sources("") {
+        for (area, _) in &AREAS[3..] {
+            assert!(!text.contains(&format!("pub use {area}::")), "{file} exports from {area}");
         }
     }
-}
-
-#[test]
-fn all_code_belongs_to_an_area() {
-    let in_areas: usize = AREAS.iter().map(|(area, ..)| sources(area).len()).sum();
-    assert_eq!(sources("").len(), in_areas + ["lib.rs"].len());
 }
 
 /// Kinds of sessions, which never use each other.
@@ -101,9 +79,7 @@ fn parts_of_a_session_use_only_those_above_them() {
     let modules = session_modules();
     let position = |name: &str| modules.iter().position(|(known, _)| known == name);
     for (at, (module, code)) in modules.iter().enumerate() {
-        for used in
-            code.split("crate::proxy::session::").skip(1).map(|rest| first_name(rest).unwrap_or_default())
-        {
+        for used in code.split("crate::session::").skip(1).map(|rest| first_name(rest).unwrap_or_default()) {
             // The items of `proxy/session/mod.rs` come after the kinds.
             assert!(position(&used).or(position("events")) <= Some(at), "{module} uses {used}");
             assert!(!(KINDS.contains(&&**module) && KINDS.contains(&&*used)), "{module} uses {used}");

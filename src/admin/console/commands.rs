@@ -4,8 +4,8 @@ use serde_json::{Map, Value};
 
 use super::result::ConsoleResult;
 use super::tokens::{is_end, single_identifier, split_identifier, split_quoted, split_word};
-use crate::admin::{AdminError, Command, Request, SessionId, StatementFingerprint, Weight};
-use crate::base::types::NodeId;
+use crate::{AdminError, Command, Request, SessionId, StatementFingerprint, Weight};
+use base::types::NodeId;
 
 /// Reports of `SHOW`: name, request, description.
 static REPORTS: &[(&str, Request, &str)] = &[

@@ -2,15 +2,15 @@
 //! as messages of both query protocols.
 
 use super::tokens::{is_end, split_quoted, split_word};
-use crate::admin::pgbouncer::{
+use crate::pgbouncer::{
     CONSOLE, Column, ColumnType, REPORTS, Report, Row, {find_client, has_servers},
 };
-use crate::admin::{
+use crate::{
     DatabaseChange, StopMode, {Command, Context},
 };
-use crate::base::wire::backend;
-use crate::state::config::Config;
-use crate::state::view::ClusterView;
+use base::wire::backend;
+use state::config::Config;
+use state::view::ClusterView;
 
 /// A command of the console.
 #[derive(Clone, Debug)]

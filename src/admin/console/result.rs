@@ -1,8 +1,8 @@
 //! Console results as messages of the PostgreSQL protocol.
 
-use crate::admin::{AdminError, Reply};
-use crate::base::wire::backend::{self, Column, Notice};
-use crate::state::config::SetError;
+use crate::{AdminError, Reply};
+use base::wire::backend::{self, Column, Notice};
+use state::config::SetError;
 
 /// OID of type `text`. pgpool-II sends 0, which confuses drivers that decode by type.
 const TEXT_OID: u32 = 25;
@@ -116,7 +116,7 @@ fn put_error(message: &str, detail: Option<&str>, out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::wire::frame;
+    use base::wire::frame;
 
     fn kinds(bytes: &[u8]) -> Vec<u8> {
         frame::messages(bytes).map(|(header, _)| header.kind).collect()

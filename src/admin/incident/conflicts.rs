@@ -2,8 +2,8 @@
 
 use super::episodes::Episodes;
 use super::{Now, plural};
-use crate::base::types::NodeId;
-use crate::state::shm::{ConflictOutcome, EventKind, IncidentNote, RecoveryConflicts};
+use base::types::NodeId;
+use state::shm::{ConflictOutcome, EventKind, IncidentNote, RecoveryConflicts};
 
 /// Advice on recovery conflicts, shared by `init`, the doctor and the incident report.
 pub const FEEDBACK_ADVICE: &str = "hot_standby_feedback = on prevents the conflicts that VACUUM causes. Its price: the primary \

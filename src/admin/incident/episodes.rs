@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Now;
-use crate::state::shm::IncidentNote;
+use state::shm::IncidentNote;
 
 /// Milliseconds without an observation after which an incident has ended.
 const QUIET_TIME: u64 = 5000;

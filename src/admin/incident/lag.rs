@@ -5,8 +5,8 @@
 
 use super::episodes::Episodes;
 use super::{Now, duration_text};
-use crate::base::types::NodeId;
-use crate::state::shm::{EventKind, IncidentNote, NodeRow, PgRole, Probe};
+use base::types::NodeId;
+use state::shm::{EventKind, IncidentNote, NodeRow, PgRole, Probe};
 
 /// Lag in milliseconds that is an incident.
 const LONG_LAG: u64 = 10_000;

@@ -7,7 +7,7 @@ use strum::IntoEnumIterator;
 
 use super::Now;
 use super::episodes::Episodes;
-use crate::state::shm::{EventKind, IncidentNote, LoginRefusal, RefusedClient, RefusedLogins};
+use state::shm::{EventKind, IncidentNote, LoginRefusal, RefusedClient, RefusedLogins};
 
 /// This many refusals within `WINDOW` are an incident. Typing errors and a probe every 5 s stay below that.
 const MANY: u64 = 10;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::episodes::Episodes;
 use super::{Now, duration_text};
-use crate::routing::catalog::table_changes::TableChange;
-use crate::state::shm::{EventKind, IncidentNote};
+use routing::catalog::table_changes::TableChange;
+use state::shm::{EventKind, IncidentNote};
 
 /// Maximum number of changes kept per migration, most dangerous first. No more fit into the incident's `cause`.
 const MAX_CHANGES: usize = 100;

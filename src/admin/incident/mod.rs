@@ -38,7 +38,7 @@ pub use processes::{SilentGroup, SilentProcessDetector};
 pub use saved::SavedEvents;
 pub use slow_nodes::SlowNodeDetector;
 
-use crate::base::sys::clock;
+use base::sys::clock;
 
 /// One moment on both clocks, in milliseconds.
 #[derive(Clone, Copy)]

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::episodes::Episodes;
 use super::{Now, duration_text, plural};
-use crate::admin::{self, LockReport, SessionReport};
-use crate::state::shm::{EventKind, IncidentNote, Segment, SessionStatus};
+use crate::{LockReport, SessionReport};
+use state::shm::{EventKind, IncidentNote, Segment, SessionStatus};
 
 /// Wait in milliseconds that counts. Shorter waits are the normal work of a pool.
 const LONG_WAIT: u64 = 1000;
@@ -61,7 +61,7 @@ fn pool_name(user: &str, database: &str) -> String {
 fn long_waits(segment: &Segment, now: Now) -> BTreeMap<String, (usize, u64)> {
     let sessions = &segment.sessions;
     let mut pools = BTreeMap::<String, (usize, u64)>::new();
-    for (worker, _) in admin::workers(segment) {
+    for (worker, _) in crate::workers(segment) {
         let is_waiting = |slot: &usize| sessions.status(worker, *slot) == SessionStatus::AwaitingConnection;
         for slot in (0..sessions.used(worker)).filter(is_waiting) {
             // 0: the wait has ended meanwhile.

@@ -3,8 +3,8 @@
 use super::Now;
 use super::episodes::Episodes;
 use super::lag::MAX_PROBE_AGE;
-use crate::base::types::NodeId;
-use crate::state::shm::{EventKind, IncidentNote, NodeRow, PgRole, Standing};
+use base::types::NodeId;
+use state::shm::{EventKind, IncidentNote, NodeRow, PgRole, Standing};
 
 /// Detector for second primaries.
 #[derive(Default)]

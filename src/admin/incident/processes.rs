@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Now;
 use super::episodes::Episodes;
-use crate::base::sys::clock;
-use crate::state::shm::{EventKind, IncidentNote, LifeSigns};
+use base::sys::clock;
+use state::shm::{EventKind, IncidentNote, LifeSigns};
 
 /// The silent processes of one kind. A cluster of another version may read it during an upgrade.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

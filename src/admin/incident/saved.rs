@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::admin::operator::known_items;
-use crate::state::shm::{EventRings, EventRow, MqttRow, Ring, Segment};
+use crate::operator::known_items;
+use state::shm::{EventRings, EventRow, MqttRow, Ring, Segment};
 
 /// Highest event number that is accepted. JavaScript cannot count much further.
 const MAX_NUMBER: u64 = 1 << 52;
@@ -57,7 +57,7 @@ impl SavedEvents {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{EventKind, IncidentNote, Sizes};
+    use state::shm::{EventKind, IncidentNote, Sizes};
 
     #[test]
     fn incident_that_starts_during_the_copy_is_saved_with_its_event() {

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use super::Now;
 use super::episodes::Episodes;
-use crate::base::types::NodeId;
-use crate::routing::route::adaptive::{AdaptiveSettings, ClassTimes, Model, NodeSpeed};
-use crate::state::shm::{EventKind, IncidentNote};
+use base::types::NodeId;
+use routing::route::adaptive::{AdaptiveSettings, ClassTimes, Model, NodeSpeed};
+use state::shm::{EventKind, IncidentNote};
 
 /// A much slower read exceeds both this factor and this additional time.
 const MIN_FACTOR: f32 = 3.0;
@@ -199,7 +199,7 @@ mod tests {
     use std::sync::atomic::AtomicU64;
 
     use super::*;
-    use crate::routing::route::adaptive::{ChoiceReason, Outcome, StatementClass};
+    use routing::route::adaptive::{ChoiceReason, Outcome, StatementClass};
 
     /// Returns the notes of 200 seconds, each with the health score of node 1. `world` takes a second and a node, and
     /// returns the class of its reads and their milliseconds.

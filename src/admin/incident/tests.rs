@@ -1,8 +1,8 @@
 //! The detectors in virtual time.
 
 use super::*;
-use crate::routing::catalog::table_changes::TableChange;
-use crate::state::shm::{
+use routing::catalog::table_changes::TableChange;
+use state::shm::{
     EventRow, LoginRefusal, NodeRow, NodeStatus, PgRole, Probe, RefusedClient, Ring, Segment, SessionRow,
     SessionStatus, Sizes, WaitRow, WorkerRow,
 };

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 use zeroize::Zeroizing;
 
 use super::message::ToSupervisor;
-use crate::auth::hba::Hba;
-use crate::auth::login_link::LoginLink;
-use crate::auth::pool_passwd::{self, PoolPasswd};
-use crate::base::net;
-use crate::base::sys::random;
-pub use crate::base::sys::socket::ListenerKind;
-use crate::base::tls::TicketKeys;
-use crate::routing::catalog::request::CatalogSocket;
-use crate::state::config::{self, Config, TlsContexts};
-use crate::state::shm::{Pulse, Segment};
+use auth::hba::Hba;
+use auth::login_link::LoginLink;
+use auth::pool_passwd::{self, PoolPasswd};
+use base::net;
+use base::sys::random;
+pub use base::sys::socket::ListenerKind;
+use base::tls::TicketKeys;
+use routing::catalog::request::CatalogSocket;
+use state::config::{self, Config, TlsContexts};
+use state::shm::{Pulse, Segment};
 
 /// Time after which a child reads valid TLS files again that it could not load.
 const CERTIFICATE_RETRY: Duration = Duration::from_secs(3);
@@ -57,7 +57,7 @@ pub struct ChildContext {
     pub ticket_keys: TicketKeys,
     /// Rules of pool_hba.conf and TLS contexts.
     pub access_config: AccessConfig,
-    pub(crate) debug: bool,
+    pub debug: bool,
 }
 
 /// Rules of pool_hba.conf and TLS contexts, as last loaded without an error.
@@ -76,7 +76,7 @@ pub struct AccessConfig {
 pub struct TokenSeed(Zeroizing<[u8; 32]>);
 
 impl TokenSeed {
-    pub(crate) fn random() -> TokenSeed {
+    pub fn random() -> TokenSeed {
         let mut bytes = Zeroizing::new([0; 32]);
         random::fill(&mut *bytes);
         TokenSeed(bytes)
@@ -152,12 +152,12 @@ impl ChildContext {
     ///
     /// The supervisor reads the same file and reports its errors.
     pub fn reload(&mut self) {
-        crate::log!(Debug1, "reloading config file");
+        base::log!(Debug1, "reloading config file");
         self.config.load_move();
         self.config.follow_main_table();
         if let Ok(reloaded) = config::reload(&self.config, &self.config_path) {
             self.config = reloaded.config;
-            crate::base::log::configure(crate::state::config::log_settings(&self.config, self.debug));
+            base::log::configure(state::config::log_settings(&self.config, self.debug));
         }
     }
 
@@ -183,7 +183,7 @@ impl ChildContext {
         // No further renewal would come before the old certificate expires.
         tls.retry_at = Some(Instant::now() + CERTIFICATE_RETRY);
         if !is_retry {
-            crate::log!(Warning, "could not load the certificates in this process, trying again: {error}");
+            base::log!(Warning, "could not load the certificates in this process, trying again: {error}");
         }
     }
 }

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::admin::console::Operation;
-use crate::admin::pgbouncer::Row;
-use crate::auth::token::Role;
-use crate::base::net::inbox::{ClusterFile, Inboxes};
+use crate::console::Operation;
+use crate::pgbouncer::Row;
+use auth::token::Role;
+use base::net::inbox::{ClusterFile, Inboxes};
 
 /// Interval at which a cluster sends a blank while it works. PAUSE may take any time, so only silence is an error.
 pub const HEARTBEAT: Duration = Duration::from_millis(500);

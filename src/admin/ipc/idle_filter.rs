@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::types::NodeId;
-use crate::state::shm::{PoolRow, database_id};
+use base::types::NodeId;
+use state::shm::{PoolRow, database_id};
 
 /// Selects idle connections to be closed, to free server slots or a database. `None` matches all.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +33,7 @@ impl IdleFilter {
     }
 
     /// True unless it selects only connections to another database on the servers.
+    #[inline]
     pub fn may_match_database(&self, dbname: &str) -> bool {
         self.database_id.is_none_or(|id| id == database_id(dbname))
     }
@@ -48,18 +49,21 @@ impl IdleFilter {
     }
 
     /// True if user and database match for this shared-memory row of a connection, which may belong to any worker.
+    #[inline]
     pub fn matches_row(&self, row: &PoolRow) -> bool {
         self.matches_names(row.user.as_str(), row.database.as_str())
             && self.database_id.is_none_or(|id| id == row.database_id)
     }
 
     /// True if the user and the name that clients use for the database match.
+    #[inline]
     pub fn matches_names(&self, user: &str, database: &str) -> bool {
         self.user.as_deref().is_none_or(|wanted| wanted == user)
             && self.database.as_deref().is_none_or(|wanted| wanted == database)
     }
 
     /// True if it selects connections to this node.
+    #[inline]
     pub fn matches_node(&self, node: NodeId) -> bool {
         self.node.is_none_or(|wanted| wanted == node)
     }

@@ -9,21 +9,21 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::service_command::ServiceCommand;
-pub use crate::admin::StopMode;
-use crate::admin::ipc::idle_filter::IdleFilter;
-use crate::admin::operator::Entry;
-use crate::admin::{ClientTrial, Command, ReloadReport, SessionId, TrialResult};
-use crate::base::sys::process::{self, ProcessId};
-use crate::base::sys::signals::WAKE;
-use crate::base::sys::socket::{receive_packet, send_packet};
-use crate::base::types::NodeId;
-pub use crate::base::types::Ticket;
-use crate::cluster::failover;
-use crate::cluster::succession::{Record, SharedRecord};
-use crate::cluster::watchdog::ClusterCommand;
-use crate::routing::catalog::confirmation::PoolQuestion;
-use crate::state::config::ClusterMove;
-use crate::state::shm::{Cause, EventNote, IncidentNote};
+pub use crate::StopMode;
+use crate::ipc::idle_filter::IdleFilter;
+use crate::operator::Entry;
+use crate::{ClientTrial, Command, ReloadReport, SessionId, TrialResult};
+use base::sys::process::{self, ProcessId};
+use base::sys::signals::WAKE;
+use base::sys::socket::{receive_packet, send_packet};
+use base::types::NodeId;
+pub use base::types::Ticket;
+use cluster::failover;
+use cluster::succession::{Record, SharedRecord};
+use cluster::watchdog::ClusterCommand;
+use routing::catalog::confirmation::PoolQuestion;
+use state::config::ClusterMove;
+use state::shm::{Cause, EventNote, IncidentNote};
 
 /// Identifies a request that needs an answer. Answers may come in any order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -160,11 +160,20 @@ pub enum Answer {
     /// No member has this session.
     UnknownSession(SessionId),
     /// The node to promote is the primary.
-    AlreadyPrimary(crate::base::types::NodeId),
+    AlreadyPrimary(base::types::NodeId),
     /// Changed settings, and the revision of the last one.
     Settings(Vec<Entry>, u64),
     /// The clients were tried on the new servers of a move.
     Tried(Box<TrialResult>),
+}
+
+impl From<failover::Reply> for Answer {
+    fn from(reply: failover::Reply) -> Answer {
+        match reply {
+            failover::Reply::Done => Answer::Done,
+            failover::Reply::Refused(why) => Answer::Refused(why),
+        }
+    }
 }
 
 /// The part of a cluster command that this member executes itself.
@@ -232,11 +241,6 @@ pub enum WorkerCommand {
     AcceptClients,
 }
 
-impl Ticket {
-    /// Worker number in the tickets of the channel process.
-    pub const OF_CHANNEL: usize = usize::MAX - 1;
-}
-
 /// Messages that a child receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromSupervisor<C = WorkerCommand> {
@@ -259,7 +263,7 @@ pub struct ToSupervisor {
 }
 
 impl ToSupervisor {
-    pub(crate) fn new(fd: OwnedFd) -> ToSupervisor {
+    pub fn new(fd: OwnedFd) -> ToSupervisor {
         ToSupervisor { fd, next_number: AtomicU64::new(0) }
     }
 
@@ -311,17 +315,17 @@ impl AsFd for ToSupervisor {
 }
 
 /// A request as the supervisor receives it; with an ID if it needs an answer.
-pub(crate) type Envelope = (Option<RequestId>, Request);
+pub type Envelope = (Option<RequestId>, Request);
 
 /// Result of reading a request socket.
-pub(crate) enum Received<T> {
+pub enum Received<T> {
     Message(T),
     Nothing,
     Closed,
 }
 
 /// Reads the next message; skips messages that cannot be parsed.
-pub(crate) fn receive<T: DeserializeOwned>(fd: &OwnedFd) -> Received<T> {
+pub fn receive<T: DeserializeOwned>(fd: &OwnedFd) -> Received<T> {
     thread_local! {
     /// Most calls find nothing, and clearing a new buffer would be most of their work.
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_PACKET]);
@@ -335,7 +339,7 @@ fn receive_into<T: DeserializeOwned>(fd: &OwnedFd, buffer: &mut [u8]) -> Receive
             Ok(0) => return Received::Closed,
             Ok(length) => match serde_json::from_slice(buffer.get(..length).unwrap_or_default()) {
                 Ok(message) => return Received::Message(message),
-                Err(error) => crate::log!(Warning, "could not parse a message from another process: {error}"),
+                Err(error) => base::log!(Warning, "could not parse a message from another process: {error}"),
             },
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Received::Nothing,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -347,12 +351,12 @@ fn receive_into<T: DeserializeOwned>(fd: &OwnedFd, buffer: &mut [u8]) -> Receive
 /// Socket pair for tests of child code: the child's end and the supervisor's end.
 #[cfg(test)]
 pub(crate) fn socket_pair() -> (ToSupervisor, OwnedFd) {
-    let (ours, theirs) = crate::base::sys::socket::seqpacket_pair().unwrap_or_else(|error| panic!("{error}"));
+    let (ours, theirs) = base::sys::socket::seqpacket_pair().unwrap_or_else(|error| panic!("{error}"));
     (ToSupervisor::new(theirs), ours)
 }
 
 /// Sends a command to a service; returns false if the process is gone or does not keep up.
-pub(crate) fn send_to_service(fd: &OwnedFd, command: &impl ServiceCommand) -> bool {
+pub fn send_to_service(fd: &OwnedFd, command: &impl ServiceCommand) -> bool {
     serde_json::to_vec(&FromSupervisor::Command(command)).is_ok_and(|packet| send_packet(fd, &packet).is_ok())
 }
 
@@ -360,7 +364,7 @@ pub(crate) fn send_to_service(fd: &OwnedFd, command: &impl ServiceCommand) -> bo
 ///
 /// # Errors
 /// The child is gone, or does not keep up (`WouldBlock`).
-pub(crate) fn send_to_child(fd: &OwnedFd, message: &FromSupervisor) -> io::Result<()> {
+pub fn send_to_child(fd: &OwnedFd, message: &FromSupervisor) -> io::Result<()> {
     send_packet(fd, &serde_json::to_vec(message)?)
 }
 
@@ -373,8 +377,8 @@ pub fn wake_supervisor() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::sys::socket::seqpacket_pair;
-    use crate::state::shm::EventKind;
+    use base::sys::socket::seqpacket_pair;
+    use state::shm::EventKind;
 
     #[test]
     fn requests_and_answers_go_through_the_socket() {
@@ -407,10 +411,7 @@ mod tests {
             Request::Operator(Command::TerminateSession {
                 session: SessionId { pid: 5, place: 7, number: u64::MAX },
             }),
-            Request::Operator(Command::SetWeight {
-                node: 1,
-                weight: crate::admin::Weight::new(0.1).unwrap(),
-            }),
+            Request::Operator(Command::SetWeight { node: 1, weight: crate::Weight::new(0.1).unwrap() }),
             Request::NoteEvent(EventNote {
                 kind: EventKind::HealthCheck,
                 node: Some(2),

@@ -6,5 +6,5 @@ pub mod cluster_request;
 pub mod exit_code;
 pub mod idle_filter;
 pub mod message;
-pub(crate) mod pending_commands;
+pub mod pending_commands;
 pub mod service_command;

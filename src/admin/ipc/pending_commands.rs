@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::admin::ipc::message::{Answer, Request, RequestId, ToSupervisor};
-use crate::admin::{self, Actor, AdminError, Command, ReloadReport};
-use crate::cluster::failover;
-use crate::state::config::Config;
+use crate::ipc::message::{Answer, Request, RequestId, ToSupervisor};
+use crate::{Actor, AdminError, Command, ReloadReport};
+use cluster::failover;
+use state::config::Config;
 
 /// Time limit for the supervisor's answer, in addition to the time that it waits for transactions.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -18,10 +18,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Result of a command; a reload has a report.
-pub(crate) type CommandResult = Result<Option<ReloadReport>, AdminError>;
+pub type CommandResult = Result<Option<ReloadReport>, AdminError>;
 
 /// Commands without an answer, oldest first. `T` identifies the requester.
-pub(crate) struct PendingCommands<T> {
+pub struct PendingCommands<T> {
     waiting: BTreeMap<RequestId, PendingCommand<T>>,
     /// How long planned failovers wait for transactions to end.
     drain_timeout: Duration,
@@ -37,19 +37,19 @@ struct PendingCommand<T> {
 }
 
 impl<T> PendingCommands<T> {
-    pub(crate) fn new(config: &Config) -> PendingCommands<T> {
+    pub fn new(config: &Config) -> PendingCommands<T> {
         let mut commands = PendingCommands { waiting: BTreeMap::new(), drain_timeout: Duration::ZERO };
         commands.reload(config);
         commands
     }
 
     /// Applies a changed configuration.
-    pub(crate) fn reload(&mut self, config: &Config) {
+    pub fn reload(&mut self, config: &Config) {
         self.drain_timeout = failover::Rules::configured(config).drain_timeout;
     }
 
     /// Sends a command to the supervisor. On failure returns the requester with the error.
-    pub(crate) fn send(
+    pub fn send(
         &mut self,
         supervisor: &ToSupervisor,
         actor: Actor,
@@ -65,7 +65,7 @@ impl<T> PendingCommands<T> {
             Err(error) => {
                 let error =
                     AdminError::NoReply(format!("could not send a request to the main process: {error}"));
-                admin::audit(&actor, &command, &Err(error.clone()));
+                crate::audit(&actor, &command, &Err(error.clone()));
                 return Some((requester, error));
             }
         };
@@ -84,7 +84,7 @@ impl<T> PendingCommands<T> {
     }
 
     /// Takes an answer of the supervisor; returns the requester, unless given up, and the result.
-    pub(crate) fn on_answer(&mut self, id: RequestId, answer: Answer) -> Option<(T, CommandResult)> {
+    pub fn on_answer(&mut self, id: RequestId, answer: Answer) -> Option<(T, CommandResult)> {
         let waiting = self.waiting.remove(&id)?;
         let result = match answer {
             Answer::Done | Answer::Settings(..) | Answer::Tried(_) => Ok(None),
@@ -94,17 +94,17 @@ impl<T> PendingCommands<T> {
             Answer::AlreadyPrimary(node) => Err(AdminError::AlreadyPrimary { node }),
             Answer::Draining => Err(AdminError::Draining),
         };
-        admin::audit(&waiting.actor, &waiting.command, &result.clone().map(drop));
+        crate::audit(&waiting.actor, &waiting.command, &result.clone().map(drop));
         waiting.requester.map(|asker| (asker, result))
     }
 
     /// True if a requester waits for an answer.
-    pub(crate) fn has_waiting_requester(&self) -> bool {
+    pub fn has_waiting_requester(&self) -> bool {
         self.waiting.values().any(|waiting| waiting.requester.is_some())
     }
 
     /// Returns the requesters that have reached the time limit.
-    pub(crate) fn take_expired(&mut self, now: Instant) -> Vec<(T, AdminError)> {
+    pub fn take_expired(&mut self, now: Instant) -> Vec<(T, AdminError)> {
         let late = self.waiting.values_mut().filter(|waiting| waiting.deadline <= now);
         let late = late.filter_map(|waiting| {
             let requester = waiting.requester.take()?;
@@ -112,7 +112,7 @@ impl<T> PendingCommands<T> {
             let error = AdminError::NoReply(format!(
                 "no answer within {seconds} seconds; the command may still be executed"
             ));
-            admin::audit(&waiting.actor, &waiting.command, &Err(error.clone()));
+            crate::audit(&waiting.actor, &waiting.command, &Err(error.clone()));
             Some((requester, error))
         });
         late.collect()
@@ -122,7 +122,7 @@ impl<T> PendingCommands<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::ipc::message::socket_pair;
+    use crate::ipc::message::socket_pair;
 
     const DETACH: Command = Command::Detach { node: 1, gracefully: false };
 
@@ -131,7 +131,7 @@ mod tests {
     }
 
     fn id(number: u64) -> RequestId {
-        RequestId { pid: crate::base::sys::process::own_id(), number }
+        RequestId { pid: base::sys::process::own_id(), number }
     }
 
     #[test]

@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use super::message::{RequestId, SharedStep, Ticket};
-use crate::admin::MoveOptions;
-use crate::admin::ipc::idle_filter::IdleFilter;
-use crate::base::types::NodeId;
-use crate::cluster::succession::SharedRecord;
-use crate::cluster::watchdog::ClusterCommand;
-use crate::cluster::watchdog::payload::Proposal;
+use crate::MoveOptions;
+use crate::ipc::idle_filter::IdleFilter;
+use base::types::NodeId;
+use cluster::succession::SharedRecord;
+use cluster::watchdog::ClusterCommand;
+use cluster::watchdog::payload::Proposal;
 
 /// The commands of one service.
 pub trait ServiceCommand: Serialize {

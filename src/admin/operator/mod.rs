@@ -34,8 +34,8 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 
-use crate::state::config::Config;
 pub use setting::{Change, Setting};
+use state::config::Config;
 pub use versions::{Entry, Version, Versions};
 
 /// The settings as this member knows them.

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::admin::{Command, DatabaseChange, RuleDefinition};
-use crate::state::config::Config;
-use crate::state::shm::FixedStr;
+use crate::{Command, DatabaseChange, RuleDefinition};
+use state::config::Config;
+use state::shm::FixedStr;
 
 /// Key of a setting. Nodes have the name of `Config::shared_node_names`. Other versions read the names of the variants.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use super::super::Context;
 use super::super::processes::{sessions_of, workers};
 use super::table::{NULL, Row, row};
-use crate::admin::SessionId;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::state::shm::{PoolRow, SessionRow, SessionStatus};
+use crate::SessionId;
+use base::sys::clock;
+use base::types::NodeId;
+use state::shm::{PoolRow, SessionRow, SessionStatus};
 
 /// Worker and slot of a session.
 type SessionSlot = (usize, u32);
@@ -238,9 +238,9 @@ fn server_row(
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::tests::{NOW, config, context, segment};
     use super::*;
-    use crate::state::shm::{WaitRow, WorkerRow};
+    use crate::fixtures::{NOW, config, context, segment};
+    use state::shm::{WaitRow, WorkerRow};
 
     #[test]
     fn clients_and_servers_refer_to_each_other() {
@@ -249,7 +249,7 @@ mod tests {
         segment.workers.set(1, &WorkerRow { pid: 11, ..WorkerRow::default() });
         let row = SessionRow {
             status: SessionStatus::ExecuteCommand,
-            admission: crate::state::shm::Admission::In,
+            admission: state::shm::Admission::In,
             user: "ann".into(),
             database: "db".into(),
             client_host: "::1".into(),

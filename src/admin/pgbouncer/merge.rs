@@ -1,7 +1,7 @@
 //! Joins the reports of several clusters. Exporters fail if a database or a user has two rows.
 
 use super::{CONSOLE, Report, Row};
-use crate::state::config::{Config, MAIN_CLUSTER};
+use state::config::{Config, MAIN_CLUSTER};
 
 impl Report {
     /// False if the report is about the service, so that the main cluster answers alone.

@@ -15,7 +15,7 @@ pub use table::{Column, ColumnType, Row};
 pub use usage::{PoolUsageReport, pool_usage};
 
 use super::{AccessLevel, Context, is_paused};
-use crate::base::identity;
+use base::identity;
 use connections::{client_rows, server_rows, socket_rows};
 use table::{int, int8, numeric, row, text};
 
@@ -247,8 +247,8 @@ fn state_rows(context: &Context<'_>) -> Vec<Row> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{config, context, segment};
     use super::*;
+    use crate::fixtures::{config, context, segment};
 
     #[test]
     fn rows_have_as_many_values_as_columns() {

@@ -6,8 +6,8 @@ use super::super::{Context, is_paused, pool_totals};
 use super::CONSOLE;
 use super::connections::{clients, servers};
 use super::table::{NULL, Row, row};
-use crate::state::config::{Budget, OTHER_DATABASES, limit_in_list};
-use crate::state::shm::{OTHERS, SessionStatus};
+use state::config::{Budget, OTHER_DATABASES, limit_in_list};
+use state::shm::{OTHERS, SessionStatus};
 
 /// Connections of a user to a database.
 #[derive(Clone, Copy, Debug, Default)]

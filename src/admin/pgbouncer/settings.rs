@@ -3,7 +3,7 @@
 use super::super::Context;
 use super::pools::{capacity, pool_size};
 use super::table::{Row, row};
-use crate::state::config::{Timeout, setting_value};
+use state::config::{Timeout, setting_value};
 
 /// Settings of pgbouncer, and the parameter with the same meaning.
 const SETTINGS: &[(&str, &str)] = &[
@@ -71,8 +71,8 @@ pub(super) fn rows(context: &Context<'_>) -> Vec<Row> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::tests::{config, context, segment};
     use super::*;
+    use crate::fixtures::{config, context, segment};
 
     #[test]
     fn settings_have_the_names_and_units_of_pgbouncer() {

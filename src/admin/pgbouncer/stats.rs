@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::super::Context;
 use super::table::{Column, Row, numeric, text};
-use crate::base::sys::clock;
-use crate::state::shm::{SessionCount, SessionTotals, UserTotals};
+use base::sys::clock;
+use state::shm::{SessionCount, SessionTotals, UserTotals};
 
 const COUNTS: usize = 12;
 
@@ -195,8 +195,8 @@ pub(super) fn sum_rows(context: &Context<'_>) -> Vec<Row> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::tests::{config, context, segment};
     use super::*;
+    use crate::fixtures::{config, context, segment};
 
     #[test]
     fn averages_relate_to_the_last_minutes() {

@@ -1,6 +1,6 @@
 //! Columns and values of reports in the format of pgbouncer.
 
-use crate::state::shm::FixedStr;
+use state::shm::FixedStr;
 
 /// Type of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,6 +83,6 @@ pub(super) const NULL: Option<&str> = None;
 
 /// Creates a row from values of different types.
 macro_rules! row {
-    ($($value:expr),* $(,)?) => { vec![$($crate::admin::pgbouncer::table::IntoValue::into_value($value)),*] };
+    ($($value:expr),* $(,)?) => { vec![$($crate::pgbouncer::table::IntoValue::into_value($value)),*] };
 }
 pub(super) use row;

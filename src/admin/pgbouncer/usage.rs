@@ -8,9 +8,9 @@ use serde::Serialize;
 use super::CONSOLE;
 use super::connections::servers;
 use super::pools::pools;
-use crate::admin::Context;
-use crate::state::config::Budget;
-use crate::state::shm::PinCause;
+use crate::Context;
+use state::config::Budget;
+use state::shm::PinCause;
 
 /// Connections of a pool to a node.
 #[derive(Debug, Default, Serialize, JsonSchema)]

@@ -7,8 +7,8 @@ use ldap3::{
     LdapConn, LdapConnSettings, LdapError, LdapResult, SearchEntry, SearchOptions, SearchResult, ldap_escape,
 };
 
-use crate::auth::hba::{DnLookup, Ldap, Scope, Servers};
-use crate::base::sys::{dns, random};
+use crate::hba::{DnLookup, Ldap, Scope, Servers};
+use base::sys::{dns, random};
 
 /// Time limit of one step: connecting with TLS, binding, or searching.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -15,8 +15,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use super::oauth::{Queue, TokenCheck, Verdict};
 use super::password::Password;
 use super::{gss, hba};
-use crate::base::net::Waker;
-use crate::base::sys::names::host_name;
+use base::net::Waker;
+use base::sys::names::host_name;
 
 /// Maximum number of threads per service.
 const MAX_THREADS: usize = 16;
@@ -217,7 +217,7 @@ fn ask_pam(options: &hba::Pam, user: &str, password: &str, from: Option<IpAddr>)
         if options.use_hostname { host_name(ip).unwrap_or_else(|| ip.to_string()) } else { ip.to_string() }
     });
     let host = host.as_deref().or(Some("[local]"));
-    crate::base::ffi::pam::check(&options.service, user, password, host)
+    base::ffi::pam::check(&options.service, user, password, host)
 }
 
 #[cfg(not(feature = "pam"))]

@@ -12,10 +12,10 @@ use std::time::Duration;
 use std::{fmt, io, thread};
 
 #[cfg(feature = "gss")]
-use crate::base::ffi::gss as library;
-use crate::base::sys::state_file;
-use crate::state::config::{Config, WorkFile};
+use base::ffi::gss as library;
+use base::sys::state_file;
 pub use own_ticket::{SentTicket, TicketRequest, wake_for_tickets};
+use state::config::{Config, WorkFile};
 #[cfg(not(feature = "gss"))]
 use unsupported as library;
 

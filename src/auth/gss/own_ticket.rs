@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use super::library::{Initiator, Ticket};
-use crate::auth::refreshing_cache::{Record, RefreshingCache};
-use crate::base::net::Waker;
-use crate::base::sys::clock::monotonic_micros;
-use crate::state::config::KerberosLogin;
+use crate::refreshing_cache::{Record, RefreshingCache};
+use base::net::Waker;
+use base::sys::clock::monotonic_micros;
+use state::config::KerberosLogin;
 
 static TICKETS: Mutex<BTreeMap<TicketRequest, Arc<TicketCache>>> = Mutex::new(BTreeMap::new());
 
@@ -94,7 +94,7 @@ impl RefreshingCache for Arc<TicketCache> {
     fn fetch(&self) -> Result<CachedTicket, String> {
         let TicketRequest { keytab, service } = &self.request;
         let (ticket, lifetime) = Ticket::fetch(keytab, service).inspect_err(|error| {
-            crate::log!(Warning, "could not get a Kerberos ticket for {service}: {error}");
+            base::log!(Warning, "could not get a Kerberos ticket for {service}: {error}");
         })?;
         // The library counts whole seconds.
         let now = SystemTime::now();

@@ -76,7 +76,7 @@ impl Map {
     }
 
     /// True if the map lets the members of `group` log in as `user`.
-    pub fn allows_group(&self, group: &str, user: &str) -> bool {
+    pub(crate) fn allows_group(&self, group: &str, user: &str) -> bool {
         self.has_line(true, group, user)
     }
 

@@ -1,6 +1,6 @@
 //! Authentication method of a rule, and its options, validated as in pgpool-II and PostgreSQL.
 
-use crate::base::sys::support::require_system_tls;
+use base::sys::support::require_system_tls;
 use std::sync::Arc;
 use std::{fmt, io};
 

@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 
 use super::ident::Map;
 use super::method::{load_map, parse_flag};
-use crate::auth::oauth::Provider;
+use crate::oauth::Provider;
 
 /// Scopes that ask the provider for further tokens. Access tokens often lack them.
 const REQUEST_ONLY_SCOPES: [&str; 2] = ["openid", "offline_access"];
@@ -103,7 +103,7 @@ mod tests {
             ("issuer=https://a scope=pg audience=db delegate_ident_mapping=1", "has no option"),
         ] {
             let rule = format!("local all all oauth {options}");
-            let errors = crate::auth::hba::parse(&rule, "hba", &mut |_| Ok(String::new())).unwrap_err();
+            let errors = crate::hba::parse(&rule, "hba", &mut |_| Ok(String::new())).unwrap_err();
             assert!(errors[0].text.contains(error), "{errors:?}");
         }
     }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::Bearer;
-use crate::auth::hba::OAuth;
+use crate::hba::OAuth;
 
 /// Seconds by which the clock of the provider may be ahead. An expired token gets no such allowance.
 pub const MAX_CLOCK_SKEW: u64 = 60;

@@ -8,7 +8,7 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::auth::jwt_crypto;
+use crate::jwt_crypto;
 
 /// `{"` and a letter in base64.
 const JSON_START: &str = "eyJ";

@@ -9,10 +9,10 @@ use std::thread;
 use serde::{Deserialize, Serialize};
 
 use super::provider::{Metadata, TIMEOUT};
-use crate::auth::hba::OAuth;
-use crate::auth::refreshing_cache::{POLL_INTERVAL, Record, RefreshingCache, SECOND, printable};
-use crate::base::sys::clock::monotonic_micros;
-use crate::state::shm::{ResultSlot, Segment, SharedResults};
+use crate::hba::OAuth;
+use crate::refreshing_cache::{POLL_INTERVAL, Record, RefreshingCache, SECOND, printable};
+use base::sys::clock::monotonic_micros;
+use state::shm::{ResultSlot, Segment, SharedResults};
 
 /// Time after which the next login fetches the keys. Other logins wait for it only after twice this time.
 const REFRESH_INTERVAL: u64 = 300 * SECOND;
@@ -100,7 +100,7 @@ impl RefreshingCache for KeyCache {
     fn fetch(&self) -> Result<Metadata, String> {
         let issuer = self.options.provider.issuer();
         self.options.provider.fetch().map(|(metadata, _)| metadata).inspect_err(|error| {
-            crate::log!(Warning, "could not get the keys of OAuth provider {issuer}: {}", printable(error));
+            base::log!(Warning, "could not get the keys of OAuth provider {issuer}: {}", printable(error));
         })
     }
 
@@ -148,8 +148,8 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
-    use crate::auth::hba::{self, Method};
-    use crate::state::shm::Sizes;
+    use crate::hba::{self, Method};
+    use state::shm::Sizes;
 
     #[test]
     fn old_keys_serve_while_the_provider_hangs() {

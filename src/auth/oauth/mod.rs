@@ -25,9 +25,9 @@ use std::{fmt, thread};
 
 use super::hba::OAuth;
 use super::password::Password;
-use crate::base::sys::clock::{monotonic_micros, unix_seconds};
-use crate::state::shm::{LoginId, Segment, throttled_address};
+use base::sys::clock::{monotonic_micros, unix_seconds};
 use key_cache::KeyCache;
+use state::shm::{LoginId, Segment, throttled_address};
 
 pub use claims::{MAX_CLOCK_SKEW, Source, check as check_claims};
 pub use jwt::{Jwt, Key};
@@ -231,7 +231,7 @@ fn flood_of_wrong_tokens_reaches_the_provider_at_its_rate() {
         "local all all oauth issuer=https://a scope=pg audience=db client_id=me client_secret_file=secret";
     let hba = super::hba::parse(rule, "hba", &mut |_| Ok("secret".to_owned())).unwrap();
     let super::hba::Method::OAuth(options) = &hba.rules()[0].method else { panic!("another method") };
-    let segment = Segment::create(crate::state::shm::Sizes::default()).unwrap();
+    let segment = Segment::create(state::shm::Sizes::default()).unwrap();
     // Returns how long the token waits.
     let present = |token: &str, now: u64| {
         let token = Password::new(token.to_owned().into());

@@ -13,9 +13,9 @@ use sha2::{Digest, Sha256};
 use ureq::tls::RootCerts;
 
 use super::jwt::Key;
-use crate::auth::password::Password;
-use crate::base::http_client::{HttpClient, HttpError, parse_certificates};
-use crate::state::shm::ResultSlot;
+use crate::password::Password;
+use base::http_client::{HttpClient, HttpError, parse_certificates};
+use state::shm::ResultSlot;
 
 /// Time limit for one request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
@@ -42,7 +42,7 @@ pub struct Provider {
     /// Has the authorities that were read with the rule.
     first_client: HttpClient,
     /// Read for each request, so that it can be renewed.
-    pub(in crate::auth) ca_file: Option<PathBuf>,
+    pub(crate) ca_file: Option<PathBuf>,
 }
 
 /// What a provider publishes.
@@ -66,7 +66,7 @@ struct KeySet {
 
 impl Provider {
     /// As in PostgreSQL, `url` is the issuer or its discovery document. `authorities` (PEM) replace the system's CA certificates.
-    pub(in crate::auth) fn new(url: &str, authorities: Option<&str>) -> Result<Provider, String> {
+    pub(crate) fn new(url: &str, authorities: Option<&str>) -> Result<Provider, String> {
         require_https(url)?;
         let (issuer, discovery_url) = match [OPENID_PATH, OAUTH_PATH].iter().find(|path| url.contains(**path))
         {
@@ -98,7 +98,7 @@ impl Provider {
     }
 
     /// Sets pgbalancer's own account at the provider.
-    pub(in crate::auth) fn enable_introspection(&mut self, client_id: &str, secret: &str) {
+    pub(crate) fn enable_introspection(&mut self, client_id: &str, secret: &str) {
         let [id, secret] = [client_id, secret].map(|text| utf8_percent_encode(text, RESERVED));
         let header = format!("Basic {}", STANDARD.encode(format!("{id}:{secret}")));
         self.credentials = Some(Password::new(header.into()));

@@ -1,6 +1,6 @@
 //! Messages of the SASL mechanism OAUTHBEARER (RFC 7628), without I/O.
 
-use crate::auth::hba::OAuth;
+use crate::hba::OAuth;
 
 /// Name of the mechanism.
 pub const MECHANISM: &str = "OAUTHBEARER";

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::client::Row;
-use crate::auth::pool_passwd::Secret;
-use crate::sql::quote_literal;
+use crate::pool_passwd::Secret;
+use sql::quote_literal;
 
 /// Identifies a role with its attributes, and the database `db`. A login and an [`Access`] give the same text.
 pub const IDENTITY_SQL: &str =

@@ -11,11 +11,11 @@ use super::lookup_objects::LookupObjects;
 pub use super::lookup_objects::OWNER_RULE;
 use super::postmaster::ADMITS_LOGINS_SQL;
 use super::user_record::{Question, Role, Subject, UserRecord};
-use crate::auth::pool_passwd::Secret;
-use crate::base::sys::host_addresses;
-use crate::sql::{quote_ident, quote_literal};
-pub use crate::state::config::RECOMMENDED_QUERY;
-use crate::state::shm::stable_hash;
+use crate::pool_passwd::Secret;
+use base::sys::host_addresses;
+use sql::{quote_ident, quote_literal};
+pub use state::config::RECOMMENDED_QUERY;
+use state::shm::stable_hash;
 
 /// Body of the function in [`RECOMMENDED_QUERY`], and the query for a user that may read `pg_authid` anyway.
 pub const DIRECT_QUERY: &str = "SELECT rolpassword FROM pg_catalog.pg_authid \

@@ -13,17 +13,17 @@ use super::conninfo::with_options;
 use super::cost::Meter;
 use super::settings::{few_local_settings, local_search_path, local_settings, own_settings};
 use super::stream::{Stream, remaining};
-use crate::auth::gss::TicketRequest;
-use crate::auth::pool_passwd::Secret;
-use crate::auth::scram::{self, SaltedKeys};
-use crate::auth::server_login::{LoginError, ServerLogin, Step};
-use crate::auth::server_password::{self, PasswordRequest};
-use crate::base::sys::shortage;
-use crate::base::tls::{HostNames, NegotiationError, ServerTlsConfig, SslMode, Validity};
-use crate::base::wire::frame::{self, FrameError};
-use crate::base::wire::{PROTOCOL_3_0, ParseError, backend, frontend};
-use crate::state::config::{Backend, KerberosLogin, PasswordCommand, RequireAuth};
-use crate::state::shm::Purpose;
+use crate::gss::TicketRequest;
+use crate::pool_passwd::Secret;
+use crate::scram::{self, SaltedKeys};
+use crate::server_login::{LoginError, ServerLogin, Step};
+use crate::server_password::{self, PasswordRequest};
+use base::sys::shortage;
+use base::tls::{HostNames, NegotiationError, ServerTlsConfig, SslMode, Validity};
+use base::wire::frame::{self, FrameError};
+use base::wire::{PROTOCOL_3_0, ParseError, backend, frontend};
+use state::config::{Backend, KerberosLogin, PasswordCommand, RequireAuth};
+use state::shm::Purpose;
 
 /// Default for the maximum size of a message in bytes.
 const MAX_MESSAGE: usize = 1 << 20;
@@ -486,7 +486,7 @@ impl Client {
     ///
     /// # Errors
     /// As for `rows`.
-    pub fn rows_with_parameter(
+    pub(crate) fn rows_with_parameter(
         &mut self,
         query: &str,
         value: &str,
@@ -739,7 +739,7 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::base::wire::backend::{Column, Notice, TxStatus};
+    use base::wire::backend::{Column, Notice, TxStatus};
 
     const LIMIT: Duration = Duration::from_secs(5);
 

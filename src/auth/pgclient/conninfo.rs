@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::net::split_port;
+use base::net::split_port;
 
 /// What pgbalancer has stopped on a server.
 ///

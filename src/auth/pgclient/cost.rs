@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use crate::state::shm::{Cost, Purpose, Segment};
+use state::shm::{Cost, Purpose, Segment};
 
 static SEGMENT: OnceLock<Segment> = OnceLock::new();
 

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use super::auth_query::LookupError;
 use super::user_record::{Source, Subject, UserRecord};
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::state::shm::{LoginId, Segment};
+use base::sys::clock;
+use base::types::NodeId;
+use state::shm::{LoginId, Segment};
 
 /// Time for which a worker counts as having a connection after it has last said so.
 const MARK_LIFETIME: Duration = Duration::from_secs(5);

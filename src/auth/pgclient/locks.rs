@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use super::client::{Client, ClientError, Target};
-use crate::auth::pool_passwd::Secret;
+use crate::pool_passwd::Secret;
 
 /// Time limit for the login, and again for the query.
 pub const TIME_LIMIT: Duration = Duration::from_secs(3);

@@ -6,7 +6,7 @@
 //! password hashes anyway.
 
 use super::client::Row;
-use crate::sql::{ObjectName, object_names, quote_ident, quote_literal};
+use sql::{ObjectName, object_names, quote_ident, quote_literal};
 
 /// Lists the objects called `{names}` by the default search path. The last columns change if an object is replaced.
 const OBJECTS_SQL: &str = "SELECT nspname, it.name, place IS NOT NULL,

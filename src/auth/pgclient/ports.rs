@@ -4,8 +4,8 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use super::stream::Stream;
-use crate::base::types::NodeId;
-use crate::state::config::Backend;
+use base::types::NodeId;
+use state::config::Backend;
 
 /// Time limit for each server. A silent host is left to the health check.
 const LIMIT: Duration = Duration::from_millis(200);

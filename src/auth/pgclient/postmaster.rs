@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use super::client::{Client, ClientError};
-use crate::base::sys::other_process::PROCESS_DIRECTORY;
+use base::sys::other_process::PROCESS_DIRECTORY;
 
 /// False during a shutdown, and on Linux while the postmaster is suspended. Also the body of `pgbalancer.admits_logins()`.
 pub static ADMITS_LOGINS_SQL: LazyLock<String> = LazyLock::new(|| {

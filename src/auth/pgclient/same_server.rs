@@ -14,7 +14,7 @@ pub const PROCESSES_SQL: &str = "string_agg(pid || '@' || date_part('epoch', bac
     ORDER BY pid <> pg_backend_pid(), backend_start DESC) \
     FILTER (WHERE usename = session_user AND application_name = current_setting('application_name'))";
 
-/// Returns a [`ServerStart`](crate::state::shm::ServerStart).
+/// Returns a [`ServerStart`](state::shm::ServerStart).
 pub const SERVER_START_SQL: &str = "(date_part('epoch', pg_postmaster_start_time()) * 1e6)::int8";
 
 /// The result of [`PROCESSES_SQL`] on one connection.

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use openssl::ssl::SslStream;
 
 use super::client::ClientError;
-use crate::base::sys::host_addresses::{self, HostError, LOOKUP_PATIENCE};
-use crate::base::sys::shortage;
-use crate::base::sys::socket::{KeepaliveTimes, connect_unix, ignore_if_closed, set_keepalive_times};
-use crate::base::tls::{self, Connector, NegotiationError, ServerTlsConfig, TlsInfo, Validity};
-use crate::base::wire::frontend;
+use base::sys::host_addresses::{self, HostError, LOOKUP_PATIENCE};
+use base::sys::shortage;
+use base::sys::socket::{KeepaliveTimes, connect_unix, ignore_if_closed, set_keepalive_times};
+use base::tls::{self, Connector, NegotiationError, ServerTlsConfig, TlsInfo, Validity};
+use base::wire::frontend;
 
 /// TCP keepalive during long queries.
 /// Probes start after 60 s of silence; the host counts as dead after 4 unanswered ones.
@@ -219,7 +219,7 @@ fn open_unix(path: &str) -> io::Result<UnixStream> {
 ///
 /// # Errors
 /// The host is unknown, the time is over, or this process lacks resources.
-pub(crate) fn resolve(host: &str, port: u16, deadline: Instant) -> Result<Vec<SocketAddr>, ClientError> {
+pub fn resolve(host: &str, port: u16, deadline: Instant) -> Result<Vec<SocketAddr>, ClientError> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::client::{Client, ClientError, Target};
-use crate::auth::pool_passwd::Secret;
+use crate::pool_passwd::Secret;
 
 /// Time limit for the login to each server, and again for the query.
 const TIME_LIMIT: Duration = Duration::from_secs(3);

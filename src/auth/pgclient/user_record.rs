@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::access::Access;
 use super::client::Row;
-use crate::auth::pool_passwd::Secret;
-use crate::base::types::NodeId;
-use crate::sql::quote_literal;
-use crate::state::config::Config;
+use crate::pool_passwd::Secret;
+use base::types::NodeId;
+use sql::quote_literal;
+use state::config::Config;
 
 /// Maximum number of cached records, and again of names without one.
 const MAX_CACHED: NonZeroUsize = NonZeroUsize::new(4096).unwrap();

@@ -45,7 +45,7 @@ impl ClientExchange {
     }
 
     /// As `start`, with keys that a client revealed instead of the password.
-    pub fn start_with_keys(keys: ProvedKeys, binding: Binding, nonce: String) -> (Self, Vec<u8>) {
+    pub(crate) fn start_with_keys(keys: ProvedKeys, binding: Binding, nonce: String) -> (Self, Vec<u8>) {
         Self::with_first(ClientSecret::Keys(keys), format!("n=,r={nonce}"), binding, nonce)
     }
 

@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 
 use super::mock;
 use super::text::{decode, decode_key};
-use crate::state::shm::Segment;
+use state::shm::Segment;
 
 pub(super) type Key = Zeroizing<[u8; 32]>;
 
@@ -96,9 +96,9 @@ impl Verifier {
     }
 
     /// Returns the verifier of a password with a new salt, in the format of [`Verifier::parse`] and with PostgreSQL's default cost.
-    pub(crate) fn text_for(password: &str) -> String {
+    pub fn text_for(password: &str) -> String {
         let mut salt = [0; 16];
-        crate::base::sys::random::fill(&mut salt);
+        base::sys::random::fill(&mut salt);
         let Verifier { iterations, stored_key, server_key, .. } = Verifier::derive(password, &salt, 4096);
         let [salt, stored, server] =
             [&salt[..], &stored_key[..], &server_key[..]].map(|bytes| BASE64.encode(bytes));
@@ -106,18 +106,18 @@ impl Verifier {
     }
 
     /// Iteration count, which determines the cost of a check.
-    pub(in crate::auth) fn iteration_count(&self) -> u32 {
+    pub(crate) fn iteration_count(&self) -> u32 {
         self.iterations
     }
 
     /// True if this is the verifier of `password`. Takes as long as a login.
-    pub(in crate::auth) fn matches_password(&self, password: &str) -> bool {
+    pub(crate) fn matches_password(&self, password: &str) -> bool {
         let derived = Verifier::derive(password, &self.salt, self.iterations);
         derived.stored_key.ct_eq(&*self.stored_key).into()
     }
 
     /// Derives the verifier of a password.
-    pub(in crate::auth) fn derive(password: &str, salt: &[u8], iterations: u32) -> Self {
+    pub(crate) fn derive(password: &str, salt: &[u8], iterations: u32) -> Self {
         Self::of(ClientKeys::new(&salted(password, salt, iterations)), salt, iterations)
     }
 
@@ -155,12 +155,12 @@ impl ProvedKeys {
         }
     }
 
-    pub(in crate::auth) fn server_key(&self) -> &[u8] {
+    pub(crate) fn server_key(&self) -> &[u8] {
         &*self.server_key
     }
 
     /// True if a client has proved this verifier with them.
-    pub(in crate::auth) fn belong_to(&self, verifier: &Verifier) -> bool {
+    pub(crate) fn belong_to(&self, verifier: &Verifier) -> bool {
         sha256(&*self.client_key).ct_eq(&*verifier.stored_key).into()
     }
 }
@@ -283,7 +283,7 @@ impl fmt::Debug for SaltedKeys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::Sizes;
+    use state::shm::Sizes;
 
     #[test]
     fn saslprep_failure_keeps_the_password() {
@@ -333,7 +333,7 @@ mod tests {
 
     #[test]
     fn key_is_derived_once_for_all_processes() {
-        mock::salt_for("", &mut crate::base::sys::random::fill);
+        mock::salt_for("", &mut base::sys::random::fill);
         let segment = Segment::create(Sizes::default()).unwrap();
         let of_a_process = |password, salt: &[u8], iterations| {
             let (keys, is_new) = SaltedKeys::shared(segment).get(password, salt, iterations);

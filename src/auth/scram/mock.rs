@@ -18,7 +18,7 @@ pub fn set_mock_secret(secret: [u8; 32]) {
 
 /// Derives a key that only processes of this program can compute; `None` if the secret is not set.
 /// `text` must begin with a byte that no user name contains, so that the key never equals a user's salt.
-pub(in crate::auth) fn derive_process_key(text: &[u8]) -> Option<Key> {
+pub(crate) fn derive_process_key(text: &[u8]) -> Option<Key> {
     SECRET.get().map(|secret| hmac(&**secret, text))
 }
 

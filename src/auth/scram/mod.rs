@@ -23,7 +23,7 @@ pub(super) use mock::{derive_process_key, salt_for};
 pub const MECHANISM: &str = "SCRAM-SHA-256";
 
 /// Name of the mechanism with channel binding, which prevents man-in-the-middle attacks.
-pub const MECHANISM_PLUS: &str = "SCRAM-SHA-256-PLUS";
+pub(crate) const MECHANISM_PLUS: &str = "SCRAM-SHA-256-PLUS";
 
 /// The only channel binding type that PostgreSQL supports.
 const END_POINT: &str = "p=tls-server-end-point";

@@ -79,7 +79,7 @@ pub struct ServerExchange {
 
 impl ServerExchange {
     /// For a user with a known password. `salt` should always be the same for the same user.
-    pub fn from_password(password: &str, salt: &[u8], nonce: String) -> Self {
+    pub(crate) fn from_password(password: &str, salt: &[u8], nonce: String) -> Self {
         Self::new(ServerSecret::Password { password: password.to_owned().into(), salt: salt.to_vec() }, nonce)
     }
 
@@ -104,7 +104,7 @@ impl ServerExchange {
     }
 
     /// True if `MECHANISM_PLUS` is offered.
-    pub fn can_bind(&self) -> bool {
+    pub(crate) fn can_bind(&self) -> bool {
         self.end_point.is_some()
     }
 

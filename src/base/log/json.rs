@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::prefix::PrefixValues;
-use crate::base::sys::clock;
+use crate::sys::clock;
 
 #[derive(Serialize)]
 struct Record<'a> {

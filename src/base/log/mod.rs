@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
-use crate::base::sys::{clock, process};
+use crate::sys::{clock, process};
 use prefix::{Prefix, PrefixValues};
 
 pub use client_notices::{ClientNotice, has_client_notices, take_client_notices};
@@ -188,12 +188,12 @@ pub fn emit(level: Level, text: fmt::Arguments<'_>) {
     }
 }
 
-/// Logs a message: `crate::log!(Level, "format", args…)`. Formats it only if the severity is enabled.
+/// Logs a message: `base::log!(Level, "format", args…)`. Formats it only if the severity is enabled.
 #[macro_export]
 macro_rules! log {
     ($level:ident, $($text:tt)+) => {
-        if $crate::base::log::enabled($crate::base::log::Level::$level) {
-            $crate::base::log::emit($crate::base::log::Level::$level, format_args!($($text)+));
+        if $crate::log::enabled($crate::log::Level::$level) {
+            $crate::log::emit($crate::log::Level::$level, format_args!($($text)+));
         }
     };
 }

@@ -4,8 +4,8 @@
 //! incomplete if the pipe was full or its writer died. It is then written as far as it came, once its process
 //! starts another record or has exited.
 
-use crate::base::sys::pipe::MAX_ATOMIC_WRITE;
-use crate::base::sys::process::ProcessId;
+use crate::sys::pipe::MAX_ATOMIC_WRITE;
+use crate::sys::process::ProcessId;
 
 const MAGIC: [u8; 4] = [0, b'L', b'G', 0];
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Client;
-use crate::base::sys::clock;
+use crate::sys::clock;
 
 /// Values that a prefix can show.
 pub(super) struct PrefixValues<'a> {

@@ -7,7 +7,7 @@ use std::io::Write;
 use std::sync::OnceLock;
 
 use super::{Level, sink};
-use crate::base::sys::clock;
+use crate::sys::clock;
 
 /// Size at which the file is full. It may be in memory, and is never rotated.
 const MAX_BYTES: u64 = 16 << 20;

@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::pipe_protocol::chunks;
-use crate::base::sys::{pipe, process};
+use crate::sys::{pipe, process};
 
 /// Pipe to the log collector.
 pub struct Pipe {
@@ -172,7 +172,7 @@ mod tests {
     use std::io::Read;
 
     use super::*;
-    use crate::base::log::Assembler;
+    use crate::log::Assembler;
 
     #[test]
     fn full_pipe_drops_and_counts_records_and_recovers() {

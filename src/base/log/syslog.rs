@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use super::Level;
-use crate::base::sys::syslog::{self, Priority};
+use crate::sys::syslog::{self, Priority};
 
 /// Longest line in bytes, because daemons may truncate messages above 1024 bytes including the header.
 const MAX_LINE_LENGTH: usize = 900;

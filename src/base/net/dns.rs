@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use super::{Address, Waker};
-use crate::base::sys::host_addresses::{self, HostError, LOOKUP_PATIENCE};
+use crate::sys::host_addresses::{self, HostError, LOOKUP_PATIENCE};
 
 /// Limits for the time for which a result is cached; getaddrinfo does not report the TTL of the record. Within them, addresses
 /// are trusted for as long as they have been the same: name servers may disagree for a while after a change.

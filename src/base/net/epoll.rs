@@ -14,8 +14,8 @@ use super::conn::Conn;
 use super::{
     Address, BufferOrigin, Buffered, Chunk, CloseReason, ConnId, Event, Listener, Owner, Peer, Socket, Waker,
 };
-use crate::base::sys::memory;
-use crate::base::sys::poller::{Interest, Poller};
+use crate::sys::memory;
+use crate::sys::poller::{Interest, Poller};
 
 /// Size of a receive buffer: large enough for bulk data, small enough for the L2 cache.
 const BUFFER_SIZE: usize = 64 * 1024;

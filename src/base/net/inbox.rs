@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
 use super::{Peer, Socket};
-use crate::base::sys::socket::{receive_with_descriptor, send_with_descriptor};
-use crate::base::tls::TlsInfo;
+use crate::sys::socket::{receive_with_descriptor, send_with_descriptor};
+use crate::tls::TlsInfo;
 
 /// Maximum length of a datagram in bytes: room for a startup packet, and for the rest of the read that has completed it.
 const MAX_DATAGRAM: usize = 120 * 1024;
@@ -87,7 +87,7 @@ impl Inboxes {
     /// Creates the key of a new service.
     pub fn new(directory: PathBuf, cluster: &str) -> Inboxes {
         let mut key = [0; 32];
-        crate::base::sys::random::fill(&mut key);
+        crate::sys::random::fill(&mut key);
         Inboxes { directory, cluster: cluster.to_owned(), key }
     }
 

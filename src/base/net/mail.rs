@@ -20,8 +20,8 @@ use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 
 use super::{ConnId, Event, Net, Owner, Socket, Transport};
-use crate::base::sys::process::{ProcessId, own_id};
-use crate::base::sys::socket::{receive_with_descriptor, send_with_descriptor};
+use crate::sys::process::{ProcessId, own_id};
+use crate::sys::socket::{receive_with_descriptor, send_with_descriptor};
 
 /// Maximum length of a message in bytes.
 pub const MAX_MAIL: usize = 60 * 1024;

@@ -10,6 +10,7 @@ mod host_port;
 pub mod inbox;
 mod mail;
 mod reactor;
+pub mod relays;
 mod reverse_dns;
 mod socket;
 #[cfg(test)]
@@ -34,8 +35,8 @@ use openssl::ssl::Ssl;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::base::tls::TlsInfo;
-use crate::base::types::{PoolSlot, SessionSlot};
+use crate::tls::TlsInfo;
+use crate::types::{PoolSlot, SessionSlot};
 
 /// Length of an output queue from which on its sender must wait for `Drained`.
 ///

@@ -13,7 +13,7 @@ use super::{
     Address, BufferOrigin, Buffered, Chunk, CloseReason, ConnId, Event, HIGH_WATER, Listener, Mailbox, Owner,
     Peer, Socket, Transport, Waker,
 };
-use crate::base::sys::memory;
+use crate::sys::memory;
 
 /// All sockets of one process.
 pub struct Net {
@@ -128,7 +128,7 @@ impl Net {
     }
 
     /// Tells a peer without TLS that nothing more is sent. Returns false if output is still queued.
-    pub fn end_output(&mut self, id: ConnId) -> bool {
+    pub(crate) fn end_output(&mut self, id: ConnId) -> bool {
         self.flush();
         self.sockets.peek(id).is_some_and(|conn| {
             conn.queued() == 0 && rustix::net::shutdown(&conn.socket, rustix::net::Shutdown::Write).is_ok()

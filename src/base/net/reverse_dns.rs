@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use super::Waker;
-use crate::base::sys::names::host_name;
+use crate::sys::names::host_name;
 
 /// Time for which a name is cached.
 const CACHE_TTL: Duration = Duration::from_secs(60);

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, RecvFlags, SocketAddrUnix};
 
 use super::Address;
-use crate::base::sys::socket::{
+use crate::sys::socket::{
     SEND_FLAGS, accept, enable_server_keepalive, peer_uid, set_keepalive, set_nodelay, stream_socket,
 };
 
@@ -133,7 +133,7 @@ impl Socket {
     ///
     /// # Errors
     /// If the socket option cannot be read.
-    pub fn take_error(&self) -> io::Result<Option<io::Error>> {
+    pub(crate) fn take_error(&self) -> io::Result<Option<io::Error>> {
         Ok(net::sockopt::socket_error(&self.0)?.err().map(io::Error::from))
     }
 

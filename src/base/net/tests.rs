@@ -403,7 +403,7 @@ fn refused_connection_is_reported() {
 /// All connections send at the same time, three times.
 #[test]
 fn two_thousand_connections_are_all_served() {
-    crate::base::sys::limits::raise_open_files().unwrap();
+    crate::sys::limits::raise_open_files().unwrap();
     let mut net = net();
     let mut peers = Vec::new();
     for number in 0..2000 {

@@ -10,7 +10,7 @@ use std::io::{self, Read, Write};
 use openssl::ssl::{Error, ErrorCode, Ssl, SslStream};
 
 use super::{BufferOrigin, Chunk, CloseReason, ConnId, Event, Owner};
-use crate::base::tls::{TlsInfo, reasons};
+use crate::tls::{TlsInfo, reasons};
 
 /// Maximum size of a TLS record. Larger data is encrypted at once instead of queued.
 const MAX_RECORD: usize = 16 * 1024;
@@ -357,7 +357,7 @@ impl TlsStream {
 mod tests {
     use super::super::tests::{accepting, contexts};
     use super::*;
-    use crate::base::types::SessionSlot;
+    use crate::types::SessionSlot;
 
     const ID: ConnId = ConnId { index: 0, generation: 0 };
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::{io, thread};
 
-use crate::base::sys::poller::Wakeup;
+use crate::sys::poller::Wakeup;
 
 /// A descriptor that the event loop watches. Clones share it.
 #[derive(Clone, Debug)]

@@ -121,7 +121,7 @@ mod tests {
     #[cfg_attr(not(target_os = "linux"), ignore = "tests behaviour of Linux")]
     fn no_signal_is_blocked() {
         let blocked = || {
-            crate::base::sys::signals::block().unwrap();
+            crate::sys::signals::block().unwrap();
             output("grep SigBlk /proc/self/status", LIMIT).unwrap()
         };
         let CommandResult::Succeeded(text) = thread::spawn(blocked).join().unwrap() else {

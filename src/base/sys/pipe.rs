@@ -99,7 +99,7 @@ pub fn shared_counter() -> io::Result<&'static AtomicU64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::sys::process::fork;
+    use crate::sys::process::fork;
     use nix::sys::wait::waitpid;
     use nix::unistd::{Pid, write};
     use std::sync::atomic::Ordering;

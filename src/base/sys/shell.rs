@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn signals_reach_the_whole_process_group() {
-        crate::base::sys::signals::block().unwrap();
+        crate::sys::signals::block().unwrap();
         let shell = run("trap 'echo bye; exit 3' TERM; sh -c 'echo up; exec sleep 600' & wait").unwrap();
         let pid = shell.pid;
         let mut output = std::fs::File::from(shell.output.try_clone().unwrap());

@@ -128,7 +128,7 @@ impl AsFd for Signals {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::sys::process::{fork, own_id, send_signal};
+    use crate::sys::process::{fork, own_id, send_signal};
     use nix::sys::wait::{WaitStatus, waitpid};
     use nix::unistd::Pid;
 

@@ -14,7 +14,7 @@ use std::path::Path;
 
 use nix::unistd::{Uid, User};
 
-use crate::base::identity::SERVICE_USER;
+use crate::identity::SERVICE_USER;
 
 const GROUP_WRITES: u32 = 0o020;
 const ALL_WRITE: u32 = 0o002;

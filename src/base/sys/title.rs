@@ -39,7 +39,7 @@ mod imp {
 
     /// Moves the environment to free its memory. `prefix` precedes every title, for example `pgpool: `.
     pub fn prepare(prefix: &str) {
-        crate::base::sys::threads::debug_assert_alone();
+        crate::sys::threads::debug_assert_alone();
         let argv = ARGV.load(Ordering::Relaxed);
         if argv.is_null() {
             return;
@@ -123,7 +123,7 @@ mod imp {
 #[cfg(all(test, target_os = "linux", target_env = "gnu"))]
 mod tests {
     use super::*;
-    use crate::base::sys::process::fork;
+    use crate::sys::process::fork;
     use nix::sys::wait::{WaitStatus, waitpid};
     use nix::unistd::Pid;
 

@@ -17,7 +17,7 @@ use openssl::x509::verify::X509VerifyFlags;
 use zeroize::Zeroizing;
 
 use super::{ALPN, Settings, TlsError, key, reasons};
-use crate::base::ffi::openssl::{TICKET_KEYS, set_dh_auto, set_ticket_keys};
+use crate::ffi::openssl::{TICKET_KEYS, set_dh_auto, set_ticket_keys};
 
 /// `ALPN` with its length, as sent in the handshake.
 const ALPN_LIST: &[u8] = b"\x0apostgresql";

@@ -10,7 +10,7 @@ use openssl::x509::{GeneralNameRef, X509Ref};
 pub struct HostNames(pub Vec<String>);
 
 impl HostNames {
-    pub(crate) fn of(certificate: &X509Ref) -> HostNames {
+    pub fn of(certificate: &X509Ref) -> HostNames {
         let alternatives: Vec<_> = certificate.subject_alt_names().into_iter().flatten().collect();
         let mut names: Vec<String> =
             alternatives.iter().filter_map(|it| it.dnsname().map(str::to_owned)).collect();

@@ -9,7 +9,7 @@ use openssl::pkey::{PKey, Private};
 use zeroize::Zeroizing;
 
 use super::{TlsError, reasons};
-use crate::base::sys::command::{self, CommandResult};
+use crate::sys::command::{self, CommandResult};
 
 /// Time limit for `ssl_passphrase_command`.
 const PASSPHRASE_TIMEOUT: Duration = Duration::from_secs(60);

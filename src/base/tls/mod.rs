@@ -295,7 +295,7 @@ impl Connector {
 ///
 /// # Errors
 /// The file cannot be used, other users can read it, or it has another key.
-pub fn read_private_key(path: &Path, certificate: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
+pub(crate) fn read_private_key(path: &Path, certificate: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
     let key = key::load(path, "").map_err(|error| error.text)?;
     if !X509::from_der(certificate).and_then(|it| it.public_key()).is_ok_and(|public| public.public_eq(&key))
     {

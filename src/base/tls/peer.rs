@@ -26,7 +26,7 @@ pub struct TlsInfo {
 }
 
 impl TlsInfo {
-    pub(crate) fn of(ssl: &SslRef) -> TlsInfo {
+    pub fn of(ssl: &SslRef) -> TlsInfo {
         let cipher = ssl.current_cipher();
         let peer = ssl.peer_certificate();
         let end_point = if ssl.is_server() {

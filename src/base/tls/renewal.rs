@@ -11,7 +11,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
-use crate::base::sys::file;
+use crate::sys::file;
 
 /// Maximum number of values in a [`LastValid`].
 const MAX_VALUES: usize = 16;

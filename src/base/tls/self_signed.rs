@@ -13,7 +13,7 @@ use openssl::x509::extension::{BasicConstraints, ExtendedKeyUsage, SubjectAltern
 use openssl::x509::{X509, X509Name};
 use zeroize::Zeroizing;
 
-use crate::base::sys::clock;
+use crate::sys::clock;
 
 /// No program renews the certificate.
 const VALID_DAYS: u32 = 3650;

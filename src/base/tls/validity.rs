@@ -26,7 +26,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    pub(crate) fn of(certificate: &X509Ref) -> Option<Validity> {
+    pub fn of(certificate: &X509Ref) -> Option<Validity> {
         let now = Asn1Time::days_from_now(0).ok()?;
         Some(Validity {
             days_left: now.diff(certificate.not_after()).ok()?.days,

@@ -605,7 +605,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::wire::frame::header;
+    use crate::wire::frame::header;
 
     /// Builds one frame, checks its type and length and returns its body.
     fn body(kind: u8, put: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {

@@ -512,7 +512,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::wire::frame::header;
+    use crate::wire::frame::header;
 
     /// Returns type and body of a frame.
     fn split(frame: &[u8]) -> (u8, &[u8]) {

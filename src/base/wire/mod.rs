@@ -14,7 +14,7 @@ mod response_reader;
 pub mod single_execution;
 pub mod sqlstate;
 pub mod startup;
-pub(crate) mod write;
+pub mod write;
 
 pub use response_reader::{Piece, ResponseReader};
 

@@ -1,8 +1,8 @@
 //! Recognizes extended-protocol requests for exactly one result.
 
-use crate::base::wire::ParseError;
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend::{self, Parse};
+use crate::wire::ParseError;
+use crate::wire::frame::{self, Header};
+use crate::wire::frontend::{self, Parse};
 
 /// `[Parse] Bind [Describe] Execute Sync` for one portal. It has no row limit, unless stated otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

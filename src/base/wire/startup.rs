@@ -241,8 +241,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::wire::PROTOCOL_3_0;
-    use crate::base::wire::frontend::{put_cancel, put_startup};
+    use crate::wire::PROTOCOL_3_0;
+    use crate::wire::frontend::{put_cancel, put_startup};
 
     const PROTOCOL_3_2: u32 = 0x0003_0002;
 

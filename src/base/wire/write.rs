@@ -2,7 +2,7 @@
 
 /// Appends a frame: type byte, length word, then the output of `body`.
 #[inline]
-pub(crate) fn frame(out: &mut Vec<u8>, kind: u8, body: impl FnOnce(&mut Vec<u8>)) {
+pub fn frame(out: &mut Vec<u8>, kind: u8, body: impl FnOnce(&mut Vec<u8>)) {
     out.push(kind);
     packet(out, body);
 }
@@ -20,7 +20,7 @@ pub(super) fn packet(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
 
 /// Appends a string and its NUL. Cuts it at an inner NUL, which would let a string forge the next field.
 #[inline]
-pub(crate) fn string(out: &mut Vec<u8>, text: &[u8]) {
+pub fn string(out: &mut Vec<u8>, text: &[u8]) {
     // Most names are empty.
     if !text.is_empty() {
         let end = memchr::memchr(0, text).unwrap_or(text.len());
@@ -30,7 +30,7 @@ pub(crate) fn string(out: &mut Vec<u8>, text: &[u8]) {
 }
 
 #[inline]
-pub(crate) fn i32(out: &mut Vec<u8>, value: i32) {
+pub fn i32(out: &mut Vec<u8>, value: i32) {
     out.extend_from_slice(&value.to_be_bytes());
 }
 

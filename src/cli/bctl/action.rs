@@ -14,8 +14,8 @@ use super::output::Output;
 use super::progress::Progress;
 use super::settings::Settings;
 use super::{format, lists, report};
-use crate::admin::ReloadReport;
-use crate::base::sys::clock;
+use admin::ReloadReport;
+use base::sys::clock;
 
 /// Sends a POST without a body, and prints `done`.
 pub(super) fn post_without_body(

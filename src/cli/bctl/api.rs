@@ -13,7 +13,7 @@ use super::failure::Failure;
 use super::secret_files;
 use super::settings::Settings;
 use super::tokens::{Token, Tokens};
-use crate::base::sys::{clock, terminal};
+use base::sys::{clock, terminal};
 
 /// Lifetime of a token in seconds if the server does not report one.
 const DEFAULT_TOKEN_LIFETIME: u64 = 3600;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde_json::Number;
 
-use crate::admin::{Difference, MAX_WEIGHT, Weight};
+use admin::{Difference, MAX_WEIGHT, Weight};
 
 /// Version text after the program name.
 pub(super) const VERSION: &str = concat!("(pgbalancer) ", env!("CARGO_PKG_VERSION"));
@@ -474,7 +474,7 @@ pub(super) enum Rules {
     /// List the rules with their counts
     List,
     /// Add a rule, or replace the one with its name
-    Set(Box<crate::admin::RuleDefinition>),
+    Set(Box<admin::RuleDefinition>),
     /// Remove a rule
     Drop { name: String },
 }

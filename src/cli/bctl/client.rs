@@ -11,8 +11,8 @@ use super::failure::Failure;
 use super::server::ApiAddress;
 use super::settings::Tls;
 use super::{format, json, token_tls, unix};
-use crate::base::http_client::{self, root_certificates};
-use crate::daemon::rest::{CLUSTER_HEADER, SOCKET_HEADER};
+use base::http_client::{self, root_certificates};
+use daemon::rest::{CLUSTER_HEADER, SOCKET_HEADER};
 
 /// Maximum size of a response in bytes.
 const MAX_RESPONSE_SIZE: u64 = 64 << 20;

@@ -13,8 +13,8 @@ use super::failure::Failure;
 use super::format::escape_control;
 use super::output::Output;
 use super::settings::Format;
-use crate::admin::{MoveOptions, MoveReport};
-use crate::base::sys::signals::{self, Signal, Signals};
+use admin::{MoveOptions, MoveReport};
+use base::sys::signals::{self, Signal, Signals};
 
 const PATH: &str = "/cluster/move";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -41,7 +41,7 @@ pub(super) fn confirm(
 }
 
 /// Asks a question at the terminal; returns whether the user agrees.
-pub(in crate::cli) fn ask_yes(what: &str) -> io::Result<bool> {
+pub(crate) fn ask_yes(what: &str) -> io::Result<bool> {
     eprint!("Really {what}? [y/N] ");
     let mut line = String::new();
     io::stdin().lock().read_line(&mut line)?;

@@ -14,11 +14,11 @@ use super::format::escape_control;
 use super::output::{Output, print};
 use super::settings::{Format, Settings};
 use super::table;
-use crate::base::identity::SERVICE_USER;
-use crate::base::sys::file::identity;
-use crate::cli::tool_launch;
-use crate::daemon::doctor::{self, LiveReports, Problem, Unverified};
-use crate::daemon::supervisor::Launch;
+use crate::tool_launch;
+use base::identity::SERVICE_USER;
+use base::sys::file::identity;
+use daemon::doctor::{self, LiveReports, Problem, Unverified};
+use daemon::supervisor::Launch;
 
 /// Files of a running pgbalancer.
 #[derive(Deserialize)]
@@ -45,7 +45,7 @@ fn ask(settings: &Settings) -> Result<(Option<FilesInUse>, LiveReports), Failure
     let nodes = match api.get("/nodes") {
         // The main file has no servers.
         Err(Failure::Refused(409, _)) => {
-            api.select_cluster(crate::state::config::MAIN_CLUSTER);
+            api.select_cluster(state::config::MAIN_CLUSTER);
             api.get("/nodes")?
         }
         result => result?,

@@ -6,12 +6,12 @@ use serde_json::Value;
 
 use super::api::Api;
 use super::failure::Failure;
-use super::format::{Unit, field, format_value};
+use super::format::{Unit, ValueIn, field, format_value};
 use super::lists::EVENTS;
 use super::output::Output;
 use super::report::{format_list, objects};
 use super::settings::Format;
-use crate::admin::incident::duration_text;
+use admin::incident::duration_text;
 
 /// Maximum length of a line in the stream.
 const MAX_LINE_LEN: u64 = 1 << 20;

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-pub(super) use crate::base::report::{Field, Unit};
-use crate::base::sys::clock;
+pub(super) use base::report::{Field, Unit};
+use base::sys::clock;
 
 /// Returns a field that is shown unchanged.
 pub(super) fn plain(title: &'static str, key: &'static str) -> Field {
@@ -17,9 +17,14 @@ pub(super) fn field(title: &'static str, key: &'static str, unit: Unit) -> Field
     field
 }
 
-impl Field {
+/// Reads a field from an answer of the API.
+pub(super) trait ValueIn {
     /// Returns the value in an object; `None` if this server version does not send it.
-    pub(super) fn value_in(&self, object: &Value) -> Option<String> {
+    fn value_in(&self, object: &Value) -> Option<String>;
+}
+
+impl ValueIn for Field {
+    fn value_in(&self, object: &Value) -> Option<String> {
         let find = |path: &str| path.split('.').try_fold(object, |value, key| value.get(key));
         Some(format_value(self.key.split('|').find_map(find)?, self.unit))
     }

@@ -3,7 +3,7 @@
 //! | Address | Proof |
 //! |---|---|
 //! | a port, with HTTPS in the settings of `bctl` | the certificate |
-//! | a port, with `rest_api_server_token` | the handshake of [`crate::base::tls::server_token`] |
+//! | a port, with `rest_api_server_token` | the handshake of [`base::tls::server_token`] |
 //! | a Unix socket, also one that a port of this host names | its owner, or its directory |
 
 use serde_json::Value;
@@ -14,15 +14,15 @@ use super::failure::Failure;
 use super::server::ApiAddress;
 use super::settings::{self, Settings, Tls};
 use super::{args, lists};
-use crate::base::net::split_port;
-use crate::base::sys::host::leads_to_this_host;
+use base::net::split_port;
+use base::sys::host::leads_to_this_host;
 
 /// One cluster of one pgbalancer. A request fails if the instance does not answer, lacks the proof, or refuses it.
-pub(in crate::cli) struct Instance(Settings);
+pub(crate) struct Instance(Settings);
 
 impl Instance {
     /// Chooses the proof, and fails if there is none. `address`: `HOST[:PORT]` or `unix:PATH`; the default is as for `bctl`.
-    pub(in crate::cli) fn verified(
+    pub(crate) fn verified(
         address: Option<&str>,
         cluster: Option<&str>,
         server_token: Option<&str>,
@@ -55,10 +55,7 @@ impl Instance {
     }
 
     /// Needs no proof, and sends no credentials. Only for telling an instance that it cannot be verified.
-    pub(in crate::cli) fn unverified(
-        address: Option<&str>,
-        cluster: Option<&str>,
-    ) -> Result<Instance, String> {
+    pub(crate) fn unverified(address: Option<&str>, cluster: Option<&str>) -> Result<Instance, String> {
         Ok(Instance(Settings {
             token: None,
             password_file: None,
@@ -68,7 +65,7 @@ impl Instance {
     }
 
     /// Returns the clusters of the instance; none if it has only one.
-    pub(in crate::cli) fn list_clusters(&self) -> Result<Vec<Value>, String> {
+    pub(crate) fn list_clusters(&self) -> Result<Vec<Value>, String> {
         match Api::new(&self.0).and_then(|mut api| api.get(lists::CLUSTERS.path)) {
             Ok(answer) => Ok(answer.value["clusters"].as_array().cloned().unwrap_or_default()),
             Err(Failure::Refused(404, _)) => Ok(Vec::new()),
@@ -77,7 +74,7 @@ impl Instance {
     }
 
     /// Returns the reports with these paths below `/api/v1`.
-    pub(in crate::cli) fn get<const N: usize>(&self, paths: [&str; N]) -> Result<[Value; N], String> {
+    pub(crate) fn get<const N: usize>(&self, paths: [&str; N]) -> Result<[Value; N], String> {
         let mut api = Api::new(&self.0).map_err(|failure| failure.text())?;
         let mut reports = paths.map(|_| Value::Null);
         for (report, path) in reports.iter_mut().zip(paths) {
@@ -87,7 +84,7 @@ impl Instance {
     }
 
     /// Sends a POST request to a path below `/api/v1`. Returns `None` if the instance lacks that path, as an older version may.
-    pub(in crate::cli) fn post(&self, path: &str, body: Option<&Value>) -> Result<Option<Value>, String> {
+    pub(crate) fn post(&self, path: &str, body: Option<&Value>) -> Result<Option<Value>, String> {
         match Api::new(&self.0).and_then(|mut api| api.post(path, body, ResponseTimeout::Default)) {
             Ok(answer) => Ok(Some(answer.value)),
             Err(Failure::Refused(404 | 405, _)) => Ok(None),

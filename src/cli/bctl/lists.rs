@@ -1,11 +1,10 @@
 //! The lists that `bctl` prints: where the REST API has them, and their headings. Each report declares its own columns.
 
 use super::format::plain;
-use crate::admin;
-use crate::base::report::{Field, Report};
-use crate::daemon::rest::{ClusterState, Event, InstanceState, SlowerStatement, body};
-use crate::routing::route::adaptive;
-use crate::state::config::ParamDescription;
+use base::report::{Field, Report};
+use daemon::rest::{ClusterState, Event, InstanceState, SlowerStatement, body};
+use routing::route::adaptive;
+use state::config::ParamDescription;
 
 /// A list in the response for `path`, under `key`.
 pub(super) struct List {
@@ -198,7 +197,7 @@ mod tests {
 
     #[test]
     fn shown_fields_exist_in_the_rest_api() {
-        let document = crate::daemon::rest::document();
+        let document = daemon::rest::document();
         for list in [
             NODES,
             PROCESSES,

@@ -59,7 +59,7 @@ fn escaped(text: &str) -> String {
 #[test]
 fn man_page_is_up_to_date() {
     let text = page();
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("doc/man/bctl.1");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../doc/man/bctl.1");
     if std::env::var_os("UPDATE_MAN").is_some() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, &text).unwrap();

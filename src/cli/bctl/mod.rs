@@ -52,7 +52,7 @@ use failure::{Failure, code};
 use output::Output;
 use settings::Settings;
 
-use crate::daemon::rest::body::{WatchdogInfo, WatchdogStatus};
+use daemon::rest::body::{WatchdogInfo, WatchdogStatus};
 
 /// Runs `bctl`.
 pub(crate) fn main() -> ExitCode {

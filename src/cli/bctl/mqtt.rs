@@ -16,9 +16,9 @@ use super::failure::Failure;
 use super::format::escape_control;
 use super::output::Output;
 use super::settings::{Format, Settings};
-use crate::base::sys::{clock, process};
-use crate::daemon::mqtt::client::connection::BrokerSettings;
-use crate::state::config::{self, Broker, MqttVersion};
+use base::sys::{clock, process};
+use daemon::mqtt::client::connection::BrokerSettings;
+use state::config::{self, Broker, MqttVersion};
 
 /// Timeout for connecting and for responses.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,7 +8,7 @@ use super::args::Hash;
 use super::failure::Failure;
 use super::output::{Output, print};
 use super::settings::Format;
-use crate::auth::md5;
+use auth::md5;
 
 /// Prints the MD5 hash of a password, as stored by PostgreSQL and in pool_passwd.
 pub(super) fn hash(out: Output, hash: Hash) -> Result<(), Failure> {

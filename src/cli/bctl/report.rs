@@ -6,14 +6,14 @@ use super::api::Api;
 use super::client::{self, ApiResponse, ResponseTimeout};
 use super::events::format_incidents;
 use super::failure::Failure;
-use super::format::{Field, Unit, escape_control, field, format_value, plain};
+use super::format::{Field, Unit, ValueIn, escape_control, field, format_value, plain};
 use super::lists::{self, List};
 use super::output::{Output, print};
 use super::settings::Format;
 use super::table;
-use crate::admin::{AdaptiveReport, GainReport, NodeReport, Overview, RouteReport};
-use crate::base::report::Report;
-use crate::daemon::rest::body::{Health, Mqtt, Process};
+use admin::{AdaptiveReport, GainReport, NodeReport, Overview, RouteReport};
+use base::report::Report;
+use daemon::rest::body::{Health, Mqtt, Process};
 
 pub(super) fn status(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     let answer = match api.get("/status") {
@@ -238,7 +238,7 @@ pub(super) fn cache(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
                 .fold("Query Cache:\n".to_owned(), |text, row| text + "  " + &row.join(": ") + "\n"),
         };
         match answer.value.get("enabled").and_then(Value::as_bool) {
-            Some(false) => format!("{fields}{}\n", crate::admin::AdminError::NoCache),
+            Some(false) => format!("{fields}{}\n", admin::AdminError::NoCache),
             _ => fields,
         }
     });

@@ -5,8 +5,8 @@ use std::net::Ipv6Addr;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 
-use crate::base::net::join_port;
-use crate::base::sys::host::{is_below_public_directory, is_own_address, leads_to_this_host};
+use base::net::join_port;
+use base::sys::host::{is_below_public_directory, is_own_address, leads_to_this_host};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ApiAddress {

@@ -11,9 +11,9 @@ use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width};
 use comfy_table::{ContentLineStyle, LineStyle, TableStyle};
 use serde_json::Value;
 
-use super::format::{Field, plain};
-use crate::base::report::Importance;
-use crate::base::sys::terminal;
+use super::format::{Field, ValueIn, plain};
+use base::report::Importance;
+use base::sys::terminal;
 
 const LINES: TableStyle = TableStyle::new()
     .top_border(LineStyle::new('┌', '─', '┬', '┐'))

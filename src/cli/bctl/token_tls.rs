@@ -12,7 +12,7 @@ use ureq::unversioned::transport::{
 };
 use ureq::{Agent, Error};
 
-use crate::base::tls::server_token;
+use base::tls::server_token;
 
 const NO_PROOF: &str = "the other side has not proved the token of this server (after a new rest_api_server_token, repeat \
     rejoin --install; an older pgbalancer needs an upgrade)";

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::failure::Failure;
 use super::secret_files;
-use crate::base::sys::file;
+use base::sys::file;
 
 /// Stored token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

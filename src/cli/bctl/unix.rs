@@ -66,7 +66,7 @@ impl Transport for UnixTransport {
         let timeout = timeout.for_write();
         self.stream
             .set_write_timeout(timeout.not_zero().map(|time| *time))
-            .or_else(crate::base::sys::socket::ignore_if_closed)?;
+            .or_else(base::sys::socket::ignore_if_closed)?;
         let output = self.buffers.output().get(..amount).unwrap_or_default();
         match self.stream.write_all(output) {
             // The server may respond and close the connection before it has read the whole request.
@@ -79,7 +79,7 @@ impl Transport for UnixTransport {
         let timeout = timeout.for_read();
         self.stream
             .set_read_timeout(timeout.not_zero().map(|time| *time))
-            .or_else(crate::base::sys::socket::ignore_if_closed)?;
+            .or_else(base::sys::socket::ignore_if_closed)?;
         let read = loop {
             match self.stream.read(self.buffers.input_append_buf()) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
-use crate::auth::md5;
-use crate::base::sys::file;
+use auth::md5;
+use base::sys::file;
 
 /// Paths of the written files. All are in the one directory that is writable in every deployment.
 pub(super) struct Places {

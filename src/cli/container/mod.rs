@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::arguments::{Action, Arguments};
-use crate::daemon::supervisor::DerivedFiles;
+use daemon::supervisor::DerivedFiles;
 use files::{Files, Places};
 use password_files::PasswordFiles;
 use variables::Variables;

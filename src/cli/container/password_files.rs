@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use super::variables::Variables;
-use crate::base::sys::file::WatchedFiles;
-use crate::daemon::supervisor::DerivedFiles;
+use base::sys::file::WatchedFiles;
+use daemon::supervisor::DerivedFiles;
 
 /// The files with passwords, and the directory of the configuration that has their copies.
 #[derive(Debug)]

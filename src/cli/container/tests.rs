@@ -131,7 +131,7 @@ fn a_directory_service_checks_the_users_without_a_password() {
     assert_eq!(rules[2], format!("host all all all {method}"));
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), rules.join("\n")).unwrap();
-    assert_eq!(crate::auth::hba::load(file.path()).err(), None);
+    assert_eq!(auth::hba::load(file.path()).err(), None);
     assert_eq!(variables.unknown(), ["LDAP_TLS_REQCERT"]);
 }
 
@@ -149,7 +149,7 @@ fn url_is_served_on_port_5432_unless_another_is_named() {
         ("PGPOOL_PARAMS_PORT=1", None, "port=1"),
         ("PGPOOL_PARAMS_PORT=1", Some(2), "port=2"),
     ] {
-        let mut options = crate::cli::init::Options { port, ..Default::default() };
+        let mut options = crate::init::Options { port, ..Default::default() };
         super::url::complete(&mut options, &mut read(text).1, Path::new("/run/x"));
         assert_eq!(options.settings.iter().rfind(|setting| setting.starts_with("port=")).unwrap(), expected);
     }

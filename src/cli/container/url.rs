@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use super::files::Files;
 use super::variables::Variables;
 use super::{bitnami, parameters};
-use crate::auth::password::Password;
-use crate::cli::init::{Options, Url};
+use crate::init::{Options, Url};
+use auth::password::Password;
 
 const URL: &str = "DATABASE_URL";
 const PORT: u16 = 5432;

@@ -14,11 +14,11 @@ use std::process::ExitCode;
 use zeroize::Zeroizing;
 
 use super::{getopt, usage};
-use crate::auth::md5;
-use crate::auth::pool_key::{self, PoolKey};
-use crate::base::identity;
-use crate::base::sys::{process, terminal};
-use crate::base::types::exit;
+use auth::md5;
+use auth::pool_key::{self, PoolKey};
+use base::identity;
+use base::sys::{process, terminal};
+use base::types::exit;
 
 /// Maximum length of a password, and of a user name in an input file, in bytes.
 const MAX_LEN: usize = 128;

@@ -3,16 +3,16 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::base::net::{join_port, split_port};
+use base::net::{join_port, split_port};
 
 /// PostgreSQL's port, for an address without one.
 pub(super) const DEFAULT_PORT: u16 = 5432;
 
 /// Host name, IP address or socket directory, and port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::cli) struct Address {
-    pub(in crate::cli) host: String,
-    pub(in crate::cli) port: u16,
+pub(crate) struct Address {
+    pub(crate) host: String,
+    pub(crate) port: u16,
 }
 
 impl Address {

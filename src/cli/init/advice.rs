@@ -7,10 +7,10 @@ use super::login::Login;
 use super::plan::Plan;
 use super::server_trust::verifies;
 use super::servers::{Absent, FoundServer, numbered};
-use crate::admin::incident::FEEDBACK_ADVICE;
-use crate::admin::watch_report::install_command;
-use crate::base::sys::host::is_own_address;
-use crate::state::config::{BackendSslmode, Config};
+use admin::incident::FEEDBACK_ADVICE;
+use admin::watch_report::install_command;
+use base::sys::host::is_own_address;
+use state::config::{BackendSslmode, Config};
 
 /// Returns a line for each server.
 pub(super) fn list_nodes(servers: &[FoundServer], absent: &[Absent]) -> String {
@@ -43,7 +43,7 @@ pub(super) fn warnings(servers: &[FoundServer], absent: &[Absent], login: &Login
     if login.needs_binding && plan.config.auth_query.is_empty() {
         text += &format!(
             "WARNING: clients cannot use channel binding with pgbalancer\nHINT: {}\n",
-            crate::auth::client_login::NO_CHANNEL_BINDING
+            auth::client_login::NO_CHANNEL_BINDING
         );
     }
     if plan.config.auth_query.is_empty()

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
-use crate::base::identity::SERVICE_USER;
-use crate::base::sys::file;
-use crate::state::config::{SERVICE_CONFIG_DIR, SERVICE_STATE_DIR};
+use base::identity::SERVICE_USER;
+use base::sys::file;
+use state::config::{SERVICE_CONFIG_DIR, SERVICE_STATE_DIR};
 
 /// Only the owner may read the files: they contain passwords and hashes.
 const FILE_MODE: u32 = 0o600;
@@ -41,7 +41,7 @@ pub(super) fn check_absent<'a>(paths: impl Iterator<Item = &'a PathBuf>) -> Resu
 }
 
 /// Writes new files beside the configuration file, and that file itself, which has no name here.
-pub(in crate::cli) fn write_files(config: &Path, files: &[(&str, &str)]) -> Result<(), String> {
+pub(crate) fn write_files(config: &Path, files: &[(&str, &str)]) -> Result<(), String> {
     let path = |name: &str| if name.is_empty() { config.to_owned() } else { config.with_file_name(name) };
     let existing = files.iter().map(|(name, _)| path(name)).find(|path| fs::symlink_metadata(path).is_ok());
     if let Some(path) = existing {

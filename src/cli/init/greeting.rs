@@ -8,9 +8,9 @@ use super::login::Login;
 use super::plan::{OPERATOR, Plan};
 use super::servers::{Absent, FoundServer};
 use super::{Options, advice};
-use crate::auth::login_link::{LIFETIME, LoginLink};
-use crate::base::sys::host::is_own_address;
-use crate::daemon::supervisor::Launch;
+use auth::login_link::{LIFETIME, LoginLink};
+use base::sys::host::is_own_address;
+use daemon::supervisor::Launch;
 
 /// The facts of a start.
 pub(super) struct Greeting<'a> {
@@ -55,7 +55,7 @@ impl Greeting<'_> {
             return Ok(None);
         }
         let path = self.launch.config_path.with_file_name("pgbalancer.log");
-        crate::base::log::keep_terminal_quiet(File::options().create_new(true).append(true).open(&path)?);
+        base::log::keep_terminal_quiet(File::options().create_new(true).append(true).open(&path)?);
         Ok(Some(path))
     }
 

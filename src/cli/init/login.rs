@@ -12,13 +12,13 @@ use super::address::Address;
 use super::plan::is_plain;
 use super::server_trust::{ServerTrust, needs_binding};
 use super::url::Connection;
-use crate::auth::pgclient::client::{Client, ClientError, Limits, Target};
-use crate::auth::pool_passwd::Secret;
-use crate::auth::server_login::LoginError;
-use crate::base::sys::terminal;
-use crate::base::tls::{INVALID_AUTHORIZATION, NegotiationError};
-use crate::state::config::BackendSslmode;
-use crate::state::shm::Purpose;
+use auth::pgclient::client::{Client, ClientError, Limits, Target};
+use auth::pool_passwd::Secret;
+use auth::server_login::LoginError;
+use base::sys::terminal;
+use base::tls::{INVALID_AUTHORIZATION, NegotiationError};
+use state::config::BackendSslmode;
+use state::shm::Purpose;
 
 /// User if neither `-U` nor PGUSER nor a URL is given.
 pub(super) const DEFAULT_USER: &str = "pgbalancer";

@@ -20,18 +20,18 @@ mod url;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::auth::pgclient::auth_query::setup_sql;
-use crate::base::types::exit;
-use crate::cli::rejoin::Setup;
-use crate::cluster::server_control::privileges::promotion_grants;
-use crate::daemon::doctor::{self, LiveReports, Problem, Unverified};
-use crate::daemon::supervisor::Launch;
-use crate::state::config;
+use crate::rejoin::Setup;
 pub(super) use address::Address;
+use auth::pgclient::auth_query::setup_sql;
+use base::types::exit;
+use cluster::server_control::privileges::promotion_grants;
+use daemon::doctor::{self, LiveReports, Problem, Unverified};
+use daemon::supervisor::Launch;
 pub(super) use files::write_files;
 use login::Login;
 use plan::{Plan, Purpose};
 use promotion::Promoter;
+use state::config;
 use url::Connection;
 pub(super) use url::Url;
 
@@ -71,7 +71,7 @@ pub(super) struct Options {
     pub(super) own_rules: Option<std::path::PathBuf>,
     /// Name and password for the dashboard, from the variables of a container.
     #[arg(skip)]
-    pub(super) administrator: Option<(String, crate::auth::password::Password)>,
+    pub(super) administrator: Option<(String, auth::password::Password)>,
     /// Name of a variable with further URLs.
     #[arg(long)]
     pub(super) url_from_env: Option<String>,

@@ -8,11 +8,11 @@ use std::net::{IpAddr, ToSocketAddrs};
 use super::address::Address;
 use super::login::Login;
 use super::servers::FoundServer;
-use crate::auth::pgclient::conninfo;
-use crate::base::sys::host::is_own_address;
-use crate::base::sys::names::host_name;
-use crate::cluster::server_control::choose_name;
-use crate::cluster::succession::Quorum;
+use auth::pgclient::conninfo;
+use base::sys::host::is_own_address;
+use base::sys::names::host_name;
+use cluster::server_control::choose_name;
+use cluster::succession::Quorum;
 
 /// Maximum number of names of one certificate that are looked up.
 const MAX_NAMES: usize = 10;

@@ -8,9 +8,9 @@ use zeroize::Zeroizing;
 
 use super::login::Login;
 use super::{Address, Options, Url, files, plan};
-use crate::auth::pool_passwd::stored_text;
-use crate::base::sys::file::WatchedFiles;
-use crate::daemon::supervisor::DerivedFiles;
+use auth::pool_passwd::stored_text;
+use base::sys::file::WatchedFiles;
+use daemon::supervisor::DerivedFiles;
 
 /// The files that may have the password, and the written files that have a copy of it.
 pub(super) struct PasswordFiles {

@@ -14,15 +14,15 @@ use super::promotion::{Promoter, Promotion};
 use super::server_trust::{MODES, verifies};
 use super::servers::{Absent, FoundServer, numbered};
 use super::service::{self, Service};
-use crate::admin::{ClientLogin, ClientUrl, client_urls};
-use crate::auth::md5;
-use crate::auth::pool_passwd::stored_text;
-use crate::base::net::join_port;
-use crate::base::sys::host::{self, is_wildcard};
-use crate::base::sys::random;
-use crate::base::tls::create_self_signed;
-use crate::cli::rejoin::Setup;
-use crate::state::config::{self, BackendSslmode, Config, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
+use crate::rejoin::Setup;
+use admin::{ClientLogin, ClientUrl, client_urls};
+use auth::md5;
+use auth::pool_passwd::stored_text;
+use base::net::join_port;
+use base::sys::host::{self, is_wildcard};
+use base::sys::random;
+use base::tls::create_self_signed;
+use state::config::{self, BackendSslmode, Config, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
 
 /// User of the PCP tools.
 pub(super) const OPERATOR: &str = "admin";

@@ -8,13 +8,13 @@ use super::Options;
 use super::login::Login;
 use super::roles::FailoverAccess;
 use super::servers::FoundServer;
-use crate::base::http_client::HttpClient;
-use crate::base::net::join_port;
-use crate::base::sys::host;
-use crate::cluster::discovery::patroni::Cluster;
-use crate::cluster::server_control::MAY_PROMOTE_SQL;
-use crate::cluster::server_control::privileges::promotion_grants;
-use crate::cluster::succession::Quorum;
+use base::http_client::HttpClient;
+use base::net::join_port;
+use base::sys::host;
+use cluster::discovery::patroni::Cluster;
+use cluster::server_control::MAY_PROMOTE_SQL;
+use cluster::server_control::privileges::promotion_grants;
+use cluster::succession::Quorum;
 
 const PATRONI_PORT: u16 = 8008;
 const PATRONI_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ Which program promotes a standby if the primary fails?
 
 /// Value of `--promote`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cli) enum Promoter {
+pub(crate) enum Promoter {
     Pgbalancer,
     Patroni,
     Other,

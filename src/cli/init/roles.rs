@@ -16,14 +16,14 @@ use zeroize::Zeroizing;
 use super::login::Login;
 use super::plan::{self, random_password};
 use super::servers::FoundServer;
-use crate::auth::pgclient::auth_query::setup_sql;
-use crate::auth::pgclient::conninfo;
-use crate::auth::scram::Verifier;
-use crate::base::net::join_port;
-use crate::base::sys::host;
-use crate::cli::rejoin::Setup;
-use crate::sql::{quote_ident, quote_literal};
-use crate::state::config;
+use crate::rejoin::Setup;
+use auth::pgclient::auth_query::setup_sql;
+use auth::pgclient::conninfo;
+use auth::scram::Verifier;
+use base::net::join_port;
+use base::sys::host;
+use sql::{quote_ident, quote_literal};
+use state::config;
 
 /// Time in which the standbys get the roles. A delayed one takes longer, and is then reported as not found.
 const REPLAY_TIME: Duration = Duration::from_secs(10);

@@ -14,10 +14,10 @@ use super::password_files::PasswordFiles;
 use super::plan::{Plan, Purpose};
 use super::promotion::Promotion;
 use super::{Options, files, servers, with_own_files};
-use crate::base::sys::process::{is_alive, own_id};
-use crate::base::sys::{terminal, threads};
-use crate::base::types::exit;
-use crate::daemon::supervisor::{self, Launch, PidFile};
+use base::sys::process::{is_alive, own_id};
+use base::sys::{terminal, threads};
+use base::types::exit;
+use daemon::supervisor::{self, Launch, PidFile};
 
 const DIRECTORY_PREFIX: &str = "pgbalancer-url.";
 const CONFIG_FILE: &str = "pgbalancer.conf";
@@ -26,12 +26,12 @@ const CONFIG_FILE: &str = "pgbalancer.conf";
 const LOOKUP_TIME: Duration = Duration::from_secs(30);
 
 /// Runs in the foreground until shutdown. `parent`: the place for the temporary directory, if not the usual one.
-pub(in crate::cli) fn run(options: &Options, launch: &Launch, parent: Option<PathBuf>) -> u8 {
+pub(crate) fn run(options: &Options, launch: &Launch, parent: Option<PathBuf>) -> u8 {
     match prepare(options, launch, &parent.unwrap_or_else(usual_parent)) {
         Ok((launch, _directory)) => {
             // A name lookup that has timed out still runs in its thread, and the supervisor forks.
             threads::wait_for_others(LOOKUP_TIME);
-            supervisor::start(&launch, crate::cli::child_processes::CHILD_PROCESSES)
+            supervisor::start(&launch, crate::child_processes::CHILD_PROCESSES)
         }
         Err(text) => {
             eprintln!("{text}");

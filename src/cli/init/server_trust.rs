@@ -7,11 +7,9 @@ use zeroize::Zeroizing;
 use super::super::passfile;
 use super::plan::{Purpose, is_plain};
 use super::url::Connection;
-use crate::base::tls::{SYSTEM_FILES, ServerTlsConfig};
-use crate::state::config::BackendSslmode::{
-    self, Allow, Auto, Disable, Prefer, Require, VerifyCa, VerifyFull,
-};
-use crate::state::config::{Config, RequireAuth};
+use base::tls::{SYSTEM_FILES, ServerTlsConfig};
+use state::config::BackendSslmode::{self, Allow, Auto, Disable, Prefer, Require, VerifyCa, VerifyFull};
+use state::config::{Config, RequireAuth};
 
 /// All modes, the strictest one first.
 pub(super) const MODES: [BackendSslmode; 7] = [VerifyFull, VerifyCa, Require, Prefer, Auto, Allow, Disable];

@@ -7,13 +7,13 @@ use std::time::Duration;
 use super::address::{Address, DEFAULT_PORT};
 use super::login::Login;
 use super::names;
-use crate::auth::pgclient::auth_query::{DIRECT_QUERY, RECOMMENDED_QUERY, query_secret};
-use crate::auth::pgclient::client::{Client, ClientError, Row};
-use crate::auth::pgclient::same_server::{POOLER, is_same_server, shares_processes};
-use crate::base::sys::host::is_own_address;
-use crate::base::tls::HostNames;
-use crate::base::types::NodeId;
-use crate::state::config::{BackendSslmode, Config};
+use auth::pgclient::auth_query::{DIRECT_QUERY, RECOMMENDED_QUERY, query_secret};
+use auth::pgclient::client::{Client, ClientError, Row};
+use auth::pgclient::same_server::{POOLER, is_same_server, shares_processes};
+use base::sys::host::is_own_address;
+use base::tls::HostNames;
+use base::types::NodeId;
+use state::config::{BackendSslmode, Config};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::base::sys::host::is_own_address;
-use crate::state::config::{self, Config};
+use base::sys::host::is_own_address;
+use state::config::{self, Config};
 
 /// Start of the file of a further cluster.
 pub(super) const FIRST_LINES: &str = "\
@@ -22,7 +22,7 @@ impl Service {
     /// Returns the service if `path` is the file of a further cluster.
     pub(super) fn find(path: &Path) -> Result<Option<Service>, String> {
         let Some((main_path, cluster)) = config::find_main_file(path) else { return Ok(None) };
-        let main = crate::cli::usage::load_tool_config(&main_path)?;
+        let main = crate::usage::load_tool_config(&main_path)?;
         Ok(Some(Service { main, main_path, cluster }))
     }
 

@@ -10,8 +10,8 @@ use zeroize::Zeroizing;
 
 use super::address::{Address, DEFAULT_PORT};
 use super::servers::SOCKET_DIRECTORIES;
-use crate::auth::pgclient::conninfo;
-use crate::base::net::join_port;
+use auth::pgclient::conninfo;
+use base::net::join_port;
 
 /// Parameters that are used, with their variables.
 const USED: [(&str, &str); 16] = [
@@ -60,7 +60,7 @@ const FORM: &str = "Write postgres://USER:PASSWORD@HOST:PORT/DATABASE as an argu
 
 /// A URL or connection string as the user has written it.
 #[derive(Clone, PartialEq, Eq)]
-pub(in crate::cli) struct Url(Zeroizing<String>);
+pub(crate) struct Url(Zeroizing<String>);
 
 impl fmt::Debug for Url {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -76,7 +76,7 @@ impl Url {
     }
 
     /// Returns the URLs in the value of a variable, or its one connection string.
-    pub(in crate::cli) fn split(text: &str) -> Vec<Url> {
+    pub(crate) fn split(text: &str) -> Vec<Url> {
         if text.contains("://") {
             text.split_whitespace().map(Url::new).collect()
         } else {
@@ -85,7 +85,7 @@ impl Url {
     }
 
     /// Returns a command-line argument as a `Url` if it looks like a URL or connection string, even a malformed one.
-    pub(in crate::cli) fn recognize(word: &str) -> Option<Url> {
+    pub(crate) fn recognize(word: &str) -> Option<Url> {
         let has_key =
             word.split_once('=').is_some_and(|(key, _)| USED.iter().any(|(used, _)| *used == key.trim()));
         (has_key || word.contains("://")).then(|| Url::new(word))

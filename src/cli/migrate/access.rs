@@ -11,10 +11,10 @@ use super::databases::{Cluster, Database};
 use super::ini::{Ini, ReadFile, beside, parse_users};
 use super::output::{Converted, Part};
 use super::skipped_rules::reason_to_skip;
-use crate::admin::pgbouncer::CONSOLE;
-use crate::auth::hba::{self, IDENT_FILE, RuleText, quote};
-use crate::auth::pgclient::auth_query::OWNER_RULE;
-use crate::state::config::OTHER_DATABASES;
+use admin::pgbouncer::CONSOLE;
+use auth::hba::{self, IDENT_FILE, RuleText, quote};
+use auth::pgclient::auth_query::OWNER_RULE;
+use state::config::OTHER_DATABASES;
 
 /// Has the result of pgbouncer's default: a role without a valid password has a row, too.
 const DEFAULT_QUERY: &str = "SELECT rolname, CASE WHEN coalesce(rolvaliduntil >= now(), true) THEN rolpassword END \

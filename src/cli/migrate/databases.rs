@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::ini::{Ini, parse_options};
-use crate::admin::pgbouncer::CONSOLE;
+use admin::pgbouncer::CONSOLE;
 
 /// Directory of the servers' sockets in Debian and Red Hat.
 const SOCKET_DIRECTORY: &str = "/var/run/postgresql";

@@ -19,11 +19,11 @@ use std::path::Path;
 
 use super::control;
 use super::init::write_files;
-use crate::auth::hba::{self, IDENT_FILE};
-use crate::base::types::exit;
-use crate::daemon::supervisor::Launch;
-use crate::state::config;
+use auth::hba::{self, IDENT_FILE};
+use base::types::exit;
+use daemon::supervisor::Launch;
 use output::{Converted, Part};
+use state::config;
 
 /// Program that the file is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

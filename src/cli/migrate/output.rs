@@ -4,7 +4,7 @@ use std::fmt::{Display, Write};
 
 use zeroize::Zeroizing;
 
-use crate::state::config::{MAIN_CLUSTER, OTHER_DATABASES, is_passed_to_clusters};
+use state::config::{MAIN_CLUSTER, OTHER_DATABASES, is_passed_to_clusters};
 
 /// Beginnings of the parameters that the gateway and the console need, too.
 const ALSO_IN_MAIN: [&str; 6] = [

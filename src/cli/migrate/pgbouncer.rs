@@ -7,8 +7,8 @@ use super::databases::{self, Cluster, Database};
 use super::ini::{Ini, ReadFile, parse_options};
 use super::output::{Converted, convert_service};
 use super::{access, tls};
-use crate::sql::quote_literal;
-use crate::state::config::OTHER_DATABASES;
+use sql::quote_literal;
+use state::config::OTHER_DATABASES;
 
 /// How a setting of the section `pgbouncer` is converted.
 enum Rule {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use toml::{Table, Value};
 
 use super::output::{Converted, convert_service};
-use crate::admin::pgbouncer::CONSOLE;
-use crate::auth::hba::quote;
+use admin::pgbouncer::CONSOLE;
+use auth::hba::quote;
 
 /// How a setting of the section `general` is converted.
 enum Rule {

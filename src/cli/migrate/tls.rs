@@ -6,7 +6,7 @@ use std::path::{Path, absolute};
 
 use super::ini::{Ini, beside};
 use super::output::Converted;
-use crate::base::tls::SYSTEM_FILES;
+use base::tls::SYSTEM_FILES;
 
 /// Protocol versions in pgbouncer's spelling and in PostgreSQL's.
 const VERSIONS: [(&str, &str); 4] =

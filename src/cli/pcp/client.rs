@@ -7,9 +7,9 @@ use std::path::Path;
 
 use super::options::Options;
 use super::password;
-use crate::auth::pcp_conf;
-use crate::base::sys::process;
-use crate::base::wire::write;
+use auth::pcp_conf;
+use base::sys::process;
+use base::wire::write;
 
 /// Default socket directory without `-h`.
 const DEFAULT_SOCKET_DIR: &str = "/tmp";

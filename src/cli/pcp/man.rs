@@ -44,7 +44,7 @@ fn page(tool: &Tool) -> String {
 
 #[test]
 fn manual_pages_are_up_to_date() {
-    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/doc/man");
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../doc/man");
     for tool in TOOLS {
         let path = format!("{dir}/{}.1", tool.name);
         if std::env::var_os("UPDATE_MAN").is_some() {

@@ -18,8 +18,8 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use super::wd_cli;
-use crate::base::identity;
-use crate::base::types::exit;
+use base::identity;
+use base::types::exit;
 use client::{Client, Failure, Response};
 use options::{Options, UsageError};
 use tool::{ResponseType, Tool};

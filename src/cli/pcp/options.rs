@@ -1,8 +1,8 @@
 //! Command line of the `pcp_*` tools, in the style of getopt_long(3).
 
 use super::tool::{Id, Tool};
-use crate::base::types::exit;
-use crate::cli::getopt::{self, OptionSpec};
+use crate::getopt::{self, OptionSpec};
+use base::types::exit;
 
 /// Parsed command line.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Reads the PCP password from the terminal or from `.pcppass`.
 
 use super::super::passfile;
-use crate::base::sys::terminal;
+use base::sys::terminal;
 
 /// Prompts for the password; empty without a terminal.
 pub(super) fn prompt() -> String {

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::client::Response;
 use super::options::Options;
 use super::rows;
-use crate::base::sys::clock;
+use base::sys::clock;
 
 /// C's RAND_MAX: servers send weights as multiples of it.
 const RAND_MAX: f64 = 2_147_483_647.0;
@@ -213,8 +213,8 @@ pub(super) fn pool_status(answer: &Response, options: &Options) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::pcp::options;
-    use crate::cli::pcp::tool::Tool;
+    use crate::pcp::options;
+    use crate::pcp::tool::Tool;
 
     fn options(line: &str) -> Options {
         let words = line.split_whitespace().map(str::to_owned).collect();

@@ -119,8 +119,8 @@ fn format_rows(mut out: String, width: usize, rows: &[(&str, String)]) -> String
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::pcp::options;
-    use crate::cli::pcp::tool::Tool;
+    use crate::pcp::options;
+    use crate::pcp::tool::Tool;
 
     /// JSON of pgpool-II 4.3, with the additions of later versions in `more`.
     fn sent(more: &str) -> Response {

@@ -19,8 +19,8 @@ use super::plan::Role;
 use super::saved::{self, list, remove};
 use super::server::{LocalServer, Segment};
 use super::{Result, failed, say};
-use crate::base::sys::shell::quote_word;
-use crate::cluster::succession::{Branch, Fork};
+use base::sys::shell::quote_word;
+use cluster::succession::{Branch, Fork};
 
 /// The directory beside the saved WAL, with one in it for each system identifier. It is never pruned.
 const DIRECTORY: &str = "unarchived";
@@ -219,7 +219,7 @@ fn run(server: &LocalServer, line: &str, until: Instant) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::succession::parse_history;
+    use cluster::succession::parse_history;
 
     #[test]
     fn only_complete_files_from_before_the_fork_are_archived() {

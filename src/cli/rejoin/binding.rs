@@ -17,8 +17,8 @@ use super::plan::{Node, Report};
 use super::primary::Primary;
 use super::server::LocalServer;
 use super::{Options, Result, failed, is_own_address, others, saved, say, usage};
-use crate::auth::pgclient::same_server::SERVER_START_SQL;
-use crate::base::sys::{host, interfaces};
+use auth::pgclient::same_server::SERVER_START_SQL;
+use base::sys::{host, interfaces};
 
 /// The file beside the saved WAL. Base backups do not contain it.
 const FILE: &str = "binding.json";

@@ -10,8 +10,8 @@ use super::plan::Role;
 use super::server::{LocalServer, lsn_text};
 use super::wal::OwnCommits;
 use super::{Options, Result, failed, find_cluster, saved, say};
-use crate::base::sys::clock;
-use crate::state::position::Lsn;
+use base::sys::clock;
+use state::position::Lsn;
 
 /// Directory beside the saved WAL, with a file for each description.
 const DIRECTORY: &str = "unreported";

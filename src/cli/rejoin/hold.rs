@@ -9,7 +9,7 @@ use std::fs;
 use super::plan::Role;
 use super::server::{AUTO_CONF, LocalServer, output};
 use super::{Options, Result, ask_instances, binding, rebuild, saved, say, waiting_standby};
-use crate::auth::pgclient::conninfo::Fence;
+use auth::pgclient::conninfo::Fence;
 
 /// A file in the data directory of a declared copy.
 const COPY_MARK: &str = "rejoin.copy";

@@ -22,8 +22,8 @@ use super::plan::Report;
 use super::server::{AUTO_CONF, LocalServer, default_save_root, find_data_directory, find_save_root, output};
 use super::{Options, POLL_INTERVAL, Result, ask_instances, failed, hold, own_command, saved, say};
 use super::{others, primary::Primary};
-use crate::base::sys::{file, other_process};
-use crate::cli::bctl::Instance;
+use crate::bctl::Instance;
+use base::sys::{file, other_process};
 
 const MAX_SETUP_BYTES: u64 = 64 << 10;
 /// Time in which pgbalancer checks a server that has just started.
@@ -33,24 +33,24 @@ const NO_ANSWER: &str = "could not ask pgbalancer, which must be running";
 /// What a server needs to find and to follow the primary. Options of the command override it.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(in crate::cli) struct Setup {
+pub(crate) struct Setup {
     /// As `-H`.
-    pub(in crate::cli) instances: Vec<String>,
+    pub(crate) instances: Vec<String>,
     /// `rest_api_server_token`.
-    pub(in crate::cli) token: String,
+    pub(crate) token: String,
     /// As `--login`, with the password.
-    pub(in crate::cli) login: String,
+    pub(crate) login: String,
 }
 
 impl Setup {
     /// Its name beside `pgbalancer.conf`, and in the save directory of a server.
-    pub(in crate::cli) const FILE: &str = "rejoin.json";
+    pub(crate) const FILE: &str = "rejoin.json";
 
     /// Returns `None` if the directory has no such file.
     ///
     /// # Errors
     /// The file cannot be read, or is invalid.
-    pub(in crate::cli) fn load(directory: &Path) -> Result<Option<Setup>> {
+    pub(crate) fn load(directory: &Path) -> Result<Option<Setup>> {
         let path = directory.join(Setup::FILE);
         let file = saved::if_exists(fs::File::open(&path)).map_err(failed("read", &path))?;
         file.map(|file| Setup::read(file).map_err(|why| format!("{}: {why}", path.display()))).transpose()
@@ -61,7 +61,7 @@ impl Setup {
             .map_err(|error| format!("expected the {} of pgbalancer init --superuser: {error}", Setup::FILE))
     }
 
-    pub(in crate::cli) fn to_text(&self) -> String {
+    pub(crate) fn to_text(&self) -> String {
         format!("{:#}\n", serde_json::json!(self))
     }
 

@@ -10,13 +10,13 @@ use zeroize::Zeroizing;
 
 use super::server::{LocalServer, output};
 use super::{Address, Result};
-use crate::auth::pgclient::client::{Client, ClientError, Target};
-use crate::auth::pgclient::conninfo::{self, Fence};
-use crate::auth::server_login::LoginError;
-use crate::base::sys::host::is_below_public_directory;
-use crate::base::tls::{ServerTlsConfig, SslMode};
-use crate::state::config::RequireAuth;
-use crate::state::shm::Purpose;
+use auth::pgclient::client::{Client, ClientError, Target};
+use auth::pgclient::conninfo::{self, Fence};
+use auth::server_login::LoginError;
+use base::sys::host::is_below_public_directory;
+use base::tls::{ServerTlsConfig, SslMode};
+use state::config::RequireAuth;
+use state::shm::Purpose;
 
 /// Without these, a silent host would block the start of the server for hours.
 const TIME_LIMITS: &str = "connect_timeout=5 keepalives_idle=10 keepalives_interval=5 tcp_user_timeout=30000";

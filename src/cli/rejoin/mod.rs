@@ -48,11 +48,11 @@ use clap::Parser;
 use nix::unistd::{self, User};
 
 use super::init::Address;
-use crate::auth::pgclient::conninfo::{self, Fence};
-use crate::base::sys::host::leads_to_this_host;
-use crate::base::sys::process::{become_user, own_program};
-use crate::base::sys::shell::quote_word;
-use crate::base::types::exit;
+use auth::pgclient::conninfo::{self, Fence};
+use base::sys::host::leads_to_this_host;
+use base::sys::process::{become_user, own_program};
+use base::sys::shell::quote_word;
+use base::types::exit;
 use binding::{Binding, Identity};
 pub(super) use install::Setup;
 use look::{Question, Step, look};
@@ -125,7 +125,7 @@ impl Options {
     /// Returns the command with which a person reaches the same server and instances. It contains no password.
     fn command_line(&self) -> String {
         let stored = self.setup.clone().unwrap_or_default();
-        let path = |it: &PathBuf| crate::cli::absolute(it).display().to_string();
+        let path = |it: &PathBuf| crate::absolute(it).display().to_string();
         let mut login = conninfo::settings(&self.login).unwrap_or_default();
         login.retain(|(key, _)| !key.ends_with("password"));
         let words = [

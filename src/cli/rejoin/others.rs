@@ -13,8 +13,8 @@ use super::plan::{Finding, Node, Report, Role};
 use super::primary::Primary;
 use super::server::LocalServer;
 use super::{Address, Options, is_own_address, saved, say};
-use crate::auth::pgclient::conninfo::Source;
-use crate::base::types::MAX_NODES;
+use auth::pgclient::conninfo::Source;
+use base::types::MAX_NODES;
 
 const FILE: &str = "servers";
 

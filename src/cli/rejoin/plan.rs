@@ -18,8 +18,8 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::cluster::succession::Branch;
-use crate::state::position::Lsn;
+use cluster::succession::Branch;
+use state::position::Lsn;
 
 /// Time in which pgbalancer notices a crash.
 const DETECTION_TIME: Duration = Duration::from_secs(10);
@@ -242,7 +242,7 @@ impl Gate {
         self.is_replaced || self.is_held_back || self.role == Role::FormerPrimary
     }
 
-    /// True if [`Verdict::Start`] counts only with a [`crate::state::shm::StartPermit`].
+    /// True if [`Verdict::Start`] counts only with a [`state::shm::StartPermit`].
     pub fn needs_permit(&self, finding: &Finding) -> bool {
         self.role != Role::Standby && !matches!(finding, Finding::Unreachable(_))
     }
@@ -375,7 +375,7 @@ pub fn choose_method(server: &Comparison, wants_copy: bool) -> Result<Option<Met
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::succession::parse_history;
+    use cluster::succession::parse_history;
 
     /// Returns the verdicts at the first finding, and a minute later. `other`: node 1.
     fn verdicts(role: Role, status: Status, other: Node) -> [Verdict; 2] {

@@ -14,9 +14,9 @@ use super::plan::{Node, Report};
 use super::primary::Primary;
 use super::server::{LocalServer, output};
 use super::{Options, Result, Setup, find_cluster, hold, install, is_own_address, others, saved, say};
-use crate::admin::watch_report::{INTERVAL, WatchReport};
-use crate::base::types::exit;
-use crate::cli::bctl::Instance;
+use crate::bctl::Instance;
+use admin::watch_report::{INTERVAL, WatchReport};
+use base::types::exit;
 
 /// Pause after a report that no instance has taken.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);

@@ -17,9 +17,9 @@ use super::primary::{Primary, Replication};
 use super::saved::{self, INCOMING, list, remove};
 use super::server::{LocalServer, PARKED_SIGNAL, Segment, lsn_text, output};
 use super::{Result, archive, events, failed, hold, say, watch};
-use crate::base::sys::other_process;
-use crate::cluster::server_control::WRITE_WAL_RECORD;
-use crate::state::position::{Lsn, parse_lsn};
+use base::sys::other_process;
+use cluster::server_control::WRITE_WAL_RECORD;
+use state::position::{Lsn, parse_lsn};
 
 pub(super) const UNFINISHED: &str =
     "the data directory is incomplete, and the server cannot start: run pgbalancer rejoin with --full-copy";

@@ -11,7 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use super::{Result, failed, say};
-use crate::base::sys::file::replace_durably;
+use base::sys::file::replace_durably;
 
 /// Number of timelines whose copies stay.
 const KEPT: usize = 3;

@@ -14,11 +14,11 @@ use super::plan::{Comparison, Relation, Role};
 use super::primary::Primary;
 use super::saved::{self, Saved};
 use super::{Options, Result, failed, hold, waiting_standby, wal};
-use crate::auth::pgclient::conninfo::{Fence, Source};
-use crate::base::sys::other_process;
-use crate::base::sys::shell::quote_word;
-use crate::cluster::succession::{Branch, parse_history};
-use crate::state::position::{Lsn, parse_lsn};
+use auth::pgclient::conninfo::{Fence, Source};
+use base::sys::other_process;
+use base::sys::shell::quote_word;
+use cluster::succession::{Branch, parse_history};
+use state::position::{Lsn, parse_lsn};
 
 /// Start of `PG_VERSION` while the data is being changed. Version, system identifier and timeline follow.
 const UNFINISHED_MARK: &str = "unfinished pgbalancer rejoin:";
@@ -481,7 +481,7 @@ pub(super) fn default_save_root(data: &Path) -> PathBuf {
 
 /// Returns the directory for all files that must stay out of base backups, and outlast a rewind.
 pub(super) fn find_save_root(options: &Options, data: &Path) -> Result<PathBuf> {
-    let save_root = options.save_dir.as_ref().map_or_else(|| default_save_root(data), crate::cli::absolute);
+    let save_root = options.save_dir.as_ref().map_or_else(|| default_save_root(data), crate::absolute);
     if save_root.canonicalize().as_ref().unwrap_or(&save_root).starts_with(data) {
         return Err("--save-dir must be outside of the data directory".to_owned());
     }
@@ -520,7 +520,7 @@ fn find_programs(options: &Options, last_program: &str, version: u32) -> Result<
     let path = std::env::var_os("PATH").unwrap_or_default();
     let last = Path::new(last_program).parent().map(Path::to_owned);
     let mut usual = last.into_iter().chain(packaged.map(PathBuf::from)).chain(std::env::split_paths(&path));
-    let named = options.bin_dir.as_ref().map(crate::cli::absolute);
+    let named = options.bin_dir.as_ref().map(crate::absolute);
     let found = named.or_else(|| usual.find(|bin| bin.is_absolute() && bin.join("postgres").exists()));
     found.ok_or_else(|| format!("could not find the programs of PostgreSQL {version}: add --bin-dir"))
 }

@@ -11,7 +11,7 @@ use super::login::{Login, rewind_settings};
 use super::primary::Primary;
 use super::server::{LocalServer, lsn_text};
 use super::{Address, Options, Result, say};
-use crate::state::position::Lsn;
+use state::position::Lsn;
 
 /// Returns [`Usage`]. Without `pg_monitor`, the processes of other users have no type. The checks of pgbalancer are no clients.
 const USAGE: &str = "SELECT json_build_object('standbys', (SELECT count(*) FROM pg_stat_replication), \
@@ -83,7 +83,7 @@ pub(super) fn confirm_stop(options: &Options, server: &LocalServer, primary: &Pr
     if !io::stdin().is_terminal() {
         return Ok(());
     }
-    match crate::cli::bctl::ask_yes("stop and rebuild this server") {
+    match crate::bctl::ask_yes("stop and rebuild this server") {
         Ok(true) => Ok(()),
         Ok(false) => Err("the answer was no".to_owned()),
         Err(error) => Err(format!("could not read the answer: {error}")),

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use super::primary::Primary;
 use super::server::{Control, LocalServer, Segment, lsn_text, output};
 use super::{Result, failed};
-use crate::state::position::Lsn;
+use state::position::Lsn;
 
 /// Most WAL that is compared: the usual size of a file. Less could consist of the zeros after `pg_switch_wal()`.
 const COMPARED_BYTES: u64 = 16 << 20;

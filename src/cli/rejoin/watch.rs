@@ -18,8 +18,8 @@ use super::look::{Question, Step, look};
 use super::plan::{Gate, Method, Report, Role};
 use super::server::LocalServer;
 use super::{Options, POLL_INTERVAL, Result, ask_instances, events, failed, hold, rebuild, saved, say};
-use crate::auth::pgclient::conninfo::Fence;
-use crate::cluster::server_control::{RESTART_FILE, WATCH_FILE};
+use auth::pgclient::conninfo::Fence;
+use cluster::server_control::{RESTART_FILE, WATCH_FILE};
 
 /// Pause before the first look at a server that has just started or is fenced. In it, pgbalancer checks the server, and itself
 /// restarts a former primary that needs no rewind.

@@ -39,7 +39,7 @@ fn page() -> String {
 
 #[test]
 fn manual_page_is_up_to_date() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/doc/man/wd_cli.1");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../doc/man/wd_cli.1");
     if std::env::var_os("UPDATE_MAN").is_some() {
         std::fs::write(path, page()).unwrap();
     }

@@ -20,8 +20,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::usage;
-use crate::base::types::exit;
-use crate::cluster::watchdog::ipc;
+use base::types::exit;
+use cluster::watchdog::ipc;
 use options::{Action, Options};
 
 /// Program name that selects this tool.

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use super::{Failure, Member, NAME};
-use crate::base::identity;
-use crate::base::types::exit;
-use crate::cli::getopt;
+use crate::getopt;
+use base::identity;
+use base::types::exit;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {

@@ -1,6 +1,6 @@
 //! Addresses in `backend_discovery_addresses`.
 
-use crate::base::net;
+use base::net;
 
 /// An HTTP server, and the path after its address.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use super::address::split_port;
 use super::{Leader, Member, Topology};
-use crate::auth::pgclient::client::Row;
+use auth::pgclient::client::Row;
 
 /// Stands for the name of the instance in the pattern of host names.
 const INSTANCE: char = '?';

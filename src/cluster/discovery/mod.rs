@@ -12,7 +12,7 @@ pub mod patroni;
 pub use lock::{LockTiming, LockWatch};
 pub use node_table::NodeTable;
 
-use crate::base::net::join_port;
+use base::net::join_port;
 
 /// Maximum length of a host name in DNS.
 const MAX_HOST_LENGTH: usize = 253;

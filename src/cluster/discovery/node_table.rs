@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::Member;
-use crate::base::types::NodeId;
-use crate::state::config::DiscoveredNode;
+use base::types::NodeId;
+use state::config::DiscoveredNode;
 
 /// Time for which a missing member stays in use. Members disappear for a moment when their agent restarts.
 const REMOVAL_DELAY: Duration = Duration::from_secs(10);

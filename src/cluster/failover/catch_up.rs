@@ -1,6 +1,6 @@
 //! Checks during a switchover whether the standby has replayed everything that sessions wrote.
 
-use crate::state::shm::{PgRole, Probe};
+use state::shm::{PgRole, Probe};
 
 /// Replication progress since all transactions have ended.
 #[derive(Debug, Clone)]

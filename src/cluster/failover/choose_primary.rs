@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::manager::{ChangeKind, Manager, unknown_node};
 use super::mandate::Mandate;
 use super::request::{Action, Reply};
-use crate::base::log::Level;
-use crate::base::types::NodeId;
-use crate::state::shm::FailoverReason;
+use base::log::Level;
+use base::types::NodeId;
+use state::shm::FailoverReason;
 
 /// Interval at which the nodes are checked during a search, while clients are waiting.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

@@ -7,7 +7,7 @@
 use std::fmt::Write;
 
 use super::node::Node;
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Replacement for a missing value.
 const NOTHING: &str = "\"\"";

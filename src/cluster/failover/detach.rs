@@ -7,10 +7,10 @@ use super::manager::{ChangeKind, Manager, NodeChange, PreviousRoles, unknown_nod
 use super::node::Node;
 use super::request::{Action, Command, Reply, Request, Ticket};
 use super::scripts::Job;
-use crate::base::log::Level;
-use crate::base::sys::process::ProcessId;
-use crate::base::types::NodeId;
-use crate::state::shm::{Cause, FailoverReason, NodeStatus};
+use base::log::Level;
+use base::sys::process::ProcessId;
+use base::types::NodeId;
+use state::shm::{Cause, FailoverReason, NodeStatus};
 
 /// Reason of a detach by an operator.
 pub const DETACHED: &str = "detached";

@@ -4,10 +4,10 @@
 use super::manager::{ChangeKind, Manager, NodeChange, unknown_node};
 use super::request::{Action, Command, Reply};
 use super::scripts::Job;
-use crate::base::log::Level;
-use crate::base::sys::process::ProcessId;
-use crate::base::types::NodeId;
-use crate::state::shm::NodeStatus;
+use base::log::Level;
+use base::sys::process::ProcessId;
+use base::types::NodeId;
+use state::shm::NodeStatus;
 
 /// The last primary after its failure, or a detached node that was promoted later.
 #[derive(Clone, Copy, Debug)]

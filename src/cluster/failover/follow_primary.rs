@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 
 use super::manager::{Manager, PreviousRoles};
 use super::scripts::Follow;
-use crate::base::log::Level;
-use crate::base::types::NodeId;
-use crate::state::shm::NodeStatus;
+use base::log::Level;
+use base::types::NodeId;
+use state::shm::NodeStatus;
 
 impl Manager {
     /// Detaches all other nodes, which do not follow the new primary until the script has set them up. Nodes that an

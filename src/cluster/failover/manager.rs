@@ -13,11 +13,11 @@ use super::reconcile::Reconciler;
 use super::request::{Action, Input, NodeStates, Reply, Request, Ticket};
 use super::scripts::Scripts;
 use super::switchover::Switchover;
-use crate::base::log::Level;
-use crate::base::sys::process::ProcessId;
-use crate::base::types::NodeId;
-use crate::cluster::succession::{Obstacle, Refusal};
-use crate::state::shm::{FailoverReason, NodeStatus, QueryHold};
+use crate::succession::{Obstacle, Refusal};
+use base::log::Level;
+use base::sys::process::ProcessId;
+use base::types::NodeId;
+use state::shm::{FailoverReason, NodeStatus, QueryHold};
 
 /// Manages the status and roles of the nodes; see the module documentation.
 #[derive(Debug)]

@@ -6,9 +6,9 @@ use super::manager::Manager;
 use super::request::{Action, Command};
 use super::scripts::Work;
 use super::server_task::ServerTask;
-use crate::base::types::NodeId;
-use crate::cluster::succession::{Obstacle, Refusal};
-use crate::state::shm::PromotionNeed;
+use crate::succession::{Obstacle, Refusal};
+use base::types::NodeId;
+use state::shm::PromotionNeed;
 
 /// Time in which the watchdog process notices the choice of an operator.
 const CHOICE_TIME: Duration = Duration::from_secs(5);

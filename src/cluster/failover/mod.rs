@@ -4,7 +4,7 @@
 //! come out. The caller carries out the actions in order, reports the end of each script, and sends
 //! [`Input::Time`] at [`Manager::due`]. Nodes are detached at once; only scripts wait for scripts
 //! (`follow_primary_command` runs in parallel). While the primary is lost, sessions hold back writes
-//! ([`QueryHold`](crate::state::shm::QueryHold)); the search for a new one does not wait for the script. Every wait has a limit.
+//! ([`QueryHold`](state::shm::QueryHold)); the search for a new one does not wait for the script. Every wait has a limit.
 //!
 //! # Example: the primary crashes, with `failover_by_sql = on`
 //!

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::base::types::NodeId;
-use crate::state::config::{ClusteringMode, Config};
-use crate::state::shm::NodeStatus;
+use base::types::NodeId;
+use state::config::{ClusteringMode, Config};
+use state::shm::NodeStatus;
 
 /// A configured node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl Node {
 
     /// Returns the configured nodes in order of node ID, with the statuses that `status` returns.
     pub fn configured(config: &Config, status: impl Fn(NodeId) -> NodeStatus) -> Vec<Node> {
-        let node = |backend: crate::state::config::Backend| Node {
+        let node = |backend: state::config::Backend| Node {
             id: backend.id,
             data_directory: backend.data_directory,
             allow_to_failover: backend.allow_to_failover,

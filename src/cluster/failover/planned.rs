@@ -7,10 +7,10 @@ use super::detach::not_valid_for_failover;
 use super::manager::{ChangeKind, Manager, NodeChange, PreviousRoles, unknown_node};
 use super::request::{Action, Reply, Ticket};
 use super::server_task::ServerTask;
-use crate::base::log::Level;
-use crate::base::sys::process::ProcessId;
-use crate::base::types::NodeId;
-use crate::state::shm::FailoverReason;
+use base::log::Level;
+use base::sys::process::ProcessId;
+use base::types::NodeId;
+use state::shm::FailoverReason;
 
 /// Interval at which the replication delay of the standby to be promoted is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

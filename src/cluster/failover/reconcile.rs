@@ -9,12 +9,12 @@ use super::manager::{Manager, PreviousRoles, unknown_node};
 use super::node::Node;
 use super::request::{Action, Reply, Ticket};
 use super::server_task::{Replacement, ServerTask};
-use crate::base::log::Level;
-use crate::base::sys::process::ProcessId;
-use crate::base::types::NodeId;
-use crate::cluster::probe::Report;
-use crate::cluster::succession::{Change, QuorumChange, Refusal};
-use crate::state::shm::FailoverReason;
+use crate::probe::Report;
+use crate::succession::{Change, QuorumChange, Refusal};
+use base::log::Level;
+use base::sys::process::ProcessId;
+use base::types::NodeId;
+use state::shm::FailoverReason;
 
 /// Time after the start in which the primary may still be starting, too.
 const START_GRACE: Duration = Duration::from_secs(10);

@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 use super::mandate::Mandate;
 use super::node::{Node, Rules};
 use super::server_task::ServerTask;
-use crate::base::log::Level;
-use crate::base::sys::process::ProcessId;
-use crate::base::types::NodeId;
-use crate::cluster::probe::Report;
-use crate::cluster::succession::Refusal;
-use crate::state::shm::{Cause, CountedFailure, NodeStatus, PgRole, QueryHold};
+use crate::probe::Report;
+use crate::succession::Refusal;
+use base::log::Level;
+use base::sys::process::ProcessId;
+use base::types::NodeId;
+use state::shm::{Cause, CountedFailure, NodeStatus, PgRole, QueryHold};
 
 /// Request to the failover manager.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,9 +4,9 @@
 use super::manager::{Manager, PreviousRoles, unknown_node};
 use super::request::{Reply, SqlPromotion};
 use super::server_task::ServerTask;
-use crate::base::sys::process::ProcessId;
-use crate::base::types::NodeId;
-use crate::state::shm::{FailoverReason, NodeStatus};
+use base::sys::process::ProcessId;
+use base::types::NodeId;
+use state::shm::{FailoverReason, NodeStatus};
 
 impl Manager {
     /// Starts a switchover, or one attempt to replace a lost primary with the proofs of a failover. The reply waits for

@@ -9,9 +9,9 @@ use super::manager::{Manager, PreviousRoles};
 use super::node::{Node, Rules};
 use super::request::{Action, Command, Script, ScriptEnd, ScriptId};
 use super::server_task::ServerTask;
-use crate::base::log::Level;
-use crate::base::types::NodeId;
-use crate::state::shm::CountedFailure;
+use base::log::Level;
+use base::types::NodeId;
+use state::shm::CountedFailure;
 
 /// Interval of log messages about a script that is still running.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);

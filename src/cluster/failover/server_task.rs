@@ -10,9 +10,9 @@ use super::planned::Goal;
 use super::request::{Action, ScriptEnd};
 use super::scripts::{Run, RunKind};
 use super::switchover::Switchover;
-use crate::base::log::Level;
-use crate::base::types::NodeId;
-use crate::cluster::succession::{Obstacle, QuorumChange, Refusal};
+use crate::succession::{Obstacle, QuorumChange, Refusal};
+use base::log::Level;
+use base::types::NodeId;
 
 /// Time between two attempts to promote a standby while sessions wait for a primary.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

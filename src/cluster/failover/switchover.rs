@@ -7,9 +7,9 @@ use super::manager::{ChangeKind, Manager, NodeChange};
 use super::request::{Action, Command, Reply, ScriptEnd, Ticket};
 use super::scripts::{Job, Work};
 use super::server_task::ServerTask;
-use crate::base::log::Level;
-use crate::base::types::NodeId;
-use crate::state::shm::{FailoverReason, NodeStatus};
+use base::log::Level;
+use base::types::NodeId;
+use state::shm::{FailoverReason, NodeStatus};
 
 /// First word of the reason with which a switchover detaches the old primary.
 pub const SWITCHOVER: &str = "switchover";

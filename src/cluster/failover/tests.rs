@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::*;
-use crate::base::log::Level;
-use crate::base::types::NodeId;
-use crate::state::shm::{Cause, CountedFailure, NodeStatus, QueryHold};
+use base::log::Level;
+use base::types::NodeId;
+use state::shm::{Cause, CountedFailure, NodeStatus, QueryHold};
 
 const BY: i32 = 7;
 
@@ -1038,7 +1038,7 @@ fn oldest_hung_script_is_terminated_beyond_the_limit() {
 
 #[test]
 fn reason_of_primary_change_is_recorded() {
-    use crate::state::shm::FailoverReason;
+    use state::shm::FailoverReason;
     let lost = |request: Request, why: FailoverReason| {
         let mut rig = Rig::new(Rules { failover_on_backend_shutdown: true, ..rules() });
         // The failure of another node does not change the reason.

@@ -10,10 +10,10 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use crate::base::log::{Level, Line};
-use crate::base::types::NodeId;
-use crate::state::config::{Backend, Config};
-use crate::state::shm::{HealthRow, NodeStatus, latency_class};
+use base::log::{Level, Line};
+use base::types::NodeId;
+use state::config::{Backend, Config};
+use state::shm::{HealthRow, NodeStatus, latency_class};
 
 pub use outcome::Outcome;
 

@@ -1,7 +1,7 @@
 //! Classifies the result of an attempt by the health check.
 
-use crate::auth::pgclient::client::ClientError;
-use crate::auth::server_login::LoginError;
+use auth::pgclient::client::ClientError;
+use auth::server_login::LoginError;
 
 /// Result of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]

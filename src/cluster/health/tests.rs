@@ -1,8 +1,8 @@
 //! Tests of the health check, with simulated time and login attempts.
 
 use super::*;
-use crate::auth::pgclient::client::ClientError;
-use crate::auth::server_login::LoginError;
+use auth::pgclient::client::ClientError;
+use auth::server_login::LoginError;
 
 const PERIOD: Duration = Duration::from_secs(10);
 const DELAY: Duration = Duration::from_secs(2);

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::{CheckedNode, Replica, Rules};
-use crate::base::log::{Level, Line};
-use crate::base::types::NodeId;
-use crate::state::config::LogStandbyDelay;
-use crate::state::shm::Probe;
+use base::log::{Level, Line};
+use base::types::NodeId;
+use state::config::LogStandbyDelay;
+use state::shm::Probe;
 
 /// Output of `replication_delay_source_cmd`.
 /// The delay of each node is in microseconds; `None` if the node is down.

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use super::primary::{follows, streams_from};
 use super::{CheckedNode, Reply};
-use crate::base::types::NodeId;
-use crate::state::shm::ServerStart;
+use base::types::NodeId;
+use state::shm::ServerStart;
 
 /// The standbys whose promotion would be a drill.
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::{CheckedNode, Reply, Unreachable};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Time after which a standby counts as dead, and after which it is reported again. Most restarts take less.
 const DEAD_SECONDS: u64 = 15;

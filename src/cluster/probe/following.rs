@@ -2,9 +2,9 @@
 
 use super::primary::{Choice, follows};
 use super::{Answer, CheckedNode, Findings};
-use crate::base::log::{Level, Line};
-use crate::base::types::NodeId;
-use crate::state::shm::{EventKind, EventNote};
+use base::log::{Level, Line};
+use base::types::NodeId;
+use state::shm::{EventKind, EventNote};
 
 /// Standbys that do not follow the primary, as of the last round in which the primary answered.
 ///

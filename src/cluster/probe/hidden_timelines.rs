@@ -15,9 +15,9 @@
 use std::collections::BTreeMap;
 
 use super::{CheckedNode, Reply};
-use crate::base::types::NodeId;
-use crate::cluster::succession::Branch;
-use crate::state::position::Lsn;
+use crate::succession::Branch;
+use base::types::NodeId;
+use state::position::Lsn;
 
 const ROUNDS_IN_STEP: u32 = 3;
 

@@ -28,19 +28,18 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::auth::pgclient::client::ClientError;
-use crate::auth::pgclient::conninfo::{Fence, Source};
-use crate::auth::pgclient::same_server::Processes;
-use crate::base::log::{Level, Line};
-use crate::base::types::NodeId;
-use crate::state::config::{Backend, LogStandbyDelay};
-use crate::state::shm::{EventKind, EventNote, Leadership, NodeStatus, PgRole, Probe, ServerStart, Standing};
+use auth::pgclient::client::ClientError;
+use auth::pgclient::conninfo::{Fence, Source};
+use auth::pgclient::same_server::Processes;
+use base::log::{Level, Line};
+use base::types::NodeId;
+use state::config::{Backend, LogStandbyDelay};
+use state::shm::{EventKind, EventNote, Leadership, NodeStatus, PgRole, Probe, ServerStart, Standing};
 
 use super::succession::{
     Assessment, Branch, Change, Context, Fork, QuorumChange, QuorumKeeper, Record, Strays, assess,
     plan_repairs,
 };
-use crate::state::position::Lsn;
 pub use delay::{Delays, external_delay_messages, parse_delays, seconds_text};
 use drills::Drills;
 use failures::DeadStandbys;
@@ -52,6 +51,7 @@ use position_history::PositionHistory;
 use primary::{Choice, accept_leader, choose, returned_primary, streams_from};
 pub use primary::{follows, node_with_address, streams_from_standby};
 pub use round::Round;
+use state::position::Lsn;
 use warnings::Warnings;
 
 /// Answers of one node.
@@ -172,12 +172,12 @@ impl Answer {
     }
 
     /// True if `primary_conninfo` is readable, and has no single address.
-    pub fn has_no_source(&self) -> bool {
+    pub(crate) fn has_no_source(&self) -> bool {
         self.source.as_ref().is_some_and(|source| source.address.is_none())
     }
 
     /// True if a standby gets no more WAL until its fence is removed.
-    pub fn is_receiver_stopped(&self) -> bool {
+    pub(crate) fn is_receiver_stopped(&self) -> bool {
         self.in_recovery && self.fence().is_some() && !self.has_receiver
     }
 
@@ -358,7 +358,7 @@ pub struct Rules {
     pub is_sole_promoter: bool,
     /// See [`super::succession::Policy::is_only_instance`].
     pub is_only_instance: bool,
-    /// See [`crate::state::config::Config::defers_to_site`].
+    /// See [`state::config::Config::defers_to_site`].
     pub defers_to_site: bool,
     /// `failover_by_sql`.
     pub changes_servers: bool,

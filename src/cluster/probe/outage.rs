@@ -21,8 +21,8 @@
 use std::collections::VecDeque;
 
 use super::{Answer, CheckedNode};
-use crate::cluster::succession::{Election, Policy, Record, Successor};
-use crate::state::position::Lsn;
+use crate::succession::{Election, Policy, Record, Successor};
+use state::position::Lsn;
 
 /// Number of positions that are kept of each source; a round adds one.
 const KEPT: usize = 600;

@@ -5,10 +5,10 @@
 use std::collections::VecDeque;
 
 use super::{CheckedNode, Rules};
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::state::config::MIN_ESTIMATED_DELAY;
-use crate::state::position::Lsn;
+use base::sys::clock;
+use base::types::NodeId;
+use state::config::MIN_ESTIMATED_DELAY;
+use state::position::Lsn;
 
 const MICROS: u64 = 1_000_000;
 

@@ -1,10 +1,10 @@
 //! Chooses the primary if several nodes, or none, claim that role.
 
 use super::{Answer, CheckedNode, Replica, Reply};
-use crate::base::types::NodeId;
-use crate::cluster::succession::{Assessment, Context};
-use crate::state::config::Backend;
-use crate::state::shm::{Leadership, NodeStatus};
+use crate::succession::{Assessment, Context};
+use base::types::NodeId;
+use state::config::Backend;
+use state::shm::{Leadership, NodeStatus};
 
 /// Choice of the primary in one round.
 #[derive(Debug)]

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use super::{Answer, ConnectionCount, Replica, SettingOrigin, StartupWait, Upstream};
-use crate::auth::pgclient::client::{Client, ClientError, Row};
-use crate::auth::pgclient::conninfo::Source;
-use crate::auth::pgclient::repeated_queries::RepeatedQueries;
-use crate::auth::pgclient::same_server::{PROCESSES_SQL, Processes, SERVER_START_SQL};
-use crate::base::sys::clock;
-use crate::cluster::slots::{self, Slots};
-use crate::cluster::succession::{Fork, parse_history};
-use crate::state::position::{INSERT_POSITION_SQL, Lsn, parse_last_record_end, parse_lsn, parse_timeline};
-use crate::state::shm::ServerStart;
+use crate::slots::{self, Slots};
+use crate::succession::{Fork, parse_history};
+use auth::pgclient::client::{Client, ClientError, Row};
+use auth::pgclient::conninfo::Source;
+use auth::pgclient::repeated_queries::RepeatedQueries;
+use auth::pgclient::same_server::{PROCESSES_SQL, Processes, SERVER_START_SQL};
+use base::sys::clock;
+use state::position::{INSERT_POSITION_SQL, Lsn, parse_last_record_end, parse_lsn, parse_timeline};
+use state::shm::ServerStart;
 
 const ROLE: &str = "SELECT pg_catalog.pg_is_in_recovery()";
 const TIMELINE: &str = "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn())";
@@ -53,10 +53,10 @@ const SETUP: &str = "CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'U
 const SETUP_COLUMNS: usize = 9;
 
 /// A condition on a row of `pg_stat_activity`: the startup process waits for a session.
-pub const IS_BLOCKED_SQL: &str = "backend_type = 'startup' \
+pub(crate) const IS_BLOCKED_SQL: &str = "backend_type = 'startup' \
     AND (wait_event_type = 'Lock' OR wait_event ~ '^(RecoveryConflict|BufferPin|BufferCleanup)')";
 /// The end of each `wal_receiver_timeout` that pgbalancer sets. By it, a later process recognizes one that was left behind.
-pub const PING_SUFFIX: &str = "07ms";
+pub(crate) const PING_SUFFIX: &str = "07ms";
 const MAY_READ_ORIGINS: &str = "SELECT has_table_privilege('pg_file_settings', 'SELECT') \
     AND has_function_privilege('pg_show_all_file_settings()', 'EXECUTE')";
 const LOCAL_COMMITS: &str = "EXISTS (SELECT FROM pg_catalog.pg_db_role_setting, pg_catalog.unnest(setconfig) setting \
@@ -267,7 +267,7 @@ fn add_setup(answer: &mut Answer, rows: &[Row]) {
 fn none_if_refused(rows: Result<Vec<Row>, ClientError>) -> Result<Option<Vec<Row>>, ClientError> {
     match rows {
         Err(error) if error.is_connection_usable() => {
-            crate::log!(Debug1, "replication check: {error}");
+            base::log!(Debug1, "replication check: {error}");
             Ok(None)
         }
         other => other.map(Some),

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::Reply;
-use crate::base::types::NodeId;
-use crate::state::config::Backend;
+use base::types::NodeId;
+use state::config::Backend;
 
 /// Maximum duration of a round.
 const MAX_DURATION: Duration = Duration::from_secs(1);
@@ -81,7 +81,7 @@ impl Round {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::probe::Answer;
+    use crate::probe::Answer;
 
     fn primary() -> Reply {
         Reply::Answered(Answer::default())

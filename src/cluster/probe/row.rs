@@ -2,9 +2,9 @@
 
 use super::primary::{Choice, root};
 use super::{Answer, CheckedNode, Reply, Rules, delay};
-use crate::base::types::NodeId;
-use crate::cluster::succession::Quorum;
-use crate::state::shm::{FixedStr, PgRole, PgStatus, Probe};
+use crate::succession::Quorum;
+use base::types::NodeId;
+use state::shm::{FixedStr, PgRole, PgStatus, Probe};
 
 /// Replication state of a standby that does not follow the primary, in the place of PostgreSQL's states.
 const NOT_FOLLOWING: &str = "not following";

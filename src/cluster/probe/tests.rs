@@ -1,7 +1,7 @@
 //! Tests of the evaluation, with constructed answers.
 
 use super::*;
-use crate::state::shm::{Leadership, PgStatus};
+use state::shm::{Leadership, PgStatus};
 
 pub(crate) const RULES: Rules = Rules {
     has_roles: true,

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::{CheckedNode, Rules};
-use crate::base::log::{Level, Line};
-use crate::base::types::NodeId;
-use crate::cluster::succession::{Advice, Assessment, Record, Refusal, Sides, rebuild_commands};
-use crate::state::position::Lsn;
-use crate::state::shm::Standing;
+use crate::succession::{Advice, Assessment, Record, Refusal, Sides, rebuild_commands};
+use base::log::{Level, Line};
+use base::types::NodeId;
+use state::position::Lsn;
+use state::shm::Standing;
 
 /// Time without progress after which a disk counts as stalled.
 const STALL_SECONDS: u64 = 5;

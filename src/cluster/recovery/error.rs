@@ -5,7 +5,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 use super::plan::Stage;
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// `Display` gives the message only; see also `detail` and `hint`.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::error::RecoveryError;
-use crate::base::types::NodeId;
-use crate::state::config::{Backend, ClusteringMode, Config};
-use crate::state::shm::{NodeStatus, QueryHold, Segment};
+use base::types::NodeId;
+use state::config::{Backend, ClusteringMode, Config};
+use state::shm::{NodeStatus, QueryHold, Segment};
 
 /// Database that pgpool-II before 4.7 always used; upgraded installations have the functions there.
 const OLD_DATABASE: &str = "template1";
@@ -214,7 +214,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pgbalancer.conf");
         std::fs::write(&path, format!("{NODES}{text}")).unwrap();
-        crate::state::config::load(&path).ok().unwrap().config
+        state::config::load(&path).ok().unwrap().config
     }
 
     /// One letter per node: Up, Waiting, Down, Quarantine, unused (-).

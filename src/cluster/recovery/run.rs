@@ -7,9 +7,9 @@ use super::error::RecoveryError;
 use super::plan::{Plan, Stage, Step};
 use super::server_functions::{self, Functions};
 use super::traits::{RecoveryConnection, Servers, Supervisor};
-use crate::auth::pgclient::client::{ClientError, Row, Target};
-use crate::base::log::{Level, Line};
-use crate::log;
+use auth::pgclient::client::{ClientError, Row, Target};
+use base::log;
+use base::log::{Level, Line};
 
 /// Interval of log messages while the first stage runs.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);

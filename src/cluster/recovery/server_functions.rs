@@ -1,8 +1,8 @@
 //! SQL for the source server of a recovery: finds pgpool-II's functions and builds their calls.
 
-use crate::auth::pgclient::client::Row;
-use crate::sql::quote_literal;
-use crate::state::config::Backend;
+use auth::pgclient::client::Row;
+use sql::quote_literal;
+use state::config::Backend;
 
 /// Function that runs the script of a stage.
 pub(super) const RECOVERY_FUNCTION: &str = "pgpool_recovery";

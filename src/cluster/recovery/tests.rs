@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::auth::pgclient::client::{ClientError, Row, Target};
-use crate::base::types::NodeId;
-use crate::state::config::Backend;
+use auth::pgclient::client::{ClientError, Row, Target};
+use base::types::NodeId;
+use state::config::Backend;
 
 /// Behaviour of the simulated servers, and a record of the requests.
 #[derive(Default)]

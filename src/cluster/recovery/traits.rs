@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::auth::pgclient::client::{Client, ClientError, Limits, Row, Target};
-use crate::auth::pool_passwd::Secret;
-use crate::base::types::NodeId;
+use auth::pgclient::client::{Client, ClientError, Limits, Row, Target};
+use auth::pool_passwd::Secret;
+use base::types::NodeId;
 
 /// Authenticated connection to a server.
 pub trait RecoveryConnection {

@@ -11,10 +11,10 @@ use super::sql_servers::Failure;
 use super::{
     POLL_INTERVAL, ServerControl, Servers, TaskError, constant, is_in_recovery, promote, value, value_within,
 };
-use crate::auth::pgclient::client::{Client, ClientError};
-use crate::auth::pgclient::conninfo::Fence;
-use crate::base::sys::shell::quote_word;
-use crate::base::types::NodeId;
+use auth::pgclient::client::{Client, ClientError};
+use auth::pgclient::conninfo::Fence;
+use base::sys::shell::quote_word;
+use base::types::NodeId;
 
 /// Limit for a checkpoint. Without it, the stop of the primary would take as long while clients are waiting.
 pub(super) const CHECKPOINT_LIMIT: Duration = Duration::from_secs(60);
@@ -30,9 +30,9 @@ const MARK: &str = ": >standby.signal";
 /// Succeeds in a systemd service, which would kill a server that restarts itself.
 const IS_SERVICE: &str = "grep -qs 'postgres[^/]*[.]service' /proc/self/cgroup";
 /// `pgbalancer rejoin --watch` locks this file in the data directory.
-pub(crate) const WATCH_FILE: &str = "rejoin.lock";
+pub const WATCH_FILE: &str = "rejoin.lock";
 /// This file asks it to have the service started again.
-pub(crate) const RESTART_FILE: &str = "rejoin.restart";
+pub const RESTART_FILE: &str = "rejoin.restart";
 const UNMARK: &str = "rm -f standby.signal";
 
 impl ServerControl {

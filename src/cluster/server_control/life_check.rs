@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::replace::Failover;
-use crate::base::types::NodeId;
-use crate::cluster::probe::{Answer, CheckedNode, Reply, StartupWait, follows, streams_from_standby};
-use crate::cluster::succession::{Change, Obstacle};
+use crate::probe::{Answer, CheckedNode, Reply, StartupWait, follows, streams_from_standby};
+use crate::succession::{Change, Obstacle};
+use base::types::NodeId;
 
 /// Time in which a receiver notices that its source has closed the connection.
 const CLOSE_TIME: Duration = Duration::from_millis(500);

@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use super::demote::{BINDIR, run_on_server};
 use super::{POLL_INTERVAL, constant, value};
-use crate::auth::pgclient::client::{Client, ClientError};
-use crate::auth::pgclient::conninfo;
-use crate::base::sys::random;
-use crate::base::sys::shell::quote_word;
-use crate::cluster::probe::node_with_address;
-use crate::state::config::Backend;
+use crate::probe::node_with_address;
+use auth::pgclient::client::{Client, ClientError};
+use auth::pgclient::conninfo;
+use base::sys::random;
+use base::sys::shell::quote_word;
+use state::config::Backend;
 
 /// Time limit for one run of `psql`.
 const RUN_LIMIT: Duration = Duration::from_secs(15);
@@ -41,18 +41,18 @@ const UNLOGGED: [(&str, &str); 7] = [
 ];
 
 /// Options of libpq.
-pub(crate) type Options = BTreeMap<String, String>;
+pub type Options = BTreeMap<String, String>;
 
 /// The result of a test, with its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Link {
+pub enum Link {
     Works,
     Fails(String),
     Unknown(String),
 }
 
 /// Returns the options with which a server with this `primary_conninfo` would reach a source; `None` if they are unknown.
-pub(crate) fn options_towards(old: &str, source: &Backend) -> Option<Options> {
+pub fn options_towards(old: &str, source: &Backend) -> Option<Options> {
     let (host, port) = source.replication_address();
     if let Some(new) = conninfo::with_address(old, host, port) {
         return conninfo::options(&new);
@@ -91,11 +91,7 @@ fn service_file(options: &Options, name: &str) -> Option<String> {
 ///
 /// # Errors
 /// One of these two connections fails, so the result is unknown.
-pub(crate) fn test_link(
-    client: &mut Client,
-    witness: &mut Client,
-    options: &Options,
-) -> Result<Link, ClientError> {
+pub fn test_link(client: &mut Client, witness: &mut Client, options: &Options) -> Result<Link, ClientError> {
     let mut nonce = [0; 8];
     random::fill(&mut nonce);
     let name = format!("pgbalancer_rehearsal_{:x}", u64::from_le_bytes(nonce));

@@ -5,10 +5,10 @@
 
 mod demote;
 mod life_check;
-pub(crate) mod link_check;
+pub mod link_check;
 mod permission;
 mod prepare;
-pub(crate) mod privileges;
+pub mod privileges;
 mod quorum;
 mod reconcile;
 mod replace;
@@ -25,22 +25,22 @@ use std::io::Write;
 use std::thread;
 use std::time::Duration;
 
-use crate::auth::pgclient::client::{Client, ClientError, Limits, Target};
-use crate::auth::pool_passwd::Secret;
-use crate::base::types::NodeId;
-use crate::cluster::failover::{ServerLogin, ServerTask};
-use crate::cluster::succession::{Policy, Record, Refusal};
-use crate::state::config::Backend;
-use crate::state::shm::Segment;
+use crate::failover::{ServerLogin, ServerTask};
+use crate::succession::{Policy, Record, Refusal};
+use auth::pgclient::client::{Client, ClientError, Limits, Target};
+use auth::pool_passwd::Secret;
+use base::types::NodeId;
+use state::config::Backend;
+use state::shm::Segment;
 
-pub(crate) use demote::{RESTART_FILE, WATCH_FILE};
+pub use demote::{RESTART_FILE, WATCH_FILE};
 pub use reconcile::{Reconciliation, reconcile};
 pub use replace::{promote, replace_primary};
 pub use restart::RestartGrace;
 pub use servers::{ChangeError, Servers};
 pub use slots::change_slot;
 use sql_servers::SqlServers;
-pub(crate) use standby_settings::choose_name;
+pub use standby_settings::choose_name;
 
 /// Exit code of a task that failed.
 pub const FAILED: i32 = 1;
@@ -58,10 +58,10 @@ const LOGIN_LIMITS: Limits = Limits { connect: Duration::from_secs(1), whole: LI
 /// Interval for checking the state of a server.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// First version in which a standby follows another server without a restart.
-pub(crate) const MIN_VERSION: u32 = 13;
+pub const MIN_VERSION: u32 = 13;
 
 /// Returns a row if the login has the privileges for a failover. It needs PostgreSQL 15.
-pub(crate) const MAY_PROMOTE_SQL: &str = "SELECT 1 FROM pg_roles WHERE rolname = current_user \
+pub const MAY_PROMOTE_SQL: &str = "SELECT 1 FROM pg_roles WHERE rolname = current_user \
     AND has_function_privilege('pg_promote'::regproc, 'EXECUTE') \
     AND has_function_privilege('pg_reload_conf'::regproc, 'EXECUTE') \
     AND has_parameter_privilege('primary_conninfo', 'ALTER SYSTEM') \
@@ -74,7 +74,7 @@ pub(crate) const MAY_PROMOTE_SQL: &str = "SELECT 1 FROM pg_roles WHERE rolname =
     AND (rolreplication OR NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical'))";
 
 /// Lets a primary write a commit record, which waits for no standby and reaches no logical consumer. It needs no privilege.
-pub(crate) const WRITE_WAL_RECORD: &str = "SET synchronous_commit = local; SELECT pg_catalog.txid_current()";
+pub const WRITE_WAL_RECORD: &str = "SET synchronous_commit = local; SELECT pg_catalog.txid_current()";
 
 /// Why a task ended without success.
 #[derive(Debug)]
@@ -231,6 +231,6 @@ fn is_in_recovery(client: &mut Client) -> Result<bool, ClientError> {
 
 /// Quotes a text for SQL. Unlike `sql::quote_literal`, the result is a constant in any encoding, as ALTER SYSTEM
 /// and COPY require.
-pub(crate) fn constant(text: &str) -> String {
+pub fn constant(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }

@@ -3,7 +3,7 @@
 use super::prepare::IS_SUPERUSER;
 use super::privileges::FIRST_VERSION;
 use super::{MAY_PROMOTE_SQL, ServerControl, value};
-use crate::cluster::failover::{Replacement, ServerTask};
+use crate::failover::{Replacement, ServerTask};
 
 /// Returns the name of a cluster manager that is connected. Each of them has an agent on every server.
 const MANAGER: &str = "SELECT max(substring(lower(application_name) \

@@ -8,11 +8,11 @@ use super::link_check::{Link, options_towards, test_link};
 use super::slots::read_slots;
 use super::sql_servers::{CONNINFO, RELOAD};
 use super::{LIMIT, MIN_VERSION, POLL_INTERVAL, ServerControl, TaskError, constant, value};
-use crate::auth::pgclient::client::{Client, ClientError};
-use crate::auth::pgclient::conninfo::Fence;
-use crate::base::types::NodeId;
-use crate::cluster::probe::query::query_node;
-use crate::cluster::succession::Quorum;
+use crate::probe::query::query_node;
+use crate::succession::Quorum;
+use auth::pgclient::client::{Client, ClientError};
+use auth::pgclient::conninfo::Fence;
+use base::types::NodeId;
 
 /// Time in which the standby must connect to the primary, and again for the replay of the present WAL.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
@@ -122,7 +122,7 @@ impl ServerControl {
             (false, false) => {
                 return Err(format!(
                     "{text}; to lose them, run: {} nodes promote {new} --accept-slot-loss",
-                    crate::base::net::inbox::bctl_command()
+                    base::net::inbox::bctl_command()
                 ));
             }
         }

@@ -3,11 +3,11 @@
 
 use std::fmt;
 
-use crate::sql::quote_ident;
+use sql::quote_ident;
 
 /// A privilege of a role. Names are SQL text, as PostgreSQL prints them with `search_path = pg_catalog`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Privilege<'a> {
+pub enum Privilege<'a> {
     /// An attribute of the role, such as `REPLICATION`.
     Attribute(&'a str),
     /// Membership in a role.
@@ -20,7 +20,7 @@ pub(crate) enum Privilege<'a> {
 pub(super) const FIRST_VERSION: u32 = 15;
 
 /// Each privilege with the first major version that needs it.
-pub(crate) const PROMOTION: &[(u32, Privilege<'static>)] = &[
+pub const PROMOTION: &[(u32, Privilege<'static>)] = &[
     (FIRST_VERSION, execute("pg_promote(boolean,integer)")),
     // Changes of settings, and the check that a reload will succeed.
     (FIRST_VERSION, execute("pg_reload_conf()")),
@@ -43,7 +43,7 @@ pub(crate) const PROMOTION: &[(u32, Privilege<'static>)] = &[
 ];
 
 /// Returns the privilege to call the function with this signature.
-pub(crate) const fn execute(name: &str) -> Privilege<'_> {
+pub const fn execute(name: &str) -> Privilege<'_> {
     Privilege::Object { right: "EXECUTE", kind: "FUNCTION", name }
 }
 
@@ -66,7 +66,7 @@ impl fmt::Display for Privilege<'_> {
 
 impl Privilege<'_> {
     /// Returns the statement that gives the privilege to a user.
-    pub(crate) fn grant_sql(&self, user: &str) -> String {
+    pub fn grant_sql(&self, user: &str) -> String {
         match self {
             Privilege::Attribute(name) => format!("ALTER ROLE {} {name};", quote_ident(user)),
             _ => format!("GRANT {self} TO {};", quote_ident(user)),
@@ -74,7 +74,7 @@ impl Privilege<'_> {
     }
 
     /// Returns the statement that takes the privilege from a user.
-    pub(crate) fn revoke_sql(&self, user: &str) -> String {
+    pub fn revoke_sql(&self, user: &str) -> String {
         match self {
             Privilege::Attribute(name) => format!("ALTER ROLE {} NO{name};", quote_ident(user)),
             _ => format!("REVOKE {self} FROM {};", quote_ident(user)),
@@ -84,7 +84,7 @@ impl Privilege<'_> {
 
 impl Privilege<'static> {
     /// Returns a query that has a row if the current user has the privilege, also through another role.
-    pub(crate) fn test_sql(&self) -> String {
+    pub fn test_sql(&self) -> String {
         let test = match self {
             Privilege::Attribute(name) => format!("rol{name}"),
             Privilege::Role(name) => format!("pg_has_role('{name}', 'USAGE')"),
@@ -95,7 +95,7 @@ impl Privilege<'static> {
 }
 
 /// Returns the statements that grant [`PROMOTION`].
-pub(crate) fn promotion_grants(user: &str) -> String {
+pub fn promotion_grants(user: &str) -> String {
     let line = |(version, privilege): &(u32, Privilege<'_>)| match *version {
         FIRST_VERSION => privilege.grant_sql(user) + "\n",
         _ => format!(

@@ -3,9 +3,9 @@
 use super::sql_servers::{Failure, RELOAD};
 use super::standby::SIGNAL_TIME;
 use super::{LIMIT, ServerControl, WRITE_WAL_RECORD, constant, is_in_recovery, value};
-use crate::auth::pgclient::client::Client;
-use crate::cluster::probe::query::query_origin;
-use crate::cluster::succession::QuorumChange;
+use crate::probe::query::query_origin;
+use crate::succession::QuorumChange;
+use auth::pgclient::client::Client;
 
 const APPLICATION_NAME: &str = "pgbalancer quorum";
 

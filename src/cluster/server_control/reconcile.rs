@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::POLL_INTERVAL;
 use super::servers::{Observations, Servers};
-use crate::base::types::NodeId;
-use crate::cluster::probe::{CheckedNode, follows};
-use crate::cluster::succession::{Change, Context, Record, assess, find_needed_standbys, plan_repairs};
-use crate::state::shm::Standing;
+use crate::probe::{CheckedNode, follows};
+use crate::succession::{Change, Context, Record, assess, find_needed_standbys, plan_repairs};
+use base::types::NodeId;
+use state::shm::Standing;
 
 /// Time in which a standby must stream from a new primary, including its restart.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(30);

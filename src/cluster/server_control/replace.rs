@@ -7,11 +7,11 @@ use std::time::Duration;
 use super::POLL_INTERVAL;
 use super::life_check::SILENT_TEST_TIME;
 use super::servers::{Observations, Servers};
-use crate::auth::pgclient::conninfo::Fence;
-use crate::base::types::NodeId;
-use crate::cluster::failover::Replacement;
-use crate::cluster::probe::{Answer, CheckedNode, Reply, StartupWait};
-use crate::cluster::succession::{Change, Election, Obstacle, Policy, Record, Refusal, Successor};
+use crate::failover::Replacement;
+use crate::probe::{Answer, CheckedNode, Reply, StartupWait};
+use crate::succession::{Change, Election, Obstacle, Policy, Record, Refusal, Successor};
+use auth::pgclient::conninfo::Fence;
+use base::types::NodeId;
 
 /// Time in which a WAL receiver stops. It does so only after its standby has replayed all that it has received.
 const STOP_TIME: Duration = Duration::from_secs(2);

@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use super::POLL_INTERVAL;
 use super::replace::Failover;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::cluster::probe::{CheckedNode, Reply};
-use crate::cluster::succession::{Change, Obstacle};
-use crate::state::config::Config;
-use crate::state::shm::Segment;
+use crate::probe::{CheckedNode, Reply};
+use crate::succession::{Change, Obstacle};
+use base::sys::clock;
+use base::types::NodeId;
+use state::config::Config;
+use state::shm::Segment;
 
 /// Time in which the replication check queries a primary that was lost.
 const CHECK_TIME: Duration = Duration::from_secs(2);
@@ -51,7 +51,7 @@ impl RestartGrace {
         }
         if !self.time_left(segment).is_zero() {
             // The supervisor would hold a line of output back until the next one, because it may be the result.
-            crate::log!(Log, "node {node} was shut down: waiting {} s for its restart", self.time.as_secs());
+            base::log!(Log, "node {node} was shut down: waiting {} s for its restart", self.time.as_secs());
         }
     }
 

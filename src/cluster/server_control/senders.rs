@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use super::slots::read_slots;
 use super::sql_servers::RELOAD;
 use super::{LIMIT, POLL_INTERVAL, constant, value};
-use crate::auth::pgclient::client::{Client, ClientError};
-use crate::cluster::probe::query::query_node;
-use crate::cluster::slots::Slot;
+use crate::probe::query::query_node;
+use crate::slots::Slot;
+use auth::pgclient::client::{Client, ClientError};
 
 /// Time in which the receivers confirm the last commits, and again for the copies of the failover slots.
 const GRACE: Duration = Duration::from_secs(1);

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::base::types::NodeId;
-use crate::cluster::probe::CheckedNode;
-use crate::cluster::succession::{Change, Record};
+use crate::probe::CheckedNode;
+use crate::succession::{Change, Record};
+use base::types::NodeId;
 
 /// Why a change is not known to be done.
 #[derive(Debug, Clone, PartialEq, Eq)]

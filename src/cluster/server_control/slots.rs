@@ -2,9 +2,9 @@
 
 use super::sql_servers::RELOAD;
 use super::{ServerControl, constant, value};
-use crate::auth::pgclient::client::{Client, ClientError};
-use crate::base::types::NodeId;
-use crate::cluster::slots::{self, SlotChange, Slots};
+use crate::slots::{self, SlotChange, Slots};
+use auth::pgclient::client::{Client, ClientError};
+use base::types::NodeId;
 
 /// SQLSTATEs of a slot that another process has just created, or has just begun to use.
 const RACES: [&str; 2] = ["42710", "55006"];

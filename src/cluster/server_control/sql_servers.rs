@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use super::servers::{ChangeError, Servers};
 use super::{ServerControl, constant, is_in_recovery, standby, value};
-use crate::auth::pgclient::client::{Client, ClientError, Limits};
-use crate::auth::pgclient::conninfo::{self, Fence};
-use crate::auth::server_login::LoginError;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::cluster::probe::query::query_node_with_history;
-use crate::cluster::probe::{Answer, CheckedNode, Reply, Unreachable};
-use crate::cluster::succession::Change;
-use crate::state::shm::NodeStatus;
+use crate::probe::query::query_node_with_history;
+use crate::probe::{Answer, CheckedNode, Reply, Unreachable};
+use crate::succession::Change;
+use auth::pgclient::client::{Client, ClientError, Limits};
+use auth::pgclient::conninfo::{self, Fence};
+use auth::server_login::LoginError;
+use base::sys::clock;
+use base::types::NodeId;
+use state::shm::NodeStatus;
 
 /// Limits for an observation. A silent host delays a failover by `connect`, and a hung server by `whole`.
 const OBSERVATION_LIMITS: Limits =

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::sql_servers::{Failure, RELOAD};
 use super::{LIMIT, ServerControl, constant, value};
-use crate::auth::pgclient::client::{Client, ClientError};
-use crate::base::types::NodeId;
-use crate::cluster::probe::query::{IS_BLOCKED_SQL, PING_SUFFIX, query_origin};
+use crate::probe::query::{IS_BLOCKED_SQL, PING_SUFFIX, query_origin};
+use auth::pgclient::client::{Client, ClientError};
+use base::types::NodeId;
 
 const TIMEOUT: &str = "wal_receiver_timeout";
 

@@ -3,11 +3,11 @@
 use super::slots::read_slots;
 use super::sql_servers::{CONNINFO, Failure, rewrite_conninfo};
 use super::{ServerControl, constant, value};
-use crate::auth::pgclient::client::Client;
-use crate::auth::pgclient::conninfo::{self, Fence, Source};
-use crate::base::types::NodeId;
-use crate::cluster::slots::default_name;
-use crate::cluster::succession::Quorum;
+use crate::slots::default_name;
+use crate::succession::Quorum;
+use auth::pgclient::client::Client;
+use auth::pgclient::conninfo::{self, Fence, Source};
+use base::types::NodeId;
 
 pub(super) struct StandbySettings {
     pub(super) conninfo: String,
@@ -78,7 +78,7 @@ impl ServerControl {
 
 /// Chooses the `application_name` of a server that has none; empty leaves it to PostgreSQL.
 /// `listed`: the names in `synchronous_standby_names`. `taken`: the names of the other nodes.
-pub(crate) fn choose_name<'a>(
+pub fn choose_name<'a>(
     cluster_name: &'a str,
     configured: &'a str,
     listed: &'a [String],

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Slots, default_name};
-use crate::cluster::probe::CheckedNode;
+use crate::probe::CheckedNode;
 
 /// Part of the record of the primary.
 ///

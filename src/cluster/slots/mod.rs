@@ -28,9 +28,9 @@ mod tests;
 use serde::Deserialize;
 
 use super::probe::CheckedNode;
-use crate::auth::pgclient::conninfo;
-use crate::state::config::Backend;
-use crate::state::position::Lsn;
+use auth::pgclient::conninfo;
+use state::config::Backend;
+use state::position::Lsn;
 
 pub use memory::{LeftCopies, SlotMemory};
 pub use plan::{Plan, Planner, SlotChange};
@@ -104,7 +104,7 @@ pub struct Slot {
 
 impl Slot {
     /// True unless the slot is physical.
-    pub fn is_logical(&self) -> bool {
+    pub(crate) fn is_logical(&self) -> bool {
         self.database.is_some()
     }
 
@@ -147,7 +147,7 @@ impl Slots {
     }
 
     /// Returns the most bytes of WAL that the copy of a physical slot keeps on this server.
-    pub fn copy_limit(&self) -> u64 {
+    pub(crate) fn copy_limit(&self) -> u64 {
         self.keep_size.unwrap_or(self.max_wal_size.saturating_mul(4))
     }
 
@@ -163,7 +163,7 @@ impl CheckedNode {
     }
 
     /// Counts the copies of logical slots, and the physical slots, that a promotion of this standby would save.
-    pub fn count_usable_slots(&self) -> (usize, usize) {
+    pub(crate) fn count_usable_slots(&self) -> (usize, usize) {
         let usable =
             || self.slots().into_iter().flat_map(|slots| &slots.list).filter(|slot| slot.is_usable());
         (usable().filter(|slot| slot.is_synced).count(), usable().filter(|slot| !slot.is_logical()).count())

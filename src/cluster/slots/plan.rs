@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::memory::NodeSlot;
 use super::{Slot, SlotMemory, Slots};
-use crate::base::types::NodeId;
-use crate::cluster::probe::{Answer, CheckedNode, follows};
-use crate::state::position::Lsn;
+use crate::probe::{Answer, CheckedNode, follows};
+use base::types::NodeId;
+use state::position::Lsn;
 
 /// Time for which the consumers of failover slots wait for a standby that does not stream.
 const ABSENCE_LIMIT: Duration = Duration::from_secs(10);

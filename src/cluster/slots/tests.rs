@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::SlotChange::{Advance, Await, Create, Drop, DropLogical};
 use super::*;
-use crate::cluster::probe::tests::node;
-use crate::cluster::probe::{Answer, Reply};
+use crate::probe::tests::node;
+use crate::probe::{Answer, Reply};
 
 struct Rig {
     answers: Vec<Option<Answer>>,

@@ -1,10 +1,10 @@
 //! Tells an operator why a restored or upgraded server is not used, and what helps. The log and `doctor` print these texts.
 
 use super::{Record, Refusal, differ, rebuild_commands};
-use crate::base::sys::shell::quote_word;
-use crate::cluster::probe::CheckedNode;
-use crate::state::config::Backend;
-use crate::state::shm::Standing;
+use crate::probe::CheckedNode;
+use base::sys::shell::quote_word;
+use state::config::Backend;
+use state::shm::Standing;
 
 /// The cause for [`Record::is_upgraded`], worded to follow "node N".
 pub(super) const UPGRADED: &str = "has a new system identifier, as after pg_upgrade";
@@ -23,7 +23,7 @@ impl Record {
     ///
     /// It has a later major version, or has gone on from the WAL position of its node, as pg_upgrade does. A server that has lost
     /// its disk and has run initdb does neither.
-    pub fn is_upgraded(&self, node: &CheckedNode) -> bool {
+    pub(crate) fn is_upgraded(&self, node: &CheckedNode) -> bool {
         let Some((primary, answer)) = self.primary.as_ref().zip(node.answer()) else { return false };
         let position = if primary.address == node.address() {
             Some(primary.position())

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::position::{Lsn, parse_lsn};
+use state::position::{Lsn, parse_lsn};
 
 /// A line of a timeline history file: an earlier timeline, and the position at which the next one began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,9 +12,9 @@
 //! This applies only where pgbalancer alone promotes.
 
 use super::{Assessment, Election, Loss, Obstacle, Refusal, Sides, Successor};
-use crate::base::types::NodeId;
-use crate::cluster::probe::{Answer, CheckedNode};
-use crate::state::shm::Standing;
+use crate::probe::{Answer, CheckedNode};
+use base::types::NodeId;
+use state::shm::Standing;
 
 impl Election<'_> {
     /// Reviews a refusal that a later timeline has caused.

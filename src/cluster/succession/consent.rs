@@ -16,9 +16,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Assessment, Record};
-use crate::base::types::NodeId;
-use crate::cluster::probe::CheckedNode;
-use crate::state::shm::Standing;
+use crate::probe::CheckedNode;
+use base::types::NodeId;
+use state::shm::Standing;
 
 /// The data of a node that may be rewound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ impl Record {
     /// Gives consent for all other nodes if `primary` has just replaced the recorded one. Precedes [`Record::note_primary`].
     ///
     /// `is_chosen`: a failover of this program or an operator has chosen it.
-    pub fn give_consent(&mut self, nodes: &[CheckedNode], primary: NodeId, is_chosen: bool) {
+    pub(crate) fn give_consent(&mut self, nodes: &[CheckedNode], primary: NodeId, is_chosen: bool) {
         let Some(former) = &self.primary else { return };
         let Some(successor) = nodes.iter().find(|node| node.id() == primary && node.claims_primary()) else {
             return;
@@ -69,7 +69,12 @@ impl Record {
     /// Ends the consent of nodes that have caught up or left, and of those that an operator has `detached`.
     ///
     /// An attach does not renew it, so no such command removes a commit.
-    pub fn end_consents(&mut self, nodes: &[CheckedNode], assessment: &Assessment, detached: &[NodeId]) {
+    pub(crate) fn end_consents(
+        &mut self,
+        nodes: &[CheckedNode],
+        assessment: &Assessment,
+        detached: &[NodeId],
+    ) {
         let current = self.recorded_timeline();
         let has_caught_up = |node: &CheckedNode| {
             assessment.standing(node.id()) == Standing::Standby

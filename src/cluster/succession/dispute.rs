@@ -21,10 +21,10 @@ use serde::{Deserialize, Serialize};
 
 use super::quorum::Quorum;
 use super::{Case, Record, differ};
-use crate::auth::pgclient::conninfo::Fence;
-use crate::base::types::NodeId;
-use crate::cluster::probe::{Answer, CheckedNode};
-use crate::state::position::Lsn;
+use crate::probe::{Answer, CheckedNode};
+use auth::pgclient::conninfo::Fence;
+use base::types::NodeId;
+use state::position::Lsn;
 
 /// A node that no check has seen as a standby since the last interruption. The key is its address.
 ///
@@ -53,7 +53,7 @@ impl Record {
     }
 
     /// Notes that the primary was chosen against all timelines that are known now.
-    pub fn end_disputes(&mut self, nodes: &[CheckedNode]) {
+    pub(crate) fn end_disputes(&mut self, nodes: &[CheckedNode]) {
         for node in nodes {
             if let Some(entry) = self.unwatched.get_mut(&node.address()) {
                 let seen = entry.disputed_timeline.take().max(node.timeline());

@@ -7,12 +7,16 @@
 use std::cmp::Reverse;
 
 use super::Record;
-use crate::base::types::NodeId;
-use crate::cluster::probe::CheckedNode;
+use crate::probe::CheckedNode;
+use base::types::NodeId;
 
 impl Record {
     /// Returns one node for each server, and notes the other addresses. `primary` is never left out.
-    pub fn without_duplicates(&mut self, nodes: &[CheckedNode], primary: Option<NodeId>) -> Vec<CheckedNode> {
+    pub(crate) fn without_duplicates(
+        &mut self,
+        nodes: &[CheckedNode],
+        primary: Option<NodeId>,
+    ) -> Vec<CheckedNode> {
         let primary = primary.or(self.primary_node(nodes).map(CheckedNode::id));
         let known = std::mem::take(&mut self.aliases);
         let mut ranked: Vec<&CheckedNode> = nodes.iter().collect();

@@ -20,8 +20,8 @@ use super::proof::Trust;
 use super::quorum::Quorum;
 use super::record::{Record, RecordedPrimary};
 use super::{Election, Obstacle};
-use crate::cluster::probe::{Answer, CheckedNode, Reply};
-use crate::state::position::Lsn;
+use crate::probe::{Answer, CheckedNode, Reply};
+use state::position::Lsn;
 
 /// Longest interval between two rounds that is no interruption.
 const ROUND_SECONDS: u64 = 3;

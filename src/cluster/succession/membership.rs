@@ -37,10 +37,10 @@ use serde::{Deserialize, Serialize};
 
 use super::quorum::Quorum;
 use super::record::{Record, Synchronous};
-use crate::base::log::{Level, Line};
-use crate::base::types::NodeId;
-use crate::cluster::probe::{Answer, CheckedNode, Replica, streams_from_standby};
-use crate::state::position::Lsn;
+use crate::probe::{Answer, CheckedNode, Replica, streams_from_standby};
+use base::log::{Level, Line};
+use base::types::NodeId;
+use state::position::Lsn;
 
 /// Time for which the primary has not seen a standby that leaves the list.
 const ABSENCE_SECONDS: u64 = 10;

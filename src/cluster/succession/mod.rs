@@ -102,10 +102,10 @@ use std::collections::BTreeMap;
 
 use super::probe::follows;
 use super::probe::{Answer, CheckedNode};
-use crate::auth::pgclient::conninfo::Fence;
-use crate::base::types::NodeId;
-use crate::state::position::Lsn;
-use crate::state::shm::Standing;
+use auth::pgclient::conninfo::Fence;
+use base::types::NodeId;
+use state::position::Lsn;
+use state::shm::Standing;
 
 pub use advice::Advice;
 pub use branch::{Branch, Fork, parse_history};
@@ -133,7 +133,7 @@ pub struct Context<'a> {
     pub is_only_instance: bool,
     /// Nodes that were standbys a minute ago, and may have been promoted by a script or another program.
     pub promoted: &'a [NodeId],
-    /// See [`crate::state::config::Config::defers_to_site`].
+    /// See [`state::config::Config::defers_to_site`].
     pub defers_to_site: bool,
     /// Nodes that were promoted while the primary in use has answered throughout.
     pub drills: &'a [NodeId],
@@ -174,7 +174,7 @@ impl Assessment {
     }
 
     /// True if the node must serve no reads. This lasts while it does not answer.
-    pub fn is_unfit(&self, node: NodeId) -> bool {
+    pub(crate) fn is_unfit(&self, node: NodeId) -> bool {
         self.unfit.contains(&node)
     }
 
@@ -183,13 +183,13 @@ impl Assessment {
     }
 
     /// True for a former primary that has written nothing after the position at which it was replaced.
-    pub fn can_rejoin(&self, node: NodeId) -> bool {
+    pub(crate) fn can_rejoin(&self, node: NodeId) -> bool {
         self.rejoinable.contains(&node)
     }
 }
 
 /// Relates each server to the last primary, or without a record to the other servers.
-pub fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Assessment {
+pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Assessment {
     let is_void = |primary: &RecordedPrimary| {
         is_cluster_replaced(nodes, record, primary)
             || (context.is_sole_promoter && record.is_overtaken(nodes))

@@ -13,11 +13,11 @@ use super::proof::may_be_past_fork;
 use super::quorum::Quorum;
 use super::record::{Record, RecordedPrimary};
 use super::{Assessment, Context, Sides, assess};
-use crate::base::types::NodeId;
-use crate::cluster::probe::{Answer, CheckedNode, Reply, StartupWait};
-use crate::state::config::Config;
-use crate::state::position::Lsn;
-use crate::state::shm::Standing;
+use crate::probe::{Answer, CheckedNode, Reply, StartupWait};
+use base::types::NodeId;
+use state::config::Config;
+use state::position::Lsn;
+use state::shm::Standing;
 
 /// Standbys whose replay differs by less than about this many bytes are equal: a promotion replays them in a moment.
 const REPLAY_STEP: u64 = 16 << 20;
@@ -130,7 +130,7 @@ impl Obstacle {
     /// True if the obstacle is normal right after a primary has failed: its server is still shutting down, or
     /// the standbys are still reading its last messages. The refusal is reported only if the next attempt
     /// fails, too.
-    pub fn may_pass_soon(&self) -> bool {
+    pub(crate) fn may_pass_soon(&self) -> bool {
         use Obstacle::{
             PrimaryReachable, PrimaryRuns, PrimaryStarts, StillReplaying, StillStreaming, Untested,
         };
@@ -235,7 +235,7 @@ impl Refusal {
 
     /// Returns the command that accepts the loss.
     pub fn command(node: impl Display) -> String {
-        format!("{} nodes promote {node} --accept-loss", crate::base::net::inbox::bctl_command())
+        format!("{} nodes promote {node} --accept-loss", base::net::inbox::bctl_command())
     }
 }
 
@@ -527,7 +527,7 @@ impl Election<'_> {
     /// The priority decides the preference, and then the copies of the failover slots. Under load, chance
     /// decides which standby has received the last commit. So the preferred standby fetches the missing WAL
     /// before the election.
-    pub fn find_catch_up(&self) -> Option<(NodeId, NodeId)> {
+    pub(crate) fn find_catch_up(&self) -> Option<(NodeId, NodeId)> {
         let assessment = self.assess();
         let nodes_with = |standing| {
             let assessment = &assessment;

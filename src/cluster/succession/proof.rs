@@ -19,10 +19,10 @@ use serde::{Deserialize, Serialize};
 use super::dispute::is_unfinished;
 use super::record::RecordedPrimary;
 use super::{Branch, Case, Record, differ};
-use crate::auth::pgclient::conninfo::Fence;
-use crate::cluster::probe::follows;
-use crate::cluster::probe::{Answer, CheckedNode};
-use crate::state::shm::Standing;
+use crate::probe::follows;
+use crate::probe::{Answer, CheckedNode};
+use auth::pgclient::conninfo::Fence;
+use state::shm::Standing;
 
 /// Whether a failover may be missing in a record. The next observation of a primary in use ends the doubt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -20,14 +20,14 @@ use super::proof::Trust;
 use super::quorum::Quorum;
 use super::rollback::Rollback;
 use super::{Assessment, Loss};
-use crate::base::sys::twin_file;
-use crate::base::types::NodeId;
-use crate::cluster::probe::follows;
-use crate::cluster::probe::{Answer, CheckedNode, Reply};
-use crate::cluster::slots::SlotMemory;
-use crate::state::config::Backend;
-use crate::state::position::Lsn;
-use crate::state::shm::Standing;
+use crate::probe::follows;
+use crate::probe::{Answer, CheckedNode, Reply};
+use crate::slots::SlotMemory;
+use base::sys::twin_file;
+use base::types::NodeId;
+use state::config::Backend;
+use state::position::Lsn;
+use state::shm::Standing;
 
 /// Number of stored positions. Older ones are further apart.
 const MAX_SAMPLES: usize = 32;
@@ -229,7 +229,7 @@ impl Record {
     }
 
     /// True for a standby whose source is a replaced primary. Without its fence, it would confirm the commits of that.
-    pub fn is_pointed_at_former(&self, answer: &Answer) -> bool {
+    pub(crate) fn is_pointed_at_former(&self, answer: &Answer) -> bool {
         let address = answer.source.as_ref().and_then(|source| source.address.as_ref());
         let address = address.map(|(host, port)| format!("{host}:{port}"));
         let source = address.and_then(|it| self.excluded.get(self.aliases.get(&it).unwrap_or(&it)));
@@ -317,7 +317,7 @@ impl Record {
     }
 
     /// Returns the name with which a server has streamed last, or else the configured one.
-    pub fn streaming_name<'a>(&'a self, backend: &'a Backend) -> &'a str {
+    pub(crate) fn streaming_name<'a>(&'a self, backend: &'a Backend) -> &'a str {
         self.names.get(&format!("{}:{}", backend.hostname, backend.port)).unwrap_or(&backend.application_name)
     }
 
@@ -359,7 +359,12 @@ impl Record {
 
     /// Remembers the servers that must not become the primary, even while their rivals do not answer.
     /// `kept`: the primary, if it was in use before this round and has answered.
-    pub fn note_rivals(&mut self, nodes: &[CheckedNode], assessment: &Assessment, kept: Option<NodeId>) {
+    pub(crate) fn note_rivals(
+        &mut self,
+        nodes: &[CheckedNode],
+        assessment: &Assessment,
+        kept: Option<NodeId>,
+    ) {
         let timeline = self.primary.as_ref().map(|it| it.branch.timeline);
         self.excluded.retain(|address, it| {
             let is_node = nodes.iter().any(|node| node.address() == *address);

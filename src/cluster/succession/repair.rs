@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use super::Assessment;
 use super::quorum::Quorum;
-use crate::auth::pgclient::conninfo::Fence;
-use crate::base::net::join_port;
-use crate::base::sys::shell::quote_word;
-use crate::base::types::NodeId;
-use crate::cluster::probe::follows;
-use crate::cluster::probe::{Answer, CheckedNode};
-use crate::state::config::Backend;
-use crate::state::shm::Standing;
+use crate::probe::follows;
+use crate::probe::{Answer, CheckedNode};
+use auth::pgclient::conninfo::Fence;
+use base::net::join_port;
+use base::sys::shell::quote_word;
+use base::types::NodeId;
+use state::config::Backend;
+use state::shm::Standing;
 
 /// A change of a server. Each one may be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -28,10 +28,10 @@ use serde::{Deserialize, Serialize};
 use super::dispute::is_unfinished;
 use super::record::{Excluded, RecordedPrimary};
 use super::{Case, Record, differ};
-use crate::base::types::NodeId;
-use crate::cluster::probe::{Answer, CheckedNode, follows};
-use crate::state::position::Lsn;
-use crate::state::shm::Standing;
+use crate::probe::{Answer, CheckedNode, follows};
+use base::types::NodeId;
+use state::position::Lsn;
+use state::shm::Standing;
 
 /// The finding that the recorded primary has lost WAL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,12 +92,12 @@ impl Record {
     }
 
     /// True while the record has the finding.
-    pub fn has_rollback(&self) -> bool {
+    pub(crate) fn has_rollback(&self) -> bool {
         self.rollback().is_some()
     }
 
     /// True if the recorded primary has returned on a later timeline.
-    pub fn is_rollback_a_promotion(&self) -> bool {
+    pub(crate) fn is_rollback_a_promotion(&self) -> bool {
         self.primary
             .as_ref()
             .zip(self.rollback())
@@ -105,13 +105,13 @@ impl Record {
     }
 
     /// Returns the recorded primary if it has returned with older data, and there are other nodes to choose from.
-    pub fn find_rolled_back<'a>(&self, nodes: &'a [CheckedNode]) -> Option<&'a CheckedNode> {
+    pub(crate) fn find_rolled_back<'a>(&self, nodes: &'a [CheckedNode]) -> Option<&'a CheckedNode> {
         self.primary_node(nodes)
             .filter(|node| nodes.len() > 1 && (self.rollback().is_some() || self.is_behind(node)))
     }
 
     /// Returns the standbys that must receive no WAL from a primary with older data.
-    pub fn find_endangered_standbys(&self, nodes: &[CheckedNode]) -> Vec<NodeId> {
+    pub(crate) fn find_endangered_standbys(&self, nodes: &[CheckedNode]) -> Vec<NodeId> {
         if self.find_rolled_back(nodes).is_none() {
             return Vec::new();
         }
@@ -124,7 +124,7 @@ impl Record {
     }
 
     /// Returns the end of the lost WAL that the standbys still have; `None` without a finding, or if a standby may have more.
-    pub fn find_surviving_end(&self, nodes: &[CheckedNode]) -> Option<Lsn> {
+    pub(crate) fn find_surviving_end(&self, nodes: &[CheckedNode]) -> Option<Lsn> {
         let primary = self.primary.as_ref()?;
         let rollback = primary.rollback.as_ref()?;
         let mut end = None;
@@ -141,7 +141,7 @@ impl Record {
     }
 
     /// Begins, updates or ends the finding, before the evaluation of a round. `now`: Unix seconds.
-    pub fn note_rollback(&mut self, nodes: &[CheckedNode], promotes_by_sql: bool, now: u64) {
+    pub(crate) fn note_rollback(&mut self, nodes: &[CheckedNode], promotes_by_sql: bool, now: u64) {
         self.note_restored_predecessors(nodes);
         self.left_behind.retain(|address, found_at| {
             !nodes.iter().any(|node| node.address() == *address && has_checkpoint_after(node, *found_at))

@@ -17,7 +17,7 @@ use super::membership::Transition;
 use super::proof::Trust;
 use super::quorum::Quorum;
 use super::record::{Record, RecordedPrimary};
-use crate::state::config::Backend;
+use state::config::Backend;
 
 /// A record in the store, or on its way there.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,9 +10,9 @@
 //! | was promoted beside the primary | in the same way; a promote also works while the primary runs |
 
 use super::{Assessment, Case, Record, differ};
-use crate::base::types::NodeId;
-use crate::cluster::probe::{CheckedNode, Reply, follows};
-use crate::state::shm::{NodeStatus, Standing};
+use crate::probe::{CheckedNode, Reply, follows};
+use base::types::NodeId;
+use state::shm::{NodeStatus, Standing};
 
 impl Case<'_> {
     /// Turns the objections to a primary that was never replaced into doubts.
@@ -77,7 +77,7 @@ impl Record {
     /// Notes the standbys of these promoted nodes. Even after a restart, they must not look like standbys that the site has moved.
     ///
     /// An entry ends when its standby follows the primary, or is no node any more.
-    pub fn note_drills(&mut self, nodes: &[CheckedNode], drills: &[NodeId]) {
+    pub(crate) fn note_drills(&mut self, nodes: &[CheckedNode], drills: &[NodeId]) {
         let primary = self.primary_node(nodes);
         let before = std::mem::take(&mut self.drill_followers);
         for node in nodes.iter().filter(|node| !node.claims_primary()) {
@@ -96,7 +96,7 @@ impl Record {
     }
 
     /// True if no sound primary runs, so that an operator may go back to another one. A slow answer or a refused login is not enough.
-    pub fn is_primary_gone(&self, nodes: &[CheckedNode], assessment: &Assessment) -> bool {
+    pub(crate) fn is_primary_gone(&self, nodes: &[CheckedNode], assessment: &Assessment) -> bool {
         let may_run = |node: &CheckedNode| match node.reply {
             Reply::Answered(_) => false,
             Reply::Refused(_) | Reply::NotQueried => true,
@@ -109,7 +109,7 @@ impl Record {
     }
 
     /// Describes what is lost if this node takes the place of the recorded primary.
-    pub fn describe_loss(&self, node: &CheckedNode) -> String {
+    pub(crate) fn describe_loss(&self, node: &CheckedNode) -> String {
         let Some(last) = self.primary.as_ref().filter(|it| it.address != node.address()) else {
             return "commits that only other servers have are lost".to_owned();
         };

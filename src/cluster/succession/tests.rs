@@ -6,9 +6,9 @@ mod restores;
 use std::time::Duration;
 
 use super::*;
-use crate::auth::pgclient::conninfo::{Fence, Source};
-use crate::cluster::probe::tests::{failed, node};
-use crate::cluster::probe::{Replica, Reply, Upstream};
+use crate::probe::tests::{failed, node};
+use crate::probe::{Replica, Reply, Upstream};
+use auth::pgclient::conninfo::{Fence, Source};
 
 const POLICY: Policy = Policy {
     is_only_instance: false,

@@ -10,10 +10,10 @@ use super::payload::{
 use super::quorum::{QuorumRules, Votes};
 use super::request_log::vote_messages;
 use super::state::{Output, Watchdog};
-use crate::base::log::Level;
-use crate::base::types::NodeId;
-use crate::cluster::failover::{DETACHED, NodeStates, Request};
-use crate::state::shm::{MemberState, NodeStatus, QueryHold};
+use crate::failover::{DETACHED, NodeStates, Request};
+use base::log::Level;
+use base::types::NodeId;
+use state::shm::{MemberState, NodeStatus, QueryHold};
 
 /// Time limit for the leader's answer, and for the election of a leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

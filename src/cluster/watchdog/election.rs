@@ -6,8 +6,8 @@ use super::packet::kind;
 use super::payload::to_json;
 use super::peer::{Connectivity, seconds};
 use super::state::{Output, PendingRequest, Watchdog};
-use crate::base::log::Level;
-use crate::state::shm::{MemberState, Membership};
+use base::log::Level;
+use state::shm::{MemberState, Membership};
 
 const SECOND: Duration = Duration::from_secs(1);
 

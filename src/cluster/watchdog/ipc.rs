@@ -8,7 +8,7 @@ use subtle::ConstantTimeEq;
 
 use super::payload::from_json;
 use super::{LivenessEvent, members};
-use crate::state::config::Config;
+use state::config::Config;
 
 /// Maximum length of the data.
 pub const MAX_LENGTH: usize = 16 * 1024;

@@ -1,7 +1,7 @@
 //! Detects whether this member is isolated, by its network interfaces and `trusted_servers`. Does no I/O.
 
 use super::LivenessEvent;
-use crate::base::sys::interfaces::Interface;
+use base::sys::interfaces::Interface;
 
 /// Value of `wd_monitoring_interfaces_list` for all interfaces except the loopback.
 const ANY: &str = "any";

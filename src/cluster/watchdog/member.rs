@@ -1,7 +1,7 @@
 //! Members of the watchdog cluster, from the configuration.
 
-use crate::state::config::Config;
-use crate::state::shm::MAX_MEMBERS;
+use state::config::Config;
+use state::shm::MAX_MEMBERS;
 
 /// Member of the watchdog cluster; may be this one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub fn members(config: &Config) -> Vec<Member> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::config::parse_text;
+    use state::config::parse_text;
 
     #[test]
     fn members_without_wd_port_are_left_out() {

@@ -56,7 +56,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::shm::Segment;
+use state::shm::Segment;
 
 /// Microseconds after the last answered question from which reads no longer wait for a member.
 const WAIT_TIME: u64 = 500_000;

@@ -6,8 +6,8 @@ use super::payload::{Beacon, Info, from_json, to_json};
 use super::peer::{Connectivity, Peer};
 use super::settings::Settings;
 use super::state::{Output, Watchdog};
-use crate::base::log::Level;
-use crate::state::shm::MemberState;
+use base::log::Level;
+use state::shm::MemberState;
 
 impl Watchdog {
     /// Introduces this member on a new connection, as the first packet must be ADD.

@@ -5,10 +5,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
 
-use crate::base::sys::process::ProcessId;
-use crate::base::types::NodeId;
-use crate::cluster::failover;
-use crate::state::shm::{Cause, NodeStatus};
+use crate::failover;
+use base::sys::process::ProcessId;
+use base::types::NodeId;
+use state::shm::{Cause, NodeStatus};
 
 /// Description of a member, as it sends it to the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +92,7 @@ pub fn proof(key: &str, state: i64, wd_port: i64) -> Option<String> {
 
 impl Info {
     /// True if the member has proved that it knows the key, or if there is none.
-    pub fn is_signed_with(&self, key: &str) -> bool {
+    pub(crate) fn is_signed_with(&self, key: &str) -> bool {
         proof(key, self.beacon.state, self.wd_port).is_none_or(|wanted| {
             let given = self.auth_key.as_deref().unwrap_or_default();
             bool::from(wanted.as_bytes().ct_eq(given.as_bytes()))
@@ -153,7 +153,7 @@ impl Proposal {
     }
 
     /// Encodes the proposal for the leader; `None` if the members do not decide on such a request.
-    pub fn to_command(&self) -> Option<FailoverCommand> {
+    pub(crate) fn to_command(&self) -> Option<FailoverCommand> {
         use failover::Request::{Attach, Detach, Failed, ForceDetach, Promote};
         let (function, flags) = match &self.request {
             Failed { .. } | ForceDetach { .. } => ("DEGENERATE_BACKEND_REQUEST", 0),
@@ -238,14 +238,14 @@ struct Outcome {
 }
 
 /// Encodes a decision.
-pub fn encode_decision(verdict: Decision, id: u32) -> Vec<u8> {
+pub(crate) fn encode_decision(verdict: Decision, id: u32) -> Vec<u8> {
     let mut data = to_json(&Outcome { result: verdict as i64, id: i64::from(id) });
     data.push(0);
     data
 }
 
 /// Decodes a decision; unknown numbers count as a rejection.
-pub fn decode_decision(data: &[u8]) -> Decision {
+pub(crate) fn decode_decision(data: &[u8]) -> Decision {
     let result = from_json::<Outcome>(data).map(|outcome| outcome.result);
     let known = Decision::ALL.into_iter().find(|verdict| Some(*verdict as i64) == result);
     known.unwrap_or(Decision::Refused)
@@ -305,7 +305,7 @@ pub fn to_json<T: Serialize>(value: &T) -> Vec<u8> {
 }
 
 /// Decodes data of another member; some members end it with NUL.
-pub fn from_json<'a, T: Deserialize<'a>>(data: &'a [u8]) -> Option<T> {
+pub(crate) fn from_json<'a, T: Deserialize<'a>>(data: &'a [u8]) -> Option<T> {
     let text = data.split(|byte| *byte == 0).next().unwrap_or_default();
     serde_json::from_slice(text).ok()
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::member::Member;
 use super::payload::{Beacon, Info};
-use crate::state::shm::{MemberState, Membership};
+use state::shm::{MemberState, Membership};
 
 /// Maximum number of beacons to a member that are remembered until it answers.
 const MAX_PENDING_BEACONS: usize = 16;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::payload::Decision;
 use super::settings::Settings;
-use crate::base::types::NodeId;
-use crate::state::config::Config;
+use base::types::NodeId;
+use state::config::Config;
 
 /// Parameters for quorum and consensus.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

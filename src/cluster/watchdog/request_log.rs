@@ -2,7 +2,7 @@
 
 use super::payload::{Decision, Proposal};
 use super::quorum::QuorumRules;
-use crate::cluster::failover::Request;
+use crate::failover::Request;
 
 /// Message and DETAIL.
 type Message = (String, String);

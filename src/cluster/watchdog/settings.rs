@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use super::member::members;
-use crate::base::types::NodeId;
-use crate::state::config::unit::Unit;
-use crate::state::config::value::{Kind, Value};
-use crate::state::config::{Config, table};
+use base::types::NodeId;
+use state::config::unit::Unit;
+use state::config::value::{Kind, Value};
+use state::config::{Config, table};
 
 /// Parameters sent to the leader. pgpool-II ignores settings that lack one of its own; the last four belong
 /// to 4.4 and later.
@@ -209,8 +209,8 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::cluster::watchdog::payload::{from_json, to_json};
-    use crate::state::config::parse_text;
+    use crate::watchdog::payload::{from_json, to_json};
+    use state::config::parse_text;
 
     /// Sent by pgpool-II 4.3.5.
     const REAL: &str = r#"{"num_init_children":2,"listen_backlog_multiplier":2,"child_life_time":300,

@@ -21,11 +21,11 @@ use super::payload::{Beacon, Info, Proposal, from_json, proof};
 use super::peer::{Connectivity, Peer, seconds};
 use super::quorum::QuorumRules;
 use super::settings::Settings;
-use crate::base::log::Level;
-use crate::base::types::NodeId;
-use crate::cluster::failover;
-use crate::state::config::Config;
-use crate::state::shm::{MemberRow, MemberState, Membership, NodeStatus, WatchdogRow};
+use crate::failover;
+use base::log::Level;
+use base::types::NodeId;
+use state::config::Config;
+use state::shm::{MemberRow, MemberState, Membership, NodeStatus, WatchdogRow};
 
 /// Size of each member's own range of command numbers. The ranges lie above pgpool-II's, which starts at 1.
 const COMMAND_IDS_PER_MEMBER: u32 = 1 << 23;
@@ -67,7 +67,7 @@ impl MemberConfig {
             priority: config.wd_priority,
             key: config.wd_authkey.clone(),
             delegate_ip: config.delegate_ip.clone(),
-            version: crate::base::identity::version(),
+            version: base::identity::version(),
             host: host.to_owned(),
             rules: QuorumRules::configured(config),
             settings: Settings::configured(config),

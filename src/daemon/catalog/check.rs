@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::auth::pgclient::client::{ClientError, Target};
-use crate::auth::pool_passwd::Secret;
-use crate::base::types::NodeId;
-use crate::routing::catalog::loader::{Connection, Loader};
-use crate::routing::catalog::model::Image;
-use crate::routing::catalog::table_changes::NewTables;
-use crate::state::config::Backend;
-use crate::state::shm::NameMask;
+use auth::pgclient::client::{ClientError, Target};
+use auth::pool_passwd::Secret;
+use base::types::NodeId;
+use routing::catalog::loader::{Connection, Loader};
+use routing::catalog::model::Image;
+use routing::catalog::table_changes::NewTables;
+use state::config::Backend;
+use state::shm::NameMask;
 
 /// Time for which a user that a database has refused is tried last.
 const REFUSAL_TIME: Duration = Duration::from_secs(600);

@@ -14,24 +14,24 @@ use std::time::{Duration, Instant};
 
 use super::service::background_tasks::BackgroundTasks;
 use super::service::check_login;
-use crate::admin::incident::{MigrationDetector, Now};
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::Request;
-use crate::admin::ipc::service_command::CatalogCommand;
-use crate::auth::pool_passwd::PoolPasswd;
-use crate::base::log::{Level, Line};
-use crate::base::sys::{clock, memory, poll, process, signals};
-use crate::base::types::NodeId;
-use crate::daemon::service::{self, Flow, Service};
-use crate::routing::catalog::freshness::{CHECK_INTERVAL, Moment};
-use crate::routing::catalog::request::{CatalogMessage, CheckRequest};
-use crate::routing::catalog::store::{MAX_DATABASES, ModelWriter, TooLarge, find_row};
-use crate::routing::catalog::table_changes::{NewTables, Tables};
-use crate::state::config::{Backend, is_template};
-use crate::state::shm::{ModelRow, NameMask, Segment, Written, catalog_place, database_id};
-use crate::state::view::ClusterView;
+use crate::service::{self, Flow, Service};
+use admin::incident::{MigrationDetector, Now};
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::Request;
+use admin::ipc::service_command::CatalogCommand;
+use auth::pool_passwd::PoolPasswd;
+use base::log::{Level, Line};
+use base::sys::{clock, memory, poll, process, signals};
+use base::types::NodeId;
 use check::{Check, CheckState, Checked};
 use pooled::PooledCheck;
+use routing::catalog::freshness::{CHECK_INTERVAL, Moment};
+use routing::catalog::request::{CatalogMessage, CheckRequest};
+use routing::catalog::store::{MAX_DATABASES, ModelWriter, TooLarge, find_row};
+use routing::catalog::table_changes::{NewTables, Tables};
+use state::config::{Backend, is_template};
+use state::shm::{ModelRow, NameMask, Segment, Written, catalog_place, database_id};
+use state::view::ClusterView;
 
 /// Checks that run at once, and databases that keep their connection and their rows between checks. This limits the
 /// share of `max_connections` and the memory, whatever the number of databases.
@@ -480,7 +480,7 @@ impl Catalog {
             if memory::of_process().is_none_or(|used| used <= limit) {
                 return;
             }
-            crate::log!(Debug1, "freeing the catalog rows of database \"{dbname}\" (total_memory_limit)");
+            base::log!(Debug1, "freeing the catalog rows of database \"{dbname}\" (total_memory_limit)");
             database.state.loader.forget_rows();
             memory::release_freed();
         }
@@ -534,7 +534,7 @@ impl Catalog {
         match &checked.model {
             Some(model) => {
                 let size = model.words.len() / 128;
-                crate::log!(
+                base::log!(
                     Debug1,
                     "loaded the catalog of database \"{dbname}\" from backend {}: {size} kB",
                     checked.node

@@ -4,12 +4,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use super::{Catalog, Database, start_of};
-use crate::admin::ipc::message::Request;
-use crate::base::types::NodeId;
-use crate::routing::catalog::confirmation::{PoolAnswer, PoolQuestion, PoolResult};
-use crate::routing::catalog::freshness::{CHECK_INTERVAL, CHECK_TIME, Moment};
-use crate::routing::catalog::store::find_row;
-use crate::state::shm::{ModelRow, Segment, database_id};
+use admin::ipc::message::Request;
+use base::types::NodeId;
+use routing::catalog::confirmation::{PoolAnswer, PoolQuestion, PoolResult};
+use routing::catalog::freshness::{CHECK_INTERVAL, CHECK_TIME, Moment};
+use routing::catalog::store::find_row;
+use state::shm::{ModelRow, Segment, database_id};
 
 /// Time for the answer of a worker. The rest of `CHECK_TIME` is left for a login.
 const ANSWER_TIME: Duration = Duration::from_micros(CHECK_TIME / 2);

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::base::log;
-use crate::base::sys::command::{self, CommandResult};
-use crate::base::types::NodeId;
-use crate::cluster::probe::{Delays, parse_delays};
-use crate::daemon::service::background_tasks::BackgroundTasks;
-use crate::state::config::Config;
+use crate::service::background_tasks::BackgroundTasks;
+use base::log;
+use base::sys::command::{self, CommandResult};
+use base::types::NodeId;
+use cluster::probe::{Delays, parse_delays};
+use state::config::Config;
 
 /// The command and its last output. The descriptor is readable when the command has ended.
 pub(super) struct DelaySource {

@@ -11,22 +11,21 @@ use std::time::{Duration, Instant};
 
 use super::health_connection::{HealthConnection, HealthLogin};
 use super::silence_check::SilenceCheck;
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::Request;
-use crate::admin::ipc::service_command::HealthCommand;
-use crate::auth::pgclient::client::{Limits, Target};
-use crate::auth::pool_passwd::PoolPasswd;
-use crate::base::log;
-use crate::base::sys::{clock, state_file, title};
-use crate::base::types::NodeId;
-use crate::cluster::health::{Checker, Moment, Outcome, Report, Rules, Step};
-use crate::cluster::{down_request, failover};
-use crate::daemon::service::background_tasks::BackgroundTasks;
-use crate::daemon::service::{self, Flow, Service, check_login};
-use crate::daemon::supervisor::SLOW_CHECK;
-use crate::log;
-use crate::state::config::{Backend, Config, Profile, WorkFile, is_template};
-use crate::state::shm::{Cause, EventKind, EventNote, HealthRow, NodeStatus, PgRole, PgStatus, Purpose};
+use crate::service::background_tasks::BackgroundTasks;
+use crate::service::{self, Flow, Service, check_login};
+use crate::supervisor::SLOW_CHECK;
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::Request;
+use admin::ipc::service_command::HealthCommand;
+use auth::pgclient::client::{Limits, Target};
+use auth::pool_passwd::PoolPasswd;
+use base::log;
+use base::sys::{clock, state_file, title};
+use base::types::NodeId;
+use cluster::health::{Checker, Moment, Outcome, Report, Rules, Step};
+use cluster::{down_request, failover};
+use state::config::{Backend, Config, Profile, WorkFile, is_template};
+use state::shm::{Cause, EventKind, EventNote, HealthRow, NodeStatus, PgRole, PgStatus, Purpose};
 
 /// Checks the node with the number of this process, until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {

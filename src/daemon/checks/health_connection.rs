@@ -22,15 +22,15 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use crate::auth::pgclient::client::{Client, ClientError, Limits, Target};
-use crate::auth::pgclient::postmaster::find_admission_query;
-use crate::auth::pgclient::repeated_queries::RepeatedQueries;
-use crate::auth::pgclient::stream::resolve;
-use crate::auth::pool_passwd::Secret;
-use crate::base::sys::socket::test_port;
-use crate::cluster::health::Outcome;
-use crate::daemon::discovery::is_name;
-use crate::daemon::service::background_tasks::BackgroundTasks;
+use crate::discovery::is_name;
+use crate::service::background_tasks::BackgroundTasks;
+use auth::pgclient::client::{Client, ClientError, Limits, Target};
+use auth::pgclient::postmaster::find_admission_query;
+use auth::pgclient::repeated_queries::RepeatedQueries;
+use auth::pgclient::stream::resolve;
+use auth::pool_passwd::Secret;
+use base::sys::socket::test_port;
+use cluster::health::Outcome;
 
 /// Time after which a new login replaces the kept connection, and after which an unsuitable address is tried again.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);

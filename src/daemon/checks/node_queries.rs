@@ -13,21 +13,19 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::auth::pgclient::client::{Client, ClientError, Limits, Target};
-use crate::auth::pgclient::repeated_queries::RepeatedQueries;
-use crate::auth::pgclient::same_server::{POOLER, shares_processes};
-use crate::auth::pool_passwd::Secret;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::cluster::health;
-use crate::cluster::probe::query::{
-    query_history, query_isolation, query_node_again, query_origin, query_server,
-};
-use crate::cluster::probe::{Answer, Reply, SettingOrigin, Unreachable};
-use crate::cluster::succession::{Branch, QuorumChange, QuorumKeeper};
-use crate::daemon::service::background_tasks::BackgroundTasks;
-use crate::log;
-use crate::state::shm::ServerStart;
+use crate::service::background_tasks::BackgroundTasks;
+use auth::pgclient::client::{Client, ClientError, Limits, Target};
+use auth::pgclient::repeated_queries::RepeatedQueries;
+use auth::pgclient::same_server::{POOLER, shares_processes};
+use auth::pool_passwd::Secret;
+use base::log;
+use base::sys::clock;
+use base::types::NodeId;
+use cluster::health;
+use cluster::probe::query::{query_history, query_isolation, query_node_again, query_origin, query_server};
+use cluster::probe::{Answer, Reply, SettingOrigin, Unreachable};
+use cluster::succession::{Branch, QuorumChange, QuorumKeeper};
+use state::shm::ServerStart;
 
 /// Pause after the first rejected login.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
@@ -125,7 +123,7 @@ struct NodeState {
     client: Option<Connection>,
     /// Reply with the last error, until the node answers again.
     failing: Option<Reply>,
-    /// See [`crate::state::shm::Probe::shutdown_at`].
+    /// See [`state::shm::Probe::shutdown_at`].
     shutdown_at: Option<u64>,
     /// The server has refused all logins since the start of its clean shutdown.
     is_stopping: bool,
@@ -299,7 +297,7 @@ impl NodeQueries {
         failing.unwrap_or(Reply::TimedOut)
     }
 
-    /// See [`crate::state::shm::Probe::shutdown_at`].
+    /// See [`state::shm::Probe::shutdown_at`].
     pub(super) fn shutdown_at(&self, id: NodeId) -> Option<u64> {
         self.nodes.get(&id)?.shutdown_at
     }

@@ -7,10 +7,9 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use crate::base::log;
-use crate::base::sys::{clock, twin_file};
-use crate::cluster::succession::{Record, SharedRecord};
-use crate::log;
+use base::log;
+use base::sys::{clock, twin_file};
+use cluster::succession::{Record, SharedRecord};
 
 /// How long a new primary waits for its record. A disk that hangs must not prevent a failover.
 const WRITE_LIMIT: Duration = Duration::from_secs(2);

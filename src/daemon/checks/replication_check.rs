@@ -16,27 +16,26 @@ use super::shutdown_checkpoint::PrimaryRun;
 use super::sleep::Sleep;
 use super::slot_upkeep::SlotUpkeep;
 use super::statistics::Statistics;
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::Request;
-use crate::admin::ipc::service_command::CheckCommand;
-use crate::auth::pgclient::client::Target;
-use crate::auth::pool_passwd::PoolPasswd;
-use crate::base::log;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::cluster::failover::{self, ServerLogin};
-use crate::cluster::probe::{
+use crate::service::{self, Flow, Service, check_login};
+use crate::supervisor::SLOW_CHECK;
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::Request;
+use admin::ipc::service_command::CheckCommand;
+use auth::pgclient::client::Target;
+use auth::pool_passwd::PoolPasswd;
+use base::log;
+use base::sys::clock;
+use base::types::NodeId;
+use cluster::failover::{self, ServerLogin};
+use cluster::probe::{
     Answer, CheckInterval, CheckedNode, CommitPositions, Findings, Reply, Round, Rules, Tracker,
     external_delay_messages,
 };
-use crate::cluster::succession::{Policy, Record};
-use crate::daemon::service::{self, Flow, Service, check_login};
-use crate::daemon::supervisor::SLOW_CHECK;
-use crate::log;
-use crate::state::config::{
+use cluster::succession::{Policy, Record};
+use state::config::{
     Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay, ReadAfterWrite, WorkFile, is_template,
 };
-use crate::state::shm::{Cause, Leadership, NodeStatus, PgRole, Purpose, QueryHold};
+use state::shm::{Cause, Leadership, NodeStatus, PgRole, Purpose, QueryHold};
 
 /// Stands for an `sr_check_period` of 0 where a period is needed.
 const DEFAULT_PERIOD: Duration = Duration::from_secs(10);
@@ -405,7 +404,7 @@ impl Check {
         let rules = self.rules();
         let is_detached = |id: &NodeId| {
             let row = self.context.segment.nodes.get(*id);
-            crate::cluster::failover::is_detached_by_operator(row.status, row.reason.as_str())
+            cluster::failover::is_detached_by_operator(row.status, row.reason.as_str())
         };
         self.tracker.detached = nodes.iter().map(CheckedNode::id).filter(is_detached).collect();
         let mut findings = self.tracker.round(&nodes, current, &rules, clock::unix_seconds());

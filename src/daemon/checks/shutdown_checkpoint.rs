@@ -13,14 +13,14 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use super::slot_upkeep::connector;
-use crate::admin::ipc::child_context::ChildContext;
-use crate::auth::pgclient::client::{Client, ClientError};
-use crate::auth::pool_passwd::PoolPasswd;
-use crate::base::types::NodeId;
-use crate::cluster::probe::CheckedNode;
-use crate::log;
-use crate::state::position::{Lsn, parse_lsn};
-use crate::state::shm::{ServerStart, Standing};
+use admin::ipc::child_context::ChildContext;
+use auth::pgclient::client::{Client, ClientError};
+use auth::pool_passwd::PoolPasswd;
+use base::log;
+use base::types::NodeId;
+use cluster::probe::CheckedNode;
+use state::position::{Lsn, parse_lsn};
+use state::shm::{ServerStart, Standing};
 
 /// Time for a restartpoint.
 const LIMIT: Duration = Duration::from_secs(30);

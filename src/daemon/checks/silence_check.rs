@@ -8,15 +8,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use crate::auth::pgclient::stream::resolve;
-use crate::base::sys::shortage;
-use crate::base::sys::socket::test_port;
-use crate::base::types::NodeId;
-use crate::daemon::service;
-use crate::daemon::service::background_tasks::BackgroundTasks;
-use crate::log;
-use crate::state::config::{Backend, ClusteringMode, Config};
-use crate::state::shm::Segment;
+use crate::service;
+use crate::service::background_tasks::BackgroundTasks;
+use auth::pgclient::stream::resolve;
+use base::log;
+use base::sys::shortage;
+use base::sys::socket::test_port;
+use base::types::NodeId;
+use state::config::{Backend, ClusteringMode, Config};
+use state::shm::Segment;
 
 /// Time between two probes.
 const INTERVAL: Duration = Duration::from_millis(400);

@@ -14,14 +14,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::admin::ipc::message::wake_supervisor;
-use crate::admin::pgbouncer::CONSOLE;
-use crate::base::sys::clock;
-use crate::cluster::probe::{CheckedNode, Reply};
-use crate::daemon::service;
-use crate::log;
-use crate::state::config::Config;
-use crate::state::shm::{Admission, PgRole, QueryHold, Segment, SessionRow};
+use crate::service;
+use admin::ipc::message::wake_supervisor;
+use admin::pgbouncer::CONSOLE;
+use base::log;
+use base::sys::clock;
+use cluster::probe::{CheckedNode, Reply};
+use state::config::Config;
+use state::shm::{Admission, PgRole, QueryHold, Segment, SessionRow};
 
 /// State of the only server.
 pub(super) enum Sleep {

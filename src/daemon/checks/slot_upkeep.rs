@@ -5,21 +5,21 @@ use std::io;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::auth::pgclient::client::{Client, ClientError, Target};
-use crate::auth::pgclient::same_server::is_same_server;
-use crate::auth::pool_passwd::PoolPasswd;
-use crate::base::types::NodeId;
-use crate::cluster::failover::ServerLogin;
-use crate::cluster::probe::CheckedNode;
-use crate::cluster::probe::query::query_node;
-use crate::cluster::server_control::change_slot;
-use crate::cluster::slots::{LeftCopies, Plan, Planner, SlotChange, SlotMemory};
-use crate::daemon::service::check_login;
-use crate::log;
-use crate::state::config::{Backend, Config};
-use crate::state::shm::{QueryHold, Standing};
-use crate::state::view::ClusterView;
+use crate::service::check_login;
+use admin::ipc::child_context::ChildContext;
+use auth::pgclient::client::{Client, ClientError, Target};
+use auth::pgclient::same_server::is_same_server;
+use auth::pool_passwd::PoolPasswd;
+use base::log;
+use base::types::NodeId;
+use cluster::failover::ServerLogin;
+use cluster::probe::CheckedNode;
+use cluster::probe::query::query_node;
+use cluster::server_control::change_slot;
+use cluster::slots::{LeftCopies, Plan, Planner, SlotChange, SlotMemory};
+use state::config::{Backend, Config};
+use state::shm::{QueryHold, Standing};
+use state::view::ClusterView;
 
 /// Time after which changes are repeated that have failed, or had no effect.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(5);

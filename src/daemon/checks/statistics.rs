@@ -3,10 +3,10 @@
 
 use std::time::Instant;
 
-use crate::admin::{AccessLevel, Context, sessions, state_text};
-use crate::base::sys::clock;
-use crate::state::config::Config;
-use crate::state::shm::{EventKind, EventNote, Segment, SessionStatus};
+use admin::{AccessLevel, Context, sessions, state_text};
+use base::sys::clock;
+use state::config::Config;
+use state::shm::{EventKind, EventNote, Segment, SessionStatus};
 
 /// Counters at the time of the last event.
 #[derive(Clone, Copy)]
@@ -82,7 +82,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::state::shm::{SessionRow, Sizes, WorkerRow};
+    use state::shm::{SessionRow, Sizes, WorkerRow};
 
     #[test]
     fn event_contains_counts_since_the_last_one() {
@@ -92,7 +92,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pgbalancer.conf");
         std::fs::write(&path, text).unwrap();
-        let mut config = crate::state::config::load(&path).ok().unwrap().config;
+        let mut config = state::config::load(&path).ok().unwrap().config;
         segment.workers.set(0, &WorkerRow { pid: 5, ..WorkerRow::default() });
         for (slot, status) in [(0, SessionStatus::Idle), (2, SessionStatus::IdleInTransaction)] {
             segment.sessions.set(0, slot, &SessionRow { status, user: "a".into(), ..SessionRow::default() });

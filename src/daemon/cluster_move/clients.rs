@@ -7,11 +7,11 @@ use super::compare::Comparison;
 use super::findings::{Findings, list};
 use super::servers::{Clusters, LONG_LIMIT, MAIN, MoveServer};
 use super::{Mover, Outcome};
-use crate::admin::ipc::message::{Answer, MoveRequest};
-use crate::admin::{ClientTrial, Difference, TrialResult};
-use crate::base::sys::clock;
-use crate::cluster::server_control::constant;
-use crate::state::config::ClusterMove;
+use admin::ipc::message::{Answer, MoveRequest};
+use admin::{ClientTrial, Difference, TrialResult};
+use base::sys::clock;
+use cluster::server_control::constant;
+use state::config::ClusterMove;
 
 /// Parameters of `postgresql.conf` that change the meaning of statements, or make them fail.
 const DEFAULTS: &str = "SELECT name, regexp_replace(reset_val, '^(Etc/)?(UTC|GMT)$', 'UTC') FROM pg_settings WHERE name IN ( \

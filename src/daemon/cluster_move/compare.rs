@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Outcome;
 use super::findings::Findings;
 use super::servers::{Clusters, MAIN, MoveServer};
-use crate::admin::Difference;
-use crate::cluster::server_control::constant;
+use admin::Difference;
+use cluster::server_control::constant;
 
 pub(super) const SYSTEM_ID: &str = "SELECT system_identifier FROM pg_control_system()";
 

@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 
 use super::{Mover, Outcome};
-use crate::admin::Difference;
+use admin::Difference;
 
 /// Differences of one kind that the report names.
 const MAX_LINES: usize = 100;

@@ -14,12 +14,12 @@ mod steps;
 use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::{Answer, MoveRequest, Request, RequestId, StopMode};
-use crate::admin::ipc::service_command::MoveCommand;
-use crate::admin::{MoveOptions, MoveReport};
-use crate::daemon::service::{self, Exit, Flow, Service};
-use crate::state::config::{ClusterMove, MoveStage};
+use crate::service::{self, Exit, Flow, Service};
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::{Answer, MoveRequest, Request, RequestId, StopMode};
+use admin::ipc::service_command::MoveCommand;
+use admin::{MoveOptions, MoveReport};
+use state::config::{ClusterMove, MoveStage};
 
 const NAME: &str = "cluster move";
 
@@ -119,7 +119,7 @@ impl Mover {
     fn clean_up(&mut self) {
         if Instant::now() >= self.next_cleanup {
             if let Err(why) = self.remove_failed_attempt() {
-                crate::log!(Warning, "cluster move: {why}");
+                base::log!(Warning, "cluster move: {why}");
             }
             self.next_cleanup = Instant::now() + CLEANUP_INTERVAL;
         }
@@ -139,10 +139,10 @@ impl Mover {
     fn say(&mut self, line: impl Into<String>) {
         let line = line.into();
         if self.report.lines.last() != Some(&line) {
-            crate::log!(Log, "cluster move: {}", line.replace(char::is_control, " "));
+            base::log!(Log, "cluster move: {}", line.replace(char::is_control, " "));
             self.report.lines.push(line);
             if let Err(error) = self.report.store(&self.context.config) {
-                crate::log!(Warning, "could not write the report of the move: {error}");
+                base::log!(Warning, "could not write the report of the move: {error}");
             }
         }
     }

@@ -19,8 +19,8 @@ use super::compare::Comparison;
 use super::findings::{Findings, list};
 use super::servers::{Clusters, MoveServer};
 use super::{Mover, Outcome};
-use crate::admin::Difference;
-use crate::state::config::ClusterMove;
+use admin::Difference;
+use state::config::ClusterMove;
 
 /// How much one pass may read.
 #[derive(Clone, Copy)]

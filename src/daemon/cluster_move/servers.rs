@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use zeroize::Zeroizing;
 
 use super::{Mover, Outcome};
-use crate::admin::ipc::child_context::ChildContext;
-use crate::auth::pgclient::client::{Client, ClientError, Target};
-use crate::auth::pgclient::conninfo::Fence;
-use crate::auth::pool_passwd::Secret;
-use crate::auth::server_password::PasswordRequest;
-use crate::base::tls::SslMode;
-use crate::cluster::failover::ServerLogin;
-use crate::cluster::server_control::constant;
-use crate::state::config::{ClusterMove, MoveNode};
+use admin::ipc::child_context::ChildContext;
+use auth::pgclient::client::{Client, ClientError, Target};
+use auth::pgclient::conninfo::Fence;
+use auth::pool_passwd::Secret;
+use auth::server_password::PasswordRequest;
+use base::tls::SslMode;
+use cluster::failover::ServerLogin;
+use cluster::server_control::constant;
+use state::config::{ClusterMove, MoveNode};
 
 /// Limit for a login, and by default for a query.
 pub(super) const LIMIT: Duration = Duration::from_secs(5);

@@ -9,10 +9,10 @@ use super::prepare::PREFIX;
 use super::rows::Table;
 use super::servers::{Clusters, LIMIT, LONG_LIMIT};
 use super::{Mover, Outcome, POLL_INTERVAL};
-use crate::admin::{Difference, MoveOptions};
-use crate::base::net::split_port;
-use crate::base::sys::clock;
-use crate::state::config::{ClusterMove, ClusteringMode, MoveNode, MoveStage};
+use admin::{Difference, MoveOptions};
+use base::net::split_port;
+use base::sys::clock;
+use state::config::{ClusterMove, ClusteringMode, MoveNode, MoveStage};
 
 const DEFAULT_TIMEOUT: u16 = 10;
 

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::base::sys::dns;
-use crate::base::sys::host_addresses::{self, HostError};
-use crate::base::types::NodeId;
-use crate::daemon::service::background_tasks::BackgroundTasks;
-use crate::state::config::Backend;
+use crate::service::background_tasks::BackgroundTasks;
+use base::sys::dns;
+use base::sys::host_addresses::{self, HostError};
+use base::types::NodeId;
+use state::config::Backend;
 
 /// Limits for the time between two lookups of a name.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
@@ -19,7 +19,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(30);
 const LOCAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// True if this is a name that a lookup can resolve to another address.
-pub(in crate::daemon) fn is_name(host: &str) -> bool {
+pub(crate) fn is_name(host: &str) -> bool {
     !host.starts_with('/') && host != "localhost" && host.parse::<IpAddr>().is_err()
 }
 

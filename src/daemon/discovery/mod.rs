@@ -1,7 +1,7 @@
 //! Node discovery (`backend_discovery`): keeps the node list and the leader up to date, and watches the addresses of host
 //! names.
 //!
-//! Sends requests in threads; `crate::cluster::discovery` interprets the answers. Writes the nodes to a file that belongs to the
+//! Sends requests in threads; `cluster::discovery` interprets the answers. Writes the nodes to a file that belongs to the
 //! configuration, and has all processes reload it. An unavailable source changes nothing.
 
 mod addresses;
@@ -11,18 +11,18 @@ use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 use super::service::background_tasks::BackgroundTasks;
-use crate::admin::Command;
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::{Answer, Request, RequestId};
-use crate::auth::pool_passwd::PoolPasswd;
-use crate::base::log::{Level, Line};
-use crate::cluster::discovery::{Leader, LockWatch, Member, NodeTable};
-use crate::daemon::service::{self, Flow, NoCommand, Service};
-use crate::state::config::{self, Config, DiscoveredNode, WorkFile};
-use crate::state::shm::{Leadership, QueryHold};
+use crate::service::{self, Flow, NoCommand, Service};
 use addresses::AddressWatch;
 pub(super) use addresses::is_name;
+use admin::Command;
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::{Answer, Request, RequestId};
+use auth::pool_passwd::PoolPasswd;
+use base::log::{Level, Line};
+use cluster::discovery::{Leader, LockWatch, Member, NodeTable};
 use source::{Memory, Report, Source};
+use state::config::{self, Config, DiscoveredNode, WorkFile};
+use state::shm::{Leadership, QueryHold};
 
 /// Interval between queries of the source.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,7 +81,7 @@ impl Service for Discovery {
 
     fn on_answer(&mut self, _: RequestId, answer: Answer) {
         if let Answer::Refused(why) = answer {
-            crate::log!(Warning, "could not apply the discovered nodes: {why}");
+            base::log!(Warning, "could not apply the discovered nodes: {why}");
         }
     }
 }
@@ -103,7 +103,7 @@ impl Discovery {
             addresses: AddressWatch::new(),
             context,
         };
-        crate::log!(Log, "process started");
+        base::log!(Log, "process started");
         discovery
     }
 
@@ -141,7 +141,7 @@ impl Discovery {
 
     fn apply(&mut self, report: Report, now: Instant) {
         if self.last_error.take().is_some() {
-            crate::log!(Log, "{} answers again", self.source_name());
+            base::log!(Log, "{} answers again", self.source_name());
         }
         self.memory = report.memory;
         self.is_unsaved |= self.nodes.update(&report.topology.members, now);
@@ -186,7 +186,7 @@ impl Discovery {
                 Leadership::Managed(None) => "names no leader, so no node gets writes".to_owned(),
                 Leadership::Managed(Some(id)) => format!("names node {id} as the leader"),
             };
-            crate::log!(Log, "{} {text}", self.source_name());
+            base::log!(Log, "{} {text}", self.source_name());
         }
     }
 
@@ -205,7 +205,7 @@ impl Discovery {
 
     fn request(&self, request: &Request) {
         if let Err(error) = self.context.supervisor.ask(request) {
-            crate::log!(Warning, "discovery: could not send a request to the supervisor: {error}");
+            base::log!(Warning, "discovery: could not send a request to the supervisor: {error}");
         }
     }
 }

@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::auth::pgclient::client::{Client, Target};
-use crate::auth::pool_passwd::{PoolPasswd, Secret};
-use crate::base::http_client::HttpClient;
-use crate::base::sys::dns;
-use crate::cluster::discovery::address::{Url, split_port};
-use crate::cluster::discovery::etcd::{ClusterKeys, LeaseAnswer, RangeAnswer, key_prefix, range_request};
-use crate::cluster::discovery::{Leader, LockTiming, Member, Topology, aurora, patroni};
-use crate::daemon::service::check_login;
-use crate::daemon::service::etcd_client::EtcdClient;
-use crate::state::config::{BackendDiscovery, Config};
-use crate::state::shm::Purpose;
+use crate::service::check_login;
+use crate::service::etcd_client::EtcdClient;
+use auth::pgclient::client::{Client, Target};
+use auth::pool_passwd::{PoolPasswd, Secret};
+use base::http_client::HttpClient;
+use base::sys::dns;
+use cluster::discovery::address::{Url, split_port};
+use cluster::discovery::etcd::{ClusterKeys, LeaseAnswer, RangeAnswer, key_prefix, range_request};
+use cluster::discovery::{Leader, LockTiming, Member, Topology, aurora, patroni};
+use state::config::{BackendDiscovery, Config};
+use state::shm::Purpose;
 
 /// Time limit for a request. Patroni does not answer for ten seconds if it cannot reach etcd.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use super::logins::{Account, Accounts};
 use super::server::ServerFacts;
-use crate::auth::pgclient::client::{Client, ClientError, Target};
-use crate::routing::catalog::extensions::is_known;
-use crate::routing::catalog::loader::Connection;
-use crate::state::config::{Backend, Config};
+use auth::pgclient::client::{Client, ClientError, Target};
+use routing::catalog::extensions::is_known;
+use routing::catalog::loader::Connection;
+use state::config::{Backend, Config};
 
 /// Time limit for all databases together.
 const TIME_LIMIT: Duration = Duration::from_secs(10);

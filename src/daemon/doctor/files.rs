@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use super::Problem;
-use crate::base::tls;
-use crate::daemon::supervisor::{self, Launch};
-use crate::state::config::{Config, Loaded};
+use crate::supervisor::{self, Launch};
+use base::tls;
+use state::config::{Config, Loaded};
 
 /// Returns the problems of all files that the configuration names.
 pub(super) fn problems(launch: &Launch, loaded: &Loaded, is_unattended: bool) -> Vec<Problem> {

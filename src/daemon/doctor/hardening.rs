@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::Problem;
-use crate::auth::hba::{self, Method};
-use crate::base::sys::host::is_own_address;
-use crate::base::sys::state_file;
-use crate::daemon::supervisor::Launch;
-use crate::state::config::{BackendSslmode, Config};
+use crate::supervisor::Launch;
+use auth::hba::{self, Method};
+use base::sys::host::is_own_address;
+use base::sys::state_file;
+use state::config::{BackendSslmode, Config};
 
 /// Shortest `wd_authkey`: 128 bits in hexadecimal. One recorded packet allows guesses without a limit.
 const MIN_KEY_LENGTH: usize = 32;

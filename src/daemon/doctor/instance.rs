@@ -7,42 +7,42 @@ use serde::Deserialize;
 
 use super::Problem;
 use super::ties::LiveStatement;
-use crate::admin::NodeFault;
-use crate::base::sys::{clock, host, state_file};
-use crate::base::types::NodeId;
-use crate::cluster::status_file::{self, SavedStatus};
-use crate::cluster::succession::Record;
-use crate::daemon::supervisor::Launch;
-use crate::state::config::{Config, WorkFile};
+use crate::supervisor::Launch;
+use admin::NodeFault;
+use base::sys::{clock, host, state_file};
+use base::types::NodeId;
+use cluster::status_file::{self, SavedStatus};
+use cluster::succession::Record;
+use state::config::{Config, WorkFile};
 
 /// Parts of the REST API's responses, with facts that one query of the servers cannot show.
 #[derive(Debug, Default, Deserialize)]
-pub(crate) struct LiveReports {
-    pub(crate) nodes: Vec<LiveNode>,
-    pub(crate) statements: Option<Vec<LiveStatement>>,
-    pub(crate) saturated_workers: Option<u64>,
-    pub(crate) refusal: Option<LiveRefusal>,
-    pub(crate) pending: Vec<LiveChange>,
-    pub(crate) gain_warning: Option<String>,
+pub struct LiveReports {
+    pub nodes: Vec<LiveNode>,
+    pub statements: Option<Vec<LiveStatement>>,
+    pub saturated_workers: Option<u64>,
+    pub refusal: Option<LiveRefusal>,
+    pub pending: Vec<LiveChange>,
+    pub gain_warning: Option<String>,
     /// Set if the instance is known to use the checked file.
-    pub(crate) work_dir: Option<PathBuf>,
+    pub work_dir: Option<PathBuf>,
     /// The instance checks itself, so no user can enter a passphrase.
     #[serde(skip)]
-    pub(crate) is_unattended: bool,
+    pub is_unattended: bool,
     /// The checked file is a further cluster of a service that has answered.
     #[serde(skip)]
-    pub(crate) is_service_running: bool,
+    pub is_service_running: bool,
 }
 
 /// A value in the file that is not in force.
 #[derive(Debug, Deserialize)]
-pub(crate) struct LiveChange {
-    pub(crate) name: String,
+pub struct LiveChange {
+    pub name: String,
     pub(crate) needs_restart: bool,
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct LiveNode {
+pub struct LiveNode {
     id: NodeId,
     host: String,
     port: u16,
@@ -50,8 +50,8 @@ pub(crate) struct LiveNode {
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct LiveRefusal {
-    pub(crate) reason: String,
+pub struct LiveRefusal {
+    pub reason: String,
     pub(crate) candidate: Option<NodeId>,
 }
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::Problem;
 use super::files::open_secret;
-use crate::auth::gss;
-use crate::auth::hba::{Hba, Method};
-use crate::daemon::supervisor::{self, Launch};
-use crate::state::config::Config;
+use crate::supervisor::{self, Launch};
+use auth::gss;
+use auth::hba::{Hba, Method};
+use state::config::Config;
 
 const KDC_TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use super::Problem;
 use super::server::{LoginFailure, Role, ServerFacts, psql};
-use crate::auth::pgclient::auth_query::RECOMMENDED_QUERY;
-use crate::auth::pool_passwd::{self, PoolPasswd, Secret};
-use crate::base::types::NodeId;
-use crate::daemon::supervisor::{self, Launch};
-use crate::state::config::{Backend, Config};
+use crate::supervisor::{self, Launch};
+use auth::pgclient::auth_query::RECOMMENDED_QUERY;
+use auth::pool_passwd::{self, PoolPasswd, Secret};
+use base::types::NodeId;
+use state::config::{Backend, Config};
 
 /// A user that logs in to servers.
 #[derive(Debug, Clone)]

@@ -23,28 +23,29 @@ mod ties;
 use std::thread;
 use std::time::Duration;
 
-use crate::base::types::NodeId;
-use crate::daemon::rest::Finding;
-use crate::daemon::supervisor::Launch;
-use crate::state::config::{self, Backend, Config};
+use crate::rest::Finding;
+use crate::supervisor::Launch;
+use base::types::NodeId;
 use instance::Instance;
-pub(crate) use instance::{LiveChange, LiveRefusal, LiveReports};
+pub use instance::LiveReports;
+pub(crate) use instance::{LiveChange, LiveRefusal};
 use logins::Accounts;
 use rehearsal::Forecast;
-pub(crate) use rehearsal::is_rehearsed;
+pub use rehearsal::is_rehearsed;
 use server::ServerFacts;
+use state::config::{self, Backend, Config};
 
 /// Time in which a standby replays a burst of writes.
 const CATCH_UP_TIME: Duration = Duration::from_secs(2);
 
 /// A problem with its solution.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Problem {
+pub struct Problem {
     /// Nodes that have the problem; none if it does not concern a single server.
-    pub(crate) nodes: Vec<NodeId>,
-    pub(crate) text: String,
+    pub nodes: Vec<NodeId>,
+    pub text: String,
     /// Command or line that solves it.
-    pub(crate) fix: String,
+    pub fix: String,
 }
 
 impl Problem {
@@ -57,12 +58,12 @@ impl Problem {
     }
 
     /// Returns the problem as the REST API has it.
-    pub(crate) fn report(&self) -> Finding {
+    pub fn report(&self) -> Finding {
         Finding { nodes: self.nodes.clone(), problem: self.text.clone(), solution: self.fix.clone() }
     }
 
     /// Returns the problem as text: one line, and another one with the solution.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let nodes: Vec<String> = self.nodes.iter().map(ToString::to_string).collect();
         let place = match nodes.as_slice() {
             [] => String::new(),
@@ -75,21 +76,21 @@ impl Problem {
 
 /// Result of all checks.
 #[derive(Default)]
-pub(crate) struct Diagnosis {
-    pub(crate) problems: Vec<Problem>,
+pub struct Diagnosis {
+    pub problems: Vec<Problem>,
     /// Findings that need not be problems. They do not affect the exit code.
-    pub(crate) notes: Vec<String>,
+    pub notes: Vec<String>,
     /// The result of the rehearsal. Its problems are also in `problems`.
     pub(crate) forecasts: Vec<Forecast>,
     /// Number of servers that answered.
-    pub(crate) servers: usize,
+    pub servers: usize,
     /// Number of successful logins.
-    pub(crate) logins: usize,
+    pub logins: usize,
 }
 
 /// How a text shows the forecasts that have open questions, but no problem.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unverified {
+pub enum Unverified {
     /// One line for all.
     Folded,
     /// Each with its effects and questions.
@@ -98,7 +99,7 @@ pub(crate) enum Unverified {
 
 impl Diagnosis {
     /// Returns all problems as text, or a line that there are none, and then the notes.
-    pub(crate) fn describe(&self, unverified: Unverified) -> String {
+    pub fn describe(&self, unverified: Unverified) -> String {
         let problems = match self.problems.len() {
             0 => format!("no problems found: {} servers answered, {} logins\n", self.servers, self.logins),
             _ => self.problems.iter().map(Problem::describe).collect(),
@@ -107,7 +108,7 @@ impl Diagnosis {
     }
 
     /// Returns the forecasts, and one line for each note.
-    pub(crate) fn describe_notes(&self, unverified: Unverified) -> String {
+    pub fn describe_notes(&self, unverified: Unverified) -> String {
         let notes = self.notes.iter().map(|note| format!("note: {note}\n"));
         let (folded, listed): (Vec<_>, Vec<_>) =
             self.forecasts.iter().partition(|it| unverified == Unverified::Folded && it.is_ready().is_none());
@@ -119,13 +120,13 @@ impl Diagnosis {
     }
 
     /// Returns the forecasts as the REST API has them.
-    pub(crate) fn report_forecasts(&self) -> Vec<crate::daemon::rest::Forecast> {
+    pub fn report_forecasts(&self) -> Vec<crate::rest::Forecast> {
         self.forecasts.iter().map(Forecast::report).collect()
     }
 }
 
 /// Runs all checks, and for a main file also those of its further clusters.
-pub(crate) fn diagnose_service(launch: &Launch, live: LiveReports, checks_hardening: bool) -> Diagnosis {
+pub fn diagnose_service(launch: &Launch, live: LiveReports, checks_hardening: bool) -> Diagnosis {
     let is_service_running = live.work_dir.is_some();
     let mut all = diagnose(launch, live, checks_hardening);
     // The errors of the file are among the problems.
@@ -152,7 +153,7 @@ pub(crate) fn diagnose_service(launch: &Launch, live: LiveReports, checks_harden
 }
 
 /// Runs all checks of one cluster. The servers are checked in parallel, each with a time limit.
-pub(crate) fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: bool) -> Diagnosis {
+pub fn diagnose(launch: &Launch, live: LiveReports, checks_hardening: bool) -> Diagnosis {
     diagnose_loaded(launch, config::load_with_main_file(&launch.config_path), live, checks_hardening)
 }
 
@@ -223,7 +224,7 @@ fn diagnose_loaded(
 }
 
 /// Runs only the rehearsal. It needs one user on the servers, while [`diagnose`] logs in as each.
-pub(crate) fn rehearse(launch: &Launch, config: &Config, live: LiveReports) -> Diagnosis {
+pub fn rehearse(launch: &Launch, config: &Config, live: LiveReports) -> Diagnosis {
     let forecasts = rehearsal::run(launch, config, &Instance::read(launch, config, live).0);
     let problems = merge(forecasts.iter().flat_map(|forecast| forecast.problems.clone()).collect());
     Diagnosis { problems, forecasts, ..Diagnosis::default() }

@@ -2,10 +2,10 @@
 
 use super::Problem;
 use super::files::open_secret;
-use crate::auth::hba::{Hba, Method};
-use crate::auth::oauth::{MAX_CLOCK_SKEW, Provider};
-use crate::daemon::supervisor::Launch;
-use crate::state::config::Config;
+use crate::supervisor::Launch;
+use auth::hba::{Hba, Method};
+use auth::oauth::{MAX_CLOCK_SKEW, Provider};
+use state::config::Config;
 
 /// Asks each provider once.
 pub(super) fn problems(launch: &Launch, config: &Config, hba: &Hba) -> Vec<Problem> {

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use super::Problem;
 use super::logins::{Account, Accounts};
 use super::server::{STEP_TIMEOUT, ServerFacts, log_in};
-use crate::auth::pgclient::client::{Client, ClientError};
-use crate::cluster::failover::ServerLogin;
-use crate::cluster::server_control::privileges::{PROMOTION, Privilege, execute};
-use crate::sql::quote_literal;
-use crate::state::config::{Config, RECOMMENDED_QUERY};
+use auth::pgclient::client::{Client, ClientError};
+use cluster::failover::ServerLogin;
+use cluster::server_control::privileges::{PROMOTION, Privilege, execute};
+use sql::quote_literal;
+use state::config::{Config, RECOMMENDED_QUERY};
 
 /// Returns a row if the user is a superuser, or can become one by SET ROLE.
 const SUPERUSER_SQL: &str = "SELECT FROM pg_roles WHERE rolsuper AND pg_has_role(oid, 'MEMBER')";

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use super::Problem;
 use super::server::ServerFacts;
-use crate::admin::watch_report::{ReceivedReport, install_command};
-use crate::base::sys::clock;
-use crate::daemon::supervisor::Launch;
-use crate::state::config::{Config, WorkFile};
+use crate::supervisor::Launch;
+use admin::watch_report::{ReceivedReport, install_command};
+use base::sys::clock;
+use state::config::{Config, WorkFile};
 
 const NO_REPORT: &str = "its watch does not report, so the server may not rejoin after a failover; causes are a new token or \
     address, pg_upgrade, a stopped server, and a drop-in that is missing or of an older version";

@@ -3,17 +3,15 @@
 use super::Problem;
 use super::instance::Instance;
 use super::server::{ServerFacts, psql};
-use crate::admin::incident::FEEDBACK_ADVICE;
-use crate::base::sys::{clock, host};
-use crate::base::types::NodeId;
-use crate::cluster::probe::{Answer, CheckedNode, Reply, Rules, Tracker};
-use crate::cluster::succession::{
-    Advice, Election, Obstacle, Policy, Refusal, Sides, Successor, rebuild_commands,
-};
-use crate::daemon::members::watchdog::store;
-use crate::daemon::supervisor::Launch;
-use crate::state::config::{Backend, ClusteringMode, Config, LogStandbyDelay};
-use crate::state::shm::{EventKind, Leadership, NodeStatus, PgRole, Probe, Standing};
+use crate::members::watchdog::store;
+use crate::supervisor::Launch;
+use admin::incident::FEEDBACK_ADVICE;
+use base::sys::{clock, host};
+use base::types::NodeId;
+use cluster::probe::{Answer, CheckedNode, Reply, Rules, Tracker};
+use cluster::succession::{Advice, Election, Obstacle, Policy, Refusal, Sides, Successor, rebuild_commands};
+use state::config::{Backend, ClusteringMode, Config, LogStandbyDelay};
+use state::shm::{EventKind, Leadership, NodeStatus, PgRole, Probe, Standing};
 
 /// Replication delay that is a problem even without `delay_threshold`: one WAL segment.
 const MAX_DELAY_BYTES: u64 = 16 << 20;

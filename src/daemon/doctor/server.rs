@@ -4,16 +4,16 @@ use std::time::{Duration, Instant};
 
 use super::Problem;
 use super::logins::{Account, Accounts, quote};
-use crate::auth::pgclient::auth_query::query_password;
-use crate::auth::pgclient::client::{Client, ClientError, Target};
-use crate::auth::server_login::LoginError;
-use crate::base::tls::Validity;
-use crate::base::types::NodeId;
-use crate::cluster::probe::Answer;
-use crate::cluster::probe::query::query_node_with_history;
-use crate::daemon::supervisor::Launch;
-use crate::sql::quote_literal;
-use crate::state::config::{Backend, Config, PoolMode};
+use crate::supervisor::Launch;
+use auth::pgclient::auth_query::query_password;
+use auth::pgclient::client::{Client, ClientError, Target};
+use auth::server_login::LoginError;
+use base::tls::Validity;
+use base::types::NodeId;
+use cluster::probe::Answer;
+use cluster::probe::query::query_node_with_history;
+use sql::quote_literal;
+use state::config::{Backend, Config, PoolMode};
 
 /// Time limit for a login or a query.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -346,7 +346,7 @@ pub(super) fn rights_note(config: &Config, facts: &[ServerFacts]) -> Option<Stri
 /// True if failover or routing depends on facts that only pg_monitor may see.
 fn needs_monitor_role(config: &Config) -> bool {
     let threshold = config.delay_threshold_by_time;
-    let needs_exact_delay = !threshold.is_zero() && threshold < crate::state::config::MIN_ESTIMATED_DELAY;
+    let needs_exact_delay = !threshold.is_zero() && threshold < state::config::MIN_ESTIMATED_DELAY;
     let promotes = config.failover_by_sql && !config.has_external_manager();
     promotes || config.detach_false_primary || needs_exact_delay
 }
@@ -357,7 +357,7 @@ fn missing_rights(config: &Config, facts: &[ServerFacts]) -> Option<Problem> {
     let roles = facts.iter().flat_map(|server| &server.roles);
     let is_limited = roles.filter(|role| role.name == *user).any(|role| !role.is_monitor);
     let is_needed = facts.len() > 1
-        && config.backend_clustering_mode == crate::state::config::ClusteringMode::StreamingReplication;
+        && config.backend_clustering_mode == state::config::ClusteringMode::StreamingReplication;
     (is_limited && is_needed).then(|| {
         Problem::new(
             format!("user \"{user}\" (sr_check_user) may not see the state of the replication"),

@@ -1,8 +1,8 @@
 //! Parameters that are valid one by one, but do not work together.
 
 use super::Problem;
-use crate::daemon::supervisor::Launch;
-use crate::state::config::{ClusteringMode, Config};
+use crate::supervisor::Launch;
+use state::config::{ClusteringMode, Config};
 
 pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
     let backends = config.backends();

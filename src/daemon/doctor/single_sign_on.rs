@@ -1,9 +1,9 @@
 //! The rules of pool_hba.conf that replace database passwords, and the services that they need.
 
 use super::{Problem, kerberos, oauth};
-use crate::auth::hba::{self, Hba, Method, Rule};
-use crate::daemon::supervisor::Launch;
-use crate::state::config::Config;
+use crate::supervisor::Launch;
+use auth::hba::{self, Hba, Method, Rule};
+use state::config::Config;
 
 /// The check of the files reports an unusable pool_hba.conf.
 pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {

@@ -2,8 +2,8 @@
 
 use serde::Deserialize;
 
-use crate::routing::statement::preparation::LONG_READ;
-use crate::state::shm::Unprepared;
+use routing::statement::preparation::LONG_READ;
+use state::shm::Unprepared;
 
 /// Fewest planned calls of a statement that is named.
 const MIN_CALLS: u64 = 100;
@@ -13,7 +13,7 @@ const MAX_NAMED: usize = 5;
 
 /// A row of the report on statements.
 #[derive(Debug, Deserialize)]
-pub(crate) struct LiveStatement {
+pub struct LiveStatement {
     fingerprint: Option<String>,
     database: String,
     calls: u64,

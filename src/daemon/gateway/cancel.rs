@@ -10,9 +10,9 @@ use super::greeting::Greeting;
 use super::places::Place;
 use super::queue::Waiting;
 use super::{Gateway, open_pair};
-use crate::base::net::inbox::Arrival;
-use crate::base::net::{ConnId, Net, Transport};
-use crate::state::config::MAIN_CLUSTER;
+use base::net::inbox::Arrival;
+use base::net::{ConnId, Net, Transport};
+use state::config::MAIN_CLUSTER;
 
 /// A cancel request. Each cluster that has not finished it has one reference, in its queue or in its copy.
 pub(super) struct CancelRequest {
@@ -99,5 +99,5 @@ impl Gateway {
 }
 
 fn log_loss(cluster: &str, reason: &str) {
-    crate::log!(Log, "could not pass a cancel request to cluster \"{cluster}\": {reason}");
+    base::log!(Log, "could not pass a cancel request to cluster \"{cluster}\": {reason}");
 }

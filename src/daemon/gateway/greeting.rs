@@ -4,12 +4,12 @@
 
 use std::time::Instant;
 
-use crate::admin::pgbouncer::CONSOLE;
-use crate::base::net::inbox::Arrival;
-use crate::base::tls::TlsInfo;
-use crate::base::wire::startup::{self, FirstPacket, PHYSICAL_REPLICATION, Replication, Startup};
-use crate::base::wire::{frame, sqlstate};
-use crate::state::config::{Config, MAIN_CLUSTER, is_in_networks};
+use admin::pgbouncer::CONSOLE;
+use base::net::inbox::Arrival;
+use base::tls::TlsInfo;
+use base::wire::startup::{self, FirstPacket, PHYSICAL_REPLICATION, Replication, Startup};
+use base::wire::{frame, sqlstate};
+use state::config::{Config, MAIN_CLUSTER, is_in_networks};
 
 /// The SQLSTATE and the text of an error that ends a connection.
 pub(super) type Refusal = (&'static str, String);

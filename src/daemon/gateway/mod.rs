@@ -37,21 +37,22 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 
 use super::service::{self, Exit, Flow, LAST_REQUEST_TIME, NoCommand, Service};
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::StopMode;
-use crate::base::net::inbox::{Arrival, CANCEL_FOUND, Inboxes};
-use crate::base::net::{ConnId, Event, HIGH_WATER, Net, Owner, Socket, Transport};
-use crate::base::sys::{host, limits};
-use crate::base::types::SessionSlot;
-use crate::base::wire::sqlstate;
-use crate::base::wire::startup::Startup;
-use crate::state::config::{Config, MAIN_CLUSTER};
-use crate::state::shm::LifeSign;
-use crate::state::view::ClusterView;
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::StopMode;
+use base::net::inbox::{Arrival, CANCEL_FOUND, Inboxes};
+use base::net::relays::Relays;
+use base::net::{ConnId, Event, HIGH_WATER, Net, Owner, Socket, Transport};
+use base::sys::{host, limits};
+use base::types::SessionSlot;
+use base::wire::sqlstate;
+use base::wire::startup::Startup;
 use cancel::CancelCopy;
 use greeting::{Greeting, Refusal, Step, choose_cluster};
 use places::{OpenFiles, Place};
 use queue::{Queue, Waiting};
+use state::config::{Config, MAIN_CLUSTER};
+use state::shm::LifeSign;
+use state::view::ClusterView;
 
 /// Interval for checking time limits.
 const TICK: Duration = Duration::from_secs(1);
@@ -83,10 +84,9 @@ struct Gateway {
     paused: VecDeque<Waiting>,
     /// By the name of the cluster.
     queues: BTreeMap<String, Queue>,
-    /// The other side of each relayed connection, in both directions.
-    relays: HashMap<ConnId, (ConnId, Place)>,
-    /// Relays to workers that must learn of the end of the input, once they have all of it.
-    ending: Vec<ConnId>,
+    relays: Relays,
+    /// The place of each relayed connection, for both sides.
+    relay_places: HashMap<ConnId, Place>,
     /// The copies of cancel requests.
     cancels: HashMap<ConnId, CancelCopy>,
     /// Tells which names are paused.
@@ -161,15 +161,15 @@ impl Service for Gateway {
     /// Relays without the system calls of a turn, until there is other work.
     fn sleep(&mut self, limit: Option<Duration>) -> io::Result<()> {
         let end = Instant::now() + limit.unwrap_or(TICK);
+        let pulse = self.context.pulse;
+        let note_life = || pulse.note(LifeSign::Awake);
         while !std::mem::take(&mut self.needs_turn)
-            && let Some(rest) = end.checked_duration_since(Instant::now())
+            && let Some(first) = self.relays.run_until(&mut self.net, end, &note_life)?
         {
-            self.net.wait(Some(rest))?;
-            while let Some(event) = self.net.next_event() {
-                self.context.pulse.note(LifeSign::Awake);
+            self.on_event(first)?;
+            while let Some(event) = self.relays.next_event(&mut self.net, &note_life) {
                 self.on_event(event)?;
             }
-            self.ending.retain(|id| self.relays.contains_key(id) && !self.net.end_output(*id));
         }
         // The frame reads the signals after this, so a reload that has preceded RESUME applies to the released clients.
         let generation = self.context.segment.generation.get();
@@ -197,8 +197,8 @@ impl Gateway {
             arrived: Vec::new(),
             paused: VecDeque::new(),
             queues: BTreeMap::new(),
-            relays: HashMap::default(),
-            ending: Vec::new(),
+            relays: Relays::default(),
+            relay_places: HashMap::default(),
             cancels: HashMap::default(),
             view: ClusterView::snapshot(&context.segment, &context.config),
             generation: None,
@@ -218,11 +218,7 @@ impl Gateway {
                 self.on_received(id, chunk.bytes());
                 self.net.recycle(chunk);
             }
-            Event::Drained(id, _) => {
-                if let Some((other, _)) = self.relays.get(&id) {
-                    self.net.resume(*other);
-                }
-            }
+            Event::Drained(..) => {}
             Event::Secured(id, _, tls) => {
                 if let Some(Err(refusal)) =
                     self.greetings.get_mut(&id).map(|greeting| greeting.on_secured(*tls))
@@ -230,13 +226,10 @@ impl Gateway {
                     self.refuse(id, &refusal);
                 }
             }
-            Event::InputEnded(id, _) => match self.relays.get(&id) {
-                Some((worker, _)) => self.ending.push(*worker),
-                None => self.close(id),
-            },
+            Event::InputEnded(id, _) => self.close(id),
             Event::Closed(id, _, reason) => {
                 if let Some(greeting) = self.greetings.get(&id).filter(|greeting| greeting.is_in_handshake) {
-                    crate::log!(
+                    base::log!(
                         Log,
                         "TLS handshake has failed: host={}: {reason}",
                         greeting.arrival.peer.host()
@@ -246,7 +239,7 @@ impl Gateway {
             }
             Event::Incoming(listener) => {
                 if let Err(error) = self.accept(listener) {
-                    crate::log!(Warning, "could not accept a client: {error}");
+                    base::log!(Warning, "could not accept a client: {error}");
                     // The client stays in the listen queue, so the loop would spin until the next tick.
                     self.net.listen(false)?;
                 }
@@ -286,9 +279,7 @@ impl Gateway {
     }
 
     fn on_received(&mut self, id: ConnId, bytes: &[u8]) {
-        if let Some((other, _)) = self.relays.get(&id) {
-            self.net.forward(id, *other, bytes);
-        } else if let Some(greeting) = self.greetings.get_mut(&id) {
+        if let Some(greeting) = self.greetings.get_mut(&id) {
             greeting.arrival.input.extend_from_slice(bytes);
             if let Err(refusal) = self.continue_greeting(id) {
                 self.refuse(id, &refusal);
@@ -316,7 +307,7 @@ impl Gateway {
                 Step::Cancel => self.enqueue_cancel_request(id),
                 Step::Route(startup) => self.end_greeting(id, startup)?,
                 Step::Close(reason) => {
-                    crate::log!(Log, "{reason}");
+                    base::log!(Log, "{reason}");
                     self.close(id);
                 }
             }
@@ -332,8 +323,8 @@ impl Gateway {
             self.open_files.take_place(&cluster, cluster_count, &mut self.queues, &mut self.paused)?;
         let socket = if self.net.is_encrypted(id) {
             let (own, theirs) = open_pair(&mut self.net)?;
-            self.relays.insert(id, (own, place.clone()));
-            self.relays.insert(own, (id, place.clone()));
+            self.relays.join(id, own);
+            self.relay_places.extend([(id, place.clone()), (own, place.clone())]);
             theirs
         } else {
             self.net
@@ -403,8 +394,9 @@ impl Gateway {
     fn close(&mut self, id: ConnId) {
         self.net.close_when_sent(id);
         self.greetings.remove(&id);
-        if let Some((other, _)) = self.relays.remove(&id) {
-            self.relays.remove(&other);
+        if let Some(other) = self.relays.remove(id) {
+            self.relay_places.remove(&id);
+            self.relay_places.remove(&other);
             self.net.close_when_sent(other);
         }
         if let Some(copy) = self.cancels.remove(&id) {

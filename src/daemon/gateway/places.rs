@@ -90,9 +90,9 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::base::net::inbox::Arrival;
-    use crate::base::net::{Peer, Socket};
-    use crate::base::wire::startup::{self, FirstPacket};
+    use base::net::inbox::Arrival;
+    use base::net::{Peer, Socket};
+    use base::wire::startup::{self, FirstPacket};
 
     /// Takes all places that one of four clusters gets. Each has a reserve of 2, and 24 can be lent.
     fn take_all(cluster: &str, queues: &mut BTreeMap<String, Queue>) -> Vec<Place> {

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use super::cancel::CancelRequest;
 use super::greeting::Refusal;
 use super::places::Place;
-use crate::base::net::inbox::{Arrival, ClusterFile, Inboxes};
-use crate::base::net::{Peer, Socket};
-use crate::base::wire::backend::{self, Notice};
-use crate::base::wire::sqlstate;
-use crate::base::wire::startup::Startup;
+use base::net::inbox::{Arrival, ClusterFile, Inboxes};
+use base::net::{Peer, Socket};
+use base::wire::backend::{self, Notice};
+use base::wire::sqlstate;
+use base::wire::startup::Startup;
 
 /// Longest wait for a cluster that is being started.
 const START_TIME: Duration = Duration::from_secs(15);
@@ -55,7 +55,7 @@ impl Waiting {
 
 /// Logs a refusal, and returns its ErrorResponse.
 pub(super) fn report(peer: Peer, (code, message): &Refusal) -> Vec<u8> {
-    crate::log!(Log, "connection refused: host={}: {message}", peer.host());
+    base::log!(Log, "connection refused: host={}: {message}", peer.host());
     let mut response = Vec::new();
     backend::put_error(&mut response, &Notice { severity: "FATAL", code, message, detail: None, hint: None });
     response

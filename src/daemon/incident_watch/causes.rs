@@ -5,14 +5,14 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::admin::incident::{FEEDBACK_ADVICE, explain_blocked_pool};
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::{self, AccessLevel, Context};
-use crate::auth::pool_passwd;
-use crate::base::sys::clock;
-use crate::daemon::service::background_tasks::BackgroundTasks;
-use crate::daemon::service::server_activity::{self, Activity};
-use crate::state::shm::{EventKind, IncidentNote};
+use crate::service::background_tasks::BackgroundTasks;
+use crate::service::server_activity::{self, Activity};
+use admin::incident::{FEEDBACK_ADVICE, explain_blocked_pool};
+use admin::ipc::child_context::ChildContext;
+use admin::{AccessLevel, Context};
+use auth::pool_passwd;
+use base::sys::clock;
+use state::shm::{EventKind, IncidentNote};
 
 /// Time for which the start of an incident waits for its cause.
 const ANSWER_TIME: Duration = Duration::from_secs(3);

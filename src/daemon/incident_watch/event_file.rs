@@ -4,12 +4,12 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::admin::incident::SavedEvents;
-use crate::admin::ipc::child_context::ChildContext;
-use crate::base::sys::file;
-use crate::daemon::service::background_tasks::BackgroundTasks;
-use crate::state::config::WorkFile;
-use crate::state::shm::{Ring, Segment};
+use crate::service::background_tasks::BackgroundTasks;
+use admin::incident::SavedEvents;
+use admin::ipc::child_context::ChildContext;
+use base::sys::file;
+use state::config::WorkFile;
+use state::shm::{Ring, Segment};
 
 /// Time between two writes without a new event: while an incident is open, and after an error.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -60,7 +60,7 @@ impl EventFile {
             self.start_write(file::replace);
         }
         if !self.await_write(deadline) {
-            crate::log!(Log, "could not save the last events: the disk does not complete writes");
+            base::log!(Log, "could not save the last events: the disk does not complete writes");
         }
     }
 
@@ -93,7 +93,7 @@ impl EventFile {
         if let Err(error) = result
             && !is_logged
         {
-            crate::log!(Warning, "could not save the events in {}: {error}", self.path.display());
+            base::log!(Warning, "could not save the events in {}: {error}", self.path.display());
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Repeats the incident of a silent gateway in a further cluster, whose clients it concerns.
 
-use crate::admin::incident::{Now, SilentGroup, SilentProcessDetector};
-use crate::base::net::inbox::{ClusterFile, Inboxes};
-use crate::state::config::MAIN_CLUSTER;
-use crate::state::shm::{IncidentNote, Segment};
+use admin::incident::{Now, SilentGroup, SilentProcessDetector};
+use base::net::inbox::{ClusterFile, Inboxes};
+use state::config::MAIN_CLUSTER;
+use state::shm::{IncidentNote, Segment};
 
 /// Follows the reports of the main supervisor. They expire, so a crash or an upgrade leaves no false one.
 #[derive(Default)]

@@ -11,15 +11,15 @@ use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 use super::service::{self, Flow, NoCommand, Service};
-use crate::admin::incident::{
+use admin::incident::{
     ConflictDetector, LagDetector, LoginDetector, Now, PoolDetector, SecondPrimaryDetector, SlowNodeDetector,
 };
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::{Request, StopMode};
-use crate::routing::route::{self, adaptive::AdaptiveSettings};
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::{Request, StopMode};
 use causes::Causes;
 use event_file::EventFile;
 use gateway::GatewayWatch;
+use routing::route::{self, adaptive::AdaptiveSettings};
 
 /// Time between two looks.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::fallback::Fallback;
 use super::rotation::{Cause, Settings, due, truncates};
-use crate::base::log;
+use base::log;
 
 /// Current log file with its fallback.
 pub(super) struct LogFile {
@@ -191,7 +191,7 @@ const PREVIOUS_FILE_HINT: &str = "Until this is fixed, the log continues in the 
 
 fn log_missed_lines(lines: u64) {
     if lines > 0 {
-        crate::log!(Warning, "{lines} log lines were not written to the log file");
+        base::log!(Warning, "{lines} log lines were not written to the log file");
     }
 }
 
@@ -255,7 +255,7 @@ mod tests {
 
     use super::super::rotation::tests::settings;
     use super::*;
-    use crate::base::sys::clock;
+    use base::sys::clock;
 
     /// Unix time of a full hour in local time.
     fn hour() -> u64 {

@@ -15,16 +15,16 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::exit_code::FAILED;
-use crate::admin::ipc::message::FromSupervisor;
-use crate::base::log::{self, Assembler};
-use crate::base::sys::signals::{Signal, Signals};
-use crate::base::sys::{clock, process};
-use crate::state::config::Config;
-use crate::state::shm::LifeSign;
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::exit_code::FAILED;
+use admin::ipc::message::FromSupervisor;
+use base::log::{self, Assembler};
+use base::sys::signals::{Signal, Signals};
+use base::sys::{clock, process};
 use file::LogFile;
 use rotation::Settings;
+use state::config::Config;
+use state::shm::LifeSign;
 
 /// Maximum bytes per read from the pipe.
 const READ_SIZE: usize = 64 * 1024;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::base::sys::clock;
+use base::sys::clock;
 
 /// Parameters of the log files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub(super) fn truncates(settings: &Settings, cause: Cause, is_same: bool) -> boo
 pub(super) mod tests {
     use super::*;
 
-    pub(in crate::daemon::logger) fn settings(age: u64, size: u64) -> Settings {
+    pub(in crate::logger) fn settings(age: u64, size: u64) -> Settings {
         Settings {
             directory: "/d".into(),
             pattern: "p-%H%M.log".into(),

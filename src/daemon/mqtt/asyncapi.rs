@@ -3,8 +3,8 @@
 use serde_json::{Map, Value, json};
 
 use super::topic::{TOPICS, Topic};
-use crate::base::identity;
-use crate::state::config::mqtt_topics::event_names;
+use base::identity;
+use state::config::mqtt_topics::event_names;
 
 /// Description of `instance`, in addresses and in payloads.
 const INSTANCE: &str = "Name of the publishing instance: its host name and port, or its own mqtt_client_id.";
@@ -85,7 +85,7 @@ mod tests {
     /// `UPDATE_ASYNCAPI=1 cargo test --lib asyncapi` rewrites the file.
     #[test]
     fn asyncapi_file_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/doc/ref/asyncapi.json");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../doc/ref/asyncapi.json");
         let text = serde_json::to_string_pretty(&document()).unwrap() + "\n";
         if std::env::var_os("UPDATE_ASYNCAPI").is_some() {
             std::fs::write(path, &text).unwrap();

@@ -17,7 +17,7 @@ pub struct Backoff {
 impl Backoff {
     /// Returns the delay after a failed attempt, or after a connection that `lasted` this long. `most` is the
     /// upper limit.
-    pub fn next_delay(&mut self, connected_for: Duration, max_delay: Duration) -> Duration {
+    pub(crate) fn next_delay(&mut self, connected_for: Duration, max_delay: Duration) -> Duration {
         if connected_for >= STABLE_AFTER {
             self.failures = 0;
         }

@@ -1,9 +1,9 @@
 //! State of the nodes and `mqtt_publish_*` parameters, for the creation of messages.
 
-use crate::admin::{self, Context, NodeReport};
-use crate::state::config::Config;
-use crate::state::config::mqtt_topics::TopicNames;
-use crate::state::shm::NodeStatus;
+use admin::{Context, NodeReport};
+use state::config::Config;
+use state::config::mqtt_topics::TopicNames;
+use state::shm::NodeStatus;
 
 /// State of a node.
 #[derive(Clone, Debug, PartialEq)]
@@ -55,7 +55,7 @@ impl ClusterInfo {
     }
 
     /// Reads the parameters and the current state of all nodes.
-    pub fn from_context(context: &Context<'_>) -> ClusterInfo {
+    pub(crate) fn from_context(context: &Context<'_>) -> ClusterInfo {
         let measured = admin::adaptive_report(context).backends;
         let nodes = admin::nodes(context).into_iter().map(|report| {
             let health_score = measured.iter().find(|it| it.id == report.id).map(|it| it.health_score);

@@ -7,11 +7,11 @@ use super::payload::{
 };
 use super::time::iso;
 use super::topic::{self, Topic};
-use crate::admin::{IncidentReport, status_text};
-use crate::daemon::service::json;
-use crate::state::config::Config;
-use crate::state::config::mqtt_topics::event_name;
-use crate::state::shm::{EventKind, EventRow, Ring};
+use crate::service::json;
+use admin::{IncidentReport, status_text};
+use state::config::Config;
+use state::config::mqtt_topics::event_name;
+use state::shm::{EventKind, EventRow, Ring};
 
 /// MQTT message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -320,9 +320,9 @@ fn event_value(row: &EventRow, name: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::config::Config;
-    use crate::state::shm::NodeStatus;
     use serde_json::Value;
+    use state::config::Config;
+    use state::shm::NodeStatus;
 
     fn sample_cluster() -> ClusterInfo {
         let node = NodeInfo {

@@ -21,7 +21,7 @@ pub struct Outage {
 impl Outage {
     /// Records a failed attempt, or the end of a connection that `lasted` this long. True if the reason is to
     /// be logged.
-    pub fn should_log_failure(&mut self, reason: &str, lasted: Duration) -> bool {
+    pub(crate) fn should_log_failure(&mut self, reason: &str, lasted: Duration) -> bool {
         if lasted >= STABLE_AFTER {
             self.reasons.clear();
         }
@@ -34,13 +34,13 @@ impl Outage {
     }
 
     /// Records a successful connection. True if it is to be logged.
-    pub fn should_log_connected(&mut self) -> bool {
+    pub(crate) fn should_log_connected(&mut self) -> bool {
         !std::mem::replace(&mut self.connected_logged, true)
     }
 
     /// Compares the counts of dropped, missed and refused messages since the start. True if the beginning of
     /// a loss is to be logged.
-    pub fn should_log_loss(&mut self, before: [u64; 3], now: [u64; 3]) -> bool {
+    pub(crate) fn should_log_loss(&mut self, before: [u64; 3], now: [u64; 3]) -> bool {
         if before == now || self.losses.is_some() {
             return false;
         }
@@ -49,7 +49,7 @@ impl Outage {
     }
 
     /// Returns the numbers of dropped, missed and refused messages once the loss is over (`is_over`).
-    pub fn take_finished_loss(&mut self, is_over: bool, now: [u64; 3]) -> Option<[u64; 3]> {
+    pub(crate) fn take_finished_loss(&mut self, is_over: bool, now: [u64; 3]) -> Option<[u64; 3]> {
         if !is_over {
             return None;
         }

@@ -5,7 +5,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::admin::IncidentReport;
+use admin::IncidentReport;
 
 /// Any JSON payload, with the name of the instance that publishes it.
 #[derive(Serialize)]

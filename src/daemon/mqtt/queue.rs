@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::message::Message;
-use crate::state::shm::Ring;
+use state::shm::Ring;
 
 /// Queued message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Queue {
     }
 
     /// Changes the limit and drops messages above it.
-    pub fn resize(&mut self, max_len: usize) {
+    pub(crate) fn resize(&mut self, max_len: usize) {
         self.max_len = max_len;
         self.shrink();
     }
@@ -51,14 +51,14 @@ impl Queue {
     }
 
     /// Inserts a message before all others.
-    pub fn push_first(&mut self, entry: Entry) {
+    pub(crate) fn push_first(&mut self, entry: Entry) {
         self.readings += usize::from(entry.is_reading());
         self.entries.push_front(entry);
         self.shrink();
     }
 
     /// Returns unacknowledged messages to the front, in their order.
-    pub fn put_back(&mut self, entries: impl DoubleEndedIterator<Item = Entry>) {
+    pub(crate) fn put_back(&mut self, entries: impl DoubleEndedIterator<Item = Entry>) {
         for entry in entries.rev() {
             self.readings += usize::from(entry.is_reading());
             self.entries.push_front(entry);

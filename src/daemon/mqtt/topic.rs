@@ -6,7 +6,7 @@ use super::payload::{
     ClusterEvent, ClusterList, Connections, Failover, FailoverEvent, HealthCheck, Missed, NodeEvent,
     NodeHealth, NodeRole, NodeState, NodeStatusChange, Queries,
 };
-use crate::daemon::service::json::schema;
+use crate::service::json::schema;
 
 /// Topic and its documentation.
 pub struct Topic {
@@ -28,35 +28,35 @@ pub const STATUS: Topic = Topic {
     schema: || json!({"type": "string", "enum": ["online", "offline"]}),
 };
 /// Status changes of all nodes.
-pub const NODES_STATUS: Topic = Topic {
+pub(crate) const NODES_STATUS: Topic = Topic {
     address: "nodes/status",
     about: "Change of a node's status, with the current state of all nodes.",
     retained: true,
     schema: schema::<NodeStatusChange>,
 };
 /// Status of one node.
-pub const NODE_STATUS: Topic = Topic {
+pub(crate) const NODE_STATUS: Topic = Topic {
     address: "nodes/{id}/status",
     about: "Status of the node.",
     retained: true,
     schema: schema::<NodeState>,
 };
 /// Role of one node.
-pub const NODE_ROLE: Topic = Topic {
+pub(crate) const NODE_ROLE: Topic = Topic {
     address: "nodes/{id}/role",
     about: "Role of the node.",
     retained: true,
     schema: schema::<NodeRole>,
 };
 /// Actions on a node.
-pub const NODE_EVENTS: Topic = Topic {
+pub(crate) const NODE_EVENTS: Topic = Topic {
     address: "nodes/{id}/events",
     about: "Actions on the node: attach, detach, promote, recovery.",
     retained: false,
     schema: schema::<NodeEvent>,
 };
 /// Health checks of one node.
-pub const NODE_HEALTH: Topic = Topic {
+pub(crate) const NODE_HEALTH: Topic = Topic {
     address: "nodes/{id}/health",
     about: "Result of each health check of the node.",
     retained: false,
@@ -70,14 +70,14 @@ pub const HEALTH: Topic = Topic {
     schema: schema::<HealthCheck>,
 };
 /// Failovers.
-pub const CLUSTER_FAILOVER: Topic = Topic {
+pub(crate) const CLUSTER_FAILOVER: Topic = Topic {
     address: "cluster/failover",
     about: "Replacement of a failed primary.",
     retained: false,
     schema: schema::<Failover>,
 };
 /// Failovers in the format of earlier versions.
-pub const EVENTS_FAILOVER: Topic = Topic {
+pub(crate) const EVENTS_FAILOVER: Topic = Topic {
     address: "events/failover",
     about: "Replacement of a failed primary, in the format of earlier versions.",
     retained: false,
@@ -91,14 +91,14 @@ pub const EVENTS: Topic = Topic {
     schema: schema::<ClusterEvent>,
 };
 /// Number of events that were lost.
-pub const MISSED: Topic = Topic {
+pub(crate) const MISSED: Topic = Topic {
     address: "events/missed",
     about: "Number of events lost because they came faster than they could be published.",
     retained: false,
     schema: schema::<Missed>,
 };
 /// Number of clients.
-pub const CONNECTIONS: Topic = Topic {
+pub(crate) const CONNECTIONS: Topic = Topic {
     address: "stats/connections",
     about: "Number of clients, every mqtt_publish_interval.",
     retained: false,
@@ -164,7 +164,7 @@ pub fn find(topic: &str) -> Option<&'static Topic> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::config::mqtt_topics::ADDRESSES;
+    use state::config::mqtt_topics::ADDRESSES;
 
     #[test]
     fn every_topic_can_be_renamed() {

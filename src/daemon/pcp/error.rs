@@ -3,10 +3,10 @@
 use std::fmt;
 
 use super::request::Request;
-use crate::admin::AdminError;
-use crate::base::sys::process::ProcessId;
-use crate::base::wire::backend::{self, Notice};
-use crate::state::shm::NodeStatus;
+use admin::AdminError;
+use base::sys::process::ProcessId;
+use base::wire::backend::{self, Notice};
+use state::shm::NodeStatus;
 
 /// Maximum length of an error text. pgpool-II cuts at 255 bytes.
 const MAX_TEXT_LEN: usize = 2000;
@@ -50,13 +50,13 @@ impl PcpError {
     }
 
     /// Error after too many failed logins.
-    pub fn throttled(seconds: u64) -> PcpError {
+    pub(crate) fn throttled(seconds: u64) -> PcpError {
         let detail = format!("too many failed logins from this address: try again in {seconds} s");
         PcpError::fatal("authentication failed for new PCP connection", detail)
     }
 
     /// Error if the connection limit is reached.
-    pub fn too_many_connections() -> PcpError {
+    pub(crate) fn too_many_connections() -> PcpError {
         PcpError::fatal("PCP connection closed", "there are too many PCP connections")
     }
 
@@ -66,7 +66,7 @@ impl PcpError {
     }
 
     /// Translates an error of `admin`. `own` is the process that reports it.
-    pub fn from_admin_error(request: &Request, error: &AdminError, own_pid: ProcessId) -> PcpError {
+    pub(crate) fn from_admin_error(request: &Request, error: &AdminError, own_pid: ProcessId) -> PcpError {
         match request {
             Request::NodeInfo { .. } => match error {
                 AdminError::UnknownNode { number, .. } => {
@@ -233,7 +233,7 @@ fn other_error(error: &AdminError) -> PcpError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::recovery::RecoveryError;
+    use cluster::recovery::RecoveryError;
 
     const OWN: ProcessId = 77;
 

@@ -1,7 +1,7 @@
 //! Framing of PCP packets.
 
-use crate::base::wire::frame::{self, FrameError};
-use crate::base::wire::write;
+use base::wire::frame::{self, FrameError};
+use base::wire::write;
 
 /// Packets of this length or more are refused (pgpool-II: MAX_PCP_PACKET_LENGTH). All requests are far
 /// shorter.

@@ -3,8 +3,8 @@
 use super::error::PcpError;
 use super::packet::{self, ParsedPacket};
 use super::request::Request;
-use crate::auth::pcp_conf::PcpConf;
-use crate::base::wire::write;
+use auth::pcp_conf::PcpConf;
+use base::wire::write;
 
 /// Values of `client_min_messages`. They have no effect: only errors are sent here.
 const MESSAGE_LEVELS: [&str; 11] = [
@@ -62,7 +62,7 @@ impl PcpConnection {
     }
 
     /// True if an incomplete request has been received.
-    pub fn is_within_request(&self) -> bool {
+    pub(crate) fn is_within_request(&self) -> bool {
         self.processed < self.input.len()
     }
 
@@ -160,7 +160,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::auth::pcp_conf;
+    use auth::pcp_conf;
 
     const SALT: [u8; 4] = *b"salt";
 

@@ -2,13 +2,11 @@
 
 use super::packet::{self, COMPLETE, put, put_complete, put_count};
 use super::request::Request;
-use crate::admin::{
-    self, AdminError, Command, Context, HealthReport, NodeReport, PoolReport, Role, StopMode,
-};
-use crate::base::wire::write;
-use crate::cluster::watchdog::ClusterCommand;
-use crate::state::config::PcpNodeInfoFormat;
-use crate::state::shm::{NodeStatus, PgRole};
+use admin::{AdminError, Command, Context, HealthReport, NodeReport, PoolReport, Role, StopMode};
+use base::wire::write;
+use cluster::watchdog::ClusterCommand;
+use state::config::PcpNodeInfoFormat;
+use state::shm::{NodeStatus, PgRole};
 
 /// Weights are sent as multiples of C's RAND_MAX, by which the PCP tools divide.
 const RAND_MAX: f64 = 2_147_483_647.0;
@@ -244,9 +242,9 @@ fn pool_status(context: &Context<'_>, out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::tests::{NOW, config, context, segment};
-    use crate::base::sys::clock::local_text;
-    use crate::state::shm::{HealthRow, PoolRow, SessionRow, SessionStatus, WorkerRow};
+    use admin::fixtures::{NOW, config, context, segment};
+    use base::sys::clock::local_text;
+    use state::shm::{HealthRow, PoolRow, SessionRow, SessionStatus, WorkerRow};
 
     /// Packets as text: the packet type, and the fields separated by bars.
     fn report_packets(request: Request, conf: &str) -> Result<Vec<String>, AdminError> {

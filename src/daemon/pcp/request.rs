@@ -1,8 +1,8 @@
 //! PCP requests: a packet type and a short body.
 
 use super::error::PcpError;
-use crate::admin::StopMode;
-use crate::cluster::watchdog::ClusterCommand;
+use admin::StopMode;
+use cluster::watchdog::ClusterCommand;
 
 /// Parsed request.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use crate::admin::{
-    self, AdminError, Command, MAX_WEIGHT, ReloadReport, RouteRequest, StatementFingerprint, StopMode, Weight,
+use admin::{
+    AdminError, Command, MAX_WEIGHT, ReloadReport, RouteRequest, StatementFingerprint, StopMode, Weight,
 };
-use crate::base::types::NodeId;
-use crate::state::config::Config;
-use crate::state::shm::MAX_RULE_REASON;
+use base::types::NodeId;
+use state::config::Config;
+use state::shm::MAX_RULE_REASON;
 
 /// Result of an action.
 #[derive(Serialize, JsonSchema)]

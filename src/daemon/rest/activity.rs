@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use crate::admin::{self, LockReport, ReplicationReport, ServerProcess, ServerReplication, SessionReport};
+use admin::{LockReport, ReplicationReport, ServerProcess, ServerReplication, SessionReport};
 
 /// Data of the servers.
 pub struct ServerActivity {

@@ -9,11 +9,11 @@ use super::metrics::MetricsData;
 use super::process_metrics::RecentUsage;
 use super::prometheus_text::Page;
 use super::statements::{EarlierTimes, statement_metrics};
-use crate::admin::watch_report::ReceivedReport;
-use crate::admin::{self, TrafficRow};
-use crate::base::types::NodeId;
-use crate::routing::route;
-use crate::state::shm::{CountedFailure, OTHERS, PinCause};
+use admin::TrafficRow;
+use admin::watch_report::ReceivedReport;
+use base::types::NodeId;
+use routing::route;
+use state::shm::{CountedFailure, OTHERS, PinCause};
 
 /// Maximum number of users and databases with metrics of their own.
 const MAX_USERS: usize = 200;

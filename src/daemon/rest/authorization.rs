@@ -13,8 +13,8 @@ use subtle::ConstantTimeEq;
 
 use super::error::ApiError;
 use super::request::RequestHead;
-use crate::admin::AccessLevel;
-use crate::auth::token::{Claims, Role, TokenError};
+use admin::AccessLevel;
+use auth::token::{Claims, Role, TokenError};
 
 /// Response header with the path of the Unix socket, on which root and the user of the service are operators.
 pub const SOCKET_HEADER: &str = "pgbalancer-socket";
@@ -42,7 +42,7 @@ impl Peer {
     }
 
     /// True if the client is on this host.
-    pub fn is_local(self) -> bool {
+    pub(crate) fn is_local(self) -> bool {
         match self {
             Peer::Unix | Peer::Owner => true,
             Peer::Ip(ip) => ip.to_canonical().is_loopback(),
@@ -181,7 +181,7 @@ impl Policy {
     }
 
     /// True if the client could have more rights on the Unix socket.
-    pub fn recommends_socket(&self, peer: Peer) -> bool {
+    pub(crate) fn recommends_socket(&self, peer: Peer) -> bool {
         !self.is_open && !self.requires_token && peer.ip().is_some() && peer.is_local()
     }
 }
@@ -235,7 +235,7 @@ fn shortened(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::token::Tokens;
+    use auth::token::Tokens;
 
     const NOW: u64 = 1_800_000_000;
     const LOOPBACK: Peer = Peer::Ip(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));

@@ -3,9 +3,9 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::admin::{HealthReport, IncidentReport, NodeReport};
-use crate::base::report::report;
-use crate::state::config::{InvalidConfig, ParamDescription, PendingChange};
+use admin::{HealthReport, IncidentReport, NodeReport};
+use base::report::report;
+use state::config::{InvalidConfig, ParamDescription, PendingChange};
 
 impl From<Result<Vec<PendingChange>, InvalidConfig>> for PendingChanges {
     fn from(found: Result<Vec<PendingChange>, InvalidConfig>) -> PendingChanges {
@@ -48,7 +48,7 @@ pub struct PendingChanges {
 
 report! {
     /// MQTT client. The counters cover the time since the start of pgbalancer.
-    pub(crate) struct Mqtt {
+    pub struct Mqtt {
         /// True if `mqtt_enabled` is on.
         enabled: bool => bctl(1, "Enabled"),
         /// True if there is a connection to the broker.
@@ -86,7 +86,7 @@ report! {
     }
 
     /// MQTT topic.
-    pub(crate) struct MqttTopic {
+    pub struct MqttTopic {
         /// Topic with its prefix; {id} and {event} are placeholders.
         topic: String => bctl(1, "Topic"),
         /// Description of the messages.
@@ -120,7 +120,7 @@ pub(super) struct Nodes {
 
 report! {
     /// State of the cluster, and health check statistics.
-    pub(crate) struct Health {
+    pub struct Health {
         /// healthy (all nodes), degraded (some nodes, no primary, or an open incident) or down (no node is healthy, or all workers or the gateway are silent).
         health: &'static str => bctl(1, "Health"),
         /// Results of the checks.
@@ -136,7 +136,7 @@ report! {
     }
 
     /// Results of the checks.
-    pub(crate) struct Checks {
+    pub struct Checks {
         /// passed if at least one node is healthy, otherwise failed.
         backend_connectivity: &'static str => bctl(1, "Backend Connectivity"),
         /// Memory of the host: normal, or high if less than 10 % is available.
@@ -146,7 +146,7 @@ report! {
     }
 
     /// Current load.
-    pub(crate) struct HealthNumbers {
+    pub struct HealthNumbers {
         /// Connected clients.
         total_connections: u64 => bctl(1, "Total Connections"),
         /// Connections to nodes that are used by a client.
@@ -158,7 +158,7 @@ report! {
     }
 
     /// Worker process.
-    pub(crate) struct Process {
+    pub struct Process {
         /// Process ID.
         pid: i32 => bctl(1, "PID"),
         /// Connected clients.
@@ -196,7 +196,7 @@ pub(super) struct ProcessWithPools {
 
 report! {
     /// Slot for a connection to a node.
-    pub(crate) struct Pool {
+    pub struct Pool {
         /// Process ID of the worker.
         pid: i32 => bctl(1, "PID"),
         /// Slot number.
@@ -255,7 +255,7 @@ pub(super) struct Versions {
 
 report! {
     /// Watchdog member.
-    pub(crate) struct Member {
+    pub struct Member {
         /// Member number (pgpool_node_id).
         id: usize => bctl(1, "ID"),
         /// Host name.
@@ -275,7 +275,7 @@ report! {
     }
 
     /// Watchdog cluster.
-    pub(crate) struct WatchdogInfo {
+    pub struct WatchdogInfo {
         /// active; stopped: the watchdog process is not running; off: no watchdog is configured.
         status: &'static str => bctl(1, "Status"),
         /// True if there is a quorum.
@@ -293,7 +293,7 @@ report! {
     }
 
     /// Watchdog status.
-    pub(crate) struct WatchdogStatus {
+    pub struct WatchdogStatus {
         /// active; stopped: the watchdog process is not running; off: no watchdog is configured.
         status: &'static str => bctl(1, "Status"),
         /// Seconds since the start of the watchdog.

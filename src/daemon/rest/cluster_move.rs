@@ -1,7 +1,7 @@
 //! Endpoints for a move to another cluster.
 
 use super::{ApiError, MatchedEndpoint, ReportContext, parse_body};
-use crate::admin::{Command, Context, MoveReport};
+use admin::{Command, Context, MoveReport};
 
 pub(super) fn start(_: &ReportContext<'_>, _: &MatchedEndpoint, body: &[u8]) -> Result<Command, ApiError> {
     parse_body(body).map(Command::Move)

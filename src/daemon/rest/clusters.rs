@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use super::prometheus_text::Page;
-use crate::base::report::report;
-use crate::state::config::MAIN_CLUSTER;
+use base::report::report;
+use state::config::MAIN_CLUSTER;
 
 /// Response header of a report on the cluster `main`, if the request has named none of several clusters.
 pub const CLUSTER_HEADER: &str = "pgbalancer-cluster";
@@ -31,7 +31,7 @@ report! {
     }
 
     /// One cluster. Its API is below `/clusters/NAME`.
-    pub(crate) struct ClusterState {
+    pub struct ClusterState {
         /// Name of the cluster.
         name: String => bctl(1, "Name"),
         /// Names of its databases; `*` stands for all others.

@@ -14,10 +14,10 @@ use super::{
     ReportContext, body, cluster_move, history, members, metrics, report, statement_history, statement_rules,
     statements,
 };
-use crate::admin::AccessLevel::{self, Metrics, Operator, Public, Viewer};
-use crate::admin::{self, Command, MoveOptions, MoveReport, RouteReport, TrafficReport};
-use crate::daemon::service::json::{self, request_schema, schema};
-use crate::state::config::ParamDescription;
+use crate::service::json::{self, request_schema, schema};
+use admin::AccessLevel::{self, Metrics, Operator, Public, Viewer};
+use admin::{Command, MoveOptions, MoveReport, RouteReport, TrafficReport};
+use state::config::ParamDescription;
 
 /// Format of a successful response.
 #[derive(Clone, Copy)]
@@ -79,7 +79,7 @@ const RANGE: QueryParameter = QueryParameter {
 };
 
 /// Name and schema of a placeholder in a path.
-pub type Placeholder = (&'static str, fn() -> Value);
+pub(crate) type Placeholder = (&'static str, fn() -> Value);
 
 /// Row of the table.
 pub struct Endpoint {
@@ -243,7 +243,7 @@ fn switch_schema() -> Value {
 const NOT_FOUND_ERROR: &[u16] = &[404];
 const COMMAND_ERRORS: &[u16] = &[404, 409, 503];
 
-pub static ENDPOINTS: &[Endpoint] = &[
+pub(crate) static ENDPOINTS: &[Endpoint] = &[
     report!(Viewer, "/api/v1/status", "Overview of the server.", admin::overview => admin::Overview).with_aliases(&["/api/status"]),
     report!(
         Viewer,
@@ -578,7 +578,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     Endpoint::post("/api/v1/statements/unblock", "Allows a blocked statement again.", action::unblock)
         .with_body(request_schema::<UnblockBody>),
     Endpoint::post("/api/v1/statements/rules", "Adds a rule, or replaces the one with its name.", action::set_rule)
-        .with_body(request_schema::<crate::admin::RuleDefinition>),
+        .with_body(request_schema::<admin::RuleDefinition>),
     Endpoint::post("/api/v1/statements/rules/drop", "Removes a rule.", action::drop_rule)
         .with_body(request_schema::<action::DropRuleBody>),
     Endpoint::post(

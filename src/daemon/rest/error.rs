@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::admin::AdminError;
+use admin::AdminError;
 
 /// Error response with a status of 400 or more.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl ApiError {
     }
 
     /// Error 400 for a malformed request.
-    pub fn bad_request(message: impl Into<String>) -> ApiError {
+    pub(crate) fn bad_request(message: impl Into<String>) -> ApiError {
         ApiError::new(400, message)
     }
 
@@ -105,8 +105,8 @@ impl From<AdminError> for ApiError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::service::json;
-    use crate::state::shm::NodeStatus;
+    use crate::service::json;
+    use state::shm::NodeStatus;
 
     #[test]
     fn admin_errors_have_a_status() {

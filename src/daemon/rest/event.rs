@@ -7,11 +7,11 @@ use serde::Serialize;
 
 use super::error::ApiError;
 use super::request::{MatchedEndpoint, RequestHead, parse_number};
-use crate::admin::IncidentReport;
-use crate::base::report::report;
-use crate::cluster::failover::{DETACHED, SWITCHOVER};
-use crate::daemon::service::json;
-use crate::state::shm::{EventKind, EventRow, RecordedEvents, Ring};
+use crate::service::json;
+use admin::IncidentReport;
+use base::report::report;
+use cluster::failover::{DETACHED, SWITCHOVER};
+use state::shm::{EventKind, EventRow, RecordedEvents, Ring};
 
 /// Kinds of events that belong to a failover while it runs, besides those that are named after it.
 const STEPS: [&str; 6] = ["node_status", "primary", "role", "promotion", "replication", "failback"];

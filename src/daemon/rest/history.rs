@@ -16,9 +16,9 @@ use super::error::ApiError;
 use super::request::MatchedEndpoint;
 use super::statement_history::StatementPasts;
 use super::statement_load::{LoadCounts, StatementLoad, busiest};
-use crate::admin::{self, Context};
-use crate::base::types::NodeId;
-use crate::state::shm::IncidentNote;
+use admin::Context;
+use base::types::NodeId;
+use state::shm::IncidentNote;
 
 /// Seconds between two samples.
 pub(super) const SAMPLE_SECONDS: u64 = 5;
@@ -285,7 +285,7 @@ impl History {
     }
 
     /// Returns a line of JSON for each sample after this number. With 0, the summaries come first.
-    pub fn lines_after(&self, number: u64) -> String {
+    pub(crate) fn lines_after(&self, number: u64) -> String {
         let samples = self.samples.borrow();
         let mut lines = Vec::new();
         if number == 0 {
@@ -384,9 +384,9 @@ fn node_history(id: NodeId, rows: &[&Sample]) -> NodeHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::tests::{NOW, config, context, segment};
-    use crate::daemon::rest::request::RequestHead;
-    use crate::daemon::rest::{Host, MetricsHistory};
+    use crate::rest::request::RequestHead;
+    use crate::rest::{Host, MetricsHistory};
+    use admin::fixtures::{NOW, config, context, segment};
 
     #[test]
     fn day_is_bounded_keeps_short_faults_and_is_restored() {

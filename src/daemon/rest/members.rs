@@ -6,13 +6,13 @@ use serde::Serialize;
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use crate::admin::{self, Instance};
-use crate::base::report::report;
-use crate::state::shm::PeerView;
+use admin::Instance;
+use base::report::report;
+use state::shm::PeerView;
 
 report! {
     /// An instance of pgbalancer.
-    pub(crate) struct InstanceState {
+    pub struct InstanceState {
         /// Number of the member.
         number: usize,
         /// Name of the member.

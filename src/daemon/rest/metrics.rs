@@ -10,10 +10,10 @@ use super::pgpool_exporter::exporter_metrics;
 use super::process_metrics::{process_metrics, standard_metrics};
 use super::prometheus_text::Page;
 use super::request::MatchedEndpoint;
-use crate::admin::{self, Context, NodeReport, Overview, PoolTotals, Role, WatchdogReport};
-use crate::base::identity;
-use crate::routing::route::adaptive;
-use crate::state::shm::{FailoverReason, HealthRow, MemberState, Totals};
+use admin::{Context, NodeReport, Overview, PoolTotals, Role, WatchdogReport};
+use base::identity;
+use routing::route::adaptive;
+use state::shm::{FailoverReason, HealthRow, MemberState, Totals};
 
 /// Returns the page.
 pub(super) fn metrics(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<String, ApiError> {
@@ -105,8 +105,7 @@ fn server(page: &mut Page, data: &MetricsData<'_>, view: &ReportContext<'_>) {
 
 fn nodes_in_use(page: &mut Page, data: &MetricsData<'_>) {
     let nodes = &data.nodes;
-    let is_up =
-        |node: &NodeReport| node.status.is_used() && node.pg_status != crate::state::shm::PgStatus::Down;
+    let is_up = |node: &NodeReport| node.status.is_used() && node.pg_status != state::shm::PgStatus::Down;
     page.family("backend_up", "gauge", "1 if the node is in use and not known to be down.");
     for node in nodes {
         let role = node.role.name();
@@ -385,8 +384,8 @@ mod tests {
 
     use super::super::{History, Host, MetricsHistory, RequestHead};
     use super::*;
-    use crate::admin::tests::{config, context, segment};
-    use crate::state::shm::{
+    use admin::fixtures::{config, context, segment};
+    use state::shm::{
         ConfigFilesRow, CountedFailure, NodeStatus, PoolRow, SessionRow, SessionStatus, WorkerRow,
     };
 
@@ -424,7 +423,7 @@ mod tests {
         segment.sessions.set(0, 0, &session);
         segment.failures.count(CountedFailure::OnlineRecovery);
         segment.routing.count_primary_read(1, 1);
-        let label = crate::state::shm::StatementLabel { fingerprint: 1, ..Default::default() };
+        let label = state::shm::StatementLabel { fingerprint: 1, ..Default::default() };
         segment.statements.slot(0, 0).unwrap().assign(&label, "SELECT ?");
         let files =
             ConfigFilesRow { pending_restart: 2, certificate_end: Some(9), ..ConfigFilesRow::default() };
@@ -744,7 +743,7 @@ labels (`pgpool2_up`, `pgpool2_pool_nodes_*`, `pgpool2_pool_backend_stats_*`, `p
 
     #[test]
     fn metrics_page_is_up_to_date() {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("doc/ref/metrics.md");
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../doc/ref/metrics.md");
         if std::env::var_os("UPDATE_METRICS_PAGE").is_some() {
             std::fs::write(&path, document()).unwrap();
         }

@@ -7,12 +7,12 @@
 mod action;
 mod activity;
 mod alert_metrics;
-pub mod authorization;
-pub(crate) mod body;
+pub(crate) mod authorization;
+pub mod body;
 mod cluster_move;
 mod clusters;
 mod dashboard;
-pub mod endpoints;
+pub(crate) mod endpoints;
 mod error;
 mod event;
 mod findings;
@@ -44,20 +44,20 @@ pub use alert_metrics::MetricsHistory;
 pub use authorization::{Identity, Peer, Policy, SOCKET_HEADER};
 pub use body::{FilesInUse, PendingChanges};
 pub use clusters::CLUSTER_HEADER;
-pub(crate) use clusters::ClusterState;
+pub use clusters::ClusterState;
 pub use dashboard::{Asset, CONTENT_SECURITY_POLICY};
 pub use endpoints::{Content, Endpoint, Handler};
 pub use error::ApiError;
 pub use event::{Event, EventList, EventQuery, stream_text};
 pub use findings::{Finding, Findings, Forecast};
 pub use history::History;
-pub(crate) use members::InstanceState;
+pub use members::InstanceState;
 pub use openapi::document;
 pub use reference_page::page;
 pub use request::{MatchedEndpoint, Method, RequestHead, RoutingError};
-pub(crate) use statement_history::SlowerStatement;
+pub use statement_history::SlowerStatement;
 
-use crate::admin::Context;
+use admin::Context;
 
 /// Data for the reports.
 pub struct ReportContext<'a> {
@@ -79,8 +79,8 @@ pub struct ReportContext<'a> {
 impl ReportContext<'_> {
     /// Returns the reason why new clients should go elsewhere, if any; `None` if that is not known yet.
     fn readiness(&self) -> Option<Result<(), String>> {
-        match crate::admin::readiness(&self.admin) {
-            Ok(()) if !crate::admin::is_paused(&self.admin) => {
+        match admin::readiness(&self.admin) {
+            Ok(()) if !admin::is_paused(&self.admin) => {
                 Some(self.logins?.map_err(|reason| format!("clients cannot log in: {reason}")))
             }
             result => Some(result),

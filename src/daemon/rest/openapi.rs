@@ -5,9 +5,9 @@ use serde_json::{Map, Value, json};
 use super::endpoints::{Content, ENDPOINTS, Endpoint, Handler};
 use super::error::{ErrorBody, TITLES};
 use super::request::Method;
-use crate::admin::AccessLevel;
-use crate::base::identity;
-use crate::daemon::service::json::schema;
+use crate::service::json::schema;
+use admin::AccessLevel;
+use base::identity;
 
 /// Error statuses of every endpoint.
 const COMMON_ERRORS: &[u16] = &[400, 401, 403];

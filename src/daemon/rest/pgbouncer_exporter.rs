@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::metrics::MetricsData;
 use super::prometheus_text::Page;
-use crate::admin::pgbouncer::{REPORTS, Row, version};
+use admin::pgbouncer::{REPORTS, Row, version};
 
 /// Metrics made from a report with one row per database or pool.
 struct Group {

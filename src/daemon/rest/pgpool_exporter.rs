@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use super::metrics::MetricsData;
 use super::prometheus_text::Page;
-use crate::admin::{self, HealthReport, NodeReport, Reply, Request};
-use crate::state::shm::Totals;
+use admin::{HealthReport, NodeReport, Reply, Request};
+use state::shm::Totals;
 
 /// Appends these metrics to the page. `scrapes`: number of pages, with this one; `elapsed`: time that it has taken
 /// so far.

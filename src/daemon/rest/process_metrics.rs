@@ -6,10 +6,10 @@
 use std::time::{Duration, Instant};
 
 use super::prometheus_text::Page;
-use crate::admin::Context;
-use crate::base::sys::process::{self, ProcessId};
-use crate::base::sys::{limits, usage};
-use crate::state::shm::{EventKind, ProcessGroup, ProcessRegion};
+use admin::Context;
+use base::sys::process::{self, ProcessId};
+use base::sys::{limits, usage};
+use state::shm::{EventKind, ProcessGroup, ProcessRegion};
 
 /// Time for which a measurement is used. It reads three files for each process.
 const MAX_AGE: Duration = Duration::from_secs(1);

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::fmt::{Display, Write};
 use std::sync::LazyLock;
 
-use crate::admin::NodeReport;
-use crate::state::shm::{LATENCY_BOUNDS, LATENCY_CLASSES};
+use admin::NodeReport;
+use state::shm::{LATENCY_BOUNDS, LATENCY_CLASSES};
 
 /// Upper bounds of the latency buckets as labels, in seconds.
 static BUCKET_LABELS: LazyLock<Vec<String>> = LazyLock::new(|| {

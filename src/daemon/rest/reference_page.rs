@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::endpoints::{Content, ENDPOINTS, Endpoint};
 use super::openapi::error_statuses;
 use super::request::Method;
-use crate::admin::AccessLevel;
+use admin::AccessLevel;
 
 const HEAD: &str = "\
 # REST API
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn rest_page_is_up_to_date() {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("doc/ref/rest.md");
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../doc/ref/rest.md");
         if std::env::var_os("UPDATE_REST_PAGE").is_some() {
             std::fs::write(&path, page()).unwrap();
         }

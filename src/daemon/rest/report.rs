@@ -8,13 +8,13 @@ use super::body::{
 use super::clusters::Clusters;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use crate::admin::{self, AdminError, NodeReport, PoolReport, WatchdogReport};
-use crate::base::identity;
-use crate::base::report::timestamp;
-use crate::daemon::mqtt::topic::{CLUSTERS, TOPICS};
-use crate::state::config::mqtt_topics::TopicNames;
-use crate::state::config::{self, ParamDescription};
-use crate::state::shm::{MemberRow, RecoveryRow, WorkerRow};
+use crate::mqtt::topic::{CLUSTERS, TOPICS};
+use admin::{AdminError, NodeReport, PoolReport, WatchdogReport};
+use base::identity;
+use base::report::timestamp;
+use state::config::mqtt_topics::TopicNames;
+use state::config::{self, ParamDescription};
+use state::shm::{MemberRow, RecoveryRow, WorkerRow};
 
 type Result<T> = std::result::Result<T, ApiError>;
 
@@ -58,7 +58,7 @@ pub(super) struct Permit {
 }
 
 pub(super) fn start_permit(context: &admin::Context<'_>) -> Permit {
-    let now = crate::base::sys::clock::monotonic_micros();
+    let now = base::sys::clock::monotonic_micros();
     Permit { granted: context.segment.nodes.with_start_permit(|permit| permit.grant(now)) }
 }
 

@@ -120,7 +120,7 @@ impl MatchedEndpoint {
     }
 
     /// Returns the text in the path.
-    pub fn path_value(&self) -> &str {
+    pub(crate) fn path_value(&self) -> &str {
         self.values.first().map_or("", String::as_str)
     }
 
@@ -128,12 +128,12 @@ impl MatchedEndpoint {
     ///
     /// # Errors
     /// The value is not a number.
-    pub fn query_number(&self, name: &str) -> Result<Option<u64>, ApiError> {
+    pub(crate) fn query_number(&self, name: &str) -> Result<Option<u64>, ApiError> {
         self.query_text(name).map(|value| parse_number(name, value)).transpose()
     }
 
     /// Returns a query parameter, or `None` if it is missing.
-    pub fn query_text(&self, name: &str) -> Option<&str> {
+    pub(crate) fn query_text(&self, name: &str) -> Option<&str> {
         self.query.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 }

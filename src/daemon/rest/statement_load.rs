@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::{self, Context, StatementFingerprint, StatementKey};
+use admin::{Context, StatementFingerprint, StatementKey};
 
 /// Number of statements in a sample.
 const MAX_STATEMENTS: usize = 20;

@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
-use crate::admin::{self, BlockedStatement, RuleReport};
+use admin::{BlockedStatement, RuleReport};
 
 /// Rules for statements.
 #[derive(Serialize, JsonSchema)]

@@ -9,7 +9,7 @@ use super::ReportContext;
 use super::error::ApiError;
 use super::prometheus_text::Page;
 use super::request::MatchedEndpoint;
-use crate::admin::{self, Context, StatementReport};
+use admin::{Context, StatementReport};
 
 /// Number of statements with metrics.
 const WITH_METRICS: usize = 20;

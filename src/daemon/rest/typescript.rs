@@ -44,7 +44,7 @@ fn dashboard_types_are_up_to_date() {
         }
     }
     text += "}\n";
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("web/src/responses.ts");
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../web/src/responses.ts");
     if std::env::var_os("UPDATE_REST_PAGE").is_some() {
         std::fs::write(&path, &text).unwrap();
     }

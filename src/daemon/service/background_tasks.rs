@@ -8,8 +8,8 @@ use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 use std::time::Duration;
 use std::{io, thread};
 
-use crate::base::sys::process::{self, PANICKED};
-use crate::daemon::service;
+use crate::service;
+use base::sys::process::{self, PANICKED};
 
 /// Stack size of a thread; TLS needs the most.
 const STACK: usize = 1 << 20;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::auth::pgclient::client::Limits;
-use crate::auth::pool_passwd::{PoolPasswd, Secret};
-use crate::state::config::{Backend, Config};
+use auth::pgclient::client::Limits;
+use auth::pool_passwd::{PoolPasswd, Secret};
+use state::config::{Backend, Config};
 
 /// Time limit if the configuration has 0 (none): an attempt must end some time.
 pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(60);

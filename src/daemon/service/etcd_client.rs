@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::base::http_client::{HttpClient, HttpError, client_certificate};
-use crate::state::config::Config;
+use base::http_client::{HttpClient, HttpError, client_certificate};
+use state::config::Config;
 
 /// The last login of this process, and its token. A login costs etcd a slow hash of the password.
 static TOKEN: Mutex<Option<(Value, Option<String>)>> = Mutex::new(None);

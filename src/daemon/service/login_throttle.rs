@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::state::shm::throttled_address;
+use state::shm::throttled_address;
 
 /// Maximum number of failures of an address within `WINDOW`. A successful login resets the count.
 const MAX_FAILURES: u32 = 10;

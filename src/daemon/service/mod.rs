@@ -63,14 +63,14 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::exit_code::{FAILED, RESTART};
-use crate::admin::ipc::message::{Answer, FromSupervisor, RequestId, StopMode};
-use crate::base::net::Net;
-use crate::base::sys::signals::{Signal, Signals, WAKE};
-use crate::base::sys::{async_fd, poll, process};
-use crate::daemon::supervisor::SLOW_CHECK;
-use crate::state::shm::LifeSign;
+use crate::supervisor::SLOW_CHECK;
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::exit_code::{FAILED, RESTART};
+use admin::ipc::message::{Answer, FromSupervisor, RequestId, StopMode};
+use base::net::Net;
+use base::sys::signals::{Signal, Signals, WAKE};
+use base::sys::{async_fd, poll, process};
+use state::shm::LifeSign;
 
 /// Why a service ends.
 pub(super) enum Exit {
@@ -234,7 +234,7 @@ pub(super) fn exit(name: &str, reason: Exit) -> ! {
         Exit::Stopped | Exit::Orphaned => 0,
         Exit::Restart => RESTART,
         Exit::Failed(error) => {
-            crate::log!(Error, "{name}: {error}");
+            base::log!(Error, "{name}: {error}");
             FAILED
         }
     })
@@ -266,13 +266,10 @@ pub(super) fn wake() {
 }
 
 /// Makes all workers read the shared memory now. A worker has no event of its own while all its sessions wait.
-pub(super) fn wake_workers(segment: &crate::state::shm::Segment) {
+pub(super) fn wake_workers(segment: &state::shm::Segment) {
     for worker in 0..segment.sizes().workers {
         // A slot without a worker gives an error.
-        let _ = crate::base::sys::process::send_signal(
-            segment.workers.get(worker).pid,
-            crate::base::sys::signals::WAKE,
-        );
+        let _ = base::sys::process::send_signal(segment.workers.get(worker).pid, base::sys::signals::WAKE);
     }
 }
 

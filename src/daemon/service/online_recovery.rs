@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use super::background_tasks::{BackgroundTasks, TaskSender};
 use super::check_login;
-use crate::admin::ipc::message::{Request, ToSupervisor};
-use crate::admin::{self, Actor, AdminError, Command};
-use crate::cluster::recovery::{self, RealServers, RecoveryError};
-use crate::state::config::Config;
+use admin::ipc::message::{Request, ToSupervisor};
+use admin::{Actor, AdminError, Command};
+use cluster::recovery::{self, RealServers, RecoveryError};
+use state::config::Config;
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::state::shm::{CountedFailure, EventKind, EventNote, RecoveryOwner, RecoveryRow, Segment};
+use admin::ipc::child_context::ChildContext;
+use base::sys::clock;
+use base::types::NodeId;
+use state::shm::{CountedFailure, EventKind, EventNote, RecoveryOwner, RecoveryRow, Segment};
 
 /// Interval at which a recovery looks for the new primary.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -140,7 +140,7 @@ impl<T> OnlineRecovery<T> {
 fn await_plan(segment: &Segment, config: &Config, node: NodeId) -> Result<recovery::Plan, RecoveryError> {
     let started = Instant::now();
     if segment.nodes.primary().is_none() {
-        crate::log!(Log, "recovery of node {node} waits for a new primary");
+        base::log!(Log, "recovery of node {node} waits for a new primary");
     }
     loop {
         match recovery::plan_unless_searching(segment, config, node) {
@@ -161,7 +161,7 @@ fn send_event(supervisor: &ToSupervisor, row: &RecoveryRow, new: &str, reason: &
         ..EventNote::default()
     };
     if let Err(error) = supervisor.send(&Request::NoteEvent(note)) {
-        crate::log!(Debug1, "recovery: could not send an event to the supervisor: {error}");
+        base::log!(Debug1, "recovery: could not send an event to the supervisor: {error}");
     }
 }
 

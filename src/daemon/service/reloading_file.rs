@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::base::sys::file::FileStamp;
+use base::sys::file::FileStamp;
 
 /// Reads the file; the strings are warnings for the log.
 type Load<T> = fn(&Path) -> io::Result<(T, Vec<String>)>;
@@ -26,7 +26,7 @@ impl<T: Default> ReloadingFile<T> {
     pub(crate) fn current(&mut self) -> &T {
         if let Err(error) = self.reload_if_changed() {
             self.forget();
-            crate::log!(
+            base::log!(
                 Warning,
                 "could not read \"{}\": {}; its users cannot log in",
                 self.path.display(),
@@ -46,7 +46,7 @@ impl<T: Default> ReloadingFile<T> {
         self.forget();
         match self.reload_if_changed() {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                crate::log!(Warning, "could not read \"{}\": {}", self.path.display(), error);
+                base::log!(Warning, "could not read \"{}\": {}", self.path.display(), error);
             }
             _ => {}
         }
@@ -61,7 +61,7 @@ impl<T: Default> ReloadingFile<T> {
         let now = Some(FileStamp::of(&self.path)?);
         if now != self.stamp {
             let (users, notes) = (self.load)(&self.path)?;
-            notes.iter().for_each(|note| crate::log!(Warning, "{note}"));
+            notes.iter().for_each(|note| base::log!(Warning, "{note}"));
             self.users = users;
             self.stamp = now;
         }
@@ -74,7 +74,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::auth::pcp_conf::{self, PcpConf};
+    use auth::pcp_conf::{self, PcpConf};
 
     const SALT: [u8; 4] = *b"salt";
 

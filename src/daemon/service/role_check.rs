@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::Request;
-use crate::admin::{ROLE_CHECK_WAIT, needs_role_check};
-use crate::base::sys::clock;
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::Request;
+use admin::{ROLE_CHECK_WAIT, needs_role_check};
+use base::sys::clock;
 
 /// Time between two calls of [`RoleCheck::is_running`].
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);

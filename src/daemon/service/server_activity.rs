@@ -5,12 +5,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::check_login;
-use crate::admin::{ACTIVITY_SQL, REPLICATION_SQL, ServerProcess, ServerReplication};
-use crate::auth::pgclient::client::{Client, ClientError, Target};
-use crate::auth::pool_passwd::{PoolPasswd, Secret};
-use crate::base::types::NodeId;
-use crate::state::config::Config;
-use crate::state::shm::Segment;
+use admin::{ACTIVITY_SQL, REPLICATION_SQL, ServerProcess, ServerReplication};
+use auth::pgclient::client::{Client, ClientError, Target};
+use auth::pool_passwd::{PoolPasswd, Secret};
+use base::types::NodeId;
+use state::config::Config;
+use state::shm::Segment;
 
 /// Time limit for login and queries; a report does not wait longer for a server that hangs.
 pub(crate) const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,8 +64,8 @@ pub(crate) fn query_all(logins: &[Login]) -> Activity {
                     activity.processes.extend(processes);
                     activity.replication.extend(replication);
                 }
-                Ok(Ok(Err(error))) => crate::log!(Debug1, "activity of node {}: {error}", login.node),
-                Ok(Err(_)) | Err(_) => crate::log!(Debug1, "activity of node {}: no thread", login.node),
+                Ok(Ok(Err(error))) => base::log!(Debug1, "activity of node {}: {error}", login.node),
+                Ok(Err(_)) | Err(_) => base::log!(Debug1, "activity of node {}: no thread", login.node),
             }
         }
         activity
@@ -113,7 +113,7 @@ fn name_relations(login: &Login, client: &mut Client, processes: &mut [ServerPro
             continue;
         };
         if let Err(error) = named {
-            crate::log!(Debug1, "could not name the locked tables of database {database:?}: {error}");
+            base::log!(Debug1, "could not name the locked tables of database {database:?}: {error}");
         }
     }
 }

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use super::event_loop::Supervisor;
 use super::file_writer::FileUpdate;
 use super::upgrade::ServiceOwner;
-use crate::admin::ipc::message::Answer;
-use crate::base::sys::{clock, state_file};
-use crate::base::types::NodeId;
-use crate::routing::route;
-use crate::routing::route::adaptive::{AdaptiveSettings, MAX_STATE};
-use crate::state::config::Config;
-use crate::state::shm::EventKind;
+use admin::ipc::message::Answer;
+use base::sys::{clock, state_file};
+use base::types::NodeId;
+use routing::route;
+use routing::route::adaptive::{AdaptiveSettings, MAX_STATE};
+use state::config::Config;
+use state::shm::EventKind;
 
 /// Interval for saving the state.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -67,7 +67,7 @@ impl Supervisor {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
             Err(error) => {
-                crate::log!(
+                base::log!(
                     Warning,
                     "could not read {}, adaptive routing starts anew: {error}",
                     path.display()
@@ -77,9 +77,9 @@ impl Supervisor {
         };
         let settings = AdaptiveSettings::from(&self.config);
         match model.import(&settings, &text, clock::monotonic_micros()) {
-            Ok(()) => crate::log!(Log, "loaded the state of adaptive routing from {}", path.display()),
+            Ok(()) => base::log!(Log, "loaded the state of adaptive routing from {}", path.display()),
             Err(error) => {
-                crate::log!(
+                base::log!(
                     Warning,
                     "could not use {}, adaptive routing starts anew: {error}",
                     path.display()
@@ -125,7 +125,7 @@ impl Supervisor {
                 "its health score is {:.2}, its error rate {:.2}",
                 known.health_score, known.error_rate
             );
-            crate::log!(Log, "adaptive routing considers node {node} {new}: {why}");
+            base::log!(Log, "adaptive routing considers node {node} {new}: {why}");
             self.segment.events.note(EventKind::Ai, Some(node), old, new, &why);
         }
     }

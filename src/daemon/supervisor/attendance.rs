@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::base::sys::run_state::RunState;
-use crate::state::shm::{LifeSign, LifeSigns};
+use base::sys::run_state::RunState;
+use state::shm::{LifeSign, LifeSigns};
 
 /// Time without an answer after which a child is silent.
 const SILENT_AFTER: Duration = LifeSigns::INTERVAL.saturating_mul(2);

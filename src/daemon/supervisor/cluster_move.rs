@@ -5,14 +5,14 @@ use std::time::Instant;
 use super::event_loop::Supervisor;
 use super::replies::Outcome;
 use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
-use crate::admin::ipc::message::{Answer, MoveRequest, SharedStep, WorkerCommand};
-use crate::admin::ipc::service_command::MoveCommand;
-use crate::admin::operator::Setting;
-use crate::admin::{ClientTrial, MoveOptions, MoveReport, TrialResult};
-use crate::cluster::failover::{Input, NodeStates};
-use crate::cluster::watchdog::lease::LeaseVote;
-use crate::state::config::{ClusterMove, MoveStage, WorkFile, write_move};
-use crate::state::shm::{NodeStatus, QueryHold};
+use admin::ipc::message::{Answer, MoveRequest, SharedStep, WorkerCommand};
+use admin::ipc::service_command::MoveCommand;
+use admin::operator::Setting;
+use admin::{ClientTrial, MoveOptions, MoveReport, TrialResult};
+use cluster::failover::{Input, NodeStates};
+use cluster::watchdog::lease::LeaseVote;
+use state::config::{ClusterMove, MoveStage, WorkFile, write_move};
+use state::shm::{NodeStatus, QueryHold};
 
 const IN_PROGRESS: &str = "another move or check is in progress";
 

@@ -22,15 +22,15 @@ use super::event_loop::Supervisor;
 use super::process_table::log_ending;
 use super::upgrade::ServiceOwner;
 use super::{Launch, PidFile, SLOW_CHECK};
-use crate::admin::ipc::message::StopMode;
-use crate::base::net::inbox::{ClusterFile, Inboxes};
-use crate::base::sys::inherited_fds::{self, SpawnOptions};
-use crate::base::sys::process::{self, Ending, ProcessId};
-use crate::base::sys::signals::Number;
-use crate::base::sys::{file, poll};
-use crate::base::types::exit;
-use crate::state::config::{Config, MAIN_CLUSTER, MainSettings};
-use crate::state::shm::ProcessRegion;
+use admin::ipc::message::StopMode;
+use base::net::inbox::{ClusterFile, Inboxes};
+use base::sys::inherited_fds::{self, SpawnOptions};
+use base::sys::process::{self, Ending, ProcessId};
+use base::sys::signals::Number;
+use base::sys::{file, poll};
+use base::types::exit;
+use state::config::{Config, MAIN_CLUSTER, MainSettings};
+use state::shm::ProcessRegion;
 
 /// Environment variable with the descriptors of a [`Membership`].
 const VARIABLE: &str = "PGBALANCER_CLUSTER";
@@ -62,7 +62,7 @@ impl Membership {
             serde_json::from_slice::<Inboxes>(&inherited_fds::read_memory_file(&required()?.into())?)?
                 .install();
         if inboxes.cluster != MAIN_CLUSTER {
-            crate::base::log::set_cluster(&inboxes.cluster);
+            base::log::set_cluster(&inboxes.cluster);
             // Signals of a terminal are meant for the main supervisor.
             process::start_session()?;
         }
@@ -249,7 +249,7 @@ impl Supervisor {
             let write = || file::replace(&path, &serde_json::to_vec(&settings)?, 0o600);
             if let Err(error) = write() {
                 let text = format!("could not write {}: {error}", path.display());
-                crate::log!(Warning, "{text}");
+                base::log!(Warning, "{text}");
                 errors.push(text);
             }
             // Its files may be mended, so clients wait for the next attempt.
@@ -270,7 +270,7 @@ impl Supervisor {
         if let Some(main) = self.clusters.main_supervisor()
             && matches!(poll::readable([main], Some(Duration::ZERO)), Ok([true]))
         {
-            crate::log!(Warning, "the main supervisor of the service has ended");
+            base::log!(Warning, "the main supervisor of the service has ended");
             self.clusters.membership = None;
             self.stop(StopMode::Fast, exit::FATAL);
         }
@@ -326,12 +326,12 @@ impl Supervisor {
         };
         match membership.spawn(name, options) {
             Ok(pid) => {
-                crate::log!(Log, "started cluster \"{name}\" with pid: {pid}");
+                base::log!(Log, "started cluster \"{name}\" with pid: {pid}");
                 Some(pid)
             }
             Err(error) => {
                 note_start_of(membership.inboxes, name, Some(&error.to_string()));
-                crate::log!(Warning, "could not start cluster \"{name}\": {error}");
+                base::log!(Warning, "could not start cluster \"{name}\": {error}");
                 None
             }
         }
@@ -352,7 +352,7 @@ impl Supervisor {
             processes.count_crash(processes.kind(ProcessRegion::SUPERVISOR));
         }
         if let Some(failure) = Inboxes::get().and_then(|inboxes| inboxes.failure(name)) {
-            crate::log!(Warning, "cluster \"{name}\" cannot start, and its databases are refused: {failure}");
+            base::log!(Warning, "cluster \"{name}\" cannot start, and its databases are refused: {failure}");
         } else {
             cluster.next_attempt = cluster.next_attempt.min(Instant::now() + SLOW_CHECK);
         }

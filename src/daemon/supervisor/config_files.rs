@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Uid, User};
 
 use super::start::{self, Launch};
-use crate::auth::pool_passwd;
-use crate::base::sys::process::groups_of;
-use crate::state::config::{Config, Loaded};
+use auth::pool_passwd;
+use base::sys::process::groups_of;
+use state::config::{Config, Loaded};
 
 /// Permission bits, as in the last digit of a file mode.
 const READ: u32 = 4;

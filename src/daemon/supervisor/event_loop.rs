@@ -28,28 +28,26 @@ use super::shutdown::Stopping;
 use super::spare_workers::SpareChildren;
 use super::start::{Launch, count_panics};
 use super::upgrade::{Predecessor, ServiceOwner, SharedMemory, Successor, UPGRADE_IN_PROGRESS};
-use crate::admin::ipc::child_context::{
-    AccessConfig, ChildContext, Files, Listener, ListenerPurpose, TokenSeed,
-};
-use crate::admin::ipc::message::{
+use admin::ipc::child_context::{AccessConfig, ChildContext, Files, Listener, ListenerPurpose, TokenSeed};
+use admin::ipc::message::{
     Answer, Envelope, FromSupervisor, Received, Request, StopMode, ToSupervisor, WorkerCommand, receive,
     send_to_child,
 };
-use crate::admin::ipc::service_command::{
+use admin::ipc::service_command::{
     CatalogCommand, CheckCommand, HealthCommand, ServiceCommand, WatchdogCommand,
 };
-use crate::admin::{Command, DatabaseChange};
-use crate::base::net::Mailboxes;
-use crate::base::sys::notify::Notifier;
-use crate::base::sys::process::{self, Ending, Reaped};
-use crate::base::sys::signals::{Signal, Signals};
-use crate::base::sys::{random, signals, socket, title};
-use crate::base::tls::TicketKeys;
-use crate::base::types::{NodeId, exit};
-use crate::cluster::failover::Input;
-use crate::routing::catalog::request::CatalogSocket;
-use crate::state::config::Config;
-use crate::state::shm::{EventKind, LifeSign, Segment};
+use admin::{Command, DatabaseChange};
+use base::net::Mailboxes;
+use base::sys::notify::Notifier;
+use base::sys::process::{self, Ending, Reaped};
+use base::sys::signals::{Signal, Signals};
+use base::sys::{random, signals, socket, title};
+use base::tls::TicketKeys;
+use base::types::{NodeId, exit};
+use cluster::failover::Input;
+use routing::catalog::request::CatalogSocket;
+use state::config::Config;
+use state::shm::{EventKind, LifeSign, Segment};
 
 /// Requests of one child that are handled before the other children get their turn.
 const MAX_REQUESTS_PER_TURN: usize = 32;
@@ -123,14 +121,13 @@ pub(super) struct Supervisor {
 /// Each worker has a descriptor for each mailbox. Without them, idle connections are closed for the sessions of other workers.
 fn open_mailboxes(config: &Config, workers: usize) -> Mailboxes {
     const MAX_WORKERS: usize = 256;
-    let is_useful =
-        config.sessions_per_child > 1 || crate::state::config::Budget::from_config(config).has_sizes();
+    let is_useful = config.sessions_per_child > 1 || state::config::Budget::from_config(config).has_sizes();
     if !is_useful || !(2..=MAX_WORKERS).contains(&workers) {
         return Mailboxes::default();
     }
     Mailboxes::new(workers)
         .inspect_err(|error| {
-            crate::log!(Warning, "server connections cannot move between the workers: {error}")
+            base::log!(Warning, "server connections cannot move between the workers: {error}")
         })
         .unwrap_or_default()
 }
@@ -146,7 +143,7 @@ impl Supervisor {
         processes: ProcessTable,
     ) -> io::Result<Supervisor> {
         // The statements on a connection are named by such hashes, which must mean the same in its next worker.
-        crate::base::sys::random::secret_hash(&());
+        base::sys::random::secret_hash(&());
         Ok(Supervisor {
             catalog_sockets: CatalogSocket::pair()?.into(),
             mailboxes: open_mailboxes(&config, segment.sizes().workers),
@@ -197,7 +194,7 @@ impl Supervisor {
         match Signals::without_thread() {
             Ok(signals) => self.signals = Some(signals),
             Err(error) => {
-                crate::log!(Fatal, "could not create signal descriptor: {error}");
+                base::log!(Fatal, "could not create signal descriptor: {error}");
                 self.clean_up();
                 return exit::FATAL;
             }
@@ -220,8 +217,8 @@ impl Supervisor {
                 self.file_writer.finish();
                 self.log_events();
                 self.clean_up();
-                let product = if crate::base::identity::is_pool() { "Pgpool-II" } else { "pgbalancer" };
-                crate::log!(Log, "{product} system is shutdown");
+                let product = if base::identity::is_pool() { "Pgpool-II" } else { "pgbalancer" };
+                base::log!(Log, "{product} system is shutdown");
                 self.stop_log_collector();
                 self.print_gain();
                 return code;
@@ -252,9 +249,7 @@ impl Supervisor {
     fn on_signal(&mut self, signal: Signal) {
         match signal {
             Signal::Child => self.reap(),
-            Signal::Hangup
-                if self.launch.ends_with_terminal && !crate::base::sys::terminal::is_attached() =>
-            {
+            Signal::Hangup if self.launch.ends_with_terminal && !base::sys::terminal::is_attached() => {
                 self.stop_by(Signal::Interrupt)
             }
             // Errors are in the log.
@@ -337,13 +332,13 @@ impl Supervisor {
             return;
         }
         if let Err(error) = self.take_over() {
-            crate::log!(Fatal, "could not write {}: {error}", self.pid_file.path().display());
+            base::log!(Fatal, "could not write {}: {error}", self.pid_file.path().display());
             return self.stop(StopMode::Fast, exit::FATAL);
         }
         self.write_status_file();
-        let product = crate::base::identity::product();
-        let version = crate::base::identity::version();
-        crate::log!(Log, "{product} successfully started. version {version}");
+        let product = base::identity::product();
+        let version = base::identity::version();
+        base::log!(Log, "{product} successfully started. version {version}");
         self.note_event(EventKind::Start, &version, "");
         self.nodes().log_roles();
         self.log_promoter();
@@ -358,7 +353,7 @@ impl Supervisor {
 
     pub(super) fn notify_systemd(&self, tell: impl FnOnce(&Notifier) -> io::Result<()>) {
         if let Err(error) = tell(&self.launch.notifier) {
-            crate::log!(Warning, "could not notify the service manager: {error}");
+            base::log!(Warning, "could not notify the service manager: {error}");
         }
     }
 
@@ -382,7 +377,7 @@ impl Supervisor {
     pub(super) fn fork_due(&mut self) {
         for place in self.processes.due(Instant::now()) {
             if let Err(error) = self.fork(place) {
-                crate::log!(Warning, "could not fork: {error}");
+                base::log!(Warning, "could not fork: {error}");
                 if let Some(slot) = self.processes.slots.get_mut(place) {
                     slot.state = State::Due(Instant::now() + Duration::from_secs(1));
                 }
@@ -409,7 +404,7 @@ impl Supervisor {
         let Some(slot) = self.processes.slots.get_mut(place) else { return Ok(()) };
         let is_new = slot.started(Child::new(pid, Some(ours), Instant::now())) > 1;
         if is_new {
-            crate::log!(Log, "fork a new {} process with pid: {pid}", slot.role.label);
+            base::log!(Log, "fork a new {} process with pid: {pid}", slot.role.label);
         }
         // There may be thousands of workers: the first ones get no event, as they belong to the start itself.
         if is_new || !slot.role.serves_clients() {
@@ -437,7 +432,7 @@ impl Supervisor {
         let mailbox = if is_worker { std::mem::take(&mut self.mailboxes).into_mailbox(index) } else { None };
         self.forget_children();
         self.listeners.retain(|listener| Some(listener.purpose) == role.listener_purpose);
-        crate::base::log::set_process(role.process);
+        base::log::set_process(role.process);
         title::set(role.title);
         let log_source = self.log_source(role);
         // With `outlives_supervisor`, the collector writes the rest of the pipe and the watchdog releases its
@@ -447,7 +442,7 @@ impl Supervisor {
         match bound.and_then(|alive| set_up().map(|()| alive)) {
             Ok(true) => {}
             Ok(false) => return 0,
-            Err(error) => crate::log!(Warning, "could not set up the process: {error}"),
+            Err(error) => base::log!(Warning, "could not set up the process: {error}"),
         }
         let pulse = self.segment.life_signs.pulse(place);
         // The former child in this slot may have left `Resting`.

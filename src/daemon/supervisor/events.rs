@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
 use super::upgrade::ServiceOwner;
-use crate::admin::incident::{SavedEvents, duration_text};
-use crate::admin::ipc::exit_code::{NO_RESTART, RESTART};
-use crate::admin::status_text;
-use crate::base::log::{self, Level, Line};
-use crate::base::net::join_port;
-use crate::base::sys::process::{Ending, ProcessId};
-use crate::base::sys::{clock, state_file};
-use crate::base::types::NodeId;
-use crate::routing::route;
-use crate::state::config::WorkFile;
-use crate::state::shm::{EventKind, EventRow, FailoverReason, IncidentNote, NodeStatus, Ring};
+use admin::incident::{SavedEvents, duration_text};
+use admin::ipc::exit_code::{NO_RESTART, RESTART};
+use admin::status_text;
+use base::log::{self, Level, Line};
+use base::net::join_port;
+use base::sys::process::{Ending, ProcessId};
+use base::sys::{clock, state_file};
+use base::types::NodeId;
+use routing::route;
+use state::config::WorkFile;
+use state::shm::{EventKind, EventRow, FailoverReason, IncidentNote, NodeStatus, Ring};
 
 /// Time in milliseconds without a note after which an incident counts as interrupted.
 const INCIDENT_LIFETIME: u64 = 60_000;
@@ -34,7 +34,7 @@ impl Supervisor {
             state_file::read(&path, MAX_FILE_SIZE).and_then(|json| Ok(serde_json::from_slice(&json)?));
         saved.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                crate::log!(Warning, "could not read the earlier events in {}: {error}", path.display());
+                base::log!(Warning, "could not read the earlier events in {}: {error}", path.display());
             }
             SavedEvents::default()
         })
@@ -46,7 +46,7 @@ impl Supervisor {
             return;
         }
         if !self.segment.events.note_incident(note, clock::unix_millis()) {
-            crate::log!(Debug1, "too many open incidents: {:?} is recorded later", note.summary);
+            base::log!(Debug1, "too many open incidents: {:?} is recorded later", note.summary);
         }
         self.next_incident_check.get_or_insert(Instant::now() + INCIDENT_CHECK_INTERVAL);
     }
@@ -70,13 +70,13 @@ impl Supervisor {
         let happened = self.segment.events.since(Ring::Events, self.last_logged_event);
         self.last_logged_event = happened.last;
         if happened.missed > 0 {
-            crate::log!(Debug1, "{} events were overwritten before they were logged", happened.missed);
+            base::log!(Debug1, "{} events were overwritten before they were logged", happened.missed);
         }
         for row in &happened.rows {
             if row.is_incident() {
                 log_incident(row);
             } else {
-                crate::log!(Debug1, "{}", line(row));
+                base::log!(Debug1, "{}", line(row));
             }
         }
     }

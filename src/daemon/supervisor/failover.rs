@@ -7,15 +7,15 @@ use super::replies::{Outcome, Wait};
 use super::script::Scripts;
 use super::status_file;
 use super::upgrade::ServiceOwner;
-use crate::admin::ipc::message::{Answer, FromSupervisor, WorkerCommand, send_to_child};
-use crate::admin::ipc::service_command::CheckCommand;
-use crate::base::log::{Level, Line};
-use crate::base::sys::clock;
-use crate::base::sys::process::{Ending, ProcessId};
-use crate::cluster::failover::{self, Action, CatchUp, Input, Manager, Node, Reply, Rules, ScriptEnd};
-use crate::cluster::succession::{Record, Refusal};
-use crate::state::config::Config;
-use crate::state::shm::{EventKind, FixedStr, QueryHold, RefusalRow, Segment, StartPermit};
+use admin::ipc::message::{Answer, FromSupervisor, WorkerCommand, send_to_child};
+use admin::ipc::service_command::CheckCommand;
+use base::log::{Level, Line};
+use base::sys::clock;
+use base::sys::process::{Ending, ProcessId};
+use cluster::failover::{self, Action, CatchUp, Input, Manager, Node, Rules, ScriptEnd};
+use cluster::succession::{Record, Refusal};
+use state::config::Config;
+use state::shm::{EventKind, FixedStr, QueryHold, RefusalRow, Segment, StartPermit};
 
 /// Failover manager with its scripts and files.
 pub(super) struct Failover {
@@ -66,15 +66,6 @@ impl Failover {
         // All progress of a switchover wakes the supervisor, but the silence of another member does not.
         let glance = (self.manager.hold() == QueryHold::Transactions).then(|| now + super::SLOW_CHECK);
         [manager, glance, self.scripts.due(now)].into_iter().flatten().min()
-    }
-}
-
-impl From<Reply> for Answer {
-    fn from(reply: Reply) -> Answer {
-        match reply {
-            Reply::Done => Answer::Done,
-            Reply::Refused(why) => Answer::Refused(why),
-        }
     }
 }
 

@@ -10,9 +10,9 @@ use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::base::sys::process::{self, ProcessId};
-use crate::base::sys::signals::Number;
-use crate::base::sys::{file, poll};
+use base::sys::process::{self, ProcessId};
+use base::sys::signals::Number;
+use base::sys::{file, poll};
 
 /// Time after which the supervisor continues beside a write.
 const OVERDUE_TIME: Duration = Duration::from_millis(500);
@@ -47,7 +47,7 @@ impl FileWriter {
         self.queue.borrow_mut().retain(|queued| queued.path != path);
         self.queue.borrow_mut().push_back(update);
         if is_idle && !self.advance(OVERDUE_TIME) {
-            crate::log!(Log, "the disk is slow: {} is written in the background", path.display());
+            base::log!(Log, "the disk is slow: {} is written in the background", path.display());
         }
     }
 
@@ -77,7 +77,7 @@ impl FileWriter {
             if let Some(job) = self.running.take() {
                 job.kill();
             }
-            crate::log!(
+            base::log!(
                 Warning,
                 "could not write the last state to work_dir: the disk does not complete writes"
             );
@@ -94,7 +94,7 @@ impl FileWriter {
                     return false;
                 };
                 if let Err(error) = result {
-                    crate::log!(Warning, "could not write {}: {error}", job.name);
+                    base::log!(Warning, "could not write {}: {error}", job.name);
                 }
             }
             *running = None;
@@ -105,7 +105,7 @@ impl FileWriter {
                 Ok(job) => *running = Some(job),
                 // The update stays in the queue for the next loop.
                 Err(error) => {
-                    crate::log!(Debug1, "could not fork: {error}");
+                    base::log!(Debug1, "could not fork: {error}");
                     return false;
                 }
             }

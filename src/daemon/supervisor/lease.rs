@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use super::SLOW_CHECK;
 use super::event_loop::Supervisor;
-use crate::admin::{self, LeaseDemand};
-use crate::base::log::{Level, Line};
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::cluster::failover::{Input, Mandate};
-use crate::state::shm::{PgRole, QueryHold, WriteLease};
-use crate::state::view::{ClusterView, NO_LEASE};
+use admin::LeaseDemand;
+use base::log::{Level, Line};
+use base::sys::clock;
+use base::types::NodeId;
+use cluster::failover::{Input, Mandate};
+use state::shm::{PgRole, QueryHold, WriteLease};
+use state::view::{ClusterView, NO_LEASE};
 
 /// Silence in microseconds after which a member neither delays a switchover nor holds transactions for its own.
 const MAX_SILENCE: u64 = 5_000_000;
@@ -74,9 +74,9 @@ impl Supervisor {
         let node = (self.config.uses_write_lease() && lease.is_valid()).then_some(lease.node);
         if std::mem::replace(&mut self.lease.node, node) != node {
             match node {
-                Some(WriteLease::ANY_NODE) => crate::log!(Log, "this member has the lease for writes"),
-                Some(node) => crate::log!(Log, "this member has the lease for writes to node {node}"),
-                None if self.config.uses_write_lease() => crate::log!(Log, "{NO_LEASE}"),
+                Some(WriteLease::ANY_NODE) => base::log!(Log, "this member has the lease for writes"),
+                Some(node) => base::log!(Log, "this member has the lease for writes to node {node}"),
+                None if self.config.uses_write_lease() => base::log!(Log, "{NO_LEASE}"),
                 None => {}
             }
             let mut last_generation = self.segment.generation.get();
@@ -86,7 +86,7 @@ impl Supervisor {
         let wait = admin::lease_wait(&self.segment, &self.config);
         if wait != self.lease.wait {
             if let Some(why) = &wait {
-                crate::log!(Log, "writes wait, because {why}");
+                base::log!(Log, "writes wait, because {why}");
             }
             self.lease.wait = wait;
         }

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::Gid;
 
-use crate::admin::ipc::child_context::{Listener, ListenerKind, ListenerPurpose};
-use crate::base::net::inbox::{self, ClusterFile, Inboxes};
-use crate::base::sys::socket::{find_group, listen_tcp, listen_tcp_beside, listen_unix, set_backlog};
-use crate::state::config::Config;
+use admin::ipc::child_context::{Listener, ListenerKind, ListenerPurpose};
+use base::net::inbox::{self, ClusterFile, Inboxes};
+use base::sys::socket::{find_group, listen_tcp, listen_tcp_beside, listen_unix, set_backlog};
+use state::config::Config;
 
 /// Error while opening a listening socket.
 #[derive(Debug, thiserror::Error)]
@@ -153,14 +153,14 @@ impl Opening<'_> {
         let directories = config.directories.iter().filter(|directory| !directory.is_empty());
         for (number, directory) in directories.enumerate() {
             let path = Path::new(directory).join(format!("{}{}", config.file, config.port));
-            crate::log!(Log, "create {what}socket files[{number}]: {}", path.display());
+            base::log!(Log, "create {what}socket files[{number}]: {}", path.display());
             let make = || listen_unix(&path, config.backlog, config.mode, config.group);
             self.add(config, ListenerKind::Unix(path.clone()), make)
                 .map_err(|error| ListenError::File(path.clone(), error))?;
         }
         let names = config.addresses.iter().filter(|name| !name.is_empty());
         for (number, name) in names.enumerate() {
-            crate::log!(Log, "{what}listen address[{number}]: {name}");
+            base::log!(Log, "{what}listen address[{number}]: {name}");
             self.open_name(config, name)?;
         }
         Ok(())
@@ -181,7 +181,7 @@ impl Opening<'_> {
                 opened = true;
                 continue;
             }
-            crate::log!(Log, "Setting up socket for {}:{}", address.ip(), config.port);
+            base::log!(Log, "Setting up socket for {}:{}", address.ip(), config.port);
             match self.add_address(config, address) {
                 Ok(()) => opened = true,
                 Err(error) if is_absent_family(&error) => last = error,

@@ -9,12 +9,12 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::event_loop::Supervisor;
 use super::process_table::{Role, State};
-use crate::admin::ipc::child_context::LogSource;
-use crate::admin::ipc::message::Answer;
-use crate::base::log;
-use crate::base::sys::pipe;
-use crate::base::sys::signals::{Number, Signals};
-use crate::state::config::Config;
+use admin::ipc::child_context::LogSource;
+use admin::ipc::message::Answer;
+use base::log;
+use base::sys::pipe;
+use base::sys::signals::{Number, Signals};
+use state::config::Config;
 
 /// Time limit for the collector to write the rest of the log.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,7 +73,7 @@ impl Supervisor {
         log::buffer_records();
         // Otherwise its errors would come back to it through the pipe, and the pipe would never close.
         if let Err(error) = pipe::redirect_output(stderr) {
-            crate::log!(Warning, "could not redirect standard error of the log collector: {error}");
+            base::log!(Warning, "could not redirect standard error of the log collector: {error}");
         }
         Some(LogSource { pipe: read, lost })
     }

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
-use crate::admin::ipc::message::{Answer, WorkerCommand};
-use crate::base::types::{MAX_NODES, NodeId};
-use crate::cluster::failover::{DETACHED, FAILED_PRIMARY};
-use crate::cluster::status_file::SavedStatus;
-use crate::state::config::Config;
-use crate::state::shm::{NodeStatus, PgRole, Segment};
+use admin::ipc::message::{Answer, WorkerCommand};
+use base::types::{MAX_NODES, NodeId};
+use cluster::failover::{DETACHED, FAILED_PRIMARY};
+use cluster::status_file::SavedStatus;
+use state::config::Config;
+use state::shm::{NodeStatus, PgRole, Segment};
 
 /// Room for nodes that a reload adds; empty rows cost no memory.
 const SPARE_NODES: usize = 8;
@@ -73,7 +73,7 @@ impl Nodes<'_> {
                 _ if node.is_primary && !self.segment.nodes.is_primary_guessed() => 1,
                 PgRole::Unknown | PgRole::Primary => 0,
             };
-            crate::log!(Log, "node status[{}]: {code}", backend.id);
+            base::log!(Log, "node status[{}]: {code}", backend.id);
         }
     }
 }
@@ -91,7 +91,7 @@ impl Supervisor {
         if !is_reported {
             let host = self.config.backends().into_iter().find(|backend| backend.id == node);
             let host = host.map(|backend| backend.hostname).unwrap_or_default();
-            crate::log!(Log, "host name \"{host}\" of backend {node} has another address now");
+            base::log!(Log, "host name \"{host}\" of backend {node} has another address now");
         }
         if !is_reported || is_new {
             self.send_to_workers(&WorkerCommand::RefreshAddress(node));
@@ -103,7 +103,7 @@ impl Supervisor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{PgStatus, Probe, Sizes};
+    use state::shm::{PgStatus, Probe, Sizes};
 
     fn config() -> Config {
         let dir = tempfile::tempdir().unwrap();
@@ -111,7 +111,7 @@ mod tests {
         let nodes =
             "backend_hostname0 = 'a'\nbackend_port0 = 5432\nbackend_hostname1 = 'b'\nbackend_port1 = 5433\n";
         std::fs::write(&path, nodes).unwrap();
-        crate::state::config::load(&path).ok().unwrap().config
+        state::config::load(&path).ok().unwrap().config
     }
 
     fn segment(config: &Config) -> Segment {

@@ -3,14 +3,14 @@
 use super::event_loop::Supervisor;
 use super::replies::Outcome;
 use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
-use crate::admin::ipc::message::{Answer, Request, WorkerCommand};
-use crate::admin::ipc::service_command::{ChannelCommand, MoveCommand, WatchdogCommand};
-use crate::admin::operator::{Change, Setting};
-use crate::admin::{self, Command, DatabaseChange, SessionId, Signal, StopMode};
-use crate::base::sys::clock;
-use crate::base::sys::process::ProcessId;
-use crate::base::types::exit;
-use crate::cluster::failover;
+use admin::ipc::message::{Answer, Request, WorkerCommand};
+use admin::ipc::service_command::{ChannelCommand, MoveCommand, WatchdogCommand};
+use admin::operator::{Change, Setting};
+use admin::{Command, DatabaseChange, SessionId, Signal, StopMode};
+use base::sys::clock;
+use base::sys::process::ProcessId;
+use base::types::exit;
+use cluster::failover;
 
 impl Supervisor {
     /// Handles a request of a process that has clients. Also returns the command that the other members must follow.
@@ -97,7 +97,7 @@ impl Supervisor {
             }
             Command::OnAllMembers(what) => {
                 if !self.send_to_watchdog(WatchdogCommand::Broadcast(what)) {
-                    crate::log!(
+                    base::log!(
                         Warning,
                         "could not forward the command to the other members: there is no watchdog process"
                     );

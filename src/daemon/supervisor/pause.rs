@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
 use super::replies::{Outcome, Wait};
-use crate::admin::ipc::message::Answer;
-use crate::admin::operator::{Change, Setting};
-use crate::admin::{AccessLevel, Command, Context, pgbouncer};
-use crate::base::log::{Level, Line};
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::cluster::failover;
-use crate::state::shm::{Cause, EventKind};
+use admin::ipc::message::Answer;
+use admin::operator::{Change, Setting};
+use admin::{AccessLevel, Command, Context, pgbouncer};
+use base::log::{Level, Line};
+use base::sys::clock;
+use base::types::NodeId;
+use cluster::failover;
+use state::shm::{Cause, EventKind};
 
 /// Longest time that a pause request waits for running transactions.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,7 +112,7 @@ impl Supervisor {
     pub(super) fn expire_pause(&mut self) {
         if self.pause.expires_at.is_some_and(|at| at <= Instant::now()) {
             let limit = self.config.max_pause_duration.unwrap_or_default().as_secs();
-            crate::log!(Warning, "the pause has ended after {limit} s (max_pause_duration)");
+            base::log!(Warning, "the pause has ended after {limit} s (max_pause_duration)");
             self.change_setting(Change::undo(Setting::Pause), "max_pause_duration has passed");
         }
     }

@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::base::sys::file;
-use crate::base::sys::process::{ProcessId, is_alive, own_id};
+use base::sys::file;
+use base::sys::process::{ProcessId, is_alive, own_id};
 
 /// Pid file of the supervisor.
 #[derive(Clone, Debug)]

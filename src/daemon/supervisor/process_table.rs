@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use super::attendance::Attendance;
 use super::spare_workers::workers_at_start;
-use crate::admin::ipc::child_context::{ChildContext, ListenerPurpose};
-use crate::admin::ipc::exit_code::{NO_RESTART, RESTART};
-use crate::admin::ipc::message::FromSupervisor;
-use crate::base::sys::process::{Ending, ProcessId, send_signal};
-use crate::base::sys::signals::{Number, WAKE};
-use crate::state::config::Config;
-use crate::state::shm::{ProcessKind, Segment};
+use admin::ipc::child_context::{ChildContext, ListenerPurpose};
+use admin::ipc::exit_code::{NO_RESTART, RESTART};
+use admin::ipc::message::FromSupervisor;
+use base::sys::process::{Ending, ProcessId, send_signal};
+use base::sys::signals::{Number, WAKE};
+use state::config::Config;
+use state::shm::{ProcessKind, Segment};
 
 /// A kind of child process.
 pub struct Role {
@@ -44,7 +44,7 @@ pub struct Role {
 
 impl Role {
     /// True for the workers and the gateway. A smart shutdown waits for them.
-    pub fn has_clients(&self) -> bool {
+    pub(crate) fn has_clients(&self) -> bool {
         matches!(self.listener_purpose, Some(ListenerPurpose::Clients | ListenerPurpose::Gateway))
     }
 
@@ -54,7 +54,7 @@ impl Role {
     }
 
     /// True for workers, which serve PostgreSQL clients.
-    pub fn serves_clients(&self) -> bool {
+    pub(crate) fn serves_clients(&self) -> bool {
         self.listener_purpose == Some(ListenerPurpose::Clients)
     }
 }
@@ -268,17 +268,17 @@ pub(super) fn log_ending(label: &str, pid: ProcessId, ending: Ending) {
     const KILL: i32 = Number::SIGKILL as i32;
     match ending {
         Ending::Killed(SEGMENTATION_FAULT) => {
-            crate::log!(Warning, "{label} process with pid: {pid} was terminated by segmentation fault");
+            base::log!(Warning, "{label} process with pid: {pid} was terminated by segmentation fault");
         }
         Ending::Killed(KILL) => {
-            crate::log!(Warning, "{label} process with pid: {pid} was terminated by sigkill");
+            base::log!(Warning, "{label} process with pid: {pid} was terminated by sigkill");
         }
         Ending::Killed(signal) => {
-            crate::log!(Log, "{label} process with pid: {pid} exits with status {signal} by signal {signal}");
+            base::log!(Log, "{label} process with pid: {pid} exits with status {signal} by signal {signal}");
         }
         // The status as wait(2) returns it: the exit code is in the second byte.
         Ending::Exited(code) => {
-            crate::log!(Log, "{label} process with pid: {pid} exits with status {}", code << 8);
+            base::log!(Log, "{label} process with pid: {pid} exits with status {}", code << 8);
         }
     }
 }
@@ -298,7 +298,7 @@ mod tests {
         outlives_supervisor: false,
         clear: |_, _| {},
         watches: |_| 0,
-        run: |_| crate::base::sys::process::exit_now(0),
+        run: |_| base::sys::process::exit_now(0),
     };
 
     static ROLES: [Role; 1] = [ROLE];
@@ -323,7 +323,7 @@ mod tests {
             let path = dir.path().join("pgbalancer.conf");
             let lines = (0..nodes).map(|id| format!("backend_hostname{id} = 'a'\nbackend_port{id} = 5432\n"));
             std::fs::write(&path, lines.collect::<String>()).unwrap();
-            crate::state::config::load(&path).ok().unwrap().config
+            state::config::load(&path).ok().unwrap().config
         };
         let now = Instant::now();
         let mut tree = ProcessTable::new(&ROLES, &config(2), now);

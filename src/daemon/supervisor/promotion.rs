@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use super::event_loop::Supervisor;
 use super::replies::{Outcome, Wait};
-use crate::admin::ipc::message::Answer;
-use crate::admin::{self, Command};
-use crate::base::log::{Level, Line};
-use crate::base::sys::clock;
-use crate::base::sys::process::ProcessId;
-use crate::base::types::NodeId;
-use crate::cluster::failover::{Request, ServerLogin, SqlPromotion};
-use crate::state::config::{ClusteringMode, Config};
-use crate::state::shm::{PgRole, PgStatus};
+use admin::Command;
+use admin::ipc::message::Answer;
+use base::log::{Level, Line};
+use base::sys::clock;
+use base::sys::process::ProcessId;
+use base::types::NodeId;
+use cluster::failover::{Request, ServerLogin, SqlPromotion};
+use state::config::{ClusteringMode, Config};
+use state::shm::{PgRole, PgStatus};
 
 /// Time for the round in progress and the next one, each of which may wait for a disk.
 const ROUND_LIMIT: Duration = Duration::from_secs(10);

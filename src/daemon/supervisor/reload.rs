@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
 use super::file_writer::completes_in_time;
-use crate::admin::ipc::child_context::Files;
-use crate::admin::ipc::message::{Answer, Request};
-use crate::admin::{Command, ReloadReport};
-use crate::auth::{hba, pool_passwd};
-use crate::base::log::{Level, Line};
-use crate::base::sys::clock;
-use crate::base::sys::notify::Notifier;
-use crate::base::sys::signals::{Number, WAKE};
-use crate::base::tls;
-use crate::state::config;
-use crate::state::shm::{ConfigFilesRow, EventKind};
+use admin::ipc::child_context::Files;
+use admin::ipc::message::{Answer, Request};
+use admin::{Command, ReloadReport};
+use auth::{hba, pool_passwd};
+use base::log::{Level, Line};
+use base::sys::clock;
+use base::sys::notify::Notifier;
+use base::sys::signals::{Number, WAKE};
+use base::tls;
+use state::config;
+use state::shm::{ConfigFilesRow, EventKind};
 
 /// Interval at which the sources of derived files are checked.
 const DERIVATION_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const DERIVATION_INTERVAL: Duration = Duration::from_secs(1);
 /// Logs the warnings about pool_passwd. The children read the same file without logging.
 pub(super) fn log_password_notes(files: &Files) {
     let (_, notes) = pool_passwd::load(files.pool_passwd.as_deref(), &files.key);
-    notes.iter().for_each(|note| crate::log!(Warning, "{note}"));
+    notes.iter().for_each(|note| base::log!(Warning, "{note}"));
 }
 
 /// Reads the TLS files, and ignores the results.
@@ -44,7 +44,7 @@ impl Supervisor {
         // A lack of processes must not prevent the reload that would end it.
         if !completes_in_time(|| self.read_files()).unwrap_or(true) {
             let text = "could not read the configuration files: the disk does not complete reads; nothing was changed";
-            crate::log!(Warning, "{text}");
+            base::log!(Warning, "{text}");
             self.notify_systemd(Notifier::ready);
             self.publish_files_state(true, pending_restart);
             return Answer::Refused(text.to_owned());
@@ -57,11 +57,8 @@ impl Supervisor {
                 let before = std::mem::replace(&mut self.config, reloaded.config);
                 self.reload_addresses(&before);
                 self.adaptive_state.schedule_check(&self.config);
-                crate::base::log::configure(crate::state::config::log_settings(
-                    &self.config,
-                    self.launch.debug,
-                ));
-                reloaded.notes.iter().for_each(|note| crate::log!(Warning, "{note}"));
+                base::log::configure(state::config::log_settings(&self.config, self.launch.debug));
+                reloaded.notes.iter().for_each(|note| base::log!(Warning, "{note}"));
                 report = ReloadReport { changed: reloaded.changed, needs_restart: reloaded.needs_restart };
                 pending_restart = report.needs_restart.len() as u64;
                 let level = if report.needs_restart.is_empty() { Level::Log } else { Level::Warning };
@@ -73,10 +70,10 @@ impl Supervisor {
                 }
             }
             Err(rejected) => {
-                rejected.lines().for_each(|line| crate::log!(Warning, "{line}"));
+                rejected.lines().for_each(|line| base::log!(Warning, "{line}"));
                 let path = self.launch.config_path.display();
                 let text = format!("configuration file {path} contains errors; nothing was changed");
-                crate::log!(Warning, "{text}");
+                base::log!(Warning, "{text}");
                 rejections
                     .push(rejected.lines().last().map_or(text.clone(), |error| format!("{text}: {error}")));
             }
@@ -108,7 +105,7 @@ impl Supervisor {
             Some(Ok(true)) => {
                 let _ = self.reload();
             }
-            Some(Err(text)) => crate::log!(Warning, "{text}"),
+            Some(Err(text)) => base::log!(Warning, "{text}"),
             _ => {}
         }
     }
@@ -150,7 +147,7 @@ impl Supervisor {
         if self.predecessor.is_some()
             && let Answer::Refused(reason) = self.forward_to_predecessor(Request::Operator(Command::Reload))
         {
-            crate::log!(Warning, "{reason}");
+            base::log!(Warning, "{reason}");
         }
     }
 
@@ -197,7 +194,7 @@ impl Supervisor {
             return;
         }
         if self.load_certificates().is_empty() {
-            crate::log!(Log, "loaded the changed certificates");
+            base::log!(Log, "loaded the changed certificates");
         }
         self.processes.signal(WAKE, |role| role.listener_purpose.is_some());
     }
@@ -209,7 +206,7 @@ impl Supervisor {
         let errors = self.access_config.tls.load(&self.config, &self.ticket_keys);
         self.publish_certificates(&errors);
         let texts = errors.iter().map(|error| format!("the old certificates stay in force: {error}"));
-        texts.inspect(|text| crate::log!(Warning, "{text}")).collect()
+        texts.inspect(|text| base::log!(Warning, "{text}")).collect()
     }
 
     /// Reloads pool_hba.conf, and returns its error. The children read the same file without logging.
@@ -218,7 +215,7 @@ impl Supervisor {
         let error = rules.map(|rules| self.access_config.rules = rules).err();
         let text = error.map(|error| format!("the old rules of pool_hba.conf stay in force: {error}"));
         if let Some(text) = &text {
-            crate::log!(Warning, "{text}");
+            base::log!(Warning, "{text}");
         }
         log_password_notes(&self.files);
         text

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use super::event_loop::Supervisor;
 use super::process_table::{Child, Slot, State};
 use super::watchdog_requests::is_executed;
-use crate::admin::Command;
-use crate::admin::ipc::message::{Answer, FromSupervisor, RequestId, SharedStep, send_to_child};
-use crate::admin::ipc::service_command::ChannelCommand;
-use crate::cluster::failover::{self, Ticket};
+use admin::Command;
+use admin::ipc::message::{Answer, FromSupervisor, RequestId, SharedStep, send_to_child};
+use admin::ipc::service_command::ChannelCommand;
+use cluster::failover::{self, Ticket};
 
 /// Retry interval for replies that did not fit into a child's socket.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

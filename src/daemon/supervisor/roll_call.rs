@@ -26,15 +26,15 @@ use super::event_loop::Supervisor;
 use super::file_writer::FileUpdate;
 use super::process_table::{Child, Role, State};
 use super::upgrade::ServiceOwner;
-use crate::admin::incident::{Now, SilentGroup, SilentProcessDetector};
-use crate::admin::ipc::service_command::{CheckCommand, MoveCommand, ServiceCommand};
-use crate::base::net::inbox::{ClusterFile, Inboxes};
-use crate::base::sys::process::send_signal;
-use crate::base::sys::run_state::{self, RunState};
-use crate::base::sys::signals::{Number, WAKE};
-use crate::base::sys::{clock, host};
-use crate::state::config::MAIN_CLUSTER;
-use crate::state::shm::LifeSigns;
+use admin::incident::{Now, SilentGroup, SilentProcessDetector};
+use admin::ipc::service_command::{CheckCommand, MoveCommand, ServiceCommand};
+use base::net::inbox::{ClusterFile, Inboxes};
+use base::sys::process::send_signal;
+use base::sys::run_state::{self, RunState};
+use base::sys::signals::{Number, WAKE};
+use base::sys::{clock, host};
+use state::config::MAIN_CLUSTER;
+use state::shm::LifeSigns;
 
 /// Rest after which a service is asked.
 const MAX_SERVICE_REST: Duration = Duration::from_secs(140);
@@ -128,7 +128,7 @@ fn examine(role: &Role, child: &mut Child) {
     }
     child.attendance.note_state(state, host::load());
     if role.has_clients() && child.attendance.is_lost() {
-        crate::log!(
+        base::log!(
             Warning,
             "killing {} {}: it has given no sign of life for a minute",
             name_of(role),

@@ -5,7 +5,7 @@
 use std::io::{self};
 use std::path::Path;
 
-use crate::base::sys::{file, random, state_file};
+use base::sys::{file, random, state_file};
 
 const LENGTH: usize = 32;
 
@@ -15,13 +15,13 @@ pub(super) fn secret(path: &Path) -> [u8; LENGTH] {
         Ok(secret) => return secret,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => {
-            crate::log!(Warning, "could not use {}, creating a new one: {error}", path.display());
+            base::log!(Warning, "could not use {}, creating a new one: {error}", path.display());
         }
     }
     let mut secret = [0; LENGTH];
     random::fill(&mut secret);
     if let Err(error) = file::replace_durably(path, &secret, 0o600) {
-        crate::log!(
+        base::log!(
             Warning,
             "could not write {}: {error}; the next restart reveals which users do not exist",
             path.display()

@@ -5,11 +5,11 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use crate::base::sys::process::{Ending, ProcessId};
-use crate::base::sys::shell::{self, Shell};
-use crate::base::sys::signals::Number;
-use crate::cluster::failover::{Script, ScriptEnd, ScriptId};
-use crate::cluster::server_control;
+use base::sys::process::{Ending, ProcessId};
+use base::sys::shell::{self, Shell};
+use base::sys::signals::Number;
+use cluster::failover::{Script, ScriptEnd, ScriptId};
+use cluster::server_control;
 
 /// Longer lines are logged in pieces.
 const MAX_LINE: usize = 2048;
@@ -136,7 +136,7 @@ impl Output {
 fn emit(name: &str, last: &mut Option<String>, line: &str) {
     let line = last.as_mut().map_or_else(|| line.to_owned(), |last| std::mem::replace(last, line.to_owned()));
     if !line.is_empty() {
-        crate::log!(Log, "{name}: {line}");
+        base::log!(Log, "{name}: {line}");
     }
 }
 
@@ -251,15 +251,15 @@ impl Running {
 
 fn signal(pid: ProcessId, number: Number) {
     if let Err(error) = shell::signal(pid, number) {
-        crate::log!(Warning, "could not send {number} to the script with pid: {pid}: {error}");
+        base::log!(Warning, "could not send {number} to the script with pid: {pid}: {error}");
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::sys::process;
-    use crate::cluster::failover::Command;
+    use base::sys::process;
+    use cluster::failover::Command;
 
     fn started(scripts: &mut Scripts, id: ScriptId, line: &str) -> ProcessId {
         let script = Script { id, command: Command::Failover, node: 0, line: line.to_owned() };

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use super::Launch;
 use super::config_files::ServiceUser;
-use crate::state::config::Config;
+use state::config::Config;
 
 /// Programs that read a script from the file in their first argument.
 const INTERPRETERS: [&str; 5] = ["sh", "bash", "dash", "python3", "perl"];

@@ -3,11 +3,11 @@
 use std::io;
 
 use super::event_loop::Supervisor;
-use crate::auth::pool_passwd;
-use crate::base::sys::{shell, title};
-use crate::cluster::failover::{ScriptId, ServerLogin, ServerTask};
-use crate::cluster::server_control::{RestartGrace, ServerControl};
-use crate::cluster::succession::Policy;
+use auth::pool_passwd;
+use base::sys::{shell, title};
+use cluster::failover::{ScriptId, ServerLogin, ServerTask};
+use cluster::server_control::{RestartGrace, ServerControl};
+use cluster::succession::Policy;
 
 impl Supervisor {
     pub(super) fn start_server_task(&mut self, id: ScriptId, task: &ServerTask) -> io::Result<()> {

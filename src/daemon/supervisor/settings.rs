@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use super::event_loop::Supervisor;
 use super::file_writer::FileUpdate;
 use super::upgrade::ServiceOwner;
-use crate::admin::ipc::message::{Answer, Request, WorkerCommand};
-use crate::admin::operator::{Change, Entry, OperatorSettings, Setting};
-use crate::admin::{Command, Weight, describe_rule, read_rule};
-use crate::base::sys::{clock, state_file};
-use crate::base::types::NodeId;
-use crate::cluster::failover::{self, DETACHED, Input, NodeStates};
-use crate::state::config::{Config, WorkFile};
-use crate::state::shm::{DatabaseHold, NodeStatus, QueryHold, StatementRule};
+use admin::ipc::message::{Answer, Request, WorkerCommand};
+use admin::operator::{Change, Entry, OperatorSettings, Setting};
+use admin::{Command, Weight, describe_rule, read_rule};
+use base::sys::{clock, state_file};
+use base::types::NodeId;
+use cluster::failover::{self, DETACHED, Input, NodeStates};
+use state::config::{Config, WorkFile};
+use state::shm::{DatabaseHold, NodeStatus, QueryHold, StatementRule};
 
 /// Maximum number of bytes that are read from the file, more than all settings need.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -142,7 +142,7 @@ impl Supervisor {
         }
         let (status, reason) =
             if is_detached { (NodeStatus::Down, DETACHED) } else { (NodeStatus::Waiting, "attached") };
-        crate::log!(Log, "node {node} was {reason} on another member");
+        base::log!(Log, "node {node} was {reason} on another member");
         let nodes = vec![(node, status, reason.to_owned())];
         let primary = primary.filter(|id| *id != node);
         self.step_manager(Input::Import(NodeStates { nodes, primary, hold: QueryHold::Nothing }));
@@ -196,7 +196,7 @@ impl Supervisor {
         self.expire_pause();
         let segment = self.segment;
         for rule in segment.rules.all().filter(|rule| time_left(rule) == Some(Duration::ZERO)) {
-            crate::log!(Log, "rule {:?} has expired", rule.name);
+            base::log!(Log, "rule {:?} has expired", rule.name);
             // The earliest possible time, because another member may have a later rule with this name.
             self.apply_change(Change::undo(Setting::Rule(rule.name.to_string())), "expired", 0);
         }
@@ -218,12 +218,12 @@ impl Supervisor {
         let entries = inherited.unwrap_or_else(|| saved.lines().filter_map(parse_line).collect());
         for entry in entries {
             if let Answer::Refused(why) = self.adopt(entry.clone()) {
-                crate::log!(Warning, "could not restore the setting {:?}: {why}", entry.0);
+                base::log!(Warning, "could not restore the setting {:?}: {why}", entry.0);
             }
         }
         self.settings.saved = Some(saved);
         for rule in self.segment.rules.all() {
-            crate::log!(Log, "restored {}", describe_rule(&rule));
+            base::log!(Log, "restored {}", describe_rule(&rule));
         }
     }
 
@@ -235,7 +235,7 @@ impl Supervisor {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let rules = path.with_file_name("pgbalancer_blocked_statements");
                 if rules.exists() {
-                    crate::log!(
+                    base::log!(
                         Warning,
                         "the rules of version 1.0.0 in {} are not restored: set them again, and remove the file",
                         rules.display()
@@ -244,7 +244,7 @@ impl Supervisor {
                 String::new()
             }
             Err(error) => {
-                crate::log!(
+                base::log!(
                     Warning,
                     "could not read {}, so its rules are not restored: {error}",
                     path.display()
@@ -279,7 +279,7 @@ impl Supervisor {
 fn parse_line(line: &str) -> Option<Entry> {
     let entry = serde_json::from_str(line).ok();
     if entry.is_none() {
-        crate::log!(Warning, "ignored a line of the saved settings in work_dir: {line:?}");
+        base::log!(Warning, "ignored a line of the saved settings in work_dir: {line:?}");
     }
     entry
 }

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use super::event_loop::Supervisor;
 use super::process_table::Role;
 use super::upgrade::ServiceOwner;
-use crate::admin::ipc::message::{StopMode, WorkerCommand};
-use crate::admin::{self, AccessLevel, Context};
-use crate::base::sys::notify::Notifier;
-use crate::base::sys::signals::{Number, Signal};
-use crate::state::config::Config;
-use crate::state::shm::EventKind;
+use admin::ipc::message::{StopMode, WorkerCommand};
+use admin::{AccessLevel, Context};
+use base::sys::notify::Notifier;
+use base::sys::signals::{Number, Signal};
+use state::config::Config;
+use state::shm::EventKind;
 
 /// Time between the signal to exit and SIGKILL.
 const KILL_DELAY: Duration = Duration::from_secs(10);
@@ -78,7 +78,7 @@ impl Supervisor {
             Signal::Quit => StopMode::Immediate,
             _ => StopMode::Smart,
         };
-        self.stop(mode, crate::base::types::exit::OK);
+        self.stop(mode, base::types::exit::OK);
     }
 
     pub(super) fn start_draining(&mut self) {
@@ -86,8 +86,8 @@ impl Supervisor {
             return;
         }
         self.segment.pause.set_draining();
-        self.stop(StopMode::Smart, crate::base::types::exit::OK);
-        crate::log!(Log, "draining: closing all sessions within {} s", self.config.drain_timeout.as_secs());
+        self.stop(StopMode::Smart, base::types::exit::OK);
+        base::log!(Log, "draining: closing all sessions within {} s", self.config.drain_timeout.as_secs());
         if let Some(stopping) = &mut self.stopping {
             stopping.drain = Some(Drain::Running { since: Instant::now(), step: 1 });
         }
@@ -102,8 +102,8 @@ impl Supervisor {
         match drain {
             Drain::Delayed(_) => self.start_draining(),
             Drain::Running { step: DRAIN_STEPS.., .. } => {
-                crate::log!(Warning, "draining: terminating the remaining sessions after drain_timeout");
-                self.stop(StopMode::Fast, crate::base::types::exit::OK);
+                base::log!(Warning, "draining: terminating the remaining sessions after drain_timeout");
+                self.stop(StopMode::Fast, base::types::exit::OK);
             }
             Drain::Running { step, .. } => {
                 let percent = (*step * 2).min(100);
@@ -119,7 +119,7 @@ impl Supervisor {
             return;
         }
         let signal = mode.signal().number();
-        crate::log!(Log, "shutting down by signal {}", signal as i32);
+        base::log!(Log, "shutting down by signal {}", signal as i32);
         let exit = self.stopping.as_ref().map_or(exit, |stopping| stopping.exit.max(exit));
         // New clients are refused from here on: by the kernel, once the workers have closed their sockets as
         // well.
@@ -145,7 +145,7 @@ impl Supervisor {
             // Processes with listening sockets close them; the others are needed until the last session ends.
             self.processes.signal(signal, |role| role.listener_purpose.is_some());
         } else {
-            crate::log!(Log, "terminating all child processes");
+            base::log!(Log, "terminating all child processes");
             self.processes.signal(signal, |role| !role.is_logger);
             // Nodes that fail from now on must not cause a failover: perhaps the whole host is shutting down.
             self.stop_failover();
@@ -162,7 +162,7 @@ impl Supervisor {
         // A log must not get the texts of statements. The manager of a container also records its terminal.
         let is_for_person = io::stdout().is_terminal() && !self.launch.is_container;
         let access = if is_for_person { AccessLevel::Operator } else { AccessLevel::Viewer };
-        let now = crate::base::sys::clock::unix_seconds();
+        let now = base::sys::clock::unix_seconds();
         let report = admin::gain(&Context {
             segment: &self.segment,
             config: &self.config,
@@ -200,7 +200,7 @@ impl Supervisor {
                 && !self.clusters.any_running()
                 && (are_scripts_over || !hears) =>
             {
-                crate::log!(Log, "terminating all child processes");
+                base::log!(Log, "terminating all child processes");
                 stopping.kill_at = Some(now + KILL_DELAY);
                 self.processes.signal(Number::SIGTERM, |role| !role.is_logger);
                 self.stop_failover();

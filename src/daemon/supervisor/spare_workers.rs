@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
 use super::process_table::State;
-use crate::admin::ipc::message::WorkerCommand;
-use crate::state::config::{Config, ProcessManagementMode, ProcessManagementStrategy};
+use admin::ipc::message::WorkerCommand;
+use state::config::{Config, ProcessManagementMode, ProcessManagementStrategy};
 
 /// Interval for counting idle workers.
 const CYCLE: Duration = Duration::from_secs(2);

@@ -16,21 +16,21 @@ use super::process_table::{ProcessTable, Role};
 use super::reload::log_password_notes;
 use super::upgrade::{InheritedFds, Program, SharedMemory};
 use super::{listen, scram_salts, status_file};
-use crate::admin::ipc::child_context::{AccessConfig, Files};
-use crate::auth::login_link::LoginLink;
-use crate::auth::{hba, pool_key, pool_passwd, rest_users, scram, server_password};
-use crate::base::log;
-use crate::base::net::inbox::Inboxes;
-use crate::base::sys::file::create_private_file;
-use crate::base::sys::notify::Notifier;
-use crate::base::sys::{clock, limits, process, random, signals, state_file};
-use crate::base::tls::TicketKeys;
-use crate::base::types::{NodeId, exit};
-use crate::cluster::failover::UNSEEN;
-use crate::routing::catalog::store;
-use crate::routing::route::adaptive::Model;
-use crate::state::config::{self, Config, MemqcacheMethod, MoveStage, WorkFile};
-use crate::state::shm::{NodeStatus, ProcessKind, ProcessRegion, Sizes};
+use admin::ipc::child_context::{AccessConfig, Files};
+use auth::login_link::LoginLink;
+use auth::{hba, pool_key, pool_passwd, rest_users, scram, server_password};
+use base::log;
+use base::net::inbox::Inboxes;
+use base::sys::file::create_private_file;
+use base::sys::notify::Notifier;
+use base::sys::{clock, limits, process, random, signals, state_file};
+use base::tls::TicketKeys;
+use base::types::{NodeId, exit};
+use cluster::failover::UNSEEN;
+use routing::catalog::store;
+use routing::route::adaptive::Model;
+use state::config::{self, Config, MemqcacheMethod, MoveStage, WorkFile};
+use state::shm::{NodeStatus, ProcessKind, ProcessRegion, Sizes};
 
 /// Configuration files that the program has written from other files, which may change.
 pub trait DerivedFiles: std::fmt::Debug + Send + Sync {
@@ -115,7 +115,7 @@ pub fn start(launch: &Launch, roles: &'static [Role]) -> u8 {
             supervisor.run()
         }
         Err(failure) => {
-            crate::log!(Fatal, "{}", failure.text);
+            base::log!(Fatal, "{}", failure.text);
             if let Some(inheritance) = &inheritance {
                 inheritance.refuse(&failure.text);
             } else {
@@ -153,12 +153,12 @@ fn prepare(
     let mut collector =
         Collector::open(&config).map_err(|error| fatal("could not create the log pipe", error))?;
     if let Err(error) = limits::raise_open_files() {
-        crate::log!(Warning, "could not raise the limit of open files: {error}");
+        base::log!(Warning, "could not raise the limit of open files: {error}");
     }
     let files = files(launch, &config);
     create_pool_passwd(&files);
     if let Some(text) = pcp_file_warning(&files, &config) {
-        crate::log!(Warning, "{}", text);
+        base::log!(Warning, "{}", text);
     }
     let (access_config, ticket_keys) =
         load_access_config(&files, &config).map_err(|text| Failure { text, exit: exit::FATAL })?;
@@ -171,7 +171,7 @@ fn prepare(
     let (segment, memory) = SharedMemory::create(sizes(&config))
         .map_err(|error| fatal("could not create the shared memory segment", error))?;
     server_password::share_results(segment);
-    crate::log!(Log, "allocating shared memory segment of size: {}", segment.bytes());
+    base::log!(Log, "allocating shared memory segment of size: {}", segment.bytes());
     Nodes { segment: &segment, config: &config }.set_initial_states(&saved, clock::unix_seconds());
     for id in &launch.unseen_nodes {
         segment.nodes.set_status(*id, NodeStatus::Down, UNSEEN, clock::unix_seconds());
@@ -250,7 +250,7 @@ fn log_missing_logins(launch: &Launch, files: &Files, config: &Config) {
     if let Some(path) = &files.pool_passwd
         && pool_passwd::load(Some(path), &files.key).0.leaves_local_logins_to_servers(config)
     {
-        crate::log!(
+        base::log!(
             Log,
             "no login is configured for clients: the servers check MD5 and SCRAM passwords of local clients only; \
              for other hosts, add each user with: pg_enc -m -p -f {} -u USER",
@@ -260,7 +260,7 @@ fn log_missing_logins(launch: &Launch, files: &Files, config: &Config) {
     if config.rest_api_enabled
         && let Some(advice) = rest_users::advice_without_users(config, &files.pcp)
     {
-        crate::log!(Log, "no login is configured for the REST API; {advice}");
+        base::log!(Log, "no login is configured for the REST API; {advice}");
     }
 }
 
@@ -268,8 +268,8 @@ fn log_missing_logins(launch: &Launch, files: &Files, config: &Config) {
 fn create_pool_passwd(files: &Files) {
     let Some(path) = files.pool_passwd.as_ref().filter(|path| !path.exists()) else { return };
     match create_private_file(path) {
-        Ok(()) => crate::log!(Log, "created an empty pool_passwd file {}", path.display()),
-        Err(error) => crate::log!(Log, "could not create pool_passwd file {}: {}", path.display(), error),
+        Ok(()) => base::log!(Log, "created an empty pool_passwd file {}", path.display()),
+        Err(error) => base::log!(Log, "could not create pool_passwd file {}: {}", path.display(), error),
     }
 }
 
@@ -308,8 +308,8 @@ fn load(launch: &Launch) -> Result<Config, Failure> {
         }
         Failure { text, exit: exit::FATAL }
     })?;
-    log::configure(crate::state::config::log_settings(&loaded.config, launch.debug));
-    loaded.notes.iter().for_each(|note| crate::log!(Warning, "{note}"));
+    log::configure(state::config::log_settings(&loaded.config, launch.debug));
+    loaded.notes.iter().for_each(|note| base::log!(Warning, "{note}"));
     Ok(loaded.config)
 }
 
@@ -326,7 +326,7 @@ fn check_pid_file(pid_file: &PidFile) -> Result<(), Failure> {
             Ok(())
         }
         PidFileState::Running(pid) => {
-            let program = crate::base::identity::program();
+            let program = base::identity::program();
             let text =
                 format!("pid file {} found. is another {program}({pid}) running?", pid_file.path().display());
             Err(Failure { text, exit: exit::USAGE })
@@ -347,7 +347,7 @@ fn detach(launch: &Launch, pid_file: &PidFile) -> Result<(), Failure> {
     process::daemonise(|child| match write(child) {
         Ok(()) => i32::from(exit::OK),
         Err(failure) => {
-            crate::log!(Fatal, "{}", failure.text);
+            base::log!(Fatal, "{}", failure.text);
             let _ = process::send_signal(child, signals::Number::SIGKILL);
             i32::from(failure.exit)
         }
@@ -401,14 +401,14 @@ fn sizes(config: &Config) -> Sizes {
 
 /// Writes panics to the log, because standard error may not be visible.
 fn log_panics() {
-    std::panic::set_hook(Box::new(|panic| crate::log!(Panic, "{panic}")));
+    std::panic::set_hook(Box::new(|panic| base::log!(Panic, "{panic}")));
 }
 
 /// As [`log_panics`], and counts them for this kind of process. The hook also sees the panics that are caught.
 pub(super) fn count_panics(processes: ProcessRegion, kind: ProcessKind) {
     std::panic::set_hook(Box::new(move |panic| {
         processes.count_panic(kind);
-        crate::log!(Panic, "{panic}");
+        base::log!(Panic, "{panic}");
     }));
 }
 
@@ -419,7 +419,7 @@ fn fatal(what: &str, error: impl std::fmt::Display) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::Segment;
+    use state::shm::Segment;
 
     #[test]
     fn caught_panic_of_a_child_is_counted() {

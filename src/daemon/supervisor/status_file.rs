@@ -4,12 +4,12 @@ use std::io;
 use std::path::Path;
 
 use super::file_writer::FileUpdate;
-use crate::base::log::emit;
-use crate::base::sys::state_file;
-use crate::base::types::NodeId;
-use crate::cluster::status_file::{self, MAX_BYTES, SavedStatus};
-use crate::state::config::{Config, WorkFile};
-use crate::state::shm::NodeStatus;
+use base::log::emit;
+use base::sys::state_file;
+use base::types::NodeId;
+use cluster::status_file::{self, MAX_BYTES, SavedStatus};
+use state::config::{Config, WorkFile};
+use state::shm::NodeStatus;
 
 /// Nodes that were down before the last shutdown. With `discard`, deletes the file and returns none.
 pub(super) fn load(path: &Path, discard: bool) -> SavedStatus {
@@ -25,11 +25,11 @@ pub(super) fn load(path: &Path, discard: bool) -> SavedStatus {
             saved.lines.iter().for_each(|(level, line)| emit(*level, format_args!("{line}")));
             return saved;
         }
-        Ok(None) => crate::log!(Log, "Backend status file {path} discarded"),
+        Ok(None) => base::log!(Log, "Backend status file {path} discarded"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            crate::log!(Log, "Backend status file {path} does not exist");
+            base::log!(Log, "Backend status file {path} does not exist");
         }
-        Err(error) => crate::log!(Warning, "could not read backend status file {path}: {error}"),
+        Err(error) => base::log!(Warning, "could not read backend status file {path}: {error}"),
     }
     SavedStatus::default()
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 use super::event_loop::Supervisor;
 use super::process_table::{Child, State};
 use super::replies::{Outcome, Wait};
-use crate::admin::ipc::message::{Answer, send_to_service};
-use crate::admin::ipc::service_command::{ServiceCommand, WatchdogCommand};
-use crate::base::sys::process::ProcessId;
-use crate::cluster::failover::{Input, Manager, Node, Request, Rules};
-use crate::cluster::probe::Report;
-use crate::cluster::watchdog::payload::Proposal;
-use crate::state::shm::{NodeStatus, UpgradeStage};
-use crate::state::view::ClusterView;
+use admin::ipc::message::{Answer, send_to_service};
+use admin::ipc::service_command::{ServiceCommand, WatchdogCommand};
+use base::sys::process::ProcessId;
+use cluster::failover::{Input, Manager, Node, Request, Rules};
+use cluster::probe::Report;
+use cluster::watchdog::payload::Proposal;
+use state::shm::{NodeStatus, UpgradeStage};
+use state::view::ClusterView;
 
 /// Time limit for the leader, in addition to its waits for transactions and scripts.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 use super::server_limits::Limit;
 use super::{Checkout, CheckoutRequest, Key, LoginNeed, Phase, Pool, ServerConn};
-use crate::base::net::Transport;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::state::config::{Budget, usage_keys};
-use crate::state::shm::{LimitShare, PoolRow, Segment};
+use base::net::Transport;
+use base::types::{NodeId, PoolSlot};
+use state::config::{Budget, usage_keys};
+use state::shm::{LimitShare, PoolRow, Segment};
 
 /// Seconds without a checkout after which a connection is not expected back soon. Its row may be 2 s behind.
 const STUCK_SECONDS: u64 = 3;
@@ -160,7 +160,7 @@ impl Pool {
     }
 
     /// True if the limits allow one more connection, or if an idle connection could give way to it.
-    pub fn has_place_for_login(&self, node: NodeId, key: &Key, waited: Duration) -> bool {
+    pub(crate) fn has_place_for_login(&self, node: NodeId, key: &Key, waited: Duration) -> bool {
         let Some((segment, _)) = self.shared_rows else { return false };
         let Some(limit) = self.next_limit(&segment, node, key, waited) else { return true };
         let filter = limit.idle_filter(node, key);
@@ -169,7 +169,7 @@ impl Pool {
     }
 
     /// True if the server has refused a connection with this key because of a limit, or has had none left at its last check.
-    pub fn is_server_full(&self, node: NodeId, key: &Key) -> bool {
+    pub(crate) fn is_server_full(&self, node: NodeId, key: &Key) -> bool {
         let Some((segment, _)) = self.shared_rows else { return false };
         let is_used_up = |free: u64| segment.connections.distinct_rows(node).len() as u64 >= free.max(1);
         self.server_limit(node, key).is_some()
@@ -235,7 +235,7 @@ impl Pool {
 
     /// Closes connections that have been idle for longer than `life`, except those that connected clients may be unable to open again.
     /// `keeps_minimum`: the connections that `min_pool_size` requires stay, too.
-    pub fn drop_unused(
+    pub(crate) fn drop_unused(
         &mut self,
         wire: &mut dyn Transport,
         life: Duration,
@@ -269,7 +269,7 @@ impl Pool {
 
     /// Opens connections up to `min_pool_size`, as far as the limits allow. `login`: request of any session with this
     /// key. Called once a second.
-    pub fn open_minimum(
+    pub(crate) fn open_minimum(
         &mut self,
         wire: &mut dyn Transport,
         key: &Rc<Key>,
@@ -299,7 +299,7 @@ impl Pool {
     }
 
     /// Opens a connection for which no session waits; returns its slot if that has begun. `login`: request of any session with this key.
-    pub fn open_spare(
+    pub(crate) fn open_spare(
         &mut self,
         wire: &mut dyn Transport,
         key: &Rc<Key>,
@@ -316,7 +316,7 @@ impl Pool {
     }
 
     /// Gives up connections if another member has claimed its share of the limits.
-    pub fn follow_limit_share(&mut self, wire: &mut dyn Transport, share: LimitShare) {
+    pub(crate) fn follow_limit_share(&mut self, wire: &mut dyn Transport, share: LimitShare) {
         if std::mem::replace(&mut self.limit_share, share) != share {
             self.apply_lower_limits(wire);
         }
@@ -391,7 +391,7 @@ impl Pool {
     /// Each lifetime is shortened by up to a tenth, so that the workers and instances do not all reconnect at once.
     fn older_than(&self, life: Duration, now: Instant) -> impl Iterator<Item = (PoolSlot, &ServerConn)> {
         self.slots().filter(move |(_, connection)| {
-            let jitter = crate::state::shm::stable_hash(&connection.pid) % (life.as_secs() / 10 + 1);
+            let jitter = state::shm::stable_hash(&connection.pid) % (life.as_secs() / 10 + 1);
             connection.usage.opened_at > 0
                 && connection.usage.opened_at + life.as_secs() <= self.unix_now + jitter
                 && !connection.attempt.is_outdated
@@ -400,7 +400,7 @@ impl Pool {
     }
 
     /// Returns the connections that are older than `life`, and that only [`Self::open_successor`] may replace.
-    pub fn due_for_successor(&self, life: Duration, now: Instant) -> Vec<(PoolSlot, Rc<Key>)> {
+    pub(crate) fn due_for_successor(&self, life: Duration, now: Instant) -> Vec<(PoolSlot, Rc<Key>)> {
         let due = self.older_than(life, now).filter(|(_, it)| self.needs_successor(it, now));
         due.map(|(slot, it)| (slot, Rc::clone(&it.key))).collect()
     }
@@ -409,7 +409,7 @@ impl Pool {
     ///
     /// Returns true if a connection has become outdated. Called once a second: replacing all connections at once
     /// would delay the sessions.
-    pub fn mark_oldest_outdated(&mut self, life: Duration, now: Instant) -> bool {
+    pub(crate) fn mark_oldest_outdated(&mut self, life: Duration, now: Instant) -> bool {
         let has_replaced = std::mem::take(&mut self.has_replaced_connection);
         let old = self.older_than(life, now).filter(|(_, it)| !self.needs_successor(it, now));
         let oldest = old.min_by_key(|(_, connection)| connection.usage.opened_at).map(|(slot, _)| slot);
@@ -421,7 +421,7 @@ impl Pool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::config::PoolSizes;
+    use state::config::PoolSizes;
 
     #[test]
     fn each_limit_applies_to_its_connections() {

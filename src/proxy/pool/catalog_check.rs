@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use super::{Holder, InternalQuery, Phase, Pool, Report, ServerConn, defaults, own_statement_name};
-use crate::base::net::Transport;
-use crate::base::types::PoolSlot;
-use crate::base::wire::{backend, frame};
-use crate::routing::catalog::confirmation::{PoolAnswer, PoolQuestion, PoolResult, SQL};
-use crate::sql::quote_literal;
-use crate::state::shm::Purpose;
+use base::net::Transport;
+use base::types::PoolSlot;
+use base::wire::{backend, frame};
+use routing::catalog::confirmation::{PoolAnswer, PoolQuestion, PoolResult, SQL};
+use sql::quote_literal;
+use state::shm::Purpose;
 
 /// Overrides the settings of the clients for one transaction.
 const OWN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY; SET LOCAL statement_timeout = 1000; \
@@ -31,7 +31,7 @@ pub(super) struct CatalogCheck {
 
 impl Pool {
     /// Begins a check. [`Report::Catalog`] follows, unless the connection is lost.
-    pub fn check_catalog(&mut self, wire: &mut dyn Transport, question: PoolQuestion, now: Instant) {
+    pub(crate) fn check_catalog(&mut self, wire: &mut dyn Transport, question: PoolQuestion, now: Instant) {
         let is_usable = |it: &ServerConn| {
             matches!(it.phase, Phase::Idle)
                 && it.node == question.node
@@ -57,7 +57,7 @@ impl Pool {
     }
 
     /// Handles a part of the response, and releases the connection after the last one.
-    pub fn on_catalog_check_data(
+    pub(crate) fn on_catalog_check_data(
         &mut self,
         wire: &mut dyn Transport,
         slot: PoolSlot,

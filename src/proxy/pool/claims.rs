@@ -71,10 +71,10 @@ use super::class::{Class, names_hash};
 use super::server_limits::Limit;
 use super::worker_shares::are_even;
 use super::{CheckoutRequest, Holder, Key, LoginNeed, Outcome, Phase, Pool, ServerConn, SharedPool};
-use crate::admin::ipc::idle_filter::IdleFilter;
-use crate::base::net::Transport;
-use crate::base::types::{NodeId, PoolSlot, SessionSlot};
-use crate::state::shm::{MAX_WANTS, WantRow};
+use admin::ipc::idle_filter::IdleFilter;
+use base::net::Transport;
+use base::types::{NodeId, PoolSlot, SessionSlot};
+use state::shm::{MAX_WANTS, WantRow};
 
 /// Lead with which a session of another shared pool or worker gets a connection that it can use.
 const TOLERANCE: Duration = Duration::from_millis(4);
@@ -173,7 +173,7 @@ impl Claims {
 
 impl Pool {
     /// Lets a session outside of shared pools wait for a connection; [`Outcome::MayRetry`] follows.
-    pub fn wait_outside(
+    pub(crate) fn wait_outside(
         &mut self,
         session: SessionSlot,
         request: CheckoutRequest<'_>,
@@ -200,12 +200,12 @@ impl Pool {
     }
 
     /// True if the session waits for this node outside of shared pools.
-    pub fn is_waiting_outside(&self, session: SessionSlot, node: NodeId) -> bool {
+    pub(crate) fn is_waiting_outside(&self, session: SessionSlot, node: NodeId) -> bool {
         self.claims.outsiders.iter().any(|outsider| outsider.session == session && outsider.node == node)
     }
 
     /// Removes the session from those that wait.
-    pub fn stop_waiting_outside(&mut self, session: SessionSlot) {
+    pub(crate) fn stop_waiting_outside(&mut self, session: SessionSlot) {
         self.logins.stop_waiting(session);
         self.claims.outsiders.retain(|outsider| outsider.session != session);
     }
@@ -219,7 +219,7 @@ impl Pool {
 
     /// True if a session of this or another worker waits for a connection to the node.
     pub fn is_awaited(&self, node: NodeId) -> bool {
-        let is_wanted_elsewhere = |(segment, worker): (crate::state::shm::Segment, usize)| {
+        let is_wanted_elsewhere = |(segment, worker): (state::shm::Segment, usize)| {
             segment
                 .pool_board
                 .oldest_want(worker, self.moves.last_micros(), |_, _, want| want.node == node as u64)
@@ -276,7 +276,7 @@ impl Pool {
     }
 
     /// Rebuilds the claims if a queue has changed, publishes them, and asks other workers for idle connections.
-    pub fn renew_claims(&mut self, wire: &mut dyn Transport, now: Instant) {
+    pub(crate) fn renew_claims(&mut self, wire: &mut dyn Transport, now: Instant) {
         if !std::mem::take(&mut self.claims.are_outdated) {
             return;
         }
@@ -528,7 +528,7 @@ impl Pool {
     }
 
     /// Returns what other workers should close for the waiting sessions, if this worker cannot ask them. Called once a second.
-    pub fn unserved_limits(&self) -> Vec<IdleFilter> {
+    pub(crate) fn unserved_limits(&self) -> Vec<IdleFilter> {
         let claims = self.claims.claims.iter().filter(|it| it.may_close && !self.has_mailbox).take(MAX_WANTS);
         claims.map(|claim| claim.limit.idle_filter(claim.head.node, &claim.head.key)).collect()
     }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Key, Limit};
-use crate::state::shm::stable_hash;
+use state::shm::stable_hash;
 
 /// Bit of a connection that was opened with a client's proof, and of a session that has given one.
 const PROOF: u64 = 1;

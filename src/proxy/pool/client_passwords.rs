@@ -44,11 +44,11 @@ use serde::{Deserialize, Serialize};
 
 use super::class::Class;
 use super::{Checkout, CheckoutRequest, Failure, FailureKind, Key, LoginNeed, Phase, Pool, ServerConn};
-use crate::auth::pool_passwd::{PoolPasswd, Secret};
-use crate::base::net::Transport;
-use crate::base::sys::clock;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::state::shm::LoginId;
+use auth::pool_passwd::{PoolPasswd, Secret};
+use base::net::Transport;
+use base::sys::clock;
+use base::types::{NodeId, PoolSlot};
+use state::shm::LoginId;
 
 /// Time for which a worker keeps a password without a session of its role. A client with the old one may still be logging in.
 /// It is also the interval at which an unchanged password is sent again, since mail may be lost.
@@ -131,7 +131,7 @@ impl ServerConn {
 
 impl Pool {
     /// Forgets the password of a user whose sessions were ended, and closes its connections: now, or at their release.
-    pub fn forget_user(&mut self, wire: &mut dyn Transport, user: &str) {
+    pub(crate) fn forget_user(&mut self, wire: &mut dyn Transport, user: &str) {
         self.proven.0.retain(|(name, _), _| name != user);
         let slots: Vec<PoolSlot> =
             self.slots().filter(|(_, it)| it.key.user == user).map(|(slot, _)| slot).collect();
@@ -144,7 +144,7 @@ impl Pool {
     }
 
     /// Returns the password of another client that a session uses before its own.
-    pub fn newer_secret(&self, key: &Key, request: CheckoutRequest<'_>) -> Option<&Rc<Secret>> {
+    pub(crate) fn newer_secret(&self, key: &Key, request: CheckoutRequest<'_>) -> Option<&Rc<Secret>> {
         let own = request.client_secret?;
         if request.is_new_client || request.is_unverified {
             return None;
@@ -234,7 +234,7 @@ impl Pool {
     /// True if the pool has released no connection for [`STALL_TIME`], and only the password prevents another one.
     ///
     /// A queue that moves is no stall, however long it is: the application may not have the new password yet.
-    pub fn is_stalled_by_password(
+    pub(crate) fn is_stalled_by_password(
         &mut self,
         node: NodeId,
         key: &Key,
@@ -249,7 +249,7 @@ impl Pool {
     }
 
     /// True for one session of all workers in each [`STALL_TIME`], which must then end.
-    pub fn take_turn_to_end(&self, key: &Key, now: Instant) -> bool {
+    pub(crate) fn take_turn_to_end(&self, key: &Key, now: Instant) -> bool {
         let Some((segment, _)) = self.shared_rows else { return false };
         let id = self.stall_id(key);
         // The claim fails if another worker has set the mark after this line.
@@ -316,7 +316,7 @@ impl Pool {
         }
         if !self.is_expired(node, &key) {
             let user = &key.user;
-            crate::log!(
+            base::log!(
                 Log,
                 "backend {node} refuses the password of connected clients of user \"{user}\": they share the open connections"
             );
@@ -410,7 +410,7 @@ impl Pool {
     }
 
     /// Tells all workers the keys of the connected clients, and forgets the passwords that none needs. Called once a second.
-    pub fn note_sessions<'a>(&mut self, keys: impl Iterator<Item = &'a Rc<Key>>, now: Instant) {
+    pub(crate) fn note_sessions<'a>(&mut self, keys: impl Iterator<Item = &'a Rc<Key>>, now: Instant) {
         let mut seen = HashSet::<_, foldhash::fast::FixedState>::default();
         for key in keys.filter(|key| seen.insert(Rc::as_ptr(key))) {
             self.set_mark(self.sessions_id(key), now);
@@ -420,7 +420,7 @@ impl Pool {
     }
 
     /// True if [`Self::note_sessions`] has passwords to forget.
-    pub fn has_proven_passwords(&self) -> bool {
+    pub(crate) fn has_proven_passwords(&self) -> bool {
         !self.proven.0.is_empty()
     }
 
@@ -483,7 +483,7 @@ impl Pool {
 
     /// Opens a connection that replaces the one in `old` after its login. Returns whether that has begun.
     /// `login`: request of any session with its key.
-    pub fn open_successor(
+    pub(crate) fn open_successor(
         &mut self,
         wire: &mut dyn Transport,
         old: PoolSlot,
@@ -550,7 +550,7 @@ impl Pool {
     }
 
     fn expiry_id(&self, node: NodeId, key: &Key) -> LoginId {
-        let id = |(segment, _): (crate::state::shm::Segment, _)| {
+        let id = |(segment, _): (state::shm::Segment, _)| {
             segment.logins.id(("expiry", node, &key.user, key.defaults.role()))
         };
         self.shared_rows.map(id).unwrap_or_default()

@@ -29,12 +29,12 @@ use serde::{Deserialize, Serialize};
 
 use super::login_triggers::{self, TriggerSettings};
 use super::{Failure, Key, Pool, ServerConn};
-use crate::auth::pgclient::access::{Access, IDENTITY_SQL};
-use crate::auth::pgclient::same_server::SERVER_START_SQL;
-use crate::base::net::Transport;
-use crate::base::types::PoolSlot;
-use crate::sql::{CLIENT_CHECK_INTERVAL, quote_literal};
-use crate::state::shm::{ServerStart, stable_hash};
+use auth::pgclient::access::{Access, IDENTITY_SQL};
+use auth::pgclient::same_server::SERVER_START_SQL;
+use base::net::Transport;
+use base::types::PoolSlot;
+use sql::{CLIENT_CHECK_INTERVAL, quote_literal};
+use state::shm::{ServerStart, stable_hash};
 
 /// Begins the query, so that no setting of the role disturbs it. The encoding leaves the bytes as the server has them.
 const OWN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL search_path = pg_catalog, pg_temp; \
@@ -119,12 +119,12 @@ impl RoleDefaults {
     }
 
     /// True if the database had a login trigger.
-    pub fn has_login_trigger(&self) -> bool {
+    pub(crate) fn has_login_trigger(&self) -> bool {
         !self.trigger.0.is_empty()
     }
 
     /// Returns the names and values that a login trigger may have set.
-    pub fn trigger_settings(&self) -> impl Iterator<Item = (&str, &[u8])> {
+    pub(crate) fn trigger_settings(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.trigger.0.iter().chain(&self.privileged.0).map(|(name, value)| (name.as_str(), value.as_slice()))
     }
 
@@ -302,7 +302,7 @@ impl Key {
     }
 
     /// True if a startup option of the client may set a role. Only a login shows whether the user may assume it.
-    pub fn may_set_role(&self) -> bool {
+    pub(crate) fn may_set_role(&self) -> bool {
         self.may_set("role") || self.may_set("session_authorization")
     }
 
@@ -393,7 +393,7 @@ impl Pool {
             return true;
         }
         let mut terminate = Vec::new();
-        crate::base::wire::frontend::put_terminate(&mut terminate);
+        base::wire::frontend::put_terminate(&mut terminate);
         wire.send(connection.conn, &terminate);
         if !self.reconnect(wire, slot) {
             self.fail_connection(wire, slot, Failure::shortage("could not connect a second time".to_owned()));
@@ -422,7 +422,7 @@ impl Pool {
     }
 
     /// Keeps a new client with this key from the connections that have differed from it.
-    pub fn retire_corrected(&mut self, wire: &mut dyn Transport, key: &Key) {
+    pub(crate) fn retire_corrected(&mut self, wire: &mut dyn Transport, key: &Key) {
         self.retire_matching(wire, |_, it| {
             it.login.fit.corrections.is_some()
                 && !it.login.fit.is_fully_corrected

@@ -22,9 +22,9 @@ use super::{
     Checkout, CheckoutRequest, Failure, FailureKind, Holder, Key, LoginNeed, Outcome, Phase, Pool, Report,
     ServerConn,
 };
-use crate::base::net::Transport;
-use crate::base::sys::clock;
-use crate::base::types::{NodeId, PoolSlot};
+use base::net::Transport;
+use base::sys::clock;
+use base::types::{NodeId, PoolSlot};
 
 /// Time after which a session leaves its login for an open connection. pgbouncer's clients wait about as long.
 const SLOW_LOGIN: Duration = Duration::from_millis(200);
@@ -115,7 +115,7 @@ impl Pool {
         let slow: Vec<_> =
             watched.iter().filter_map(|slot| Some((*slot, self.peek(*slot).filter(is_slow)?.node))).collect();
         for &(slot, node) in &slow {
-            crate::log!(Log, "a login to backend {node} is slow: its session uses another connection");
+            base::log!(Log, "a login to backend {node} is slow: its session uses another connection");
             self.note_failed_login(node, 0, now);
             self.report_failing_logins(node);
             let holder = self.get(slot).and_then(|it| it.holder.take());
@@ -142,7 +142,7 @@ impl Pool {
     }
 
     /// Records a login that is slow, or that a limit with this scope has refused.
-    pub fn note_failed_login(&self, node: NodeId, scope: u64, now: Instant) {
+    pub(crate) fn note_failed_login(&self, node: NodeId, scope: u64, now: Instant) {
         if let Some((segment, _)) = self.shared_rows {
             segment.pool_board.note_failed_login(node, scope, self.moves.micros(now));
         }

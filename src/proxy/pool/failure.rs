@@ -1,9 +1,9 @@
 //! The reasons why the pool gets no connection, and which of them may pass.
 
 use super::Limit;
-use crate::auth::server_login::RequestedAuth;
-use crate::base::wire::backend::{ErrorFields, is_temporary_error};
-use crate::base::wire::sqlstate;
+use auth::server_login::RequestedAuth;
+use base::wire::backend::{ErrorFields, is_temporary_error};
+use base::wire::sqlstate;
 
 /// Why a connection could not be checked out.
 #[derive(Debug, Clone)]
@@ -84,7 +84,7 @@ impl Failure {
     }
 
     /// Returns the connection limit that the server has reported.
-    pub fn exceeded_limit(&self) -> Option<Limit> {
+    pub(crate) fn exceeded_limit(&self) -> Option<Limit> {
         self.fields()
             .filter(|fields| fields.sqlstate() == sqlstate::TOO_MANY_CONNECTIONS)
             .map(|fields| exceeded_limit(&fields))
@@ -97,11 +97,11 @@ impl Failure {
     }
 
     pub(super) fn fields(&self) -> Option<ErrorFields<'_>> {
-        crate::base::wire::backend::error(self.server_error.as_deref()?.get(5..)?).ok()
+        base::wire::backend::error(self.server_error.as_deref()?.get(5..)?).ok()
     }
 
     /// True if a later attempt may succeed without any change of configuration.
-    pub fn is_transient(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(
             self.kind,
             FailureKind::Unreachable

@@ -1,6 +1,6 @@
 //! Who has a server connection.
 
-use crate::base::types::SessionSlot;
+use base::types::SessionSlot;
 
 /// Number of a shared listening connection in its worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 
 use super::{Phase, Pool, ServerConn};
-use crate::base::sys::random::secret_hash;
-use crate::base::types::NodeId;
-use crate::state::shm::{Segment, catalog_place};
-use crate::state::view::ClusterView;
+use base::sys::random::secret_hash;
+use base::types::NodeId;
+use state::shm::{Segment, catalog_place};
+use state::view::ClusterView;
 
 /// Limits for the shared statements of a connection: their number, and the estimated memory of their plans on the server.
 const MAX_SHARED: usize = 400;
@@ -36,12 +36,12 @@ pub(super) struct CatalogChange {
 
 impl Pool {
     /// Drops the kept statements of a database if its catalog has changed.
-    pub fn renew_statements(&mut self, segment: &Segment, cluster: &ClusterView, dbname: &str) {
+    pub(crate) fn renew_statements(&mut self, segment: &Segment, cluster: &ClusterView, dbname: &str) {
         self.renew_statements_at(segment, cluster, catalog_place(dbname));
     }
 
     /// Drops the kept statements of all databases with a changed catalog. Called once a second.
-    pub fn renew_all_statements(&mut self, segment: &Segment, cluster: &ClusterView) {
+    pub(crate) fn renew_all_statements(&mut self, segment: &Segment, cluster: &ClusterView) {
         let places: Vec<usize> = self.catalog_changes.keys().copied().collect();
         for place in places {
             self.renew_statements_at(segment, cluster, place);
@@ -50,7 +50,7 @@ impl Pool {
 
     /// Returns the catalog epoch for which this worker takes the statements of a connection as current. `None` if it does not
     /// watch that catalog, or if the server may still lack the last change.
-    pub fn epoch_of_statements(&self, connection: &ServerConn) -> Option<u64> {
+    pub(crate) fn epoch_of_statements(&self, connection: &ServerConn) -> Option<u64> {
         let change = self.catalog_changes.get(&catalog_place(connection.key.dbname()))?;
         (!change.lagging.contains(&connection.node)).then_some(change.epoch)
     }
@@ -88,7 +88,7 @@ impl Pool {
 
 impl ServerConn {
     /// Records a shared statement. Above the limits, those that were used least recently are closed.
-    pub fn add_shared(&mut self, id: u64, plan_bytes: usize) {
+    pub(crate) fn add_shared(&mut self, id: u64, plan_bytes: usize) {
         self.statements_to_close.retain(|name| **name != shared_name(id));
         self.shared_statements.put(id, plan_bytes);
         let mut total = 0;
@@ -100,7 +100,7 @@ impl ServerConn {
     }
 
     /// Schedules one shared statement to be closed.
-    pub fn remove_shared(&mut self, id: u64) {
+    pub(crate) fn remove_shared(&mut self, id: u64) {
         if self.shared_statements.pop(&id).is_some() {
             self.statements_to_close.push(shared_name(id).into());
         }
@@ -112,7 +112,7 @@ impl ServerConn {
     }
 
     /// Appends the Parse of a query of pgbalancer, unless the connection has it. After an error, call `remove_own_statement`.
-    pub fn put_own_statement(&mut self, out: &mut Vec<u8>, text: &str) {
+    pub(crate) fn put_own_statement(&mut self, out: &mut Vec<u8>, text: &str) {
         if !self.has_own_statement(text) {
             let id = secret_hash(&text);
             self.add_shared(id, text.len() * PLAN_BYTES_PER_BYTE);
@@ -122,7 +122,7 @@ impl ServerConn {
     }
 
     /// Schedules a query of pgbalancer to be closed.
-    pub fn remove_own_statement(&mut self, text: &str) {
+    pub(crate) fn remove_own_statement(&mut self, text: &str) {
         self.remove_shared(secret_hash(&text));
     }
 
@@ -136,7 +136,7 @@ impl ServerConn {
     }
 
     /// Schedules shared statements to be closed, until this many are left.
-    pub fn close_shared(&mut self, kept: usize) {
+    pub(crate) fn close_shared(&mut self, kept: usize) {
         while self.shared_statements.len() > kept
             && let Some((id, _)) = self.shared_statements.pop_lru()
         {
@@ -145,7 +145,7 @@ impl ServerConn {
     }
 
     /// Records that the server drops all statements.
-    pub fn forget_statements(&mut self) {
+    pub(crate) fn forget_statements(&mut self) {
         self.statements.clear();
         self.shared_statements.clear();
         self.statements_to_close.clear();
@@ -162,7 +162,7 @@ impl ServerConn {
 
     /// Schedules the statements to be closed. A session keeps its own ones until it releases the connection.
     #[cold]
-    pub fn drop_kept_statements(&mut self) {
+    pub(crate) fn drop_kept_statements(&mut self) {
         self.close_shared(0);
         self.has_outdated_statements = matches!(self.phase, Phase::CheckedOut);
         if !self.has_outdated_statements {

@@ -23,13 +23,13 @@ use super::{
     CheckoutRequest, Failure, FailureKind, Holder, Key, Outcome, Pool, RoleDefaults, ServerConn,
     ServerParameters,
 };
-use crate::auth::pgclient::access::Access;
-use crate::auth::pool_passwd::Secret;
-use crate::auth::server_login::RequestedAuth;
-use crate::base::types::{NodeId, SessionSlot};
-use crate::routing::catalog::scope::SessionPath;
-use crate::sql::Isolation;
-use crate::state::shm::{LoginId, Segment};
+use auth::pgclient::access::Access;
+use auth::pool_passwd::Secret;
+use auth::server_login::RequestedAuth;
+use base::types::{NodeId, SessionSlot};
+use routing::catalog::scope::SessionPath;
+use sql::Isolation;
+use state::shm::{LoginId, Segment};
 
 /// Maximum number of keys that are remembered. Clients choose the startup options, which are part of the key.
 pub(super) const MAX_KNOWN: NonZeroUsize = NonZeroUsize::new(1000).unwrap();
@@ -74,14 +74,14 @@ impl KnownLogin {
     /// Returns the ID of a login that has found the same as this one. Only such a login of another worker confirms it.
     ///
     /// `changes`: `RecentLogins::changes` before that login.
-    pub fn confirmed_by(&self, login: LoginId, changes: u64) -> LoginId {
+    pub(crate) fn confirmed_by(&self, login: LoginId, changes: u64) -> LoginId {
         login.and((self.fingerprint, self.auth_kind, changes))
     }
 
     /// True if a login would find the same role, database and defaults as this one.
     ///
     /// `changes`: `RecentLogins::changes` before the query. After a change, only a login shows what a trigger does.
-    pub fn agrees_with(&self, access: &Access, changes: u64) -> bool {
+    pub(crate) fn agrees_with(&self, access: &Access, changes: u64) -> bool {
         let has_same_trigger = access.has_login_trigger == self.defaults.has_login_trigger()
             && (!access.has_login_trigger || changes == self.changes);
         has_same_trigger
@@ -90,7 +90,7 @@ impl KnownLogin {
     }
 
     /// Returns the ID of a login that has let the server decide about a client's password, by the same method as this one.
-    pub fn password_checked_by(&self, login: LoginId) -> LoginId {
+    pub(crate) fn password_checked_by(&self, login: LoginId) -> LoginId {
         login.and(self.auth_kind)
     }
 }
@@ -157,7 +157,7 @@ impl KnownLogins {
 
 impl ServerConn {
     /// Returns what the server reported when the connection was opened.
-    pub fn known_login(&self) -> KnownLogin {
+    pub(crate) fn known_login(&self) -> KnownLogin {
         KnownLogin {
             node: self.node,
             auth_kind: self.login.auth_kind,
@@ -175,7 +175,7 @@ impl ServerConn {
 
 impl Pool {
     /// Forgets what the servers have reported, such as their version.
-    pub fn forget_logins(&mut self) {
+    pub(crate) fn forget_logins(&mut self) {
         self.logins.known.clear();
         self.distrust_older(None);
     }
@@ -202,7 +202,7 @@ impl Pool {
     }
 
     /// Returns the ID of the login that a new connection for this request would have.
-    pub fn login_id(&self, node: NodeId, key: &Key, request: CheckoutRequest<'_>) -> LoginId {
+    pub(crate) fn login_id(&self, node: NodeId, key: &Key, request: CheckoutRequest<'_>) -> LoginId {
         let Some((segment, _)) = self.shared_rows else { return LoginId::default() };
         // Clients with the new password must not keep the old one valid.
         let secret = self.secret_for(&key.user, request).map(Secret::identity);
@@ -214,7 +214,7 @@ impl Pool {
     }
 
     /// Lets the session wait for the one that has claimed this login. [`Outcome::MayRetry`] follows.
-    pub fn wait_for_claimed_login(&mut self, id: LoginId, session: SessionSlot) {
+    pub(crate) fn wait_for_claimed_login(&mut self, id: LoginId, session: SessionSlot) {
         self.logins.waiters.push(session);
         if !self.logins.awaited.contains(&id) {
             self.logins.awaited.push(id);
@@ -222,7 +222,7 @@ impl Pool {
     }
 
     /// Tells the other workers of accepted logins, and learns of theirs. `now`: microseconds of CLOCK_MONOTONIC.
-    pub fn exchange_logins(&mut self, segment: &Segment, now: u64) {
+    pub(crate) fn exchange_logins(&mut self, segment: &Segment, now: u64) {
         for id in self.logins.accepted.drain(..) {
             segment.logins.record_accepted(id, now);
             segment.logins.release_claim(id);
@@ -253,7 +253,7 @@ impl Pool {
     }
 
     /// Returns the last login with this key, if a session can start without a server connection.
-    pub fn known_login(&mut self, node: NodeId, key: &Rc<Key>) -> Option<KnownLogin> {
+    pub(crate) fn known_login(&mut self, node: NodeId, key: &Rc<Key>) -> Option<KnownLogin> {
         self.logins.known.get(&entry(node, key)).cloned()
     }
 
@@ -275,7 +275,7 @@ impl Pool {
 
     /// Lets the session wait if another one is logging in with the same key: its result will do for both.
     /// [`Outcome::MayRetry`] follows.
-    pub fn wait_for_login(&mut self, key: &Key, session: SessionSlot) -> bool {
+    pub(crate) fn wait_for_login(&mut self, key: &Key, session: SessionSlot) -> bool {
         let is_login = |connection: &ServerConn| {
             connection.is_opening()
                 && connection.holder.is_some_and(|other| other != Holder::Session(session))

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use super::{Key, ServerParameters};
-use crate::base::log;
+use base::log;
 
 /// Maximum number of different values that are remembered.
 const MAX_KNOWN: usize = 16;

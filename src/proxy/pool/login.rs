@@ -6,15 +6,15 @@ use std::time::Instant;
 use super::defaults::{self, Found};
 use super::roles::ROLES_SQL;
 use super::{Failure, FailureKind, Key, ServerParameters};
-use crate::auth::scram::{SaltedKeys, ScramError};
-use crate::auth::server_login::{LoginError, RequestedAuth, ServerLogin};
-use crate::base::wire::frame::Header;
-use crate::base::wire::{backend, frame, frontend};
-use crate::routing::catalog::scope::{LoginDefaults, SearchPath, SessionPath};
-use crate::sql::Isolation;
+use auth::scram::{SaltedKeys, ScramError};
+use auth::server_login::{LoginError, RequestedAuth, ServerLogin};
+use base::wire::frame::Header;
+use base::wire::{backend, frame, frontend};
+use routing::catalog::scope::{LoginDefaults, SearchPath, SessionPath};
+use sql::Isolation;
 
 /// State after a frame.
-pub enum Progress {
+pub(crate) enum Progress {
     /// More frames must come; the output may contain bytes to send.
     More,
     /// ReadyForQuery was received.
@@ -75,7 +75,7 @@ impl Login {
         let mut packet = vec![("user", user), ("database", database)];
         packet.extend(options.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         packet.extend(application_name.map(|name| ("application_name", name)));
-        frontend::put_startup(out, crate::base::wire::PROTOCOL_3_0, &packet);
+        frontend::put_startup(out, base::wire::PROTOCOL_3_0, &packet);
         Login {
             auth,
             pid: 0,
@@ -98,7 +98,7 @@ impl Login {
     }
 
     /// Adds a query that runs before those for the defaults. Its error fails the login, because the query may restrict the session.
-    pub fn with_connect_query(mut self, query: Option<&str>) -> Login {
+    pub(crate) fn with_connect_query(mut self, query: Option<&str>) -> Login {
         self.connect_query = match (self.connect_query, query) {
             // A text may end with a comment.
             (Some(first), Some(next)) => Some(format!("{first}\n;{next}")),
@@ -137,13 +137,13 @@ impl Login {
     }
 
     /// Makes the login query the roles of the user, if they are needed.
-    pub fn with_roles(mut self, are_needed: bool) -> Login {
+    pub(crate) fn with_roles(mut self, are_needed: bool) -> Login {
         self.roles = are_needed.then(Vec::new);
         self
     }
 
     /// Returns the authentication method that the server requested.
-    pub fn requested_auth(&self) -> RequestedAuth {
+    pub(crate) fn requested_auth(&self) -> RequestedAuth {
         self.auth.requested_auth()
     }
 
@@ -174,9 +174,8 @@ impl Login {
             [_, setting, role, ..] => SearchPath { setting: setting.clone(), role: role.clone() },
             _ => SearchPath::default(),
         };
-        let millis = |at: usize| {
-            self.defaults.get(at).and_then(|it| crate::sql::milliseconds(it.as_deref()?)).unwrap_or(0)
-        };
+        let millis =
+            |at: usize| self.defaults.get(at).and_then(|it| sql::milliseconds(it.as_deref()?)).unwrap_or(0);
         let has_run_code = has_trigger || key.connect_query().is_some();
         SessionPath::new(
             Rc::new(LoginDefaults {
@@ -198,7 +197,7 @@ impl Login {
     ///
     /// # Errors
     /// The server rejected the login or violated the protocol.
-    pub fn on_message(
+    pub(crate) fn on_message(
         &mut self,
         header: Header,
         frame: &[u8],
@@ -265,7 +264,7 @@ impl Login {
                 if self.outstanding_queries == 0 || fields.is_fatal() {
                     return Err(Failure::from_server_error(frame.to_vec(), &fields));
                 }
-                crate::log!(Warning, "could not read the defaults of a login: {fields}");
+                base::log!(Warning, "could not read the defaults of a login: {fields}");
                 self.found.has_failed = true;
             }
             backend::NOTICE_RESPONSE => self.notices.extend_from_slice(frame),
@@ -284,7 +283,7 @@ fn server_must_complete_the_authentication() {
     let ready = b"Z\0\0\0\x05I";
     let mut login =
         Login::start("ann", "shop", None, &[], ServerLogin::new("ann", None, String::new()), &mut out);
-    let header = crate::base::wire::frame::header(ready).unwrap().unwrap();
+    let header = base::wire::frame::header(ready).unwrap().unwrap();
     let error = login.on_message(header, ready, &mut out, &mut SaltedKeys::new()).err().unwrap().text;
     assert!(error.contains("authentication message out of order"), "{error}");
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::sql::quote_literal;
+use sql::quote_literal;
 
 /// Has no row without a trigger. Each name with a dot in the trigger's function may be a custom setting.
 pub(super) const SQL: &str = "SELECT 'trigger', name, current_setting(name, true) FROM (SELECT unnest(ARRAY(\

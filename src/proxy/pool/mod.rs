@@ -99,20 +99,20 @@ pub use server_limits::Limit;
 pub use server_passwords::PasswordFetcher;
 use shared::SharedPools;
 
-use crate::admin::ipc::idle_filter::IdleFilter;
-use crate::auth::pool_passwd::{PoolPasswd, Secret};
-use crate::auth::scram::SaltedKeys;
-use crate::auth::server_login::LoginError;
-use crate::base::net::{Resolver, Transport};
-use crate::base::sys::host;
-use crate::base::tls::Connector;
-use crate::base::types::{NodeId, PoolSlot, SessionSlot};
-use crate::base::wire::startup::Replication;
-use crate::routing::catalog::confirmation::PoolAnswer;
-use crate::state::config::{
+use admin::ipc::idle_filter::IdleFilter;
+use auth::pool_passwd::{PoolPasswd, Secret};
+use auth::scram::SaltedKeys;
+use auth::server_login::LoginError;
+use base::net::{Resolver, Transport};
+use base::sys::host;
+use base::tls::Connector;
+use base::types::{NodeId, PoolSlot, SessionSlot};
+use base::wire::startup::Replication;
+use routing::catalog::confirmation::PoolAnswer;
+use state::config::{
     Budget, Config, DatabaseTarget, KerberosLogin, PasswordCommand, PoolSizes, RequireAuth, is_template,
 };
-use crate::state::shm::{Segment, database_id};
+use state::shm::{Segment, database_id};
 
 /// Sessions with equal keys can use the same server connection one after the other.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -130,9 +130,9 @@ pub struct Key {
 }
 
 /// Startup option of replication connections.
-pub const REPLICATION_OPTION: &str = "replication";
+pub(crate) const REPLICATION_OPTION: &str = "replication";
 
-pub use crate::base::wire::startup::PHYSICAL_REPLICATION;
+pub use base::wire::startup::PHYSICAL_REPLICATION;
 
 impl Key {
     /// Returns the key for a database that has no entry in the configuration, without startup options.
@@ -164,7 +164,7 @@ impl Key {
     }
 
     /// True for replication connections, which are never reused.
-    pub fn is_replication(&self) -> bool {
+    pub(crate) fn is_replication(&self) -> bool {
         self.options.iter().any(|(name, _)| name == REPLICATION_OPTION)
     }
 
@@ -176,7 +176,7 @@ impl Key {
 
     /// False for databases in which an idle connection would disturb: it blocks DROP DATABASE and CREATE DATABASE …
     /// TEMPLATE. `is_shared`: the connection is shared (`pool_mode`).
-    pub fn is_poolable(&self, is_shared: bool) -> bool {
+    pub(crate) fn is_poolable(&self, is_shared: bool) -> bool {
         match self.dbname() {
             name if is_template(name) => false,
             // As in pgpool-II, which has no shared connections.
@@ -335,7 +335,7 @@ impl Settings {
     }
 
     /// True if the limits for server connections apply to these sessions, which wait for a free connection.
-    pub fn has_queue(&self, key: &Key) -> bool {
+    pub(crate) fn has_queue(&self, key: &Key) -> bool {
         self.shares(key)
             || matches!(
                 self.budget.sizes(&key.user, &key.database),
@@ -344,7 +344,7 @@ impl Settings {
     }
 
     /// True if `has_queue` holds for all keys.
-    pub fn has_only_queues(&self) -> bool {
+    pub(crate) fn has_only_queues(&self) -> bool {
         let mut all = self.budget.all_sizes();
         all.all(|sizes| if sizes.is_per_session { sizes.max > 0 } else { self.transaction_pooling })
     }
@@ -379,7 +379,7 @@ struct ChangedRow {
 pub type Connectors = HashMap<NodeId, Rc<Connector>>;
 
 /// Time that PostgreSQL's CountOtherDBBackends() waits for other sessions to leave a database.
-pub const DATABASE_IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DATABASE_IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Server connections of a worker.
 pub struct Pool {
@@ -412,7 +412,7 @@ pub struct Pool {
     pub has_mailbox: bool,
     moves: moves::Moves,
     /// Share of the limits to which the connections were last reduced.
-    limit_share: crate::state::shm::LimitShare,
+    limit_share: state::shm::LimitShare,
     /// Values that connections and sessions share.
     pub known: Known,
     logins: KnownLogins,
@@ -509,7 +509,7 @@ impl Pool {
 
     /// Checks out a connection to `node`, and opens one if none is idle. A connection that was opened with
     /// SCRAM keys from a client's proof goes only to sessions that have given such a proof.
-    pub fn checkout(
+    pub(crate) fn checkout(
         &mut self,
         wire: &mut dyn Transport,
         key: &Rc<Key>,
@@ -574,12 +574,12 @@ impl Pool {
     }
 
     /// Closes a connection at once.
-    pub fn close_connection(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+    pub(crate) fn close_connection(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         if let Some(backend) = self.take(slot) {
             // Terminate is a valid message only after the login.
             if matches!(backend.phase, Phase::Idle | Phase::CheckedOut | Phase::Resetting(_)) {
                 let mut out = Vec::new();
-                crate::base::wire::frontend::put_terminate(&mut out);
+                base::wire::frontend::put_terminate(&mut out);
                 wire.send(backend.conn, &out);
             }
             wire.close(backend.conn);
@@ -616,7 +616,7 @@ impl Pool {
     }
 
     /// True if there are no outcomes and no changed rows to fetch, and no logins of other workers to watch.
-    pub fn has_no_updates(&self) -> bool {
+    pub(crate) fn has_no_updates(&self) -> bool {
         self.outcomes.is_empty()
             && self.reports.is_empty()
             && self.changed_rows.is_empty()
@@ -625,12 +625,12 @@ impl Pool {
     }
 
     /// Returns the outcomes since the last call.
-    pub fn take_outcomes(&mut self) -> Vec<Outcome> {
+    pub(crate) fn take_outcomes(&mut self) -> Vec<Outcome> {
         std::mem::take(&mut self.outcomes)
     }
 
     /// Returns the reports since the last call.
-    pub fn take_reports(&mut self) -> Vec<Report> {
+    pub(crate) fn take_reports(&mut self) -> Vec<Report> {
         std::mem::take(&mut self.reports)
     }
 
@@ -679,7 +679,7 @@ impl Pool {
     }
 
     /// Closes the idle connections for which `unwanted` returns true.
-    pub fn drop_idle(&mut self, wire: &mut dyn Transport, unwanted: impl Fn(&ServerConn) -> bool) {
+    pub(crate) fn drop_idle(&mut self, wire: &mut dyn Transport, unwanted: impl Fn(&ServerConn) -> bool) {
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             if self.peek(slot).is_some_and(|b| matches!(b.phase, Phase::Idle) && unwanted(b)) {
                 self.close_connection(wire, slot);
@@ -691,7 +691,7 @@ impl Pool {
     ///
     /// Idle connections are dead, even if they look alive. A busy server process can still answer, and ends after
     /// that.
-    pub fn on_server_down(&mut self, wire: &mut dyn Transport, node: NodeId) {
+    pub(crate) fn on_server_down(&mut self, wire: &mut dyn Transport, node: NodeId) {
         // Another worker may not know of the crash yet, and could send its dead connections here.
         self.distrust_older(Some(node));
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
@@ -702,7 +702,7 @@ impl Pool {
     }
 
     /// Closes a connection now, or at its release if it is in use.
-    pub fn retire(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+    pub(crate) fn retire(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         match self.get(slot) {
             Some(backend) if backend.is_reusable() => self.close_connection(wire, slot),
             Some(backend) => backend.attempt.is_retired = true,
@@ -711,7 +711,7 @@ impl Pool {
     }
 
     /// Closes matching idle connections to free server slots or a database.
-    pub fn close_idle_matching(&mut self, wire: &mut dyn Transport, filter: IdleFilter, now: Instant) {
+    pub(crate) fn close_idle_matching(&mut self, wire: &mut dyn Transport, filter: IdleFilter, now: Instant) {
         self.close_idle(wire, &filter, now);
         // DROP DATABASE waits for other sessions to leave. Connections that become idle during that wait must be
         // closed, too.
@@ -721,7 +721,7 @@ impl Pool {
     }
 
     /// Closes matching connections that have become idle since `close_idle_matching`.
-    pub fn close_idle_again(&mut self, wire: &mut dyn Transport, now: Instant) {
+    pub(crate) fn close_idle_again(&mut self, wire: &mut dyn Transport, now: Instant) {
         let mut filters = std::mem::take(&mut self.idle_filters);
         filters.retain(|(_, until)| now < *until);
         for (filter, _) in &filters {
@@ -796,7 +796,7 @@ impl Pool {
     }
 
     /// True if the server has reached a limit that applies to connections with this key.
-    pub fn is_at_limit(&self, node: NodeId, key: &Key) -> bool {
+    pub(crate) fn is_at_limit(&self, node: NodeId, key: &Key) -> bool {
         self.full_servers.limit(node, key).is_some()
     }
 
@@ -806,7 +806,7 @@ impl Pool {
     }
 
     /// Closes an idle connection that counts towards a limit of the server; returns whether there is one.
-    pub fn make_room(
+    pub(crate) fn make_room(
         &mut self,
         wire: &mut dyn Transport,
         limit: Limit,
@@ -825,7 +825,7 @@ impl Pool {
     }
 
     /// True if a worker has a connection that counts towards the limit, and that is idle or shared.
-    pub fn may_get_room(&self, limit: Limit, node: NodeId, key: &Key) -> bool {
+    pub(crate) fn may_get_room(&self, limit: Limit, node: NodeId, key: &Key) -> bool {
         let filter = limit.idle_filter(node, key);
         let mut is_found = false;
         if let Some((segment, _)) = self.shared_rows {
@@ -943,7 +943,7 @@ impl Pool {
     }
 
     /// Writes the changed rows to shared memory.
-    pub fn publish_rows(&mut self, segment: &Segment, worker: usize) {
+    pub(crate) fn publish_rows(&mut self, segment: &Segment, worker: usize) {
         for row in std::mem::take(&mut self.changed_rows) {
             // A connection on its way to another worker keeps its row, so that it still counts towards the limits.
             if self.moves.departures.iter().any(|it| (it.node, it.row_index) == (row.node, row.row_index)) {

@@ -4,10 +4,10 @@
 use std::time::{Duration, Instant};
 
 use super::{Failure, FailureKind, NodeAddress, Phase, Pool, ServerConn, Settings};
-use crate::base::net::{Address, ConnId, Resolved, Transport};
-use crate::base::sys::clock;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::state::shm::PgRole;
+use base::net::{Address, ConnId, Resolved, Transport};
+use base::sys::clock;
+use base::types::{NodeId, PoolSlot};
+use state::shm::PgRole;
 
 /// Age from which a connection no longer shows to which server its address leads. It limits the rate of logins.
 const MIN_AGE_FOR_RENEWAL: Duration = Duration::from_secs(1);
@@ -59,14 +59,14 @@ impl Pool {
     }
 
     /// Looks up the host name of a node that has moved.
-    pub fn refresh_address(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn refresh_address(&mut self, node: NodeId, now: Instant) {
         if let Some(address) = self.node_address(node).cloned() {
             self.resolver.repeat(&address.host, now);
         }
     }
 
     /// Tells all workers the role that the server of this connection has reported.
-    pub fn note_role(&self, slot: PoolSlot, role: PgRole, now: Instant) {
+    pub(crate) fn note_role(&self, slot: PoolSlot, role: PgRole, now: Instant) {
         let Some(connection) = self.peek(slot) else { return };
         let Some((segment, _)) = self.shared_rows else { return };
         let now = self.moves.micros(now);
@@ -84,7 +84,7 @@ impl Pool {
 
     /// True if a new connection to the primary has found a standby, and the replication check may not have acted on that yet.
     #[inline]
-    pub fn has_found_demotion(&self, slot: PoolSlot, now: Instant) -> bool {
+    pub(crate) fn has_found_demotion(&self, slot: PoolSlot, now: Instant) -> bool {
         let Some(connection) = self.peek(slot) else { return false };
         let Some((segment, _)) = &self.shared_rows else { return false };
         if now >= connection.usage.created_at + ROLE_CHECK_TIME
@@ -99,7 +99,7 @@ impl Pool {
     }
 
     /// Lets a connection end at its release, since a proxy or a virtual address may lead a new one to another server.
-    pub fn renew_connection(&mut self, slot: PoolSlot, now: Instant) {
+    pub(crate) fn renew_connection(&mut self, slot: PoolSlot, now: Instant) {
         let is_due = |it: &ServerConn| {
             it.usage.created_at + MIN_AGE_FOR_RENEWAL <= now && !self.is_expired(it.node, &it.key)
         };
@@ -185,7 +185,7 @@ impl Pool {
     }
 
     /// Replaces the connections to a database, or all: idle ones are closed, and those in use are marked.
-    pub fn replace_connections(&mut self, wire: &mut dyn Transport, database: Option<&str>) {
+    pub(crate) fn replace_connections(&mut self, wire: &mut dyn Transport, database: Option<&str>) {
         self.distrust_older(None);
         let is_wanted = |backend: &ServerConn| database.is_none_or(|name| backend.key.database == name);
         let slots: Vec<PoolSlot> = self.slots().filter(|(_, b)| is_wanted(b)).map(|(slot, _)| slot).collect();

@@ -54,12 +54,12 @@ use super::record::Record;
 use super::server_limits::{BUDGET_INTERVAL, Limit};
 use super::worker_shares::{Contest, are_even};
 use super::{CheckoutRequest, Holder, Key, LoginNeed, Phase, Pool, ServerConn, SharedPoolKey};
-use crate::admin::ipc::idle_filter::IdleFilter;
-use crate::auth::pgclient::kept_lookups::LookupMail;
-use crate::base::net::{ConnId, MAX_MAIL, Mail, Owner, Transport};
-use crate::base::sys::clock;
-use crate::base::types::{NodeId, PoolSlot, SessionSlot};
-use crate::state::shm::Segment;
+use admin::ipc::idle_filter::IdleFilter;
+use auth::pgclient::kept_lookups::LookupMail;
+use base::net::{ConnId, MAX_MAIL, Mail, Owner, Transport};
+use base::sys::clock;
+use base::types::{NodeId, PoolSlot, SessionSlot};
+use state::shm::Segment;
 
 /// Time after which a worker no longer waits for the answer to an ask. The other worker may hang.
 const ASK_TIMEOUT: Duration = Duration::from_millis(100);
@@ -211,7 +211,7 @@ impl Moves {
 
 impl Pool {
     /// Relates the times of this worker to those of the others: `micros` is the shared clock at `now`.
-    pub fn set_clock(&mut self, now: Instant, micros: u64) {
+    pub(crate) fn set_clock(&mut self, now: Instant, micros: u64) {
         self.moves.origin = Some((now, micros));
     }
 
@@ -284,12 +284,12 @@ impl Pool {
     }
 
     /// Sends a message about a lookup to another worker.
-    pub fn post_lookup_mail(&self, wire: &mut dyn Transport, worker: usize, mail: LookupMail) {
+    pub(crate) fn post_lookup_mail(&self, wire: &mut dyn Transport, worker: usize, mail: LookupMail) {
         self.post(wire, worker, &Message::Lookup(mail));
     }
 
     /// Returns the messages about lookups since the last call, with their senders.
-    pub fn take_lookup_mail(&mut self) -> Vec<(usize, LookupMail)> {
+    pub(crate) fn take_lookup_mail(&mut self) -> Vec<(usize, LookupMail)> {
         std::mem::take(&mut self.moves.lookup_mail)
     }
 
@@ -319,7 +319,7 @@ impl Pool {
 
     /// Lets a new client wait for a connection of another worker, if this worker knows no login with its key yet. Otherwise each
     /// worker would log in once, and keep that connection. [`Outcome::MayRetry`](super::Outcome::MayRetry) follows.
-    pub fn ask_for_known_login(
+    pub(crate) fn ask_for_known_login(
         &mut self,
         wire: &mut dyn Transport,
         key: &Key,
@@ -455,7 +455,7 @@ impl Pool {
         now: Instant,
     ) {
         let Ok((from, message)) = postcard::from_bytes::<(usize, Message)>(&mail.message) else {
-            crate::log!(Warning, "could not read a message of another worker");
+            base::log!(Warning, "could not read a message of another worker");
             if let Some(id) = mail.connection {
                 wire.close(id);
             }
@@ -698,7 +698,11 @@ impl Pool {
     ///
     /// Returns node and key of each closed idle connection, for which the caller opens a successor. Connections in
     /// use end at their release.
-    pub fn end_lasting_relays(&mut self, wire: &mut dyn Transport, now: Instant) -> Vec<(NodeId, Rc<Key>)> {
+    pub(crate) fn end_lasting_relays(
+        &mut self,
+        wire: &mut dyn Transport,
+        now: Instant,
+    ) -> Vec<(NodeId, Rc<Key>)> {
         let is_urgent = |it: &ServerConn| {
             !self.moves.patience().is_zero()
                 || self.has_share(it.node, &it.key)

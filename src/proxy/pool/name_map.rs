@@ -69,7 +69,7 @@ impl<V> NameMap<V> {
     }
 
     /// Removes all entries for which `keep` returns false, and returns their names except the empty one.
-    pub fn take_unless(&mut self, keep: impl Fn(&[u8], &V) -> bool) -> Vec<Box<[u8]>> {
+    pub(crate) fn take_unless(&mut self, keep: impl Fn(&[u8], &V) -> bool) -> Vec<Box<[u8]>> {
         self.unnamed.take_if(|value| !keep(b"", value));
         if self.named.is_empty() || self.named.iter().all(|(name, value)| keep(name, value)) {
             return Vec::new();

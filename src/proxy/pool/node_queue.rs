@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::concurrency::{AdaptiveLimit, CYCLE, Sample};
-use crate::base::types::{NodeId, PoolSlot, SessionSlot};
-use crate::routing::statement::plans::CachedPlan;
+use base::types::{NodeId, PoolSlot, SessionSlot};
+use routing::statement::plans::CachedPlan;
 
 /// Time after which a checkout no longer counts as a short statement.
 pub(super) const SHORT_STATEMENT: Duration = Duration::from_millis(10);

@@ -9,14 +9,14 @@ use super::login::{Login, Progress};
 use super::{
     Checkout, CheckoutRequest, Failure, FailureKind, Key, LoginNeed, Outcome, Phase, Pool, ServerConn,
 };
-use crate::auth::gss::TicketRequest;
-use crate::auth::pool_passwd::{PoolPasswd, Secret};
-use crate::auth::server_login::ServerLogin;
-use crate::base::net::{Address, Owner, Resolved, Transport};
-use crate::base::sys::shortage;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::{frame, frontend};
-use crate::state::shm::{Cost, Purpose};
+use auth::gss::TicketRequest;
+use auth::pool_passwd::{PoolPasswd, Secret};
+use auth::server_login::ServerLogin;
+use base::net::{Address, Owner, Resolved, Transport};
+use base::sys::shortage;
+use base::types::{NodeId, PoolSlot};
+use base::wire::{frame, frontend};
+use state::shm::{Cost, Purpose};
 
 /// Longest message accepted during startup: errors and parameters are short.
 const MAX_MESSAGE: usize = 64 * 1024;
@@ -109,7 +109,7 @@ impl Pool {
     }
 
     /// Returns the secret with which a session logs in to servers without `backend_password_command`.
-    pub fn secret_for<'a>(&'a self, user: &str, request: CheckoutRequest<'a>) -> Option<&'a Secret> {
+    pub(crate) fn secret_for<'a>(&'a self, user: &str, request: CheckoutRequest<'a>) -> Option<&'a Secret> {
         request.client_secret.map(|secret| &**secret).or(self.passwords.get(user))
     }
 
@@ -129,7 +129,7 @@ impl Pool {
     /// Continues the connections that waited for a thread: for a password, a name lookup or a Kerberos ticket.
     ///
     /// Returns the nodes that have a new address.
-    pub fn on_resolved(&mut self, wire: &mut dyn Transport, now: Instant) -> Vec<NodeId> {
+    pub(crate) fn on_resolved(&mut self, wire: &mut dyn Transport, now: Instant) -> Vec<NodeId> {
         self.on_passwords(wire, now);
         let hosts = self.resolver.collect(now);
         let moved = hosts.iter().flat_map(|host| self.replace_old_addresses(wire, host, now)).collect();
@@ -289,7 +289,7 @@ impl Pool {
         let mut out = Vec::new();
         // The corrections give the connection the role defaults that its session has started with (`defaults.rs`).
         let options = [backend.login.fit.corrections.as_deref().unwrap_or_default(), &key.options].concat();
-        let options = crate::auth::pgclient::conninfo::with_options(options, &node.options);
+        let options = auth::pgclient::conninfo::with_options(options, &node.options);
         let mut login = Login::start(&key.user, key.dbname(), application, &options, auth, &mut out)
             .with_connect_query(key.connect_query())
             .with_connect_query(backend.login.fit.trigger_correction.as_deref())
@@ -504,7 +504,7 @@ impl Pool {
             self.outcomes.push(Outcome::Failed { holder, node: backend.node, failure });
         } else if backend.attempt.alternatives.exist() {
             // The session has left this login, so no client gets the error. See `unheard_failures`.
-            crate::log!(
+            base::log!(
                 Log,
                 "a login to backend {} has failed without its session: {}",
                 backend.node,

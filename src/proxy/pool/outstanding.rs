@@ -18,9 +18,9 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use super::{InternalQuery, Leftover, ServerConn};
-use crate::base::net::Transport;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frontend;
+use base::net::Transport;
+use base::wire::backend::{self, TxStatus};
+use base::wire::frontend;
 
 /// Name of the statement and the portal of `put_hidden_execution`.
 const HIDDEN_NAME: &[u8] = b"pgbalancer_prepare";
@@ -150,13 +150,13 @@ impl OutstandingRequest {
 
     /// True if its ReadyForQuery is forwarded to the client.
     #[inline(always)]
-    pub fn is_client_request(&self) -> bool {
+    pub(crate) fn is_client_request(&self) -> bool {
         matches!(self, Self::Query | Self::Sync { reply: Reply::Forward })
     }
 
     /// True if its last response is ReadyForQuery.
     #[inline(always)]
-    pub fn ends_with_ready(&self) -> bool {
+    pub(crate) fn ends_with_ready(&self) -> bool {
         matches!(self, Self::Query | Self::Internal(_) | Self::Sync { .. })
     }
 }
@@ -192,7 +192,7 @@ impl Outstanding {
 
     /// True if the next reply is held back.
     #[inline]
-    pub fn is_holding(&self) -> bool {
+    pub(crate) fn is_holding(&self) -> bool {
         matches!(self.front(), Some(OutstandingRequest::Attempt))
     }
 
@@ -222,19 +222,19 @@ impl ServerConn {
     ///
     /// That is right only after an attempt: the outstanding messages are then those of the client, and the server
     /// has not received them.
-    pub fn put_ahead(&mut self, put: impl FnOnce(&mut ServerConn)) {
+    pub(crate) fn put_ahead(&mut self, put: impl FnOnce(&mut ServerConn)) {
         let unsent = self.outstanding.0.len();
         put(self);
         self.outstanding.0.rotate_left(unsent);
     }
 
     /// Records a request of a replicated session or a walsender. These sessions match the replies themselves.
-    pub fn expect_ready(&mut self) {
+    pub(crate) fn expect_ready(&mut self) {
         self.outstanding.0.push_back(OutstandingRequest::Query);
     }
 
     /// Hides the results of the next statements of the running request, which pgbalancer has added.
-    pub fn expect_follow_ups(&mut self, count: usize) {
+    pub(crate) fn expect_follow_ups(&mut self, count: usize) {
         for _ in 0..count {
             self.outstanding.0.push_front(OutstandingRequest::FollowUp);
         }
@@ -248,18 +248,18 @@ impl ServerConn {
     }
 
     /// Appends a Sync that makes the internal messages before it an internal query.
-    pub fn put_hidden_sync(&mut self, out: &mut Vec<u8>, purpose: InternalQuery) {
+    pub(crate) fn put_hidden_sync(&mut self, out: &mut Vec<u8>, purpose: InternalQuery) {
         frontend::put_sync(out);
         self.outstanding.0.push_back(OutstandingRequest::Internal(purpose));
     }
 
     /// Appends an internal BEGIN to `out`, without a Sync. It replaces the unnamed statement.
-    pub fn put_begin(&mut self, out: &mut Vec<u8>, text: &[u8]) {
+    pub(crate) fn put_begin(&mut self, out: &mut Vec<u8>, text: &[u8]) {
         self.put_without_sync(out, text, OutstandingRequest::Begin);
     }
 
     /// Appends an internal statement to `out`, without a Sync. It replaces the unnamed statement.
-    pub fn put_without_sync(&mut self, out: &mut Vec<u8>, text: &[u8], request: OutstandingRequest) {
+    pub(crate) fn put_without_sync(&mut self, out: &mut Vec<u8>, text: &[u8], request: OutstandingRequest) {
         frontend::put_parse(out, b"", text, &[]);
         frontend::put_bind(out, b"", b"");
         frontend::put_execute(out, b"");
@@ -268,13 +268,20 @@ impl ServerConn {
     }
 
     /// Appends a Parse. `types`: [`frontend::Parse::types_raw`].
-    pub fn put_hidden_parse(&mut self, out: &mut Vec<u8>, name: &[u8], id: u64, text: &[u8], types: &[u8]) {
+    pub(crate) fn put_hidden_parse(
+        &mut self,
+        out: &mut Vec<u8>,
+        name: &[u8],
+        id: u64,
+        text: &[u8],
+        types: &[u8],
+    ) {
         frontend::put_parse(out, name, text, types);
         self.outstanding.0.push_back(OutstandingRequest::Parse { name: name.into(), id, reply: Reply::Hide });
     }
 
     /// Appends the Close of a statement.
-    pub fn put_hidden_close(&mut self, out: &mut Vec<u8>, name: Box<[u8]>) {
+    pub(crate) fn put_hidden_close(&mut self, out: &mut Vec<u8>, name: Box<[u8]>) {
         frontend::put_close(out, frontend::STATEMENT, &name);
         let statement = Some((name, 0));
         self.outstanding.0.push_back(OutstandingRequest::Close {
@@ -285,7 +292,7 @@ impl ServerConn {
     }
 
     /// Appends the Close of a portal.
-    pub fn put_hidden_portal_close(&mut self, out: &mut Vec<u8>, name: &[u8]) {
+    pub(crate) fn put_hidden_portal_close(&mut self, out: &mut Vec<u8>, name: &[u8]) {
         frontend::put_close(out, frontend::PORTAL, name);
         self.outstanding.0.push_back(OutstandingRequest::Close {
             statement: None,
@@ -295,14 +302,14 @@ impl ServerConn {
     }
 
     /// Appends the Describe of a statement. The session learns its types, or compares them with the known ones.
-    pub fn put_hidden_describe(&mut self, out: &mut Vec<u8>, name: &[u8], id: u64) {
+    pub(crate) fn put_hidden_describe(&mut self, out: &mut Vec<u8>, name: &[u8], id: u64) {
         frontend::put_describe(out, frontend::STATEMENT, name);
         let statement = Some((name.into(), id));
         self.outstanding.0.push_back(OutstandingRequest::Describe { statement, reply: Reply::Hide });
     }
 
     /// Appends the Describe of a new copy, and a Flush if a Bind waits for it.
-    pub fn put_copy_check(&mut self, out: &mut Vec<u8>, check: CopyCheck) {
+    pub(crate) fn put_copy_check(&mut self, out: &mut Vec<u8>, check: CopyCheck) {
         frontend::put_describe(out, frontend::STATEMENT, &check.name);
         if check.usage == CopyUse::Waits {
             frontend::put_flush(out);
@@ -313,7 +320,12 @@ impl ServerConn {
     /// Appends a statement without result rows within a sync group. It leaves the unnamed statement in place.
     ///
     /// `prepares`: name and id of the new statement, if the text is a PREPARE.
-    pub fn put_hidden_execution(&mut self, out: &mut Vec<u8>, text: &[u8], prepares: Option<(&[u8], u64)>) {
+    pub(crate) fn put_hidden_execution(
+        &mut self,
+        out: &mut Vec<u8>,
+        text: &[u8],
+        prepares: Option<(&[u8], u64)>,
+    ) {
         // If the previous execution has failed, the server has skipped its Close.
         self.put_hidden_close(out, HIDDEN_NAME.into());
         self.put_hidden_parse(out, HIDDEN_NAME, 0, text, &[]);
@@ -326,7 +338,13 @@ impl ServerConn {
     }
 
     /// Appends a read that leaves the unnamed portal at its end. Its rows are hidden, and the unnamed statement stays in place.
-    pub fn put_hidden_read(&mut self, out: &mut Vec<u8>, text: &[u8], types: &[u8], parameters: &[u8]) {
+    pub(crate) fn put_hidden_read(
+        &mut self,
+        out: &mut Vec<u8>,
+        text: &[u8],
+        types: &[u8],
+        parameters: &[u8],
+    ) {
         self.put_hidden_close(out, HIDDEN_NAME.into());
         self.put_hidden_parse(out, HIDDEN_NAME, 0, text, types);
         frontend::put_bind_raw(out, HIDDEN_NAME, parameters);
@@ -336,13 +354,13 @@ impl ServerConn {
     }
 
     /// Appends a message that fails. The client gets the ErrorResponse with the body `error` for it.
-    pub fn put_rejection(&mut self, out: &mut Vec<u8>, error: Rc<[u8]>) {
+    pub(crate) fn put_rejection(&mut self, out: &mut Vec<u8>, error: Rc<[u8]>) {
         frontend::put_describe(out, frontend::STATEMENT, MISSING_NAME);
         self.outstanding.0.push_back(OutstandingRequest::Rejection(error));
     }
 
     /// Hides the rest of the response to the client's only request, and appends a request that fails in its place.
-    pub fn put_late_rejection(&mut self, out: &mut Vec<u8>, error: Rc<[u8]>) {
+    pub(crate) fn put_late_rejection(&mut self, out: &mut Vec<u8>, error: Rc<[u8]>) {
         let sync = self.outstanding.0.pop_back();
         debug_assert!(self.outstanding.is_empty(), "only the Sync follows a check");
         self.outstanding.0.push_back(OutstandingRequest::Internal(InternalQuery::FailTransaction));
@@ -353,7 +371,7 @@ impl ServerConn {
 
     /// Closes a statement with changed types, so that the server rejects the client's next message, which refers
     /// to it. Everything else then happens as after PostgreSQL's own error.
-    pub fn put_changed_types(&mut self, out: &mut Vec<u8>, name: &[u8]) {
+    pub(crate) fn put_changed_types(&mut self, out: &mut Vec<u8>, name: &[u8]) {
         self.statements.remove(name);
         self.put_hidden_close(out, name.into());
         self.outstanding.0.push_back(OutstandingRequest::ChangedTypes(name.into()));
@@ -364,7 +382,7 @@ impl ServerConn {
 impl ServerConn {
     /// True if a reply of this type belongs to a statement of pgbalancer within a request of the client. CommandComplete ends
     /// that statement.
-    pub fn on_hidden_statement(&mut self, kind: u8) -> bool {
+    pub(crate) fn on_hidden_statement(&mut self, kind: u8) -> bool {
         let is_hidden = match self.outstanding.front() {
             // The client has received the notices of a SET when it sent that.
             Some(OutstandingRequest::Prelude) => true,
@@ -381,7 +399,7 @@ impl ServerConn {
     }
 
     /// Handles a ParseComplete.
-    pub fn on_parse_complete(&mut self) -> Reply {
+    pub(crate) fn on_parse_complete(&mut self) -> Reply {
         self.remove_ignored_copy_ends();
         let queue = &mut self.outstanding.0;
         if matches!(queue.front(), Some(OutstandingRequest::ChangedTypes(_))) && queue.len() > 1 {
@@ -393,33 +411,33 @@ impl ServerConn {
     }
 
     /// Handles a CloseComplete; returns the Close.
-    pub fn on_close_complete(&mut self) -> Option<OutstandingRequest> {
+    pub(crate) fn on_close_complete(&mut self) -> Option<OutstandingRequest> {
         self.remove_ignored_copy_ends();
         self.outstanding.0.pop_front_if(|first| matches!(first, OutstandingRequest::Close { .. }))
     }
 
     /// Handles a RowDescription or NoData; returns the Describe, if it has an entry.
-    pub fn on_columns(&mut self) -> Option<OutstandingRequest> {
+    pub(crate) fn on_columns(&mut self) -> Option<OutstandingRequest> {
         self.outstanding.0.pop_front_if(|first| {
             matches!(first, OutstandingRequest::Describe { .. } | OutstandingRequest::CopyCheck(_))
         })
     }
 
     /// Handles the CommandComplete of a wait; returns the WAL position that the server has replayed.
-    pub fn on_lsn_replayed(&mut self) -> Option<u64> {
+    pub(crate) fn on_lsn_replayed(&mut self) -> Option<u64> {
         let &OutstandingRequest::WaitForLsn(lsn) = self.outstanding.front()? else { return None };
         self.outstanding.0.pop_front();
         Some(lsn)
     }
 
     /// Handles the last reply to an attempt.
-    pub fn on_attempt_complete(&mut self) {
+    pub(crate) fn on_attempt_complete(&mut self) {
         let ended = self.outstanding.0.pop_front();
         debug_assert_eq!(ended, Some(OutstandingRequest::Attempt));
     }
 
     /// Handles a CopyInResponse. Also returns the number of Syncs that the server ignores, since they precede the end of the data.
-    pub fn on_copy_in(&mut self) -> (CopyStart, usize) {
+    pub(crate) fn on_copy_in(&mut self) -> (CopyStart, usize) {
         let queue = &mut self.outstanding.0;
         let mut ignored_syncs = 0;
         while queue
@@ -442,7 +460,7 @@ impl ServerConn {
     }
 
     /// Handles an error of the client's request; returns the messages that the server skips.
-    pub fn on_error(&mut self) -> Vec<OutstandingRequest> {
+    pub(crate) fn on_error(&mut self) -> Vec<OutstandingRequest> {
         let skipped = self.take_skipped();
         if skipped.iter().any(|it| matches!(it, OutstandingRequest::Prepare { id: 0, .. })) {
             // It may have been a DISCARD within the sync group.
@@ -453,7 +471,10 @@ impl ServerConn {
     }
 
     /// Handles a ReadyForQuery; returns its Query or Sync, and the earlier messages that the server has skipped.
-    pub fn on_ready(&mut self, status: TxStatus) -> (Option<OutstandingRequest>, Vec<OutstandingRequest>) {
+    pub(crate) fn on_ready(
+        &mut self,
+        status: TxStatus,
+    ) -> (Option<OutstandingRequest>, Vec<OutstandingRequest>) {
         self.tx = status;
         let skipped = self.take_skipped();
         let ended = self.outstanding.0.pop_front();
@@ -463,18 +484,18 @@ impl ServerConn {
 
     /// Handles a response that answers all outstanding messages without an error.
     #[inline(always)]
-    pub fn on_all_answered(&mut self, status: TxStatus) {
+    pub(crate) fn on_all_answered(&mut self, status: TxStatus) {
         self.outstanding.0.clear();
         self.tx = status;
     }
 
     /// Handles the loss of the connection; returns the messages that get no reply.
-    pub fn on_lost(&mut self) -> VecDeque<OutstandingRequest> {
+    pub(crate) fn on_lost(&mut self) -> VecDeque<OutstandingRequest> {
         std::mem::take(&mut self.outstanding.0)
     }
 
     /// Drops CopyDone and CopyFail entries that the server has ignored.
-    pub fn remove_ignored_copy_ends(&mut self) {
+    pub(crate) fn remove_ignored_copy_ends(&mut self) {
         while self.outstanding.0.pop_front_if(|first| matches!(first, OutstandingRequest::CopyEnd)).is_some()
         {
         }
@@ -494,7 +515,7 @@ impl ServerConn {
     /// Returns the internal query that the next response belongs to. Hidden messages directly before an internal
     /// query belong to it, too.
     #[inline]
-    pub fn internal_query(&self) -> Option<InternalQuery> {
+    pub(crate) fn internal_query(&self) -> Option<InternalQuery> {
         use OutstandingRequest::{Internal, Query, Sync, WaitForLsn};
 
         match self.outstanding.front()? {
@@ -510,23 +531,23 @@ impl ServerConn {
     }
 
     /// True if the next response belongs to the deferred BEGIN of the client.
-    pub fn is_beginning(&self) -> bool {
+    pub(crate) fn is_beginning(&self) -> bool {
         matches!(self.outstanding.front(), Some(OutstandingRequest::Begin))
     }
 
     /// True if a row that arrives now belongs to `put_hidden_read`.
     #[inline]
-    pub fn hides_rows(&self) -> bool {
+    pub(crate) fn hides_rows(&self) -> bool {
         matches!(self.outstanding.front(), Some(OutstandingRequest::Prepare { .. }))
     }
 
     /// True if it waits until the standby has replayed a WAL position.
-    pub fn is_waiting_for_lsn(&self) -> bool {
+    pub(crate) fn is_waiting_for_lsn(&self) -> bool {
         self.outstanding.iter().any(|request| matches!(request, OutstandingRequest::WaitForLsn(_)))
     }
 
     /// True if the next Bind must wait for the types of a statement.
-    pub fn is_checking_types(&self) -> bool {
+    pub(crate) fn is_checking_types(&self) -> bool {
         self.outstanding.iter().any(|request| match request {
             OutstandingRequest::Describe { reply, .. } => *reply == Reply::Hide,
             OutstandingRequest::CopyCheck(check) => check.usage == CopyUse::Waits,
@@ -535,13 +556,13 @@ impl ServerConn {
     }
 
     /// True if the last request may still need `put_late_rejection`, so that nothing may follow it yet.
-    pub fn may_reject_last_request(&self) -> bool {
+    pub(crate) fn may_reject_last_request(&self) -> bool {
         let before_sync = self.outstanding.iter().nth_back(1);
         matches!(before_sync, Some(OutstandingRequest::CopyCheck(check)) if check.usage == CopyUse::Follows)
     }
 
     /// True if a request of the client is outstanding.
-    pub fn has_client_request(&self) -> bool {
+    pub(crate) fn has_client_request(&self) -> bool {
         self.outstanding.iter().any(|request| !matches!(request, OutstandingRequest::Internal(_)))
     }
 }

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::{Key, Pool, ServerConn};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Costs, in moves of a plain connection.
 const LOGIN_COST: u32 = 96;

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use crate::state::shm::PgRole;
+use state::shm::PgRole;
 
 /// Names and values in the order of the reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -31,7 +31,7 @@ impl ServerParameters {
 
     /// True if both share their memory, so that no value can differ.
     #[inline]
-    pub fn is_copy_of(&self, other: &ServerParameters) -> bool {
+    pub(crate) fn is_copy_of(&self, other: &ServerParameters) -> bool {
         Rc::ptr_eq(&self.0, &other.0)
     }
 

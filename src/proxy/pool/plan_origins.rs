@@ -23,7 +23,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::sql::SettingGroups;
+use sql::SettingGroups;
 
 /// The origin of the plans that depend on one group of settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,7 +85,7 @@ impl PlanOrigins {
     }
 
     /// Records that the plans may have different values than their sessions have stated.
-    pub fn forget_values(&mut self) {
+    pub(crate) fn forget_values(&mut self) {
         for origin in self.0.iter_mut().flatten() {
             origin.values = None;
         }

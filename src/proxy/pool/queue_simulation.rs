@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use super::concurrency::MIN_CONCURRENCY;
 use super::node_queue::{BatchOffer, Limits, NodeQueue, Work};
 use super::round_trips::RoundTrips;
-use crate::base::types::{PoolSlot, SessionSlot};
-use crate::routing::statement::plans::CachedPlan;
+use base::types::{PoolSlot, SessionSlot};
+use routing::statement::plans::CachedPlan;
 
 /// Processor time for each request, which the statements of a batch share.
 const WAKE_UP: u64 = 100;

@@ -9,12 +9,12 @@ use super::class::Class;
 use super::defaults::Fit;
 use super::plan_origins::PlanOrigins;
 use super::{Key, Phase, SequenceUsers, ServerConn, ServerParameters, Setting};
-use crate::auth::server_login::RequestedAuth;
-use crate::base::net::Address;
-use crate::base::types::NodeId;
-use crate::routing::catalog::scope::SessionPath;
-use crate::sql::Isolation;
-use crate::state::shm::ServerStart;
+use auth::server_login::RequestedAuth;
+use base::net::Address;
+use base::types::NodeId;
+use routing::catalog::scope::SessionPath;
+use sql::Isolation;
+use state::shm::ServerStart;
 
 /// The fields of [`ServerConn`] that matter between two checkouts.
 #[derive(Serialize, Deserialize)]

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use super::plan_origins::PlanOrigins;
 use super::{Failure, Holder, InternalQuery, Outcome, Phase, Pool};
-use crate::base::net::Transport;
-use crate::base::types::PoolSlot;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::{frame, frontend};
-use crate::state::shm::{Cost, Purpose};
+use base::net::Transport;
+use base::types::PoolSlot;
+use base::wire::backend::{self, TxStatus};
+use base::wire::{frame, frontend};
+use state::shm::{Cost, Purpose};
 
 /// Time limit for resetting a connection.
 const RESET_TIMEOUT: Duration = Duration::from_secs(30);
@@ -59,7 +59,7 @@ impl Pool {
     }
 
     /// Lets the server close a connection after the requests that it has received. Until then its holder gets the responses.
-    pub fn close_when_done(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+    pub(crate) fn close_when_done(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         let Some(connection) = self.get(slot) else { return };
         connection.attempt.is_retired = true;
         if let Some(shared_pool) = &connection.shared_pool {
@@ -74,7 +74,7 @@ impl Pool {
     }
 
     /// Lets a connection exceed the size of its pool while it finishes the statements of a client that has gone.
-    pub fn mark_abandoned(&mut self, slot: PoolSlot) {
+    pub(crate) fn mark_abandoned(&mut self, slot: PoolSlot) {
         let unix_now = self.unix_now;
         if let Some(connection) = self.get(slot) {
             connection.usage.released_at = unix_now;
@@ -83,7 +83,7 @@ impl Pool {
     }
 
     /// True if the reset queries remove everything that a session may have left.
-    pub fn can_recycle(&self) -> bool {
+    pub(crate) fn can_recycle(&self) -> bool {
         self.settings.reset_queries.iter().any(|query| query.eq_ignore_ascii_case("discard all"))
     }
 
@@ -116,7 +116,7 @@ impl Pool {
             if self.settings.log_per_node_statement {
                 let node = backend.node;
                 let pid = backend.pid;
-                crate::log!(Log, "DB node id: {} backend pid: {} statement: {}", node, pid, query);
+                base::log!(Log, "DB node id: {} backend pid: {} statement: {}", node, pid, query);
             }
             let mut out = Vec::new();
             backend.put_query(&mut out, query.as_bytes(), InternalQuery::Reset);
@@ -173,14 +173,14 @@ impl Pool {
                 self.send_next_reset_query(wire, slot, now);
             }
             Err(text) => {
-                crate::log!(Warning, "could not reset a server connection, closing it: {}", text);
+                base::log!(Warning, "could not reset a server connection, closing it: {}", text);
                 self.fail_connection(wire, slot, Failure::stale(text));
             }
         }
     }
 
     /// Counts queries that no client has sent.
-    pub fn count_own_queries(&self, purpose: Purpose, count: usize) {
+    pub(crate) fn count_own_queries(&self, purpose: Purpose, count: usize) {
         self.count_cost(purpose, Cost::of_queries(count));
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use crate::state::config::Config;
+use state::config::Config;
 
 /// Returns the roles that the user is a member of, directly or through other roles. Unlike `pg_has_role()`, it returns
 /// only memberships that were granted, also for a superuser.
@@ -37,7 +37,7 @@ impl UserRoles {
     }
 
     /// Returns whether roles have changed since the last call.
-    pub fn take_change(&mut self) -> bool {
+    pub(crate) fn take_change(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
     }
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Shortest response times of the nodes.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl RoundTrips {
     }
 
     /// Returns the part of a response time that the network does not explain.
-    pub fn server_time(&self, node: NodeId, time: Duration) -> Duration {
+    pub(crate) fn server_time(&self, node: NodeId, time: Duration) -> Duration {
         time.saturating_sub(self.get(node))
     }
 

@@ -16,16 +16,16 @@ use super::outstanding::Outstanding;
 use super::plan_origins::PlanOrigins;
 use super::record::Arrival;
 use super::{Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
-use crate::auth::pool_passwd::Secret;
-use crate::auth::server_login::RequestedAuth;
-use crate::base::net::{Address, ConnId};
-use crate::base::tls::TlsInfo;
-use crate::base::types::{NodeId, SessionSlot};
-use crate::base::wire::ResponseReader;
-use crate::base::wire::backend::TxStatus;
-use crate::routing::catalog::scope::SessionPath;
-use crate::sql::Isolation;
-use crate::state::shm::{LoginId, PoolRow, ServerStart, SessionWord};
+use auth::pool_passwd::Secret;
+use auth::server_login::RequestedAuth;
+use base::net::{Address, ConnId};
+use base::tls::TlsInfo;
+use base::types::{NodeId, SessionSlot};
+use base::wire::ResponseReader;
+use base::wire::backend::TxStatus;
+use routing::catalog::scope::SessionPath;
+use sql::Isolation;
+use state::shm::{LoginId, PoolRow, ServerStart, SessionWord};
 
 /// First major version with WAIT FOR LSN.
 const MIN_VERSION_WITH_WAIT: u32 = 19;
@@ -72,7 +72,7 @@ pub enum Leftover {
 
 impl Leftover {
     /// Returns the statement that removes it.
-    pub fn discard_sql(self) -> &'static str {
+    pub(crate) fn discard_sql(self) -> &'static str {
         match self {
             Leftover::Sequences => "DISCARD SEQUENCES",
             Leftover::Plans => "DISCARD PLANS",
@@ -276,7 +276,7 @@ pub struct FatalError {
 impl FatalError {
     /// Reads the body of an ErrorResponse or a NoticeResponse.
     pub fn new(body: &[u8]) -> Self {
-        let fields = crate::base::wire::backend::error(body).unwrap_or_default();
+        let fields = base::wire::backend::error(body).unwrap_or_default();
         FatalError {
             code: String::from_utf8_lossy(fields.code).into_owned(),
             text: fields.to_string(),
@@ -380,7 +380,7 @@ impl ServerConn {
     }
 
     /// True if the connection must be closed instead of reset (`login_triggers.rs`).
-    pub fn has_login_trigger(&self) -> bool {
+    pub(crate) fn has_login_trigger(&self) -> bool {
         self.login.fit.may_have_trigger || self.key.defaults.has_login_trigger()
     }
 
@@ -391,12 +391,12 @@ impl ServerConn {
 
     /// True if it has this `application_name` now.
     #[inline]
-    pub fn has_application_name(&self, name: Option<&str>) -> bool {
+    pub(crate) fn has_application_name(&self, name: Option<&str>) -> bool {
         self.application_name.as_deref() == Some(name.unwrap_or_default())
     }
 
     /// Records that a DISCARD has failed or was skipped.
-    pub fn keep_leftover(&mut self, leftover: Leftover) {
+    pub(crate) fn keep_leftover(&mut self, leftover: Leftover) {
         match leftover {
             Leftover::Sequences => self.sequence_users = SequenceUsers::Several { last: None },
             Leftover::Plans => self.plan_origins.distrust(),
@@ -404,23 +404,23 @@ impl ServerConn {
     }
 
     /// Records that it has the `application_name` of its login again.
-    pub fn reset_application_name(&mut self) {
+    pub(crate) fn reset_application_name(&mut self) {
         self.application_name = Some(self.login.application_name.as_deref().unwrap_or_default().into());
     }
 
     /// True if the server has the command WAIT FOR LSN.
-    pub fn can_wait_for_lsn(&self) -> bool {
+    pub(crate) fn can_wait_for_lsn(&self) -> bool {
         self.login.parameters.major_version() >= Some(MIN_VERSION_WITH_WAIT)
     }
 
     /// True if AND CHAIN keeps the options of a transaction that has failed. Older servers reset them, unless a
     /// savepoint was set.
-    pub fn chains_options_after_error(&self) -> bool {
+    pub(crate) fn chains_options_after_error(&self) -> bool {
         self.login.parameters.major_version() >= Some(MIN_VERSION_WITH_CHAINED_OPTIONS)
     }
 
     /// Forgets a statement that the server does not have. Returns true if it was recorded here.
-    pub fn forget_statement(&mut self, name: &[u8], id: u64) -> bool {
+    pub(crate) fn forget_statement(&mut self, name: &[u8], id: u64) -> bool {
         let is_it = self.statements.get(name) == Some(&id);
         if is_it {
             self.statements.remove(name);
@@ -495,7 +495,7 @@ impl ServerConn {
     }
 
     /// True if all responses have been received completely.
-    pub fn has_all_responses(&self) -> bool {
+    pub(crate) fn has_all_responses(&self) -> bool {
         self.outstanding.is_empty() && self.stream.is_between_messages()
     }
 

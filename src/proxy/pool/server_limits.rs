@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::{CheckoutRequest, Key, LoginNeed, Pool};
-use crate::admin::ipc::idle_filter::IdleFilter;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
+use admin::ipc::idle_filter::IdleFilter;
+use base::sys::clock;
+use base::types::NodeId;
 
 /// Interval between attempts to open one more connection to a server that has reported a connection limit.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -44,7 +44,7 @@ const MIN_IDLE_TIME: Duration = Duration::from_secs(1);
 
 impl Limit {
     /// Selects connections that count towards the limit which a new connection with this key has exceeded.
-    pub fn idle_filter(self, node: NodeId, key: &Key) -> IdleFilter {
+    pub(crate) fn idle_filter(self, node: NodeId, key: &Key) -> IdleFilter {
         IdleFilter {
             node: Some(node),
             user: matches!(self, Limit::User | Limit::Pool).then(|| key.user.clone()),

@@ -6,12 +6,12 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Instant;
 
 use super::{Failure, FailureKind, Key, Phase, Pool};
-use crate::auth::pool_passwd::Secret;
-use crate::auth::server_password::{PasswordRequest, UNVERIFIED};
-use crate::base::net::{ConnId, Transport, Waker};
-use crate::base::tls::SslMode;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::ResponseReader;
+use auth::pool_passwd::Secret;
+use auth::server_password::{PasswordRequest, UNVERIFIED};
+use base::net::{ConnId, Transport, Waker};
+use base::tls::SslMode;
+use base::types::{NodeId, PoolSlot};
+use base::wire::ResponseReader;
 
 /// Stack size of a thread in bytes.
 const STACK: usize = 256 * 1024;
@@ -68,7 +68,7 @@ impl Pool {
     }
 
     /// True if `backend_password_command` replaces the passwords of the sessions.
-    pub fn has_password_command(&self, node: NodeId, key: &Key) -> bool {
+    pub(crate) fn has_password_command(&self, node: NodeId, key: &Key) -> bool {
         self.request_for(node, key).is_some()
     }
 

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use crate::sql::may_need_privilege;
+use sql::may_need_privilege;
 
 /// Removes all settings. Unlike DISCARD ALL it keeps the plans.
 pub const RESET_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL";
@@ -39,7 +39,7 @@ pub(super) fn settings_change(from: &[Setting], to: &[Setting], connect_query: O
     let (mut statements, missing): (Vec<Rc<str>>, Vec<&Setting>) = if starts_anew {
         ([RESET_SQL].into_iter().chain(connect_query).map(Rc::from).collect(), to.iter().collect())
     } else {
-        let reset = |it: &Setting| format!("RESET {}", crate::sql::quote_ident(&it.name)).into();
+        let reset = |it: &Setting| format!("RESET {}", sql::quote_ident(&it.name)).into();
         (old.iter().filter(is_gone).map(reset).collect(), new.iter().filter(|it| !old.contains(it)).collect())
     };
     let sql = |it: &Setting| if &*it.name == "discard all" { RESET_SQL.into() } else { Rc::clone(&it.sql) };

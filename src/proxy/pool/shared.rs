@@ -15,9 +15,9 @@ use super::failing_logins::HUNG_LOGIN;
 use super::node_queue::{BatchOffer, Limits, NodeQueue, SHORT_STATEMENT, Successor, Work};
 use super::settings_change::{Setting, settings_change};
 use super::{Holder, Key, Outcome, Phase, Pool, ServerConn, Settings};
-use crate::base::net::Transport;
-use crate::base::sys::random::secret_hash;
-use crate::base::types::{NodeId, PoolSlot, SessionSlot};
+use base::net::Transport;
+use base::sys::random::secret_hash;
+use base::types::{NodeId, PoolSlot, SessionSlot};
 
 /// Sessions per server of this host above which short reads wait for a processor.
 const SESSIONS_PER_NODE: usize = 4;
@@ -69,17 +69,17 @@ impl Drop for SharedPoolHandle {
 
 impl SharedPoolHandle {
     /// True if `shared_pool`, to which a connection was released, is this session's shared pool.
-    pub fn is_same_pool(&self, shared_pool: Option<&Rc<SharedPool>>) -> bool {
+    pub(crate) fn is_same_pool(&self, shared_pool: Option<&Rc<SharedPool>>) -> bool {
         shared_pool.is_some_and(|circle| Rc::ptr_eq(circle, &self.0))
     }
 
     /// Returns a secret hash of the user, the database, the startup options and the defaults of the role.
-    pub fn login_id(&self) -> u64 {
+    pub(crate) fn login_id(&self) -> u64 {
         self.0.login_id
     }
 
     /// Returns a secret hash of the settings.
-    pub fn settings_id(&self) -> u64 {
+    pub(crate) fn settings_id(&self) -> u64 {
         self.0.settings_id
     }
 
@@ -89,7 +89,7 @@ impl SharedPoolHandle {
     }
 
     /// Allows the statement of a queued session to be sent together with others.
-    pub fn offer_for_batch(&self, session: SessionSlot, read: BatchOffer) {
+    pub(crate) fn offer_for_batch(&self, session: SessionSlot, read: BatchOffer) {
         let mut queues = self.0.queues.borrow_mut();
         let mut waiters = queues.iter_mut().flat_map(|queue| queue.waiting.iter_mut().rev());
         if let Some(waiter) = waiters.find(|waiter| waiter.session == session) {
@@ -105,7 +105,7 @@ impl SharedPoolHandle {
     }
 
     /// Removes the session from the queues.
-    pub fn stop_waiting(&self, session: SessionSlot) {
+    pub(crate) fn stop_waiting(&self, session: SessionSlot) {
         self.0
             .queues
             .borrow_mut()
@@ -172,7 +172,7 @@ impl SharedPool {
 impl ServerConn {
     /// Moves the connection to another shared pool, or to none. Returns the statements that change its settings to
     /// match.
-    pub fn change_pool(&mut self, to: Option<&SharedPoolHandle>) -> Vec<Rc<str>> {
+    pub(crate) fn change_pool(&mut self, to: Option<&SharedPoolHandle>) -> Vec<Rc<str>> {
         let from = std::mem::replace(&mut self.shared_pool, to.map(|handle| Rc::clone(&handle.0)));
         self.is_from_shared_pool = false;
         let [from, to] =
@@ -235,7 +235,7 @@ impl Pool {
     ///
     /// `waits_since`: start of the session's wait. `None` if the session must not queue here, because it holds
     /// something that other sessions may wait for.
-    pub fn checkout_shared(
+    pub(crate) fn checkout_shared(
         &mut self,
         member: &SharedPoolHandle,
         node: NodeId,
@@ -317,7 +317,7 @@ impl Pool {
     }
 
     /// True if all connections to `node` are in use that the sessions of this pool may have.
-    pub fn is_exhausted(&self, member: &SharedPoolHandle, node: NodeId) -> bool {
+    pub(crate) fn is_exhausted(&self, member: &SharedPoolHandle, node: NodeId) -> bool {
         let has_idle =
             |queue: &mut NodeQueue| queue.idle.iter().any(|slot| self.is_idle_in(&member.0, node, *slot));
         self.is_at_limit(node, member.0.key()) && !member.0.with_queue(node, has_idle)
@@ -372,7 +372,7 @@ impl Pool {
     }
 
     /// Takes a connection back and gives it to the next waiting session, if there is one.
-    pub fn release_shared(
+    pub(crate) fn release_shared(
         &mut self,
         wire: &mut dyn Transport,
         member: &SharedPoolHandle,
@@ -384,7 +384,7 @@ impl Pool {
 
     /// Takes back a connection that was assigned to a queued session, if the session stops waiting before it is
     /// told.
-    pub fn revoke_connection(&mut self, session: SessionSlot) {
+    pub(crate) fn revoke_connection(&mut self, session: SessionSlot) {
         self.claims.note_queue_change();
         let mut revoked = None;
         self.outcomes.retain(|outcome| match *outcome {
@@ -420,14 +420,14 @@ impl Pool {
     }
 
     /// Gives a connection that was meant for several sessions to one of them.
-    pub fn pass_to_session(&mut self, slot: PoolSlot, session: SessionSlot) {
+    pub(crate) fn pass_to_session(&mut self, slot: PoolSlot, session: SessionSlot) {
         if let Some(backend) = self.get(slot) {
             backend.set_shared_holder(Some(Holder::Session(session)));
         }
     }
 
     /// Takes back a connection that several sessions have used together. `read_time`: time that each read has needed.
-    pub fn release_batch(
+    pub(crate) fn release_batch(
         &mut self,
         wire: &mut dyn Transport,
         slot: PoolSlot,
@@ -445,7 +445,7 @@ impl Pool {
     }
 
     /// Takes back a connection that still has the settings of the shared pool that it came from.
-    pub fn release_unchanged(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) {
+    pub(crate) fn release_unchanged(&mut self, wire: &mut dyn Transport, slot: PoolSlot, now: Instant) {
         self.release_batch(wire, slot, None, now);
     }
 

@@ -11,9 +11,9 @@
 use std::time::{Duration, Instant};
 
 use super::Pool;
-use crate::base::net::Transport;
-use crate::base::types::NodeId;
-use crate::state::shm::{CommitLog, PgRole, Probe, ServerStart};
+use base::net::Transport;
+use base::types::NodeId;
+use state::shm::{CommitLog, PgRole, Probe, ServerStart};
 
 /// Time for which each answer of a server must have been too low before its connections are replaced.
 const LAG_TIME: Duration = Duration::from_millis(100);
@@ -62,7 +62,7 @@ impl Pool {
 
     /// Returns [`CommitLog::replay_epoch`] for any connection to the node; `None` if they lead to several servers.
     #[inline]
-    pub fn replay_epoch(&self, log: &CommitLog, node: NodeId) -> Option<u64> {
+    pub(crate) fn replay_epoch(&self, log: &CommitLog, node: NodeId) -> Option<u64> {
         let mut servers = self.servers_of(node);
         let epoch = log.replay_epoch(node, servers.next().flatten())?;
         let has_other_server = servers.next().is_some();
@@ -91,7 +91,7 @@ impl Pool {
 
     /// Records the answer of a server to a read that needs the position `needed`. Replaces the connections to a server that
     /// stays behind another one with the same address.
-    pub fn note_position(
+    pub(crate) fn note_position(
         &mut self,
         wire: &mut dyn Transport,
         log: &CommitLog,

@@ -6,9 +6,9 @@ use std::os::fd::AsFd;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::*;
-use crate::base::net::{Address, ConnId, Owner, Waker};
-use crate::base::tls;
-use crate::base::wire::backend::{self, Notice, TxStatus};
+use base::net::{Address, ConnId, Owner, Waker};
+use base::tls;
+use base::wire::backend::{self, Notice, TxStatus};
 
 #[derive(Default)]
 struct FakeTransport {
@@ -478,7 +478,7 @@ fn short_reads_on_local_servers_share_the_processors() {
     for slot in slots {
         fixture.pool.release_shared(&mut fixture.wire, member, slot, fixture.now);
     }
-    let plan = crate::routing::statement::plans::CachedPlan::batched_read(1, 64);
+    let plan = routing::statement::plans::CachedPlan::batched_read(1, 64);
     let read = |fixture: &mut PoolFixture, node, session| {
         fixture.now += Duration::from_micros(1);
         let found = fixture.pool.checkout_shared(member, node, session, true, Some(fixture.now), fixture.now);

@@ -5,10 +5,10 @@ use std::rc::Rc;
 use openssl::ssl::Ssl;
 
 use super::{Failure, Phase, Pool};
-use crate::base::net::{Address, Owner, Transport};
-use crate::base::tls::{self, Connector, TlsInfo};
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::{ResponseReader, backend, frontend};
+use base::net::{Address, Owner, Transport};
+use base::tls::{self, Connector, TlsInfo};
+use base::types::{NodeId, PoolSlot};
+use base::wire::{ResponseReader, backend, frontend};
 
 impl Pool {
     /// Returns the TLS settings for this attempt. `None` for Unix sockets, over which PostgreSQL has no TLS.
@@ -44,12 +44,12 @@ impl Pool {
     }
 
     /// Creates the client side of a TLS connection to a node.
-    pub fn new_client_ssl(&self, node: NodeId) -> Option<Ssl> {
+    pub(crate) fn new_client_ssl(&self, node: NodeId) -> Option<Ssl> {
         let connector = self.connectors.get(&node)?;
         let site = self.node_address(node)?;
         connector
             .start(&site.host)
-            .inspect_err(|e| crate::log!(Warning, "could not begin TLS: {}", tls::reasons(e)))
+            .inspect_err(|e| base::log!(Warning, "could not begin TLS: {}", tls::reasons(e)))
             .ok()
     }
 

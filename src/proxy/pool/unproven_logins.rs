@@ -17,7 +17,7 @@
 use std::rc::Rc;
 
 use super::{CheckoutRequest, Key, LoginNeed, Pool};
-use crate::base::types::{NodeId, PoolSlot};
+use base::types::{NodeId, PoolSlot};
 
 impl Pool {
     /// True if the request needs an unproven login.

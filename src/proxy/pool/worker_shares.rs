@@ -17,8 +17,8 @@ use std::rc::Rc;
 
 use super::class::Class;
 use super::{Key, Pool, ServerConn};
-use crate::base::types::{NodeId, PoolSlot};
-use crate::state::shm::{MAX_WANTS, Segment};
+use base::types::{NodeId, PoolSlot};
+use state::shm::{MAX_WANTS, Segment};
 
 /// Releases above which a queue is lasting. The count is halved each second, so this means 40 a second.
 const LASTING_RELEASES: u32 = 80;
@@ -96,7 +96,7 @@ impl Pool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::Sizes;
+    use state::shm::Sizes;
 
     #[test]
     fn connections_stay_only_between_workers_with_similar_shares() {

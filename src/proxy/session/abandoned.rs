@@ -12,13 +12,13 @@
 
 use std::time::Instant;
 
-use crate::base::types::PoolSlot;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::{Piece, frame};
-use crate::proxy::session::client::{Ctx, Ending};
-use crate::proxy::session::core::Core;
-use crate::proxy::session::limits::{CANCEL_TIMEOUT, exceeded_limit, report_time_limit};
-use crate::proxy::session::worker::{CancelTarget, WorkerTask};
+use crate::session::client::{Ctx, Ending};
+use crate::session::core::Core;
+use crate::session::limits::{CANCEL_TIMEOUT, exceeded_limit, report_time_limit};
+use crate::session::worker::{CancelTarget, WorkerTask};
+use base::types::PoolSlot;
+use base::wire::backend::{self, TxStatus};
+use base::wire::{Piece, frame};
 
 /// Bytes of results after which the connection is closed. A server that sends so much notices that at once.
 const MAX_DISCARDED: usize = 1 << 20;

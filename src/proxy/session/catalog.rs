@@ -1,19 +1,19 @@
 //! Asks questions about the session and its nodes over the session's own connection, usually to the primary. Only this session waits.
 
-use crate::base::log;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend::{self, TxStatus};
-use crate::proxy::pool::InternalQuery;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::{Attach, Servers};
-use crate::proxy::session::core::state::Pin;
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::routing::catalog::found_state::SAVE_JIT;
-use crate::routing::catalog::question;
-use crate::routing::route::Question;
-use crate::sql::Name;
-use crate::state::shm::PinCause;
+use crate::pool::InternalQuery;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::{Attach, Servers};
+use crate::session::core::state::Pin;
+use crate::session::halt::{Halt, WaitFor};
+use base::log;
+use base::types::{NodeId, PoolSlot};
+use base::wire::backend::{self, TxStatus};
+use routing::catalog::found_state::SAVE_JIT;
+use routing::catalog::question;
+use routing::route::Question;
+use sql::Name;
+use state::shm::PinCause;
 
 /// Savepoint around a catalog query. Names of savepoints are nested, so the client may use it, too.
 const SAVEPOINT: &str = "pgbalancer_catalog";

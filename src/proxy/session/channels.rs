@@ -6,22 +6,22 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, Notice, TxStatus};
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::{Checkout, CheckoutRequest, Holder, InternalQuery};
-use crate::proxy::session::cache::ResultCache;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::core::servers::{AttachedServer, Servers};
-use crate::proxy::session::core::state::ServerState;
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::listeners::{Notification, Subscription, listener_key};
-use crate::proxy::session::on_demand::OnDemand;
-use crate::routing::route::WriteKind;
-use crate::sql::{Kind, ParsedQuery, Statement, quote_ident};
-use crate::state::config::NotificationLossPolicy;
+use crate::pool::{Checkout, CheckoutRequest, Holder, InternalQuery};
+use crate::session::cache::ResultCache;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::{AttachedServer, Servers};
+use crate::session::core::state::ServerState;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::listeners::{Notification, Subscription, listener_key};
+use crate::session::on_demand::OnDemand;
+use base::types::NodeId;
+use base::wire::backend::{self, Notice, TxStatus};
+use base::wire::sqlstate;
+use routing::route::WriteKind;
+use sql::{Kind, ParsedQuery, Statement, quote_ident};
+use state::config::NotificationLossPolicy;
 
 /// Size of the notifications that wait for a client, above which they are dropped and the client is told so. Clients
 /// that wait for the same notifications share the memory.

@@ -13,24 +13,22 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::base::types::NodeId;
-use crate::proxy::pool::{InternalQuery, RESET_SQL};
-use crate::proxy::session::catalog::send_catalog_query;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::{Attach, Cleanup, reason_not_to_share};
-use crate::proxy::session::core::state::{
-    Pin, is_stateless, is_stateless_ddl, is_stateless_migration, left_states,
-};
-use crate::proxy::session::halt::WaitFor;
-use crate::proxy::session::settings::{on_found_settings, pin_for, state_question};
-use crate::routing::catalog::Effects;
-use crate::routing::catalog::effects::LeftState;
-use crate::routing::catalog::found_state::{FoundState, StateQuestion};
-use crate::routing::catalog::model::Volatility;
-use crate::routing::route::{Question, WriteKind};
-use crate::sql::{Advisory, ParsedQuery, StateChange, is_path_setting};
-use crate::state::shm::{CountedFailure, PinCause};
+use crate::pool::{InternalQuery, RESET_SQL};
+use crate::session::catalog::send_catalog_query;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::{Attach, Cleanup, reason_not_to_share};
+use crate::session::core::state::{Pin, is_stateless, is_stateless_ddl, is_stateless_migration, left_states};
+use crate::session::halt::WaitFor;
+use crate::session::settings::{on_found_settings, pin_for, state_question};
+use base::types::NodeId;
+use routing::catalog::Effects;
+use routing::catalog::effects::LeftState;
+use routing::catalog::found_state::{FoundState, StateQuestion};
+use routing::catalog::model::Volatility;
+use routing::route::{Question, WriteKind};
+use sql::{Advisory, ParsedQuery, StateChange, is_path_setting};
+use state::shm::{CountedFailure, PinCause};
 
 /// Interval in which an idle session with temporary tables looks for waiting sessions. They may be in other workers.
 const OFFER_INTERVAL: Duration = Duration::from_millis(100);
@@ -222,7 +220,7 @@ pub(crate) fn on_found_state(
     if asked.drops_empty_tables && !found.has_temporary_objects {
         core.state.pinned_mut().set_kept_tables(None);
         ctx.shared.segment.failures.count(CountedFailure::DroppedTempTables);
-        crate::log!(
+        base::log!(
             Debug1,
             "dropped the empty temporary tables of the session, since others wait for a connection"
         );
@@ -242,7 +240,7 @@ fn on_found_objects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, found: &Fo
     let backend = ctx.pool.held(link.pool_slot());
     let kept = backend.statements.names().count() + backend.shared_statements.len();
     if found.statement_count.is_some_and(|count| count < kept)
-        || found.statements.iter().any(|it| crate::proxy::pool::is_shared_name(it))
+        || found.statements.iter().any(|it| crate::pool::is_shared_name(it))
     {
         // The code has removed or replaced statements that other sessions expect.
         backend.drop_kept_statements();

@@ -6,19 +6,19 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
-use crate::admin::AdminError;
-use crate::admin::console::{self, Operation, PgbouncerCommand};
-use crate::admin::ipc::cluster_request::{ClusterRequest, ConsoleAnswer, ConsoleRequest, ConsoleRound};
-use crate::admin::pgbouncer::{self, Column, Report, Row};
-use crate::base::sys::random;
-use crate::base::wire::backend::{self, Notice, TxStatus};
-use crate::base::wire::{ParseError, frame, frontend, sqlstate};
-use crate::proxy::pool::NameMap;
-use crate::proxy::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded, memory_limit};
-use crate::proxy::session::commands::{Caller, CommandProgress, Commands, take_command_progress};
-use crate::proxy::session::halt::{Halt, Step, WaitFor};
-use crate::proxy::session::worker::{ADMIN_PLACES, STATS_PLACES, WorkerTask};
-use crate::state::config::{Config, MAIN_CLUSTER};
+use crate::pool::NameMap;
+use crate::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded, memory_limit};
+use crate::session::commands::{Caller, CommandProgress, Commands, take_command_progress};
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::worker::{ADMIN_PLACES, STATS_PLACES, WorkerTask};
+use admin::AdminError;
+use admin::console::{self, Operation, PgbouncerCommand};
+use admin::ipc::cluster_request::{ClusterRequest, ConsoleAnswer, ConsoleRequest, ConsoleRound};
+use admin::pgbouncer::{self, Column, Report, Row};
+use base::sys::random;
+use base::wire::backend::{self, Notice, TxStatus};
+use base::wire::{ParseError, frame, frontend, sqlstate};
+use state::config::{Config, MAIN_CLUSTER};
 
 /// SQLSTATE of all errors of pgbouncer's console.
 const ERROR_CODE: &str = sqlstate::PROTOCOL_VIOLATION;

@@ -2,21 +2,21 @@
 
 use std::time::Instant;
 
-use crate::auth::external::LookupResult;
-use crate::base::net::inbox::Arrival;
-use crate::base::tls::TlsInfo;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::{backend, sqlstate};
-use crate::proxy::pool::{Failure, FailureKind, Pool};
-use crate::proxy::session::balanced::{Balanced, ListenerEvent};
-use crate::proxy::session::client::{Client, Ctx, Ending};
-use crate::proxy::session::commands::on_command_done;
-use crate::proxy::session::core::servers::{LostConnection, Servers};
-use crate::proxy::session::halt::{ErrorReply, WaitFor};
-use crate::proxy::session::handler::SessionEvent;
-use crate::proxy::session::login::Login;
-use crate::proxy::session::worker::{CancelTarget, WorkerState};
-use crate::proxy::session::{Session, SessionKind};
+use crate::pool::{Failure, FailureKind, Pool};
+use crate::session::balanced::{Balanced, ListenerEvent};
+use crate::session::client::{Client, Ctx, Ending};
+use crate::session::commands::on_command_done;
+use crate::session::core::servers::{LostConnection, Servers};
+use crate::session::halt::{ErrorReply, WaitFor};
+use crate::session::handler::SessionEvent;
+use crate::session::login::Login;
+use crate::session::worker::{CancelTarget, WorkerState};
+use crate::session::{Session, SessionKind};
+use auth::external::LookupResult;
+use base::net::inbox::Arrival;
+use base::tls::TlsInfo;
+use base::types::{NodeId, PoolSlot};
+use base::wire::{backend, sqlstate};
 
 impl Session {
     pub(super) fn servers(&self) -> Option<&Servers> {
@@ -262,7 +262,7 @@ impl Session {
     }
 
     /// Handles the connection of a new client.
-    pub fn on_accepted(&mut self, ctx: &mut Ctx<'_>, arrival: &Arrival) {
+    pub(crate) fn on_accepted(&mut self, ctx: &mut Ctx<'_>, arrival: &Arrival) {
         if let SessionKind::Login(login) = &mut self.kind {
             login.on_accepted(ctx, arrival);
         }
@@ -272,7 +272,7 @@ impl Session {
     }
 
     /// Handles the answer of another thread to a login.
-    pub fn on_external_result(&mut self, ctx: &mut Ctx<'_>, answer: LookupResult) {
+    pub(crate) fn on_external_result(&mut self, ctx: &mut Ctx<'_>, answer: LookupResult) {
         if let SessionKind::Login(login) = &mut self.kind {
             login.on_external_result(ctx, answer);
         }
@@ -311,7 +311,7 @@ impl Session {
     }
 
     /// Cancels the current statement for an operator. Returns the servers that must get a cancel request.
-    pub fn cancel_for_operator(&mut self, ctx: &mut Ctx<'_>) -> Vec<CancelTarget> {
+    pub(crate) fn cancel_for_operator(&mut self, ctx: &mut Ctx<'_>) -> Vec<CancelTarget> {
         let targets = self.cancel(ctx);
         if !targets.is_empty() {
             self.on_event(ctx, SessionEvent::CancelledByOperator);
@@ -320,7 +320,7 @@ impl Session {
     }
 
     /// Returns the cancel requests for all running statements.
-    pub fn cancel_targets(&self, ctx: &Ctx<'_>) -> Vec<CancelTarget> {
+    pub(crate) fn cancel_targets(&self, ctx: &Ctx<'_>) -> Vec<CancelTarget> {
         if let SessionKind::Abandoned(session) = &self.kind {
             return session.cancel_targets(ctx);
         }
@@ -328,7 +328,7 @@ impl Session {
     }
 
     /// Returns the cancel requests for a session that pgbalancer is about to end, and records that.
-    pub fn cancel_before_end(&mut self, ctx: &Ctx<'_>) -> Vec<CancelTarget> {
+    pub(crate) fn cancel_before_end(&mut self, ctx: &Ctx<'_>) -> Vec<CancelTarget> {
         self.with_core(|core| core.requests.note_own_cancel(&ctx.routes));
         self.cancel_targets(ctx)
     }

@@ -1,12 +1,12 @@
 //! Reasons why a client message is not handled now. Handlers return a `Halt`; the loop in `proxy/session/mod.rs` retries the
 //! message.
 
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, Notice};
-use crate::base::wire::frame::FrameError;
-use crate::base::wire::{ParseError, sqlstate};
-use crate::routing::route::Question;
-use crate::state::shm::SessionStatus;
+use base::types::NodeId;
+use base::wire::backend::{self, Notice};
+use base::wire::frame::FrameError;
+use base::wire::{ParseError, sqlstate};
+use routing::route::Question;
+use state::shm::SessionStatus;
 
 /// Error if no node can run the statement.
 pub(crate) const NO_NODE_AVAILABLE: &str = "no backend node can serve this statement now";
@@ -170,7 +170,7 @@ impl ErrorReply {
         match self {
             ErrorReply::Local(code, _) => code.as_bytes(),
             ErrorReply::FromServer(error) => {
-                backend::error(crate::base::wire::frame::body(error)).unwrap_or_default().code
+                backend::error(base::wire::frame::body(error)).unwrap_or_default().code
             }
         }
     }

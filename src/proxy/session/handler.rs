@@ -1,12 +1,12 @@
 //! What each kind of session does with the events that all of them get.
 
-use crate::admin::AdminError;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::proxy::pool::Failure;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::LostConnection;
-use crate::routing::cache::EntryName;
+use crate::pool::Failure;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::LostConnection;
+use admin::AdminError;
+use base::types::{NodeId, PoolSlot};
+use routing::cache::EntryName;
 
 /// A kind of session with server connections.
 pub(crate) trait Handler {

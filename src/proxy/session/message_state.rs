@@ -10,13 +10,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::admin::AdminError;
-use crate::auth::pgclient::superuser::SuperuserCheck;
-use crate::base::types::NodeId;
-use crate::proxy::session::on_demand::OnDemand;
-use crate::routing::cache::EntryName;
-use crate::routing::parser::Job;
-use crate::sql::ParsedQuery;
+use crate::session::on_demand::OnDemand;
+use admin::AdminError;
+use auth::pgclient::superuser::SuperuserCheck;
+use base::types::NodeId;
+use routing::cache::EntryName;
+use routing::parser::Job;
+use sql::ParsedQuery;
 
 /// Progress of the message at the head of the input.
 #[derive(Default)]

@@ -72,8 +72,7 @@ mod tests;
 
 use std::time::Instant;
 
-use crate::proxy::session::core::Core;
-use crate::state::shm::SessionCount;
+use crate::session::core::Core;
 use abandoned::Abandoned;
 use balanced::Balanced;
 use client::Stage;
@@ -82,6 +81,7 @@ use halt::{Halt, WaitFor};
 use handler::Handler;
 use login::Login;
 use replicated::Replicated;
+use state::shm::SessionCount;
 
 use walsender::Walsender;
 

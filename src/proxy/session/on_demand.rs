@@ -64,7 +64,7 @@ where
 /// Implements `SharedDefault` for a component.
 macro_rules! share_default {
     ($component:ty) => {
-        impl $crate::proxy::session::on_demand::SharedDefault for $component {
+        impl $crate::session::on_demand::SharedDefault for $component {
             fn shared_default() -> &'static Self {
                 thread_local! {
                     static DEFAULT: &'static $component = Box::leak(Box::default());

@@ -6,15 +6,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::AttachedServer;
-use crate::proxy::session::core::state::{GucTracker, Pin};
-use crate::routing::catalog::found_state::{Finding, FoundState, StateQuestion};
-use crate::routing::catalog::freshness::Moment;
-use crate::routing::statement::plans::custom_settings;
-use crate::sql::{Isolation, READ_ONLY_SETTING, StateChange, is_path_setting, is_placeholder};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::AttachedServer;
+use crate::session::core::state::{GucTracker, Pin};
+use base::types::NodeId;
+use routing::catalog::found_state::{Finding, FoundState, StateQuestion};
+use routing::catalog::freshness::Moment;
+use routing::statement::plans::custom_settings;
+use sql::{Isolation, READ_ONLY_SETTING, StateChange, is_path_setting, is_placeholder};
 
 /// The settings that decide about privileges, in the order in which they must be set.
 const ROLES: [&str; 2] = ["session_authorization", "role"];

@@ -7,19 +7,19 @@
 
 use std::borrow::Cow;
 
-use crate::base::sys::clock;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::{Piece, frontend, sqlstate};
-use crate::proxy::pool::{Failure, FatalError, ServerConn};
-use crate::proxy::session::client::{Ctx, Ending, Stage};
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::LostConnection;
-use crate::proxy::session::halt::{Halt, Step, WaitFor};
-use crate::proxy::session::handler::Handler;
-use crate::routing::catalog::NameMask;
-use crate::state::shm::{SessionStatus, Written};
+use crate::pool::{Failure, FatalError, ServerConn};
+use crate::session::client::{Ctx, Ending, Stage};
+use crate::session::core::Core;
+use crate::session::core::servers::LostConnection;
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::handler::Handler;
+use base::sys::clock;
+use base::types::{NodeId, PoolSlot};
+use base::wire::backend::{self, TxStatus};
+use base::wire::frame::{self, Header};
+use base::wire::{Piece, frontend, sqlstate};
+use routing::catalog::NameMask;
+use state::shm::{SessionStatus, Written};
 
 /// Maximum length of a message that is forwarded only when it is complete. If the server fails before that,
 /// the client still gets an error. Messages with WAL have up to 128 KiB.
@@ -140,7 +140,7 @@ impl Walsender {
         self.core.servers.forget(node);
         if lost.is_mid_message() || !lost.code().is_empty() {
             // The client has received the server's own error, or can get none within a message.
-            crate::log!(Log, "replication connection to backend {node} ended: {}", lost.text());
+            base::log!(Log, "replication connection to backend {node} ended: {}", lost.text());
             return ctx.client.end(Ending::Message(Vec::new()));
         }
         let text = format!("replication connection to backend {node} was lost: {}", lost.text());

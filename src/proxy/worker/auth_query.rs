@@ -11,18 +11,18 @@ use std::{io, thread};
 
 use super::Worker;
 use super::lookup_thread::{ANSWER_TIMEOUT, Answer, Forwarded, Home, Job, LookupThread};
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::idle_filter::IdleFilter;
-use crate::auth::pgclient::auth_query::{LookupError, LookupFailure, LookupSettings, UserQuery};
-use crate::auth::pgclient::client::Target;
-use crate::auth::pgclient::kept_lookups::{ForeignQuestion, LookupMail};
-use crate::auth::pgclient::superuser::SuperuserCheck;
-use crate::auth::pgclient::user_record::Question;
-use crate::base::net::Waker;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::proxy::session::{Client, UserLookup, WorkerState};
-use crate::state::shm::Purpose;
+use crate::session::{Client, UserLookup, WorkerState};
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::idle_filter::IdleFilter;
+use auth::pgclient::auth_query::{LookupError, LookupFailure, LookupSettings, UserQuery};
+use auth::pgclient::client::Target;
+use auth::pgclient::kept_lookups::{ForeignQuestion, LookupMail};
+use auth::pgclient::superuser::SuperuserCheck;
+use auth::pgclient::user_record::Question;
+use base::net::Waker;
+use base::sys::clock;
+use base::types::NodeId;
+use state::shm::Purpose;
 
 /// Stack size of a thread with a server connection, in bytes; TLS needs the most.
 const STACK: usize = 1 << 20;
@@ -128,7 +128,7 @@ impl AuthQueries {
             waker.wake();
         };
         if let Err(error) = thread::Builder::new().name(name.into()).stack_size(STACK).spawn(work) {
-            crate::log!(Log, "could not start a thread: {error}");
+            base::log!(Log, "could not start a thread: {error}");
         }
     }
 

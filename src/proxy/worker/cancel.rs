@@ -7,14 +7,14 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use super::{CANCELS, Worker};
-use crate::admin::ipc::child_context::{Listener, ListenerKind};
-use crate::admin::ipc::message::Request;
-use crate::base::net::inbox::{Arrival, CANCEL_FOUND, ClusterFile, Inboxes};
-use crate::base::net::{Net, Socket};
-use crate::base::types::{SessionSlot, Ticket};
-use crate::base::wire::frame;
-use crate::base::wire::startup::{self, FirstPacket};
-use crate::proxy::session::{CancelTarget, SessionEvent, log_cancel_request};
+use crate::session::{CancelTarget, SessionEvent, log_cancel_request};
+use admin::ipc::child_context::{Listener, ListenerKind};
+use admin::ipc::message::Request;
+use base::net::inbox::{Arrival, CANCEL_FOUND, ClusterFile, Inboxes};
+use base::net::{Net, Socket};
+use base::types::{SessionSlot, Ticket};
+use base::wire::frame;
+use base::wire::startup::{self, FirstPacket};
 
 /// Requests of the gateway that one worker handles at once. Further ones wait, or go to another worker.
 const MAX_RUNNING: usize = 64;
@@ -64,7 +64,7 @@ impl CancelInbox {
     fn receive(&self) -> Option<(OwnedFd, Arrival)> {
         let socket = self.socket.as_ref().filter(|_| self.running.len() < MAX_RUNNING)?;
         Inboxes::get()?.receive(ClusterFile::Cancels, socket).unwrap_or_else(|error| {
-            crate::log!(Warning, "could not receive a cancel request: {error}");
+            base::log!(Warning, "could not receive a cancel request: {error}");
             None
         })
     }

@@ -8,15 +8,15 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use super::Worker;
-use crate::admin::ipc::message::{MoveRequest, Request};
-use crate::admin::{ClientTrial, Difference, TrialResult};
-use crate::auth::pgclient::auth_query::query_secret;
-use crate::auth::pgclient::client::{Client, ClientError, Target};
-use crate::auth::pgclient::user_record::Question;
-use crate::auth::pool_passwd::Secret;
-use crate::auth::server_login::LoginError;
-use crate::base::net::join_port;
-use crate::proxy::pool::{Key, Setting};
+use crate::pool::{Key, Setting};
+use admin::ipc::message::{MoveRequest, Request};
+use admin::{ClientTrial, Difference, TrialResult};
+use auth::pgclient::auth_query::query_secret;
+use auth::pgclient::client::{Client, ClientError, Target};
+use auth::pgclient::user_record::Question;
+use auth::pool_passwd::Secret;
+use auth::server_login::LoginError;
+use base::net::join_port;
 
 /// Limit for a login, and for a statement.
 const LIMIT: Duration = Duration::from_secs(10);

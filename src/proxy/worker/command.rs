@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::Worker;
-use crate::admin::ipc::cluster_request::ConsoleRound;
-use crate::admin::ipc::message::{Answer, RequestId};
-use crate::admin::{Actor, AdminError, Command};
-use crate::base::types::SessionSlot;
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::Holder;
-use crate::proxy::session::{CancelTarget, Client, Ctx, Session, SessionEvent};
+use crate::pool::Holder;
+use crate::session::{CancelTarget, Client, Ctx, Session, SessionEvent};
+use admin::ipc::cluster_request::ConsoleRound;
+use admin::ipc::message::{Answer, RequestId};
+use admin::{Actor, AdminError, Command};
+use base::types::SessionSlot;
+use base::wire::sqlstate;
 
 /// Session that sent a command.
 pub(super) struct CommandRequester {

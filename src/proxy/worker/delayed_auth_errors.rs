@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::Worker;
-use crate::base::net::{ConnId, Transport};
-use crate::base::sys::clock;
+use base::net::{ConnId, Transport};
+use base::sys::clock;
 
 /// Maximum number of delayed errors; beyond it, the one due next is sent at once.
 pub(super) const MAX_DELAYED_ERRORS: usize = 256;

@@ -9,8 +9,8 @@
 
 use super::Worker;
 use super::delayed_auth_errors::MAX_DELAYED_ERRORS;
-use crate::base::log::{Level, Line};
-use crate::base::sys::limits;
+use base::log::{Level, Line};
+use base::sys::limits;
 
 /// Descriptors for the event loop, listeners, files, parser processes, lookups and cancel requests. `auth_query` adds one per node.
 const OWN: usize = 96;

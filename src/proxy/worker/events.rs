@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use super::memory::BULK_DATA;
 use super::{CANCELS, MAILBOX, RESOLVER, SIGNALS, SUPERVISOR, TICKER, Worker};
-use crate::admin::ipc::message::{FromSupervisor, Request, WorkerCommand};
-use crate::base::net::inbox::{Arrival, ClusterFile, Inboxes};
-use crate::base::net::{Event, HostName, Owner, Socket};
-use crate::base::types::SessionSlot;
-use crate::proxy::session::{Client, Session};
+use crate::session::{Client, Session};
+use admin::ipc::message::{FromSupervisor, Request, WorkerCommand};
+use base::net::inbox::{Arrival, ClusterFile, Inboxes};
+use base::net::{Event, HostName, Owner, Socket};
+use base::types::SessionSlot;
 
 /// Pause in accepting clients after EMFILE or ENOMEM.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
@@ -200,7 +200,7 @@ impl Worker {
                 Ok(Some((socket, arrival))) => self.add_client(socket, &arrival),
                 Ok(None) => return,
                 Err(e) => {
-                    crate::log!(Warning, "could not accept a client: {}", e);
+                    base::log!(Warning, "could not accept a client: {}", e);
                     // The client stays in the listen queue, so without a pause the loop would spin on the same
                     // error.
                     self.accepting.paused_until = Some(self.sessions.shared.now + ACCEPT_PAUSE);
@@ -268,7 +268,7 @@ impl Worker {
                 self.start_accept_backoff();
             }
             Err(e) => {
-                crate::log!(Warning, "could not watch the socket of a client: {}", e);
+                base::log!(Warning, "could not watch the socket of a client: {}", e);
                 self.sessions.release_slot(slot);
             }
         }

@@ -5,11 +5,10 @@
 use std::time::{Duration, Instant};
 
 use super::{TICK, Worker};
-use crate::admin;
-use crate::admin::ipc::exit_code::{NO_RESTART, RESTART};
-use crate::base::wire::sqlstate;
-use crate::state::config::ProcessManagementMode;
-use crate::state::shm::WorkerRow;
+use admin::ipc::exit_code::{NO_RESTART, RESTART};
+use base::wire::sqlstate;
+use state::config::ProcessManagementMode;
+use state::shm::WorkerRow;
 
 /// Maximum time for which a worker leaves new clients to workers with fewer clients. Then it accepts a client in
 /// any case: the other workers may be blocked.
@@ -49,12 +48,12 @@ impl Worker {
         }
         let served = self.row.client_connections;
         if self.has_reached_max_connections() {
-            crate::log!(Log, "child exiting, {served} connections reached");
+            base::log!(Log, "child exiting, {served} connections reached");
             return Some(RESTART);
         }
         if self.life_time_end().is_some_and(|at| at <= Instant::now()) {
             let seconds = self.sessions.shared.common.config.child_life_time.unwrap_or_default().as_secs();
-            crate::log!(Debug1, "child life {seconds} seconds expired");
+            base::log!(Debug1, "child life {seconds} seconds expired");
             return Some(RESTART);
         }
         None

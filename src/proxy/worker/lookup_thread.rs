@@ -9,17 +9,17 @@ use std::sync::Weak;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-use crate::admin::ipc::idle_filter::IdleFilter;
-use crate::auth::pgclient::auth_query::{LookupError, LookupFailure, UserQuery};
-use crate::auth::pgclient::kept_lookups::{ForeignQuestion, Keepers};
-use crate::auth::pgclient::user_record::{Subject, UserRecord};
-use crate::base::net::Waker;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::proxy::pool::DATABASE_IN_USE_TIMEOUT;
-use crate::proxy::session::UserLookup;
-use crate::state::config::is_template;
-use crate::state::shm::{Segment, database_id};
+use crate::pool::DATABASE_IN_USE_TIMEOUT;
+use crate::session::UserLookup;
+use admin::ipc::idle_filter::IdleFilter;
+use auth::pgclient::auth_query::{LookupError, LookupFailure, UserQuery};
+use auth::pgclient::kept_lookups::{ForeignQuestion, Keepers};
+use auth::pgclient::user_record::{Subject, UserRecord};
+use base::net::Waker;
+use base::sys::clock;
+use base::types::NodeId;
+use state::config::is_template;
+use state::shm::{Segment, database_id};
 
 /// Time for which any connection stays open for further lookups. DROP DATABASE waits longer.
 const LINGER: Duration = Duration::from_secs(2);

@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::Worker;
-use crate::base::log::{Level, Line};
-use crate::base::net::{Address, ConnId, Owner, Resolved, Resolver, Transport, Waker};
-use crate::base::sys::clock;
-use crate::base::types::SessionSlot;
-use crate::proxy::session::SessionEvent;
-use crate::routing::cache::{self, Action, QueryCache};
-use crate::state::config::Config;
-use crate::state::shm::ResultCounter;
+use crate::session::SessionEvent;
+use base::log::{Level, Line};
+use base::net::{Address, ConnId, Owner, Resolved, Resolver, Transport, Waker};
+use base::sys::clock;
+use base::types::SessionSlot;
+use routing::cache::{self, Action, QueryCache};
+use state::config::Config;
+use state::shm::ResultCounter;
 
 /// Slot and number of the session that waits for a result.
 type Requester = (SessionSlot, u64);
@@ -114,7 +114,7 @@ impl Worker {
                     results.count(ResultCounter::Stored);
                 }
             }
-            Action::NotStored(why) => crate::log!(Debug1, "memcached did not store a result: {}", why),
+            Action::NotStored(why) => base::log!(Debug1, "memcached did not store a result: {}", why),
             Action::Failed(why) => {
                 if results.is_some_and(|results| results.note_memcached_failure(clock::monotonic_micros())) {
                     let text = format!("memcached at \"{}\" is unavailable: {why}", memcached.host);
@@ -124,7 +124,7 @@ impl Worker {
             }
             Action::Recovered => {
                 if results.is_some_and(|results| results.clear_memcached_failure()) {
-                    crate::log!(Log, "memcached at \"{}\" is available again", memcached.host);
+                    base::log!(Log, "memcached at \"{}\" is available again", memcached.host);
                 }
             }
         }

@@ -19,12 +19,12 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use super::{TICK, Worker};
-use crate::base::net::{Buffered, ConnId};
-use crate::base::sys::memory;
-use crate::base::types::SessionSlot;
-use crate::base::wire::sqlstate;
-use crate::proxy::session::WorkerTask;
-use crate::state::shm::MemoryUse;
+use crate::session::WorkerTask;
+use base::net::{Buffered, ConnId};
+use base::sys::memory;
+use base::types::SessionSlot;
+use base::wire::sqlstate;
+use state::shm::MemoryUse;
 
 /// Length from which on received data counts as bulk data.
 pub(super) const BULK_DATA: usize = 2048;
@@ -162,7 +162,7 @@ impl Worker {
             && largest_session.max(balance.others.largest_session) < MEDIUM_SESSION
             && self.sessions.count() as u64 * LARGE_SESSION > balance.own;
         if !std::mem::replace(&mut self.memory.is_exhausted, is_exhausted) && is_exhausted {
-            crate::log!(Warning, "new clients are refused because memory is short (total_memory_limit)");
+            base::log!(Warning, "new clients are refused because memory is short (total_memory_limit)");
         }
         let left = balance.budget.saturating_sub(balance.total());
         let sockets = sockets.max(MIN_SOCKETS);

@@ -24,29 +24,29 @@ mod setup;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::exit_code::FAILED;
-use crate::admin::ipc::message::{Request, wake_supervisor};
-use crate::admin::ipc::pending_commands::PendingCommands;
-use crate::auth::external::{ExternalLookups, LookupResult};
-use crate::base::net::{Event, Net, ReverseResolver};
-use crate::base::sys;
-use crate::base::sys::signals::{Signal, Signals};
-use crate::base::sys::ticker::Ticker;
-use crate::base::types::{SessionSlot, Ticket};
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::Report;
-use crate::proxy::session::{Ctx, Session, SessionTable, WorkerTask};
-use crate::routing::catalog::request::CatalogMessage;
-use crate::routing::parser::ParserPool;
-use crate::state::config::ProcessManagementMode;
-use crate::state::shm::{LifeSign, UpgradeStage, WorkerRow};
+use crate::pool::Report;
+use crate::session::{Ctx, Session, SessionTable, WorkerTask};
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::exit_code::FAILED;
+use admin::ipc::message::{Request, wake_supervisor};
+use admin::ipc::pending_commands::PendingCommands;
+use auth::external::{ExternalLookups, LookupResult};
 use auth_query::AuthQueries;
+use base::net::{Event, Net, ReverseResolver};
+use base::sys;
+use base::sys::signals::{Signal, Signals};
+use base::sys::ticker::Ticker;
+use base::types::{SessionSlot, Ticket};
+use base::wire::sqlstate;
 use command::CommandRequester;
 use delayed_auth_errors::{DelayedError, DelayedErrors};
 use lifecycle::Accepting;
 use memcached::Memcached;
 use resumption::Resumptions;
+use routing::catalog::request::CatalogMessage;
+use routing::parser::ParserPool;
+use state::config::ProcessManagementMode;
+use state::shm::{LifeSign, UpgradeStage, WorkerRow};
 
 // Numbers of the watched descriptors other than sockets.
 const SIGNALS: usize = 0;
@@ -141,7 +141,7 @@ pub fn run(context: ChildContext) -> ! {
             code
         }
         Err(e) => {
-            crate::log!(Fatal, "could not start worker: {}", e);
+            base::log!(Fatal, "could not start worker: {}", e);
             FAILED
         }
     };
@@ -174,7 +174,7 @@ impl Worker {
             // wake-up.
             let limit = timeout.into_iter().chain(self.sessions.batch_check_interval()).min();
             if let Err(e) = listens.and_then(|()| self.net.wait(limit)) {
-                crate::log!(Fatal, "worker could not wait for events: {}", e);
+                base::log!(Fatal, "worker could not wait for events: {}", e);
                 return FAILED;
             }
             self.context.pulse.note(LifeSign::Awake);
@@ -503,14 +503,14 @@ impl Worker {
     /// Sends a message to the catalog process. A lost one only causes a delay: statements repeat their requests.
     fn send_to_catalog(&self, message: &CatalogMessage) {
         if let Err(error) = self.context.catalog.send(message) {
-            crate::log!(Debug1, "could not reach the catalog process: {error}");
+            base::log!(Debug1, "could not reach the catalog process: {error}");
         }
     }
 
     /// Sends a request to the supervisor. Failures are only logged, as these requests are repeated.
     fn send_to_supervisor(&mut self, request: &Request) {
         if let Err(e) = self.context.supervisor.send(request) {
-            crate::log!(Warning, "could not send a request to the supervisor: {}", e);
+            base::log!(Warning, "could not send a request to the supervisor: {}", e);
         }
     }
 }

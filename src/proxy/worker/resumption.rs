@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use super::Worker;
-use crate::base::net::Waker;
-use crate::base::types::SessionSlot;
-use crate::proxy::session::SessionEvent;
+use crate::session::SessionEvent;
+use base::net::Waker;
+use base::types::SessionSlot;
 
 /// Slots and numbers of the sessions that can continue.
 pub(super) struct Resumptions {

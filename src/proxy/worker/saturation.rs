@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Worker;
-use crate::base::sys::host;
+use base::sys::host;
 
 /// Duration of a measurement. A shorter burst needs no further worker.
 const PERIOD: Duration = Duration::from_secs(10);

@@ -9,25 +9,25 @@ use super::lifecycle::Accepting;
 use super::memcached::Memcached;
 use super::resumption::Resumptions;
 use super::{MAILBOX, RESOLVER, SIGNALS, SUPERVISOR, TICK, TICKER, Timer, Worker};
-use crate::admin::ipc::child_context::{ChildContext, ListenerKind};
-use crate::admin::ipc::pending_commands::PendingCommands;
-use crate::auth::external::ExternalLookups;
-use crate::auth::gss;
-use crate::auth::hba::{self, Hba};
-use crate::auth::scram::{self, SaltedKeys};
-use crate::base::net::{Net, Resolver, ReverseResolver};
-use crate::base::sys;
-use crate::base::sys::signals::Signals;
-use crate::base::sys::socket::{KeepaliveTimes, configure_server_keepalive};
-use crate::base::sys::ticker::Ticker;
-use crate::base::tls::Connector;
-use crate::base::types::NodeId;
-use crate::proxy::pool::{self, Connectors, PasswordFetcher, Pool};
-use crate::proxy::session::{SessionTable, WorkerState};
-use crate::routing::cache::QueryCache;
-use crate::routing::parser::ParserPool;
-use crate::routing::trace::Tracer;
-use crate::state::shm::WorkerRow;
+use crate::pool::{self, Connectors, PasswordFetcher, Pool};
+use crate::session::{SessionTable, WorkerState};
+use admin::ipc::child_context::{ChildContext, ListenerKind};
+use admin::ipc::pending_commands::PendingCommands;
+use auth::external::ExternalLookups;
+use auth::gss;
+use auth::hba::{self, Hba};
+use auth::scram::{self, SaltedKeys};
+use base::net::{Net, Resolver, ReverseResolver};
+use base::sys;
+use base::sys::signals::Signals;
+use base::sys::socket::{KeepaliveTimes, configure_server_keepalive};
+use base::sys::ticker::Ticker;
+use base::tls::Connector;
+use base::types::NodeId;
+use routing::cache::QueryCache;
+use routing::parser::ParserPool;
+use routing::trace::Tracer;
+use state::shm::WorkerRow;
 
 /// Time after which a session with more messages lets the others run.
 const TIME_SLICE: Duration = Duration::from_millis(5);
@@ -137,7 +137,7 @@ impl Worker {
         shared.tracer = tracer(context);
         match read_hba(context) {
             Ok(rules) => shared.auth.hba = rules,
-            Err(e) => crate::log!(Debug1, "the old rules of pool_hba.conf stay in force: {}", e),
+            Err(e) => base::log!(Debug1, "the old rules of pool_hba.conf stay in force: {}", e),
         }
         let settings = pool::Settings::from_config(&context.config);
         self.sessions.pool.change_settings(&mut self.net, settings, self.sessions.shared.now);
@@ -165,7 +165,7 @@ impl Worker {
 /// Starts to trace statements, if configured.
 fn tracer(context: &ChildContext) -> Option<Tracer> {
     Tracer::new(&context.config, context.segment).unwrap_or_else(|error| {
-        crate::log!(Warning, "could not start the thread for traces: {error}");
+        base::log!(Warning, "could not start the thread for traces: {error}");
         None
     })
 }

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::routing::catalog::Effects;
-use crate::sql::{Kind, ParseOutcome, ParsedQuery, StateChange, Statement};
+use crate::catalog::Effects;
+use sql::{Kind, ParseOutcome, ParsedQuery, StateChange, Statement};
 
 /// Limits for the number and the length of names. Further names count as unknown.
 const MAX_NAMES: usize = 100;

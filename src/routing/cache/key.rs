@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, Hasher};
 
 use foldhash::quality::FixedState;
 
-use crate::base::wire::single_execution::SingleExecution;
+use base::wire::single_execution::SingleExecution;
 
 /// Complete cache key. The hash only locates the entry; the bytes are compared, so collisions are harmless.
 #[derive(Clone, Debug, PartialEq, Eq)]

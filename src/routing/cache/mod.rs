@@ -21,10 +21,10 @@ pub use policy::{Cacheability, Invalidation, TableLists, check_cacheable, find_i
 pub use recording::{Recording, RecordingState};
 pub use signed_entry::EntryName;
 
-use crate::base::sys::clock;
-use crate::state::config::{Config, MemqcacheMethod};
-use crate::state::shm::{CommitLog, ResultCounter, ResultStore, Segment, TableId, Written};
+use base::sys::clock;
 use signed_entry::EntrySigner;
+use state::config::{Config, MemqcacheMethod};
+use state::shm::{CommitLog, ResultCounter, ResultStore, Segment, TableId, Written};
 
 /// Lifetime of results if no parameter sets one: writes may bypass pgbalancer.
 const DEFAULT_LIFETIME: std::time::Duration = std::time::Duration::from_secs(60);
@@ -222,7 +222,7 @@ impl<'a> Entry<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::Sizes;
+    use state::shm::Sizes;
 
     fn cache(change: impl FnOnce(&mut Config)) -> QueryCache {
         let sizes = Sizes { tables: 1000, result_slots: 64, result_words: 4096, ..Sizes::default() };

@@ -1,12 +1,12 @@
 //! Decides whether a result may be cached and what a statement invalidates.
 //! In case of doubt, nothing is cached and everything is invalidated.
 
-use crate::routing::catalog::Effects;
-use crate::routing::catalog::effects::{Call, UsedRelation, Via};
-use crate::routing::catalog::model::{RelationKind, Volatility};
-use crate::sql::{AffectedResults, Kind, Name, ParsedQuery, Statement};
-use crate::state::config::{Config, PatternList};
-use crate::state::shm::TableId;
+use crate::catalog::Effects;
+use crate::catalog::effects::{Call, UsedRelation, Via};
+use crate::catalog::model::{RelationKind, Volatility};
+use sql::{AffectedResults, Kind, Name, ParsedQuery, Statement};
+use state::config::{Config, PatternList};
+use state::shm::TableId;
 
 /// Comments at the start of a query: never cache, or cache despite functions, views and time dependence.
 const NO_CACHE_COMMENT: &[u8] = b"/*NO QUERY CACHE*/";
@@ -175,8 +175,8 @@ fn has_known_writes(statement: &Statement) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routing::catalog::sketch::Sketch;
-    use crate::sql::{Events, parse_query};
+    use crate::catalog::sketch::Sketch;
+    use sql::{Events, parse_query};
 
     fn effects(query: &ParsedQuery) -> Effects {
         Sketch::default()

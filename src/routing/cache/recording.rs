@@ -1,6 +1,6 @@
 //! Assembles a result from the messages that are forwarded to the client.
 
-use crate::base::wire::frame;
+use base::wire::frame;
 
 /// Bytes of one response up to its ReadyForQuery.
 #[derive(Debug)]

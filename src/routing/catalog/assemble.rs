@@ -12,8 +12,8 @@ use super::model::{
 use super::row_choice::{ANY_OPERATOR, Comparisons, TableKeys};
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, is_system_schema};
 use super::{built_in_settings, known_functions, table_code};
-use crate::sql::{Access, Events, Name, SettingGroups, StateChange, is_transaction_time_function};
-use crate::state::shm::{NameMask, TableId, stable_hash};
+use sql::{Access, Events, Name, SettingGroups, StateChange, is_transaction_time_function};
+use state::shm::{NameMask, TableId, stable_hash};
 
 /// OID of the role `pg_database_owner`.
 const DATABASE_OWNER: Oid = 6171;
@@ -80,7 +80,7 @@ pub(super) struct OtherObjects {
 
 /// Returns the model of these rows, each with its key. A row must come after those that it refers to, in the order of
 /// `sources::SOURCES`.
-pub fn assemble<'a>(rows: impl Iterator<Item = (Oid, &'a Definition)>) -> Image {
+pub(crate) fn assemble<'a>(rows: impl Iterator<Item = (Oid, &'a Definition)>) -> Image {
     Parts::assemble(rows, None).encode().0
 }
 

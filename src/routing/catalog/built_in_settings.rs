@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::assemble::{Graph, reachable};
 use super::definition::{Definition, FunctionRow, Language};
 use super::model::{FIRST_USER_OID, Oid};
-use crate::sql::{Access, SettingGroups, StateChange};
+use sql::{Access, SettingGroups, StateChange};
 
 /// The catalogs with the rows that this module needs.
 pub(super) const CATALOGS: [&str; 4] = ["pg_namespace", "pg_class", "pg_proc", "pg_operator"];

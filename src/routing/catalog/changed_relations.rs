@@ -8,8 +8,8 @@ use super::definition::{Definition, RelationRow};
 use super::loader::{FEW_ROWS, Rows};
 use super::model::{FIRST_USER_OID, Oid};
 use super::patch::families;
-use crate::sql::Access;
-use crate::state::shm::NameMask;
+use sql::Access;
+use state::shm::NameMask;
 
 /// If more than one in this many relations has changed, comparing all catalogs costs less.
 const MAX_SHARE: usize = 8;
@@ -106,7 +106,7 @@ impl ChangedRelations {
 #[test]
 fn dropped_table_selects_the_table_that_it_referred_to() {
     use super::{definition::Attachment, model::Body};
-    use crate::sql::Events;
+    use sql::Events;
     let table = || (1, Definition::Relation(RelationRow::default()));
     let body = Box::new(Body { objects: [(Access::Write(Events::DELETE), 30)].into(), ..Body::default() });
     let cascade =

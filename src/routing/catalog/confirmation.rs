@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use super::default_paths::ROLES_FINGERPRINT_SQL;
 use super::freshness::Moment;
 use super::sources::{LITERAL_CATALOGS_SQL, SOURCES};
-use crate::auth::pgclient::same_server::SERVER_START_SQL;
-use crate::base::types::NodeId;
+use auth::pgclient::same_server::SERVER_START_SQL;
+use base::types::NodeId;
 
 /// Seconds within which all processes of a server are assumed to get the signal of a reload.
 const RELOAD_TIME: f64 = 1.0;

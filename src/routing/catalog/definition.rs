@@ -2,11 +2,11 @@
 
 use super::known_functions::is_known_library;
 use super::model::{Body, Oid};
-use crate::sql::{Events, SettingGroups};
+use sql::{Events, SettingGroups};
 
 /// A row of a catalog. Its key is its OID, unless a variant names another one.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Definition {
+pub(crate) enum Definition {
     /// The current database.
     Database {
         owner: Oid,
@@ -104,7 +104,7 @@ impl Definition {
 
 /// A row of `pg_attribute`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Attribute {
+pub(crate) struct Attribute {
     pub number: Oid,
     /// Hash of its name.
     pub name: u64,
@@ -115,7 +115,7 @@ pub struct Attribute {
 
 /// How code belongs to a relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Attachment {
+pub(crate) enum Attachment {
     /// A default, a check, a deferrable key, or the action of a foreign key.
     Expression,
     /// The code applies only with row security.
@@ -127,7 +127,7 @@ pub enum Attachment {
 
 /// A row of `pg_class`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct RelationRow {
+pub(crate) struct RelationRow {
     pub schema: Oid,
     pub name: String,
     /// `relkind`.
@@ -158,7 +158,7 @@ impl RelationRow {
 
 /// A row of `pg_proc`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct FunctionRow {
+pub(crate) struct FunctionRow {
     pub schema: Oid,
     pub name: String,
     /// `provolatile`; `v` also if it returns a cursor.
@@ -186,7 +186,7 @@ impl FunctionRow {
 
 /// Language of a function.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Language {
+pub(crate) enum Language {
     /// A part of the server.
     #[default]
     Internal,

@@ -7,12 +7,12 @@ use super::model::{Model, Oid, RelationKind, Volatility};
 use super::row_choice::{Comparisons, RowChoice};
 use super::scope::{NameScope, SearchPath};
 use super::walk::Walk;
-use crate::sql::{
+use sql::{
     Kind, Name, ParsedQuery, SettingGroups, StateChange, StatementEffect, computes_with_parameter,
     may_pass_parameter,
 };
-use crate::state::config::{self, Config, FunctionState, Relationship};
-use crate::state::shm::{CommitLog, NameMask, Segment, TableId};
+use state::config::{self, Config, FunctionState, Relationship};
+use state::shm::{CommitLog, NameMask, Segment, TableId};
 
 /// How a statement reaches an object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -210,7 +210,7 @@ impl Effects {
     }
 
     /// True if the text with these effects changes nothing that outlasts its session. Function lists do not count as a proof.
-    pub fn proves_read(&self, query: &ParsedQuery) -> bool {
+    pub(crate) fn proves_read(&self, query: &ParsedQuery) -> bool {
         let is_harmless = |call: &Call| match call.volatility {
             Volatility::VolatileBuiltin => known_functions::changes_nothing(&call.name.name),
             volatility => !volatility.may_write(),
@@ -249,7 +249,7 @@ impl Effects {
     }
 
     /// Returns the first state that the code is known to leave.
-    pub fn expected_state(&self) -> Option<&LeftState> {
+    pub(crate) fn expected_state(&self) -> Option<&LeftState> {
         self.states.iter().find(|state| state.change.is_expected())
     }
 
@@ -261,7 +261,7 @@ impl Effects {
     }
 
     /// True if it uses a relation of `pg_catalog` or `information_schema`.
-    pub fn reads_catalog(&self) -> bool {
+    pub(crate) fn reads_catalog(&self) -> bool {
         self.relations.iter().any(|it| it.kind == RelationKind::Catalog)
     }
 
@@ -277,7 +277,7 @@ impl Effects {
     }
 
     /// Estimates its memory in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub fn memory(&self) -> usize {
         let items = self.relations.len() + self.calls.len() + self.states.len();
         items * (size_of::<UsedRelation>() + Name::MEMORY) + size_of_val(self.written.as_slice())
     }

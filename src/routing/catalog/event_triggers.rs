@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::freshness::{CHECK_INTERVAL, CHECK_TIME, Freshness, Moment};
 use super::model::{Key, Summary};
 use super::store::read_model;
-use crate::state::shm::{NameMask, Segment, catalog_place};
+use state::shm::{NameMask, Segment, catalog_place};
 
 /// The databases for which the primary has lately told this worker of no event trigger, with the moment of the question.
 #[derive(Default)]

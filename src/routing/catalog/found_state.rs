@@ -91,7 +91,7 @@ impl StateQuestion {
         ];
         let parts: Vec<&str> =
             parts.into_iter().filter_map(|(part, is_needed)| is_needed.then_some(part)).collect();
-        let names: Vec<String> = self.names.iter().map(|name| crate::sql::quote_literal(name)).collect();
+        let names: Vec<String> = self.names.iter().map(|name| sql::quote_literal(name)).collect();
         let sql = format!(
             "SELECT pg_catalog.concat('found ', pg_catalog.string_agg(pg_catalog.concat(kind, ':',
             pg_catalog.encode(pg_catalog.textsend(name), 'hex')), ' ')) FROM ({}) AS state (kind, name)",

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::effects::Effects;
-use crate::state::shm::{ModelRow, NameMask, Segment, catalog_place};
+use state::shm::{ModelRow, NameMask, Segment, catalog_place};
 
 /// Age at which a model is checked in the background, unless very many databases are in use.
 pub const CHECK_INTERVAL: u64 = 1_000_000;

@@ -2,7 +2,7 @@
 //!
 //! Volatility does not tell: `isn_weak(boolean)` and the setters of hll and orafce are IMMUTABLE.
 
-use crate::sql::StateChange;
+use sql::StateChange;
 
 /// Libraries that leave no state, apart from the functions in `by_name`. Without the version in their file names.
 pub(super) const STATELESS_LIBRARIES: &str = "_int amcheck autoinc bloom btree_gin btree_gist citext cube dblink dict_int dict_xsyn \

@@ -33,11 +33,11 @@ use super::sources::{
 };
 use super::table_changes::{NewTables, Tables};
 use super::watch::Watch;
-use crate::auth::pgclient::client::{Client, ClientError, Row, Target};
-use crate::auth::pgclient::same_server::SERVER_START_SQL;
-use crate::auth::pool_passwd::Secret;
-use crate::sql::quote_literal;
-use crate::state::shm::{NameMask, Purpose, stable_hash};
+use auth::pgclient::client::{Client, ClientError, Row, Target};
+use auth::pgclient::same_server::SERVER_START_SQL;
+use auth::pool_passwd::Secret;
+use sql::quote_literal;
+use state::shm::{NameMask, Purpose, stable_hash};
 
 /// `application_name` of the connections.
 const APPLICATION_NAME: &str = "pgbalancer catalog";

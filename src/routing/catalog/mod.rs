@@ -95,18 +95,20 @@
 //! | answer that there is no event trigger | database; one worker | after 2 s, or with DDL that may create one | no limit |
 //! | plan | text, database, role, `search_path`, endpoint | with other effects, or with its text | the older half is dropped |
 
-pub mod assemble;
+pub(crate) mod assemble;
 mod built_in_settings;
 mod changed_relations;
 pub mod confirmation;
 mod default_paths;
-pub mod definition;
+pub(crate) mod definition;
 pub mod effects;
 pub mod event_triggers;
 pub mod extensions;
+#[cfg(any(test, feature = "fixtures"))]
+pub(crate) mod fixtures;
 pub mod found_state;
 pub mod freshness;
-pub mod known_functions;
+pub(crate) mod known_functions;
 pub mod loader;
 pub mod model;
 mod node_tree;
@@ -122,10 +124,10 @@ pub mod store;
 pub mod table_changes;
 pub mod table_code;
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;
 mod walk;
 mod watch;
 
 pub use effects::Effects;
 
-pub use crate::state::shm::NameMask;
+pub use state::shm::NameMask;

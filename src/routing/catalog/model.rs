@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::row_choice::Comparisons;
-use crate::sql::{Access, Code, Events, Name, SettingGroups};
-use crate::state::shm::{NameMask, TableId, stable_hash};
+use sql::{Access, Code, Events, Name, SettingGroups};
+use state::shm::{NameMask, TableId, stable_hash};
 
 /// Object identifier of PostgreSQL.
 pub type Oid = u32;
@@ -128,7 +128,7 @@ pub enum Volatility {
 }
 
 impl Volatility {
-    pub fn is_builtin(self) -> bool {
+    pub(crate) fn is_builtin(self) -> bool {
         matches!(self, Volatility::StableBuiltin | Volatility::VolatileBuiltin)
     }
 
@@ -191,7 +191,7 @@ pub(super) struct Summary {
 
 /// Kind of the objects that share a name space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Class {
+pub enum Class {
     Relation,
     Function,
     /// The OIDs are those of their functions.
@@ -201,7 +201,7 @@ pub(crate) enum Class {
 
 /// Key of an entry.
 #[derive(Clone, Copy, Hash)]
-pub(crate) enum Key<'a> {
+pub enum Key<'a> {
     /// The OIDs with this name in a schema, or in all schemas.
     Name(Class, Option<&'a str>, &'a str),
     /// A [`Relation`], a [`Function`] or a [`Type`].
@@ -396,7 +396,7 @@ pub struct Model<'a> {
 
 impl Model<'_> {
     /// Returns an entry of this database.
-    pub(crate) fn get<T: DeserializeOwned>(&self, key: Key<'_>) -> Option<T> {
+    pub fn get<T: DeserializeOwned>(&self, key: Key<'_>) -> Option<T> {
         find(self.own, stable_hash(&key))
     }
 

@@ -5,7 +5,7 @@
 //! and also names the built-in functions, which `pg_depend` omits.
 
 use super::model::{Body, Oid};
-use crate::sql::{Access, Events, StateChange, is_role_setting};
+use sql::{Access, Events, StateChange, is_role_setting};
 
 /// OID of `set_config`.
 const SET_CONFIG: Oid = 2078;
@@ -110,7 +110,7 @@ fn end_node(node: &Node<'_>, body: &mut Body) {
         Some((Access::Call, oid)) if CURRENT_SETTING.contains(&oid) => {
             body.code
                 .custom_settings
-                .extend(setting().filter(|name| crate::sql::is_placeholder(name)).map(Box::from));
+                .extend(setting().filter(|name| sql::is_placeholder(name)).map(Box::from));
             body.code.reads_settings = true;
             body.reads_role_setting |= setting().is_none_or(|name| is_role_setting(name.as_bytes()));
         }

@@ -166,7 +166,7 @@ mod tests {
     use super::super::definition::{FunctionRow, Language, RelationRow};
     use super::super::model::Body;
     use super::*;
-    use crate::sql::Access;
+    use sql::Access;
 
     fn table(schema: Oid, name: &str) -> RelationRow {
         RelationRow { schema, name: name.to_owned(), kind: 'r', ..RelationRow::default() }

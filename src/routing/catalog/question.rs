@@ -2,10 +2,10 @@
 
 use super::found_state::{StateQuestion, decode_hex, qualified};
 use super::saved_sequences::SequenceCandidates;
-use crate::base::types::NodeId;
-use crate::sql::{Columns, DatabaseAction, Name, quote_literal};
-use crate::state::position::INSERT_POSITION_SQL;
-use crate::state::shm::Purpose;
+use base::types::NodeId;
+use sql::{Columns, DatabaseAction, Name, quote_literal};
+use state::position::INSERT_POSITION_SQL;
+use state::shm::Purpose;
 
 /// A question that only a server can answer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

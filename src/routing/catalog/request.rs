@@ -11,8 +11,8 @@ use zeroize::Zeroizing;
 
 use super::confirmation::PoolAnswer;
 use super::freshness::Moment;
-use crate::auth::pool_passwd::Secret;
-use crate::base::sys::socket;
+use auth::pool_passwd::Secret;
+use base::sys::socket;
 
 /// Maximum length of an encoded request; a password may be a long token.
 const MAX_REQUEST: usize = 32 << 10;

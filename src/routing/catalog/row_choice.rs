@@ -37,8 +37,8 @@ use serde::{Deserialize, Serialize};
 
 use super::definition::Attribute;
 use super::model::{FIRST_USER_OID, Oid};
-use crate::sql::{Column, OrderedJoin, has_distinct_positions};
-use crate::state::shm::stable_hash;
+use sql::{Column, OrderedJoin, has_distinct_positions};
+use state::shm::stable_hash;
 
 /// OIDs of `real`, `double precision` and `char(n)`. Several keys can be equal to one such value.
 const INEXACT_TYPES: [Oid; 3] = [700, 701, 1042];

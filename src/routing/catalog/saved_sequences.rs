@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::effects::Effects;
 use super::found_state::qualified;
 use super::model::Oid;
-use crate::sql::SequenceCall;
+use sql::SequenceCall;
 
 /// Sequences of a session with a saved value. The oldest one is dropped.
 const MAX_SAVED: usize = 64;

@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use crate::sql::{DdlCode, Name, Statement, identifier};
-use crate::state::shm::{NameMask, stable_hash};
+use sql::{DdlCode, Name, Statement, identifier};
+use state::shm::{NameMask, stable_hash};
 
 /// Schema of the extension pgtt, which adds it to every `search_path`.
 pub(super) const GLOBAL_TEMPORARY_SCHEMA: &str = "pgtt_schema";
@@ -94,9 +94,9 @@ pub struct LoginDefaults {
     pub path: SearchPath,
     /// `database_connect_query` or a login trigger has run, so that RESET may lead to other values.
     pub has_run_code: bool,
-    /// The values of [`TRANSACTION_LIMITS`](crate::sql::TRANSACTION_LIMITS) in milliseconds; 0: none.
+    /// The values of [`TRANSACTION_LIMITS`](sql::TRANSACTION_LIMITS) in milliseconds; 0: none.
     pub transaction_limits: [u32; 2],
-    /// [`CLIENT_CHECK_INTERVAL`](crate::sql::CLIENT_CHECK_INTERVAL) is on.
+    /// [`CLIENT_CHECK_INTERVAL`](sql::CLIENT_CHECK_INTERVAL) is on.
     pub checks_client: bool,
     /// In milliseconds; 0: none.
     pub statement_timeout: u32,

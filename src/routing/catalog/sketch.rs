@@ -8,8 +8,8 @@ use super::effects::{Declarations, Effects};
 use super::model::{Body, FIRST_USER_OID, Image, Model, Oid};
 use super::scope::{NameScope, SearchPath};
 use super::store::{ModelWriter, find_row};
-use crate::sql::{Code, Events, Name, ParsedQuery};
-use crate::state::shm::{ModelRow, Segment};
+use sql::{Code, Events, Name, ParsedQuery};
+use state::shm::{ModelRow, Segment};
 
 /// A list of definitions. `names` are separated by blanks; one without a schema is in `public`.
 #[derive(Clone, Default)]
@@ -117,7 +117,7 @@ impl Sketch {
     }
 
     /// Returns the effects of a text with this `search_path`, for the role `ann` with a temporary table `temp`.
-    pub fn effects_with_path(
+    pub(crate) fn effects_with_path(
         &self,
         query: &ParsedQuery,
         search_path: &str,

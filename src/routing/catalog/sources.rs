@@ -6,11 +6,11 @@
 use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language, RelationRow};
 use super::model::{Body, FIRST_USER_OID, Oid};
 use super::{known_functions, node_tree};
-use crate::sql::{
+use sql::{
     Access, Code, Events, SettingGroups, StateChange, has_login_command, may_change_shared_objects,
     may_choose_rows,
 };
-use crate::state::shm::stable_hash;
+use state::shm::stable_hash;
 
 /// Characters of a source or a stored tree that are read. A longer one counts as unknown code.
 pub(super) const MAX_TEXT: usize = 4 << 20;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{Ordering, fence};
 
 use super::model::{Image, Model};
-use crate::state::shm::{ModelRow, Segment, stable_hash};
+use state::shm::{ModelRow, Segment, stable_hash};
 
 /// Rows of the directory.
 pub const MAX_DATABASES: usize = 4096;

@@ -8,7 +8,7 @@ use super::definition::Definition;
 use super::loader::Rows;
 use super::model::Oid;
 use super::sources::row_count;
-use crate::state::shm::stable_hash;
+use state::shm::stable_hash;
 
 /// What has happened to a table. The changes that most often cause trouble come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -15,9 +15,9 @@ use super::freshness::Freshness;
 use super::model::{Body, Class, FIRST_USER_OID, Function, Key, Model, Oid, Relation};
 use super::scope::NameScope;
 use super::store::read_model;
-use crate::sql::{Access, DdlCode, ParsedQuery, Statement};
-use crate::state::config::FunctionState;
-use crate::state::shm::{NameMask, Segment};
+use sql::{Access, DdlCode, ParsedQuery, Statement};
+use state::config::FunctionState;
+use state::shm::{NameMask, Segment};
 
 /// A text, and the session that sends it.
 pub struct Question<'a> {

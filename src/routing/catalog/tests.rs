@@ -1,41 +1,21 @@
 //! Tests of the parts that need no server. `tests/cases/catalog_model` has those with real catalogs.
 
 use std::rc::Rc;
-use std::time::Instant;
 
 use super::effects::Declarations;
 use super::event_triggers::EventTriggers;
+use super::fixtures::lookup;
 use super::freshness::{CHECK_INTERVAL, Freshness, Moment, PendingChecks};
 use super::model::{Class, Image};
 use super::scope::{NameScope, SearchPath};
 use super::sketch::Sketch;
 use super::store::{ModelWriter, find_row, read_model};
 use super::{Effects, NameMask, node_tree};
-use crate::base::types::RoutingScope;
-use crate::routing::statement::plans::{Lookup, PlanCache};
-use crate::sql::{Access, Events, ParsedQuery, SettingGroups, StateChange, parse_query};
-use crate::state::shm::{ModelRow, Segment, Sizes, TableId};
+use crate::statement::plans::PlanCache;
+use sql::{Access, Events, SettingGroups, StateChange, parse_query};
+use state::shm::{ModelRow, Segment, Sizes, TableId};
 
 const SECOND: u64 = 1_000_000;
-
-pub(crate) fn lookup<'a>(
-    query: &'a ParsedQuery,
-    scope: &'a NameScope,
-    declared: &'a Declarations,
-) -> Lookup<'a> {
-    let arrival = Moment { epoch: u64::MAX, time: 1 };
-    Lookup {
-        is_read_only: false,
-        query,
-        dbname: "d",
-        scope,
-        routing: RoutingScope::default(),
-        declared,
-        arrival,
-        now: Instant::now(),
-        micros: 1,
-    }
-}
 
 fn segment(catalog_entries: usize, catalog_words: usize) -> Segment {
     Segment::create(Sizes { catalog_entries, catalog_words, ..Sizes::default() }).unwrap()

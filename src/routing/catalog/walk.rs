@@ -12,12 +12,12 @@ use super::model::{
 };
 use super::row_choice::{ANY_OPERATOR, RowChoice, TableKeys, has_no_ties};
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, NameScope, SearchPath, is_system_schema};
-use crate::sql::{
+use sql::{
     Access, Choice, Code, DdlCode, Events, Kind, Name, OrderedJoin, ParsedQuery, SettingGroups, StateChange,
     Statement, is_extreme,
 };
-use crate::state::config::FunctionState;
-use crate::state::shm::{NameMask, TableId};
+use state::config::FunctionState;
+use state::shm::{NameMask, TableId};
 
 /// Lookups for one text, which take about 20 ms together. Code beyond them is unknown.
 const MAX_STEPS: usize = 50_000;

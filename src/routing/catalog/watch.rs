@@ -12,7 +12,7 @@
 
 use super::model::Oid;
 use super::sources::Fields;
-use crate::auth::pgclient::client::Row;
+use auth::pgclient::client::Row;
 
 /// The state of the statement on one connection.
 #[derive(Default)]

@@ -7,8 +7,8 @@ use std::{io, thread};
 
 use super::process::{Limits, ParserProcess, describe};
 use super::{Answer, Task};
-use crate::state::config::Config;
-use crate::state::shm::{MAX_PARSERS, Segment};
+use state::config::Config;
+use state::shm::{MAX_PARSERS, Segment};
 
 /// Maximum number of processes that work for one requester.
 const MAX_PER_REQUESTER: usize = 2;
@@ -46,7 +46,7 @@ impl Job {
     pub fn answer(&self) -> Option<&Answer> {
         Some(self.result.get()?.as_ref().unwrap_or_else(|error| {
             if self.failure_logged.set(()).is_ok() {
-                crate::log!(Log, "could not parse a text of {} bytes: {}", self.text.len(), describe(error));
+                base::log!(Log, "could not parse a text of {} bytes: {}", self.text.len(), describe(error));
             }
             &Answer::Failed
         }))

@@ -11,10 +11,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::{Answer, Task};
-use crate::base::sys;
-use crate::sql;
-use crate::state::config::Config;
-use crate::state::shm::{ParserReservation, Segment};
+use base::sys;
+use state::config::Config;
+use state::shm::{ParserReservation, Segment};
 
 /// `argv[0]` of a parser process.
 pub const TITLE: &str = "pgbalancer: parser";

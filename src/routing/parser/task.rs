@@ -2,9 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::sql::{
-    self, Columns, CopyAdditions, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement, VolatileCalls,
-};
+use sql::{Columns, CopyAdditions, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement, VolatileCalls};
 
 /// Maximum number of statements in a text. A worker applies the effects of all in one step.
 const MAX_STATEMENTS: usize = 10_000;

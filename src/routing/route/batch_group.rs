@@ -5,10 +5,10 @@ use std::num::NonZeroU64;
 
 use super::input::RoutingInput;
 use super::{ClusterView, Effects, RouteConfig, SessionView};
-use crate::routing::catalog::effects::{Call, UsedRelation};
-use crate::routing::catalog::model::{RelationKind, Volatility};
-use crate::sql::{Kind, ParsedQuery, Statement};
-use crate::state::shm::BatchObstacle;
+use crate::catalog::effects::{Call, UsedRelation};
+use crate::catalog::model::{RelationKind, Volatility};
+use sql::{Kind, ParsedQuery, Statement};
+use state::shm::BatchObstacle;
 
 /// Returns a number that is equal for reads of the same relations.
 ///

@@ -3,15 +3,13 @@
 use super::PatternList;
 use super::adaptive::{AdaptiveSettings, Algorithm};
 use super::redirect::Redirects;
-use crate::base::sys::clock;
-use crate::base::types::RoutingScope;
-use crate::routing::catalog::effects::Declarations;
-use crate::sql::{Kind, ParsedQuery};
-pub(super) use crate::state::config::CheckTempTable as CheckTemp;
-use crate::state::config::{self, Config};
-pub use crate::state::config::{
-    ClusteringMode as Mode, DisableLoadBalanceOnWrite as OnWrite, ReadAfterWrite,
-};
+use crate::catalog::effects::Declarations;
+use base::sys::clock;
+use base::types::RoutingScope;
+use sql::{Kind, ParsedQuery};
+pub(super) use state::config::CheckTempTable as CheckTemp;
+use state::config::{self, Config};
+pub use state::config::{ClusteringMode as Mode, DisableLoadBalanceOnWrite as OnWrite, ReadAfterWrite};
 
 /// Parameters of routing. `Default` has pgpool-II's defaults, with load balancing on.
 #[derive(Clone, Debug)]
@@ -83,7 +81,7 @@ pub struct MutationTracking {
 
 impl MutationTracking {
     /// Returns how long a table counts as written at this replication delay (`None` if unknown).
-    pub fn ttl_micros(&self, lag_micros: Option<u64>) -> u64 {
+    pub(crate) fn ttl_micros(&self, lag_micros: Option<u64>) -> u64 {
         // As in pgpool-II at least 100 ms.
         let wanted = lag_micros.map(|lag| ((lag as f64 * self.factor) as u64).max(100_000));
         wanted.unwrap_or(self.max_staleness_micros).min(self.max_staleness_micros)
@@ -120,7 +118,7 @@ impl FunctionLists {
 /// Compiles patterns. They were checked when the configuration was read, so errors are not the user's.
 fn patterns(items: &[String]) -> PatternList {
     PatternList::new(items).unwrap_or_else(|error| {
-        crate::log!(Error, "ignored invalid pattern list: {}", error);
+        base::log!(Error, "ignored invalid pattern list: {}", error);
         PatternList::default()
     })
 }

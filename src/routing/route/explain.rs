@@ -3,10 +3,10 @@
 use super::{
     ClusterView, Decision, Effects, Question, Route, RouteConfig, SessionView, Target, WriteKind, decide,
 };
-use crate::base::types::NodeId;
-use crate::routing::catalog::effects::Via;
-use crate::routing::catalog::model::Volatility;
-use crate::sql::{Name, ParsedQuery};
+use crate::catalog::effects::Via;
+use crate::catalog::model::Volatility;
+use base::types::NodeId;
+use sql::{Name, ParsedQuery};
 
 /// A routing decision with the data that it is based on.
 #[derive(Clone, Debug, PartialEq)]

@@ -7,7 +7,7 @@
 use std::cell::{Cell, OnceCell};
 
 use super::{ClusterView, Effects, Reason, RouteConfig, SessionView, WriteKind};
-use crate::state::shm::TableId;
+use state::shm::TableId;
 
 /// Input of a routing decision.
 pub(super) struct RoutingInput<'a> {

@@ -43,15 +43,15 @@ pub use rules::decide;
 pub use session_history::{SessionHistory, SessionRule};
 pub use shared_writes::{NoRecentWrites, RecentWrites, SharedWrites};
 
-pub use crate::routing::catalog::Effects;
-pub use crate::routing::catalog::question::Question;
-pub use crate::sql::WriteKind;
-pub use crate::state::config::{PatternError, PatternList};
-pub use crate::state::view::{ClusterView, NodeView};
+pub use crate::catalog::Effects;
+pub use crate::catalog::question::Question;
+pub use sql::WriteKind;
+pub use state::config::{PatternError, PatternList};
+pub use state::view::{ClusterView, NodeView};
 
-use crate::base::types::NodeId;
-use crate::sql::{Kind, Statement};
-use crate::state::shm::{Segment, TableId};
+use base::types::NodeId;
+use sql::{Kind, Statement};
+use state::shm::{Segment, TableId};
 
 /// State of adaptive load balancing, shared by all workers; `None` if the segment has no room for it.
 pub fn adaptive_model(segment: &Segment) -> Option<adaptive::Model<'static>> {

@@ -4,9 +4,9 @@
 
 use super::adaptive::Candidate;
 use super::{Mode, Preference, Reason, RouteConfig};
-use crate::base::types::NodeId;
-use crate::state::config::RedirectTo;
-use crate::state::view::{ClusterView, NodeView};
+use base::types::NodeId;
+use state::config::RedirectTo;
+use state::view::{ClusterView, NodeView};
 
 /// Draws one of the nodes that the filter accepts, by a number in 0..1; `None` if there is none.
 pub type Draw<'a> = &'a mut dyn FnMut(f64, &dyn Fn(&NodeView) -> bool) -> Option<NodeId>;

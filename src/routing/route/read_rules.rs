@@ -3,7 +3,7 @@
 use super::input::RoutingInput;
 use super::rules::{command_write_kind, route_to};
 use super::{Decision, OnWrite, Reason, Route, Target, WriteKind};
-use crate::sql::{Kind, Statement, has_primary_hint};
+use sql::{Kind, Statement, has_primary_hint};
 
 impl RoutingInput<'_> {
     /// Routes a SELECT, COPY TO STDOUT or SHOW.

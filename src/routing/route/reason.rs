@@ -8,9 +8,9 @@ use std::iter;
 use strum::{Display, EnumCount, EnumDiscriminants, EnumIter, EnumMessage, IntoEnumIterator, IntoStaticStr};
 
 use super::SessionRule;
-use crate::base::types::NodeId;
-use crate::sql::Name;
-use crate::state::shm;
+use base::types::NodeId;
+use sql::Name;
+use state::shm;
 
 /// The rule that decided.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Display, EnumDiscriminants, EnumIter, EnumMessage)]

@@ -1,7 +1,7 @@
 //! Redirect preference lists: where the reads of a user, database or application go.
 
 use super::{PatternList, RouteConfig};
-use crate::state::config::{Redirect, RedirectTo};
+use state::config::{Redirect, RedirectTo};
 
 /// One list, with compiled patterns.
 #[derive(Clone, Debug, Default)]

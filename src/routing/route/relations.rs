@@ -3,9 +3,9 @@
 use super::config::CheckTemp;
 use super::input::RoutingInput;
 use super::{OnWrite, Question, Reason, SessionRule, WriteKind};
-use crate::routing::catalog::effects::{Call, UsedRelation, Via};
-use crate::routing::catalog::model::RelationKind;
-use crate::sql::{Kind, Name, Statement};
+use crate::catalog::effects::{Call, UsedRelation, Via};
+use crate::catalog::model::RelationKind;
+use sql::{Kind, Name, Statement};
 
 /// Functions that fail on a standby although they are not volatile. Volatile functions need no list.
 const PRIMARY_FUNCTIONS: [&str; 4] =

@@ -2,8 +2,8 @@
 
 use super::input::RoutingInput;
 use super::{ClusterView, Effects, RouteConfig, SessionView};
-use crate::routing::catalog::effects::Via;
-use crate::sql::{Kind, ParsedQuery, Statement};
+use crate::catalog::effects::Via;
+use sql::{Kind, ParsedQuery, Statement};
 
 /// True if the statements only read, so that a second run does no harm, whatever happened to the first.
 pub fn only_reads(

@@ -7,7 +7,7 @@ use super::{
     ClusterView, Decision, Effects, Mode, Reason, Route, RouteConfig, SessionRule, SessionView, Target,
     WriteKind,
 };
-use crate::sql::{BeginOptions, Isolation, Kind, ParseOutcome, ParsedQuery, Statement, is_false};
+use sql::{BeginOptions, Isolation, Kind, ParseOutcome, ParsedQuery, Statement, is_false};
 
 /// Returns the target of the statement or statements in `text`.
 ///

@@ -1,8 +1,8 @@
 //! Recent writes of all sessions, read from shared memory.
 
 use super::{ClusterView, Effects, RouteConfig};
-use crate::base::sys::clock;
-use crate::state::shm::{Segment, TableId, Written};
+use base::sys::clock;
+use state::shm::{Segment, TableId, Written};
 
 /// Recent writes of all sessions.
 pub trait RecentWrites {

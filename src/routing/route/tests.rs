@@ -7,10 +7,10 @@
 
 use super::config::CheckTemp;
 use super::*;
-use crate::routing::catalog::effects::Declarations;
-use crate::routing::catalog::sketch::Sketch;
-use crate::sql::{Events, ParsedQuery, parse_query};
-use crate::state::config::RedirectTo;
+use crate::catalog::effects::Declarations;
+use crate::catalog::sketch::Sketch;
+use sql::{Events, ParsedQuery, parse_query};
+use state::config::RedirectTo;
 
 fn choose(
     cluster: &ClusterView,
@@ -641,7 +641,7 @@ fn multi_statements_and_unparsed_text_go_to_primary() {
         ],
     );
     let text = b"SELECT '\xe9'";
-    let facts = crate::sql::ParseCache::new(1).get(text);
+    let facts = sql::ParseCache::new(1).get(text);
     let decision = decide(&facts, text, &idle(), &cluster(), &RouteConfig::default(), &Effects::default());
     assert_eq!(show(decision), "P W | not UTF-8, so treated as a write");
 }
@@ -1041,7 +1041,7 @@ fn counters_by_class() {
 
 mod nodes {
     use super::*;
-    use crate::state::config::RedirectTo;
+    use state::config::RedirectTo;
 
     #[test]
     fn nodes_are_drawn_by_weight() {
@@ -1115,7 +1115,7 @@ mod nodes {
         let text = "app_name_redirect_preference_list = 'psql:0'\ndatabase_redirect_preference_list = 'd.*:1,db:0'\n\
                     user_redirect_preference_list = 'ann:2(0.5)'";
         let missing = |_: &std::path::Path| Err(std::io::ErrorKind::NotFound.into());
-        let loaded = crate::state::config::parse_text(text, std::path::Path::new("x"), &missing).unwrap();
+        let loaded = state::config::parse_text(text, std::path::Path::new("x"), &missing).unwrap();
         let config = RouteConfig::from(&loaded.config);
         let found = |user, database, application| {
             preference(&config, user, database, application).map(|found| (found.to, found.weight))

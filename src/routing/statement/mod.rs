@@ -4,4 +4,4 @@ mod batch_limit;
 pub mod plans;
 pub mod preparation;
 pub mod prepared_form;
-pub mod saving;
+pub(crate) mod saving;

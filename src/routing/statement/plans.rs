@@ -12,14 +12,14 @@ use foldhash::fast::FixedState;
 use super::batch_limit::BatchLimit;
 use super::preparation::Preparation;
 use super::prepared_form::PreparedForm;
-use crate::base::types::RoutingScope;
-use crate::routing::catalog::effects::{Declarations, Effects, UsedRelation};
-use crate::routing::catalog::freshness::{CHECK_INTERVAL, Freshness, Moment};
-use crate::routing::catalog::model::{Key, RelationKind, Volatility};
-use crate::routing::catalog::scope::NameScope;
-use crate::routing::catalog::store::{find_row, read_model};
-use crate::sql::{Fingerprint, Kind, ParsedQuery, Statement, WeakQueryId, WriteKind};
-use crate::state::shm::{BatchObstacle, ModelRow, NameMask, Segment, catalog_place};
+use crate::catalog::effects::{Declarations, Effects, UsedRelation};
+use crate::catalog::freshness::{CHECK_INTERVAL, Freshness, Moment};
+use crate::catalog::model::{Key, RelationKind, Volatility};
+use crate::catalog::scope::NameScope;
+use crate::catalog::store::{find_row, read_model};
+use base::types::RoutingScope;
+use sql::{Fingerprint, Kind, ParsedQuery, Statement, WeakQueryId, WriteKind};
+use state::shm::{BatchObstacle, ModelRow, NameMask, Segment, catalog_place};
 
 /// Approximate limit for the memory of all plans of a worker: about 50,000 of them.
 const MAX_BYTES: usize = 32 << 20;
@@ -195,15 +195,13 @@ impl CachedPlan {
     }
 
     /// Returns the plan of a read in this group that may run in batches of this size.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "fixtures"))]
     pub fn batched_read(group: u64, batch_limit: i16) -> Rc<CachedPlan> {
-        let query = crate::sql::parse_query("SELECT 1");
+        let query = sql::parse_query("SELECT 1");
         let scope = NameScope::default();
         let declared = Declarations::default();
-        let plan = CachedPlan::new(
-            &crate::routing::catalog::tests::lookup(&query, &scope, &declared),
-            Effects::default(),
-        );
+        let plan =
+            CachedPlan::new(&crate::catalog::fixtures::lookup(&query, &scope, &declared), Effects::default());
         plan.set_route(CachedRoute::AnyNode { reads_time: false }, Ok(NonZeroU64::new(group).unwrap()));
         plan.batch_limit.allow(batch_limit);
         Rc::new(plan)

@@ -26,7 +26,7 @@
 use std::time::Duration;
 
 use super::saving::Saving;
-use crate::state::shm::{MeanTime, Unprepared};
+use state::shm::{MeanTime, Unprepared};
 
 /// Executions that are not measured: the caches of the server are cold, and most texts that are this rare stay so.
 const WARM_UP: u32 = 2;

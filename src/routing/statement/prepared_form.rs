@@ -8,11 +8,11 @@ use std::hash::BuildHasher;
 
 use foldhash::fast::FixedState;
 
-use crate::base::sys::random::secret_hash;
-use crate::base::wire::frontend::TextParameters;
-use crate::routing::catalog::Effects;
-use crate::routing::catalog::row_choice::RowChoice;
-use crate::sql::{FinalLimit, Literal, Template, final_limit, has_object_type, replaceable_literals};
+use crate::catalog::Effects;
+use crate::catalog::row_choice::RowChoice;
+use base::sys::random::secret_hash;
+use base::wire::frontend::TextParameters;
+use sql::{FinalLimit, Literal, Template, final_limit, has_object_type, replaceable_literals};
 
 /// Literals above which a text is left alone: the length of such lists rarely repeats.
 const MAX_PARAMETERS: usize = 200;

@@ -106,7 +106,7 @@ impl Saving {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routing::statement::preparation::Preparation;
+    use crate::statement::preparation::Preparation;
 
     /// Returns the estimated and the true milliseconds that 5,000 executions save. `micros`: of both forms, and of a delay.
     fn saved(micros: impl Fn(u64) -> [u64; 3]) -> [f64; 2] {

@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use memchr::memmem::Finder;
 
-use crate::base::sys::{clock, random};
-use crate::base::types::NodeId;
-use crate::state::config::Config;
-use crate::state::shm::Segment;
+use base::sys::{clock, random};
+use base::types::NodeId;
 use sender::Exporter;
+use state::config::Config;
+use state::shm::Segment;
 
 /// Maximum number of spans that wait for the thread.
 const QUEUE_LENGTH: usize = 2048;
@@ -168,7 +168,7 @@ fn random_id() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::Sizes;
+    use state::shm::Sizes;
 
     fn tracer(sample_rate: f64) -> (Tracer, Receiver<Box<Span>>) {
         let (queue, spans) = mpsc::sync_channel(2);

@@ -6,9 +6,8 @@
 use serde_json::{Value, json};
 
 use super::Span;
-use crate::base::identity::VERSION;
-use crate::routing::route;
-use crate::sql;
+use crate::route;
+use base::identity::VERSION;
 
 /// Name of the service and of the library that makes the spans.
 const NAME: &str = "pgbalancer";

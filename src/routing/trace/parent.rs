@@ -1,8 +1,6 @@
 //! Reads the trace context that clients add to statements as a comment: `/*traceparent='00-…-…-01'*/` (sqlcommenter,
 //! W3C Trace Context).
 
-use crate::sql;
-
 /// Name of the value in the comment.
 pub(super) const KEY: &str = "traceparent";
 

@@ -9,9 +9,9 @@ use ureq::{Agent, Proxy};
 
 use super::Span;
 use super::otlp::{self, Address};
-use crate::base::http_client;
-use crate::state::config::Config;
-use crate::state::shm::Segment;
+use base::http_client;
+use state::config::Config;
+use state::shm::Segment;
 
 /// Maximum number of spans in a request.
 const EXPORT_LENGTH: usize = 512;
@@ -107,13 +107,13 @@ impl Exporter {
             Ok(()) => {
                 self.segment.failures.count_spans(count, 0);
                 if std::mem::take(&mut self.is_failing) {
-                    crate::log!(Log, "traces are sent to {} again", self.url);
+                    base::log!(Log, "traces are sent to {} again", self.url);
                 }
             }
             Err(error) => {
                 self.segment.failures.count_spans(0, count);
                 if !std::mem::replace(&mut self.is_failing, true) {
-                    crate::log!(Warning, "could not send traces to {}: {}", self.url, error.text);
+                    base::log!(Warning, "could not send traces to {}: {}", self.url, error.text);
                 }
             }
         }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Config, OTHER_DATABASES, PerNode, PoolMode, UserPool, limit_in_list};
-use crate::base::types::NodeId;
-use crate::state::shm::{LimitShare, PoolRow, Segment, UsageKey, usage_key};
+use crate::shm::{LimitShare, PoolRow, Segment, UsageKey, usage_key};
+use base::types::NodeId;
 
 /// The configured limits. Each applies to every node separately; 0 means no limit.
 #[derive(Clone, Debug, Default)]

@@ -5,7 +5,7 @@ use super::enums::{
 };
 use super::load::ConfigBuilder;
 use super::{Config, ConfigError, FilePosition, Note, password_command};
-use crate::base::sys::support;
+use base::sys::support;
 
 /// Checks the whole configuration. `own` is the number of this watchdog member, `None` without
 /// pgpool_node_id.
@@ -313,7 +313,7 @@ fn check_watchdog(builder: &ConfigBuilder, own: Result<Option<usize>, String>) -
 
 /// Warns about backends with a host name but no port, which pgpool-II does not use, and about the reverse.
 fn incomplete_backends(builder: &ConfigBuilder) -> impl Iterator<Item = Note> {
-    (0..crate::base::types::MAX_NODES).filter_map(|id| {
+    (0..base::types::MAX_NODES).filter_map(|id| {
         let place = |name| builder.place_of(name, Some(id));
         let (place, text) = match (place("backend_hostname"), place("backend_port")) {
             (Some(_), None) if builder.config.profile == super::Profile::Recommended => return None,

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::discovered::{MAX_FILE_SIZE, set};
 use super::{Backend, Config, Note};
-use crate::base::net::join_port;
-use crate::base::sys::{file, state_file};
-use crate::base::types::NodeId;
-use crate::state::config::WorkFile;
+use crate::config::WorkFile;
+use base::net::join_port;
+use base::sys::{file, state_file};
+use base::types::NodeId;
 
 /// Progress of a move. A later stage replaces an earlier one on all members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

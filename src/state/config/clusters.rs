@@ -16,7 +16,7 @@ use super::param::{Group, Param};
 use super::table::{PARAMETERS, of_group};
 use super::value::Value;
 use super::{Config, ConfigError, InvalidConfig, Note, show};
-use crate::base::net::inbox::{ClusterFile, Inboxes};
+use base::net::inbox::{ClusterFile, Inboxes};
 
 /// Name of the cluster that has the servers of the main file.
 pub const MAIN_CLUSTER: &str = "main";
@@ -223,7 +223,7 @@ pub fn find_main_file(path: &Path) -> Option<(PathBuf, String)> {
     }
     let directory = path.ancestors().nth(3)?;
     // Tools run commands of the file, and anyone could have put one into a public directory.
-    if crate::base::sys::state_file::is_open_to_all(&directory.metadata().ok()?) {
+    if base::sys::state_file::is_open_to_all(&directory.metadata().ok()?) {
         return None;
     }
     let candidates = ["pgbalancer.conf", "pgpool.conf"].map(|file| directory.join(file));

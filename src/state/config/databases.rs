@@ -6,7 +6,7 @@ use super::load::ConfigBuilder;
 use super::param::Group;
 use super::table::of_group;
 use super::{Config, ConfigError, PerNode, PoolMode, ReadAfterWrite};
-use crate::base::wire::startup::PHYSICAL_REPLICATION;
+use base::wire::startup::PHYSICAL_REPLICATION;
 
 /// Maximum number of rows.
 pub const MAX_DATABASES: usize = 4096;

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::field::{ConfigField, Field};
 use super::{BackendDiscovery, Config, Note, PerNode};
-use crate::base::sys::{file, state_file};
-use crate::base::types::{MAX_NODES, NodeId};
-use crate::state::config::WorkFile;
+use crate::config::WorkFile;
+use base::sys::{file, state_file};
+use base::types::{MAX_NODES, NodeId};
 
 /// Maximum size of the file in bytes.
 pub(super) const MAX_FILE_SIZE: u64 = 1 << 20;
@@ -103,7 +103,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::state::config::load;
+    use crate::config::load;
 
     fn node(id: NodeId, name: &str, host: &str) -> DiscoveredNode {
         let name = name.to_owned();

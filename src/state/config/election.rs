@@ -3,7 +3,7 @@
 use sha2::{Digest, Sha256};
 
 use super::{BackendDiscovery, ClusteringMode, Config, Profile, WdLeaderElection};
-use crate::base::sys::host;
+use base::sys::host;
 
 impl Config {
     /// True if etcd or Kubernetes has the list of members.
@@ -29,7 +29,7 @@ impl Config {
     pub fn is_only_instance(&self) -> bool {
         !self.only_instance.is_empty()
             && !self.use_watchdog
-            && self.only_instance == crate::base::sys::host::identity()
+            && self.only_instance == base::sys::host::identity()
     }
 
     /// True if this program maintains the replication slots of the nodes.
@@ -108,8 +108,7 @@ mod tests {
             ("wd_authkey = k\nwd_lost_node_removal_timeout = 9", Some("wd_lost_node_removal_timeout")),
         ] {
             let none = |_: &std::path::Path| Err(std::io::ErrorKind::NotFound.into());
-            let parsed =
-                crate::state::config::parse_text(&format!("{promoting}{text}"), "/p.conf".as_ref(), &none);
+            let parsed = crate::config::parse_text(&format!("{promoting}{text}"), "/p.conf".as_ref(), &none);
             let warning = parsed.unwrap().config.promotion_warning();
             assert_eq!(warning.and_then(|(_, text)| text.split(' ').next()), remedy, "{text}");
         }

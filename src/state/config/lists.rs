@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use super::field::Field;
 use super::value::{Value, find_word};
 use super::{PoolMode, pattern};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// An item of a redirect preference list: `pattern:node(weight)`.
 #[derive(Clone, Debug, PartialEq)]

@@ -172,13 +172,9 @@ fn read_member_number(base: &Path, read: Read<'_>) -> Result<Option<usize>, Stri
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(unreadable(&path, &error).text),
         };
-        let number = text.trim().parse().ok().filter(|number| *number < crate::base::types::MAX_NODES);
+        let number = text.trim().parse().ok().filter(|number| *number < base::types::MAX_NODES);
         return number.map(Some).ok_or_else(|| {
-            format!(
-                "\"{}\" must hold one number from 0 to {}",
-                path.display(),
-                crate::base::types::MAX_NODES - 1
-            )
+            format!("\"{}\" must hold one number from 0 to {}", path.display(), base::types::MAX_NODES - 1)
         });
     }
     Ok(None)
@@ -769,7 +765,7 @@ mqtt_topic_prefix = 'pgbalancer'
 
     #[test]
     fn old_clustering_mode_parameters_are_converted() {
-        use crate::state::config::ClusteringMode::*;
+        use crate::config::ClusteringMode::*;
         for (text, mode) in [
             ("", StreamingReplication),
             ("replication_mode = off", Raw),

@@ -1,7 +1,7 @@
 //! Log settings derived from the configuration.
 
 use super::{Config, LogErrorVerbosity, LogFormat, MessageLevel, SyslogFacility};
-use crate::base::log::{Level, Levels, Settings, Syslog, Verbosity};
+use base::log::{Level, Levels, Settings, Syslog, Verbosity};
 
 /// Returns the log settings. With `debug` (option `-d`) messages are logged from DEBUG1, or lower if
 /// configured.

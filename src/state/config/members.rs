@@ -1,7 +1,7 @@
 //! What the parameters mean for the member channel.
 
 use super::{ClusteringMode, Config, ReadAfterWrite, WdLeaderElection};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 impl ReadAfterWrite {
     /// True if a standby needs only the commits that have written the tables of a read.

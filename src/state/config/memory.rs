@@ -2,7 +2,7 @@
 //! the other processes, and the growth between two measurements.
 
 use super::{Config, Profile};
-use crate::base::sys::memory;
+use base::sys::memory;
 
 /// Lowest limit that is applied, in bytes.
 const MIN_TOTAL: u64 = 64 << 20;

@@ -10,7 +10,7 @@ mod databases;
 mod discovered;
 mod election;
 mod enums;
-pub mod field;
+pub(crate) mod field;
 mod kerberos;
 mod legacy_mode;
 mod lexer;
@@ -24,14 +24,15 @@ mod mqtt;
 pub mod mqtt_topics;
 mod names;
 mod own_logins;
-pub mod param;
+pub(crate) mod param;
 mod password_command;
 mod pattern;
 mod pattern_list;
 mod profile;
 mod read_only;
 mod reload;
-pub mod render;
+#[cfg(test)]
+mod render;
 mod require_auth;
 mod session_overrides;
 mod show;
@@ -46,10 +47,10 @@ mod work_file;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use crate::base::log::{Level, Line};
-use crate::base::sys::clock;
-use crate::base::tls::ServerTlsConfig;
-use crate::base::types::NodeId;
+use base::log::{Level, Line};
+use base::sys::clock;
+use base::tls::ServerTlsConfig;
+use base::types::NodeId;
 
 pub use budget::{Budget, PoolSizes, usage_keys};
 pub use check::MIN_JWT_SECRET_LENGTH;
@@ -142,7 +143,7 @@ pub struct InvalidConfig {
 impl InvalidConfig {
     /// Logs the errors at this level and the notes as warnings.
     pub fn log(&self, level: Level) {
-        self.notes.iter().for_each(|note| crate::log!(Warning, "{note}"));
+        self.notes.iter().for_each(|note| base::log!(Warning, "{note}"));
         self.errors.iter().for_each(|error| Line::new(level, error.to_string()).emit());
     }
 

@@ -5,8 +5,8 @@
 use std::sync::LazyLock;
 
 use super::Config;
-use crate::base::net::{join_port, split_port};
-use crate::base::sys::host;
+use base::net::{join_port, split_port};
+use base::sys::host;
 
 /// Default of `mqtt_client_id`. Copies of a sample file have it too, so it never counts as unique.
 pub(super) const DEFAULT_CLIENT_ID: &str = "pgbalancer";
@@ -82,7 +82,7 @@ impl Config {
     /// Returns the name of this instance in topics and payloads.
     ///
     /// Unlike `instance_id` it survives a reboot, so that `online` replaces the retained `offline`.
-    pub fn mqtt_instance(&self) -> String {
+    pub(crate) fn mqtt_instance(&self) -> String {
         let name = self.chosen_mqtt_name().map_or_else(|| self.default_mqtt_name(), str::to_owned);
         // The name is one level of a topic.
         name.replace(|c: char| !c.is_alphanumeric() && !matches!(c, '-' | '.' | ':'), "_")

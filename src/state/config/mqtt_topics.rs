@@ -2,7 +2,7 @@
 
 use super::Config;
 use super::check::mqtt_prefix;
-use crate::state::shm::EventKind;
+use crate::shm::EventKind;
 
 /// Default addresses of all topics. `daemon::mqtt::topic` describes their messages.
 pub const ADDRESSES: [&str; 15] = [

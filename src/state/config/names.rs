@@ -70,6 +70,7 @@ const OLD: &[(&str, Replacement)] = &[
 ];
 
 /// Returns the old names that were not simply renamed, with what became of them.
+#[cfg(test)]
 pub(super) fn old_names() -> impl Iterator<Item = (&'static str, String)> {
     OLD.iter().map(|(name, replacement)| match replacement {
         Replacement::OwnMember(new) => (*name, format!("`{new}N` of this member")),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Config, Profile, ReadAfterWrite};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 impl Config {
     /// Returns the time limit for a name lookup, for a login, and for the queries of a check; `None`: no limit.

@@ -5,7 +5,7 @@ use super::profile::Recommended;
 use super::table::Config;
 use super::unit::Unit;
 use super::value::{Kind, Word};
-use crate::base::types::MAX_NODES;
+use base::types::MAX_NODES;
 
 /// When a changed value takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,19 +56,19 @@ impl Spec {
     }
 
     /// As `each`, for heartbeat destinations, of which a node can have two.
-    pub const fn each_heartbeat(mut self) -> Spec {
+    pub(crate) const fn each_heartbeat(mut self) -> Spec {
         self.nodes = Nodes::Each(2 * MAX_NODES);
         self
     }
 
     /// Gives each row of the table of databases its own value, with this example in the sample file.
-    pub const fn each_database(mut self, example: &'static str) -> Spec {
+    pub(crate) const fn each_database(mut self, example: &'static str) -> Spec {
         self.nodes = Nodes::Each(super::MAX_DATABASES);
         self.example(example)
     }
 
     /// Gives all nodes a common value, which each can override.
-    pub const fn all_or_each(mut self) -> Spec {
+    pub(crate) const fn all_or_each(mut self) -> Spec {
         self.nodes = Nodes::AllOrEach(MAX_NODES);
         self
     }
@@ -105,7 +105,7 @@ impl Spec {
     }
 
     /// As `recommended`, also for a derived value.
-    pub const fn recommended_as(mut self, value: Recommended) -> Spec {
+    pub(crate) const fn recommended_as(mut self, value: Recommended) -> Spec {
         self.recommended = Some(value);
         self
     }
@@ -214,7 +214,7 @@ impl Group {
     }
 
     /// Returns the name of the group in `PGPOOL SHOW`, if it has one.
-    pub fn shown_as(self) -> Option<&'static str> {
+    pub(crate) fn shown_as(self) -> Option<&'static str> {
         match self {
             Group::Backends => Some("backend"),
             Group::WatchdogNodes => Some("watchdog"),

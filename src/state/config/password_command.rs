@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{BackendSslmode, Config, ConfigError};
-use crate::base::types::NodeId;
-use crate::state::config::load::ConfigBuilder;
+use crate::config::load::ConfigBuilder;
+use base::types::NodeId;
 
 /// Command that prints the passwords for logins to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,7 +63,7 @@ mod tests {
     use std::io;
     use std::path::Path;
 
-    use crate::state::config::parse_text;
+    use crate::config::parse_text;
 
     fn errors(settings: &str) -> Vec<String> {
         let text = format!("backend_hostname0 = 'a'\nbackend_hostname1 = 'b'\n{settings}");

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::param::Param;
 use super::value::Value;
 use super::{Config, Profile};
-use crate::base::sys::host;
+use base::sys::host;
 
 /// Default of a parameter in the recommended profile.
 #[derive(Clone, Copy, Debug)]
@@ -118,8 +118,8 @@ impl Param {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::config::table::PARAMETERS;
-    use crate::state::config::{PoolMode, parse_text};
+    use crate::config::table::PARAMETERS;
+    use crate::config::{PoolMode, parse_text};
 
     fn read(text: &str) -> Config {
         parse_text(text, Path::new("/x/p.conf"), &|_| Err(std::io::ErrorKind::NotFound.into()))

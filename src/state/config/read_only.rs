@@ -2,7 +2,7 @@
 
 use super::load::ConfigBuilder;
 use super::{ClusteringMode, Config, ConfigError, DisableLoadBalanceOnWrite, ReadAfterWrite};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 impl Config {
     /// Returns the configuration for read-only sessions. They have no commits, and ask the primary for no position.

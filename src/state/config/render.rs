@@ -53,7 +53,7 @@ const TABLE_HEAD: &str =
     "| name | default | recommended | values | change | description |\n|---|---|---|---|---|---|\n";
 
 /// Renders `conf-samples/pgbalancer.conf.sample`: all parameters, commented out except for the profile.
-pub fn sample() -> String {
+pub(crate) fn sample() -> String {
     let mut out = HEAD.to_owned();
     let mut last = None;
     for param in PARAMETERS {
@@ -129,7 +129,7 @@ fn values(param: &Param) -> Option<String> {
 }
 
 /// Renders `doc/ref/configuration.md`: all parameters, in tables.
-pub fn reference() -> String {
+pub(crate) fn reference() -> String {
     let mut out = "\
 # Parameters
 
@@ -209,13 +209,13 @@ fn kind_name(kind: &Kind) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::config::{Loaded, parse_text};
+    use crate::config::{Loaded, parse_text};
     use std::io;
     use std::path::Path;
 
     /// Compares a file of the repository with the rendered text, or writes it.
     fn compare(name: &str, rendered: &str) {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name);
         if std::env::var_os("UPDATE_SAMPLE").is_some() {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(&path, rendered).unwrap();
@@ -247,7 +247,7 @@ mod tests {
             text = text.replace(&format!("\n#{} = ", param.name), &format!("\n{} = ", param.name));
         }
         let loaded = read(&text);
-        let expected = crate::state::config::Config { names_clear_text_auth: true, ..expected };
+        let expected = crate::config::Config { names_clear_text_auth: true, ..expected };
         assert_eq!((loaded.config, loaded.notes), (expected, vec![]));
     }
 

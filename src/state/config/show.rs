@@ -1,6 +1,6 @@
 //! Parameters as shown to clients by `PGPOOL SHOW` and `SHOW pool_status`. Secrets are shown as `*****`.
 
-use crate::base::report::report;
+use base::report::report;
 use std::borrow::Cow;
 
 use super::Config;
@@ -278,7 +278,7 @@ pub(super) fn changed_from_default(config: &Config) -> Vec<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::config::parse_text;
+    use crate::config::parse_text;
     use std::path::Path;
 
     fn config() -> Config {

@@ -898,7 +898,7 @@ parameters! {
 }
 
 /// Returns the parameters of a group.
-pub fn of_group(group: Group) -> impl Iterator<Item = &'static Param> {
+pub(crate) fn of_group(group: Group) -> impl Iterator<Item = &'static Param> {
     PARAMETERS.iter().filter(move |param| param.group == group)
 }
 

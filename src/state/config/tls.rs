@@ -5,10 +5,8 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use super::{BackendSslmode, Config, Profile, WdAuthMethod, WdLeaderElection};
-use crate::base::tls::{
-    Acceptor, Connector, ServerTlsConfig, Settings, SslMode, TicketKeys, TlsError, files_stamp,
-};
-use crate::base::types::NodeId;
+use base::tls::{Acceptor, Connector, ServerTlsConfig, Settings, SslMode, TicketKeys, TlsError, files_stamp};
+use base::types::NodeId;
 
 /// TLS contexts, for the connections that use TLS.
 #[derive(Clone, Default)]
@@ -149,7 +147,7 @@ impl Config {
     }
 
     /// True if `ssl` is on without a certificate: only server connections can use TLS.
-    pub fn lacks_certificate(&self) -> bool {
+    pub(crate) fn lacks_certificate(&self) -> bool {
         self.ssl && (self.ssl_cert.is_empty() || self.ssl_key.is_empty())
     }
 

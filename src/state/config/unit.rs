@@ -54,7 +54,7 @@ impl Unit {
     }
 
     /// Converts a number in this unit of time; negative ones become zero.
-    pub fn to_duration(self, number: i64) -> Duration {
+    pub(crate) fn to_duration(self, number: i64) -> Duration {
         let number = u64::try_from(number).unwrap_or(0);
         match self {
             Unit::Milliseconds => Duration::from_millis(number),

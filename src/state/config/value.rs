@@ -153,7 +153,7 @@ impl Kind {
     }
 
     /// Formats a value without unit.
-    pub fn format_plain(&self, value: &Value) -> String {
+    pub(crate) fn format_plain(&self, value: &Value) -> String {
         match (self, value) {
             (Kind::Int { unit: Unit::Octal, .. }, Value::Int(number)) => unit::show(*number, Unit::Octal),
             (Kind::List { separator, .. }, Value::List(items)) => join(items, *separator),
@@ -240,7 +240,7 @@ fn join(items: &[String], separator: char) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::config::enums::CheckTempTable;
+    use crate::config::enums::CheckTempTable;
     use proptest::prelude::*;
 
     #[test]

@@ -60,7 +60,7 @@ impl AuthThrottle {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     const DELAY: u64 = 100;
 

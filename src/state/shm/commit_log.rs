@@ -92,8 +92,8 @@ use super::Generation;
 use super::catalog::TableId;
 use super::peers::{Change, ChangeMarkers};
 use super::region::{Entries, Grid, Table, Word, record, region};
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
+use base::sys::clock;
+use base::types::NodeId;
 
 /// Time for which a statement abandoned by its client or worker may still run and commit: the server notices
 /// the loss only when it sends the result. Until then no cached read of its tables is current.
@@ -485,7 +485,7 @@ impl CommitLog {
     }
 
     /// Records that the server of the replication check has replayed up to `lsn`.
-    pub fn note_replayed(&self, node: NodeId, lsn: u64) {
+    pub(crate) fn note_replayed(&self, node: NodeId, lsn: u64) {
         self.note_replayed_on(node, Some(self.checked_server(node)), lsn);
     }
 
@@ -633,7 +633,7 @@ impl CommitLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{NodeStatus, PgRole, Probe, Segment, Sizes};
+    use crate::shm::{NodeStatus, PgRole, Probe, Segment, Sizes};
 
     fn segment(tables: usize) -> Segment {
         Segment::create(Sizes { nodes: 2, tables, ..Sizes::default() }).unwrap()

@@ -5,7 +5,7 @@ use std::sync::atomic::{Ordering, fence};
 use super::former::{Versioned, WithFormer};
 use super::region::{Allocator, Cube, Entries, Grid, Row, Table, Word, region};
 use super::rows::{PoolHead, PoolRow};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 region! {
     /// The connections of one program.
@@ -179,7 +179,7 @@ impl ConnectionRegion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     fn segment() -> Segment {
         let sizes =

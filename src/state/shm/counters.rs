@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::region::{Grid, region};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 macro_rules! counters {
     ($($name:ident: $doc:literal,)*) => {

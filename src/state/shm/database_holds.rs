@@ -61,7 +61,7 @@ impl DatabaseHolds {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn databases_are_held_until_released() {

@@ -69,7 +69,7 @@ impl<T: WordValue> ShmEncode for T {
 /// Implements [`WordValue`] from an expression for each direction.
 macro_rules! word_value {
     ($type:ty, $shape:expr, |$value:ident| $encode:expr, |$word:ident| $decode:expr) => {
-        impl $crate::state::shm::encoding::WordValue for $type {
+        impl $crate::shm::encoding::WordValue for $type {
             #[cfg(test)]
             const SHAPE: &str = $shape;
 
@@ -126,24 +126,24 @@ macro_rules! row {
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         $vis struct $name { $($(#[$field_doc])* pub $field: $type,)* }
 
-        impl $crate::state::shm::encoding::RowValue for $name {
-            type Cell = [std::sync::atomic::AtomicU64; $crate::state::shm::seqlock::size::<$name>()];
+        impl $crate::shm::encoding::RowValue for $name {
+            type Cell = [std::sync::atomic::AtomicU64; $crate::shm::seqlock::size::<$name>()];
         }
 
-        impl $crate::state::shm::encoding::ShmEncode for $name {
-            const WORDS: usize = 0 $(+ <$type as $crate::state::shm::encoding::ShmEncode>::WORDS)*;
+        impl $crate::shm::encoding::ShmEncode for $name {
+            const WORDS: usize = 0 $(+ <$type as $crate::shm::encoding::ShmEncode>::WORDS)*;
 
             #[cfg(test)]
             fn shape() -> String {
-                [$(format!("{}: {}", stringify!($field), <$type as $crate::state::shm::encoding::ShmEncode>::shape())),*].join(", ")
+                [$(format!("{}: {}", stringify!($field), <$type as $crate::shm::encoding::ShmEncode>::shape())),*].join(", ")
             }
 
             fn put(&self, out: &mut dyn FnMut(u64)) {
-                $($crate::state::shm::encoding::ShmEncode::put(&self.$field, out);)*
+                $($crate::shm::encoding::ShmEncode::put(&self.$field, out);)*
             }
 
-            fn take(from: &mut $crate::state::shm::encoding::Source<'_>) -> Self {
-                $(let $field = $crate::state::shm::encoding::ShmEncode::take(from);)*
+            fn take(from: &mut $crate::shm::encoding::Source<'_>) -> Self {
+                $(let $field = $crate::shm::encoding::ShmEncode::take(from);)*
                 $name { $($field,)* }
             }
         }
@@ -163,7 +163,7 @@ macro_rules! code {
             }
         }
 
-        $crate::state::shm::encoding::word_value!(
+        $crate::shm::encoding::word_value!(
             $name,
             concat!($(stringify!($variant), "=", $number, " "),*),
             |value| value as u64,

@@ -68,7 +68,7 @@ impl ErrorGroups {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn recurring_error_outlasts_a_flood_of_single_errors() {

@@ -6,8 +6,8 @@ use super::Generation;
 use super::incidents::OpenIncidents;
 use super::region::{Entries, Grid, Row, Table, Word, region};
 use super::rows::{EVENT_VALUES, EventKind, EventNote, EventRow, FailoverReason, MqttRow, RecoveryRow, Ring};
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
+use base::sys::clock;
+use base::types::NodeId;
 
 /// Process that runs an online recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,7 +244,7 @@ impl RecoveryRegion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     fn segment() -> Segment {
         Segment::create(Sizes { nodes: 1, ..Sizes::default() }).unwrap()

@@ -115,7 +115,7 @@ mod tests {
     use strum::IntoEnumIterator;
 
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn each_kind_of_failure_is_counted_in_one_metric() {

@@ -211,8 +211,8 @@ mod tests {
     use sha2::{Digest, Sha256};
 
     use super::*;
-    use crate::state::shm::segment::create_file;
-    use crate::state::shm::{
+    use crate::shm::segment::create_file;
+    use crate::shm::{
         ConnectionRegion, MemoryRegion, MemoryUse, PoolRow, Segment, SessionRegion, SessionRow,
         SessionStatus, WorkerRegion, WorkerRow,
     };

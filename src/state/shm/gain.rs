@@ -7,7 +7,7 @@ use strum::{EnumCount, EnumIter, IntoStaticStr};
 
 use super::Segment;
 use super::region::{Entries, Grid, Word, region};
-use crate::base::sys::clock;
+use base::sys::clock;
 
 /// A sum of microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount)]

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use super::encoding::row;
 use super::region::{Entries, Row, Table, region};
 use super::{seqlock, stable_hash};
-use crate::base::sys::host_addresses::AnswerStore;
+use base::sys::host_addresses::AnswerStore;
 
 /// Twice the maximum number of nodes. A further name displaces another one.
 const NAMES: usize = 256;

@@ -195,7 +195,7 @@ fn printable<const N: usize>(text: &str) -> FixedStr<N> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     fn events() -> EventRings {
         Segment::create(Sizes::default()).unwrap().events

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::Generation;
 use super::encoding::code;
 use super::region::{Word, region};
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
+use base::sys::clock;
+use base::types::NodeId;
 
 /// Permission to use a node as the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

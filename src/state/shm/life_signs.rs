@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::region::{Table, Word, region};
-use crate::base::sys::clock;
-use crate::base::types::MAX_NODES;
+use base::sys::clock;
+use base::types::MAX_NODES;
 
 /// Room for the children that are no workers: a health check for each node, and the other services.
 const MAX_SERVICES: usize = MAX_NODES + 64;

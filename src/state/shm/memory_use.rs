@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use super::former::{Versioned, WithFormer};
 use super::region::{Allocator, Entries, Table, Word, record, region};
-use crate::base::sys::clock;
+use base::sys::clock;
 
 /// Maximum number of parser processes of one row.
 pub const MAX_PARSERS: usize = 4;
@@ -121,7 +121,7 @@ impl Drop for ParserReservation {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn parsers_get_memory_in_the_order_of_their_requests() {

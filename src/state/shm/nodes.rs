@@ -7,8 +7,8 @@ use super::fixed_str::FixedStr;
 use super::region::{Entries, Row, Table, Word, record, region};
 use super::rows::{HealthRow, NodeRow, NodeState, NodeStatus, PgRole, Probe};
 use super::{CacheRegion, CommitLog, Generation, PeerRegion, StartPermit, seqlock};
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
+use base::sys::clock;
+use base::types::NodeId;
 
 /// Marks a weight as set. Weights are not negative, so the sign bit is free.
 const WEIGHT_SET: u64 = 1 << 63;
@@ -385,7 +385,7 @@ impl NodeRegion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     fn segment() -> Segment {
         let sizes =

@@ -89,7 +89,7 @@ impl PauseRegion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     fn segment() -> Segment {
         Segment::create(Sizes { workers: 2, nodes: 2, ..Sizes::default() }).unwrap()

@@ -10,7 +10,7 @@ use super::encoding::row;
 use super::region::{Entries, Row, Table, Word, region};
 use super::watchdog::MAX_MEMBERS;
 use super::{CatalogRegion, CommitLog, FixedStr, Generation};
-use crate::base::sys::clock;
+use base::sys::clock;
 
 /// Age in microseconds from which the last answer of a member says nothing about it.
 const ANSWER_LIFETIME: u64 = 2_000_000;
@@ -320,8 +320,8 @@ pub fn counted_keys(user: FixedStr<64>, database: FixedStr<64>) -> [UsageKey; 2]
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes, Written};
-    use crate::state::shm::{TableId, catalog_place};
+    use crate::shm::{Segment, Sizes, Written};
+    use crate::shm::{TableId, catalog_place};
 
     #[test]
     fn shares_add_up_to_the_limit() {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use super::encoding::row;
 use super::region::{Cube, Entries, Grid, Row, Table, Word, record, region};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Number of wants that a worker can show. It shows the oldest ones.
 pub const MAX_WANTS: usize = 16;

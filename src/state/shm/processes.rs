@@ -3,7 +3,7 @@
 use super::encoding::row;
 use super::fixed_str::FixedStr;
 use super::region::{Entries, Row, Table, Word, record, region};
-use crate::base::sys::process::ProcessId;
+use base::sys::process::ProcessId;
 
 /// Room for kinds; half of it is used. A further kind would have no metrics.
 const MAX_KINDS: usize = 32;
@@ -161,7 +161,7 @@ impl ProcessRegion {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn cpu_time_of_a_kind_outlasts_its_processes() {

@@ -4,7 +4,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::encoding::row;
 use super::region::{Row, Word, region};
-use crate::base::sys::{clock, random};
+use base::sys::{clock, random};
 
 region! {
     /// Tells the workers that they must read the state of the cluster again.

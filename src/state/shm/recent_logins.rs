@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use super::Program;
 use super::region::{Table, Word, record, region};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Entries of a set.
 const WAYS: usize = 4;

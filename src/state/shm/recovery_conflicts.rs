@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering::AcqRel;
 use strum::EnumCount;
 
 use super::region::{Entries, Grid, Table, Word, region};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 const CELLS: usize = 4096;
 
@@ -113,7 +113,7 @@ impl RecoveryConflicts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn mark_ends_with_its_time_or_when_displaced() {

@@ -48,7 +48,7 @@ macro_rules! impl_shared {
     ([$($generics:tt)*] $type:ty, $shape:expr) => {
         #[allow(unsafe_code)]
         // SAFETY: each type is `AtomicU64`, or an array or a `repr(C)` struct of `Shared` types.
-        unsafe impl<$($generics)*> $crate::state::shm::region::Shared for $type {
+        unsafe impl<$($generics)*> $crate::shm::region::Shared for $type {
             #[cfg(test)]
             fn shape() -> String {
                 $shape
@@ -68,10 +68,10 @@ macro_rules! record {
     ($(#[$doc:meta])* struct $name:ident { $($(#[$field_doc:meta])* $field:ident: $type:ty,)* }) => {
         $(#[$doc])*
         #[repr(C)]
-        struct $name where $($type: $crate::state::shm::region::Shared,)* { $($(#[$field_doc])* $field: $type,)* }
+        struct $name where $($type: $crate::shm::region::Shared,)* { $($(#[$field_doc])* $field: $type,)* }
 
-        $crate::state::shm::region::impl_shared!([] $name, [
-            $(format!("{}: {}", stringify!($field), <$type as $crate::state::shm::region::Shared>::shape())),*
+        $crate::shm::region::impl_shared!([] $name, [
+            $(format!("{}: {}", stringify!($field), <$type as $crate::shm::region::Shared>::shape())),*
         ].join(", "));
     };
 }
@@ -86,10 +86,10 @@ macro_rules! region {
         $vis struct $name { $($(#[$field_doc])* $field: $type,)* $($other: $other_type,)* }
 
         impl $name {
-            pub(super) fn declare(memory: &mut $crate::state::shm::region::Allocator $(, $other: $other_type)*) -> $name {
+            pub(super) fn declare(memory: &mut $crate::shm::region::Allocator $(, $other: $other_type)*) -> $name {
                 let $sizes = memory.directory.sizes;
                 memory.align();
-                $name { $($field: $crate::state::shm::region::Part::take(memory, [$($($count),*)?]),)* $($other,)* }
+                $name { $($field: $crate::shm::region::Part::take(memory, [$($($count),*)?]),)* $($other,)* }
             }
         }
     };
@@ -343,7 +343,7 @@ fn cast<T: Shared>(words: &'static [AtomicU64]) -> Table<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::segment::map;
+    use crate::shm::segment::map;
 
     region! {
         struct Sample(_) {

@@ -16,7 +16,7 @@ use strum::EnumCount;
 use super::commit_log::Written;
 use super::region::{Table, Word, record, region};
 use super::{CatalogRegion, CommitLog};
-use crate::base::sys::random;
+use base::sys::random;
 
 /// Index slots that a result may take.
 const WAYS: usize = 4;
@@ -323,7 +323,7 @@ fn checksum(position: u64, bytes: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     fn results(places: usize, words: usize) -> ResultStore {
         let sizes = Sizes { result_slots: places, result_words: words, ..Sizes::default() };

@@ -52,7 +52,7 @@ impl RoutingStats {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn reads_on_the_primary_are_counted_by_rule() {

@@ -39,7 +39,7 @@ fn words(bytes: &[u8; 32]) -> [u64; 4] {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn key_is_found_until_another_one_takes_its_slot() {

@@ -26,7 +26,7 @@ use super::{
     ScramKeyCache, SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns, StatementStats,
     TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
 };
-use crate::base::sys::clock;
+use base::sys::clock;
 
 /// Number of rows of each kind. An upgrade passes them on by their names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -286,7 +286,7 @@ impl Segment {
 
 /// Creates a file of zeroed words in memory.
 pub(super) fn create_file(words: usize) -> io::Result<OwnedFd> {
-    let file = crate::base::sys::inherited_fds::create_shared_memory()?;
+    let file = base::sys::inherited_fds::create_shared_memory()?;
     file.set_len(words.checked_mul(size_of::<AtomicU64>()).ok_or(io::ErrorKind::OutOfMemory)? as u64)?;
     Ok(file.into())
 }
@@ -314,7 +314,7 @@ pub(super) fn map(words: usize, file: Option<&OwnedFd>, writable: bool) -> io::R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{PoolRow, Totals};
+    use crate::shm::{PoolRow, Totals};
 
     fn segment() -> Segment {
         Segment::create(Sizes {

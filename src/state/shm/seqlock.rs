@@ -213,10 +213,10 @@ pub(super) fn version(cell: &[AtomicU64]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::sys::process::{fork, kill_with_parent, own_id, send_signal};
-    use crate::base::sys::signals::Number;
-    use crate::state::shm::segment::Segment;
-    use crate::state::shm::{SessionRow, Sizes};
+    use crate::shm::segment::Segment;
+    use crate::shm::{SessionRow, Sizes};
+    use base::sys::process::{fork, kill_with_parent, own_id, send_signal};
+    use base::sys::signals::Number;
     use nix::sys::wait::waitpid;
     use nix::unistd::Pid;
 

@@ -8,7 +8,7 @@ use super::former::{Versioned, WithFormer};
 use super::region::{Allocator, CompactRow, Entries, Grid, Row, Table, Word, record, region};
 use super::rows::{SessionRow, SessionStatus, StatementRow, WaitRow};
 use super::seqlock;
-use crate::base::sys::random;
+use base::sys::random;
 
 /// Words of a compact `SessionRow` that lie next to the other rows; only long names need more.
 const ROW_HEAD: usize = 25;
@@ -202,7 +202,7 @@ impl SessionRegion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     fn segment() -> Segment {
         let sizes =

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::region::{Table, Word, record, region};
 use super::seqlock;
-use crate::base::sys::clock;
+use base::sys::clock;
 
 /// Place of the results for one login or provider.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl SharedResults {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn each_login_has_its_own_slot() {

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use super::Generation;
 use super::region::{Entries, Table, Word, record, region};
-use crate::base::types::SessionSlot;
+use base::types::SessionSlot;
 
 /// Kind of operation for which the lock is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -287,7 +287,7 @@ mod tests {
 
     use super::LockMode::{Commit, Snapshot};
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     fn gates(count: usize) -> Vec<SnapshotLock> {
         let sizes = Sizes { workers: count, sessions_per_worker: 4, ..Sizes::default() };

@@ -178,7 +178,7 @@ fn clear(words: &[Word]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn counts_survive_a_replacement_but_not_a_removal() {

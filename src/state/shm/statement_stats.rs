@@ -13,7 +13,7 @@ use super::catalog::stable_hash;
 use super::fixed_str::FixedStr;
 use super::region::{Cube, Entries, Grid, Row, Table, Word, record, region};
 use super::rows::TrafficKey;
-use crate::base::types::{MAX_NODES, NodeId};
+use base::types::{MAX_NODES, NodeId};
 
 /// Rows of one worker.
 const ROWS: usize = 1024;
@@ -327,7 +327,7 @@ impl TrafficStats {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     fn segment() -> Segment {
         Segment::create(Sizes { workers: 2, sessions_per_worker: 1, nodes: 3, ..Sizes::default() }).unwrap()

@@ -10,7 +10,7 @@ use strum::EnumCount;
 use super::encoding::row;
 use super::region::{Cube, Grid, Row, Table, Word, record, region};
 use super::{BatchObstacle, FixedStr, PinCause, RULES, Unprepared, seqlock};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Maximum length of a statement's text in bytes.
 pub const MAX_STATEMENT_TEXT: usize = 1000;
@@ -276,7 +276,7 @@ impl StatementStats {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn percentiles_are_within_a_quarter() {

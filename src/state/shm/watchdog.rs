@@ -4,7 +4,7 @@
 use super::encoding::{code, row};
 use super::fixed_str::FixedStr;
 use super::region::{Entries, Row, Table, region};
-use crate::base::types::MAX_NODES;
+use base::types::MAX_NODES;
 
 /// Maximum number of members in a watchdog cluster.
 pub const MAX_MEMBERS: usize = MAX_NODES;
@@ -228,7 +228,7 @@ impl WatchdogRegion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::{Segment, Sizes};
+    use crate::shm::{Segment, Sizes};
 
     #[test]
     fn dead_watchdog_marks_all_members_dead() {

@@ -9,7 +9,7 @@ use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::Errno;
 
-use crate::base::sys::poller::{Interest, MAX_EVENTS, Readiness};
+use crate::sys::poller::{Interest, MAX_EVENTS, Readiness};
 
 /// A set of watched descriptors. Create it after the fork.
 pub struct Poller {

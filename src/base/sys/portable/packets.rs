@@ -24,7 +24,7 @@ const MAX_FRAME: usize = 128 << 10;
 /// Length up to which Linux accepts a write to a Unix socket completely or not at all.
 const MAX_UNSPLIT: usize = 32 << 10;
 
-pub(in crate::base::sys) fn packet_pair() -> io::Result<(OwnedFd, OwnedFd)> {
+pub(in crate::sys) fn packet_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let ends = <[UnixStream; 2]>::from(UnixStream::pair()?);
     for end in &ends {
         end.set_nonblocking(true)?;
@@ -32,12 +32,12 @@ pub(in crate::base::sys) fn packet_pair() -> io::Result<(OwnedFd, OwnedFd)> {
         sockopt::set_socket_send_buffer_size(end, 2 * MAX_FRAME)?;
         sockopt::set_socket_recv_buffer_size(end, 2 * MAX_FRAME)?;
         #[cfg(target_os = "macos")]
-        crate::base::sys::macos::forbid_partial_writes(end, MAX_FRAME)?;
+        crate::sys::macos::forbid_partial_writes(end, MAX_FRAME)?;
     }
     Ok(ends.map(OwnedFd::from).into())
 }
 
-pub(in crate::base::sys) fn send_packet(fd: BorrowedFd<'_>, packet: &[u8]) -> io::Result<()> {
+pub(in crate::sys) fn send_packet(fd: BorrowedFd<'_>, packet: &[u8]) -> io::Result<()> {
     if HEADER + packet.len() > MAX_FRAME {
         return Err(Errno::MSGSIZE.into());
     }
@@ -56,7 +56,7 @@ pub(in crate::base::sys) fn send_packet(fd: BorrowedFd<'_>, packet: &[u8]) -> io
     Ok(())
 }
 
-pub(in crate::base::sys) fn receive_packet(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
+pub(in crate::sys) fn receive_packet(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
     let mut header = [0; HEADER];
     if net::recv(fd, &mut header, RecvFlags::PEEK)?.0 == 0 {
         return Ok(0);

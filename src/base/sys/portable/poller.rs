@@ -8,7 +8,7 @@ use std::time::Duration;
 use mio::unix::SourceFd;
 use mio::{Events, Poll, Token};
 
-use crate::base::sys::poller::{Interest, MAX_EVENTS, Readiness};
+use crate::sys::poller::{Interest, MAX_EVENTS, Readiness};
 
 /// A set of watched descriptors. Create it after the fork.
 pub struct Poller {

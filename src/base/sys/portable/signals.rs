@@ -25,7 +25,7 @@ static PENDING: AtomicU64 = AtomicU64::new(0);
 static WAKEUP: AtomicPtr<Wakeup> = AtomicPtr::new(ptr::null_mut());
 
 /// Installs the handlers once. Without one, macOS discards SIGCHLD even while it is blocked.
-pub(in crate::base::sys) fn prepare_signals(set: &SigSet) -> io::Result<()> {
+pub(in crate::sys) fn prepare_signals(set: &SigSet) -> io::Result<()> {
     static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
     if IS_INSTALLED.swap(true, SeqCst) {
         return Ok(());
@@ -54,8 +54,8 @@ fn handle(signal: i32) {
 ///
 /// # Safety
 /// The caller has no other threads.
-pub(in crate::base::sys) unsafe fn fork() -> nix::Result<ForkResult> {
-    let before = crate::base::sys::signals::set().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+pub(in crate::sys) unsafe fn fork() -> nix::Result<ForkResult> {
+    let before = crate::sys::signals::set().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     // SAFETY: the caller guarantees it.
     let result = unsafe { nix::unistd::fork() };
     if matches!(result, Ok(ForkResult::Child)) && !WAKEUP.swap(ptr::null_mut(), SeqCst).is_null() {
@@ -66,10 +66,10 @@ pub(in crate::base::sys) unsafe fn fork() -> nix::Result<ForkResult> {
     result
 }
 
-pub(in crate::base::sys) struct SignalSource(&'static Wakeup);
+pub(in crate::sys) struct SignalSource(&'static Wakeup);
 
 impl SignalSource {
-    pub(in crate::base::sys) fn new(set: SigSet, may_use_thread: bool) -> io::Result<SignalSource> {
+    pub(in crate::sys) fn new(set: SigSet, may_use_thread: bool) -> io::Result<SignalSource> {
         let wakeup: &'static Wakeup = Box::leak(Box::new(Wakeup::new()?));
         WAKEUP.store(ptr::from_ref(wakeup).cast_mut(), SeqCst);
         // Signals from before this call are then readable.
@@ -89,7 +89,7 @@ impl SignalSource {
     }
 
     /// Takes the pending signal with the lowest number.
-    pub(in crate::base::sys) fn read(&self) -> Option<u32> {
+    pub(in crate::sys) fn read(&self) -> Option<u32> {
         self.0.reset();
         let pending = PENDING.fetch_update(SeqCst, SeqCst, |bits| Some(bits & bits.checked_sub(1)?)).ok()?;
         if !pending.is_power_of_two() {

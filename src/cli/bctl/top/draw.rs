@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::super::format::plain;
+use super::super::format::{ValueIn, plain};
 use super::super::lists;
 use super::super::report::objects;
 use super::super::table;

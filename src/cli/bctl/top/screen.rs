@@ -8,9 +8,9 @@ use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
 
 use super::super::failure::Failure;
 use super::super::output::print;
-use crate::base::sys::poll::readable;
-use crate::base::sys::signals::{self, Signals};
-use crate::base::sys::terminal;
+use base::sys::poll::readable;
+use base::sys::signals::{self, Signals};
+use base::sys::terminal;
 
 const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?25h\x1b[?1049l";

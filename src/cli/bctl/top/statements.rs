@@ -12,8 +12,8 @@ use super::super::output::{Output, print};
 use super::super::report::objects;
 use super::super::settings::Format;
 use super::super::table;
-use crate::admin::StatementReport;
-use crate::base::report::Report;
+use admin::StatementReport;
+use base::report::Report;
 
 /// Counters, in the order of `StatementOrder`.
 const COUNTERS: [&str; 6] = ["total_ms", "calls", "wait_ms", "errors", "rows", "saved_ms"];
@@ -21,11 +21,7 @@ const COUNTERS: [&str; 6] = ["total_ms", "calls", "wait_ms", "errors", "rows", "
 const TEXT_WIDTH: usize = 60;
 
 /// Prints the totals. At a terminal, shows their growth since the first screen until the user quits.
-pub(in crate::cli::bctl) fn run(
-    api: &mut Api<'_>,
-    out: Output,
-    options: &TopStatements,
-) -> Result<(), Failure> {
+pub(in crate::bctl) fn run(api: &mut Api<'_>, out: Output, options: &TopStatements) -> Result<(), Failure> {
     let fetch = |api: &mut Api<'_>| api.get("/statements").map(|answer| objects(&answer.value, "statements"));
     if out.format == Format::Json {
         print(&format!("{:#}\n", json!({ "statements": select(fetch(api)?, options) })));
@@ -81,7 +77,7 @@ fn select(mut rows: Vec<Value>, options: &TopStatements) -> Vec<Value> {
 fn render(rows: Vec<Value>, options: &TopStatements) -> String {
     let mut rows = select(rows, options);
     for text in rows.iter_mut().filter_map(|row| row.get_mut("text")) {
-        *text = json!(crate::sql::shorten(text.as_str().unwrap_or_default(), TEXT_WIDTH));
+        *text = json!(sql::shorten(text.as_str().unwrap_or_default(), TEXT_WIDTH));
     }
     let sorted_by = COUNTERS[options.sort as usize];
     let fields: Vec<_> = StatementReport::bctl_fields()

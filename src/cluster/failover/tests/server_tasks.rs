@@ -1,8 +1,8 @@
 //! Failover and switchover with server tasks in place of scripts.
 
 use super::*;
-use crate::cluster::probe::Report;
-use crate::cluster::succession::{Change, Obstacle, Refusal};
+use crate::probe::Report;
+use crate::succession::{Change, Obstacle, Refusal};
 
 const REPLACE: &str = "task Replace None false";
 

@@ -81,7 +81,7 @@ fn only_an_upgrade_keeps_a_foreign_primary_from_its_failover() {
 
 #[test]
 fn member_without_a_store_keeps_the_finding_until_a_choice() {
-    use crate::cluster::probe::{Rules, Tracker, tests::RULES};
+    use crate::probe::{Rules, Tracker, tests::RULES};
     let rules = Rules { changes_servers: true, promotes_by_sql: true, is_sole_promoter: false, ..RULES };
     let mut tracker = Tracker::with_record(record("", &[]));
     for (now, lsn, current, expected) in [

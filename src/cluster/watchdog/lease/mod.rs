@@ -114,8 +114,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::types::NodeId;
-use crate::state::shm::{PromotionNeed, WriteLease};
+use base::types::NodeId;
+use state::shm::{PromotionNeed, WriteLease};
 
 pub use participant::{LOCK_TIME, Participant};
 pub use roster::{Contact, Roster, Update};
@@ -140,7 +140,7 @@ pub struct Primary {
 
 impl Primary {
     /// True unless the timelines show that this one was not promoted after the other one.
-    pub fn may_succeed(self, other: Primary) -> bool {
+    pub(crate) fn may_succeed(self, other: Primary) -> bool {
         self.timeline > other.timeline || self.system_id != other.system_id || other.timeline == 0
     }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use super::roster::{Claim, Contact, Decision, Entry, Roster, Update};
 use super::{EXPIRY_TIME, Grant, LEASE_TIME, LeaseVote, Observation, Primary, ReceivedVote};
-use crate::base::types::NodeId;
-use crate::cluster::succession::SharedRecord;
-use crate::state::shm::{PromotionNeed, WriteLease};
+use crate::succession::SharedRecord;
+use base::types::NodeId;
+use state::shm::{PromotionNeed, WriteLease};
 
 /// Lifetime of the leader's lock after its last renewal.
 pub const LOCK_TIME: Duration = Duration::from_secs(12);

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Observation, Primary};
-use crate::cluster::succession::SharedRecord;
-use crate::state::shm::MAX_MEMBERS;
+use crate::succession::SharedRecord;
+use state::shm::MAX_MEMBERS;
 
 /// Members, leader and primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::{EXPIRY_TIME, Grant, LEASE_TIME, LeaseVote, Observation, Primary, ReceivedVote};
-use crate::state::shm::PromotionNeed;
+use state::shm::PromotionNeed;
 
 /// Time for which the choice of an operator overrides the order of the timelines.
 const FORCE_TIME: Duration = Duration::from_secs(15);

@@ -1,8 +1,8 @@
 //! Tests of one member that receives packets from others.
 
 use super::*;
-use crate::cluster::watchdog::payload::{self, to_json};
-use crate::state::shm::Cause;
+use crate::watchdog::payload::{self, to_json};
+use state::shm::Cause;
 
 fn setup(own: usize) -> MemberConfig {
     let member = |id: usize| Member { id, host: format!("h{id}"), wd_port: 9000, pgpool_port: 9999 };

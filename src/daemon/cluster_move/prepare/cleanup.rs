@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use super::dump::identifier;
 use super::{Database, NO_TRIGGERS, PREFIX};
-use crate::base::sys::file;
-use crate::cluster::server_control::constant;
-use crate::daemon::cluster_move::compare::{DATABASES, SYSTEM_ID};
-use crate::daemon::cluster_move::servers::{Clusters, LIMIT, LONG_LIMIT, MAIN, MoveServer};
-use crate::daemon::cluster_move::{Mover, Outcome, POLL_INTERVAL};
-use crate::state::config::{ClusterMove, Config, WorkFile, read_move_file};
+use crate::cluster_move::compare::{DATABASES, SYSTEM_ID};
+use crate::cluster_move::servers::{Clusters, LIMIT, LONG_LIMIT, MAIN, MoveServer};
+use crate::cluster_move::{Mover, Outcome, POLL_INTERVAL};
+use base::sys::file;
+use cluster::server_control::constant;
+use state::config::{ClusterMove, Config, WorkFile, read_move_file};
 
 /// A run of `--prepare` that has not succeeded yet.
 #[derive(Serialize, Deserialize)]
@@ -53,7 +53,7 @@ impl Attempt {
 
 impl Mover {
     /// Removes the replication that a failed attempt has left: after a crash, or if the old primary was unreachable.
-    pub(in crate::daemon::cluster_move) fn remove_failed_attempt(&mut self) -> Outcome {
+    pub(in crate::cluster_move) fn remove_failed_attempt(&mut self) -> Outcome {
         let path = Attempt::path(&self.context.config);
         let Some(attempt) = read_move_file::<Option<Attempt>>(&path)? else { return Ok(()) };
         let explain = |why: String| {
@@ -75,16 +75,13 @@ impl Mover {
     }
 
     /// Gives a prepared copy up. The new cluster keeps its data, and need not be reachable.
-    pub(in crate::daemon::cluster_move) fn abandon(&mut self, record: &ClusterMove) -> Outcome {
+    pub(in crate::cluster_move) fn abandon(&mut self, record: &ClusterMove) -> Outcome {
         let _lock = self.lock_old_primary(record)?;
         self.remove_all_replication(record)
     }
 
     /// Removes the replication of all runs of `--prepare`.
-    pub(in crate::daemon::cluster_move) fn remove_all_replication(
-        &mut self,
-        record: &ClusterMove,
-    ) -> Outcome {
+    pub(in crate::cluster_move) fn remove_all_replication(&mut self, record: &ClusterMove) -> Outcome {
         // `remove_replication` reports a new primary that does not answer.
         let subscriber = Clusters::of(&self.context, record)?.new.value(SYSTEM_ID).unwrap_or_default();
         self.remove_replication(&Attempt { record: record.clone(), prefix: PREFIX.to_owned(), subscriber })

@@ -9,12 +9,12 @@ use std::process::{Command, Stdio};
 use std::{env, thread};
 
 use super::Database;
-use crate::auth::pgclient::conninfo;
-use crate::daemon::cluster_move::compare::STANDBY_ROLES;
-use crate::daemon::cluster_move::findings::list;
-use crate::daemon::cluster_move::servers::{Clusters, MAIN, MoveServer, NO_LOGGING};
-use crate::daemon::cluster_move::{Mover, Outcome, POLL_INTERVAL};
-use crate::state::config::RequireAuth;
+use crate::cluster_move::compare::STANDBY_ROLES;
+use crate::cluster_move::findings::list;
+use crate::cluster_move::servers::{Clusters, MAIN, MoveServer, NO_LOGGING};
+use crate::cluster_move::{Mover, Outcome, POLL_INTERVAL};
+use auth::pgclient::conninfo;
+use state::config::RequireAuth;
 
 /// Characters of a program's error output that the report shows.
 const MAX_ERROR: usize = 2000;

@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 use super::findings::list;
 use super::servers::{Clusters, LONG_LIMIT, MoveServer, NO_LOGGING};
 use super::{Mover, Outcome};
-use crate::admin::MoveOptions;
-use crate::auth::pgclient::conninfo;
-use crate::cluster::server_control::constant;
-use crate::state::config::{ClusterMove, RequireAuth};
+use admin::MoveOptions;
+use auth::pgclient::conninfo;
 use cleanup::Attempt;
+use cluster::server_control::constant;
 use dump::Programs;
+use state::config::{ClusterMove, RequireAuth};
 
 /// Start of the names of all publications, slots and subscriptions that `--prepare` creates.
 pub(super) const PREFIX: &str = "pgbalancer_move_";

@@ -1,14 +1,14 @@
 //! Finds the reasons why a copy would fail, or would harm one of the clusters. Changes nothing.
 
 use super::{Database, PREFIX};
-use crate::admin::Difference;
-use crate::auth::pgclient::client::ClientError;
-use crate::daemon::cluster_move::compare::{
+use crate::cluster_move::compare::{
     DATABASES, LARGE_OBJECTS, TABLES, find_closed_databases, find_unreplicated,
 };
-use crate::daemon::cluster_move::findings::{Findings, list};
-use crate::daemon::cluster_move::servers::{Clusters, MAIN, MoveServer};
-use crate::daemon::cluster_move::{Mover, Outcome};
+use crate::cluster_move::findings::{Findings, list};
+use crate::cluster_move::servers::{Clusters, MAIN, MoveServer};
+use crate::cluster_move::{Mover, Outcome};
+use admin::Difference;
+use auth::pgclient::client::ClientError;
 
 const LOCALE: &str = "SELECT concat_ws(', ', pg_encoding_to_char(encoding), datcollate, datctype) FROM pg_database \
     WHERE datname = current_database()";

@@ -3,8 +3,8 @@
 use super::successor::slot_name;
 use super::survey::SurveyedServer;
 use super::{Cluster, Forecast};
-use crate::auth::pgclient::conninfo;
-use crate::cluster::slots::Slot;
+use auth::pgclient::conninfo;
+use cluster::slots::Slot;
 
 /// First version of PostgreSQL that copies logical slots to standbys.
 const FAILOVER_SLOTS_VERSION: u32 = 17;

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use super::Cluster;
 use super::survey::{Login, SurveyedServer, in_parallel, value};
-use crate::base::sys::host::is_own_address;
-use crate::base::types::NodeId;
-use crate::cluster::server_control::constant;
-use crate::cluster::server_control::link_check::{Link, Options, options_towards, test_link};
+use base::sys::host::is_own_address;
+use base::types::NodeId;
+use cluster::server_control::constant;
+use cluster::server_control::link_check::{Link, Options, options_towards, test_link};
 
 /// Time after which a host begins no further test.
 const HOST_LIMIT: Duration = Duration::from_secs(20);

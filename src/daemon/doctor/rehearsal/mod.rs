@@ -23,14 +23,14 @@ use std::collections::BTreeMap;
 
 use super::instance::Instance;
 use super::{Problem, merge, replication};
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::cluster::probe::{CheckedNode, Tracker};
-use crate::cluster::server_control::link_check::Link;
-use crate::cluster::succession::Record;
-use crate::daemon::supervisor::Launch;
-use crate::state::config::{ClusteringMode, Config};
-use crate::state::shm::Standing;
+use crate::supervisor::Launch;
+use base::sys::clock;
+use base::types::NodeId;
+use cluster::probe::{CheckedNode, Tracker};
+use cluster::server_control::link_check::Link;
+use cluster::succession::Record;
+use state::config::{ClusteringMode, Config};
+use state::shm::Standing;
 use survey::{Login, SurveyedServer};
 
 /// What happens if one server fails now.
@@ -39,7 +39,7 @@ pub(crate) struct Forecast {
     pub(crate) node: NodeId,
     /// Consequences that are no mistakes. They quote no file, so viewers may see them.
     pub(crate) effects: Vec<String>,
-    pub(crate) problems: Vec<Problem>,
+    pub problems: Vec<Problem>,
     /// Questions that could not be answered, each with the reason.
     pub(crate) unknown: Vec<String>,
 }
@@ -61,8 +61,8 @@ impl Forecast {
     }
 
     /// Returns the forecast as the REST API has it.
-    pub(crate) fn report(&self) -> crate::daemon::rest::Forecast {
-        crate::daemon::rest::Forecast {
+    pub(crate) fn report(&self) -> crate::rest::Forecast {
+        crate::rest::Forecast {
             node: self.node,
             is_ready: self.is_ready(),
             effects: self.effects.clone(),
@@ -110,7 +110,7 @@ impl Cluster<'_> {
 }
 
 /// True if pgbalancer promotes by SQL. The decisions of scripts and of other programs cannot be foreseen.
-pub(crate) fn is_rehearsed(config: &Config) -> bool {
+pub fn is_rehearsed(config: &Config) -> bool {
     config.backend_clustering_mode == ClusteringMode::StreamingReplication
         && config.failover_by_sql
         && config.failover_command.is_empty()

@@ -2,10 +2,10 @@
 
 use super::survey::SurveyedServer;
 use super::{Cluster, Forecast};
-use crate::cluster::probe::{CheckedNode, Reply, node_with_address};
-use crate::cluster::server_control::link_check::Link;
-use crate::cluster::succession::{Election, Obstacle, Policy, Refusal, Successor};
-use crate::daemon::doctor::Problem;
+use crate::doctor::Problem;
+use cluster::probe::{CheckedNode, Reply, node_with_address};
+use cluster::server_control::link_check::Link;
+use cluster::succession::{Election, Obstacle, Policy, Refusal, Successor};
 
 /// Parameters that a failover changes with ALTER SYSTEM.
 const CHANGED_PARAMETERS: [&str; 3] =

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::survey::SurveyedServer;
 use super::{Cluster, Forecast};
-use crate::auth::pgclient::conninfo::{self, Source};
-use crate::cluster::server_control::choose_name;
-use crate::cluster::slots::default_name;
-use crate::cluster::succession::Quorum;
+use auth::pgclient::conninfo::{self, Source};
+use cluster::server_control::choose_name;
+use cluster::slots::default_name;
+use cluster::succession::Quorum;
 
 impl Cluster<'_> {
     pub(super) fn check_successor(&self, successor: &SurveyedServer, forecast: &mut Forecast) {

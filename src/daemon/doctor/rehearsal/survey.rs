@@ -6,23 +6,23 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
-use crate::auth::pgclient::client::{Client, ClientError, Target};
-use crate::auth::pgclient::conninfo::Fence;
-use crate::auth::pool_passwd::{self, Secret};
-use crate::base::tls::HostNames;
-use crate::base::types::NodeId;
-use crate::cluster::failover::ServerLogin;
-use crate::cluster::probe::query::query_node_with_history;
-use crate::cluster::probe::{Answer, CheckedNode, Reply, Unreachable};
-use crate::cluster::server_control::{MAY_PROMOTE_SQL, MIN_VERSION};
-use crate::cluster::slots::Slots;
-use crate::cluster::succession::Quorum;
-use crate::daemon::doctor::CATCH_UP_TIME;
-use crate::daemon::doctor::server::STEP_TIMEOUT;
-use crate::daemon::supervisor::{self, Launch};
-use crate::state::config::{Backend, Config};
-use crate::state::position::Lsn;
-use crate::state::shm::NodeStatus;
+use crate::doctor::CATCH_UP_TIME;
+use crate::doctor::server::STEP_TIMEOUT;
+use crate::supervisor::{self, Launch};
+use auth::pgclient::client::{Client, ClientError, Target};
+use auth::pgclient::conninfo::Fence;
+use auth::pool_passwd::{self, Secret};
+use base::tls::HostNames;
+use base::types::NodeId;
+use cluster::failover::ServerLogin;
+use cluster::probe::query::query_node_with_history;
+use cluster::probe::{Answer, CheckedNode, Reply, Unreachable};
+use cluster::server_control::{MAY_PROMOTE_SQL, MIN_VERSION};
+use cluster::slots::Slots;
+use cluster::succession::Quorum;
+use state::config::{Backend, Config};
+use state::position::Lsn;
+use state::shm::NodeStatus;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

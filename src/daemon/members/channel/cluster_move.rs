@@ -2,9 +2,9 @@
 
 use super::Channel;
 use super::link::Call;
-use crate::admin::ClientTrial;
-use crate::admin::ipc::message::{Answer, MoveRequest, Request};
-use crate::state::config::ClusterMove;
+use admin::ClientTrial;
+use admin::ipc::message::{Answer, MoveRequest, Request};
+use state::config::ClusterMove;
 
 impl Channel {
     /// Has each member that may serve clients adopt a stage.

@@ -10,8 +10,8 @@ use tokio::time::{sleep, timeout};
 use super::link::{CALL_TIMEOUT, Call, call_once};
 use super::peers::Peer;
 use super::{Channel, INTERVAL};
-use crate::admin::ipc::message::{Answer, Request, SharedStep};
-use crate::admin::{Command, DatabaseChange, Instance, SessionId, Signal};
+use admin::ipc::message::{Answer, Request, SharedStep};
+use admin::{Command, DatabaseChange, Instance, SessionId, Signal};
 
 /// Longest time that a pause waits for the transactions of other members.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -146,8 +146,8 @@ impl Channel {
         };
         match found {
             Ok(true) => {}
-            Ok(false) => crate::log!(Log, "invalid cancel key: pid:{pid} keylen:{length}"),
-            Err(why) => crate::log!(Log, "could not forward a cancel request: {why}"),
+            Ok(false) => base::log!(Log, "invalid cancel key: pid:{pid} keylen:{length}"),
+            Err(why) => base::log!(Log, "could not forward a cancel request: {why}"),
         }
     }
 

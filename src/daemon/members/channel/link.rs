@@ -12,10 +12,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_openssl::SslStream;
 
-use crate::admin::operator::{Setting, Version};
-use crate::admin::{Instance, SessionId};
-use crate::base::tls::SharedKey;
-use crate::state::config::ClusterMove;
+use admin::operator::{Setting, Version};
+use admin::{Instance, SessionId};
+use base::tls::SharedKey;
+use state::config::ClusterMove;
 
 /// Time limit for a handshake, and for a call.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,8 +48,8 @@ pub enum Call {
     ReconnectDatabase(String),
     InvalidateCache,
     Move(Box<ClusterMove>),
-    Signal(crate::admin::Signal),
-    TryClients(crate::admin::ClientTrial),
+    Signal(admin::Signal),
+    TryClients(admin::ClientTrial),
 }
 
 impl Call {

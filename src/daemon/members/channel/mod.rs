@@ -23,23 +23,23 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::spawn_local;
 
-use crate::admin::Instance;
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::exit_code::NO_RESTART;
-use crate::admin::ipc::message::{Answer, Request, RequestId};
-use crate::admin::ipc::service_command::ChannelCommand;
-use crate::admin::operator::Versions;
-use crate::base::sys::process;
-use crate::base::tls::SharedKey;
-use crate::cluster::watchdog::member_writes::{Obstacle, WriteExchange};
-use crate::daemon::service::{self, Flow, Service};
-use crate::state::config::ClusterMove;
-use crate::state::shm::{Segment, UsageKey};
+use crate::service::{self, Flow, Service};
+use admin::Instance;
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::exit_code::NO_RESTART;
+use admin::ipc::message::{Answer, Request, RequestId};
+use admin::ipc::service_command::ChannelCommand;
+use admin::operator::Versions;
+use base::sys::process;
+use base::tls::SharedKey;
+use cluster::watchdog::member_writes::{Obstacle, WriteExchange};
 pub use link::{Call, receive};
 use peers::Peer;
 pub use peers::Status;
 pub use sessions::SessionList;
-pub(in crate::daemon) use sessions::sessions_of_members;
+pub(crate) use sessions::sessions_of_members;
+use state::config::ClusterMove;
+use state::shm::{Segment, UsageKey};
 
 const NAME: &str = "member channel";
 
@@ -83,7 +83,7 @@ struct Channel {
 /// Talks to the other members until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
     if !context.segment.peers.has_channel() {
-        crate::log!(
+        base::log!(
             Warning,
             "the member channel needs a restart after wd_authkey or wd_auth_method has changed"
         );

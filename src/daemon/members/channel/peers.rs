@@ -12,15 +12,13 @@ use tokio::time::sleep;
 
 use super::link::{Call, Link};
 use super::{Channel, INTERVAL};
-use crate::admin::ipc::message::wake_supervisor;
-use crate::admin::operator::{Entry, known_items};
-use crate::admin::{self, Instance};
-use crate::base::log::{Level, Line};
-use crate::base::sys::{clock, process, signals};
-use crate::state::config::{Budget, ClusterMove};
-use crate::state::shm::{
-    Admission, LimitShare, MAX_MEMBERS, PeerView, SessionStatus, UsageKey, counted_keys,
-};
+use admin::Instance;
+use admin::ipc::message::wake_supervisor;
+use admin::operator::{Entry, known_items};
+use base::log::{Level, Line};
+use base::sys::{clock, process, signals};
+use state::config::{Budget, ClusterMove};
+use state::shm::{Admission, LimitShare, MAX_MEMBERS, PeerView, SessionStatus, UsageKey, counted_keys};
 
 /// Calls for changed tables per `INTERVAL`, if there is a query cache.
 const CACHE_CALLS: u32 = 10;
@@ -176,7 +174,7 @@ impl Channel {
             let is_expired =
                 has_lease && !peer.status.needs_no_lease && peer.is_lost() && 2 * count > members;
             if is_expired && !peer.is_stopped() {
-                crate::log!(Log, "member {name:?} counts as stopped: its lease has ended");
+                base::log!(Log, "member {name:?} counts as stopped: its lease has ended");
             }
             peer.is_expired = is_expired;
         }
@@ -244,7 +242,7 @@ impl Channel {
         let mut peers = self.peers.borrow_mut();
         let Some(peer) = peers.get_mut(member.name.as_str()) else { return };
         if peer.failure.take().is_some() || peer.row.is_none() {
-            crate::log!(Log, "member {:?} answers on the channel", member.name);
+            base::log!(Log, "member {:?} answers on the channel", member.name);
         }
         if status.reports_writes && !peer.status.reports_writes {
             self.segment.peers.apply_unknown_changes();

@@ -13,12 +13,12 @@ use tokio::time::{sleep, timeout};
 use super::link::{CALL_TIMEOUT, Call, Link};
 use super::sessions::SessionList;
 use super::{Channel, INTERVAL};
-use crate::admin::ipc::message::{Answer, MoveRequest, Request, Ticket};
-use crate::admin::{Command, DatabaseChange, Instance};
-use crate::base::sys::clock;
-use crate::cluster::failover;
-use crate::daemon::members::watchdog::listen_for_members;
-use crate::state::shm::NodeStatus;
+use crate::members::watchdog::listen_for_members;
+use admin::ipc::message::{Answer, MoveRequest, Request, Ticket};
+use admin::{Command, DatabaseChange, Instance};
+use base::sys::clock;
+use cluster::failover;
+use state::shm::NodeStatus;
 
 /// Unfinished handshakes of a listening socket. A further one ends the oldest, so silent hosts lock no member out.
 const MAX_HANDSHAKES: usize = 128;
@@ -37,7 +37,7 @@ impl Channel {
             if let Some(own) = self.own.get() {
                 let Err(error) = self.open_port(own).await else { return };
                 if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
-                    crate::log!(Warning, "could not open wd_channel_port: {error}");
+                    base::log!(Warning, "could not open wd_channel_port: {error}");
                 }
             }
             sleep(INTERVAL / 2).await;
@@ -72,7 +72,7 @@ impl Channel {
                 spawn_local(async move {
                     let Ok(_place) = links.try_acquire() else { return };
                     if let Err(error) = async { channel.serve(link?).await }.await {
-                        crate::log!(Debug1, "member channel: closed the connection from {from}: {error}");
+                        base::log!(Debug1, "member channel: closed the connection from {from}: {error}");
                     }
                 });
             }));

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::link::{Call, call_once};
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::{self, AccessLevel, Context, MemberSessions, SessionSnapshot};
-use crate::base::sys::clock;
-use crate::base::tls::SharedKey;
-use crate::base::types::NodeId;
+use admin::ipc::child_context::ChildContext;
+use admin::{AccessLevel, Context, MemberSessions, SessionSnapshot};
+use base::sys::clock;
+use base::tls::SharedKey;
+use base::types::NodeId;
 
 /// The sessions of a member, and the shared names of its nodes.
 #[derive(Serialize, Deserialize)]
@@ -46,7 +46,7 @@ impl SessionList {
 }
 
 /// Asks all other members for their sessions.
-pub(in crate::daemon) async fn sessions_of_members(
+pub(crate) async fn sessions_of_members(
     key: Rc<SharedKey>,
     context: &RefCell<ChildContext>,
 ) -> MemberSessions {

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use super::Channel;
-use crate::admin::ipc::message::{Answer, Request};
+use admin::ipc::message::{Answer, Request};
 
 impl Channel {
     /// Receives each change of the supervisor.

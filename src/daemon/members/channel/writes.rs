@@ -7,8 +7,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Channel;
 use super::link::{Call, Link};
-use crate::base::sys::{clock, process, signals};
-use crate::cluster::watchdog::member_writes::{Obstacle, Question};
+use base::sys::{clock, process, signals};
+use cluster::watchdog::member_writes::{Obstacle, Question};
 
 impl Channel {
     fn next_question(&self) -> Question {
@@ -47,9 +47,9 @@ impl Channel {
         }
         if self.obstacle.replace(obstacle.clone()) != obstacle {
             match obstacle {
-                None => crate::log!(Log, "reads follow the writes of all members"),
+                None => base::log!(Log, "reads follow the writes of all members"),
                 Some(Obstacle::Configuration) => {}
-                Some(obstacle) => crate::log!(Log, "reads are strict, because {obstacle}"),
+                Some(obstacle) => base::log!(Log, "reads are strict, because {obstacle}"),
             }
         }
     }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use openssl::ssl::Ssl;
 
-use crate::base::log::{Level, Line};
-use crate::base::tls::{SharedKey, reasons};
-use crate::state::config::Config;
+use base::log::{Level, Line};
+use base::tls::{SharedKey, reasons};
+use state::config::Config;
 
 /// Minimum time between two warnings, as any host can connect.
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ impl Authentication {
     /// Derives the key, and warns if members need not prove it by TLS.
     pub(super) fn configured(config: &Config) -> io::Result<Authentication> {
         if let Some(warning) = config.watchdog_warning() {
-            crate::log!(Warning, "{warning}");
+            base::log!(Warning, "{warning}");
         }
         let secret = &config.wd_authkey;
         let key = (!secret.is_empty()).then(|| SharedKey::derive(secret)).transpose()?;

@@ -11,15 +11,13 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use super::authentication::Authentication;
-use crate::base::log::{Level, Line};
-use crate::base::net::{
-    CloseReason, ConnId, HIGH_WATER, Listener, Net, Owner, Resolved, Resolver, Transport,
-};
-use crate::base::sys::socket::listen_tcp;
-use crate::base::types::SessionSlot;
-use crate::cluster::watchdog::Member;
-use crate::cluster::watchdog::packet::{Packet, kind};
-use crate::state::config::Config;
+use base::log::{Level, Line};
+use base::net::{CloseReason, ConnId, HIGH_WATER, Listener, Net, Owner, Resolved, Resolver, Transport};
+use base::sys::socket::listen_tcp;
+use base::types::SessionSlot;
+use cluster::watchdog::Member;
+use cluster::watchdog::packet::{Packet, kind};
+use state::config::Config;
 
 /// Interval between attempts to connect.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -139,7 +137,7 @@ impl MemberConnections {
                 Resolved::Known(addresses) => addresses,
                 Resolved::Wait => continue,
                 Resolved::Failed(why) | Resolved::Shortage(why) => {
-                    crate::log!(
+                    base::log!(
                         Debug1,
                         "watchdog: could not resolve host {} of member {id}: {why}",
                         member.host
@@ -156,7 +154,7 @@ impl MemberConnections {
             let Some(address) = address else { continue };
             match net.connect(address, Owner::Client(SessionSlot(slot as u32))) {
                 Ok(conn) => self.put(slot, conn, Some(id), None, now),
-                Err(error) => crate::log!(Debug1, "watchdog: could not connect to member {id}: {error}"),
+                Err(error) => base::log!(Debug1, "watchdog: could not connect to member {id}: {error}"),
             }
         }
     }
@@ -379,11 +377,7 @@ pub(super) fn listeners(config: &Config, own: &Member) -> io::Result<Vec<Listene
 }
 
 /// Opens a port on `wd_listen_address`, or else on the host of this member. Blocks for the lookup of a name.
-pub(in crate::daemon) fn listen_for_members(
-    address: &str,
-    own_host: &str,
-    port: u16,
-) -> io::Result<Vec<OwnedFd>> {
+pub(crate) fn listen_for_members(address: &str, own_host: &str, port: u16) -> io::Result<Vec<OwnedFd>> {
     const BACKLOG: i32 = 128;
     let host = if address.is_empty() { own_host } else { address };
     let addresses: Vec<SocketAddr> = match host {

@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use crate::cluster::watchdog::Input;
-use crate::state::config::Config;
-use crate::state::shm::Segment;
+use cluster::watchdog::Input;
+use state::config::Config;
+use state::shm::Segment;
 
 /// Component with its own threads and state: the life check, the IPC socket, the tasks of a leader.
 pub(super) trait EventSource {

@@ -11,13 +11,13 @@ use std::{io, thread};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use crate::base::sys::{clock, random, socket};
-use crate::cluster::watchdog::{
+use crate::service::background_tasks::{BackgroundTasks, TaskSender};
+use base::log;
+use base::sys::{clock, random, socket};
+use cluster::watchdog::{
     Heartbeat, HeartbeatCheck, HeartbeatKeys, LivenessEvent, Member, PACKET_LENGTH, members,
 };
-use crate::daemon::service::background_tasks::{BackgroundTasks, TaskSender};
-use crate::log;
-use crate::state::config::Config;
+use state::config::Config;
 
 /// Default port for heartbeats, as in pgpool-II.
 const DEFAULT_PORT: u16 = 9694;

@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::event_source::EventSource;
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::{self, AccessLevel, Context};
-use crate::base::log::{Level, Line};
-use crate::base::sys::{clock, poll, socket};
-use crate::cluster::watchdog::{Input, IpcRequest, LivenessEvent, ipc};
-use crate::daemon::service::background_tasks::{BackgroundTasks, TaskSender};
-use crate::log;
-use crate::state::config::Config;
-use crate::state::shm::{MemberState, Segment};
+use crate::service::background_tasks::{BackgroundTasks, TaskSender};
+use admin::ipc::child_context::ChildContext;
+use admin::{AccessLevel, Context};
+use base::log;
+use base::log::{Level, Line};
+use base::sys::{clock, poll, socket};
+use cluster::watchdog::{Input, IpcRequest, LivenessEvent, ipc};
+use state::config::Config;
+use state::shm::{MemberState, Segment};
 
 /// Length of the queue of incoming connections.
 const BACKLOG: i32 = 16;

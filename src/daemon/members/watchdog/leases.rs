@@ -2,18 +2,16 @@
 
 use std::time::Duration;
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::{Request, wake_supervisor};
-use crate::admin::{self, LeaseDemand};
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::cluster::failover::{NodeStates, is_detached_by_operator};
-use crate::cluster::succession::Policy;
-use crate::cluster::watchdog::QuorumRules;
-use crate::cluster::watchdog::lease::{Grant, LeaseVote, Observation, Primary, ReceivedVote, Voter};
-use crate::state::shm::{
-    Membership, NodeStatus, PgRole, PgStatus, QueryHold, Segment, UpgradeStage, WriteLease,
-};
+use admin::LeaseDemand;
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::{Request, wake_supervisor};
+use base::sys::clock;
+use base::types::NodeId;
+use cluster::failover::{NodeStates, is_detached_by_operator};
+use cluster::succession::Policy;
+use cluster::watchdog::QuorumRules;
+use cluster::watchdog::lease::{Grant, LeaseVote, Observation, Primary, ReceivedVote, Voter};
+use state::shm::{Membership, NodeStatus, PgRole, PgStatus, QueryHold, Segment, UpgradeStage, WriteLease};
 
 /// Returns the time in which all processes measure leases.
 pub(super) fn now() -> Duration {

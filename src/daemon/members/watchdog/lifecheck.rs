@@ -8,18 +8,18 @@ use std::{io, thread};
 
 use super::event_source::EventSource;
 use super::heartbeat;
-use crate::admin::ipc::child_context::ChildContext;
-use crate::auth::pgclient::client::{Client, ClientError, Limits, Target};
-use crate::auth::pool_passwd::Secret;
-use crate::base::sys::command::{self, CommandResult};
-use crate::base::sys::interfaces;
-use crate::base::tls::{ServerTlsConfig, SslMode};
-use crate::cluster::watchdog::{Input, LivenessEvent, Network, QueryCheck, interface_error, members};
-use crate::daemon::service::background_tasks::{BackgroundTasks, TaskSender};
-use crate::daemon::service::check_login;
-use crate::log;
-use crate::state::config::{Config, WdLifecheckMethod};
-use crate::state::shm::{Purpose, Segment};
+use crate::service::background_tasks::{BackgroundTasks, TaskSender};
+use crate::service::check_login;
+use admin::ipc::child_context::ChildContext;
+use auth::pgclient::client::{Client, ClientError, Limits, Target};
+use auth::pool_passwd::Secret;
+use base::log;
+use base::sys::command::{self, CommandResult};
+use base::sys::interfaces;
+use base::tls::{ServerTlsConfig, SslMode};
+use cluster::watchdog::{Input, LivenessEvent, Network, QueryCheck, interface_error, members};
+use state::config::{Config, WdLifecheckMethod};
+use state::shm::{Purpose, Segment};
 
 /// Exit codes of the shell if it cannot run a command.
 const COMMAND_NOT_RUN: [i32; 2] = [126, 127];

@@ -21,26 +21,26 @@ use std::time::{Duration, Instant};
 
 pub(super) use connections::listen_for_members;
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::{Request, wake_supervisor};
-use crate::admin::ipc::service_command::WatchdogCommand;
-use crate::base::log::{Level, Line};
-use crate::base::net::{ConnId, Event, Net, Owner, Resolver, Transport};
-use crate::base::sys::{clock, host};
-use crate::base::types::SessionSlot;
-use crate::cluster::failover::is_detached_by_operator;
-use crate::cluster::watchdog::packet::{Packet, kind};
-use crate::cluster::watchdog::{Input, Member, MemberConfig, Output, Watchdog, members};
-use crate::daemon::service::{self, Exit, Flow, Service};
-use crate::daemon::supervisor::SLOW_CHECK;
-use crate::state::shm::{EventKind, EventNote, MemberRow, UpgradeStage, WatchdogRow};
+use crate::service::{self, Exit, Flow, Service};
+use crate::supervisor::SLOW_CHECK;
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::{Request, wake_supervisor};
+use admin::ipc::service_command::WatchdogCommand;
 use authentication::Authentication;
+use base::log::{Level, Line};
+use base::net::{ConnId, Event, Net, Owner, Resolver, Transport};
+use base::sys::{clock, host};
+use base::types::SessionSlot;
+use cluster::failover::is_detached_by_operator;
+use cluster::watchdog::packet::{Packet, kind};
+use cluster::watchdog::{Input, Member, MemberConfig, Output, Watchdog, members};
 use connections::{CloseEffect, MemberConnections, listeners};
 use event_source::EventSource;
 use heartbeat::Signer;
 use ipc::Ipc;
 use leases::QuorumLeases;
 use lifecheck::LifeCheck;
+use state::shm::{EventKind, EventNote, MemberRow, UpgradeStage, WatchdogRow};
 use virtual_ip::LeaderTasks;
 
 const NAME: &str = "watchdog";
@@ -55,7 +55,7 @@ const TICK: Duration = Duration::from_millis(200);
 pub fn run(context: ChildContext) -> ! {
     let mut idle = Idle { is_stopped: context.segment.watchdog.get().is_stopped, may_join: false, context };
     if idle.is_stopped {
-        crate::log!(Log, "the watchdog is stopped until it is started by bctl or the REST API");
+        base::log!(Log, "the watchdog is stopped until it is started by bctl or the REST API");
     }
     let Err(reason) = service::serve(&mut idle);
     if !idle.may_join {
@@ -161,7 +161,7 @@ impl Service for WatchdogProcess {
                     self.input(Input::Disconnected(member));
                 }
             }
-            Err(error) => crate::log!(Warning, "watchdog: could not apply wd_authkey: {error}"),
+            Err(error) => base::log!(Warning, "watchdog: could not apply wd_authkey: {error}"),
         }
         self.input(Input::Reload(Box::new(setup)));
         Ok(())
@@ -286,12 +286,12 @@ impl WatchdogProcess {
             let (socket, peer) = match self.net.accept(listener) {
                 Ok(Some(accepted)) => accepted,
                 Ok(None) => return,
-                Err(error) => return crate::log!(Warning, "watchdog: could not accept connection: {error}"),
+                Err(error) => return base::log!(Warning, "watchdog: could not accept connection: {error}"),
             };
             let slot = self.links.free_slot();
             match self.net.add(socket, Owner::Client(SessionSlot(slot as u32))) {
                 Ok(conn) => self.links.add_incoming(&mut self.net, conn, slot, peer.ip(), now),
-                Err(error) => crate::log!(Warning, "watchdog: could not watch a connection: {error}"),
+                Err(error) => base::log!(Warning, "watchdog: could not watch a connection: {error}"),
             }
         }
     }
@@ -343,7 +343,7 @@ impl WatchdogProcess {
 
     fn send_request(&self, request: &Request) {
         if let Err(error) = self.context.supervisor.send(request) {
-            crate::log!(Warning, "watchdog: could not send a request to the supervisor: {error}");
+            base::log!(Warning, "watchdog: could not send a request to the supervisor: {error}");
         }
     }
 
@@ -354,7 +354,7 @@ impl WatchdogProcess {
         if self.generation.replace(generation) != Some(generation) {
             let statuses = (0..segment.sizes().nodes).map(|node| segment.nodes.get(node).status);
             let statuses = statuses.collect::<Vec<_>>();
-            let used = statuses.iter().rposition(|status| *status != crate::state::shm::NodeStatus::Unused);
+            let used = statuses.iter().rposition(|status| *status != state::shm::NodeStatus::Unused);
             let statuses = statuses.into_iter().take(used.map_or(0, |last| last + 1)).collect();
             let is_detached = |node: &usize| {
                 let row = segment.nodes.get(*node);

@@ -7,9 +7,9 @@ use std::io::{self, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
-use crate::base::sys::state_file;
-use crate::cluster::watchdog::lease::Roster;
-use crate::state::config::{Config, WorkFile};
+use base::sys::state_file;
+use cluster::watchdog::lease::Roster;
+use state::config::{Config, WorkFile};
 
 /// Path of the copy.
 pub(super) struct SavedRoster(PathBuf);
@@ -29,7 +29,7 @@ impl SavedRoster {
     /// Errors are only logged, because only the next start needs the file.
     pub(super) fn save(&self, roster: &Roster) {
         if let Err(error) = self.write(roster) {
-            crate::log!(Warning, "could not write {}: {error}", self.0.display());
+            base::log!(Warning, "could not write {}: {error}", self.0.display());
         }
     }
 

@@ -7,12 +7,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 
-use crate::base::http_client::{HttpClient, HttpError};
-use crate::base::net::join_port;
-use crate::cluster::discovery::address::Url;
-use crate::cluster::watchdog::lease::{LOCK_TIME, Roster, Update};
-use crate::daemon::service::etcd_client::EtcdClient;
-use crate::state::config::{Config, WdLeaderElection};
+use crate::service::etcd_client::EtcdClient;
+use base::http_client::{HttpClient, HttpError};
+use base::net::join_port;
+use cluster::discovery::address::Url;
+use cluster::watchdog::lease::{LOCK_TIME, Roster, Update};
+use state::config::{Config, WdLeaderElection};
 
 const ETCD_PORT: u16 = 2379;
 
@@ -103,7 +103,7 @@ impl Etcd {
             && let Err(error) =
                 self.client.post::<Value>(&self.base, "kv/compaction", &json!({ "revision": revision }))
         {
-            crate::log!(Warning, "could not compact etcd, which needs --auto-compaction-retention: {error}");
+            base::log!(Warning, "could not compact etcd, which needs --auto-compaction-retention: {error}");
         }
     }
 }

@@ -12,19 +12,19 @@ use super::leases::{self, Observer};
 use super::saved_roster::SavedRoster;
 use super::store;
 use super::virtual_ip::LeaderTasks;
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::{Request, wake_supervisor};
-use crate::admin::ipc::service_command::WatchdogCommand;
-use crate::base::log::{Level, Line};
-use crate::base::sys::{clock, host};
-use crate::base::types::NodeId;
-use crate::cluster::failover;
-use crate::cluster::watchdog::Input;
-use crate::cluster::watchdog::lease::{Contact, Participant, Roster};
-use crate::daemon::service::background_tasks::BackgroundTasks;
-use crate::daemon::service::{Exit, Flow, Service};
-use crate::state::config::Config;
-use crate::state::shm::{Cause, MAX_MEMBERS, MemberRow, MemberState, NodeStatus, WatchdogRow};
+use crate::service::background_tasks::BackgroundTasks;
+use crate::service::{Exit, Flow, Service};
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::{Request, wake_supervisor};
+use admin::ipc::service_command::WatchdogCommand;
+use base::log::{Level, Line};
+use base::sys::{clock, host};
+use base::types::NodeId;
+use cluster::failover;
+use cluster::watchdog::Input;
+use cluster::watchdog::lease::{Contact, Participant, Roster};
+use state::config::Config;
+use state::shm::{Cause, MAX_MEMBERS, MemberRow, MemberState, NodeStatus, WatchdogRow};
 
 /// Interval for checking time limits and the nodes.
 const TICK: Duration = Duration::from_millis(100);
@@ -121,7 +121,7 @@ impl Service for Election {
 
     fn finish(mut self, reason: &Exit) {
         if let Err(error) = self.leave(matches!(reason, Exit::Orphaned)) {
-            crate::log!(Log, "watchdog: could not leave the list of members: {error}");
+            base::log!(Log, "watchdog: could not leave the list of members: {error}");
         }
     }
 }
@@ -129,7 +129,7 @@ impl Service for Election {
 impl Election {
     pub(super) fn new(context: ChildContext) -> io::Result<Election> {
         let contact = contact(&context.config);
-        crate::log!(Log, "watchdog: taking part in the leader election as \"{}\"", contact.name);
+        base::log!(Log, "watchdog: taking part in the leader election as \"{}\"", contact.name);
         Ok(Election {
             requests: BackgroundTasks::new(),
             participant: Participant::new(contact),
@@ -226,15 +226,15 @@ impl Election {
             wake_supervisor();
         }
         match (self.row.leads(), before.leads()) {
-            (true, false) => crate::log!(Log, "watchdog: this member leads"),
-            (false, true) => crate::log!(Log, "watchdog: this member no longer leads"),
+            (true, false) => base::log!(Log, "watchdog: this member leads"),
+            (false, true) => base::log!(Log, "watchdog: this member no longer leads"),
             _ => {}
         }
     }
 
     fn request(&self, request: failover::Request) {
         if let Err(error) = self.context.supervisor.send(&Request::Failover(request)) {
-            crate::log!(Warning, "watchdog: could not send a request to the supervisor: {error}");
+            base::log!(Warning, "watchdog: could not send a request to the supervisor: {error}");
         }
     }
 

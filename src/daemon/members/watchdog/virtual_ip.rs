@@ -9,14 +9,14 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::event_source::EventSource;
-use crate::base::log::{Level, Line};
-use crate::base::sys::command::{self, CommandResult};
-use crate::base::sys::interfaces;
-use crate::cluster::watchdog::Input;
-use crate::daemon::service::background_tasks::{BackgroundTasks, TaskSender};
-use crate::log;
-use crate::state::config::Config;
-use crate::state::shm::{CountedFailure, Segment};
+use crate::service::background_tasks::{BackgroundTasks, TaskSender};
+use base::log;
+use base::log::{Level, Line};
+use base::sys::command::{self, CommandResult};
+use base::sys::interfaces;
+use cluster::watchdog::Input;
+use state::config::Config;
+use state::shm::{CountedFailure, Segment};
 
 /// Time limit for a command; then it is killed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -272,8 +272,8 @@ fn work(shared: &(Mutex<State>, Condvar), sender: &TaskSender<bool>) -> ! {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::config::parse_text;
-    use crate::state::shm::{Sizes, WatchdogRow};
+    use state::config::parse_text;
+    use state::shm::{Sizes, WatchdogRow};
 
     fn config(text: &str) -> Config {
         let none = |_: &std::path::Path| Err(io::ErrorKind::NotFound.into());

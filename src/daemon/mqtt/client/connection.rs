@@ -13,9 +13,9 @@ use paho_mqtt::{
     DeliveryToken, Error, PersistenceType, PropertyCode, QoS, SslOptionsBuilder,
 };
 
-use crate::daemon::mqtt::Message;
-use crate::daemon::service;
-use crate::state::config::{Broker, Config, MqttVersion};
+use crate::mqtt::Message;
+use crate::service;
+use state::config::{Broker, Config, MqttVersion};
 
 /// How long the broker keeps the session after a lost connection with `mqtt_qos = 2`, in seconds.
 const SESSION_EXPIRY: u32 = 3600;
@@ -66,7 +66,7 @@ impl BrokerSettings {
     }
 
     /// True if the broker continues the session after a lost connection.
-    pub fn has_persistent_session(&self) -> bool {
+    pub(crate) fn has_persistent_session(&self) -> bool {
         self.qos == 2
     }
 

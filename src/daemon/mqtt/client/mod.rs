@@ -10,9 +10,9 @@ mod publisher;
 use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::base::sys::process;
-use crate::daemon::service::{self, Exit, Flow, NoCommand, Service};
+use crate::service::{self, Exit, Flow, NoCommand, Service};
+use admin::ipc::child_context::ChildContext;
+use base::sys::process;
 pub use publisher::Publisher;
 
 /// Maximum time for sending the last messages at shutdown.
@@ -20,7 +20,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Publishes events until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
-    crate::log!(Log, "MQTT process: {} started", process::own_id());
+    base::log!(Log, "MQTT process: {} started", process::own_id());
     let publisher = Publisher::new(context.segment, context.config.clone());
     service::run("MQTT process", || Ok(Mqtt { context, publisher }))
 }

@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 use paho_mqtt::DeliveryToken;
 
 use super::connection::{BrokerConnection, BrokerSettings, DeliveryResult};
-use crate::admin::{AccessLevel, Context};
-use crate::base::sys::clock;
-use crate::daemon::mqtt::{
+use crate::mqtt::{
     Backoff, ClusterInfo, Entry, Message, Outage, Queue, clusters_message, connect_messages,
     disconnect_message, last_will, messages, missed_message,
 };
-use crate::daemon::supervisor::SLOW_CHECK;
-use crate::log;
-use crate::state::config::Config;
-use crate::state::config::mqtt_topics::TopicNames;
-use crate::state::shm::{MqttRow, Ring, Segment};
+use crate::supervisor::SLOW_CHECK;
+use admin::{AccessLevel, Context};
+use base::log;
+use base::sys::clock;
+use state::config::Config;
+use state::config::mqtt_topics::TopicNames;
+use state::shm::{MqttRow, Ring, Segment};
 
 /// Maximum delay between attempts to connect.
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::admin::Actor;
-use crate::base::net::{ConnId, Peer};
-use crate::daemon::pcp::PcpConnection;
+use crate::pcp::PcpConnection;
+use admin::Actor;
+use base::net::{ConnId, Peer};
 
 /// Maximum time in which a client reads nothing of a pending answer.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -97,8 +97,8 @@ pub(super) fn client_to_disconnect<'a>(clients: impl Iterator<Item = (u32, &'a C
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::pcp_conf::{self, PcpConf};
-    use crate::daemon::pcp::NextStep;
+    use crate::pcp::NextStep;
+    use auth::pcp_conf::{self, PcpConf};
 
     const LIMIT: Duration = Duration::from_secs(60);
 

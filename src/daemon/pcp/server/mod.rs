@@ -11,22 +11,22 @@ use std::ops::DerefMut;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::ipc::message::{Answer, RequestId, StopMode};
-use crate::admin::ipc::pending_commands::PendingCommands;
-use crate::auth::pcp_conf::{self, PcpConf};
-use crate::base::net::{ConnId, Event, Net, Owner, Peer, Socket, Transport};
-use crate::base::sys::memory::limit_unsent_output;
-use crate::base::sys::process;
-use crate::base::types::SessionSlot;
-use crate::daemon::pcp::PcpError;
-use crate::daemon::service::login_throttle::LoginThrottle;
-use crate::daemon::service::online_recovery::OnlineRecovery;
-use crate::daemon::service::reloading_file::ReloadingFile;
-use crate::daemon::service::{self, Exit, Flow, LAST_REQUEST_TIME, NoCommand, Service};
-use crate::state::shm::RecoveryOwner;
+use crate::pcp::PcpError;
+use crate::service::login_throttle::LoginThrottle;
+use crate::service::online_recovery::OnlineRecovery;
+use crate::service::reloading_file::ReloadingFile;
+use crate::service::{self, Exit, Flow, LAST_REQUEST_TIME, NoCommand, Service};
+use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::{Answer, RequestId, StopMode};
+use admin::ipc::pending_commands::PendingCommands;
+use auth::pcp_conf::{self, PcpConf};
+use base::net::{ConnId, Event, Net, Owner, Peer, Socket, Transport};
+use base::sys::memory::limit_unsent_output;
+use base::sys::process;
+use base::types::SessionSlot;
 use client::{Client, client_to_disconnect};
 use serve::Requester;
+use state::shm::RecoveryOwner;
 
 /// Maximum number of connections. PCP tools stay connected for milliseconds.
 const MAX_CLIENTS: usize = 256;
@@ -129,7 +129,7 @@ impl PcpServer {
         let mut users = ReloadingFile::new(context.files.pcp.clone(), pcp_conf::load);
         users.reload();
         let commands = PendingCommands::new(&context.config);
-        crate::log!(Log, "PCP process: {} started", process::own_id());
+        base::log!(Log, "PCP process: {} started", process::own_id());
         Ok(PcpServer {
             net,
             context,
@@ -193,7 +193,7 @@ impl PcpServer {
                 Ok(Some((socket, peer))) => self.add_client(socket, peer, now),
                 Ok(None) => return,
                 Err(error) => {
-                    crate::log!(Warning, "could not accept a PCP client: {}", error);
+                    base::log!(Warning, "could not accept a PCP client: {}", error);
                     self.accept_paused_until = Some(now + ACCEPT_PAUSE);
                     return;
                 }
@@ -208,13 +208,13 @@ impl PcpServer {
             Ok(conn) => {
                 let client = Client::new(conn, peer, now);
                 if self.context.config.log_pcp_processes {
-                    crate::log!(Log, "PCP connection from {} begins", client.address());
+                    base::log!(Log, "PCP connection from {} begins", client.address());
                 }
                 if let Some(place) = self.clients.get_mut(slot as usize) {
                     *place = Some(client);
                 }
             }
-            Err(error) => crate::log!(Warning, "could not watch the socket of a PCP client: {}", error),
+            Err(error) => base::log!(Warning, "could not watch the socket of a PCP client: {}", error),
         }
     }
 
@@ -260,7 +260,7 @@ impl PcpServer {
             self.finish_command(requester, Err(error), now);
         }
         if std::mem::take(&mut self.displaced) > 0 {
-            crate::log!(Warning, "PCP connections were closed: there are more than {} at once", MAX_CLIENTS);
+            base::log!(Warning, "PCP connections were closed: there are more than {} at once", MAX_CLIENTS);
         }
         let limit = self.context.config.authentication_timeout;
         for slot in 0..self.clients.len() {
@@ -298,7 +298,7 @@ impl PcpServer {
     fn remove_client(&mut self, slot: u32, why: &str) {
         let Some(client) = self.clients.get_mut(slot as usize).and_then(Option::take) else { return };
         if self.context.config.log_pcp_processes {
-            crate::log!(Log, "PCP connection from {} ends: {}", client.address(), why);
+            base::log!(Log, "PCP connection from {} ends: {}", client.address(), why);
         }
     }
 }

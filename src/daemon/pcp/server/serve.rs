@@ -4,15 +4,15 @@ use std::sync::mpsc::Sender;
 use std::time::Instant;
 
 use super::PcpServer;
-use crate::admin::ipc::pending_commands::CommandResult;
-use crate::admin::{self, AccessLevel, Command, Context};
-use crate::base::log::{Level, Line};
-use crate::base::net::{ConnId, HIGH_WATER, Transport};
-use crate::base::sys::{clock, process, random};
-use crate::daemon::pcp::{self, NextStep, PcpError, Request, RequestKind};
-use crate::daemon::service::online_recovery::RecoveryEvent;
-use crate::daemon::service::role_check::{self, RoleCheck};
-use crate::state::shm::CountedFailure;
+use crate::pcp::{self, NextStep, PcpError, Request, RequestKind};
+use crate::service::online_recovery::RecoveryEvent;
+use crate::service::role_check::{self, RoleCheck};
+use admin::ipc::pending_commands::CommandResult;
+use admin::{AccessLevel, Command, Context};
+use base::log::{Level, Line};
+use base::net::{ConnId, HIGH_WATER, Transport};
+use base::sys::{clock, process, random};
+use state::shm::CountedFailure;
 
 /// Requester of a command.
 pub(super) enum Requester {

@@ -15,16 +15,16 @@ use super::RestServer;
 use super::connection::Origin;
 use super::relay::ANSWER_TIMEOUT;
 use super::reply::{self, JSON, ResponseBody};
-use crate::admin::{AccessLevel, service_readiness};
-use crate::auth::token::Role;
-use crate::base::net::inbox::Inboxes;
-use crate::base::sys::clock;
-use crate::daemon::rest::authorization::has_token;
-use crate::daemon::rest::clusters::{Clusters, merge_metrics};
-use crate::daemon::rest::endpoints::{PLAIN_TEXT, PROMETHEUS_TEXT};
-use crate::daemon::rest::{ApiError, CLUSTER_HEADER, ClusterState, Endpoint, RequestHead};
-use crate::daemon::service::json;
-use crate::state::config::{Config, MAIN_CLUSTER};
+use crate::rest::authorization::has_token;
+use crate::rest::clusters::{Clusters, merge_metrics};
+use crate::rest::endpoints::{PLAIN_TEXT, PROMETHEUS_TEXT};
+use crate::rest::{ApiError, CLUSTER_HEADER, ClusterState, Endpoint, RequestHead};
+use crate::service::json;
+use admin::{AccessLevel, service_readiness};
+use auth::token::Role;
+use base::net::inbox::Inboxes;
+use base::sys::clock;
+use state::config::{Config, MAIN_CLUSTER};
 
 const STOP: &str = "/api/v1/control/stop";
 

@@ -6,10 +6,10 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 
 use super::RestServer;
-use crate::admin::ipc::pending_commands::CommandResult;
-use crate::admin::{self, AccessLevel, Actor, AdminError, Command, ReloadReport};
-use crate::daemon::rest::ApiError;
-use crate::daemon::service::online_recovery::RecoveryEvent;
+use crate::rest::ApiError;
+use crate::service::online_recovery::RecoveryEvent;
+use admin::ipc::pending_commands::CommandResult;
+use admin::{AccessLevel, Actor, AdminError, Command, ReloadReport};
 
 /// What became of a command.
 pub(super) enum Performed {

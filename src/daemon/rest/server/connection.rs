@@ -21,14 +21,14 @@ use tokio_openssl::SslStream;
 use super::connection_limit::{ActiveRequest, HttpConnection};
 use super::write_timeout::WriteTimeout;
 use super::{RestServer, reply};
-use crate::admin::ipc::child_context::{Listener, ListenerKind};
-use crate::admin::ipc::cluster_request::HttpClient;
-use crate::base::sys::memory::limit_unsent_output;
-use crate::base::sys::socket::set_nodelay;
-use crate::base::tls::server_token;
-use crate::daemon::rest::{ApiError, Peer, SOCKET_HEADER};
-use crate::daemon::service::LAST_REQUEST_TIME;
-use crate::daemon::supervisor::PidFile;
+use crate::rest::{ApiError, Peer, SOCKET_HEADER};
+use crate::service::LAST_REQUEST_TIME;
+use crate::supervisor::PidFile;
+use admin::ipc::child_context::{Listener, ListenerKind};
+use admin::ipc::cluster_request::HttpClient;
+use base::sys::memory::limit_unsent_output;
+use base::sys::socket::set_nodelay;
+use base::tls::server_token;
 
 /// Time limit for a request head. It starts after the previous request, so it also limits the idle time.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -69,7 +69,7 @@ pub(super) fn open(server: &Rc<RestServer>, listeners: Vec<Listener>) -> io::Res
                 spawn_local(async move { accept_tcp(&server, &socket).await })
             }
             ListenerKind::Inbox(_) => {
-                spawn_local(super::inbox::accept(server, crate::base::sys::async_fd::watch(&listener.fd)?))
+                spawn_local(super::inbox::accept(server, base::sys::async_fd::watch(&listener.fd)?))
             }
             ListenerKind::Unix(_) => {
                 let socket = UnixListener::from_std(std::os::unix::net::UnixListener::from(listener.fd))?;
@@ -125,7 +125,7 @@ async fn accept_unix(server: &Rc<RestServer>, listener: &UnixListener) {
 
 pub(super) async fn pause(error: &io::Error) {
     if error.kind() != io::ErrorKind::ConnectionAborted {
-        crate::log!(Warning, "could not accept a client of the REST API: {error}");
+        base::log!(Warning, "could not accept a client of the REST API: {error}");
         sleep(ACCEPT_PAUSE).await;
     }
 }

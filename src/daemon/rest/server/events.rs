@@ -13,10 +13,10 @@ use tokio::time::Instant;
 
 use super::RestServer;
 use super::reply::{self, JSON, ResponseBody};
-use crate::base::sys::clock;
-use crate::daemon::rest::{ApiError, EventList, EventQuery, stream_text};
-use crate::daemon::service::json;
-use crate::state::shm::Ring;
+use crate::rest::{ApiError, EventList, EventQuery, stream_text};
+use crate::service::json;
+use base::sys::clock;
+use state::shm::Ring;
 
 /// Maximum number of streams.
 pub(super) const MAX_STREAMS: usize = 64;

@@ -15,10 +15,10 @@ use tokio::time::{sleep, timeout};
 use super::commands::Performed;
 use super::serve::admin_context;
 use super::{RestServer, connection};
-use crate::admin::console::Operation;
-use crate::admin::ipc::cluster_request::{ClusterRequest, ConsoleAnswer, ConsoleRequest, HEARTBEAT};
-use crate::admin::{AccessLevel, Actor, pgbouncer};
-use crate::base::net::inbox::{ClusterFile, Inboxes};
+use admin::console::Operation;
+use admin::ipc::cluster_request::{ClusterRequest, ConsoleAnswer, ConsoleRequest, HEARTBEAT};
+use admin::{AccessLevel, Actor, pgbouncer};
+use base::net::inbox::{ClusterFile, Inboxes};
 
 /// Interval at which PAUSE looks for the end of the server connections.
 const DRAIN_CHECK: Duration = Duration::from_millis(50);

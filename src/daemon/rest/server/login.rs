@@ -12,16 +12,16 @@ use zeroize::Zeroizing;
 use super::RestServer;
 use super::connection::Origin;
 use super::reply::{self, JSON, ResponseBody};
-use crate::auth::login_link::LinkRefusal;
-use crate::auth::pcp_conf;
-use crate::auth::rest_users::{self, RestUsers};
-use crate::auth::token::{Claims, Role, TokenError};
-use crate::base::sys::{clock, random};
-use crate::daemon::rest::{ApiError, LinkBody, LoginBody, LoginResult, parse_body};
-use crate::daemon::service::json;
-use crate::daemon::service::reloading_file::ReloadingFile;
-use crate::state::config::Config;
-use crate::state::shm::CountedFailure;
+use crate::rest::{ApiError, LinkBody, LoginBody, LoginResult, parse_body};
+use crate::service::json;
+use crate::service::reloading_file::ReloadingFile;
+use auth::login_link::LinkRefusal;
+use auth::pcp_conf;
+use auth::rest_users::{self, RestUsers};
+use auth::token::{Claims, Role, TokenError};
+use base::sys::{clock, random};
+use state::config::Config;
+use state::shm::CountedFailure;
 
 /// Maximum length of a password; longer ones are rejected.
 const MAX_PASSWORD_LENGTH: usize = 1024;
@@ -69,12 +69,12 @@ impl RestServer {
         match role.zip(account) {
             Some((role, account)) => {
                 self.attempts.borrow_mut().reset(origin.peer.ip());
-                crate::log!(Log, "REST user \"{name}\" from {}: login as {}: done", origin.text, role.name());
+                base::log!(Log, "REST user \"{name}\" from {}: login as {}: done", origin.text, role.name());
                 self.token(username, role, account)
             }
             None => {
                 self.count_failure(origin);
-                crate::log!(Warning, "REST user \"{name}\" from {}: login: refused", origin.text);
+                base::log!(Warning, "REST user \"{name}\" from {}: login: refused", origin.text);
                 Err(self.refusal(origin, "username and/or password does not match"))
             }
         }
@@ -90,7 +90,7 @@ impl RestServer {
         self.check_throttle(origin)?;
         let refuse = |refusal: LinkRefusal| {
             self.count_failure(origin);
-            crate::log!(Warning, "refused a login to the dashboard from {}: {refusal}", origin.text);
+            base::log!(Warning, "refused a login to the dashboard from {}: {refusal}", origin.text);
             ApiError::new(401, refusal.to_string())
         };
         let context = self.context.borrow();
@@ -103,7 +103,7 @@ impl RestServer {
             .redeem(&secret, origin.peer.is_local(), (Instant::now(), SystemTime::now()))
             .map_err(refuse)?;
         let account = self.account_stamp(user).ok_or(LinkRefusal::Expired).map_err(refuse)?;
-        crate::log!(Log, "REST user \"{user}\" from {}: login by link: done", origin.text);
+        base::log!(Log, "REST user \"{user}\" from {}: login by link: done", origin.text);
         self.token(user.to_owned(), Role::Operator, account)
     }
 

@@ -13,17 +13,17 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::serve::admin_context;
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::{self, AccessLevel};
-use crate::auth::hba::{self, Hba, Method};
-use crate::auth::pgclient::auth_query::query_secret;
-use crate::auth::pgclient::client::{Client, ClientError, Target};
-use crate::auth::pgclient::user_record::Question;
-use crate::auth::pool_passwd::PoolPasswd;
-use crate::base::log::{Level, Line};
-use crate::base::types::NodeId;
-use crate::cluster::health::Outcome;
-use crate::state::config::{Backend, Config};
+use admin::AccessLevel;
+use admin::ipc::child_context::ChildContext;
+use auth::hba::{self, Hba, Method};
+use auth::pgclient::auth_query::query_secret;
+use auth::pgclient::client::{Client, ClientError, Target};
+use auth::pgclient::user_record::Question;
+use auth::pool_passwd::PoolPasswd;
+use base::log::{Level, Line};
+use base::types::NodeId;
+use cluster::health::Outcome;
+use state::config::{Backend, Config};
 
 /// Minimum time between two checks. Without requests there are none.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -111,7 +111,7 @@ impl LoginCheck {
             sender.send_replace(Some(result.map_err(|(reason, _)| reason)));
         };
         if let Err(error) = thread::Builder::new().name("logins".into()).spawn(work) {
-            crate::log!(Warning, "could not start a thread: {error}");
+            base::log!(Warning, "could not start a thread: {error}");
         }
         self.last = Some(Run { node, started: Instant::now(), verdict });
     }
@@ -127,7 +127,7 @@ impl LoginCheck {
 
 fn log_change(previous: Option<Verdict>, result: &Result<(), Fault>) {
     match result {
-        Ok(()) if matches!(previous, Some(Err(_))) => crate::log!(Log, "clients can log in again"),
+        Ok(()) if matches!(previous, Some(Err(_))) => base::log!(Log, "clients can log in again"),
         Err((reason, detail)) if previous != Some(Err(reason)) => {
             let line = Line::new(Level::Warning, format!("clients cannot log in: {reason}"));
             detail.iter().fold(line, |line, detail| line.detail(detail)).emit();

@@ -36,30 +36,30 @@ use hyper::header::HeaderValue;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::JoinHandle;
 
-use crate::admin::AccessLevel;
-use crate::admin::ipc::child_context::{ChildContext, TokenSeed};
-use crate::admin::ipc::message::{Answer, Request, RequestId, StopMode};
-use crate::admin::ipc::pending_commands::PendingCommands;
-use crate::auth::pcp_conf::{self, PcpConf};
-use crate::auth::token::Tokens;
-use crate::base::sys::{host, process};
-use crate::base::tls::{Acceptor, SharedKey, TlsError};
-use crate::daemon::checks::statistics::statements;
-use crate::daemon::members::channel::configured_key;
-use crate::daemon::rest::{History, Host, MetricsHistory, Policy, document};
-use crate::daemon::service::login_throttle::LoginThrottle;
-use crate::daemon::service::online_recovery::OnlineRecovery;
-use crate::daemon::service::reloading_file::ReloadingFile;
-use crate::daemon::service::{self, Exit, Flow, NoCommand, Service};
-use crate::routing::parser::ParserPool;
-use crate::state::config::{Config, MIN_JWT_SECRET_LENGTH};
-use crate::state::shm::RecoveryOwner;
+use crate::checks::statistics::statements;
+use crate::members::channel::configured_key;
+use crate::rest::{History, Host, MetricsHistory, Policy, document};
+use crate::service::login_throttle::LoginThrottle;
+use crate::service::online_recovery::OnlineRecovery;
+use crate::service::reloading_file::ReloadingFile;
+use crate::service::{self, Exit, Flow, NoCommand, Service};
+use admin::AccessLevel;
+use admin::ipc::child_context::{ChildContext, TokenSeed};
+use admin::ipc::message::{Answer, Request, RequestId, StopMode};
+use admin::ipc::pending_commands::PendingCommands;
+use auth::pcp_conf::{self, PcpConf};
+use auth::token::Tokens;
+use base::sys::{host, process};
+use base::tls::{Acceptor, SharedKey, TlsError};
 use commands::Requester;
 use connection_limit::ConnectionLimit;
 use login::AuthFile;
 use login_check::LoginCheck;
+use routing::parser::ParserPool;
 use self_check::SelfCheck;
 use servers::RecentActivity;
+use state::config::{Config, MIN_JWT_SECRET_LENGTH};
+use state::shm::RecoveryOwner;
 use statement_rate::StatementRate;
 
 /// Interval for checking time limits.
@@ -84,7 +84,7 @@ pub fn run(mut context: ChildContext) -> ! {
         let listeners = std::mem::take(&mut context.listeners);
         let server = Rc::new(RestServer::new(context, connection::socket_path(&listeners))?);
         let accept_tasks = connection::open(&server, listeners)?;
-        crate::log!(Log, "REST API process: {} started", process::own_id());
+        base::log!(Log, "REST API process: {} started", process::own_id());
         Ok(Rest { server, accept_tasks, next_tick: Instant::now(), stop_by: None })
     })
 }
@@ -281,11 +281,11 @@ impl RestServer {
             && let Some(file) = &context.history
             && let Err(error) = saved_history::append(file, &self.history)
         {
-            crate::log!(Warning, "could not save the history for an upgrade: {error}");
+            base::log!(Warning, "could not save the history for an upgrade: {error}");
         }
         self.host.set(None);
         if self.displaced.take() > 0 {
-            crate::log!(
+            base::log!(
                 Warning,
                 "REST API connections were closed: there are more than {} at once",
                 connection_limit::MAX_CONNECTIONS
@@ -311,7 +311,7 @@ fn policy(config: &Config) -> Policy {
     let metrics_token = config.rest_api_metrics_token.clone();
     let is_open = config.is_rest_api_open();
     if is_open {
-        crate::log!(
+        base::log!(
             Warning,
             "every user of this host may control pgbalancer through the REST API: set rest_api_trust_local = off"
         );

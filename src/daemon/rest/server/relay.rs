@@ -21,13 +21,13 @@ use super::RestServer;
 use super::connection::{Origin, spawn_connection};
 use super::reply::{self, ResponseBody};
 use super::serve::LAST_EVENT_ID;
-use crate::admin::AccessLevel;
-use crate::admin::ipc::cluster_request::{ClusterRequest, HttpClient};
-use crate::auth::token::{Role, TokenError};
-use crate::base::sys::clock;
-use crate::daemon::rest::authorization::has_token;
-use crate::daemon::rest::{ApiError, Identity, Peer, Policy, RequestHead};
-use crate::state::config::MAIN_CLUSTER;
+use crate::rest::authorization::has_token;
+use crate::rest::{ApiError, Identity, Peer, Policy, RequestHead};
+use admin::AccessLevel;
+use admin::ipc::cluster_request::{ClusterRequest, HttpClient};
+use auth::token::{Role, TokenError};
+use base::sys::clock;
+use state::config::MAIN_CLUSTER;
 
 /// Time after which a silent cluster counts as frozen.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

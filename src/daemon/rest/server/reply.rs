@@ -14,8 +14,8 @@ use hyper::{Response, StatusCode};
 use tokio::sync::mpsc::Receiver;
 
 use super::connection_limit::ActiveRequest;
-use crate::daemon::rest::{self, ApiError, Asset};
-use crate::daemon::service::json;
+use crate::rest::{self, ApiError, Asset};
+use crate::service::json;
 
 /// Content type of JSON bodies.
 pub(super) const JSON: &str = "application/json";

@@ -5,13 +5,13 @@ use hyper::Response;
 use super::RestServer;
 use super::reply::{self, JSON, ResponseBody};
 use super::serve::admin_context;
-use crate::admin::ipc::message::Request;
-use crate::admin::watch_report::limit_text;
-use crate::admin::{self, AccessLevel};
-use crate::daemon::rest::action::{ActionResult, RewindBody};
-use crate::daemon::rest::{ApiError, MatchedEndpoint, parse_body};
-use crate::daemon::service::json;
-use crate::state::shm::{EventKind, EventNote, Ring};
+use crate::rest::action::{ActionResult, RewindBody};
+use crate::rest::{ApiError, MatchedEndpoint, parse_body};
+use crate::service::json;
+use admin::AccessLevel;
+use admin::ipc::message::Request;
+use admin::watch_report::limit_text;
+use state::shm::{EventKind, EventNote, Ring};
 
 /// Most rewinds in a row. A real one comes with other events of its node, and a viewer must not push these out of the list.
 const MAX_SERIES: usize = 8;
@@ -32,7 +32,7 @@ impl RestServer {
             return Err(ApiError::new(429, "too many rewinds were reported in a row"));
         }
 
-        crate::log!(Log, "node {node} reports: {reason}");
+        base::log!(Log, "node {node} reports: {reason}");
         let note = EventNote { kind: EventKind::Rewind, node: Some(node), reason, ..EventNote::default() };
         let sent = context.supervisor.send(&Request::NoteEvent(note));
         sent.map_err(|error| ApiError::new(503, format!("could not record the event: {error}")))?;

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use crate::base::sys::inherited_fds::read_memory_file;
-use crate::daemon::rest::History;
+use crate::rest::History;
+use base::sys::inherited_fds::read_memory_file;
 
 /// Number of samples after which the file is rewritten without the expired ones.
 const REWRITE_SAMPLES: u64 = 100;

@@ -5,11 +5,11 @@ use std::io;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::admin::ipc::child_context::ChildContext;
-use crate::daemon::doctor::{self, Diagnosis, LiveChange, LiveRefusal, LiveReports, Problem};
-use crate::daemon::rest::{Findings, Forecast, PendingChanges};
-use crate::daemon::supervisor::{Launch, Program};
-use crate::state::config::{self, Config};
+use crate::doctor::{self, Diagnosis, LiveChange, LiveRefusal, LiveReports, Problem};
+use crate::rest::{Findings, Forecast, PendingChanges};
+use crate::supervisor::{Launch, Program};
+use admin::ipc::child_context::ChildContext;
+use state::config::{self, Config};
 
 /// Time between checks without problems and events.
 const INTERVAL: Duration = Duration::from_secs(300);

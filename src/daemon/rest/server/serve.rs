@@ -17,20 +17,20 @@ use super::commands::Performed;
 use super::connection::Origin;
 use super::login_check::LoginCheck;
 use super::reply::{self, JSON, ResponseBody};
-use crate::admin::ipc::child_context::ChildContext;
-use crate::admin::{self, AccessLevel, Actor, Command, Context};
-use crate::auth::token::Role;
-use crate::base::sys::{clock, file};
-use crate::daemon::doctor;
-use crate::daemon::rest::{
+use crate::doctor;
+use crate::rest::{
     ApiError, Asset, Content, EventQuery, FilesInUse, Handler, Identity, IdentityResult, MatchedEndpoint,
     Peer, PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError, ServerActivity,
     accepted_result, success_result,
 };
-use crate::daemon::service::json;
-use crate::daemon::service::role_check::{self, RoleCheck};
-use crate::daemon::service::server_activity::Activity;
-use crate::state::config;
+use crate::service::json;
+use crate::service::role_check::{self, RoleCheck};
+use crate::service::server_activity::Activity;
+use admin::ipc::child_context::ChildContext;
+use admin::{AccessLevel, Actor, Command, Context};
+use auth::token::Role;
+use base::sys::{clock, file};
+use state::config;
 
 /// Maximum length of a request body.
 const MAX_BODY_LENGTH: usize = 1024 * 1024;

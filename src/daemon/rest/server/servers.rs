@@ -6,12 +6,12 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::RestServer;
-use crate::admin::MemberSessions;
-use crate::admin::ipc::child_context::ChildContext;
-use crate::auth::pool_passwd::Secret;
-use crate::daemon::members::channel;
-use crate::daemon::service::check_login;
-use crate::daemon::service::server_activity::{ACTIVITY_TIMEOUT, Activity, logins, query_all};
+use crate::members::channel;
+use crate::service::check_login;
+use crate::service::server_activity::{ACTIVITY_TIMEOUT, Activity, logins, query_all};
+use admin::MemberSessions;
+use admin::ipc::child_context::ChildContext;
+use auth::pool_passwd::Secret;
 
 /// How long reports use the same answers. So the number of logins does not depend on the number of requests.
 const ACTIVITY_LIFETIME: Duration = Duration::from_millis(500);

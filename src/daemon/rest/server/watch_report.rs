@@ -6,12 +6,12 @@ use tokio::task::spawn_blocking;
 use super::RestServer;
 use super::reply::{self, JSON, ResponseBody};
 use super::serve::admin_context;
-use crate::admin::watch_report::ReceivedReport;
-use crate::admin::{self, AccessLevel};
-use crate::daemon::rest::action::ActionResult;
-use crate::daemon::rest::{ApiError, MatchedEndpoint, parse_body};
-use crate::daemon::service::json;
-use crate::state::config::WorkFile;
+use crate::rest::action::ActionResult;
+use crate::rest::{ApiError, MatchedEndpoint, parse_body};
+use crate::service::json;
+use admin::AccessLevel;
+use admin::watch_report::ReceivedReport;
+use state::config::WorkFile;
 
 impl RestServer {
     pub(super) async fn store_watch_report(

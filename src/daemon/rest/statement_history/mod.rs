@@ -20,17 +20,15 @@ use detector::{Calls, Ddl, Detector, Noise};
 use series::Series;
 pub(super) use series::StatementHistory;
 use slowdowns::Slowdowns;
-pub(crate) use slowdowns::SlowerStatement;
+pub use slowdowns::SlowerStatement;
 
 use super::ReportContext;
 use super::error::ApiError;
 use super::history::{HOUR, rounded};
 use super::request::MatchedEndpoint;
 use super::statement_load::{MeasuredLoad, statement_name};
-use crate::admin::{self, Context, StatementKey};
-use crate::state::shm::{
-    EventKind, EventRow, IncidentNote, Segment, StatementCount, StatementSlot, stable_hash,
-};
+use admin::{Context, StatementKey};
+use state::shm::{EventKind, EventRow, IncidentNote, Segment, StatementCount, StatementSlot, stable_hash};
 
 /// Share of its recent load that a statement keeps with each sample. A third remains after ten minutes.
 const LOAD_DECAY: f64 = 0.99;

@@ -13,7 +13,7 @@ const RESOLUTIONS: [(u64, u64); 3] = [(900, SAMPLE_SECONDS), (HOUR, 30), (DAY, 3
 
 /// Measurements of one statement. The lists are empty if it has none in the range.
 #[derive(Default, Serialize, JsonSchema)]
-pub(in crate::daemon::rest) struct StatementHistory {
+pub(in crate::rest) struct StatementHistory {
     /// Seconds between two measurements.
     pub interval: u64,
     /// Times of the measurements (unix seconds).

@@ -6,9 +6,9 @@
 use std::collections::{HashMap, VecDeque};
 
 use super::detector::{DAY, End, Slowdown};
-use crate::admin::{StatementFingerprint, StatementKey};
-use crate::base::report::report;
-use crate::state::shm::{EventKind, IncidentNote};
+use admin::{StatementFingerprint, StatementKey};
+use base::report::report;
+use state::shm::{EventKind, IncidentNote};
 
 /// Number of ended slowdowns that are kept.
 const MAX_ENDED: usize = 200;
@@ -18,7 +18,7 @@ const TOGETHER_SECONDS: u64 = 300;
 report! {
     /// A time in which a statement was slower than before.
     #[derive(Clone, PartialEq)]
-    pub(crate) struct SlowerStatement {
+    pub struct SlowerStatement {
         /// Fingerprint of the statement.
         fingerprint: String => bctl(1, "Fingerprint"),
         /// User name.

@@ -10,13 +10,13 @@ use std::os::fd::OwnedFd;
 use serde::{Deserialize, Serialize};
 
 use super::{InheritedFds, Predecessor, ServiceOwner};
-use crate::admin::incident::SavedEvents;
-use crate::admin::operator::{Entry, Setting, known_items};
-use crate::auth::oauth;
-use crate::base::sys::clock;
-use crate::base::sys::inherited_fds::{self, create_memory_file, read_memory_file};
-use crate::daemon::supervisor::event_loop::Supervisor;
-use crate::state::shm::{Ring, UpgradeStage};
+use crate::supervisor::event_loop::Supervisor;
+use admin::incident::SavedEvents;
+use admin::operator::{Entry, Setting, known_items};
+use auth::oauth;
+use base::sys::clock;
+use base::sys::inherited_fds::{self, create_memory_file, read_memory_file};
+use state::shm::{Ring, UpgradeStage};
 
 /// Environment variable with the descriptor of a [`Handover`].
 const STATE: &str = "PGBALANCER_STATE";
@@ -60,7 +60,7 @@ impl Supervisor {
     }
 
     /// Continues the state of the old program, or else the state in the files. An error leaves the old program in service.
-    pub(in crate::daemon::supervisor) fn restore_state(
+    pub(in crate::supervisor) fn restore_state(
         &mut self,
         inheritance: &mut Option<InheritedFds>,
     ) -> io::Result<()> {
@@ -76,7 +76,7 @@ impl Supervisor {
             self.set_other_program(true);
         }
         if let Some(Err(error)) = take_file(OAUTH_KEYS)?.map(|json| oauth::import_keys(self.segment, &json)) {
-            crate::log!(Warning, "upgrade: could not pass the keys of OAuth providers: {error}");
+            base::log!(Warning, "upgrade: could not pass the keys of OAuth providers: {error}");
         }
         let is_inherited = state.is_some();
         let Handover { settings, overrides, events, history, .. } = state.unwrap_or_default();

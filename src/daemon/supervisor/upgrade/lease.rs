@@ -1,9 +1,9 @@
 //! Membership during an upgrade: the new program continues it, and the old one gets copies of the write lease.
 
 use super::{ServiceOwner, UpgradeMessage, send_message};
-use crate::base::sys::signals::Number;
-use crate::daemon::supervisor::event_loop::Supervisor;
-use crate::state::shm::{UpgradeStage, WriteLease};
+use crate::supervisor::event_loop::Supervisor;
+use base::sys::signals::Number;
+use state::shm::{UpgradeStage, WriteLease};
 
 impl Supervisor {
     /// Ends the watchdog process, unless the new program can work without one.
@@ -23,7 +23,7 @@ impl Supervisor {
     }
 
     /// Sends the lease to the programs that need it.
-    pub(in crate::daemon::supervisor) fn share_lease(&mut self) {
+    pub(in crate::supervisor) fn share_lease(&mut self) {
         let lease = self.segment.lease.get();
         let is_replaced = self.service_owner == ServiceOwner::New;
         let send = |link| send_message(link, &UpgradeMessage::Lease(lease)).is_ok();

@@ -5,14 +5,14 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::sys::inherited_fds;
-use crate::state::shm::{Directory, FormerSegment, Segment, Sizes};
+use base::sys::inherited_fds;
+use state::shm::{Directory, FormerSegment, Segment, Sizes};
 
 /// Environment variable with a list of [`Description`].
 pub(super) const VARIABLE: &str = "PGBALANCER_FORMER_MEMORY";
 
 /// Memory of a segment.
-pub(in crate::daemon::supervisor) struct SharedMemory {
+pub(in crate::supervisor) struct SharedMemory {
     fd: OwnedFd,
     directory: Directory,
 }
@@ -27,18 +27,18 @@ struct Description {
 
 impl SharedMemory {
     /// Creates the segment of this program. Returns it with its memory, followed by that of the former programs.
-    pub(in crate::daemon::supervisor) fn create(sizes: Sizes) -> io::Result<(Segment, Vec<SharedMemory>)> {
+    pub(in crate::supervisor) fn create(sizes: Sizes) -> io::Result<(Segment, Vec<SharedMemory>)> {
         let mut all = Vec::new();
         let mut former = Vec::new();
         if let Err(error) = SharedMemory::open_former(&mut all, &mut former) {
-            crate::log!(Warning, "upgrade: could not open the shared memory of the old program: {error}");
+            base::log!(Warning, "upgrade: could not open the shared memory of the old program: {error}");
             former.push(FormerSegment::default());
         }
         let (segment, fd) = Segment::create_shared(sizes, former)?;
-        crate::auth::pgclient::cost::count_in(segment);
-        crate::base::sys::host_addresses::keep_answers_in(segment.host_names);
+        auth::pgclient::cost::count_in(segment);
+        base::sys::host_addresses::keep_answers_in(segment.host_names);
         if let Some(warning) = segment.upgrade.unreadable() {
-            crate::log!(Warning, "upgrade: {warning}");
+            base::log!(Warning, "upgrade: {warning}");
         }
         all.insert(0, SharedMemory { fd, directory: segment.directory().clone() });
         Ok((segment, all))

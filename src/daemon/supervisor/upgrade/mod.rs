@@ -23,17 +23,17 @@ pub(super) use memory::SharedMemory;
 
 use super::event_loop::Supervisor;
 use super::listen::Inherited;
-use crate::admin::Command;
-use crate::admin::ipc::child_context::ListenerKind;
-use crate::admin::ipc::message::{self, Answer, Received, StopMode, Ticket, WorkerCommand, receive};
-use crate::admin::ipc::service_command::{ChannelCommand, CheckCommand, ServiceCommand};
-use crate::base::sys::inherited_fds;
-use crate::base::sys::process::{self, Ending, ProcessId};
-use crate::base::sys::signals::Number;
-use crate::base::sys::socket::{send_packet, seqpacket_pair};
-use crate::base::types::{NodeId, exit};
-use crate::cluster::failover::{NodeStates, Request};
-use crate::state::shm::{Cause, IncidentNote, WriteLease};
+use admin::Command;
+use admin::ipc::child_context::ListenerKind;
+use admin::ipc::message::{self, Answer, Received, StopMode, Ticket, WorkerCommand, receive};
+use admin::ipc::service_command::{ChannelCommand, CheckCommand, ServiceCommand};
+use base::sys::inherited_fds;
+use base::sys::process::{self, Ending, ProcessId};
+use base::sys::signals::Number;
+use base::sys::socket::{send_packet, seqpacket_pair};
+use base::types::{NodeId, exit};
+use cluster::failover::{NodeStates, Request};
+use state::shm::{Cause, IncidentNote, WriteLease};
 
 /// Environment variable with the descriptors of the link and the listeners: `LINK,SOCKET,SOCKET…`.
 const VARIABLE: &str = "PGBALANCER_TAKEOVER";
@@ -191,7 +191,7 @@ impl Supervisor {
     /// Starts the program that is to take over (SIGUSR2).
     pub(super) fn upgrade(&mut self) {
         if let Some(reason) = self.upgrade_obstacle() {
-            crate::log!(Warning, "could not upgrade: {reason}");
+            base::log!(Warning, "could not upgrade: {reason}");
             return self.rewrite_pid_file();
         }
         let path = self.launch.program.path.display().to_string();
@@ -199,11 +199,11 @@ impl Supervisor {
         match self.start_successor() {
             Ok(successor) => {
                 self.segment.upgrade.set_successor(Some(successor.pid));
-                crate::log!(Log, "upgrade: started {} with pid: {}", path, successor.pid);
+                base::log!(Log, "upgrade: started {} with pid: {}", path, successor.pid);
                 self.successor = Some(successor);
             }
             Err(error) => {
-                crate::log!(Warning, "upgrade: could not start {}: {}", path, error);
+                base::log!(Warning, "upgrade: could not start {}: {}", path, error);
                 self.rewrite_pid_file();
             }
         }
@@ -236,7 +236,7 @@ impl Supervisor {
         if self.service_owner == ServiceOwner::Current
             && let Err(error) = self.pid_file.write(process::own_id())
         {
-            crate::log!(Warning, "could not write {}: {error}", self.pid_file.path().display());
+            base::log!(Warning, "could not write {}: {error}", self.pid_file.path().display());
         }
     }
 
@@ -293,7 +293,7 @@ impl Supervisor {
         if is_it {
             self.read_successor_messages();
             if self.successor.take().is_some_and(|successor| successor.ready_deadline.is_some()) {
-                crate::log!(
+                base::log!(
                     Warning,
                     "upgrade: the new program has exited ({ending:?}); the old one stays in service"
                 );
@@ -320,7 +320,7 @@ impl Supervisor {
         self.read_successor_messages();
         self.read_predecessor_messages();
         if self.successor_due().is_some_and(|due| due <= Instant::now()) {
-            crate::log!(Warning, "upgrade: the new program is not ready after {} s", READY_TIMEOUT.as_secs());
+            base::log!(Warning, "upgrade: the new program is not ready after {} s", READY_TIMEOUT.as_secs());
             self.drop_successor();
         }
         self.publish_other_programs();
@@ -340,7 +340,7 @@ impl Supervisor {
             match receive::<UpgradeMessage>(&successor.link) {
                 Received::Message(UpgradeMessage::Ready) => self.hand_over(),
                 Received::Message(UpgradeMessage::Failed(why)) => {
-                    crate::log!(Warning, "upgrade: the new program cannot start: {why}");
+                    base::log!(Warning, "upgrade: the new program cannot start: {why}");
                 }
                 Received::Message(UpgradeMessage::Cancel { pid, key, ticket }) => {
                     self.cancel_for(pid, key, ticket)
@@ -377,10 +377,7 @@ impl Supervisor {
         successor.ready_deadline = None;
         let pid = successor.pid;
         self.service_owner = ServiceOwner::New;
-        crate::log!(
-            Log,
-            "upgrade: process {pid} has taken over; this one exits when its sessions have ended"
-        );
+        base::log!(Log, "upgrade: process {pid} has taken over; this one exits when its sessions have ended");
         self.notify_systemd(|notifier| notifier.set_main_pid(pid));
         self.file_writer.finish();
         // Before the event of the stop, which must not reach the file of the new program.
@@ -424,7 +421,7 @@ impl Supervisor {
             }
             // Each cluster of a service gets all cancel requests.
             None if ticket.worker == Ticket::OF_CHANNEL || self.config.cluster.is_some() => {}
-            None => crate::log!(Log, "invalid cancel key: pid:{} keylen:{}", pid, key.len()),
+            None => base::log!(Log, "invalid cancel key: pid:{} keylen:{}", pid, key.len()),
         }
         self.on_cancel_done(ticket);
     }
@@ -453,10 +450,7 @@ impl Supervisor {
         if let Some(at) = successor.cancels.iter().position(|(number, _)| *number == ticket.number) {
             let (_, theirs) = successor.cancels.swap_remove(at);
             if let Err(error) = send_message(&successor.link, &UpgradeMessage::Cancelled(theirs)) {
-                crate::log!(
-                    Warning,
-                    "upgrade: could not report a cancel request to the new program: {error}"
-                );
+                base::log!(Warning, "upgrade: could not report a cancel request to the new program: {error}");
             }
         }
         Answer::Done
@@ -511,7 +505,7 @@ impl Supervisor {
                         drop(self.on_cancel_done(ticket));
                     }
                     if self.service_owner == ServiceOwner::Current {
-                        crate::log!(Log, "upgrade: the old program has ended");
+                        base::log!(Log, "upgrade: the old program has ended");
                     }
                 }
             }
@@ -541,7 +535,7 @@ impl Supervisor {
             && let Answer::Refused(reason) =
                 self.forward_to_predecessor(message::Request::Operator(Command::Reload))
         {
-            crate::log!(Warning, "{reason}");
+            base::log!(Warning, "{reason}");
         }
         Ok(())
     }

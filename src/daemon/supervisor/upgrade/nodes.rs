@@ -1,11 +1,11 @@
 //! Node states during an upgrade: one of the two programs decides, the other follows.
 
 use super::{ServiceOwner, UpgradeMessage, send_message};
-use crate::admin::ipc::message::Answer;
-use crate::base::sys::process::ProcessId;
-use crate::cluster::failover::{Input, NodeStates, Request};
-use crate::daemon::supervisor::event_loop::Supervisor;
-use crate::state::shm::QueryHold;
+use crate::supervisor::event_loop::Supervisor;
+use admin::ipc::message::Answer;
+use base::sys::process::ProcessId;
+use cluster::failover::{Input, NodeStates, Request};
+use state::shm::QueryHold;
 
 impl Supervisor {
     /// Leaves the decisions about nodes to the new program and sends it the states known here.
@@ -34,7 +34,7 @@ impl Supervisor {
     }
 
     /// Sends the node states to the old program.
-    pub(in crate::daemon::supervisor) fn send_states_to_predecessor(&self) {
+    pub(in crate::supervisor) fn send_states_to_predecessor(&self) {
         if let Some(predecessor) = &self.predecessor
             && self.service_owner != ServiceOwner::Old
         {
@@ -46,12 +46,12 @@ impl Supervisor {
     }
 
     /// True if no session of the old program blocks this query hold.
-    pub(in crate::daemon::supervisor) fn is_predecessor_drained(&self, number: u64) -> bool {
+    pub(in crate::supervisor) fn is_predecessor_drained(&self, number: u64) -> bool {
         self.predecessor.as_ref().is_none_or(|predecessor| predecessor.drained_hold >= number)
     }
 
     /// Tells the new program that no session here blocks its query hold any more.
-    pub(in crate::daemon::supervisor) fn report_drained_hold(&mut self) {
+    pub(in crate::supervisor) fn report_drained_hold(&mut self) {
         let Some(successor) = &mut self.successor else { return };
         if let Some(number) = successor.hold
             && send_message(&successor.link, &UpgradeMessage::Quiet(number)).is_ok()
@@ -61,11 +61,7 @@ impl Supervisor {
     }
 
     /// Reports a node failure in a session of this program to the new one, which decides.
-    pub(in crate::daemon::supervisor) fn forward_to_successor(
-        &self,
-        request: Request,
-        by: ProcessId,
-    ) -> Answer {
+    pub(in crate::supervisor) fn forward_to_successor(&self, request: Request, by: ProcessId) -> Answer {
         let Request::Failed { node, reason, cause } = request else {
             return Answer::Refused("the program that has taken over decides about nodes".to_owned());
         };

@@ -42,22 +42,22 @@ use super::forward::unnamed_parse;
 use super::held::{Form, Held, HeldAnswers, HeldRead, MAX_HELD, PARSE_COMPLETE};
 use super::plan::Plan;
 use super::slow_attempt::SlowWatch;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::single_execution::SingleExecution;
-use crate::base::wire::{frontend, sqlstate};
-use crate::proxy::pool::{CopyUse, OutstandingRequest, Reply, ServerConn, shared_name};
-use crate::proxy::session::client::{Ctx, logs_messages};
-use crate::proxy::session::core::servers::FAIL_TRANSACTION_SQL;
-use crate::proxy::session::halt::ErrorReply;
-use crate::proxy::session::handler::Handler;
-use crate::proxy::session::prepared::Prepared;
-use crate::proxy::session::statements::{
+use crate::pool::{CopyUse, OutstandingRequest, Reply, ServerConn, shared_name};
+use crate::session::client::{Ctx, logs_messages};
+use crate::session::core::servers::FAIL_TRANSACTION_SQL;
+use crate::session::halt::ErrorReply;
+use crate::session::handler::Handler;
+use crate::session::prepared::Prepared;
+use crate::session::statements::{
     StatementCopy, close_after_use, define_statement, describe_entry, put_copy,
 };
-use crate::routing::statement::plans::CachedPlan;
-use crate::state::shm::{GainTime, Purpose, Unprepared};
+use base::types::{NodeId, PoolSlot};
+use base::wire::backend::{self, TxStatus};
+use base::wire::frame::{self, Header};
+use base::wire::single_execution::SingleExecution;
+use base::wire::{frontend, sqlstate};
+use routing::statement::plans::CachedPlan;
+use state::shm::{GainTime, Purpose, Unprepared};
 
 const SAVEPOINT: &str = "SAVEPOINT pgbalancer_attempt";
 const RELEASE: &str = "RELEASE pgbalancer_attempt";

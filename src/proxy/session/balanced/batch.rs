@@ -16,26 +16,24 @@ use super::decode::{Decoded, Protocol};
 use super::held::{Form, HeldRead};
 use super::plan::{Messages, Plan};
 use super::slow_attempt::MIN_LIMIT_IN_BATCH;
-use crate::base::types::{NodeId, PoolSlot, SessionSlot};
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::single_execution::SingleExecution;
-use crate::base::wire::{frame, frontend};
-use crate::proxy::pool::{BatchOffer, OutstandingRequest, ServerConn, is_shared_name};
-use crate::proxy::session::client::{Ctx, logs_messages};
-use crate::proxy::session::core::requests::StatementKind;
-use crate::proxy::session::core::state::ServerState;
-use crate::proxy::session::node_choice::{obstacle_of_session, obstacle_of_statement};
-use crate::proxy::session::prepared::{CUSTOM_PLANS, Prepared};
-use crate::proxy::session::statements::{
-    PlanScope, StatementCopy, find_copy, put_with_shared_name, scope_of_bind,
-};
-use crate::proxy::session::worker::discard_measurement;
-use crate::routing::route::WriteKind;
-use crate::routing::route::adaptive::RunningStatement;
-use crate::routing::statement::plans::CachedPlan;
-use crate::sql::ParsedQuery;
-use crate::state::config::LogBackendMessages;
-use crate::state::shm::{BatchObstacle, SessionCount, SessionStatus, StatementCount, Unprepared};
+use crate::pool::{BatchOffer, OutstandingRequest, ServerConn, is_shared_name};
+use crate::session::client::{Ctx, logs_messages};
+use crate::session::core::requests::StatementKind;
+use crate::session::core::state::ServerState;
+use crate::session::node_choice::{obstacle_of_session, obstacle_of_statement};
+use crate::session::prepared::{CUSTOM_PLANS, Prepared};
+use crate::session::statements::{PlanScope, StatementCopy, find_copy, put_with_shared_name, scope_of_bind};
+use crate::session::worker::discard_measurement;
+use base::types::{NodeId, PoolSlot, SessionSlot};
+use base::wire::backend::{self, TxStatus};
+use base::wire::single_execution::SingleExecution;
+use base::wire::{frame, frontend};
+use routing::route::WriteKind;
+use routing::route::adaptive::RunningStatement;
+use routing::statement::plans::CachedPlan;
+use sql::ParsedQuery;
+use state::config::LogBackendMessages;
+use state::shm::{BatchObstacle, SessionCount, SessionStatus, StatementCount, Unprepared};
 
 /// A statement in a batch.
 pub(crate) struct BatchedStatement {

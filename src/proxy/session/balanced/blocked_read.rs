@@ -17,13 +17,13 @@ use std::time::{Duration, Instant};
 
 use super::Balanced;
 use super::slow_attempt::{POLL_INTERVAL, ask_for_lock_waits};
-use crate::auth::pgclient::locks::LockWait;
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::failover::leave_blocked_standby;
-use crate::proxy::session::handler::Handler;
-use crate::proxy::session::worker::{CancelTarget, LockState, WorkerTask};
-use crate::routing::route::Mode;
+use crate::session::client::Ctx;
+use crate::session::failover::leave_blocked_standby;
+use crate::session::handler::Handler;
+use crate::session::worker::{CancelTarget, LockState, WorkerTask};
+use auth::pgclient::locks::LockWait;
+use base::types::NodeId;
+use routing::route::Mode;
 
 /// Time without an answer after which a read may be blocked.
 const OVERDUE: Duration = Duration::from_millis(250);

@@ -4,18 +4,18 @@ use std::rc::Rc;
 
 use super::Balanced;
 use super::decode::{Decoded, Protocol};
-use crate::base::types::NodeId;
-use crate::base::wire::backend::response_rows;
-use crate::base::wire::frontend;
-use crate::proxy::pool::OutstandingRequest;
-use crate::proxy::session::cache::{Lookup, report_hit};
-use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
-use crate::proxy::session::core::state::Portal;
-use crate::proxy::session::halt::Halt;
-use crate::proxy::session::statements::{Imitation, define_statement};
-use crate::routing::route::{Question, WriteKind};
-use crate::sql::{Kind, has_time_keyword};
-use crate::state::shm::StatementCount;
+use crate::pool::OutstandingRequest;
+use crate::session::cache::{Lookup, report_hit};
+use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
+use crate::session::core::state::Portal;
+use crate::session::halt::Halt;
+use crate::session::statements::{Imitation, define_statement};
+use base::types::NodeId;
+use base::wire::backend::response_rows;
+use base::wire::frontend;
+use routing::route::{Question, WriteKind};
+use sql::{Kind, has_time_keyword};
+use state::shm::StatementCount;
 
 impl Balanced {
     /// Returns the cached response to a request. If there is none, the response of the server may be recorded.

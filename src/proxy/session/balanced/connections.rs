@@ -1,17 +1,15 @@
 //! Returns the server connections that a balanced session does not need, and continues after the loss of one.
 
 use super::Balanced;
-use crate::base::types::NodeId;
-use crate::base::wire::backend;
-use crate::base::wire::sqlstate::{self, class};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::code::{
-    ask_server_later, check_left_state, has_tables_to_offer, watch_temporary_tables,
-};
-use crate::proxy::session::core::servers::{AttachedServer, LostConnection, is_in_use};
-use crate::proxy::session::failover::{can_repeat, lost_state, on_transaction_lost, prepare_to_leave};
-use crate::proxy::session::halt::{ErrorReply, WaitFor};
-use crate::proxy::session::handler::Handler;
+use crate::session::client::Ctx;
+use crate::session::code::{ask_server_later, check_left_state, has_tables_to_offer, watch_temporary_tables};
+use crate::session::core::servers::{AttachedServer, LostConnection, is_in_use};
+use crate::session::failover::{can_repeat, lost_state, on_transaction_lost, prepare_to_leave};
+use crate::session::halt::{ErrorReply, WaitFor};
+use crate::session::handler::Handler;
+use base::types::NodeId;
+use base::wire::backend;
+use base::wire::sqlstate::{self, class};
 
 impl Balanced {
     /// Returns unneeded connections after a statement, if they are shared.
@@ -165,7 +163,7 @@ impl Balanced {
 
     /// Drops a node to which the session state could not be applied; the session continues without it.
     pub(super) fn drop_unsynced_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
-        crate::log!(Log, "could not apply the session state to backend {}: {}", node, reason);
+        base::log!(Log, "could not apply the session state to backend {}: {}", node, reason);
         let Some(lost) = self.core.servers.close_server(ctx, node, reason, true) else { return };
 
         self.core.servers.avoid_node(ctx, node);

@@ -4,17 +4,16 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use crate::admin;
-use crate::admin::console::{self, ConsoleCommand, ConsoleResult};
-use crate::base::wire::frontend::{self, Bind, Parse};
-use crate::base::wire::{backend, frame, sqlstate};
-use crate::proxy::session::client::{Ctx, MAX_SHORT_MESSAGE};
-use crate::proxy::session::commands::{Caller, send_console_result};
-use crate::proxy::session::core::state::{ConsolePortal, Portal};
-use crate::proxy::session::halt::{ErrorReply, Halt, Step};
-use crate::proxy::session::prepared::{PrepareSource, Prepared};
-use crate::proxy::session::statements::Imitation;
-use crate::proxy::session::transaction::fail_transaction;
+use crate::session::client::{Ctx, MAX_SHORT_MESSAGE};
+use crate::session::commands::{Caller, send_console_result};
+use crate::session::core::state::{ConsolePortal, Portal};
+use crate::session::halt::{ErrorReply, Halt, Step};
+use crate::session::prepared::{PrepareSource, Prepared};
+use crate::session::statements::Imitation;
+use crate::session::transaction::fail_transaction;
+use admin::console::{self, ConsoleCommand, ConsoleResult};
+use base::wire::frontend::{self, Bind, Parse};
+use base::wire::{backend, frame, sqlstate};
 
 impl Balanced {
     /// Answers a console command sent as a simple query.

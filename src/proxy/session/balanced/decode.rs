@@ -3,17 +3,17 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use crate::admin::console;
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend::{self, Parse};
-use crate::base::wire::single_execution::SingleExecution;
-use crate::proxy::pool::is_shared_name;
-use crate::proxy::session::client::{Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH};
-use crate::proxy::session::core::Core;
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::prepared::Prepared;
-use crate::proxy::session::statements::define_statement;
-use crate::sql::{Kind, ParsedQuery};
+use crate::pool::is_shared_name;
+use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH};
+use crate::session::core::Core;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::prepared::Prepared;
+use crate::session::statements::define_statement;
+use admin::console;
+use base::wire::frame::{self, Header};
+use base::wire::frontend::{self, Parse};
+use base::wire::single_execution::SingleExecution;
+use sql::{Kind, ParsedQuery};
 
 /// The messages that execute or describe one statement.
 pub(super) struct Decoded<'a> {

@@ -5,14 +5,14 @@
 
 use super::Balanced;
 use super::decode::{Decoded, may_continue};
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::halt::Halt;
-use crate::proxy::session::node_choice::{prefers_deferred_begin, shares_routes};
-use crate::proxy::session::transaction::start_transaction;
-use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, READ_ONLY_SETTING, skip_to_command};
-use crate::state::config::PoolMode;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::halt::Halt;
+use crate::session::node_choice::{prefers_deferred_begin, shares_routes};
+use crate::session::transaction::start_transaction;
+use base::types::NodeId;
+use sql::{BeginOptions, Isolation, Kind, ParsedQuery, READ_ONLY_SETTING, skip_to_command};
+use state::config::PoolMode;
 
 impl Balanced {
     /// Returns the write node if pgbalancer may answer a BEGIN now. Read-only transactions on a standby then never reach the

@@ -11,9 +11,9 @@
 use std::time::Duration;
 
 use super::Balanced;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::TxStatus;
-use crate::proxy::session::client::Ctx;
+use crate::session::client::Ctx;
+use base::types::NodeId;
+use base::wire::backend::TxStatus;
 
 /// Time until the next check for waiting sessions. They may be in other workers, and may begin to wait at any time.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);

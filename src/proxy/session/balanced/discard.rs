@@ -5,12 +5,12 @@ use std::rc::Rc;
 
 use super::Balanced;
 use super::plan::{Messages, Plan, recovery_sql};
-use crate::base::types::NodeId;
-use crate::proxy::pool::{InternalQuery, Leftover, PlanUse};
-use crate::proxy::session::client::{Ctx, log_internal};
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::routing::catalog::Effects;
-use crate::sql::{Kind, ParsedQuery, SettingGroups, Statement};
+use crate::pool::{InternalQuery, Leftover, PlanUse};
+use crate::session::client::{Ctx, log_internal};
+use crate::session::halt::{Halt, WaitFor};
+use base::types::NodeId;
+use routing::catalog::Effects;
+use sql::{Kind, ParsedQuery, SettingGroups, Statement};
 
 impl Balanced {
     /// Returns how a text that was just routed uses the plans of its connection; `None` if no setting matters.

@@ -4,26 +4,26 @@ use std::rc::Rc;
 
 use super::Balanced;
 use super::reader::has_completed_statement;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend::TxStatus;
-use crate::proxy::pool::Failure;
-use crate::proxy::session::cache::on_fetched;
-use crate::proxy::session::catalog::CatalogAnswer;
-use crate::proxy::session::channels::{on_listener_unavailable, open_listener};
-use crate::proxy::session::client::{Client, Ctx};
-use crate::proxy::session::code::{has_tables_to_offer, on_found_state, watch_temporary_tables};
-use crate::proxy::session::commands::on_command_done;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::LostConnection;
-use crate::proxy::session::core::state::{Aborted, LastCommit};
-use crate::proxy::session::handler::{Handler, SessionEvent};
-use crate::proxy::session::limits::{IGNORED_CANCEL, Overdue};
-use crate::proxy::session::listeners::Notification;
-use crate::proxy::session::statements::has_user_type_parameters;
-use crate::proxy::session::transaction::roll_back_aborted;
-use crate::proxy::session::worker::{WorkerState, WorkerTask};
-use crate::routing::route::Question;
-use crate::state::view::ClusterView;
+use crate::pool::Failure;
+use crate::session::cache::on_fetched;
+use crate::session::catalog::CatalogAnswer;
+use crate::session::channels::{on_listener_unavailable, open_listener};
+use crate::session::client::{Client, Ctx};
+use crate::session::code::{has_tables_to_offer, on_found_state, watch_temporary_tables};
+use crate::session::commands::on_command_done;
+use crate::session::core::Core;
+use crate::session::core::servers::LostConnection;
+use crate::session::core::state::{Aborted, LastCommit};
+use crate::session::handler::{Handler, SessionEvent};
+use crate::session::limits::{IGNORED_CANCEL, Overdue};
+use crate::session::listeners::Notification;
+use crate::session::statements::has_user_type_parameters;
+use crate::session::transaction::roll_back_aborted;
+use crate::session::worker::{WorkerState, WorkerTask};
+use base::types::{NodeId, PoolSlot};
+use base::wire::backend::TxStatus;
+use routing::route::Question;
+use state::view::ClusterView;
 
 /// What the shared listening connection tells a session, or needs from it.
 pub(crate) enum ListenerEvent<'a> {
@@ -88,7 +88,7 @@ impl Balanced {
     }
 
     /// Returns the settings that a new server connection would get.
-    pub(crate) fn restored_settings(&self) -> Vec<crate::proxy::pool::Setting> {
+    pub(crate) fn restored_settings(&self) -> Vec<crate::pool::Setting> {
         self.core.state.gucs().all(0)
     }
 

@@ -12,30 +12,28 @@ use std::rc::Rc;
 use super::Balanced;
 use super::decode::read_description;
 use super::plan::{Messages, Plan};
-use crate::base::types::NodeId;
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend::{self, Execute, Target};
-use crate::base::wire::single_execution::SingleExecution;
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::{OutstandingRequest, Reply, shared_name};
-use crate::proxy::session::client::{
-    Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names,
-};
-use crate::proxy::session::code::note_suspended_portal;
-use crate::proxy::session::core::requests::StatementKind;
-use crate::proxy::session::core::servers::{Attach, wait_to_begin};
-use crate::proxy::session::core::state::Portal;
-use crate::proxy::session::halt::{Halt, Step, WaitFor};
-use crate::proxy::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
-use crate::proxy::session::statements::{
+use crate::pool::{OutstandingRequest, Reply, shared_name};
+use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names};
+use crate::session::code::note_suspended_portal;
+use crate::session::core::requests::StatementKind;
+use crate::session::core::servers::{Attach, wait_to_begin};
+use crate::session::core::state::Portal;
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
+use crate::session::statements::{
     Imitation, PlanScope, can_describe_empty, cause_of_planning, check_statement_name, close_after_use,
     close_unnamed_statement, describe_entry, is_prepare_outstanding, plan_scope, prepare_empty,
     query_parameter_types, reject_parameter_count, reject_parsed_parameter_count, reserve_name, send_parse,
 };
-use crate::routing::route::WriteKind;
-use crate::sql::{Kind, ParsedQuery};
-use crate::state::shm::{SessionCount, Unprepared};
+use base::types::NodeId;
+use base::wire::backend::TxStatus;
+use base::wire::frame::{self, Header};
+use base::wire::frontend::{self, Execute, Target};
+use base::wire::single_execution::SingleExecution;
+use base::wire::sqlstate;
+use routing::route::WriteKind;
+use sql::{Kind, ParsedQuery};
+use state::shm::{SessionCount, Unprepared};
 
 impl Balanced {
     /// Handles Parse: records the statement in the session, so that other connections can get a copy, and sends it to a
@@ -59,7 +57,7 @@ impl Balanced {
             // Whether the name is in use is known only after the outstanding requests.
             return Err(WaitFor::Responses.into());
         }
-        if let Some(command) = crate::admin::console::parse_console_command(parse.text) {
+        if let Some(command) = admin::console::parse_console_command(parse.text) {
             return self.console_parse(ctx, &parse, command, header.length);
         }
 

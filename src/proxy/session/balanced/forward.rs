@@ -8,24 +8,24 @@ use super::Balanced;
 use super::decode::{Decoded, Protocol};
 use super::plan::{Messages, Plan};
 use super::way::Routed;
-use crate::base::types::NodeId;
-use crate::base::wire::frame::Header;
-use crate::base::wire::frontend;
-use crate::base::wire::single_execution::SingleExecution;
-use crate::proxy::pool::{CopyUse, OutstandingRequest, Reply};
-use crate::proxy::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
-use crate::proxy::session::code::note_suspended_portal;
-use crate::proxy::session::core::requests::StatementKind;
-use crate::proxy::session::core::state::Portal;
-use crate::proxy::session::halt::{Step, WaitFor};
-use crate::proxy::session::prepared::Prepared;
-use crate::proxy::session::statements::{
+use crate::pool::{CopyUse, OutstandingRequest, Reply};
+use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
+use crate::session::code::note_suspended_portal;
+use crate::session::core::requests::StatementKind;
+use crate::session::core::state::Portal;
+use crate::session::halt::{Step, WaitFor};
+use crate::session::prepared::Prepared;
+use crate::session::statements::{
     PlanScope, StatementCopy, close_after_use, describe_entry, find_copy, forget_statement,
     put_with_shared_name, send_copy,
 };
-use crate::routing::route::WriteKind;
-use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
-use crate::state::shm::SessionCount;
+use base::types::NodeId;
+use base::wire::frame::Header;
+use base::wire::frontend;
+use base::wire::single_execution::SingleExecution;
+use routing::route::WriteKind;
+use sql::{Kind, ParseOutcome, ParsedQuery, Statement};
+use state::shm::SessionCount;
 
 impl Balanced {
     /// Sends a routed request in one piece if possible, or else its first message.

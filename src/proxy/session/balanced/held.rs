@@ -11,14 +11,14 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::auto_prepare::Substitute;
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::{Piece, ResponseReader, backend};
-use crate::proxy::pool::ServerConn;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::prepared::Prepared;
-use crate::proxy::session::statements::has_known_columns;
-use crate::routing::statement::plans::CachedPlan;
-use crate::state::shm::Unprepared;
+use crate::pool::ServerConn;
+use crate::session::client::Ctx;
+use crate::session::prepared::Prepared;
+use crate::session::statements::has_known_columns;
+use base::wire::frame::{self, Header};
+use base::wire::{Piece, ResponseReader, backend};
+use routing::statement::plans::CachedPlan;
+use state::shm::Unprepared;
 
 /// Bytes of answers that are kept. The client gets longer ones from the original.
 pub(super) const MAX_HELD: usize = 1 << 20;

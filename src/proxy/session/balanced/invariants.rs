@@ -1,9 +1,9 @@
 //! The rules that hold for a balanced session between its steps. Debug builds check them after each step.
 
 use super::Balanced;
-use crate::proxy::pool::{OutstandingRequest, Phase, ServerConn};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::WaitFor;
+use crate::pool::{OutstandingRequest, Phase, ServerConn};
+use crate::session::client::Ctx;
+use crate::session::halt::WaitFor;
 
 impl Balanced {
     /// Panics if the session breaks a rule.

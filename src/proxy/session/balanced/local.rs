@@ -8,20 +8,20 @@ use std::rc::Rc;
 use super::Balanced;
 use super::decode::{Decoded, Protocol};
 use super::deferred_begin::{begin_tag, deferrable_begin};
-use crate::admin::console::{self, ConsoleCommand};
-use crate::base::types::NodeId;
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::RequestOutcome;
-use crate::proxy::session::halt::{Halt, Step};
-use crate::proxy::session::node_choice::prefers_deferred_begin;
-use crate::proxy::session::prepared::Prepared;
-use crate::proxy::session::statements::Imitation;
-use crate::proxy::session::transaction::{aborted_message, end_transaction};
-use crate::sql::{BeginOptions, Kind, MAX_IDENTIFIER, skip_to_command};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::RequestOutcome;
+use crate::session::halt::{Halt, Step};
+use crate::session::node_choice::prefers_deferred_begin;
+use crate::session::prepared::Prepared;
+use crate::session::statements::Imitation;
+use crate::session::transaction::{aborted_message, end_transaction};
+use admin::console::{self, ConsoleCommand};
+use base::types::NodeId;
+use base::wire::backend::TxStatus;
+use base::wire::frame::{self, Header};
+use base::wire::frontend;
+use sql::{BeginOptions, Kind, MAX_IDENTIFIER, skip_to_command};
 
 /// An answer that needs no server.
 pub(super) enum LocalAnswer {

@@ -9,23 +9,21 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::{InternalQuery, OutstandingRequest};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::servers::{Attach, wait_to_begin};
-use crate::proxy::session::core::state::{ServerState, starts_with_transaction_end};
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::node_choice::{Placement, cached_route, is_strict_read};
-use crate::proxy::session::statements::{
+use crate::pool::{InternalQuery, OutstandingRequest};
+use crate::session::client::Ctx;
+use crate::session::core::servers::{Attach, wait_to_begin};
+use crate::session::core::state::{ServerState, starts_with_transaction_end};
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::node_choice::{Placement, cached_route, is_strict_read};
+use crate::session::statements::{
     check_statement_name, is_prepare_outstanding, reject_parameter_count, reserve_name,
 };
-use crate::proxy::session::transaction::{
-    report_earlier_reads, wait_for_exclusive_database, would_leave_snapshot,
-};
-use crate::routing::route::{Question, WriteKind};
-use crate::routing::statement::plans::{CachedPlan, CachedRoute};
-use crate::sql::{Kind, ParsedQuery, Statement, quote_ident};
+use crate::session::transaction::{report_earlier_reads, wait_for_exclusive_database, would_leave_snapshot};
+use base::types::{NodeId, PoolSlot};
+use base::wire::sqlstate;
+use routing::route::{Question, WriteKind};
+use routing::statement::plans::{CachedPlan, CachedRoute};
+use sql::{Kind, ParsedQuery, Statement, quote_ident};
 
 /// How a statement runs.
 #[derive(Clone, Copy)]

@@ -13,17 +13,17 @@ use std::rc::Rc;
 
 use super::Balanced;
 use super::responses::ResponseAction;
-use crate::admin::{AdminError, Command, Signal};
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::sqlstate;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::commands::{CommandProgress, take_command_progress};
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::message_state::PendingSignal;
-use crate::proxy::session::worker::FIRST_SESSION_PID;
-use crate::routing::catalog::question;
-use crate::routing::route::Question;
-use crate::sql::{ParsedQuery, ProcessCall};
+use crate::session::client::Ctx;
+use crate::session::commands::{CommandProgress, take_command_progress};
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::message_state::PendingSignal;
+use crate::session::worker::FIRST_SESSION_PID;
+use admin::{AdminError, Command, Signal};
+use base::wire::backend::{self, TxStatus};
+use base::wire::sqlstate;
+use routing::catalog::question;
+use routing::route::Question;
+use sql::{ParsedQuery, ProcessCall};
 
 impl Balanced {
     /// Sends the signal of a statement if it is for a session. `bound`: the value of its parameter. Safe to repeat.

@@ -3,9 +3,9 @@
 //! On a direct connection they would run, so the session must not end before it has forwarded them.
 
 use super::Balanced;
-use crate::base::wire::{frame, frontend};
-use crate::proxy::session::client::Ctx;
-use crate::sql::{self, ParsedQuery, StatementEffect};
+use crate::session::client::Ctx;
+use base::wire::{frame, frontend};
+use sql::{ParsedQuery, StatementEffect};
 
 impl Balanced {
     /// True if a statement runs, and a message in the input may write or commit on a direct connection.

@@ -8,14 +8,14 @@ use std::borrow::Cow;
 use super::Balanced;
 use super::held::MAX_HELD;
 use super::responses::ResponseAction;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::{Piece, backend};
-use crate::proxy::pool::{InternalQuery, Outstanding, OutstandingRequest};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::handler::Handler;
-use crate::proxy::session::limits::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
-use crate::proxy::session::statements::changed_types_error;
+use crate::pool::{InternalQuery, Outstanding, OutstandingRequest};
+use crate::session::client::Ctx;
+use crate::session::handler::Handler;
+use crate::session::limits::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
+use crate::session::statements::changed_types_error;
+use base::types::{NodeId, PoolSlot};
+use base::wire::frame::{self, Header};
+use base::wire::{Piece, backend};
 
 /// Maximum length of a message that is parsed; longer ones are streamed.
 const MAX_PARSED_MESSAGE: usize = 1 << 20;
@@ -63,7 +63,7 @@ impl Balanced {
                 // `backend.stream` keeps the incomplete message until its remaining bytes arrive.
                 Ok(None) => return self.cache.forward_to_client(ctx, frame::before(unsent, start)),
                 Err(e) => {
-                    crate::log!(Error, "backend {} sent an invalid message: {}", node, e);
+                    base::log!(Error, "backend {} sent an invalid message: {}", node, e);
                     self.cache.forward_to_client(ctx, frame::before(unsent, start));
                     return self.drop_node(ctx, node, "it sent an invalid message", false);
                 }

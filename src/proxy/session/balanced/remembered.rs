@@ -23,15 +23,15 @@ use std::rc::Rc;
 use super::Balanced;
 use super::decode::{Decoded, Protocol};
 use super::local::LocalAnswer;
-use crate::base::sys::random::secret_hash;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::{frame, sqlstate};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::requests::Finished;
-use crate::proxy::session::halt::{ErrorReply, Halt, WaitFor};
-use crate::proxy::session::statements::{CHANGED_TYPES, described_types, has_equal_oids, new_statement};
-use crate::sql::{Kind, disturbs_next_setting, is_plain_setting};
+use crate::session::client::Ctx;
+use crate::session::core::requests::Finished;
+use crate::session::halt::{ErrorReply, Halt, WaitFor};
+use crate::session::statements::{CHANGED_TYPES, described_types, has_equal_oids, new_statement};
+use base::sys::random::secret_hash;
+use base::types::NodeId;
+use base::wire::backend::{self, TxStatus};
+use base::wire::{frame, sqlstate};
+use sql::{Kind, disturbs_next_setting, is_plain_setting};
 
 /// First major version that reports a setting right before ReadyForQuery.
 const MIN_VERSION_WITH_LATE_REPORTS: u32 = 14;

@@ -7,21 +7,21 @@ use std::rc::Rc;
 
 use super::Balanced;
 use super::plan::Plan;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::{frame, frontend, sqlstate};
-use crate::proxy::pool::OutstandingRequest;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::code::note_code;
-use crate::proxy::session::core::requests::{PendingEffect, Source};
-use crate::proxy::session::core::state::{RequestOutcome, Transaction, changes_session};
-use crate::proxy::session::statements::note_executes;
-use crate::proxy::session::transaction::{apply_request, close_blocking_connections, note_used_cursors};
-use crate::routing::catalog::{Effects, NameMask};
-use crate::routing::route::{ReadAfterWrite, WriteKind};
-use crate::sql::{Code, Kind, ParsedQuery, Statement, StatementEffect};
-use crate::state::config::PoolMode;
-use crate::state::shm::SessionStatus;
+use crate::pool::OutstandingRequest;
+use crate::session::client::Ctx;
+use crate::session::code::note_code;
+use crate::session::core::requests::{PendingEffect, Source};
+use crate::session::core::state::{RequestOutcome, Transaction, changes_session};
+use crate::session::statements::note_executes;
+use crate::session::transaction::{apply_request, close_blocking_connections, note_used_cursors};
+use base::types::{NodeId, PoolSlot};
+use base::wire::backend::TxStatus;
+use base::wire::{frame, frontend, sqlstate};
+use routing::catalog::{Effects, NameMask};
+use routing::route::{ReadAfterWrite, WriteKind};
+use sql::{Code, Kind, ParsedQuery, Statement, StatementEffect};
+use state::config::PoolMode;
+use state::shm::SessionStatus;
 
 impl Balanced {
     /// Begins a request. `node` gets the client's messages; it is `None` if a batch or the query cache answers.

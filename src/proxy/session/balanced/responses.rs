@@ -6,22 +6,22 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend::{self, ErrorFields, TxStatus};
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::{FatalError, InternalQuery, OutstandingRequest, Reply, ServerConn};
-use crate::proxy::session::catalog::on_catalog_result;
-use crate::proxy::session::channels::is_on_shared_channel;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::servers::{
+use crate::pool::{FatalError, InternalQuery, OutstandingRequest, Reply, ServerConn};
+use crate::session::catalog::on_catalog_result;
+use crate::session::channels::is_on_shared_channel;
+use crate::session::client::Ctx;
+use crate::session::core::servers::{
     begin_copy_in, end_internal_query, on_internal_message, on_shown_setting,
 };
-use crate::proxy::session::failover::{is_recovery_conflict, on_recovery_conflict};
-use crate::proxy::session::node_choice::is_failed_wait;
-use crate::proxy::session::statements::{CHANGED_TYPES, on_statement_closed};
-use crate::state::config::LogBackendMessages;
-use crate::state::shm::{ConflictOutcome, Purpose};
+use crate::session::failover::{is_recovery_conflict, on_recovery_conflict};
+use crate::session::node_choice::is_failed_wait;
+use crate::session::statements::{CHANGED_TYPES, on_statement_closed};
+use base::types::{NodeId, PoolSlot};
+use base::wire::backend::{self, ErrorFields, TxStatus};
+use base::wire::frame::{self, Header};
+use base::wire::sqlstate;
+use state::config::LogBackendMessages;
+use state::shm::{ConflictOutcome, Purpose};
 
 /// What to do with a server message.
 pub(crate) enum ResponseAction {

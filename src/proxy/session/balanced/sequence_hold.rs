@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 
 use super::Balanced;
 use super::sequences::{Sequences, may_use_any_sequence, sequence_use};
-use crate::base::types::NodeId;
-use crate::proxy::session::catalog::send_catalog_query;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::prepared::{Prepared, REJECTED_ID};
-use crate::proxy::session::worker::SHORTEST_TICK;
-use crate::routing::catalog::saved_sequences::{SavedSequences, SequenceCandidates};
-use crate::routing::route::Question;
-use crate::routing::statement::plans::CachedPlan;
-use crate::sql::{Kind, ParsedQuery, Statement, sequence_calls};
-use crate::state::shm::Asked;
+use crate::session::catalog::send_catalog_query;
+use crate::session::client::Ctx;
+use crate::session::prepared::{Prepared, REJECTED_ID};
+use crate::session::worker::SHORTEST_TICK;
+use base::types::NodeId;
+use routing::catalog::saved_sequences::{SavedSequences, SequenceCandidates};
+use routing::route::Question;
+use routing::statement::plans::CachedPlan;
+use sql::{Kind, ParsedQuery, Statement, sequence_calls};
+use state::shm::Asked;
 
 /// Time of a hold if the question may need the connection. It covers a few round trips to a client in another region.
 const LONG_HOLD: Duration = Duration::from_millis(250);

@@ -6,12 +6,12 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use crate::base::types::NodeId;
-use crate::base::wire::{backend, frame, frontend, sqlstate};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::state::restored_application_name;
-use crate::proxy::session::halt::Halt;
-use crate::sql::{self, Kind, ParsedQuery, StateChange, Statement};
+use crate::session::client::Ctx;
+use crate::session::core::state::restored_application_name;
+use crate::session::halt::Halt;
+use base::types::NodeId;
+use base::wire::{backend, frame, frontend, sqlstate};
+use sql::{Kind, ParsedQuery, StateChange, Statement};
 
 /// Name of the statement and the portal for a follow-up in a sync group.
 const NAME: &[u8] = b"pgbalancer_restore";

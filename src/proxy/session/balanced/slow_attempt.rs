@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 
 use super::Balanced;
 use super::attempt::Attempt;
-use crate::auth::pgclient::client::Target;
-use crate::auth::pgclient::locks::LockCheck;
-use crate::base::types::NodeId;
-use crate::proxy::pool::ServerConn;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::worker::{LockState, WorkerState, WorkerTask};
+use crate::pool::ServerConn;
+use crate::session::client::Ctx;
+use crate::session::worker::{LockState, WorkerState, WorkerTask};
+use auth::pgclient::client::Target;
+use auth::pgclient::locks::LockCheck;
+use base::types::NodeId;
 
 /// Time for each read of an attempt. Only reads that have needed less than 100 ms are prepared.
 const OVERDUE: Duration = Duration::from_millis(250);

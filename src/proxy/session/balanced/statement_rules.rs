@@ -5,14 +5,14 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::Balanced;
-use crate::base::wire::frame::{self, Header};
-use crate::proxy::session::client::{Ctx, TOO_LONG_STATEMENT};
-use crate::proxy::session::core::servers::{WAITED_TOO_LONG, is_in_use};
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::routing::parser::{Answer, Task};
-use crate::sql::ParsedQuery;
-use crate::state::config::Timeout;
-use crate::state::shm::{CountedFailure, REPEATED_READS_RULE};
+use crate::session::client::{Ctx, TOO_LONG_STATEMENT};
+use crate::session::core::servers::{WAITED_TOO_LONG, is_in_use};
+use crate::session::halt::{Halt, WaitFor};
+use base::wire::frame::{self, Header};
+use routing::parser::{Answer, Task};
+use sql::ParsedQuery;
+use state::config::Timeout;
+use state::shm::{CountedFailure, REPEATED_READS_RULE};
 
 /// Microseconds without progress after which a session that keeps a connection exceeds `max_concurrent`. The running statements
 /// may wait for its locks or its connection, and no server can detect that deadlock.
@@ -130,7 +130,7 @@ impl Balanced {
                 return Ok((query, format!("{TOO_LONG_STATEMENT} {outline}")));
             }
         }
-        crate::log!(
+        base::log!(
             Warning,
             "could not compare a statement of {} bytes with rule \"{rule}\": raise session_memory_limit or parser_memory_limit",
             header.length
@@ -147,7 +147,7 @@ impl Balanced {
         }
         let name = ctx.shared.rules.rule(id).map(|rule| rule.name).unwrap_or_default();
         let text = format!("waited {} s in the queue of rule \"{name}\"", waited.as_secs());
-        crate::log!(Log, "could not run statement: {text}");
+        base::log!(Log, "could not run statement: {text}");
         ctx.shared.segment.failures.count(CountedFailure::QueryWaitTimeout);
         Halt::reject(WAITED_TOO_LONG, text)
     }

@@ -11,11 +11,11 @@
 //! also compares its start time.
 
 use super::Balanced;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::proxy::pool::{Checkout, Failure};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::servers::{AttachedServer, LostConnection};
-use crate::state::shm::QueryHold;
+use crate::pool::{Checkout, Failure};
+use crate::session::client::Ctx;
+use crate::session::core::servers::{AttachedServer, LostConnection};
+use base::types::{NodeId, PoolSlot};
+use state::shm::QueryHold;
 
 /// A connection that has ended with 57P01, while a login tests whether its server still runs.
 pub(super) struct Termination {

@@ -13,18 +13,18 @@
 
 use super::Balanced;
 use super::plan::Plan;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::{InternalQuery, OutstandingRequest};
-use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
-use crate::proxy::session::core::servers::Attach;
-use crate::proxy::session::core::state::starts_with_transaction_end;
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::prepared::Prepared;
-use crate::routing::route::{self, WriteKind};
-use crate::sql::{Kind, ParsedQuery, has_time_keyword};
+use crate::pool::{InternalQuery, OutstandingRequest};
+use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
+use crate::session::core::servers::Attach;
+use crate::session::core::state::starts_with_transaction_end;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::prepared::Prepared;
+use base::types::NodeId;
+use base::wire::backend::TxStatus;
+use base::wire::frame::{self, Header};
+use base::wire::sqlstate;
+use routing::route::{self, WriteKind};
+use sql::{Kind, ParsedQuery, has_time_keyword};
 
 impl Balanced {
     /// True in a transaction that may write and has not failed.

@@ -1,13 +1,13 @@
 //! Portals whose rows the client may change with `UPDATE … WHERE CURRENT OF`: they must be on the primary.
 
 use super::Balanced;
-use crate::base::types::NodeId;
-use crate::base::wire::{frame, frontend};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::Halt;
-use crate::proxy::session::prepared::Prepared;
-use crate::routing::route::WriteKind;
-use crate::sql::Kind;
+use crate::session::client::Ctx;
+use crate::session::halt::Halt;
+use crate::session::prepared::Prepared;
+use base::types::NodeId;
+use base::wire::{frame, frontend};
+use routing::route::WriteKind;
+use sql::Kind;
 
 impl Balanced {
     /// Returns the write node for such a portal, and `None` for any other one. `behind`: the messages after Bind.

@@ -20,13 +20,13 @@ use super::decode::{Decoded, Protocol};
 use super::local::LocalAnswer;
 use super::pipeline::is_pipeline;
 use super::plan::{Messages, Plan, Planned};
-use crate::base::wire::frame::Header;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::{Halt, Step, WaitFor};
-use crate::proxy::session::statements::{PlanScope, cause_of_planning, scope_of_bind};
-use crate::routing::route::WriteKind;
-use crate::sql::has_time_keyword;
-use crate::state::shm::Unprepared;
+use crate::session::client::Ctx;
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::statements::{PlanScope, cause_of_planning, scope_of_bind};
+use base::wire::frame::Header;
+use routing::route::WriteKind;
+use sql::has_time_keyword;
+use state::shm::Unprepared;
 
 /// How a request gets its answer.
 enum Way {

@@ -1,10 +1,10 @@
 //! Fetches a cached result from memcached; the statement waits for it, for a short time at most.
 
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::message_state::Fetch;
-use crate::proxy::session::worker::WorkerTask;
-use crate::routing::cache::{EntryName, Key, QueryCache};
+use crate::session::client::Ctx;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::message_state::Fetch;
+use crate::session::worker::WorkerTask;
+use routing::cache::{EntryName, Key, QueryCache};
 
 /// Returns the cached result, if it is still valid.
 pub(super) fn find_result(ctx: &mut Ctx<'_>, cache: &QueryCache, key: &Key) -> Result<Option<Vec<u8>>, Halt> {

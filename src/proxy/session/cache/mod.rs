@@ -11,27 +11,25 @@ mod memcached_fetch;
 use std::borrow::Cow;
 use std::rc::Rc;
 
-use crate::admin::AdminError;
-use crate::base::log;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::single_execution::SingleExecution;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::{
-    ServerState, UnannouncedWrites, UnresolvedCode, may_leave_database,
-};
-use crate::proxy::session::halt::Halt;
-use crate::proxy::session::on_demand::OnDemand;
-use crate::proxy::session::worker::WorkerTask;
-use crate::routing::cache::{
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::{ServerState, UnannouncedWrites, UnresolvedCode, may_leave_database};
+use crate::session::halt::Halt;
+use crate::session::on_demand::OnDemand;
+use crate::session::worker::WorkerTask;
+use admin::AdminError;
+use base::log;
+use base::types::NodeId;
+use base::wire::backend::{self, TxStatus};
+use base::wire::single_execution::SingleExecution;
+use routing::cache::{
     Cacheability, CustomSettings, DataVersion, Invalidation, Key, QueryCache, Recording, RecordingState,
     check_cacheable, find_invalidated,
 };
-use crate::routing::route::Question;
-use crate::routing::statement::plans::CachedPlan;
-use crate::sql::{Kind, ParsedQuery};
-use crate::state::shm::PinCause;
+use routing::route::Question;
+use routing::statement::plans::CachedPlan;
+use sql::{Kind, ParsedQuery};
+use state::shm::PinCause;
 
 pub(super) use memcached_fetch::on_fetched;
 
@@ -168,7 +166,7 @@ impl ResultCache {
             return Ok(Lookup::NotCacheable);
         }
         if let Cacheability::NotCacheable(why) = check_cacheable(query, text, &cache.lists, &plan.effects) {
-            crate::log!(Debug1, "result is not cached: {}", why);
+            base::log!(Debug1, "result is not cached: {}", why);
             return Ok(Lookup::NotCacheable);
         }
         match core.state.temp_tables().is_used(text, &plan.effects) {
@@ -425,7 +423,7 @@ impl ResultCacheState {
             && same_primary
             && cache.is_available()
         {
-            crate::log!(Debug1, "committing SELECT results to cache storage");
+            base::log!(Debug1, "committing SELECT results to cache storage");
             let Some(name) = cache.name(&entry.key) else {
                 cache.store(&entry.key, moment, &entry.table_slots, &answer);
                 return;
@@ -464,7 +462,7 @@ pub(crate) fn report_hit(ctx: &mut Ctx<'_>, text: &[u8]) {
 }
 
 /// Returns the database in the keys of results. A reload may let the client's name stand for something else.
-fn cached_database(login: &crate::proxy::pool::Key) -> Cow<'_, str> {
+fn cached_database(login: &crate::pool::Key) -> Cow<'_, str> {
     match login.connect_query() {
         None if login.dbname() == login.database => Cow::Borrowed(&login.database),
         query => [&login.database, login.dbname(), query.unwrap_or_default()].join("\0").into(),

@@ -9,15 +9,15 @@ use super::Client;
 use super::context::Ctx;
 use super::protocol_log::ProtocolLogState;
 use super::statistics::Statistics;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, ErrorFields, Notice, TxStatus};
-use crate::base::wire::sqlstate;
-use crate::base::{log, sys};
-use crate::proxy::session::on_demand::OnDemand;
-use crate::routing::route::adaptive::ChoiceReason;
-use crate::sql::{ParseOutcome, ParsedQuery};
-use crate::state::config::{Config, LogBackendMessages};
-use crate::state::shm::{SessionRow, SessionStatus, TrafficCounts};
+use crate::session::on_demand::OnDemand;
+use base::types::NodeId;
+use base::wire::backend::{self, ErrorFields, Notice, TxStatus};
+use base::wire::sqlstate;
+use base::{log, sys};
+use routing::route::adaptive::ChoiceReason;
+use sql::{ParseOutcome, ParsedQuery};
+use state::config::{Config, LogBackendMessages};
+use state::shm::{SessionRow, SessionStatus, TrafficCounts};
 
 /// Maximum length of a statement that is logged with its error.
 pub(crate) const MAX_LOGGED: usize = 1024;
@@ -69,7 +69,7 @@ impl Client {
             self.activity.last_statement.get(..MAX_LOGGED).unwrap_or(&self.activity.last_statement);
         let statement = String::from_utf8_lossy(statement);
         let message = String::from_utf8_lossy(fields.message);
-        crate::log!(
+        base::log!(
             Log,
             "{form}: Error or notice message from backend: DB node id: {node} backend pid: {pid} \
              statement: \"{statement}\" message: \"{message}\""
@@ -82,12 +82,12 @@ impl Client {
         if query.parse == ParseOutcome::Failed && !query.is_logged.replace(true) {
             let text = String::from_utf8_lossy(text);
             let client = self.client_address();
-            crate::log!(Log, "Unable to parse the query: \"{text}\" from client {client}");
+            base::log!(Log, "Unable to parse the query: \"{text}\" from client {client}");
         }
     }
 
     /// Logs the new connection; `name`: the client's host name, if it was looked up.
-    pub fn log_connection(&mut self, config: &Config, name: Option<String>) {
+    pub(crate) fn log_connection(&mut self, config: &Config, name: Option<String>) {
         self.identity.awaits_host_name = false;
         if let Some(name) = name {
             self.identity.host_name.replace_with(Some(name));
@@ -100,7 +100,7 @@ impl Client {
     }
 
     /// True if log records wait for `send_notices`.
-    pub fn has_pending_notices(&self) -> bool {
+    pub(crate) fn has_pending_notices(&self) -> bool {
         !self.activity.pending_notices.is_empty()
     }
 
@@ -120,7 +120,7 @@ impl Ctx<'_> {
     /// Logs a statement of the client (`log_statement`).
     pub(crate) fn log_statement(&self, text: &[u8]) {
         if self.config.log_statement {
-            crate::log!(Log, "statement: {}", String::from_utf8_lossy(text));
+            base::log!(Log, "statement: {}", String::from_utf8_lossy(text));
         }
     }
 
@@ -157,7 +157,7 @@ impl Ctx<'_> {
     }
 
     /// Handles the client's host name, which may arrive later than the client.
-    pub fn on_host_name(&mut self, name: &str) {
+    pub(crate) fn on_host_name(&mut self, name: &str) {
         self.client.log_connection(&self.config, Some(name.to_owned()));
         if log::has_client() {
             self.set_log_identity();
@@ -252,7 +252,7 @@ impl Ctx<'_> {
 /// Logs an internal statement, as pgpool-II does.
 pub(crate) fn log_internal(config: &Config, node: NodeId, pid: i32, text: &str) {
     if config.log_per_node_statement {
-        crate::log!(Log, "DB node id: {} backend pid: {} statement: {}", node, pid, text);
+        base::log!(Log, "DB node id: {} backend pid: {} statement: {}", node, pid, text);
     }
 }
 

@@ -4,12 +4,12 @@ use super::Client;
 use super::activity::IDLE_TITLE;
 use super::context::Ctx;
 use super::input::Input;
-use crate::base::net::ConnId;
-use crate::base::wire::backend::{self, Notice};
-use crate::base::wire::sqlstate;
-use crate::base::{log, sys};
-use crate::proxy::session::worker::WorkerTask;
-use crate::state::shm::{Admission, LoginRefusal, RefusedClient, SessionRow, SessionStatus};
+use crate::session::worker::WorkerTask;
+use base::net::ConnId;
+use base::wire::backend::{self, Notice};
+use base::wire::sqlstate;
+use base::{log, sys};
+use state::shm::{Admission, LoginRefusal, RefusedClient, SessionRow, SessionStatus};
 
 impl Client {
     fn log_disconnection(&self, ctx: &Ctx<'_>) {
@@ -20,7 +20,7 @@ impl Client {
             "" => ("(null)", "(null)"),
             user => (user, self.identity.key.database.as_str()),
         };
-        crate::log!(
+        base::log!(
             Log,
             "frontend disconnection: session time: {}:{:02}:{:02}.{:03} user={} database={} {}",
             seconds / 3600,
@@ -110,7 +110,7 @@ impl Ctx<'_> {
         self.shared.segment.refused_logins.count(reason, &client);
         // The address comes before the names that the client has chosen, for tools such as fail2ban.
         let RefusedClient { host, user, database } = client;
-        crate::log!(
+        base::log!(
             Log,
             "login refused: host={host} user={user:?} database={database:?}: {}",
             reason.describe()

@@ -6,9 +6,9 @@
 
 use super::Client;
 use super::context::Ctx;
-use crate::base::wire::sqlstate;
-use crate::state::config::limit_in_list;
-use crate::state::shm::{Admission, FixedStr, SessionRow, SessionStatus, counted_keys};
+use base::wire::sqlstate;
+use state::config::limit_in_list;
+use state::shm::{Admission, FixedStr, SessionRow, SessionStatus, counted_keys};
 
 impl Client {
     fn limits(&self, ctx: &Ctx<'_>) -> Vec<Limit> {
@@ -78,7 +78,7 @@ impl Ctx<'_> {
     /// Ends the login of a client for which the instance has no place.
     pub(crate) fn refuse_surplus_client(&mut self) {
         const TEXT: &str = "Sorry, too many clients already";
-        crate::log!(Error, "{TEXT}");
+        base::log!(Error, "{TEXT}");
         self.fatal(sqlstate::TOO_MANY_CONNECTIONS, TEXT);
     }
 

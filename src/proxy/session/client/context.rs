@@ -5,18 +5,18 @@ use std::rc::Rc;
 use super::activity::log_internal;
 use super::statistics::Statistics;
 use super::{Client, Stage};
-use crate::base::net::{HIGH_WATER, Transport};
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frontend;
-use crate::proxy::pool::{
+use crate::pool::{
     Checkout, CheckoutRequest, InternalQuery, LoginNeed, Pool, ServerConn, own_statement_name,
 };
-use crate::proxy::session::worker::{Endpoint, WorkerState};
-use crate::routing::route::RouteConfig;
-use crate::state::config::Config;
-use crate::state::shm::{LoginId, SessionCount, SessionStatus, catalog_place};
-use crate::state::view::ClusterView;
+use crate::session::worker::{Endpoint, WorkerState};
+use base::net::{HIGH_WATER, Transport};
+use base::types::{NodeId, PoolSlot};
+use base::wire::backend::{self, TxStatus};
+use base::wire::frontend;
+use routing::route::RouteConfig;
+use state::config::Config;
+use state::shm::{LoginId, SessionCount, SessionStatus, catalog_place};
+use state::view::ClusterView;
 
 /// Passed to every step of a session.
 pub struct Ctx<'a> {

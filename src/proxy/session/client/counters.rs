@@ -6,17 +6,17 @@ use std::time::Instant;
 use super::Client;
 use super::activity::MAX_LOGGED;
 use super::context::Ctx;
-use crate::base::log;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::ErrorFields;
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::{Checkout, Failure, FailureKind, Phase};
-use crate::proxy::session::worker::{WorkerState, WorkerTask, end_measurement};
-use crate::routing::route::adaptive::{Choice, ChoiceReason, Outcome, RunningStatement, StatementClass};
-use crate::routing::route::{self, CounterClass, statement_class};
-use crate::sql::ParsedQuery;
-use crate::state::shm::{Cause, SessionCount, TrafficCounts};
+use crate::pool::{Checkout, Failure, FailureKind, Phase};
+use crate::session::worker::{WorkerState, WorkerTask, end_measurement};
+use base::log;
+use base::sys::clock;
+use base::types::NodeId;
+use base::wire::backend::ErrorFields;
+use base::wire::sqlstate;
+use routing::route::adaptive::{Choice, ChoiceReason, Outcome, RunningStatement, StatementClass};
+use routing::route::{self, CounterClass, statement_class};
+use sql::ParsedQuery;
+use state::shm::{Cause, SessionCount, TrafficCounts};
 
 impl Client {
     /// Returns the counters of the session's user and database.
@@ -189,7 +189,7 @@ impl Ctx<'_> {
                 cause: Cause::Session,
             });
         } else {
-            crate::log!(Log, "failed to create a backend {} connection: {}", node, failure.text);
+            base::log!(Log, "failed to create a backend {} connection: {}", node, failure.text);
         }
     }
 }

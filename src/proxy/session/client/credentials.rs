@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::{Client, Ctx};
-use crate::auth::pool_passwd::Secret;
-use crate::proxy::pool::{CheckoutRequest, Holder, LoginNeed};
+use crate::pool::{CheckoutRequest, Holder, LoginNeed};
+use auth::pool_passwd::Secret;
 
 #[derive(Default)]
 pub(super) struct Credentials {
@@ -33,7 +33,7 @@ impl Ctx<'_> {
         let user = client.user();
         let database = &client.key().database;
         let origin = client.origin();
-        crate::log!(
+        base::log!(
             Log,
             "connection authenticated: identity={identity:?} method={method} user={user:?} database={database:?} {origin}"
         );

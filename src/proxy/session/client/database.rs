@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use super::{Client, Ctx, Stage};
-use crate::admin::pgbouncer::CONSOLE;
-use crate::proxy::pool::Key;
-use crate::proxy::session::worker::WorkerState;
-use crate::state::config::{Config, DatabaseTarget};
+use crate::pool::Key;
+use crate::session::worker::WorkerState;
+use admin::pgbouncer::CONSOLE;
+use state::config::{Config, DatabaseTarget};
 
 /// True if the database is the console: otherwise it is an ordinary one.
 pub(crate) fn is_console(config: &Config, database: &str) -> bool {
@@ -39,7 +39,7 @@ impl Client {
     }
 
     /// True if the client has logged in with this name, or has it on the servers.
-    pub fn has_user(&self, name: &str) -> bool {
+    pub(crate) fn has_user(&self, name: &str) -> bool {
         let on_servers = self.key().target.user.as_deref();
         self.user() == name || on_servers == Some(name)
     }

@@ -7,14 +7,13 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::{Client, Ctx};
-use crate::admin;
-use crate::base::types::{NodeId, RoutingScope};
-use crate::proxy::session::worker::{Endpoint, NodePolicy, WorkerState};
-use crate::routing::cache::QueryCache;
-use crate::routing::route::{self, Reason};
-use crate::state::config::Config;
-use crate::state::shm::{PgRole, QueryHold};
-use crate::state::view::{ClusterView, NO_LEASE, NodeView};
+use crate::session::worker::{Endpoint, NodePolicy, WorkerState};
+use base::types::{NodeId, RoutingScope};
+use routing::cache::QueryCache;
+use routing::route::{self, Reason};
+use state::config::Config;
+use state::shm::{PgRole, QueryHold};
+use state::view::{ClusterView, NO_LEASE, NodeView};
 
 /// Time for which a node is the last choice after a failed attempt to connect.
 const RETRY_AFTER: Duration = Duration::from_secs(5);

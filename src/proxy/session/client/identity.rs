@@ -8,14 +8,14 @@ use std::time::Instant;
 use smallvec::{SmallVec, smallvec};
 
 use super::{Client, Ctx, Stage};
-use crate::base::net::Peer;
-use crate::base::sys::random;
-use crate::base::wire::backend;
-use crate::proxy::pool::Key;
-use crate::proxy::session::on_demand::OnDemand;
-use crate::proxy::session::worker::WorkerTask;
-use crate::state::config::MAX_NAME;
-use crate::state::shm::Admission;
+use crate::pool::Key;
+use crate::session::on_demand::OnDemand;
+use crate::session::worker::WorkerTask;
+use base::net::Peer;
+use base::sys::random;
+use base::wire::backend;
+use state::config::MAX_NAME;
+use state::shm::Admission;
 
 /// The client of a session.
 pub(crate) struct ClientIdentity {
@@ -34,7 +34,7 @@ pub(crate) struct ClientIdentity {
     /// `application_name` of the startup message.
     pub(super) application_name: Option<Rc<str>>,
     /// Number of bytes that `application_name_add_host` has added to that name.
-    pub(in crate::proxy::session) added_name_length: u8,
+    pub(in crate::session) added_name_length: u8,
     /// The client has requested protocol 3.2 or later, which allows a longer cancel key.
     pub(super) accepts_long_cancel_key: bool,
     /// Process ID and secret key for the client's cancel requests.
@@ -59,7 +59,7 @@ impl Ctx<'_> {
 
 impl Client {
     /// True if the session waits for the host name of this address.
-    pub fn is_expecting_host_name(&self, ip: IpAddr) -> bool {
+    pub(crate) fn is_expecting_host_name(&self, ip: IpAddr) -> bool {
         self.identity.awaits_host_name && self.identity.peer.ip() == Some(ip)
     }
 
@@ -77,7 +77,7 @@ impl Client {
     }
 
     /// True if a cancel request with this process ID and key targets the session.
-    pub fn has_cancel_key(&self, pid: i32, key: &[u8]) -> bool {
+    pub(crate) fn has_cancel_key(&self, pid: i32, key: &[u8]) -> bool {
         matches!(self.stage, Some(Stage::Sql | Stage::ReplicationStream))
             && self.identity.cancel_key.0 == pid
             && !key.is_empty()
@@ -90,13 +90,13 @@ impl Client {
     }
 
     /// True if the client has logged in to this database.
-    pub fn is_in_database(&self, database: &str) -> bool {
+    pub(crate) fn is_in_database(&self, database: &str) -> bool {
         matches!(self.stage, Some(Stage::Sql | Stage::ReplicationStream))
             && self.identity.key.database == database
     }
 
     /// True if the client got this process ID at login.
-    pub fn has_process_id(&self, pid: i32) -> bool {
+    pub(crate) fn has_process_id(&self, pid: i32) -> bool {
         self.is_active() && self.identity.cancel_key.0 == pid
     }
 

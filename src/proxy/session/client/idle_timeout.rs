@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use super::Client;
-use crate::proxy::session::halt::WaitFor;
-use crate::proxy::session::worker::WorkerState;
+use crate::session::halt::WaitFor;
+use crate::session::worker::WorkerState;
 
 impl Client {
     pub(crate) fn has_idle_limit(&self, shared: &WorkerState) -> bool {

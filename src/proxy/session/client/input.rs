@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use super::Client;
 use super::context::Ctx;
-use crate::base::types::NodeId;
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend;
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::worker::WorkerTask;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::worker::WorkerTask;
+use base::types::NodeId;
+use base::wire::frame::{self, Header};
+use base::wire::frontend;
 
 /// Longest statement that is parsed and kept; longer ones are streamed to the primary.
 pub(crate) const MAX_STATEMENT_LENGTH: usize = 1 << 20;

@@ -8,8 +8,8 @@ use std::rc::Rc;
 
 use super::Client;
 use super::context::Ctx;
-use crate::base::wire::sqlstate;
-use crate::proxy::session::halt::Halt;
+use crate::session::halt::Halt;
+use base::wire::sqlstate;
 
 /// Bytes that a session uses. Most sessions keep nothing, and have no counters.
 #[derive(Default)]

@@ -22,19 +22,19 @@ mod waiting;
 use std::rc::Rc;
 use std::time::Instant;
 
-use crate::base::net::{ConnId, Peer};
-use crate::base::types::SessionSlot;
-use crate::proxy::pool::LoginNeed;
-use crate::proxy::session::message_state::MessageState;
-use crate::proxy::session::on_demand::OnDemand;
-use crate::routing::statement::plans::CachedPlan;
-use crate::sql::ParsedQuery;
+use crate::pool::LoginNeed;
+use crate::session::message_state::MessageState;
+use crate::session::on_demand::OnDemand;
 use activity::Activity;
+use base::net::{ConnId, Peer};
+use base::types::SessionSlot;
 use credentials::Credentials;
 use identity::ClientIdentity;
 use input::Input;
 use memory::MemoryAccount;
 use parameters::SessionConfig;
+use routing::statement::plans::CachedPlan;
+use sql::ParsedQuery;
 
 pub(super) use activity::{log_internal, logs_messages};
 pub(super) use close::Ending;

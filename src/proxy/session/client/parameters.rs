@@ -6,9 +6,9 @@ use std::rc::Rc;
 use super::Client;
 use super::context::Ctx;
 use super::endpoint::OwnNodes;
-use crate::base::log::{self, Levels};
-use crate::proxy::session::worker::{Endpoint, WorkerState};
-use crate::state::config::{SessionOverrides, SetError, log_levels};
+use crate::session::worker::{Endpoint, WorkerState};
+use base::log::{self, Levels};
+use state::config::{SessionOverrides, SetError, log_levels};
 
 /// The parameters that a session has set, and the resulting configuration.
 pub(crate) struct SessionConfig {

@@ -4,13 +4,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::context::Ctx;
-use crate::base::wire::encoding::ClientEncoding;
-use crate::proxy::session::halt::WaitFor;
-use crate::proxy::session::message_state::ParserJob;
-use crate::proxy::session::worker::WorkerTask;
-use crate::routing::parser::{Answer, Job, Task};
-use crate::sql::{self, ParsedQuery};
-use crate::state::shm::throttled_address;
+use crate::session::halt::WaitFor;
+use crate::session::message_state::ParserJob;
+use crate::session::worker::WorkerTask;
+use base::wire::encoding::ClientEncoding;
+use routing::parser::{Answer, Job, Task};
+use sql::ParsedQuery;
+use state::shm::throttled_address;
 
 impl Ctx<'_> {
     /// Returns the parse result of a text in this encoding.

@@ -3,12 +3,12 @@
 
 use super::Client;
 use super::input::{MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT};
-use crate::base::log::{Level, Line};
-use crate::base::types::NodeId;
-use crate::base::wire::backend;
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend::{self, Target};
-use crate::state::config::{Config, LogBackendMessages};
+use base::log::{Level, Line};
+use base::types::NodeId;
+use base::wire::backend;
+use base::wire::frame::{self, Header};
+use base::wire::frontend::{self, Target};
+use state::config::{Config, LogBackendMessages};
 
 /// Counts repeated messages, which share a line of the log.
 #[derive(Default)]
@@ -64,7 +64,7 @@ impl Client {
     /// Logs a message of a server.
     pub(crate) fn log_server_message(&mut self, mode: LogBackendMessages, node: NodeId, kind: u8) {
         if mode == LogBackendMessages::Verbose {
-            return crate::log!(Log, "{} message from backend {}", backend_name(kind), node);
+            return base::log!(Log, "{} message from backend {}", backend_name(kind), node);
         }
         if self.activity.protocol_log.last_server_message == Some((node, kind)) {
             self.activity.protocol_log.repeated += 1;
@@ -72,7 +72,7 @@ impl Client {
         }
         self.log_repeated_messages();
         self.activity.protocol_log.last_server_message = Some((node, kind));
-        crate::log!(Log, "{} message from backend {}", backend_name(kind), node);
+        base::log!(Log, "{} message from backend {}", backend_name(kind), node);
     }
 
     /// Logs how often the last message of a server was repeated.
@@ -83,7 +83,7 @@ impl Client {
             && repeated > 0
         {
             let name = backend_name(kind);
-            crate::log!(Log, "last {} message from backend {} repeated {} times", name, node, repeated);
+            base::log!(Log, "last {} message from backend {} repeated {} times", name, node, repeated);
         }
     }
 

@@ -5,12 +5,12 @@ use std::rc::Rc;
 
 use super::Client;
 use super::context::Ctx;
-use crate::base::types::NodeId;
-use crate::base::wire::{backend, frame};
-use crate::proxy::session::worker::{TrackedStatement, statement_owner};
-use crate::routing::route::{CounterClass, statement_class};
-use crate::sql::{self, ParsedQuery};
-use crate::state::shm::{
+use crate::session::worker::{TrackedStatement, statement_owner};
+use base::types::NodeId;
+use base::wire::{backend, frame};
+use routing::route::{CounterClass, statement_class};
+use sql::ParsedQuery;
+use state::shm::{
     CountedFailure, ErrorGroup, MAX_STATEMENT_TEXT, PinCause, StatementCount, StatementDetails,
     StatementLabel, Unprepared,
 };

@@ -4,7 +4,7 @@
 //! each of them, and compares the bytes and the counters.
 
 use super::context::Ctx;
-use crate::proxy::session::halt::WaitFor;
+use crate::session::halt::WaitFor;
 
 impl Ctx<'_> {
     /// Marks a point at which the message can wait. Does nothing outside of unit tests.
@@ -18,7 +18,7 @@ impl Ctx<'_> {
     #[cfg(test)]
     #[track_caller]
     pub(crate) fn may_wait_here(&mut self) -> Result<(), WaitFor> {
-        use crate::proxy::session::message_state::ForcedWaits;
+        use crate::session::message_state::ForcedWaits;
 
         let Some(mode) = self.shared.forced_waits else { return Ok(()) };
         let points = &mut self.client.message.rare.wait_points;

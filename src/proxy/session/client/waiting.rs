@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use super::Client;
 use super::close::Ending;
 use super::context::Ctx;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::{frame, frontend, sqlstate};
-use crate::proxy::session::halt::{ClusterChange, Halt, NO_NODE_AVAILABLE, NO_STANDBY, WaitFor};
-use crate::proxy::session::message_state::{ClusterWait, ConnectionWait, MessageState};
-use crate::state::shm::WaitRow;
+use crate::session::halt::{ClusterChange, Halt, NO_NODE_AVAILABLE, NO_STANDBY, WaitFor};
+use crate::session::message_state::{ClusterWait, ConnectionWait, MessageState};
+use base::sys::clock;
+use base::types::NodeId;
+use base::wire::backend::TxStatus;
+use base::wire::{frame, frontend, sqlstate};
+use state::shm::WaitRow;
 
 impl Client {
     /// Returns the progress of the message at the head of the input.
@@ -116,7 +116,7 @@ impl Client {
     }
 
     /// True if the session waits for a thread that asks a server.
-    pub fn awaits_server_check(&self) -> bool {
+    pub(crate) fn awaits_server_check(&self) -> bool {
         matches!(self.wait(), Some(WaitFor::UserLookup | WaitFor::SuperuserCheck | WaitFor::StoppedNodes))
     }
 

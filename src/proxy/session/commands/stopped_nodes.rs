@@ -6,13 +6,13 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use crate::auth::pgclient::ports::PortCheck;
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::WaitFor;
-use crate::proxy::session::worker::WorkerTask;
-use crate::state::config::Profile;
-use crate::state::shm::{Cause, PgStatus};
+use crate::session::client::Ctx;
+use crate::session::halt::WaitFor;
+use crate::session::worker::WorkerTask;
+use auth::pgclient::ports::PortCheck;
+use base::types::NodeId;
+use state::config::Profile;
+use state::shm::{Cause, PgStatus};
 
 /// Limit for the whole wait: the supervisor or the watchdog members may keep the node.
 const LIMIT: Duration = Duration::from_secs(2);

@@ -7,16 +7,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::{Caller, Commands};
-use crate::admin::console::ConsoleCommand;
-use crate::admin::{AccessLevel, Command, Request};
-use crate::auth::pgclient::client::Target;
-use crate::auth::pgclient::superuser::SuperuserCheck;
-use crate::base::wire::sqlstate;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::worker::WorkerTask;
-use crate::routing::catalog::question::signal_function;
-use crate::state::shm::LoginId;
+use crate::session::client::Ctx;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::worker::WorkerTask;
+use admin::console::ConsoleCommand;
+use admin::{AccessLevel, Command, Request};
+use auth::pgclient::client::Target;
+use auth::pgclient::superuser::SuperuserCheck;
+use base::wire::sqlstate;
+use routing::catalog::question::signal_function;
+use state::shm::LoginId;
 
 impl Caller {
     /// True if the current role is a superuser or the user is in `operator_users`, and a server has recently confirmed that.
@@ -83,7 +83,7 @@ impl Commands {
             return Err(Halt::reject(sqlstate::INSUFFICIENT_PRIVILEGE, text));
         }
         // The client gets this warning, and the result for ordinary users.
-        crate::log!(Warning, "{text}");
+        base::log!(Warning, "{text}");
         Ok(())
     }
 }

@@ -3,12 +3,12 @@
 //! The message with the command stays at the head of the input until the supervisor has answered.
 
 use super::{Caller, Commands};
-use crate::admin::console::ConsoleResult;
-use crate::admin::{self, Actor, AdminError, Command};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::WaitFor;
-use crate::proxy::session::message_state::PendingCommand;
-use crate::proxy::session::worker::WorkerTask;
+use crate::session::client::Ctx;
+use crate::session::halt::WaitFor;
+use crate::session::message_state::PendingCommand;
+use crate::session::worker::WorkerTask;
+use admin::console::ConsoleResult;
+use admin::{Actor, AdminError, Command};
 
 /// Progress of a command for the supervisor.
 pub(crate) enum CommandProgress {

@@ -8,16 +8,16 @@
 //! 08007 (transaction_resolution_unknown) if the server may have committed before the connection broke.
 
 use super::Failover;
-use crate::base::wire::sqlstate;
-use crate::proxy::session::cache::ResultCache;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::core::servers::LostConnection;
-use crate::proxy::session::core::state::Aborted;
-use crate::proxy::session::halt::ErrorReply;
-use crate::proxy::session::transaction::{end_aborted, reject_query, reject_until_sync, roll_back_aborted};
-use crate::sql::{Kind, ParsedQuery, StatementEffect};
+use crate::session::cache::ResultCache;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::LostConnection;
+use crate::session::core::state::Aborted;
+use crate::session::halt::ErrorReply;
+use crate::session::transaction::{end_aborted, reject_query, reject_until_sync, roll_back_aborted};
+use base::wire::sqlstate;
+use sql::{Kind, ParsedQuery, StatementEffect};
 
 impl Failover {
     /// Handles statements outside of a transaction that were running on the lost node.

@@ -3,11 +3,11 @@
 //! The effects of a request are recorded at its ReadyForQuery. But the client may rely on a statement as soon as it
 //! has the CommandComplete, for example in a pipeline. So the statements of an unfinished request count, too.
 
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::AttachedServer;
-use crate::proxy::session::core::state::PinnedState;
-use crate::sql::{Kind, SetConfig, Statement};
-use crate::state::shm::PinCause;
+use crate::session::core::Core;
+use crate::session::core::servers::AttachedServer;
+use crate::session::core::state::PinnedState;
+use sql::{Kind, SetConfig, Statement};
+use state::shm::PinCause;
 
 /// Returns the state that the client expects to have, and that no other server can get.
 pub(crate) fn lost_state(core: &Core, link: &AttachedServer) -> Option<&'static str> {

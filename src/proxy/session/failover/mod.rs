@@ -9,7 +9,7 @@ mod recovery_conflict;
 mod replay;
 mod suspect_node;
 
-use crate::proxy::session::on_demand::OnDemand;
+use crate::session::on_demand::OnDemand;
 use primary_search::PrimarySearch;
 use read_only_error::ReadOnlyError;
 use replay::Replay;

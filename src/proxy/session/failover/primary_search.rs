@@ -8,16 +8,16 @@
 //! So a write that waits there repeats the search once a second, and begins with that node and its host name.
 
 use super::Failover;
-use crate::base::types::NodeId;
-use crate::proxy::session::catalog::query_catalog;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::{Servers, wait_for};
-use crate::proxy::session::halt::{ClusterChange, Halt};
-use crate::proxy::session::worker::{WorkerState, WorkerTask};
-use crate::routing::route::Question;
-use crate::state::config::ClusteringMode;
-use crate::state::shm::{PgRole, QueryHold};
+use crate::session::catalog::query_catalog;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::{Servers, wait_for};
+use crate::session::halt::{ClusterChange, Halt};
+use crate::session::worker::{WorkerState, WorkerTask};
+use base::types::NodeId;
+use routing::route::Question;
+use state::config::ClusteringMode;
+use state::shm::{PgRole, QueryHold};
 
 /// Roles that the nodes have reported to the session.
 #[derive(Debug, Default)]

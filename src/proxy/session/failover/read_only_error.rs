@@ -10,22 +10,22 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Failover;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, ErrorFields, TxStatus};
-use crate::base::wire::{frame, frontend, sqlstate};
-use crate::proxy::session::catalog::query_catalog;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::core::servers::{Servers, wait_for};
-use crate::proxy::session::halt::{ClusterChange, ErrorReply, Halt};
-use crate::proxy::session::node_choice::NodeChooser;
-use crate::proxy::session::prepared::Prepared;
-use crate::proxy::session::transaction::note_standby_rollback;
-use crate::proxy::session::worker::WorkerTask;
-use crate::routing::route::Question;
-use crate::sql::ParsedQuery;
-use crate::state::shm::{PgRole, ServerStart};
+use crate::session::catalog::query_catalog;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::{Servers, wait_for};
+use crate::session::halt::{ClusterChange, ErrorReply, Halt};
+use crate::session::node_choice::NodeChooser;
+use crate::session::prepared::Prepared;
+use crate::session::transaction::note_standby_rollback;
+use crate::session::worker::WorkerTask;
+use base::types::NodeId;
+use base::wire::backend::{self, ErrorFields, TxStatus};
+use base::wire::{frame, frontend, sqlstate};
+use routing::route::Question;
+use sql::ParsedQuery;
+use state::shm::{PgRole, ServerStart};
 
 /// Minimum time between two questions to a former primary. Waiting sessions are retried once a second.
 const ROLE_QUERY_INTERVAL: Duration = Duration::from_millis(500);
@@ -189,7 +189,7 @@ impl Failover {
     ) -> bool {
         match self.read_only_error.take().map(|error| *error) {
             Some(ReadOnlyError::FromStandby(of)) if of == node => {
-                crate::log!(Log, "backend {} rejected a read as a standby, retrying on the primary", node);
+                base::log!(Log, "backend {} rejected a read as a standby, retrying on the primary", node);
             }
             Some(ReadOnlyError::Repeat(of)) if of == node => chooser.stop_position_queries(),
             Some(ReadOnlyError::FromPrimary(rejection)) if rejection.node == node => {

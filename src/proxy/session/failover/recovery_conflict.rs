@@ -10,15 +10,15 @@
 //! (`proxy/session/node_choice/conflicting_reads.rs`).
 
 use super::suspect_node::{can_continue_without, prepare_to_leave};
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{ErrorFields, TxStatus};
-use crate::base::wire::sqlstate;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::AttachedServer;
-use crate::proxy::session::node_choice::{MarkedRead, NodeChooser};
-use crate::routing::route::Mode;
-use crate::state::shm::ConflictOutcome;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::AttachedServer;
+use crate::session::node_choice::{MarkedRead, NodeChooser};
+use base::types::NodeId;
+use base::wire::backend::{ErrorFields, TxStatus};
+use base::wire::sqlstate;
+use routing::route::Mode;
+use state::shm::ConflictOutcome;
 
 const SERIALIZATION_FAILURE: &[u8] = sqlstate::SERIALIZATION_FAILURE.as_bytes();
 /// A standby reports this if the read and the replay wait for each other, over a lock or a buffer pin.

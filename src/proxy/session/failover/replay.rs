@@ -10,15 +10,15 @@ use std::rc::Rc;
 
 use super::Failover;
 use super::read_only_error::requeue_messages;
-use crate::base::wire::sqlstate;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::core::servers::LostConnection;
-use crate::proxy::session::halt::Halt;
-use crate::proxy::session::node_choice::apply_rule;
-use crate::routing::route;
-use crate::sql::{Kind, ParsedQuery};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::LostConnection;
+use crate::session::halt::Halt;
+use crate::session::node_choice::apply_rule;
+use base::wire::sqlstate;
+use routing::route;
+use sql::{Kind, ParsedQuery};
 
 /// Reason for a replay.
 pub(crate) struct Replay {
@@ -41,7 +41,7 @@ impl Failover {
         messages: Vec<u8>,
     ) {
         let node = lost.node();
-        crate::log!(Debug1, "replaying the requests of backend {}", node);
+        base::log!(Debug1, "replaying the requests of backend {}", node);
 
         self.replay = Some(Box::new(Replay { message: lost.message() }));
         requeue_messages(ctx, core, messages);

@@ -3,12 +3,12 @@
 //! The suspicion may be wrong. So a session closes its connection only if the client cannot notice that: all unanswered
 //! requests are replayed, and no state is lost. Otherwise it waits for the node or for its failure.
 
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::AttachedServer;
-use crate::proxy::session::node_choice::NodeChooser;
-use crate::routing::route::Reason;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::AttachedServer;
+use crate::session::node_choice::NodeChooser;
+use base::types::NodeId;
+use routing::route::Reason;
 
 /// Prepares to close the connection to a suspect node; returns false if that is not harmless.
 pub(crate) fn prepare_to_leave(

@@ -6,13 +6,13 @@
 //!
 //! The server has committed, so the session records a success. Only the client gets an error.
 
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend::{self, Notice};
-use crate::base::wire::{frame, sqlstate};
-use crate::proxy::pool::{OutstandingRequest, Reply};
-use crate::proxy::session::cache::ResultCache;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
+use crate::pool::{OutstandingRequest, Reply};
+use crate::session::cache::ResultCache;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use base::types::{NodeId, PoolSlot};
+use base::wire::backend::{self, Notice};
+use base::wire::{frame, sqlstate};
 
 /// Command tags of statements that wait for synchronous standbys.
 const COMMIT_TAGS: [&[u8]; 4] =
@@ -80,7 +80,7 @@ pub(crate) fn report_cancelled_commit(
 ) {
     let message = "the request was cancelled during its commit; whether the commit is durable is not known";
     let detail = "The primary has committed, but synchronous standbys may lack the commit.";
-    crate::log!(Log, "backend {}: {}", node, message);
+    base::log!(Log, "backend {}: {}", node, message);
     cache.stop_recording();
     let notice = Notice {
         severity: "ERROR",

@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use crate::base::wire::sqlstate;
-use crate::state::config::Timeouts;
-use crate::state::shm::CountedFailure;
+use base::wire::sqlstate;
+use state::config::Timeouts;
+use state::shm::CountedFailure;
 
 /// A time limit that ends a statement or a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +98,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::state::config::Timeout;
+    use state::config::Timeout;
 
     #[test]
     fn limit_that_ends_first_decides() {

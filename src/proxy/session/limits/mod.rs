@@ -14,18 +14,18 @@ mod deadline;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, ErrorFields, Notice, TxStatus};
-use crate::base::wire::{frame, sqlstate};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::core::servers::Servers;
-use crate::proxy::session::core::state::ServerState;
-use crate::proxy::session::halt::{ErrorReply, WaitFor};
-use crate::proxy::session::worker::{WorkerState, WorkerTask};
-use crate::state::config::{Timeout, Timeouts};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::Servers;
+use crate::session::core::state::ServerState;
+use crate::session::halt::{ErrorReply, WaitFor};
+use crate::session::worker::{WorkerState, WorkerTask};
+use base::types::NodeId;
+use base::wire::backend::{self, ErrorFields, Notice, TxStatus};
+use base::wire::{frame, sqlstate};
 use deadline::{Occupation, TimeLimit};
+use state::config::{Timeout, Timeouts};
 
 pub(super) use cancelled_commit::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
 
@@ -454,5 +454,5 @@ pub(crate) fn exceeded_limit(ctx: &Ctx<'_>, statement: Instant, transaction: Ins
 /// Counts and logs an exceeded limit.
 pub(crate) fn report_time_limit(ctx: &Ctx<'_>, limit: TimeLimit) {
     ctx.shared.segment.failures.count(limit.counter());
-    crate::log!(Log, "{} ({})", limit.error().1, limit.parameter());
+    base::log!(Log, "{} ({})", limit.error().1, limit.parameter());
 }

@@ -3,10 +3,10 @@
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
 
-use crate::base::types::{NodeId, PoolSlot, SessionSlot};
-use crate::base::wire::{ResponseReader, backend, frame, frontend};
-use crate::proxy::pool::Key;
-use crate::sql::quote_ident;
+use crate::pool::Key;
+use base::types::{NodeId, PoolSlot, SessionSlot};
+use base::wire::{ResponseReader, backend, frame, frontend};
+use sql::quote_ident;
 
 /// Maximum length of a message. PostgreSQL limits payloads to 8000 bytes.
 const MAX_MESSAGE: usize = 64 * 1024;
@@ -312,7 +312,7 @@ impl Listener {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::wire::backend::{TxStatus, put_notification, put_ready};
+    use base::wire::backend::{TxStatus, put_notification, put_ready};
 
     /// A listener with an open connection.
     fn listener() -> Listener {

@@ -6,13 +6,13 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::listener::{Connection, Listener};
-use crate::auth::pgclient::settings::own_settings;
-use crate::base::net::Transport;
-use crate::base::types::{NodeId, PoolSlot, SessionSlot};
-use crate::base::wire::frame;
-use crate::proxy::pool::{Key, ListenerId, Pool};
-use crate::state::shm::Purpose;
-use crate::state::view::ClusterView;
+use crate::pool::{Key, ListenerId, Pool};
+use auth::pgclient::settings::own_settings;
+use base::net::Transport;
+use base::types::{NodeId, PoolSlot, SessionSlot};
+use base::wire::frame;
+use state::shm::Purpose;
+use state::view::ClusterView;
 
 /// Minimum time between two attempts to open a connection.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -220,7 +220,7 @@ impl ListenerEntry {
         self.failures += 1;
         self.listener.connection = Connection::Closed;
         if self.failures == 1 {
-            crate::log!(
+            base::log!(
                 Log,
                 "could not open the listening connection to database \"{}\": {}",
                 self.listener.database,

@@ -10,21 +10,21 @@ use std::sync::Arc;
 use super::gss::GssLogin;
 use super::user_lookup::Purpose;
 use super::{Login, LoginPhase};
-use crate::auth::client_login::{AuthMethod, ClientLogin, Outcome, check_password, simulate_password_check};
-use crate::auth::external::{LookupRequest, LookupResult};
-use crate::auth::hba::{self, HbaMatch, Host, Interface, Map, Method};
-use crate::auth::password::Password;
-use crate::auth::pool_passwd::Secret;
-use crate::auth::server_login::RequestedAuth;
-use crate::base::sys::random;
-use crate::base::wire::frame::Header;
-use crate::base::wire::frontend;
-use crate::base::wire::{backend, sqlstate};
-use crate::proxy::pool::{Failure, FailureKind, KnownLogin};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::{Halt, Step};
-use crate::proxy::session::worker::WorkerTask;
-use crate::state::shm::CountedFailure;
+use crate::pool::{Failure, FailureKind, KnownLogin};
+use crate::session::client::Ctx;
+use crate::session::halt::{Halt, Step};
+use crate::session::worker::WorkerTask;
+use auth::client_login::{AuthMethod, ClientLogin, Outcome, check_password, simulate_password_check};
+use auth::external::{LookupRequest, LookupResult};
+use auth::hba::{self, HbaMatch, Host, Interface, Map, Method};
+use auth::password::Password;
+use auth::pool_passwd::Secret;
+use auth::server_login::RequestedAuth;
+use base::sys::random;
+use base::wire::frame::Header;
+use base::wire::frontend;
+use base::wire::{backend, sqlstate};
+use state::shm::CountedFailure;
 
 const TOO_MANY_WAITING: &str = "too many clients are waiting for authentication, try again later";
 const UNCHECKED_PASSWORD: &str = "the user is not in pool_passwd, and the server requires no password: \
@@ -186,9 +186,7 @@ impl Login {
                 self.reject_authentication(ctx, sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, &text, &why);
             }
             (_, LookupResult::Failed(why)) => {
-                crate::base::log::Line::new(crate::base::log::Level::Log, TOO_MANY_WAITING)
-                    .detail(&why)
-                    .emit();
+                base::log::Line::new(base::log::Level::Log, TOO_MANY_WAITING).detail(&why).emit();
                 ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, TOO_MANY_WAITING);
             }
             _ => {
@@ -207,7 +205,7 @@ impl Login {
         let user = &*ctx.client.key().user;
         let is_allowed = |name: &str| map.map_or(name == user, |map| map.allows(name, user));
         if peer_name.is_some_and(|name| is_allowed(name)) {
-            crate::log!(
+            base::log!(
                 Log,
                 "SSL certificate authentication for user \"{user}\" with Pgpool-II is successful"
             );
@@ -223,7 +221,7 @@ impl Login {
             }
             (None, _) => "connection has no verified client certificate with a common name".to_owned(),
         };
-        crate::log!(Log, "SSL certificate authentication for user \"{user}\" failed");
+        base::log!(Log, "SSL certificate authentication for user \"{user}\" failed");
         let text = format!("certificate authentication failed for user \"{user}\"");
         self.reject_authentication(ctx, sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, &text, &why);
     }
@@ -479,7 +477,7 @@ impl Login {
 
     /// Rejects the client; the reason is only logged.
     pub(super) fn reject_authentication(&self, ctx: &mut Ctx<'_>, code: &str, text: &str, why: &str) {
-        crate::base::log::Line::new(crate::base::log::Level::Log, text).detail(why).emit();
+        base::log::Line::new(base::log::Level::Log, text).detail(why).emit();
         if self.is_throttled(ctx) {
             return self.reject_throttled(ctx);
         }
@@ -537,8 +535,8 @@ pub(super) fn response_body(header: Header, rest: &[u8], max_length: usize) -> R
 
 /// Returns the network interfaces; after an error none, and `samehost` and `samenet` match no client.
 fn interfaces() -> Vec<Interface> {
-    let found = crate::base::sys::interfaces::addresses().unwrap_or_else(|e| {
-        crate::log!(Warning, "could not get the addresses of this host: {}", e);
+    let found = base::sys::interfaces::addresses().unwrap_or_else(|e| {
+        base::log!(Warning, "could not get the addresses of this host: {}", e);
         Vec::new()
     });
     found.into_iter().map(|(address, mask)| Interface { address, mask }).collect()

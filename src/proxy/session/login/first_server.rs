@@ -7,15 +7,15 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::{Login, LoginPhase};
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::{Failure, FailureKind, KnownLogin, Limit, LoginNeed};
-use crate::proxy::session::client::{Ctx, Ending};
-use crate::proxy::session::core::servers::Attach;
-use crate::proxy::session::halt::{NO_STANDBY, WaitFor};
-use crate::proxy::session::worker::WorkerTask;
-use crate::state::shm::{CountedFailure, QueryHold};
-use crate::state::view::NodeView;
+use crate::pool::{Failure, FailureKind, KnownLogin, Limit, LoginNeed};
+use crate::session::client::{Ctx, Ending};
+use crate::session::core::servers::Attach;
+use crate::session::halt::{NO_STANDBY, WaitFor};
+use crate::session::worker::WorkerTask;
+use base::types::{NodeId, PoolSlot};
+use base::wire::sqlstate;
+use state::shm::{CountedFailure, QueryHold};
+use state::view::NodeView;
 
 /// Time in which a server usually notices that a connection was closed.
 const EXIT_TIME: Duration = Duration::from_millis(500);

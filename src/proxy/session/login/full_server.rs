@@ -10,18 +10,18 @@ use std::sync::Arc;
 use super::locks::reject_role;
 use super::user_lookup::subject;
 use super::{Login, LoginPhase};
-use crate::auth::client_login::is_same_password;
-use crate::auth::pgclient::access::{Access, Closed};
-use crate::auth::pgclient::kept_lookups::Keepers;
-use crate::auth::pgclient::user_record::{Question, Source, Subject, UserRecord};
-use crate::auth::server_login::RequestedAuth;
-use crate::base::types::NodeId;
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::{KnownLogin, Limit, LoginNeed};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::WaitFor;
-use crate::proxy::session::worker::{UserLookup, WorkerTask};
-use crate::state::shm::{CountedFailure, LoginId};
+use crate::pool::{KnownLogin, Limit, LoginNeed};
+use crate::session::client::Ctx;
+use crate::session::halt::WaitFor;
+use crate::session::worker::{UserLookup, WorkerTask};
+use auth::client_login::is_same_password;
+use auth::pgclient::access::{Access, Closed};
+use auth::pgclient::kept_lookups::Keepers;
+use auth::pgclient::user_record::{Question, Source, Subject, UserRecord};
+use auth::server_login::RequestedAuth;
+use base::types::NodeId;
+use base::wire::sqlstate;
+use state::shm::{CountedFailure, LoginId};
 
 /// A running query that replaces a login.
 pub(super) struct AccessCheck {
@@ -77,7 +77,7 @@ impl Login {
             Ok(UserRecord::Access(access)) => self.apply_access(ctx, check, access),
             Ok(_) => {}
             Err(error) => {
-                crate::log!(Log, "could not check the access of user \"{}\": {error}", ctx.client.key().user)
+                base::log!(Log, "could not check the access of user \"{}\": {error}", ctx.client.key().user)
             }
         }
         ctx.shared.segment.logins.release_claim(check.id);

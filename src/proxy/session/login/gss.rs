@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use super::authentication::{ExternalCheck, response_body};
 use super::{Login, LoginPhase};
-use crate::auth::external::LookupRequest;
-use crate::auth::gss::{ClientToken, Exchange, Progress};
-use crate::auth::hba;
-use crate::base::wire::{backend, frame, sqlstate};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::{Halt, Step};
+use crate::session::client::Ctx;
+use crate::session::halt::{Halt, Step};
+use auth::external::LookupRequest;
+use auth::gss::{ClientToken, Exchange, Progress};
+use auth::hba;
+use base::wire::{backend, frame, sqlstate};
 
 /// Longest message in bytes, as in PostgreSQL. Tickets of Active Directory list all groups of the user.
 const MAX_MESSAGE: usize = 65_536;

@@ -9,10 +9,10 @@
 
 use super::user_lookup::Purpose;
 use super::{Login, LoginPhase};
-use crate::auth::pgclient::user_record::{Question, Role, Subject, UserRecord};
-use crate::base::wire::sqlstate;
-use crate::proxy::session::client::{Ctx, Stage};
-use crate::state::shm::CountedFailure;
+use crate::session::client::{Ctx, Stage};
+use auth::pgclient::user_record::{Question, Role, Subject, UserRecord};
+use base::wire::sqlstate;
+use state::shm::CountedFailure;
 
 impl Login {
     /// Continues after the authentication: in the console, or with a server connection.
@@ -27,7 +27,7 @@ impl Login {
     /// Decides by the last answer about the role, however old it is.
     pub(super) fn enter_console_without_server(&mut self, ctx: &mut Ctx<'_>) {
         let user = &ctx.client.key().user;
-        crate::log!(Warning, "could not check whether console user \"{user}\" is locked");
+        base::log!(Warning, "could not check whether console user \"{user}\" is locked");
         match ctx.shared.auth.users.find(&Subject::new(Question::Role, user), None, 0) {
             Some(UserRecord::Role(role)) => self.on_client_role(ctx, Some(&role)),
             _ => self.on_client_role(ctx, None),
@@ -79,7 +79,7 @@ pub(super) fn prefers_standby(ctx: &Ctx<'_>) -> bool {
     let application = ctx.client.application_name().unwrap_or_default();
     ctx.client.is_read_only()
         || (ctx.client.key().is_replication()
-            && crate::routing::route::application_preference(&ctx.routes, application).is_some())
+            && routing::route::application_preference(&ctx.routes, application).is_some())
 }
 
 /// False if pgbalancer has no login of its own.

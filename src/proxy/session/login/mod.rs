@@ -17,19 +17,19 @@ use std::rc::Rc;
 use std::sync::Once;
 use std::time::Instant;
 
-use crate::auth::client_login::{ClientLogin, NO_CHANNEL_BINDING};
-use crate::auth::pool_passwd::Secret;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::{frame, sqlstate};
-use crate::proxy::pool::Failure;
-use crate::proxy::session::client::{Client, Ctx, Ending, MAX_STATEMENT_LENGTH, Stage};
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::{
+use crate::pool::Failure;
+use crate::session::client::{Client, Ctx, Ending, MAX_STATEMENT_LENGTH, Stage};
+use crate::session::core::Core;
+use crate::session::core::servers::{
     AttachedServer, LostConnection, end_internal_query, on_internal_message,
 };
-use crate::proxy::session::halt::{Halt, Step, WaitFor};
-use crate::proxy::session::handler::Handler;
+use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::handler::Handler;
+use auth::client_login::{ClientLogin, NO_CHANNEL_BINDING};
+use auth::pool_passwd::Secret;
 use authentication::{ExternalCheck, PasswordChecker};
+use base::types::{NodeId, PoolSlot};
+use base::wire::{frame, sqlstate};
 use startup::Tls;
 
 /// A client that is logging in.
@@ -175,7 +175,7 @@ impl Login {
     /// Logs the reason if the client was lost during the TLS handshake.
     pub(crate) fn log_loss(&self, reason: &str) {
         if matches!(self.tls, Tls::Handshake | Tls::DirectHandshake) {
-            crate::log!(Log, "pool_ssl: \"SSL_accept\": \"{}\"", reason);
+            base::log!(Log, "pool_ssl: \"SSL_accept\": \"{}\"", reason);
         }
     }
 
@@ -189,9 +189,7 @@ impl Login {
         {
             LOGGED.call_once(|| {
                 let text = format!("a client of user \"{user}\" has left when it was asked for its password");
-                crate::base::log::Line::new(crate::base::log::Level::Log, text)
-                    .hint(NO_CHANNEL_BINDING)
-                    .emit();
+                base::log::Line::new(base::log::Level::Log, text).hint(NO_CHANNEL_BINDING).emit();
             });
         }
     }

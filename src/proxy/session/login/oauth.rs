@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use super::Login;
 use super::authentication::{ExternalCheck, PasswordChecker};
-use crate::auth::client_login::{AuthMethod, ClientLogin, Outcome};
-use crate::auth::external::LookupRequest;
-use crate::auth::hba::OAuth;
-use crate::auth::oauth::{Refusal, TokenCheck, Verdict, sasl};
-use crate::auth::password::Password;
-use crate::base::log::{Level, Line};
-use crate::base::wire::backend::{self, Notice};
-use crate::base::wire::sqlstate;
-use crate::proxy::session::client::{Ctx, Ending};
-use crate::state::shm::CountedFailure;
+use crate::session::client::{Ctx, Ending};
+use auth::client_login::{AuthMethod, ClientLogin, Outcome};
+use auth::external::LookupRequest;
+use auth::hba::OAuth;
+use auth::oauth::{Refusal, TokenCheck, Verdict, sasl};
+use auth::password::Password;
+use base::log::{Level, Line};
+use base::wire::backend::{self, Notice};
+use base::wire::sqlstate;
+use state::shm::CountedFailure;
 
 impl Login {
     /// Asks the client for a token, unless others could read it.

@@ -6,11 +6,11 @@
 use std::rc::Rc;
 
 use super::{Login, LoginPhase};
-use crate::proxy::pool::{Key, KnownLogin, LoginNeed, ServerParameters};
-use crate::proxy::session::client::Ctx;
-use crate::routing::catalog::scope::{LoginDefaults, SessionPath};
-use crate::routing::route::Mode;
-use crate::sql::is_placeholder;
+use crate::pool::{Key, KnownLogin, LoginNeed, ServerParameters};
+use crate::session::client::Ctx;
+use routing::catalog::scope::{LoginDefaults, SessionPath};
+use routing::route::Mode;
+use sql::is_placeholder;
 
 /// Options that stay with the connection: SET cannot give them the same effect, or a driver sends them for all its clients.
 const KEPT: &str = "application_name client_encoding datestyle default_transaction_isolation default_transaction_read_only \

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use super::Login;
 use super::authentication::ExternalCheck;
-use crate::auth::external::LookupRequest;
-use crate::auth::hba::Map;
-use crate::base::wire::sqlstate;
-use crate::proxy::session::client::Ctx;
+use crate::session::client::Ctx;
+use auth::external::LookupRequest;
+use auth::hba::Map;
+use base::wire::sqlstate;
 
 impl Login {
     pub(super) fn check_peer(&mut self, ctx: &mut Ctx<'_>, map: Option<Arc<Map>>) {

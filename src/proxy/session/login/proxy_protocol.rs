@@ -5,10 +5,10 @@
 use super::startup::Tls;
 
 use super::{Login, LoginPhase};
-use crate::base::net::inbox::Arrival;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::{Halt, Step};
-use crate::state::config::is_in_networks;
+use crate::session::client::Ctx;
+use crate::session::halt::{Halt, Step};
+use base::net::inbox::Arrival;
+use state::config::is_in_networks;
 
 impl Login {
     /// Handles a connection that was just accepted.

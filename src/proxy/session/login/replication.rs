@@ -1,12 +1,12 @@
 //! Chooses and connects the server of a replication connection.
 
 use super::Login;
-use crate::base::types::NodeId;
-use crate::base::wire::sqlstate;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::servers::Attach;
-use crate::state::config::RedirectTo;
-use crate::state::view::ClusterView;
+use crate::session::client::Ctx;
+use crate::session::core::servers::Attach;
+use base::types::NodeId;
+use base::wire::sqlstate;
+use state::config::RedirectTo;
+use state::view::ClusterView;
 
 impl Login {
     /// Attaches the server connection, or waits for a node.
@@ -51,7 +51,7 @@ impl Login {
         let shared = &*ctx.shared;
         let routes = &ctx.routes;
         let application = ctx.client.application_name().unwrap_or_default();
-        let preferred = crate::routing::route::application_preference(routes, application);
+        let preferred = routing::route::application_preference(routes, application);
         // Its commands are not checked, so the primary does not step in for a read-only endpoint.
         let forbidden = if ctx.client.is_read_only() { shared.cluster.primary } else { None };
         choose_node(&ctx.view, preferred, |node| {

@@ -6,20 +6,20 @@
 use std::rc::Rc;
 
 use super::{Login, LoginPhase};
-use crate::auth::pool_passwd::PoolPasswd;
-use crate::base::net::Owner;
-use crate::base::net::inbox::CANCEL_FOUND;
-use crate::base::tls::{self, Acceptor, TlsInfo};
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::startup::{self, FirstPacket, Replication, Startup, TLS_HANDSHAKE};
-use crate::base::wire::{frame, sqlstate};
-use crate::proxy::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_OPTION};
-use crate::proxy::session::client::{Ctx, Ending, Stage, is_console, log_cancel_request};
-use crate::proxy::session::core::servers::reason_not_to_share;
-use crate::proxy::session::halt::{Halt, Step};
-use crate::proxy::session::worker::WorkerTask;
-use crate::sql::READ_ONLY_SETTING;
-use crate::state::shm::{QueryHold, SessionStatus};
+use crate::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_OPTION};
+use crate::session::client::{Ctx, Ending, Stage, is_console, log_cancel_request};
+use crate::session::core::servers::reason_not_to_share;
+use crate::session::halt::{Halt, Step};
+use crate::session::worker::WorkerTask;
+use auth::pool_passwd::PoolPasswd;
+use base::net::Owner;
+use base::net::inbox::CANCEL_FOUND;
+use base::tls::{self, Acceptor, TlsInfo};
+use base::wire::backend::{self, TxStatus};
+use base::wire::startup::{self, FirstPacket, Replication, Startup, TLS_HANDSHAKE};
+use base::wire::{frame, sqlstate};
+use sql::READ_ONLY_SETTING;
+use state::shm::{QueryHold, SessionStatus};
 
 /// Newest supported minor version of protocol 3.
 const NEWEST_MINOR: u32 = 2;
@@ -75,7 +75,7 @@ impl Login {
             Ok(length) => length.ok_or(Halt::Incomplete)?,
             // As in PostgreSQL, a peer gets no answer unless it has begun the protocol. An early Terminate ends here, too.
             Err(error) => {
-                crate::log!(Log, "{error}");
+                base::log!(Log, "{error}");
                 ctx.client.end(Ending::Terminate);
                 return Ok(rest.len());
             }

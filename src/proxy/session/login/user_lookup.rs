@@ -13,17 +13,17 @@ use std::time::{Duration, Instant};
 
 use super::authentication::PasswordChecker;
 use super::{Login, LoginPhase};
-use crate::auth::client_login::AuthMethod;
-use crate::auth::pgclient::auth_query::{LookupError, LookupFailure};
-use crate::auth::pgclient::user_record::{Question, Source, Subject, UserRecord};
-use crate::auth::pool_passwd::Secret;
-use crate::base::types::NodeId;
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::Limit;
-use crate::proxy::session::client::{Ctx, is_console};
-use crate::proxy::session::halt::WaitFor;
-use crate::proxy::session::worker::{UserLookup, WorkerTask};
-use crate::state::view::ClusterView;
+use crate::pool::Limit;
+use crate::session::client::{Ctx, is_console};
+use crate::session::halt::WaitFor;
+use crate::session::worker::{UserLookup, WorkerTask};
+use auth::client_login::AuthMethod;
+use auth::pgclient::auth_query::{LookupError, LookupFailure};
+use auth::pgclient::user_record::{Question, Source, Subject, UserRecord};
+use auth::pool_passwd::Secret;
+use base::types::NodeId;
+use base::wire::sqlstate;
+use state::view::ClusterView;
 
 /// Time for which an authenticated client of the console waits for a silent server.
 const CONSOLE_WAIT: Duration = Duration::from_secs(3);
@@ -67,7 +67,7 @@ impl PendingLookup {
         let key = Rc::clone(ctx.client.key());
         let question = self.purpose.question();
         if question.login(&ctx.config).is_none() {
-            crate::log!(Log, "could not look up role \"{}\": sr_check_user is not set", key.user);
+            base::log!(Log, "could not look up role \"{}\": sr_check_user is not set", key.user);
             return Poll::Ready(Err(LookupFailure::Login));
         }
         let Some(subject) = subject(ctx, question) else { return Poll::Ready(Ok(UserRecord::Missing)) };
@@ -155,7 +155,7 @@ fn report_failure(ctx: &mut Ctx<'_>, lookup: &UserLookup, error: &LookupError) {
     let Subject { question, user, database, .. } = &lookup.subject;
     let place = database.as_ref().map(|name| format!(", database \"{name}\"")).unwrap_or_default();
     let query = if *question == Question::Password { "auth_query" } else { "query of pg_roles" };
-    crate::log!(Log, "{query} for user \"{user}\": {error} (backend {}{place})", lookup.source.node);
+    base::log!(Log, "{query} for user \"{user}\": {error} (backend {}{place})", lookup.source.node);
     if error.cause == LookupFailure::TooManyConnections {
         ctx.pool.note_failed_login(lookup.source.node, 0, ctx.shared.now);
         let filter = Limit::Server.idle_filter(lookup.source.node, ctx.client.key());

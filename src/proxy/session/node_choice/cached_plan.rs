@@ -6,16 +6,16 @@ use std::rc::Rc;
 
 use super::NodeChooser;
 use super::placement::{Placement, apply_rule, balanced_rule, log_decision};
-use crate::base::log;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::{ServerState, changes_session, is_stateless};
-use crate::proxy::session::statements::lists_prepared_statements;
-use crate::routing::catalog::Effects;
-use crate::routing::route::{self, OnWrite, Reason, Route, Target, WriteKind};
-use crate::routing::statement::plans::CachedRoute;
-use crate::sql::{Kind, ParsedQuery, Statement};
-use crate::state::shm::BatchObstacle;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::{ServerState, changes_session, is_stateless};
+use crate::session::statements::lists_prepared_statements;
+use base::log;
+use routing::catalog::Effects;
+use routing::route::{self, OnWrite, Reason, Route, Target, WriteKind};
+use routing::statement::plans::CachedRoute;
+use sql::{Kind, ParsedQuery, Statement};
+use state::shm::BatchObstacle;
 
 impl NodeChooser {
     /// Chooses the node for a statement with a cached route.

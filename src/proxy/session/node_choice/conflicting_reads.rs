@@ -8,11 +8,11 @@ use std::hash::BuildHasher;
 use foldhash::quality::FixedState;
 
 use super::NodeChooser;
-use crate::admin::RuleRoute;
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::routing::route::{self, NodeView, Reason};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use admin::RuleRoute;
+use base::types::NodeId;
+use routing::route::{self, NodeView, Reason};
 
 /// A read, as its mark identifies it.
 #[derive(Clone, Copy, Hash)]

@@ -2,16 +2,16 @@
 
 use super::placement::apply_rule;
 use super::{NodeChooser, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement};
-use crate::admin::console::{self, ConsoleResult};
-use crate::admin::{self, NodeScore};
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::describe_left_state;
-use crate::proxy::session::halt::Halt;
-use crate::routing::route::adaptive::StatementClass;
-use crate::routing::route::{self, NodeView, Reason, Target};
-use crate::state::shm::{BatchObstacle, Unprepared};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::describe_left_state;
+use crate::session::halt::Halt;
+use admin::NodeScore;
+use admin::console::{self, ConsoleResult};
+use base::types::NodeId;
+use routing::route::adaptive::StatementClass;
+use routing::route::{self, NodeView, Reason, Target};
+use state::shm::{BatchObstacle, Unprepared};
 
 impl NodeChooser {
     /// Explains where a statement would go if the client sent it now.

@@ -7,17 +7,17 @@
 use std::num::NonZeroU64;
 
 use super::NodeChooser;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::ErrorFields;
-use crate::base::wire::single_execution::SingleExecution;
-use crate::base::wire::{frame, frontend, sqlstate};
-use crate::proxy::pool::OutstandingRequest;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::core::servers::Servers;
-use crate::routing::catalog::question::wait_for_lsn_sql;
-use crate::routing::route::ReadAfterWrite;
+use crate::pool::OutstandingRequest;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::Servers;
+use base::types::NodeId;
+use base::wire::backend::ErrorFields;
+use base::wire::single_execution::SingleExecution;
+use base::wire::{frame, frontend, sqlstate};
+use routing::catalog::question::wait_for_lsn_sql;
+use routing::route::ReadAfterWrite;
 
 /// Limits the time that a read waits for a standby.
 const WAIT_OPTIONS: &str = "TIMEOUT '50ms'";

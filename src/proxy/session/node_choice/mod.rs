@@ -23,20 +23,20 @@ mod strict_reads;
 
 use std::time::Duration;
 
-use crate::admin::RuleRoute;
-use crate::base::log;
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::Servers;
-use crate::proxy::session::on_demand::OnDemand;
-use crate::proxy::session::worker::WorkerState;
-use crate::routing::route::adaptive::StatementClass;
-use crate::routing::route::{self, Preference, Reason};
-use crate::state::view::NodeView;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::Servers;
+use crate::session::on_demand::OnDemand;
+use crate::session::worker::WorkerState;
+use admin::RuleRoute;
+use base::log;
+use base::types::NodeId;
 use lsn_wait::LsnWait;
 use monotonic_reads::ReadHistory;
 use positions::PositionProgress;
+use routing::route::adaptive::StatementClass;
+use routing::route::{self, Preference, Reason};
+use state::view::NodeView;
 use strict_reads::Arrival;
 
 pub(super) use cached_plan::{cached_route, shares_routes};

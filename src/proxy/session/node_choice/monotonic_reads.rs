@@ -10,14 +10,14 @@
 use std::cell::LazyCell;
 
 use super::NodeChooser;
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::core::servers::Servers;
-use crate::proxy::session::worker::Move;
-use crate::routing::route::{self, Question, ReadAfterWrite};
-use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::servers::Servers;
+use crate::session::worker::Move;
+use base::types::NodeId;
+use routing::route::{self, Question, ReadAfterWrite};
+use sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 
 /// Stands for the commit number after a read that has not ended.
 pub(super) const RUNNING: u64 = u64::MAX;

@@ -2,14 +2,14 @@
 
 use super::cached_plan::{has_plain_code, shares_routes};
 use super::placement::apply_rule;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::ServerState;
-use crate::routing::catalog::row_choice::RowChoice;
-use crate::routing::route::{self, OnWrite};
-use crate::routing::statement::plans::CachedPlan;
-use crate::sql::{ParsedQuery, skips_rows};
-use crate::state::shm::{BatchObstacle, Unprepared};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::ServerState;
+use routing::catalog::row_choice::RowChoice;
+use routing::route::{self, OnWrite};
+use routing::statement::plans::CachedPlan;
+use sql::{ParsedQuery, skips_rows};
+use state::shm::{BatchObstacle, Unprepared};
 
 /// Relations above which a read is not prepared.
 const MAX_PREPARED_RELATIONS: usize = 64;

@@ -3,18 +3,18 @@
 use super::cached_plan::{cache_route, shares_routes};
 use super::positions::Undecided;
 use super::{NodeChooser, log_obstacle};
-use crate::base::log;
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::transaction::read_only_transaction_node;
-use crate::routing::route::adaptive::StatementClass;
-use crate::routing::route::{
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::transaction::read_only_transaction_node;
+use base::log;
+use base::types::NodeId;
+use routing::route::adaptive::StatementClass;
+use routing::route::{
     self, Decision, Effects, Question, Reason, Route, RouteConfig, SessionView, Target, WriteKind,
 };
-use crate::sql::{Kind, ParsedQuery, has_primary_hint};
-use crate::state::view::ClusterView;
+use sql::{Kind, ParsedQuery, has_primary_hint};
+use state::view::ClusterView;
 
 /// Result of routing.
 pub(crate) enum Placement {
@@ -288,7 +288,7 @@ pub(super) fn balanced_rule(requests: &Requests, earlier: u8) -> u8 {
 #[cold]
 pub(super) fn log_decision(decision: &Decision) {
     if let Decision::Route(route) = decision {
-        crate::log!(Debug1, "route: {:?} because {}", route.target, route.reason);
+        base::log!(Debug1, "route: {:?} because {}", route.target, route.reason);
         log_obstacle(&route.reason);
     }
 }

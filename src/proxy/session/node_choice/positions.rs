@@ -9,15 +9,15 @@
 
 use super::NodeChooser;
 use super::monotonic_reads::RUNNING;
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::{LastCommit, ServerState};
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::worker::Move;
-use crate::routing::route::adaptive::StatementClass;
-use crate::routing::route::{Question, ReadAfterWrite, Reason};
-use crate::sql::ParsedQuery;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::{LastCommit, ServerState};
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::worker::Move;
+use base::types::NodeId;
+use routing::route::adaptive::StatementClass;
+use routing::route::{Question, ReadAfterWrite, Reason};
+use sql::ParsedQuery;
 
 /// Progress of the queries for WAL positions.
 ///
@@ -76,7 +76,7 @@ impl NodeChooser {
         let has_waited = answer == b"success";
         let lsn = match question {
             Question::ReplayLsn(_, needed) if has_waited => Some(*needed),
-            _ => std::str::from_utf8(answer).ok().and_then(crate::state::position::parse_last_record_end),
+            _ => std::str::from_utf8(answer).ok().and_then(state::position::parse_last_record_end),
         };
         let is_strict = self.is_strict(ctx);
         let shared = &mut *ctx.shared;

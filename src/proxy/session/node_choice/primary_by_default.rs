@@ -8,10 +8,10 @@
 //! statistics have only reads that nothing else keeps on the primary.
 
 use super::NodeChooser;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::routing::route::{self, Reason};
-use crate::sql::ParsedQuery;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use routing::route::{self, Reason};
+use sql::ParsedQuery;
 
 impl NodeChooser {
     /// True if the primary must serve a load-balanced read. Records the rule in that case.

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use super::NodeChooser;
 use super::positions::Undecided;
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::is_read;
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::worker::WaitingRead;
-use crate::routing::route::{Mode, Question, ReadAfterWrite};
-use crate::sql::{Kind, ParsedQuery};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::is_read;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::worker::WaitingRead;
+use base::types::NodeId;
+use routing::route::{Mode, Question, ReadAfterWrite};
+use sql::{Kind, ParsedQuery};
 
 /// Time after which a read no longer waits for the queries of other sessions, so that its own limits for waits apply.
 const SHARING_TIME: Duration = Duration::from_millis(500);

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::rc::{Rc, Weak};
 
 use super::{KnownTypes, PrepareSource};
-use crate::sql::FinalLimit;
+use sql::FinalLimit;
 
 thread_local! {
     static DEFINITIONS: RefCell<HashMap<u64, Weak<Definition>>> = RefCell::default();

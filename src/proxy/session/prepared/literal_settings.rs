@@ -5,8 +5,8 @@
 
 use std::hash::{Hash, Hasher};
 
-use crate::proxy::pool::ServerParameters;
-use crate::sql::{Kind, ParsedQuery, SetConfig, Statement, quote_literal};
+use crate::pool::ServerParameters;
+use sql::{Kind, ParsedQuery, SetConfig, Statement, quote_literal};
 
 /// The settings, which each version of PostgreSQL reports, in lower case.
 const NAMES: [&str; 5] =

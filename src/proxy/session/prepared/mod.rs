@@ -6,16 +6,16 @@ mod literal_settings;
 use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
-use crate::admin::console::ConsoleCommand;
-use crate::base::sys::random::secret_hash;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::NO_PARAMETERS;
-use crate::base::wire::{frame, frontend};
-use crate::proxy::session::client::{Charge, Client};
-use crate::sql::{
+use crate::session::client::{Charge, Client};
+use admin::console::ConsoleCommand;
+use base::sys::random::secret_hash;
+use base::types::NodeId;
+use base::wire::backend::NO_PARAMETERS;
+use base::wire::{frame, frontend};
+use definition::Definition;
+use sql::{
     FinalLimit, Kind, ParsedQuery, final_limit, has_time_keyword, highest_parameter, may_have_returning,
 };
-use definition::Definition;
 
 pub(super) use literal_settings::{
     LiteralSettings, may_change_literals, may_change_setting, may_have_literals,

@@ -1,8 +1,8 @@
 //! Classifies requests: which nodes get the messages, and whether in an internal transaction. Pure.
 
 use super::plan::TargetNodes;
-use crate::base::wire::backend::TxStatus;
-use crate::sql::{Isolation, Kind, ParsedQuery, Statement};
+use base::wire::backend::TxStatus;
+use sql::{Isolation, Kind, ParsedQuery, Statement};
 
 /// How to process a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,7 +166,7 @@ fn classify_transaction_end(status: TxStatus, kind: &Kind) -> Classification {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::parse_query;
+    use sql::parse_query;
 
     #[test]
     fn statements_are_classified() {

@@ -6,17 +6,17 @@ use std::rc::Rc;
 use super::plan::{PlanError, ReplicationPlan, TargetNodes};
 use super::statement::ReplicatedStatement;
 use super::{Replicated, RequestEnd, SyncGroup};
-use crate::admin::console;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend::{self, Parse};
-use crate::base::wire::sqlstate;
-use crate::proxy::session::cache::{Lookup, report_hit};
-use crate::proxy::session::client::{Ctx, Ending};
-use crate::proxy::session::commands::send_console_result;
-use crate::proxy::session::halt::{ErrorReply, Halt, Step, WaitFor};
-use crate::sql::{Kind, ParseOutcome, ParsedQuery, Statement, random_oid};
+use crate::session::cache::{Lookup, report_hit};
+use crate::session::client::{Ctx, Ending};
+use crate::session::commands::send_console_result;
+use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
+use admin::console;
+use base::types::NodeId;
+use base::wire::backend::TxStatus;
+use base::wire::frame::{self, Header};
+use base::wire::frontend::{self, Parse};
+use base::wire::sqlstate;
+use sql::{Kind, ParseOutcome, ParsedQuery, Statement, random_oid};
 
 /// Maximum message length: messages are buffered until all nodes have them.
 const MAX_MESSAGE: usize = 256 << 20;

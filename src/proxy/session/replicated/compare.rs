@@ -1,7 +1,7 @@
 //! Compares the nodes' results of the same statements and finds the nodes that deviate. Pure.
 
-use crate::base::types::NodeId;
-use crate::base::wire::sqlstate;
+use base::types::NodeId;
+use base::wire::sqlstate;
 
 /// Response of a node to the last messages, without the rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 
 use std::fmt::Write;
 
-use crate::base::sys::random;
-use crate::sql::{AddedValue, CopyAdditions, RowFormat};
+use base::sys::random;
+use sql::{AddedValue, CopyAdditions, RowFormat};
 
 /// Rows of a COPY in progress.
 pub(super) struct CopyRows {

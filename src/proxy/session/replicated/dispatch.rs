@@ -4,15 +4,15 @@ use super::classify::{Classification, check_begin_with_snapshot, classify, may_w
 use super::plan::{ReplicationPlan, TargetNodes};
 use super::statement::ReplicatedStatement;
 use super::{Replicated, ReplicatedRequest, RequestEnd, SyncGroup};
-use crate::base::types::NodeId;
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::OutstandingRequest;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::requests::Source;
-use crate::proxy::session::core::servers::{Attach, wait_for, wait_to_begin};
-use crate::proxy::session::halt::{ClusterChange, Halt};
-use crate::sql::{ParsedQuery, has_primary_hint};
+use crate::pool::OutstandingRequest;
+use crate::session::client::Ctx;
+use crate::session::core::requests::Source;
+use crate::session::core::servers::{Attach, wait_for, wait_to_begin};
+use crate::session::halt::{ClusterChange, Halt};
+use base::types::NodeId;
+use base::wire::backend::TxStatus;
+use base::wire::sqlstate;
+use sql::{ParsedQuery, has_primary_hint};
 
 impl Replicated {
     /// True if the session uses only one node, so that nothing can differ.
@@ -63,7 +63,7 @@ impl Replicated {
             match classify(effective_status, &queries, *changes_session_state) {
                 Classification::Reject(text) if self.can_run_unchanged(ctx) => {
                     if !self.has_single_replica(ctx) {
-                        crate::log!(Warning, "{}", text);
+                        base::log!(Warning, "{}", text);
                     }
                     (TargetNodes::All, false, None)
                 }

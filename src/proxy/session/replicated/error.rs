@@ -1,9 +1,9 @@
 //! Error messages for failed replication, for the client and the log.
 
 use super::plan::PlanError;
-use crate::base::log;
-use crate::base::wire::backend::{self, Notice};
-use crate::base::wire::sqlstate;
+use base::log;
+use base::wire::backend::{self, Notice};
+use base::wire::sqlstate;
 
 /// Hint of pgpool-II for diverged nodes.
 const CHECK_DATA_HINT: &str = "check data consistency between master and other db node";

@@ -2,21 +2,21 @@
 
 use super::snapshot::SnapshotIsolation;
 use super::{Replicated, RequestEnd};
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::frontend;
-use crate::base::wire::{frame, sqlstate};
-use crate::proxy::pool::{Failure, InternalQuery};
-use crate::proxy::session::cache::on_fetched;
-use crate::proxy::session::catalog::{CatalogAnswer, on_catalog_result, query_catalog};
-use crate::proxy::session::client::{Client, Ctx, Stage, memory_exceeded};
-use crate::proxy::session::commands::on_command_done;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::{LostConnection, end_internal_query};
-use crate::proxy::session::halt::{ErrorReply, Halt, Step, WaitFor};
-use crate::proxy::session::handler::{Handler, SessionEvent};
-use crate::proxy::session::limits::{IGNORED_CANCEL, Overdue};
-use crate::routing::route::Question;
-use crate::state::config::ClusteringMode;
+use crate::pool::{Failure, InternalQuery};
+use crate::session::cache::on_fetched;
+use crate::session::catalog::{CatalogAnswer, on_catalog_result, query_catalog};
+use crate::session::client::{Client, Ctx, Stage, memory_exceeded};
+use crate::session::commands::on_command_done;
+use crate::session::core::Core;
+use crate::session::core::servers::{LostConnection, end_internal_query};
+use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
+use crate::session::handler::{Handler, SessionEvent};
+use crate::session::limits::{IGNORED_CANCEL, Overdue};
+use base::types::{NodeId, PoolSlot};
+use base::wire::frontend;
+use base::wire::{frame, sqlstate};
+use routing::route::Question;
+use state::config::ClusteringMode;
 
 impl Replicated {
     /// Takes over from the login.

@@ -8,17 +8,17 @@ use super::compare::NodeResponse;
 use super::plan::{MismatchPolicy, PlanError, PlanPhase, PlanStep, ReplicationPlan, TargetNodes};
 use super::statement::ReplicatedStatement;
 use super::{AwaitedReply, NodeProgress, Replicated, ReplicatedRequest, RequestEnd};
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::{frontend, sqlstate};
-use crate::proxy::session::client::{Ctx, Ending, log_internal};
-use crate::proxy::session::core::state::RequestOutcome;
-use crate::proxy::session::transaction::close_blocking_connections;
-use crate::proxy::session::worker::WorkerTask;
-use crate::routing::catalog::{Effects, NameMask};
-use crate::sql::Kind;
-use crate::state::shm::{Cause, Purpose, SessionStatus};
+use crate::session::client::{Ctx, Ending, log_internal};
+use crate::session::core::state::RequestOutcome;
+use crate::session::transaction::close_blocking_connections;
+use crate::session::worker::WorkerTask;
+use base::sys::clock;
+use base::types::NodeId;
+use base::wire::backend::{self, TxStatus};
+use base::wire::{frontend, sqlstate};
+use routing::catalog::{Effects, NameMask};
+use sql::Kind;
+use state::shm::{Cause, Purpose, SessionStatus};
 
 /// Name of internal statements and portals. The unnamed ones belong to the client.
 const INTERNAL_NAME: &[u8] = b"pgbalancer";
@@ -77,7 +77,7 @@ impl Replicated {
         let next = request.plan.first_step(&nodes);
         let texts: Vec<_> = request.executed.iter().map(|statement| statement.text.clone()).collect();
         for warning in request.executed.iter().filter_map(|statement| statement.warning.as_deref()) {
-            crate::log!(Warning, "{}", warning);
+            base::log!(Warning, "{}", warning);
         }
         for text in &texts {
             ctx.log_statement(text);
@@ -167,7 +167,7 @@ impl Replicated {
         {
             if request.pending_step.replace(next.clone()).is_none() {
                 ctx.client.end_cluster_wait();
-                crate::log!(Debug1, "commit waits until backend {} is detached", node);
+                base::log!(Debug1, "commit waits until backend {} is detached", node);
             }
             if !request.plan.committed {
                 ctx.shared.snapshot_lock.release(ctx.client.slot());
@@ -230,7 +230,7 @@ impl Replicated {
         let Some(request) = &mut self.request else { return };
         for node in std::mem::take(&mut request.plan.diverged) {
             let reason = "its results differ from those of the other nodes".to_owned();
-            crate::log!(Warning, "detaching backend {}: {}", node, reason);
+            base::log!(Warning, "detaching backend {}: {}", node, reason);
             ctx.shared.tasks.push(WorkerTask::Unreachable { node, reason, cause: Cause::Differs });
             if !self.nodes_to_detach.contains(&node) {
                 self.nodes_to_detach.push(node);

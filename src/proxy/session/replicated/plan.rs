@@ -9,8 +9,8 @@
 use std::collections::VecDeque;
 
 use super::compare::{Difference, NodeResponse, find_difference};
-use crate::base::types::NodeId;
-use crate::base::wire::sqlstate;
+use base::types::NodeId;
+use base::wire::sqlstate;
 
 /// Puts a transaction into the failed state. The resulting error shows the reason in the server's log.
 pub(super) const FAIL_TRANSACTION: &str = "ROLLBACK TO SAVEPOINT \"pgbalancer: the nodes differ\"";

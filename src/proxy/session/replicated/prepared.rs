@@ -8,12 +8,12 @@ use std::rc::Rc;
 
 use super::Replicated;
 use super::statement::ReplicatedStatement;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::NO_PARAMETERS;
-use crate::base::wire::encoding::ClientEncoding;
-use crate::base::wire::frontend;
-use crate::proxy::session::client::{Charge, Client, Ctx, MAX_STATEMENT_LENGTH};
-use crate::sql::{Kind, Statement};
+use crate::session::client::{Charge, Client, Ctx, MAX_STATEMENT_LENGTH};
+use base::types::NodeId;
+use base::wire::backend::NO_PARAMETERS;
+use base::wire::encoding::ClientEncoding;
+use base::wire::frontend;
+use sql::{Kind, Statement};
 
 /// Name of the statement and the portal with which a node gets a PREPARE that it has missed.
 const REPEATED_PREPARE: &[u8] = b"pgbalancer_prepare";

@@ -5,11 +5,11 @@
 
 use super::statement::ReplicatedStatement;
 use super::{Replicated, RequestEnd, SyncGroup};
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::{frame, frontend};
-use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH};
-use crate::proxy::session::halt::{ErrorReply, Halt};
-use crate::sql::{self, Kind, ParseOutcome, ParsedQuery, Statement};
+use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
+use crate::session::halt::{ErrorReply, Halt};
+use base::wire::backend::TxStatus;
+use base::wire::{frame, frontend};
+use sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 
 /// Statements of a simple query.
 pub(super) struct Script {

@@ -5,7 +5,7 @@
 //! sequences equal. The main node is asked for their state, under an advisory lock that blocks other sessions
 //! which need values. The other nodes are set to this state before they run the same statement.
 
-use crate::sql::{Kind, Name, Statement, quote_literal};
+use sql::{Kind, Name, Statement, quote_literal};
 
 /// Origin of sequence values in a statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,7 +96,7 @@ pub(super) fn lock_table_statement(name: &Name) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::parse_query;
+    use sql::parse_query;
 
     #[test]
     fn sequence_sources_are_found_in_statements() {

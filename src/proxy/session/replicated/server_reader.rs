@@ -5,16 +5,16 @@
 use super::compare::NodeResponse;
 use super::plan::{PlanError, PlanPhase};
 use super::{AwaitedReply, NodeProgress, Replicated};
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::{Piece, frontend, sqlstate};
-use crate::proxy::pool::FatalError;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::servers::on_internal_message;
-use crate::proxy::session::handler::Handler;
-use crate::proxy::session::worker::WorkerTask;
-use crate::state::shm::Cause;
+use crate::pool::FatalError;
+use crate::session::client::Ctx;
+use crate::session::core::servers::on_internal_message;
+use crate::session::handler::Handler;
+use crate::session::worker::WorkerTask;
+use base::types::{NodeId, PoolSlot};
+use base::wire::backend::{self, TxStatus};
+use base::wire::frame::{self, Header};
+use base::wire::{Piece, frontend, sqlstate};
+use state::shm::Cause;
 
 /// Longer messages are streamed instead of buffered.
 const MAX_BUFFERED_MESSAGE: usize = 1 << 20;
@@ -81,7 +81,7 @@ impl Replicated {
                 Ok(Some(_)) => backend.stream.drop_message(),
                 Ok(None) => break,
                 Err(e) => {
-                    crate::log!(Error, "backend {} sent an invalid message: {}", node, e);
+                    base::log!(Error, "backend {} sent an invalid message: {}", node, e);
                     ctx.send(&out);
                     return self.drop_node(ctx, node, "it sent an invalid message", false);
                 }

@@ -11,13 +11,13 @@ use super::classify::{may_change, takes_snapshot};
 use super::plan::{PlanError, PlanStep, ReplicationPlan, TargetNodes};
 use super::statement::ReplicatedStatement;
 use super::{AwaitedReply, Replicated, RequestEnd, SyncGroup};
-use crate::base::types::NodeId;
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::frontend;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::{ErrorReply, Halt, WaitFor};
-use crate::sql::{Kind, ParsedQuery};
-use crate::state::shm::LockMode;
+use crate::session::client::Ctx;
+use crate::session::halt::{ErrorReply, Halt, WaitFor};
+use base::types::NodeId;
+use base::wire::backend::TxStatus;
+use base::wire::frontend;
+use sql::{Kind, ParsedQuery};
+use state::shm::LockMode;
 
 /// First statements of an internal transaction and of the client's transaction, on every node.
 const BEGIN_REPEATABLE_READ: [&str; 2] = ["BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT"];

@@ -6,18 +6,17 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use super::{Replicated, TableCache};
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::encoding::ClientEncoding;
-use crate::base::wire::sqlstate;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::node_choice::apply_rule;
-use crate::proxy::session::transaction::find_rights_question;
-use crate::routing::parser::{Answer, Task};
-use crate::routing::route::{self, Question};
-use crate::sql::{
-    self, Columns, CopyAdditions, Kind, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement,
-    VolatileCalls,
+use crate::session::client::Ctx;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::node_choice::apply_rule;
+use crate::session::transaction::find_rights_question;
+use base::wire::backend::TxStatus;
+use base::wire::encoding::ClientEncoding;
+use base::wire::sqlstate;
+use routing::parser::{Answer, Task};
+use routing::route::{self, Question};
+use sql::{
+    Columns, CopyAdditions, Kind, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement, VolatileCalls,
 };
 
 /// Maximum length of a text that is parsed. The limit of other sessions is lower: they only need to know that a

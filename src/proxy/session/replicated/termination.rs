@@ -4,12 +4,12 @@
 //! its transaction is then rolled back on all nodes.
 
 use super::Replicated;
-use crate::base::types::NodeId;
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::{Checkout, Failure, FailureKind};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::servers::LostConnection;
-use crate::proxy::session::halt::WaitFor;
+use crate::pool::{Checkout, Failure, FailureKind};
+use crate::session::client::Ctx;
+use crate::session::core::servers::LostConnection;
+use crate::session::halt::WaitFor;
+use base::types::NodeId;
+use base::wire::sqlstate;
 
 /// A lost connection to a node that has the state of the session.
 #[derive(Clone)]

@@ -6,11 +6,11 @@ use super::plan::{PlanPhase, TargetNodes};
 use super::sequence::{SequenceSource, lock_table_statement, sequence_sources, sequence_state_query};
 use super::statement::ReplicatedStatement;
 use super::{AwaitedReply, Replicated};
-use crate::base::sys::random;
-use crate::base::types::NodeId;
-use crate::base::wire::{frame, frontend};
-use crate::proxy::session::client::Ctx;
-use crate::sql::{Kind, Name, SEPARATOR};
+use crate::session::client::Ctx;
+use base::sys::random;
+use base::types::NodeId;
+use base::wire::{frame, frontend};
+use sql::{Kind, Name, SEPARATOR};
 
 /// Comment that disables the locking and synchronization of sequences for a statement.
 const NO_INSERT_LOCK: &[u8] = b"/*NO INSERT LOCK*/";

@@ -4,15 +4,15 @@
 
 use std::rc::Rc;
 
-use crate::base::wire::frontend::{self, Parse};
-use crate::base::wire::single_execution::SingleExecution;
-use crate::base::wire::{backend, frame};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::Portal;
-use crate::proxy::session::halt::Halt;
-use crate::proxy::session::prepared::{PrepareSource, Prepared};
-use crate::sql::ParsedQuery;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::Portal;
+use crate::session::halt::Halt;
+use crate::session::prepared::{PrepareSource, Prepared};
+use base::wire::frontend::{self, Parse};
+use base::wire::single_execution::SingleExecution;
+use base::wire::{backend, frame};
+use sql::ParsedQuery;
 
 /// Collects the replies to messages that no server gets, and changes the session as these messages would.
 #[must_use = "the client gets nothing before `send`"]

@@ -13,17 +13,17 @@ use foldhash::quality::FixedState;
 
 use super::StatementCopies;
 use super::messages::{put_prepare, will_skip_sync_group};
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, ErrorFields, Notice};
-use crate::base::wire::{frame, frontend, sqlstate};
-use crate::proxy::pool::{CopyCheck, CopyUse, InternalQuery, OutstandingRequest, Reply, is_shared_name};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::Servers;
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::prepared::{KnownTypes, NO_COLUMNS, PrepareSource, Prepared, REJECTED_ID};
-use crate::sql::Kind;
-use crate::state::config::ClusteringMode;
+use crate::pool::{CopyCheck, CopyUse, InternalQuery, OutstandingRequest, Reply, is_shared_name};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::Servers;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::prepared::{KnownTypes, NO_COLUMNS, PrepareSource, Prepared, REJECTED_ID};
+use base::types::NodeId;
+use base::wire::backend::{self, ErrorFields, Notice};
+use base::wire::{frame, frontend, sqlstate};
+use sql::Kind;
+use state::config::ClusteringMode;
 
 /// First OID of objects that users create (FirstNormalObjectId).
 const FIRST_USER_OID: u32 = 16384;

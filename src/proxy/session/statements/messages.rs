@@ -1,12 +1,12 @@
 //! The messages that prepare and close a statement on a node.
 
-use crate::base::types::NodeId;
-use crate::base::wire::backend;
-use crate::proxy::pool::{OutstandingRequest, Reply, ServerConn};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::Servers;
-use crate::proxy::session::prepared::{KnownTypes, LiteralSettings, PrepareSource, Prepared, REJECTED_ID};
+use crate::pool::{OutstandingRequest, Reply, ServerConn};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::Servers;
+use crate::session::prepared::{KnownTypes, LiteralSettings, PrepareSource, Prepared, REJECTED_ID};
+use base::types::NodeId;
+use base::wire::backend;
 
 /// Calls `put` to prepare a statement with the settings that it was received with. `current`: those of the
 /// session, if no outstanding statement may change them.

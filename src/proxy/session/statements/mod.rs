@@ -14,19 +14,19 @@ mod view;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use crate::base::types::NodeId;
-use crate::base::wire::backend;
-use crate::proxy::pool::{InternalQuery, OutstandingRequest, Reply};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::{PendingEffect, Requests};
-use crate::proxy::session::core::state::ServerState;
-use crate::proxy::session::on_demand::OnDemand;
-use crate::proxy::session::prepared::{PrepareSource, Prepared, may_have_literals};
-use crate::routing::route::WriteKind;
-use crate::sql::{Kind, ParsedQuery, Statement};
+use crate::pool::{InternalQuery, OutstandingRequest, Reply};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::{PendingEffect, Requests};
+use crate::session::core::state::ServerState;
+use crate::session::on_demand::OnDemand;
+use crate::session::prepared::{PrepareSource, Prepared, may_have_literals};
+use base::types::NodeId;
+use base::wire::backend;
 use known_types::{Descriptions, query_types};
 use messages::put_prepare;
+use routing::route::WriteKind;
+use sql::{Kind, ParsedQuery, Statement};
 
 pub(super) use imitation::{Imitation, define_statement, new_statement};
 pub(super) use known_types::{
@@ -111,7 +111,7 @@ impl StatementCopies {
     pub(crate) fn on_prepared(&mut self, core: &mut Core, node: NodeId, error: Option<Rc<[u8]>>) {
         let Some(prepared) = self.preparing.take() else { return };
         let Some(error) = error else { return };
-        crate::log!(
+        base::log!(
             Debug1,
             "could not prepare a statement on backend {}: {}",
             node,
@@ -224,7 +224,7 @@ pub(crate) fn note_prepared(
             // An EXECUTE has the effects of the inner statement.
             let query = ParsedQuery::new(effect.query().parse, vec![(**inner).clone()]);
             // Rules and statistics know it by that text, too. The first fingerprint is kept.
-            if let Some((start, _)) = std::str::from_utf8(&text).ok().and_then(crate::sql::inner_of_prepare) {
+            if let Some((start, _)) = std::str::from_utf8(&text).ok().and_then(sql::inner_of_prepare) {
                 query.fingerprint(text.get(start..).unwrap_or_default());
             }
             let prepared = core.state.new_prepared(ctx, &core.requests, name, Rc::new(query), text, source);

@@ -18,15 +18,15 @@
 
 use std::rc::Rc;
 
-use crate::base::types::NodeId;
-use crate::base::wire::frontend;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::prepared::{PrepareSource, Prepared};
-use crate::routing::catalog::Effects;
-use crate::routing::catalog::row_choice::RowChoice;
-use crate::sql::{FinalLimit, Kind, ParsedQuery, StatementEffect};
-use crate::state::shm::Unprepared;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::prepared::{PrepareSource, Prepared};
+use base::types::NodeId;
+use base::wire::frontend;
+use routing::catalog::Effects;
+use routing::catalog::row_choice::RowChoice;
+use sql::{FinalLimit, Kind, ParsedQuery, StatementEffect};
+use state::shm::Unprepared;
 
 /// The executions that may use one copy of a statement, and so its plan.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -16,15 +16,15 @@ use super::StatementCopies;
 use super::messages::{put_prepare, will_skip_sync_group};
 use super::own_plans::{PlanScope, scope_of_bind};
 use super::view::lists_prepared_statements;
-use crate::base::types::NodeId;
-use crate::base::wire::single_execution::SingleExecution;
-use crate::base::wire::{frame, frontend, sqlstate};
-use crate::proxy::pool::{CopyCheck, CopyUse, ServerConn, is_shared_name, shared_name};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::halt::{Halt, WaitFor};
-use crate::proxy::session::prepared::{KnownTypes, Prepared};
-use crate::sql::StatementEffect;
+use crate::pool::{CopyCheck, CopyUse, ServerConn, is_shared_name, shared_name};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::halt::{Halt, WaitFor};
+use crate::session::prepared::{KnownTypes, Prepared};
+use base::types::NodeId;
+use base::wire::single_execution::SingleExecution;
+use base::wire::{frame, frontend, sqlstate};
+use sql::StatementEffect;
 
 /// The copy of a statement that a Bind should use.
 #[derive(Clone, Copy)]

@@ -2,13 +2,13 @@
 
 use super::StatementCopies;
 use super::messages::put_prepare;
-use crate::base::types::NodeId;
-use crate::proxy::pool::InternalQuery;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::servers::put_closes;
-use crate::proxy::session::prepared::{PrepareSource, REJECTED_ID};
-use crate::sql::{Name, ParsedQuery};
+use crate::pool::InternalQuery;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::servers::put_closes;
+use crate::session::prepared::{PrepareSource, REJECTED_ID};
+use base::types::NodeId;
+use sql::{Name, ParsedQuery};
 
 impl StatementCopies {
     /// Prepares all named statements on a node that is about to list them. True: retry later.

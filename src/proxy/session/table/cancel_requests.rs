@@ -7,12 +7,12 @@
 use std::time::{Duration, Instant};
 
 use super::SessionTable;
-use crate::base::log::{Level, Line};
-use crate::base::net::{ConnId, Owner, Transport};
-use crate::base::types::{NodeId, PoolSlot, SessionSlot, Ticket};
-use crate::base::wire::frontend;
-use crate::proxy::session::handler::SessionEvent;
-use crate::proxy::session::worker::{CancelTarget, WorkerTask};
+use crate::session::handler::SessionEvent;
+use crate::session::worker::{CancelTarget, WorkerTask};
+use base::log::{Level, Line};
+use base::net::{ConnId, Owner, Transport};
+use base::types::{NodeId, PoolSlot, SessionSlot, Ticket};
+use base::wire::frontend;
 
 /// Time limit for a cancel request; the client can send another.
 const CANCEL_TIME: Duration = Duration::from_secs(30);
@@ -47,7 +47,7 @@ impl SessionTable {
     }
 
     /// True if a cancel request is being sent.
-    pub fn is_cancelling(&self) -> bool {
+    pub(crate) fn is_cancelling(&self) -> bool {
         !self.cancel_requests.is_empty()
     }
 
@@ -62,7 +62,7 @@ impl SessionTable {
         }
         let conn = match wire.connect(&address, Owner::Cancel) {
             Ok(conn) => conn,
-            Err(error) => return crate::log!(Warning, "could not forward a cancel request: {}", error),
+            Err(error) => return base::log!(Warning, "could not forward a cancel request: {}", error),
         };
         // Unlike pgpool-II, without the key: readers of the log could cancel with it.
         Line::new(Level::Log, "forwarding cancel request to backend")
@@ -101,7 +101,7 @@ impl SessionTable {
         match self.pool.new_client_ssl(node) {
             Some(ssl) if answer == b"S" => wire.secure(id, Owner::Cancel, ssl, &[]),
             _ => {
-                crate::log!(Warning, "could not forward a cancel request: no TLS with backend {}", node);
+                base::log!(Warning, "could not forward a cancel request: no TLS with backend {}", node);
                 wire.close(id);
                 self.on_cancel_closed(wire, id);
             }

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use super::{Occupant, SessionTable};
-use crate::base::net::Transport;
-use crate::base::types::SessionSlot;
+use base::net::Transport;
+use base::types::SessionSlot;
 
 impl SessionTable {
     /// Runs the tick of all sessions that need it.

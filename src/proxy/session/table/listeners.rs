@@ -1,13 +1,13 @@
 //! Passes events of the shared listening connections to the sessions, and replaces lost connections.
 
 use super::SessionTable;
-use crate::base::net::Transport;
-use crate::base::types::{PoolSlot, SessionSlot};
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::{Failure, ListenerId};
-use crate::proxy::session::balanced::ListenerEvent;
-use crate::proxy::session::halt::WaitFor;
-use crate::proxy::session::listeners::{Connection, Event, Listener, ListenerEntry};
+use crate::pool::{Failure, ListenerId};
+use crate::session::balanced::ListenerEvent;
+use crate::session::halt::WaitFor;
+use crate::session::listeners::{Connection, Event, Listener, ListenerEntry};
+use base::net::Transport;
+use base::types::{PoolSlot, SessionSlot};
+use base::wire::sqlstate;
 
 impl SessionTable {
     /// Handles a listening connection that has been opened.
@@ -98,7 +98,7 @@ impl SessionTable {
     /// Handles the loss of a listening connection.
     pub(super) fn on_listener_closed(&mut self, wire: &mut dyn Transport, id: ListenerId, reason: &str) {
         let Some(entry) = self.shared.listeners.get(id) else { return };
-        crate::log!(
+        base::log!(
             Log,
             "lost the listening connection to database \"{}\": {}",
             entry.listener().database(),

@@ -1,9 +1,9 @@
 //! Estimates the memory of each session, so that the worker can end the largest ones (`total_memory_limit`).
 
 use super::{Occupant, SessionTable};
-use crate::base::net::ConnId;
-use crate::base::types::SessionSlot;
-use crate::proxy::session::SessionKind;
+use crate::session::SessionKind;
+use base::net::ConnId;
+use base::types::SessionSlot;
 
 /// Bytes that count for an unfinished login. Its TLS handshake has buffers of an unknown size.
 const LOGIN_MEMORY: usize = 64 * 1024;
@@ -33,7 +33,7 @@ impl SessionTable {
     }
 
     /// Returns the connections of a session, to its client and to servers.
-    pub fn connections_of(&self, slot: SessionSlot) -> Vec<ConnId> {
+    pub(crate) fn connections_of(&self, slot: SessionSlot) -> Vec<ConnId> {
         let servers = self.pool.slots().filter(|(_, it)| it.session() == Some(slot)).map(|(_, it)| it.conn);
         servers.chain(self.client(slot).map(|client| client.conn())).collect()
     }

@@ -14,30 +14,30 @@ mod memory;
 mod unfinished_logins;
 
 use super::SessionKind;
-use crate::base::wire::sqlstate;
+use base::wire::sqlstate;
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use crate::auth::pool_passwd::Secret;
-use crate::base::log;
-use crate::base::net::{ConnId, Owner, Transport};
-use crate::base::tls::TlsInfo;
-use crate::base::types::{PoolSlot, SessionSlot};
-use crate::base::wire::backend::{self, Notice};
-use crate::proxy::pool::{Holder, Key, Outcome, Phase, Pool, ServerConn, Setting};
-use crate::proxy::session::Session;
-use crate::proxy::session::client::{Client, Ctx};
-use crate::proxy::session::core::servers::{LostConnection, Servers};
-use crate::proxy::session::halt::WaitFor;
-use crate::proxy::session::handler::SessionEvent;
-use crate::proxy::session::worker::{WorkerState, WorkerTask};
-use crate::sql::Isolation;
-use crate::state::shm::{QueryHold, SessionRow};
-use crate::state::view::{ClusterView, NodeView};
+use crate::pool::{Holder, Key, Outcome, Phase, Pool, ServerConn, Setting};
+use crate::session::Session;
+use crate::session::client::{Client, Ctx};
+use crate::session::core::servers::{LostConnection, Servers};
+use crate::session::halt::WaitFor;
+use crate::session::handler::SessionEvent;
+use crate::session::worker::{WorkerState, WorkerTask};
+use auth::pool_passwd::Secret;
+use base::log;
+use base::net::{ConnId, Owner, Transport};
+use base::tls::TlsInfo;
+use base::types::{PoolSlot, SessionSlot};
+use base::wire::backend::{self, Notice};
 use batching::ReadBatch;
 use cancel_requests::CancelRequest;
+use sql::Isolation;
+use state::shm::{QueryHold, SessionRow};
+use state::view::{ClusterView, NodeView};
 
 /// All sessions of a worker.
 pub struct SessionTable {
@@ -100,12 +100,12 @@ impl SessionTable {
     }
 
     /// Returns the number of sessions that count towards the capacity.
-    pub fn client_count(&self) -> usize {
+    pub(crate) fn client_count(&self) -> usize {
         self.count() - self.shared.spare_slots.count(self.shared.segment.sizes().abandoned_per_worker)
     }
 
     /// True if there is a free slot for a client.
-    pub fn has_free_slot(&self) -> bool {
+    pub(crate) fn has_free_slot(&self) -> bool {
         self.client_count() < self.capacity && !self.free_slots.is_empty()
     }
 
@@ -115,7 +115,7 @@ impl SessionTable {
     }
 
     /// Releases a reserved slot.
-    pub fn release_slot(&mut self, slot: SessionSlot) {
+    pub(crate) fn release_slot(&mut self, slot: SessionSlot) {
         self.free_slots.push(slot);
     }
 
@@ -149,7 +149,7 @@ impl SessionTable {
     }
 
     /// Returns the slots of all matching sessions.
-    pub fn find_slots(&self, predicate: impl Fn(&Client) -> bool) -> Vec<SessionSlot> {
+    pub(crate) fn find_slots(&self, predicate: impl Fn(&Client) -> bool) -> Vec<SessionSlot> {
         self.sessions().map(|it| &it.client).filter(|client| predicate(client)).map(Client::slot).collect()
     }
 
@@ -161,7 +161,7 @@ impl SessionTable {
     }
 
     /// Retries the reads for which the other members have answered, or will not answer.
-    pub fn wake_member_waiters(&mut self, wire: &mut dyn Transport) {
+    pub(crate) fn wake_member_waiters(&mut self, wire: &mut dyn Transport) {
         for slot in self.shared.take_answered_reads() {
             if self.client(slot).is_some_and(|client| client.wait() == Some(WaitFor::Members)) {
                 self.run_step(wire, slot, |_, ctx| ctx.client.wake());
@@ -189,7 +189,7 @@ impl SessionTable {
     }
 
     /// Forgets the old cluster of a move. `changed_types`: databases in which types have other OIDs.
-    pub fn on_cluster_moved(&mut self, wire: &mut dyn Transport, changed_types: &[String]) {
+    pub(crate) fn on_cluster_moved(&mut self, wire: &mut dyn Transport, changed_types: &[String]) {
         self.pool.forget_logins();
         self.run_steps(wire, |_, _| true, |session, ctx| session.on_cluster_moved(ctx, changed_types));
     }
@@ -244,7 +244,7 @@ impl SessionTable {
     }
 
     /// True if no transaction may begin now.
-    pub fn must_quiesce(&self) -> bool {
+    pub(crate) fn must_quiesce(&self) -> bool {
         self.shared.cluster.paused || self.shared.cluster.hold == QueryHold::Transactions
     }
 
@@ -282,7 +282,7 @@ impl SessionTable {
     }
 
     /// Continues after name lookups, and replaces server connections to old addresses.
-    pub fn on_resolved(&mut self, wire: &mut dyn Transport) {
+    pub(crate) fn on_resolved(&mut self, wire: &mut dyn Transport) {
         let moved = self.pool.on_resolved(wire, self.shared.now);
         if moved.is_empty() {
             return;
@@ -300,7 +300,7 @@ impl SessionTable {
     }
 
     /// Opens the connections of `min_pool_size` for each user and database, with the login of one of their sessions.
-    pub fn open_minimum(&mut self, wire: &mut dyn Transport) {
+    pub(crate) fn open_minimum(&mut self, wire: &mut dyn Transport) {
         if !self.pool.settings.budget.has_minimum() {
             return;
         }
@@ -346,13 +346,13 @@ impl SessionTable {
     }
 
     /// Handles a message of another worker.
-    pub fn on_mail(&mut self, wire: &mut dyn Transport, mail: crate::base::net::Mail) {
+    pub fn on_mail(&mut self, wire: &mut dyn Transport, mail: base::net::Mail) {
         let cluster = &self.shared.cluster;
         self.pool.on_mail(wire, mail, |node| cluster.is_usable(node), self.shared.now);
     }
 
     /// Tells the pool for which clients it must keep connections and passwords. Called once a second.
-    pub fn note_sessions(&mut self) {
+    pub(crate) fn note_sessions(&mut self) {
         let keys = self.slots.iter().zip(&self.dormant).filter_map(|entry| match entry {
             (_, Some(key)) => Some(key),
             (Some(it), None) if it.client.has_logged_in() => Some(it.client.key()),
@@ -362,7 +362,7 @@ impl SessionTable {
     }
 
     /// Replaces the oldest server connection if it is older than `life`.
-    pub fn replace_oldest_server(&mut self, wire: &mut dyn Transport, life: Duration) {
+    pub(crate) fn replace_oldest_server(&mut self, wire: &mut dyn Transport, life: Duration) {
         for (old, key) in self.pool.due_for_successor(life, self.shared.now) {
             let mut clients = self.slots.iter().flatten().map(|it| &it.client);
             if let Some(client) = clients.find(|it| it.has_logged_in() && *it.key() == key)
@@ -383,7 +383,7 @@ impl SessionTable {
 
     /// Replaces the server connections to a database, or all. Those in use are replaced after the transaction, or
     /// when the session has no state there any more.
-    pub fn replace_servers(&mut self, wire: &mut dyn Transport, database: Option<&str>) {
+    pub(crate) fn replace_servers(&mut self, wire: &mut dyn Transport, database: Option<&str>) {
         self.pool.replace_connections(wire, database);
         self.leave_outdated_servers(wire);
     }
@@ -449,7 +449,7 @@ impl SessionTable {
     }
 
     /// Handles a completed TLS handshake.
-    pub fn on_tls_established(
+    pub(crate) fn on_tls_established(
         &mut self,
         wire: &mut dyn Transport,
         id: ConnId,
@@ -530,7 +530,7 @@ impl SessionTable {
     }
 
     /// Handles a client that will send nothing more.
-    pub fn on_input_ended(&mut self, wire: &mut dyn Transport, id: ConnId, owner: Owner) {
+    pub(crate) fn on_input_ended(&mut self, wire: &mut dyn Transport, id: ConnId, owner: Owner) {
         if let Owner::Client(slot) = owner {
             self.run_client_step(wire, id, slot, |session, ctx| session.on_client_input_ended(ctx));
         }
@@ -564,7 +564,7 @@ impl SessionTable {
     }
 
     /// True if `process_pending` has nothing to do.
-    pub fn has_nothing_pending(&self) -> bool {
+    pub(crate) fn has_nothing_pending(&self) -> bool {
         self.shared.tasks.is_empty()
             && self.ended_slots.is_empty()
             && self.pool.has_no_updates()
@@ -725,7 +725,7 @@ impl SessionTable {
     }
 
     /// Ends all sessions with this error.
-    pub fn shut_all(&mut self, wire: &mut dyn Transport, code: &str, message: &str) {
+    pub(crate) fn shut_all(&mut self, wire: &mut dyn Transport, code: &str, message: &str) {
         for slot in (0..self.slots.len() as u32).map(SessionSlot) {
             self.run_step(wire, slot, |_, ctx| ctx.fatal(code, message));
         }
@@ -742,7 +742,7 @@ impl SessionTable {
     }
 
     /// Closes a session that has panicked, with all its connections. Other sessions continue.
-    pub fn close_after_panic(&mut self, wire: &mut dyn Transport, slot: SessionSlot, client: ConnId) {
+    pub(crate) fn close_after_panic(&mut self, wire: &mut dyn Transport, slot: SessionSlot, client: ConnId) {
         let mut out = Vec::new();
         let notice = Notice {
             severity: "FATAL",
@@ -788,7 +788,7 @@ impl SessionTable {
     }
 
     /// Ends statements and transactions that exceed their time limits, if a check is due. Returns true if it was.
-    pub fn check_time_limits(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
+    pub(crate) fn check_time_limits(&mut self, wire: &mut dyn Transport, now: Instant) -> bool {
         if !self.shared.limit_schedule.take_due(now) {
             return false;
         }

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Occupant, SessionTable};
-use crate::base::net::Transport;
-use crate::base::types::SessionSlot;
-use crate::base::wire::sqlstate;
-use crate::state::shm::throttled_address;
+use base::net::Transport;
+use base::types::SessionSlot;
+use base::wire::sqlstate;
+use state::shm::throttled_address;
 
 /// Time that any number of logins may take while the worker has free slots. Applications open many connections at once.
 const GRACE_TIME: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ const STALL_TIME: Duration = Duration::from_secs(2);
 
 impl SessionTable {
     /// Returns the slot of the oldest stalled login.
-    pub fn stalled_login(&self) -> Option<SessionSlot> {
+    pub(crate) fn stalled_login(&self) -> Option<SessionSlot> {
         let (since, slot) = self
             .ticking_sessions()
             .filter_map(|it| Some((it.session.login()?.awaits_client_since(&it.client)?, it.client.slot())))
@@ -34,7 +34,7 @@ impl SessionTable {
     ///
     /// The oldest login of the largest group ends. A group has one address, and has either asked for the console or sent nothing.
     /// So a flood displaces its own logins, and not that of an operator.
-    pub fn limit_surplus_logins(&mut self, wire: &mut dyn Transport, max: usize) {
+    pub(crate) fn limit_surplus_logins(&mut self, wire: &mut dyn Transport, max: usize) {
         let logins = self.shared.spare_slots.surplus_logins();
         let max = if self.free_slots.is_empty() { 1 } else { max };
         if logins.len() <= max {
@@ -53,7 +53,7 @@ impl SessionTable {
     }
 
     /// Ends the logins beyond the limit. Called once a second, and when the worker `is_full` after a new client.
-    pub fn limit_unfinished_logins(&mut self, wire: &mut dyn Transport, is_full: bool) {
+    pub(crate) fn limit_unfinished_logins(&mut self, wire: &mut dyn Transport, is_full: bool) {
         let limit = usize::try_from(self.shared.common.config.max_unfinished_logins).unwrap_or(0);
         if limit == 0 || self.count() <= limit {
             return;

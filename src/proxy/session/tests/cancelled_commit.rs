@@ -3,9 +3,9 @@
 use super::NO_MESSAGES;
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::time_limits::{WRITE, cancelled_by_server, wait_and_check};
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frontend;
-use crate::proxy::session::SessionEvent;
+use crate::session::SessionEvent;
+use base::wire::backend::{self, TxStatus};
+use base::wire::frontend;
 
 /// ParseComplete and BindComplete.
 const BOUND: &[u8] = b"1\0\0\0\x042\0\0\0\x04";

@@ -2,7 +2,7 @@
 
 use super::fixture::{PRIMARY, SessionFixture, complete, error, query};
 use super::{NO_MESSAGES, parse_bind_execute};
-use crate::base::wire::backend::TxStatus;
+use base::wire::backend::TxStatus;
 
 const END: &str = "Q ROLLBACK TO pgbalancer_catalog; RELEASE pgbalancer_catalog";
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::NO_MESSAGES;
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, catalog, complete, query};
-use crate::base::wire::backend::TxStatus;
-use crate::proxy::session::WorkerTask;
-use crate::state::shm::NameMask;
+use crate::session::WorkerTask;
+use base::wire::backend::TxStatus;
+use state::shm::NameMask;
 
 /// Returns a session with a read that waits for a model.
 fn waiting_read() -> SessionFixture {
@@ -50,7 +50,7 @@ fn write_that_overlaps_ddl_counts_for_all_tables() {
     let mut fixture = SessionFixture::new("read_after_write = global");
     let segment = fixture.shared.segment;
     catalog().install(segment, "d", 0);
-    let last_unknown_write = || segment.commit_log.last_commit(crate::state::shm::Written::Database("d"));
+    let last_unknown_write = || segment.commit_log.last_commit(state::shm::Written::Database("d"));
     fixture.run_query("DELETE FROM t", PRIMARY, "DELETE 1", TxStatus::Idle);
     assert_eq!(last_unknown_write(), 0);
     fixture.client_sends(&query("DELETE FROM t"));
@@ -74,6 +74,6 @@ fn body_of_a_function_decides_whether_its_ddl_counts() {
             fixture.set_catalog(&catalog().functions("f", 'v', body));
             fixture.run_query("SELECT f()", PRIMARY, "SELECT 1", TxStatus::Idle);
         }
-        assert_eq!(segment.catalog.epoch(crate::state::shm::catalog_place("d")), epoch, "{body}");
+        assert_eq!(segment.catalog.epoch(state::shm::catalog_place("d")), epoch, "{body}");
     }
 }

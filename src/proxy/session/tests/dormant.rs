@@ -1,8 +1,8 @@
 //! Which sessions get no ticks.
 
 use super::fixture::{SessionFixture, query};
-use crate::base::types::SessionSlot;
-use crate::proxy::session::SessionTable;
+use crate::session::SessionTable;
+use base::types::SessionSlot;
 
 fn becomes_dormant(fixture: SessionFixture) -> bool {
     let SessionFixture { mut wire, pool, shared, client, session, .. } = fixture;

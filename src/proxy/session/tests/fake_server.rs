@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::rc::Rc;
 
-use crate::base::wire::backend::{self, Notice, TxStatus};
-use crate::base::wire::{frame, frontend};
+use base::wire::backend::{self, Notice, TxStatus};
+use base::wire::{frame, frontend};
 
 /// A COPY FROM STDIN in progress.
 struct CopyIn {

@@ -2,7 +2,7 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{SYNC, extended_response, parse_bind_execute};
-use crate::base::wire::backend::{BEGIN_RESPONSE, TxStatus};
+use base::wire::backend::{BEGIN_RESPONSE, TxStatus};
 
 /// Returns a session that has run a read.
 fn session_after_read(conf: &str) -> SessionFixture {

@@ -5,18 +5,18 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use crate::base::net::{Address, ConnId, Owner, Peer, Resolver, Transport, Waker};
-use crate::base::types::{NodeId, PoolSlot, SessionSlot};
-use crate::base::wire::backend::{self, BEGIN_RESPONSE, TxStatus};
-use crate::base::wire::{frame, frontend};
-use crate::proxy::pool::{NodeAddress, Outcome, Phase, Pool, Settings};
-use crate::proxy::session::core::state::ServerState;
-use crate::proxy::session::{Client, Ctx, LostConnection, Session, WorkerState, WorkerTask};
-use crate::routing::catalog::sketch::Sketch;
-use crate::routing::route::adaptive::Model;
-use crate::state::config;
-use crate::state::shm::{NameMask, PgRole, Probe, QueryHold, Segment, Sizes};
-use crate::state::view::{ClusterView, NodeView};
+use crate::pool::{NodeAddress, Outcome, Phase, Pool, Settings};
+use crate::session::core::state::ServerState;
+use crate::session::{Client, Ctx, LostConnection, Session, WorkerState, WorkerTask};
+use base::net::{Address, ConnId, Owner, Peer, Resolver, Transport, Waker};
+use base::types::{NodeId, PoolSlot, SessionSlot};
+use base::wire::backend::{self, BEGIN_RESPONSE, TxStatus};
+use base::wire::{frame, frontend};
+use routing::catalog::sketch::Sketch;
+use routing::route::adaptive::Model;
+use state::config;
+use state::shm::{NameMask, PgRole, Probe, QueryHold, Segment, Sizes};
+use state::view::{ClusterView, NodeView};
 
 pub(super) const PRIMARY: NodeId = 0;
 pub(super) const STANDBY: NodeId = 1;
@@ -91,11 +91,7 @@ impl SessionFixture {
 
     pub(super) fn log_in(&mut self) {
         let mut packet = Vec::new();
-        frontend::put_startup(
-            &mut packet,
-            crate::base::wire::PROTOCOL_3_0,
-            &[("user", "u"), ("database", "d")],
-        );
+        frontend::put_startup(&mut packet, base::wire::PROTOCOL_3_0, &[("user", "u"), ("database", "d")]);
         self.client_sends(&packet);
         self.client_got();
     }
@@ -103,7 +99,7 @@ impl SessionFixture {
     /// Creates a session without any input from its client yet.
     pub(super) fn without_login(conf: &str) -> SessionFixture {
         // There are no parser processes here.
-        crate::sql::allow_long_texts();
+        sql::allow_long_texts();
         let text = format!(
             "backend_hostname0 = '127.0.0.1'\nbackend_port0 = 5001\nbackend_weight0 = 0\n\
              backend_hostname1 = '127.0.0.1'\nbackend_port1 = 5002\nbackend_weight1 = 1\n{conf}"
@@ -134,7 +130,7 @@ impl SessionFixture {
             concurrency: 0,
             cycle_origin: None,
             read_batch_size: 1,
-            budget: crate::state::config::Budget::default(),
+            budget: state::config::Budget::default(),
         };
         let node = |id, is_primary, weight| NodeView {
             id,

@@ -2,11 +2,11 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{NO_MESSAGES, SYNC, extended_response, parse, parse_bind_execute};
-use crate::base::wire::backend::{
+use base::wire::backend::{
     Column, Notice, TxStatus, put_close_complete, put_data_row, put_error, put_parse_complete, put_ready,
     put_row_description,
 };
-use crate::base::wire::frontend;
+use base::wire::frontend;
 
 const INTEGER: u32 = 23;
 const FLOAT: u32 = 700;

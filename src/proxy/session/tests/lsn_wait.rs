@@ -2,9 +2,9 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{NO_MESSAGES, extended_response, parse_bind_execute};
-use crate::base::types::PoolSlot;
-use crate::base::wire::backend::{TxStatus, put_command_complete, put_data_row, put_ready};
-use crate::base::wire::write;
+use base::types::PoolSlot;
+use base::wire::backend::{TxStatus, put_command_complete, put_data_row, put_ready};
+use base::wire::write;
 
 const WAIT: &str = "WAIT FOR LSN 'F/1000' WITH (TIMEOUT '50ms')";
 const LOCK: &str = "LOCK pg_catalog.pg_am IN ACCESS SHARE MODE";

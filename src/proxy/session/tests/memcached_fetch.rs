@@ -4,10 +4,10 @@ use std::rc::Rc;
 
 use super::NO_MESSAGES;
 use super::fixture::{PRIMARY, SessionFixture, complete, query};
-use crate::base::wire::backend::{self, TxStatus};
-use crate::proxy::session::{SessionEvent, WorkerTask};
-use crate::routing::cache::{EntryName, QueryCache};
-use crate::state::shm::{Segment, Sizes, Written};
+use crate::session::{SessionEvent, WorkerTask};
+use base::wire::backend::{self, TxStatus};
+use routing::cache::{EntryName, QueryCache};
+use state::shm::{Segment, Sizes, Written};
 
 const READ: &str = "SELECT 1";
 

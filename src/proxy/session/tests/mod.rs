@@ -29,14 +29,14 @@ mod transaction_reads;
 mod unparsed;
 mod walsender;
 
-use crate::base::wire::backend::BEGIN_RESPONSE;
-use crate::proxy::session::SessionEvent;
+use crate::session::SessionEvent;
+use base::wire::backend::BEGIN_RESPONSE;
 use fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 
-use crate::base::wire::backend::{
+use base::wire::backend::{
     TxStatus, put_bind_complete, put_close_complete, put_command_complete, put_parse_complete, put_ready,
 };
-use crate::base::wire::frontend;
+use base::wire::frontend;
 
 const NO_MESSAGES: [&str; 0] = [];
 
@@ -97,7 +97,7 @@ fn fail_on_the_standby(fixture: &mut SessionFixture) {
 fn client_gets_the_primarys_parameters_at_startup() {
     let mut fixture = SessionFixture::without_login("");
     let mut packet = Vec::new();
-    frontend::put_startup(&mut packet, crate::base::wire::PROTOCOL_3_0, &[("user", "u")]);
+    frontend::put_startup(&mut packet, base::wire::PROTOCOL_3_0, &[("user", "u")]);
     fixture.client_sends(&packet);
     assert_eq!(fixture.client_got(), ["R", "S", "K", "Z I"]);
 }
@@ -536,8 +536,7 @@ fn unused_connection_is_not_reset() {
         fixture
             .pool
             .slots()
-            .any(|(_, backend)| backend.conn == conn
-                && matches!(backend.phase, crate::proxy::pool::Phase::Idle))
+            .any(|(_, backend)| backend.conn == conn && matches!(backend.phase, crate::pool::Phase::Idle))
     );
 }
 
@@ -561,7 +560,7 @@ fn node_joining_a_transaction_gets_old_and_new_setting() {
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
     fixture.client_sends(&query("SET a.x = 2"));
     fixture.node_sends(PRIMARY, &complete("SET", TxStatus::InTransaction));
-    std::rc::Rc::make_mut(&mut fixture.shared.common.routes).on_write = crate::routing::route::OnWrite::Off;
+    std::rc::Rc::make_mut(&mut fixture.shared.common.routes).on_write = routing::route::OnWrite::Off;
     fixture.client_sends(&query("SELECT 1"));
     assert_eq!(fixture.sent_to(STANDBY), ["Q SET a.x = 1", "+ BEGIN", "Q SET a.x = 2"]);
 }
@@ -657,7 +656,7 @@ fn balanced_read_is_rerouted_when_conditions_change() {
     read_on_standby(&mut fixture);
     // Another session has made the table unlogged.
     fixture.outdate_catalog();
-    fixture.set_catalog(&crate::routing::catalog::sketch::Sketch::default().unlogged_tables("t"));
+    fixture.set_catalog(&routing::catalog::sketch::Sketch::default().unlogged_tables("t"));
     fixture.run_query(read, PRIMARY, "SELECT 0", TxStatus::Idle);
     fixture.outdate_catalog();
     fixture.set_catalog(&fixture::catalog());
@@ -764,7 +763,7 @@ fn write_in_the_sync_group_of_begin_is_tracked() {
     for tag in ["BEGIN", "INSERT 0 1"] {
         put_parse_complete(&mut answer);
         put_bind_complete(&mut answer);
-        crate::base::wire::backend::put_command_complete(&mut answer, tag);
+        base::wire::backend::put_command_complete(&mut answer, tag);
     }
     put_ready(&mut answer, TxStatus::InTransaction);
     fixture.node_sends(PRIMARY, &answer);
@@ -792,7 +791,7 @@ fn rollback_reverts_statements_before_begin_in_its_sync_group() {
 fn read_counters(fixture: &SessionFixture) -> [u64; 4] {
     let of = |node| fixture.shared.segment.counters.node_totals(node);
     let both = [of(PRIMARY), of(STANDBY)];
-    let sum = |count: fn(&crate::state::shm::Totals) -> u64| both.iter().map(count).sum::<u64>();
+    let sum = |count: fn(&state::shm::Totals) -> u64| both.iter().map(count).sum::<u64>();
     [sum(|of| of.committed), sum(|of| of.aborted), sum(|of| of.pool_hits), sum(|of| of.pool_misses)]
 }
 
@@ -824,7 +823,7 @@ fn transaction_in_one_query_message_is_counted_once() {
     let mut fixture = SessionFixture::new("");
     let mut out = Vec::new();
     for tag in ["BEGIN", "INSERT 0 1"] {
-        crate::base::wire::backend::put_command_complete(&mut out, tag);
+        base::wire::backend::put_command_complete(&mut out, tag);
     }
     out.extend_from_slice(&complete("COMMIT", TxStatus::Idle));
     fixture.client_sends(&query("BEGIN; INSERT INTO t VALUES (1); COMMIT"));

@@ -2,7 +2,7 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{NO_MESSAGES, parse_bind_execute};
-use crate::base::wire::backend::TxStatus;
+use base::wire::backend::TxStatus;
 
 const WRITE: &str = "INSERT INTO t VALUES (1)";
 

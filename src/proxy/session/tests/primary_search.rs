@@ -2,9 +2,9 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{NO_MESSAGES, parse_bind_execute};
-use crate::base::wire::backend::{TxStatus, put_data_row};
-use crate::proxy::session::WorkerTask;
-use crate::state::shm::Probe;
+use crate::session::WorkerTask;
+use base::wire::backend::{TxStatus, put_data_row};
+use state::shm::Probe;
 
 const ROLE: &str = "Q SELECT pg_catalog.pg_is_in_recovery()";
 

@@ -2,10 +2,10 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{SYNC, parse};
-use crate::base::wire::backend::{Column, TxStatus, put_parse_complete, put_ready, put_row_description};
-use crate::base::wire::frontend;
-use crate::proxy::session::WorkerTask;
-use crate::state::shm::PoolRow;
+use crate::session::WorkerTask;
+use base::wire::backend::{Column, TxStatus, put_parse_complete, put_ready, put_row_description};
+use base::wire::frontend;
+use state::shm::PoolRow;
 
 fn notification(sender: i32) -> Vec<u8> {
     let mut message = b"A\0\0\0\x0e".to_vec();

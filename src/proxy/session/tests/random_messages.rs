@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::bind_portal;
 use super::fake_server::{COPY, FakeServer};
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, format_messages};
-use crate::base::wire::frontend;
+use base::wire::frontend;
 
 const STATEMENTS: [&str; 21] = [
     "SELECT 1",

@@ -2,8 +2,8 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{NO_MESSAGES, SYNC, bind, extended_response, parse, parse_bind_execute};
-use crate::base::net::HIGH_WATER;
-use crate::base::wire::backend::{BEGIN_RESPONSE, TxStatus, put_parse_complete, put_ready};
+use base::net::HIGH_WATER;
+use base::wire::backend::{BEGIN_RESPONSE, TxStatus, put_parse_complete, put_ready};
 
 #[test]
 fn mutually_recursive_execute_is_resolved_once() {
@@ -272,13 +272,13 @@ fn prepared_statement_is_prepared_once_per_node() {
     // It is also prepared on the node that executes it.
     assert_eq!(fixture.sent_to(STANDBY), ["C", "P", "B", "E", "C", "C", "D", "H"]);
     let mut answer = Vec::new();
-    crate::base::wire::backend::put_close_complete(&mut answer);
+    base::wire::backend::put_close_complete(&mut answer);
     put_parse_complete(&mut answer);
-    crate::base::wire::backend::put_bind_complete(&mut answer);
-    crate::base::wire::backend::put_command_complete(&mut answer, "PREPARE");
-    crate::base::wire::backend::put_close_complete(&mut answer);
-    crate::base::wire::backend::put_close_complete(&mut answer);
-    crate::base::wire::backend::put_no_data(&mut answer);
+    base::wire::backend::put_bind_complete(&mut answer);
+    base::wire::backend::put_command_complete(&mut answer, "PREPARE");
+    base::wire::backend::put_close_complete(&mut answer);
+    base::wire::backend::put_close_complete(&mut answer);
+    base::wire::backend::put_no_data(&mut answer);
     fixture.node_sends(STANDBY, &answer);
     assert_eq!(fixture.sent_to(STANDBY), ["B", "E", "S"]);
     fixture.node_sends(STANDBY, &extended_response(false, TxStatus::Idle));

@@ -2,7 +2,7 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, catalog, complete, error, query};
 use super::{extended_response, parse_bind_execute};
-use crate::base::wire::backend::{
+use base::wire::backend::{
     TxStatus, put_bind_complete, put_command_complete, put_data_row, put_parameter_status,
     put_parse_complete, put_ready,
 };

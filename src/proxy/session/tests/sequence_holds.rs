@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::fixture::{PRIMARY, SessionFixture, catalog, complete, query};
-use crate::base::types::SessionSlot;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::proxy::session::SessionEvent;
+use crate::session::SessionEvent;
+use base::types::SessionSlot;
+use base::wire::backend::{self, TxStatus};
 
 /// Advances the clock. If the session then saves its values, answers with 7 and returns true.
 fn saves_after(fixture: &mut SessionFixture, milliseconds: u64) -> bool {

@@ -8,7 +8,7 @@ use super::fake_server::FakeServer;
 use super::fixture::format_messages;
 use super::parse_bind_execute;
 use super::random_messages::{FragmentedSession, build_messages, format_sent, put_any_message, steps};
-use crate::base::wire::{backend, frame, frontend};
+use base::wire::{backend, frame, frontend};
 
 fn count(words: &[String], begins: char) -> usize {
     words.iter().filter(|word| word.starts_with(begins)).count()

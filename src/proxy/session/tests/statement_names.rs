@@ -6,8 +6,8 @@ use super::fake_server::FakeServer;
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, query};
 use super::random_messages::{FragmentedSession, format_sent};
 use super::{bind, extended_response, fail_on_the_standby, parse_bind_execute};
-use crate::base::wire::backend::{TxStatus, put_close_complete, put_ready};
-use crate::base::wire::{frame, frontend};
+use base::wire::backend::{TxStatus, put_close_complete, put_ready};
+use base::wire::{frame, frontend};
 
 #[test]
 fn statement_closed_in_failed_transaction_is_gone_everywhere() {

@@ -3,7 +3,7 @@
 use super::NO_MESSAGES;
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, query};
 use super::lsn_wait::value;
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 fn answer(fixture: &mut SessionFixture, node: NodeId, position: &str) {
     assert!(fixture.sent_to(node)[0].contains("_lsn()"));

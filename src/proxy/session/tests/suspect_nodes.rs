@@ -4,8 +4,8 @@ use super::NO_MESSAGES;
 use super::cancelled_commit::sync_group;
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::time_limits::WRITE;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, Notice, TxStatus};
+use base::types::NodeId;
+use base::wire::backend::{self, Notice, TxStatus};
 
 const READ: &str = "SELECT 1";
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::NO_MESSAGES;
 use super::fixture::{PRIMARY, SessionFixture, complete, query};
-use crate::proxy::session::{SessionEvent, WorkerTask};
+use crate::session::{SessionEvent, WorkerTask};
 
-use crate::base::wire::backend::{Notice, TxStatus, put_error, put_ready};
+use base::wire::backend::{Notice, TxStatus, put_error, put_ready};
 
 pub(super) const WRITE: &str = "INSERT INTO t VALUES (1)";
 

@@ -2,8 +2,8 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{NO_MESSAGES, SYNC, extended_response, parse_bind_execute};
-use crate::base::wire::backend::{BEGIN_RESPONSE, TxStatus};
-use crate::base::wire::frontend;
+use base::wire::backend::{BEGIN_RESPONSE, TxStatus};
+use base::wire::frontend;
 
 /// A read that only the primary can serve.
 const CATALOG_READ: &str = "SELECT relname FROM pg_catalog.pg_class";

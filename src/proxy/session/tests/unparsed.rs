@@ -2,8 +2,8 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{extended_response, fail_on_the_standby, parse_bind_execute};
-use crate::base::wire::backend::{TxStatus, put_parameter_status};
-use crate::base::wire::frontend;
+use base::wire::backend::{TxStatus, put_parameter_status};
+use base::wire::frontend;
 
 const NEW: &str = "SELECT lag(1) IGNORE NULLS OVER ()";
 
@@ -87,7 +87,7 @@ fn long_text_with_several_statements_may_change_anything() {
         fixture.client_sends(&query(&text));
         let mut response = Vec::new();
         for _ in 1..statements {
-            crate::base::wire::backend::put_command_complete(&mut response, "INSERT 0 1");
+            base::wire::backend::put_command_complete(&mut response, "INSERT 0 1");
         }
         response.extend(complete("INSERT 0 1", TxStatus::Idle));
         fixture.node_sends(PRIMARY, &response);

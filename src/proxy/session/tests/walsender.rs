@@ -1,10 +1,10 @@
 //! Replication connections: the client gets complete messages, or an error that says why the stream ends.
 
 use super::fixture::{CLIENT, PRIMARY, STANDBY, SessionFixture, complete, query};
-use crate::base::net::HIGH_WATER;
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::frontend;
-use crate::state::shm::catalog_place;
+use base::net::HIGH_WATER;
+use base::wire::backend::TxStatus;
+use base::wire::frontend;
+use state::shm::catalog_place;
 
 const START: &str = "START_REPLICATION 0/1000000";
 
@@ -23,7 +23,7 @@ fn log_in(conf: &str, options: &[(&str, &str)]) -> SessionFixture {
     let mut fixture = SessionFixture::without_login(conf);
     let mut packet = Vec::new();
     let options = [&[("user", "u"), ("database", "d")], options].concat();
-    frontend::put_startup(&mut packet, crate::base::wire::PROTOCOL_3_0, &options);
+    frontend::put_startup(&mut packet, base::wire::PROTOCOL_3_0, &options);
     fixture.client_sends(&packet);
     assert_eq!(fixture.client_got(), ["R", "S", "K", "Z I"]);
     fixture

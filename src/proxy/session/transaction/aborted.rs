@@ -8,17 +8,17 @@
 use std::rc::Rc;
 
 use super::end_transaction;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::{frontend, sqlstate};
-use crate::proxy::session::client::{Ctx, MAX_STATEMENT_LENGTH, bind_names};
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::{Aborted, Portal, ServerState, starts_with_transaction_end};
-use crate::proxy::session::halt::{ErrorReply, Halt, Step};
-use crate::proxy::session::prepared::Prepared;
-use crate::proxy::session::statements::Imitation;
-use crate::routing::route::WriteKind;
-use crate::sql::{Kind, ParseOutcome, ParsedQuery};
+use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH, bind_names};
+use crate::session::core::Core;
+use crate::session::core::state::{Aborted, Portal, ServerState, starts_with_transaction_end};
+use crate::session::halt::{ErrorReply, Halt, Step};
+use crate::session::prepared::Prepared;
+use crate::session::statements::Imitation;
+use base::wire::backend::{self, TxStatus};
+use base::wire::frame::{self, Header};
+use base::wire::{frontend, sqlstate};
+use routing::route::WriteKind;
+use sql::{Kind, ParseOutcome, ParsedQuery};
 
 /// A statement that is allowed in a failed transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -8,18 +8,18 @@ use super::{
     chains_options_after_error, end_on_other_nodes, end_transaction, mark_begin, note_standby_rollback,
     start_transaction,
 };
-use crate::admin::ipc::idle_filter::IdleFilter;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::TxStatus;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::{Finished, PendingEffect};
-use crate::proxy::session::core::state::{Pin, PinnedState};
-use crate::proxy::session::settings::{change_settings, note_value, pin_for};
-use crate::proxy::session::statements::note_prepared;
-use crate::proxy::session::worker::{FIRST_SESSION_PID, WorkerTask};
-use crate::sql::{Advisory, Kind, ParseOutcome, SetConfig, StateChange, Statement};
-use crate::state::shm::{NameMask, PinCause};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::{Finished, PendingEffect};
+use crate::session::core::state::{Pin, PinnedState};
+use crate::session::settings::{change_settings, note_value, pin_for};
+use crate::session::statements::note_prepared;
+use crate::session::worker::{FIRST_SESSION_PID, WorkerTask};
+use admin::ipc::idle_filter::IdleFilter;
+use base::types::NodeId;
+use base::wire::backend::TxStatus;
+use sql::{Advisory, Kind, ParseOutcome, SetConfig, StateChange, Statement};
+use state::shm::{NameMask, PinCause};
 
 /// Applies a finished request to the state of the session. Returns whether an explicit transaction has ended.
 #[inline(never)]
@@ -308,7 +308,7 @@ fn note_configs(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, statement: &Statem
     }
 }
 
-fn note_setting(core: &mut Core, node: NodeId, statement: &crate::sql::Statement, sql: Option<&str>) {
+fn note_setting(core: &mut Core, node: NodeId, statement: &sql::Statement, sql: Option<&str>) {
     match &statement.kind {
         Kind::Set { name, local, .. } if !core.state.gucs().has_room_for(name) => {
             core.state.note_untracked_setting(node, name, *local)

@@ -9,17 +9,17 @@
 //! The answer belongs to one session and one list of actions, and ends when the statement is sent. It is unknown if the query
 //! has failed, or would have committed the earlier statements of a pipeline. Then only a superuser closes connections.
 
-use crate::admin::ipc::idle_filter::IdleFilter;
-use crate::base::wire::backend::{self, Notice, TxStatus};
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::DATABASE_IN_USE_TIMEOUT;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::halt::{ErrorReply, Halt, WaitFor};
-use crate::proxy::session::worker::WorkerTask;
-use crate::routing::catalog::question::{DatabaseActions, Question};
-use crate::sql::{DatabaseAction, ParsedQuery};
-use crate::state::shm::{Admission, database_id};
+use crate::pool::DATABASE_IN_USE_TIMEOUT;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::halt::{ErrorReply, Halt, WaitFor};
+use crate::session::worker::WorkerTask;
+use admin::ipc::idle_filter::IdleFilter;
+use base::wire::backend::{self, Notice, TxStatus};
+use base::wire::sqlstate;
+use routing::catalog::question::{DatabaseActions, Question};
+use sql::{DatabaseAction, ParsedQuery};
+use state::shm::{Admission, database_id};
 
 /// Maximum number of databases for which one query closes connections. It limits the length of the question.
 const MAX_ACTIONS: usize = 100;

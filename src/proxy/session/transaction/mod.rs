@@ -8,14 +8,14 @@ mod reject;
 
 use std::time::Instant;
 
-use crate::base::types::NodeId;
-use crate::proxy::pool::InternalQuery;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::{exports_snapshot, is_read};
-use crate::routing::catalog::Effects;
-use crate::routing::catalog::effects::LeftState;
-use crate::sql::{BeginOptions, Kind, Name, ParsedQuery, StateChange, Statement};
+use crate::pool::InternalQuery;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::{exports_snapshot, is_read};
+use base::types::NodeId;
+use routing::catalog::Effects;
+use routing::catalog::effects::LeftState;
+use sql::{BeginOptions, Kind, Name, ParsedQuery, StateChange, Statement};
 
 pub(super) use aborted::{aborted_message, end_aborted, roll_back_aborted};
 pub(super) use effects::apply_request;

@@ -5,11 +5,11 @@
 //! another node than the one that gets the statement, that node must know of the query.
 
 use super::end_on_other_nodes;
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::halt::WaitFor;
-use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, is_false};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::halt::WaitFor;
+use base::types::NodeId;
+use sql::{BeginOptions, Isolation, Kind, ParsedQuery, is_false};
 
 /// Takes a snapshot and returns no row.
 const SNAPSHOT_SQL: &[u8] = b"SELECT WHERE false";

@@ -1,12 +1,12 @@
 //! Errors that pgbalancer raises itself. They fail the transaction, as those of a server do.
 
 use super::aborted::roll_back_aborted;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::{frontend, sqlstate};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::Aborted;
-use crate::proxy::session::halt::ErrorReply;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::Aborted;
+use crate::session::halt::ErrorReply;
+use base::wire::backend::{self, TxStatus};
+use base::wire::{frontend, sqlstate};
 
 /// Answers a simple query with an error and ReadyForQuery.
 pub(crate) fn reject_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply) {

@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use crate::routing::route::RouteConfig;
-use crate::state::config::{Config, PoolMode};
+use routing::route::RouteConfig;
+use state::config::{Config, PoolMode};
 
 /// The configuration of a group of sessions, with the routing rules and the nodes that follow from it.
 #[derive(Clone)]

@@ -32,7 +32,7 @@ impl LimitSchedule {
     }
 
     /// Returns the interval of the ticks that the next check needs, unless the normal ones suffice.
-    pub fn tick_interval(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn tick_interval(&self, now: Instant) -> Option<Duration> {
         let next = self.next_check.filter(|next| *next <= now + SHORT_TICKS_BEFORE)?;
         Some(if next <= now + SHORTEST_TICK { SHORTEST_TICK } else { SHORT_TICK })
     }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{WorkerState, WorkerTask};
-use crate::auth::pgclient::locks::{LockCheck, LockWait, TIME_LIMIT};
-use crate::base::types::NodeId;
+use auth::pgclient::locks::{LockCheck, LockWait, TIME_LIMIT};
+use base::types::NodeId;
 
 /// Least time between two questions to a node. Each is a login.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,7 +1,7 @@
 //! The reads of a worker that wait for the writes of the other members (`watchdog::member_writes`).
 
 use super::{WorkerState, WorkerTask};
-use crate::base::types::SessionSlot;
+use base::types::SessionSlot;
 
 /// The waiting reads. An entry ends with the next answer that covers it, also if its session has ended.
 #[derive(Default)]

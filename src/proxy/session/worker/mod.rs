@@ -19,25 +19,14 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use self::endpoint::EndpointKey;
-use crate::auth::hba::Hba;
-use crate::auth::pgclient::user_record::UserCache;
-use crate::auth::pool_passwd::PoolPasswd;
-use crate::base::net::BufferPool;
-use crate::base::sys::clock;
-use crate::base::tls::Acceptor;
-use crate::base::types::{NodeId, SessionSlot};
-use crate::proxy::session::listeners::Listeners;
-use crate::routing::cache::QueryCache;
-use crate::routing::catalog::event_triggers::EventTriggers;
-use crate::routing::catalog::freshness::{Moment, PendingChecks};
-use crate::routing::route;
-use crate::routing::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
-use crate::routing::statement::plans::PlanCache;
-use crate::routing::trace::Tracer;
-use crate::sql::{self, ParsedQuery};
-use crate::state::config::Config;
-use crate::state::shm::{QueryHold, Segment, SnapshotLock};
-use crate::state::view::ClusterView;
+use crate::session::listeners::Listeners;
+use auth::hba::Hba;
+use auth::pgclient::user_record::UserCache;
+use auth::pool_passwd::PoolPasswd;
+use base::net::BufferPool;
+use base::sys::clock;
+use base::tls::Acceptor;
+use base::types::{NodeId, SessionSlot};
 use known_answers::KnownAnswers;
 use limit_schedule::LimitSchedule;
 use lock_waits::LockWaits;
@@ -45,8 +34,19 @@ use member_waits::MemberWaits;
 use observed::ObservedNodes;
 use pinned_sessions::PinnedSessions;
 use position_queries::PositionQueries;
+use routing::cache::QueryCache;
+use routing::catalog::event_triggers::EventTriggers;
+use routing::catalog::freshness::{Moment, PendingChecks};
+use routing::route;
+use routing::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
+use routing::statement::plans::PlanCache;
+use routing::trace::Tracer;
 use rule_queues::RuleQueues;
 use spare_slots::SpareSlots;
+use sql::ParsedQuery;
+use state::config::Config;
+use state::shm::{QueryHold, Segment, SnapshotLock};
+use state::view::ClusterView;
 use tracked_statements::TrackedStatements;
 
 pub(super) use endpoint::{Endpoint, NodePolicy};
@@ -85,7 +85,7 @@ pub struct WorkerState {
     pub statements: Option<TrackedStatements>,
     pub plans: PlanCache,
     pub known_answers: KnownAnswers,
-    /// By [`CachedPlan::text_key`](crate::routing::statement::plans::CachedPlan::text_key): the transactions that have taken sequence values.
+    /// By [`CachedPlan::text_key`](routing::statement::plans::CachedPlan::text_key): the transactions that have taken sequence values.
     pub sequence_uses: foldhash::HashMap<u64, u8>,
     pub event_triggers: EventTriggers,
     pub catalog_checks: PendingChecks,
@@ -118,7 +118,7 @@ pub struct WorkerState {
     /// Real time for which a session may handle messages in one step. `None` in virtual time.
     pub time_slice: Option<Duration>,
     #[cfg(test)]
-    pub(super) forced_waits: Option<crate::proxy::session::message_state::ForcedWaits>,
+    pub(super) forced_waits: Option<crate::session::message_state::ForcedWaits>,
     pub random: Random,
     /// When the time limits of the sessions are checked.
     pub limit_schedule: LimitSchedule,
@@ -237,7 +237,7 @@ impl WorkerState {
     }
 
     /// Empties the caches of texts and plans if they have more than this many bytes.
-    pub fn limit_caches(&mut self, bytes: u64) {
+    pub(crate) fn limit_caches(&mut self, bytes: u64) {
         if (self.parsed_queries.memory() + self.plans.memory()) as u64 > bytes {
             self.parsed_queries = sql::ParseCache::new(PARSE_CACHE_SIZE);
             self.plans = PlanCache::default();
@@ -271,7 +271,7 @@ impl WorkerState {
     }
 
     /// Adds to a part of the estimated gain.
-    pub(crate) fn count_time(&self, kind: crate::state::shm::GainTime, time: Duration) {
+    pub(crate) fn count_time(&self, kind: state::shm::GainTime, time: Duration) {
         self.segment.gain.add(self.worker, kind, time);
     }
 

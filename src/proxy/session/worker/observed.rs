@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Minimum time between two position queries of a worker to a lagging standby.
 const POSITION_QUERY_INTERVAL: Duration = Duration::from_millis(2);

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use super::WorkerState;
-use crate::admin::{SessionInfo, pinned_sessions};
-use crate::proxy::pool::Key;
-use crate::state::shm::PinCause;
+use crate::pool::Key;
+use admin::{SessionInfo, pinned_sessions};
+use state::shm::PinCause;
 
 /// Maximum number of sessions listed in the error detail.
 const MAX_NAMED: usize = 3;

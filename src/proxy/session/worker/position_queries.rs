@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use super::WorkerState;
-use crate::base::types::{NodeId, SessionSlot};
-use crate::proxy::pool::{Key, Pool};
+use crate::pool::{Key, Pool};
+use base::types::{NodeId, SessionSlot};
 
 /// Number of answers of the primary that are kept.
 const KEPT_ANSWERS: usize = 256;

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::WorkerState;
-use crate::base::types::SessionSlot;
-use crate::state::config::WdLeaderElection;
+use base::types::SessionSlot;
+use state::config::WdLeaderElection;
 
 /// The lowest synthetic process ID. Real PIDs are at most 2^22 on Linux.
 pub(crate) const FIRST_SESSION_PID: i32 = 1 << 30;

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::WorkerTask;
-use crate::base::types::SessionSlot;
-use crate::state::config::{Config, Timeout};
-use crate::state::shm::{REPEATED_READS_RULE, RuleCount, Segment, StatementRule};
+use base::types::SessionSlot;
+use state::config::{Config, Timeout};
+use state::shm::{REPEATED_READS_RULE, RuleCount, Segment, StatementRule};
 
 /// Rules, permits and waiting statements of a worker.
 pub struct RuleQueues {
@@ -341,7 +341,7 @@ fn max_repeated_reads(config: &Config) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::shm::Sizes;
+    use state::shm::Sizes;
 
     #[test]
     fn free_permit_wakes_the_worker_with_the_oldest_statement() {

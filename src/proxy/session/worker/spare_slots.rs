@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::types::SessionSlot;
+use base::types::SessionSlot;
 
 /// Maximum number of surplus sessions in the console for `pgbouncer_admin_users`.
 pub(crate) const ADMIN_PLACES: usize = 8;
@@ -36,12 +36,12 @@ impl SpareSlots {
     }
 
     /// Records a new surplus client.
-    pub fn add_surplus_login(&mut self, slot: SessionSlot) {
+    pub(crate) fn add_surplus_login(&mut self, slot: SessionSlot) {
         self.surplus_logins.push(slot);
     }
 
     /// Returns the surplus clients that have not logged in, the oldest first.
-    pub fn surplus_logins(&self) -> &[SessionSlot] {
+    pub(crate) fn surplus_logins(&self) -> &[SessionSlot] {
         &self.surplus_logins
     }
 

@@ -3,22 +3,22 @@
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use crate::admin::ipc::cluster_request::ConsoleRound;
-use crate::admin::ipc::idle_filter::IdleFilter;
-use crate::admin::{Actor, Command};
-use crate::auth::external::LookupRequest;
-use crate::auth::pgclient::auth_query::LookupError;
-use crate::auth::pgclient::locks::LockCheck;
-use crate::auth::pgclient::ports::PortCheck;
-use crate::auth::pgclient::superuser::SuperuserCheck;
-use crate::auth::pgclient::user_record::{Source, Subject, UserRecord};
-use crate::base::net::{Address, ConnId};
-use crate::base::types::{NodeId, PoolSlot, SessionSlot, Ticket};
-use crate::proxy::pool::ServerConn;
-use crate::routing::cache::EntryName;
-use crate::routing::catalog::request::CheckRequest;
-use crate::routing::parser::{Job, Requester};
-use crate::state::shm::Cause;
+use crate::pool::ServerConn;
+use admin::ipc::cluster_request::ConsoleRound;
+use admin::ipc::idle_filter::IdleFilter;
+use admin::{Actor, Command};
+use auth::external::LookupRequest;
+use auth::pgclient::auth_query::LookupError;
+use auth::pgclient::locks::LockCheck;
+use auth::pgclient::ports::PortCheck;
+use auth::pgclient::superuser::SuperuserCheck;
+use auth::pgclient::user_record::{Source, Subject, UserRecord};
+use base::net::{Address, ConnId};
+use base::types::{NodeId, PoolSlot, SessionSlot, Ticket};
+use routing::cache::EntryName;
+use routing::catalog::request::CheckRequest;
+use routing::parser::{Job, Requester};
+use state::shm::Cause;
 
 /// A request of a session to its worker.
 #[derive(Debug)]

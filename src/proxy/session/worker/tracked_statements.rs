@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use foldhash::HashMap;
 
-use crate::routing::route::Reason;
-use crate::state::shm::{OTHERS, Segment, StatementCount, StatementDetails, StatementLabel, StatementSlot};
+use routing::route::Reason;
+use state::shm::{OTHERS, Segment, StatementCount, StatementDetails, StatementLabel, StatementSlot};
 
 /// Seconds after which load counts only 1/e.
 const DECAY_SECONDS: f64 = 600.0;
@@ -141,7 +141,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::state::shm::Sizes;
+    use state::shm::Sizes;
 
     fn call(
         table: &mut TrackedStatements,

@@ -1,8 +1,8 @@
 //! Tests of the memcached client without a server.
 
 use super::*;
-use crate::routing::cache::Key;
-use crate::routing::cache::signed_entry::EntrySigner;
+use crate::cache::Key;
+use crate::cache::signed_entry::EntrySigner;
 
 struct ClientFixture {
     client: Memcached<u32>,

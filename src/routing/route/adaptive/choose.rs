@@ -19,7 +19,7 @@ use super::estimate::{ClassView, Concurrency, Estimate, NEGLIGIBLE_MICROS};
 use super::layout::{EXPLORE_AGAIN, Model};
 use super::settings::{AdaptiveSettings, Algorithm};
 use super::{Score, StatementClass};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// A node that may serve the statement.
 #[derive(Clone, Copy, Debug, PartialEq)]

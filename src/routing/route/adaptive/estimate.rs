@@ -6,7 +6,7 @@ use super::StatementClass;
 use super::decaying_mean::Mean;
 use super::layout::{ClassSlot, Model, NodeMeasurements, Running, count, counts};
 use super::settings::AdaptiveSettings;
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Difference in latency that caches, batches and the scheduler cause between equal nodes, in microseconds.
 pub(super) const NEGLIGIBLE_MICROS: f32 = 2000.0;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::StatementClass;
 use super::decaying_mean::Mean;
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Words of a processor cache line.
 pub(super) const LINE: usize = 8;

@@ -33,7 +33,7 @@ pub use speed::{ClassTimes, NodeSpeed};
 pub use state::{MAX_STATE, StateError};
 pub use tracker::{ChoiceReason, RunningStatement};
 
-use crate::sql::Fingerprint;
+use sql::Fingerprint;
 
 /// Class of similar statements, with texts that differ only in literals, comments and white space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct StatementClass {
 
 impl StatementClass {
     /// Number of groups of rare classes.
-    pub const SIZES: u8 = 4;
+    pub(crate) const SIZES: u8 = 4;
     /// Class of unknown statements.
     pub const UNKNOWN: StatementClass = StatementClass { key: 0, size: 0 };
 }

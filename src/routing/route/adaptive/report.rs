@@ -5,8 +5,8 @@ use super::decaying_mean::Mean;
 use super::estimate::{ClassView, Estimate};
 use super::layout::{Model, Row, count};
 use super::settings::AdaptiveSettings;
-use crate::base::report::report;
-use crate::base::types::NodeId;
+use base::report::report;
+use base::types::NodeId;
 
 /// Slowness that does not lower the health score. Equal nodes on a busy host come close to it.
 const TOLERATED_SLOWNESS: f32 = 2.0;

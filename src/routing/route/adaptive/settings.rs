@@ -1,8 +1,8 @@
 //! Parameters of adaptive load balancing, validated once.
 
-pub use crate::state::config::LoadBalanceAlgorithm as Algorithm;
+pub use state::config::LoadBalanceAlgorithm as Algorithm;
 
-use crate::state::config::Config;
+use state::config::Config;
 
 /// Settings of `load_balance_algorithm` and `ai_*`; doc/ref/configuration.md describes their effect.
 #[derive(Clone, Copy, Debug, PartialEq)]

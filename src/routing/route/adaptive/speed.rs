@@ -9,7 +9,7 @@ use super::StatementClass;
 use super::decaying_mean::Mean;
 use super::layout::{Model, NodeMeasurements, SLOTS};
 use super::settings::AdaptiveSettings;
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Recent samples that a mean needs for a comparison.
 const MIN_WEIGHT: f32 = 2.0;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::decaying_mean::{MAX_WEIGHT, Mean};
 use super::layout::{Model, SLOTS, TOTAL_SLOTS};
 use super::settings::AdaptiveSettings;
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 const HEAD: &str = "pgbalancer-ai 1";
 /// Maximum size of the text in bytes.

@@ -10,7 +10,7 @@ use super::estimate::{Concurrency, NEGLIGIBLE_MICROS, capacity, significant_fact
 use super::layout::{ClassSlot, EXPLORE_AGAIN, Model, NodeMeasurements, ONE_LONG, Row, add, count};
 use super::settings::AdaptiveSettings;
 use super::{Outcome, StatementClass};
-use crate::base::types::NodeId;
+use base::types::NodeId;
 
 /// Maximum ratio of measured to expected latency that a single statement can report.
 const MAX_LATENCY_RATIO: f32 = 64.0;

@@ -5,12 +5,12 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use super::Requests;
-use crate::base::wire::backend;
-use crate::proxy::pool::PHYSICAL_REPLICATION;
-use crate::proxy::session::client::{Charge, Ctx};
-use crate::proxy::session::prepared::may_change_literals;
-use crate::proxy::session::worker::WorkerTask;
-use crate::sql::{self, ParsedQuery, Statement};
+use crate::pool::PHYSICAL_REPLICATION;
+use crate::session::client::{Charge, Ctx};
+use crate::session::prepared::may_change_literals;
+use crate::session::worker::WorkerTask;
+use base::wire::backend;
+use sql::{ParsedQuery, Statement};
 
 /// A change of the session state by a running statement, applied if the statement succeeds.
 pub(crate) struct PendingEffect {

@@ -15,15 +15,15 @@ use std::rc::Rc;
 
 use thin_vec::ThinVec;
 
-use crate::base::types::NodeId;
-use crate::base::wire::backend;
-use crate::proxy::pool::OutstandingRequest;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::worker::WorkerState;
-use crate::routing::route::{RouteConfig, WriteKind};
-use crate::sql::{Kind, ParsedQuery, Statement, StatementEffect};
-use crate::state::shm::TableId;
+use crate::pool::OutstandingRequest;
+use crate::session::client::Ctx;
+use crate::session::worker::WorkerState;
+use base::types::NodeId;
+use base::wire::backend;
 use replay_buffer::{ReplayBuffer, ReplayEntry};
+use routing::route::{RouteConfig, WriteKind};
+use sql::{Kind, ParsedQuery, Statement, StatementEffect};
+use state::shm::TableId;
 use timing::{RunningStatements, Timing};
 
 pub(crate) use effect::PendingEffect;

@@ -11,9 +11,9 @@ use std::rc::Rc;
 use foldhash::quality::FixedState;
 
 use super::{Requests, Source};
-use crate::base::types::NodeId;
-use crate::base::wire::{backend, frame, frontend};
-use crate::sql::{ParsedQuery, StatementEffect};
+use base::types::NodeId;
+use base::wire::{backend, frame, frontend};
+use sql::{ParsedQuery, StatementEffect};
 
 /// Maximum size of the buffered messages in bytes.
 const MAX_BUFFERED: usize = 64 * 1024;
@@ -349,13 +349,13 @@ impl ReplayBuffer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::parse_query;
+    use sql::parse_query;
 
     fn send(requests: &mut Requests, text: &str) {
         requests.begin(Source::Standby);
-        requests.add_statement(&Rc::new(parse_query(text)), crate::routing::route::WriteKind::No);
+        requests.add_statement(&Rc::new(parse_query(text)), routing::route::WriteKind::No);
         requests.note_sent(text.as_bytes());
-        requests.close(&crate::proxy::pool::OutstandingRequest::Query);
+        requests.close(&crate::pool::OutstandingRequest::Query);
     }
 
     fn answer(requests: &mut Requests) {

@@ -7,16 +7,16 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Requests;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::proxy::session::client::{Call, Ctx};
-use crate::proxy::session::on_demand::OnDemand;
-use crate::proxy::session::prepared::Prepared;
-use crate::proxy::session::worker::{WorkerState, discard_measurement, end_measurement};
-use crate::routing::route::adaptive::{Outcome, RunningStatement};
-use crate::routing::trace::Span;
-use crate::sql::{Kind, ParsedQuery};
-use crate::state::shm::{GainTime, SessionCount, Unprepared};
+use crate::session::client::{Call, Ctx};
+use crate::session::on_demand::OnDemand;
+use crate::session::prepared::Prepared;
+use crate::session::worker::{WorkerState, discard_measurement, end_measurement};
+use base::sys::clock;
+use base::types::NodeId;
+use routing::route::adaptive::{Outcome, RunningStatement};
+use routing::trace::Span;
+use sql::{Kind, ParsedQuery};
+use state::shm::{GainTime, SessionCount, Unprepared};
 
 /// What the measurement of the first running statement depends on.
 #[derive(Default)]
@@ -409,10 +409,10 @@ fn log_slow(running: &Running, last_statement: &[u8], micros: u64) {
     let simple = String::from_utf8_lossy(last_statement);
     match &running.kind {
         StatementKind::Simple(_) => {
-            crate::log!(Log, "DB node id: {node} {duration}  statement: {simple}")
+            base::log!(Log, "DB node id: {node} {duration}  statement: {simple}")
         }
         StatementKind::Execute(None) => {
-            crate::log!(Log, "DB node id: {node} {duration}  execute <unknown>")
+            base::log!(Log, "DB node id: {node} {duration}  execute <unknown>")
         }
         StatementKind::Execute(Some(prepared)) => {
             let name = match prepared.name() {
@@ -420,7 +420,7 @@ fn log_slow(running: &Running, last_statement: &[u8], micros: u64) {
                 name => String::from_utf8_lossy(name),
             };
             let text = String::from_utf8_lossy(prepared.text());
-            crate::log!(Log, "DB node id: {node} {duration}  execute {name}: {text}");
+            base::log!(Log, "DB node id: {node} {duration}  execute {name}: {text}");
         }
     }
 }

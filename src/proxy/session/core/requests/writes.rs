@@ -1,7 +1,7 @@
 //! What a request or a transaction has written.
 
-use crate::routing::route::WriteKind;
-use crate::state::shm::TableId;
+use routing::route::WriteKind;
+use state::shm::TableId;
 
 /// Maximum number of tables that are tracked by name in a transaction.
 const MAX_TABLES: usize = 1000;

@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 use super::Servers;
 use super::link::AttachedServer;
 use super::send_settings::{Delivery, put_settings};
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::{
+use crate::pool::{
     Checkout, CheckoutRequest, Failure, InternalQuery, Leftover, OutstandingRequest, Reply, ServerConn,
 };
-use crate::proxy::session::client::{Ctx, Ending, log_internal};
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::ServerState;
-use crate::proxy::session::halt::{ErrorReply, Halt, WaitFor};
-use crate::proxy::session::worker::WorkerTask;
-use crate::sql::quote_ident;
-use crate::state::config::FailoverSessionPolicy;
-use crate::state::shm::NodeStatus;
+use crate::session::client::{Ctx, Ending, log_internal};
+use crate::session::core::Core;
+use crate::session::core::state::ServerState;
+use crate::session::halt::{ErrorReply, Halt, WaitFor};
+use crate::session::worker::WorkerTask;
+use base::types::{NodeId, PoolSlot};
+use base::wire::backend::TxStatus;
+use base::wire::sqlstate;
+use sql::quote_ident;
+use state::config::FailoverSessionPolicy;
+use state::shm::NodeStatus;
 
 /// Time for which a session does not read from a node that has failed, unless there is no other.
 const AVOID_DURATION: Duration = Duration::from_secs(5);

@@ -3,13 +3,13 @@
 //!
 //! Waiting sessions are retried when the cluster state changes, and once a second.
 
-use crate::base::types::NodeId;
-use crate::base::wire::sqlstate;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::halt::{ClusterChange, Halt, WaitFor};
-use crate::state::shm::QueryHold;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::halt::{ClusterChange, Halt, WaitFor};
+use base::types::NodeId;
+use base::wire::sqlstate;
+use state::shm::QueryHold;
 
 impl Core {
     /// Lets the message at the head of the input wait, as no node can serve it.
@@ -55,7 +55,7 @@ pub(crate) fn wait_for(ctx: &mut Ctx<'_>, requests: &Requests, awaited: ClusterC
         return if is_full { WaitFor::ConnectionLimit } else { WaitFor::Cluster }.into();
     }
     let text = ctx.wait_timeout_message(awaited);
-    crate::log!(Log, "could not run statement: {}", text);
+    base::log!(Log, "could not run statement: {}", text);
     if requests.must_confirm_read() && !ctx.client.is_read_only() {
         Halt::reject(
             sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
@@ -80,6 +80,6 @@ pub(crate) fn wait_to_begin(ctx: &mut Ctx<'_>, requests: &Requests) -> Halt {
         return WaitFor::Resume.into();
     };
     let text = format!("pgbalancer is paused: waited {} s for RESUME (pause_timeout)", limit.as_secs());
-    crate::log!(Log, "could not run statement: {}", text);
+    base::log!(Log, "could not run statement: {}", text);
     Halt::reject(sqlstate::CANNOT_CONNECT_NOW, text)
 }

@@ -6,14 +6,14 @@ use super::Servers;
 use super::attach::{Attach, end_without_password};
 use super::spare_connections::must_keep;
 use super::transaction_pooling::SharedPooling;
-use crate::base::log::{ClientNotice, Level};
-use crate::base::types::{NodeId, PoolSlot, SessionSlot};
-use crate::base::wire::backend::TxStatus;
-use crate::proxy::pool::{BatchOffer, Pool, SharedPoolHandle};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::halt::{ErrorReply, WaitFor};
-use crate::state::shm::CountedFailure;
+use crate::pool::{BatchOffer, Pool, SharedPoolHandle};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::halt::{ErrorReply, WaitFor};
+use base::log::{ClientNotice, Level};
+use base::types::{NodeId, PoolSlot, SessionSlot};
+use base::wire::backend::TxStatus;
+use state::shm::CountedFailure;
 
 /// SQLSTATE of a statement that has waited too long for a server connection. Class 53: insufficient resources; the
 /// standard leaves subclasses from I to Z to implementations.
@@ -80,7 +80,7 @@ impl Servers {
         let config = &ctx.config;
         if limit.is_some_and(|limit| waited >= limit) {
             let text = format!("no server connection became free in {} s", waited.as_secs());
-            crate::log!(Log, "could not run statement: {}", text);
+            base::log!(Log, "could not run statement: {}", text);
             ctx.shared.segment.failures.count(CountedFailure::QueryWaitTimeout);
             let error = ErrorReply::with_detail(
                 WAITED_TOO_LONG,

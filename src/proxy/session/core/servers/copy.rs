@@ -1,13 +1,13 @@
 //! COPY FROM STDIN: the data goes to the node that runs the statement.
 
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::frontend;
-use crate::proxy::pool::{CopyStart, OutstandingRequest, ServerConn};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::halt::{Halt, Step};
+use crate::pool::{CopyStart, OutstandingRequest, ServerConn};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::halt::{Halt, Step};
+use base::types::{NodeId, PoolSlot};
+use base::wire::frame::{self, Header};
+use base::wire::frontend;
 
 impl Core {
     /// Sends COPY data to the node that runs the COPY. Data that comes before CopyInResponse, or after the

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 
 use super::{CatalogQuery, Servers};
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::{backend, sqlstate};
-use crate::proxy::pool::{InternalQuery, Leftover, ServerConn};
-use crate::proxy::session::client::Ctx;
-use crate::state::shm::Purpose;
+use crate::pool::{InternalQuery, Leftover, ServerConn};
+use crate::session::client::Ctx;
+use base::types::{NodeId, PoolSlot};
+use base::wire::{backend, sqlstate};
+use state::shm::Purpose;
 
 /// Replication delay in microseconds from which on reads go to the primary without waiting.
 const MAX_DELAY: u64 = 10_000;

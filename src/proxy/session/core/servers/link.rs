@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 
-use crate::base::types::{NodeId, PoolSlot};
-use crate::proxy::pool::{InternalQuery, ServerConn};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::state::{GucVersion, ServerState, Transaction};
-use crate::state::shm::PinCause;
-use crate::state::view::ClusterView;
+use crate::pool::{InternalQuery, ServerConn};
+use crate::session::client::Ctx;
+use crate::session::core::state::{GucVersion, ServerState, Transaction};
+use base::types::{NodeId, PoolSlot};
+use state::shm::PinCause;
+use state::view::ClusterView;
 
 /// A server connection that the session uses.
 pub(crate) struct AttachedServer {

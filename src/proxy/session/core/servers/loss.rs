@@ -5,15 +5,15 @@ use std::collections::VecDeque;
 use super::Servers;
 use super::link::AttachedServer;
 use super::transaction_pooling::can_reset;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::{backend, frame, sqlstate};
-use crate::proxy::pool::{FatalError, InternalQuery, OutstandingRequest, Pool, ServerConn};
-use crate::proxy::session::client::{Ctx, Ending};
-use crate::proxy::session::core::Core;
-use crate::proxy::session::worker::WorkerTask;
-use crate::state::config::FailoverSessionPolicy;
-use crate::state::shm::Cause;
-use crate::state::view::ClusterView;
+use crate::pool::{FatalError, InternalQuery, OutstandingRequest, Pool, ServerConn};
+use crate::session::client::{Ctx, Ending};
+use crate::session::core::Core;
+use crate::session::worker::WorkerTask;
+use base::types::{NodeId, PoolSlot};
+use base::wire::{backend, frame, sqlstate};
+use state::config::FailoverSessionPolicy;
+use state::shm::Cause;
+use state::view::ClusterView;
 
 /// SQLSTATE of `idle_in_transaction_session_timeout`.
 const IDLE_IN_TRANSACTION: &str = sqlstate::IDLE_IN_TRANSACTION_SESSION_TIMEOUT;
@@ -35,7 +35,7 @@ pub struct LostConnection {
     /// The last status that the server has reported.
     status: backend::TxStatus,
     /// When the server had started.
-    server_start: Option<crate::state::shm::ServerStart>,
+    server_start: Option<state::shm::ServerStart>,
     /// Unanswered requests.
     outstanding: VecDeque<OutstandingRequest>,
 }
@@ -167,7 +167,7 @@ impl Servers {
         if lost.outstanding.contains(&OutstandingRequest::Internal(InternalQuery::CatalogQuery)) {
             self.catalog_query = None;
         }
-        crate::log!(Log, "{}", lost.message());
+        base::log!(Log, "{}", lost.message());
         report_shutdown(ctx, node, lost);
         if lost.is_server_down() {
             // After a restart a standby may be at an older position, and the other pooled connections are dead,

@@ -18,14 +18,14 @@ use std::time::Instant;
 
 use thin_vec::ThinVec;
 
-use crate::base::types::{NodeId, PoolSlot};
-use crate::proxy::pool::{OutstandingRequest, Pool, Reply, ServerConn};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::Transaction;
-use crate::proxy::session::worker::CancelTarget;
-use crate::routing::route::Question;
-use crate::state::shm::{PinCause, ServerStart};
+use crate::pool::{OutstandingRequest, Pool, Reply, ServerConn};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::Transaction;
+use crate::session::worker::CancelTarget;
+use base::types::{NodeId, PoolSlot};
+use routing::route::Question;
+use state::shm::{PinCause, ServerStart};
 use transaction_pooling::SharedPooling;
 
 pub(crate) use attach::{Attach, put_closes};

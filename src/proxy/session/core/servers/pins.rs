@@ -2,9 +2,9 @@
 
 use super::link::Cleanup;
 use super::transaction_pooling::reason_not_to_share;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::state::shm::{FixedStr, PinCause, SessionRow};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use state::shm::{FixedStr, PinCause, SessionRow};
 
 impl Core {
     /// Returns why the session keeps a connection between its transactions, and the code that has caused it.

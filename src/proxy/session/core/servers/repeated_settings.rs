@@ -13,13 +13,13 @@
 //! * The server reports no unchanged value. So a SHOW in the same round trip gets the value for the client's ParameterStatus.
 
 use super::attach::Attach;
-use crate::base::types::NodeId;
-use crate::base::wire::{backend, frame};
-use crate::proxy::pool::{InternalQuery, ServerConn, Setting};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::ServerState;
-use crate::sql::{self, Kind, ParsedQuery, SetConfig, Statement};
+use crate::pool::{InternalQuery, ServerConn, Setting};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::ServerState;
+use base::types::NodeId;
+use base::wire::{backend, frame};
+use sql::{Kind, ParsedQuery, SetConfig, Statement};
 
 /// Besides the plain ones, settings that each role may change, and on which the answer to a SET does not depend.
 const NEUTRAL: [&str; 3] = ["idle_in_transaction_session_timeout", "lc_monetary", "lc_numeric"];

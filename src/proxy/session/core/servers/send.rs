@@ -1,15 +1,15 @@
 //! Sends messages to the attached nodes, and keeps their responses in order.
 
 use super::Servers;
-use crate::base::log;
-use crate::base::net::HIGH_WATER;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::base::wire::frame::{self, Header};
-use crate::base::wire::{frontend, sqlstate};
-use crate::proxy::pool::{InternalQuery, OutstandingRequest, Reply, ServerConn};
-use crate::proxy::session::client::{Ctx, logs_messages};
-use crate::proxy::session::core::Core;
-use crate::proxy::session::halt::{ErrorReply, Halt, Step, WaitFor};
+use crate::pool::{InternalQuery, OutstandingRequest, Reply, ServerConn};
+use crate::session::client::{Ctx, logs_messages};
+use crate::session::core::Core;
+use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
+use base::log;
+use base::net::HIGH_WATER;
+use base::types::{NodeId, PoolSlot};
+use base::wire::frame::{self, Header};
+use base::wire::{frontend, sqlstate};
 
 /// Raises an error on any server; the savepoints of the transaction are kept.
 pub(crate) const FAIL_TRANSACTION_SQL: &str = "ROLLBACK TO refused_by_pgbalancer";
@@ -90,7 +90,7 @@ impl Servers {
     fn log_for_node(&self, ctx: &mut Ctx<'_>, node: NodeId, pid: i32, form: &str, text: &[u8]) {
         if ctx.config.log_per_node_statement {
             let text = String::from_utf8_lossy(text);
-            crate::log!(Log, "DB node id: {} backend pid: {} statement: {}{}", node, pid, form, text);
+            base::log!(Log, "DB node id: {} backend pid: {} statement: {}{}", node, pid, form, text);
         }
         if ctx.config.notice_per_node_statement {
             let text = format!("DB node id: {node} statement: {form}{}", String::from_utf8_lossy(text));

@@ -12,12 +12,12 @@
 use std::rc::Rc;
 
 use super::link::AttachedServer;
-use crate::base::wire::frontend;
-use crate::proxy::pool::{DISCARD_SQL, InternalQuery, OutstandingRequest, ServerConn};
-use crate::proxy::session::client::log_internal;
-use crate::proxy::session::core::state::ServerState;
-use crate::sql::{ParseCache, can_parse};
-use crate::state::config::Config;
+use crate::pool::{DISCARD_SQL, InternalQuery, OutstandingRequest, ServerConn};
+use crate::session::client::log_internal;
+use crate::session::core::state::ServerState;
+use base::wire::frontend;
+use sql::{ParseCache, can_parse};
+use state::config::Config;
 
 /// How settings that cannot fail reach a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]

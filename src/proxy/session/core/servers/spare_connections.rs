@@ -6,11 +6,11 @@
 use super::Servers;
 use super::link::AttachedServer;
 use super::transaction_pooling::may_share;
-use crate::base::types::NodeId;
-use crate::base::wire::frontend;
-use crate::proxy::pool::{OutstandingRequest, Reply, ServerConn};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
+use crate::pool::{OutstandingRequest, Reply, ServerConn};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use base::types::NodeId;
+use base::wire::frontend;
 
 impl Servers {
     /// True if nothing runs on the connection, and it can serve further statements.

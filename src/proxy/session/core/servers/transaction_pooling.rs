@@ -10,16 +10,16 @@ use std::rc::Rc;
 use super::link::{AttachedServer, Cleanup};
 use super::send_settings::{Delivery, put_settings};
 use super::spare_connections::is_in_use;
-use crate::base::sys::random::secret_hash;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::proxy::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::Core;
-use crate::proxy::session::core::state::{GucVersion, ServerState};
-use crate::proxy::session::prepared::PrepareSource;
-use crate::routing::route::Mode;
-use crate::sql::ParsedQuery;
-use crate::state::shm::{PinCause, SessionCount};
+use crate::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::state::{GucVersion, ServerState};
+use crate::session::prepared::PrepareSource;
+use base::sys::random::secret_hash;
+use base::types::{NodeId, PoolSlot};
+use routing::route::Mode;
+use sql::ParsedQuery;
+use state::shm::{PinCause, SessionCount};
 
 /// Transaction pooling state of a session.
 #[derive(Debug, Default)]

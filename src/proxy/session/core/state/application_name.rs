@@ -6,12 +6,12 @@
 use std::fmt::Write;
 
 use super::ServerState;
-use crate::base::types::PoolSlot;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::proxy::pool::{InternalQuery, ServerConn};
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::requests::Requests;
-use crate::sql::{Kind, SetConfig, Statement, quote_literal};
+use crate::pool::{InternalQuery, ServerConn};
+use crate::session::client::Ctx;
+use crate::session::core::requests::Requests;
+use base::types::PoolSlot;
+use base::wire::backend::{self, TxStatus};
+use sql::{Kind, SetConfig, Statement, quote_literal};
 
 const NAME: &str = "application_name";
 /// Maximum length of the name in bytes. The server shortens a longer name, with a notice.

@@ -5,11 +5,11 @@ use std::rc::Rc;
 
 use super::ServerState;
 use super::pinned::Pin;
-use crate::base::types::NodeId;
-use crate::routing::catalog::Effects;
-use crate::routing::catalog::effects::LeftState;
-use crate::routing::catalog::scope::NameScope;
-use crate::sql::{Kind, NAME_CONTEXT, ParsedQuery, StateChange, Statement, named_settings};
+use base::types::NodeId;
+use routing::catalog::Effects;
+use routing::catalog::effects::LeftState;
+use routing::catalog::scope::NameScope;
+use sql::{Kind, NAME_CONTEXT, ParsedQuery, StateChange, Statement, named_settings};
 
 /// Attempts of a query after the transaction. A late cancel request or `statement_timeout` may end one.
 const MAX_ATTEMPTS: u8 = 3;

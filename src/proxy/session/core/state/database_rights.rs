@@ -1,7 +1,7 @@
 //! The last answer to `Question::DatabaseRights`. `transaction::exclusive_database` describes its use.
 
 use super::ServerState;
-use crate::routing::catalog::question::DatabaseActions;
+use routing::catalog::question::DatabaseActions;
 
 /// A question with its answer.
 #[derive(Debug)]

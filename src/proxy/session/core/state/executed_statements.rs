@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use super::ServerState;
-use crate::proxy::session::core::requests::Requests;
-use crate::sql::{Access, Kind, Name, ParseOutcome, ParsedQuery, Statement};
+use crate::session::core::requests::Requests;
+use sql::{Access, Kind, Name, ParseOutcome, ParsedQuery, Statement};
 
 /// Maximum number of names in the statements that one text executes. With more, its effects count as unknown.
 const MAX_COPIED_NAMES: usize = 50_000;

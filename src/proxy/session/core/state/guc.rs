@@ -15,15 +15,15 @@ use std::rc::Rc;
 
 use thin_vec::ThinVec;
 
-use crate::base::sys::random::secret_hash;
-use crate::base::wire::encoding::ClientEncoding;
-use crate::proxy::pool::{DISCARD_SQL, Setting};
-use crate::routing::catalog::scope::{LoginDefaults, SearchPath, SessionPath};
-use crate::sql::{
+use crate::pool::{DISCARD_SQL, Setting};
+use base::sys::random::secret_hash;
+use base::wire::encoding::ClientEncoding;
+use routing::catalog::scope::{LoginDefaults, SearchPath, SessionPath};
+use sql::{
     BeginOptions, CLIENT_CHECK_INTERVAL, Isolation, Kind, READ_ONLY_SETTING, SettingGroups, Statement,
     TRANSACTION_LIMITS, is_path_setting, may_need_privilege, milliseconds, quote_literal,
 };
-use crate::state::config::Timeout;
+use state::config::Timeout;
 
 /// Number of entries above which further custom settings are not tracked. Each change searches all entries.
 const MAX_ENTRIES: usize = 200;
@@ -521,10 +521,10 @@ fn set_config(name: &str, value: &str, local: bool, encoding: ClientEncoding) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proxy::session::core::state::ServerState;
+    use crate::session::core::state::ServerState;
 
     fn run(state: &mut ServerState, sql: &str) {
-        let query = crate::sql::parse_query(sql);
+        let query = sql::parse_query(sql);
         state.gucs.note(&query.statements[0], Some(sql));
     }
 
@@ -545,7 +545,7 @@ mod tests {
     fn role_ends_with_its_session_user() {
         let mut gucs = GucTracker::default();
         for sql in ["SET SESSION AUTHORIZATION a", "SET ROLE b", "RESET SESSION AUTHORIZATION"] {
-            gucs.note(&crate::sql::parse_query(sql).statements[0], Some(sql));
+            gucs.note(&sql::parse_query(sql).statements[0], Some(sql));
         }
         assert_eq!(gucs.all(0), []);
     }

@@ -11,7 +11,7 @@
 //! | an error, or another statement with a call | | the server is asked, and again after each unlock until it has no lock |
 //! | `SELECT pg_advisory_unlock_all()` | empty | 0 |
 
-use crate::sql::Advisory;
+use sql::Advisory;
 
 /// What is known of the locks on the session's connection to the primary.
 #[derive(Debug, Default)]

@@ -25,25 +25,25 @@ use std::rc::Rc;
 
 use thin_vec::ThinVec;
 
-use crate::base::types::NodeId;
-use crate::base::wire::encoding::ClientEncoding;
-use crate::proxy::pool::ServerParameters;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::on_demand::OnDemand;
-use crate::proxy::session::prepared::{LiteralSettings, may_change_setting, may_have_literals};
-use crate::routing::catalog::found_state::FoundState;
-use crate::routing::catalog::scope::SessionPath;
-use crate::routing::route::{Effects, RouteConfig, SessionHistory, SessionView, SharedWrites, WriteKind};
-use crate::sql::{Isolation, Kind, Name, ParseOutcome, ParsedQuery, Statement};
-use crate::state::shm::PinCause;
-use crate::state::view::ClusterView;
+use crate::pool::ServerParameters;
+use crate::session::client::Ctx;
+use crate::session::core::requests::Requests;
+use crate::session::on_demand::OnDemand;
+use crate::session::prepared::{LiteralSettings, may_change_setting, may_have_literals};
+use base::types::NodeId;
+use base::wire::encoding::ClientEncoding;
 use code::StateCheck;
 use guc::{Entry, has_value};
 use pinned::PinnedObjects;
 use plans::OwnChanges;
 use registry::PreparedStatements;
 use reported_settings::ReportedSettings;
+use routing::catalog::found_state::FoundState;
+use routing::catalog::scope::SessionPath;
+use routing::route::{Effects, RouteConfig, SessionHistory, SessionView, SharedWrites, WriteKind};
+use sql::{Isolation, Kind, Name, ParseOutcome, ParsedQuery, Statement};
+use state::shm::PinCause;
+use state::view::ClusterView;
 use temp_tables::TempTables;
 use writes::WriteTracker;
 
@@ -528,7 +528,7 @@ pub(crate) fn changes_session(query: &ParsedQuery) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::{Name, parse_query};
+    use sql::{Name, parse_query};
 
     fn run(state: &mut ServerState, sql: &str) {
         let query = parse_query(sql);

@@ -7,9 +7,9 @@ use std::time::Instant;
 
 use super::lock_proof::LockProof;
 use super::name_set::NameSet;
-use crate::base::types::NodeId;
-use crate::sql::{Advisory, Kind, SettingGroups, StateChange, Statement, is_path_setting};
-use crate::state::shm::PinCause;
+use base::types::NodeId;
+use sql::{Advisory, Kind, SettingGroups, StateChange, Statement, is_path_setting};
+use state::shm::PinCause;
 
 /// Number of pins above which settings are not told apart.
 const MAX_PINS: usize = 100;
@@ -367,7 +367,7 @@ fn add(names: &mut Vec<Box<str>>, name: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::parse_query;
+    use sql::parse_query;
 
     fn after(texts: &[&str]) -> Option<PinCause> {
         let mut pinned = PinnedState::default();

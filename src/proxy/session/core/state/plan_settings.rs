@@ -5,11 +5,11 @@
 //! changes are equal.
 
 use super::ServerState;
-use crate::base::sys::random::secret_hash;
-use crate::proxy::pool::PlanUse;
-use crate::proxy::session::client::Client;
-use crate::routing::catalog::Effects;
-use crate::sql::{Kind, ParsedQuery, SetConfig, SettingGroups, Statement};
+use crate::pool::PlanUse;
+use crate::session::client::Client;
+use base::sys::random::secret_hash;
+use routing::catalog::Effects;
+use sql::{Kind, ParsedQuery, SetConfig, SettingGroups, Statement};
 
 /// What the statements of the current transaction have done.
 #[derive(Debug, Default, PartialEq)]

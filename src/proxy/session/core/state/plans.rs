@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use super::ServerState;
 use super::plan_settings::PlanSettings;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::halt::WaitFor;
-use crate::proxy::session::worker::WorkerTask;
-use crate::routing::catalog::freshness::{Freshness, Moment};
-use crate::routing::catalog::request::CheckRequest;
-use crate::routing::catalog::scope::{NameScope, SearchPath, may_hide_builtins};
-use crate::routing::catalog::{Effects, NameMask, table_code};
-use crate::routing::route::Mode;
-use crate::routing::statement::plans::{CachedPlan, Lookup, PlanKey};
-use crate::sql::{DdlCode, Kind, Name, ParsedQuery, SetConfig, StateChange, Statement};
-use crate::state::shm::{ModelRow, PinCause, catalog_place};
+use crate::session::client::Ctx;
+use crate::session::core::requests::Requests;
+use crate::session::halt::WaitFor;
+use crate::session::worker::WorkerTask;
+use routing::catalog::freshness::{Freshness, Moment};
+use routing::catalog::request::CheckRequest;
+use routing::catalog::scope::{NameScope, SearchPath, may_hide_builtins};
+use routing::catalog::{Effects, NameMask, table_code};
+use routing::route::Mode;
+use routing::statement::plans::{CachedPlan, Lookup, PlanKey};
+use sql::{DdlCode, Kind, Name, ParsedQuery, SetConfig, StateChange, Statement};
+use state::shm::{ModelRow, PinCause, catalog_place};
 
 /// How the sent statements of a transaction change the meaning of later ones.
 #[derive(Debug, Default, PartialEq)]

@@ -7,19 +7,19 @@ use std::rc::Rc;
 
 use super::ServerState;
 use super::database_rights::DatabaseRights;
-use crate::admin::console::{self, ConsoleCommand};
-use crate::base::sys::random::secret_hash;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, ErrorFields};
-use crate::base::wire::{frontend, sqlstate};
-use crate::proxy::pool::{NameMap, OutstandingRequest, Reply, ServerConn};
-use crate::proxy::session::client::{Charge, Client, Ctx};
-use crate::proxy::session::core::requests::Requests;
-use crate::proxy::session::halt::ErrorReply;
-use crate::proxy::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
-use crate::routing::route::{Target, WriteKind};
-use crate::sql::{Kind, ParsedQuery};
-use crate::state::shm::PinCause;
+use crate::pool::{NameMap, OutstandingRequest, Reply, ServerConn};
+use crate::session::client::{Charge, Client, Ctx};
+use crate::session::core::requests::Requests;
+use crate::session::halt::ErrorReply;
+use crate::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
+use admin::console::{self, ConsoleCommand};
+use base::sys::random::secret_hash;
+use base::types::NodeId;
+use base::wire::backend::{self, ErrorFields};
+use base::wire::{frontend, sqlstate};
+use routing::route::{Target, WriteKind};
+use sql::{Kind, ParsedQuery};
+use state::shm::PinCause;
 
 /// The statements and portals that the client can refer to by name.
 #[derive(Default)]

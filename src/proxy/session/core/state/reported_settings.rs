@@ -6,14 +6,14 @@
 use std::borrow::Cow;
 
 use super::ServerState;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::encoding::ClientEncoding;
-use crate::base::wire::sqlstate;
-use crate::proxy::pool::ServerParameters;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::requests::{Finished, PendingEffect};
-use crate::sql::{Kind, READ_ONLY_SETTING, SetConfig, Statement};
+use crate::pool::ServerParameters;
+use crate::session::client::Ctx;
+use crate::session::core::requests::{Finished, PendingEffect};
+use base::types::NodeId;
+use base::wire::backend::{self, TxStatus};
+use base::wire::encoding::ClientEncoding;
+use base::wire::sqlstate;
+use sql::{Kind, READ_ONLY_SETTING, SetConfig, Statement};
 
 /// Reported settings that change results, in lower case.
 const TRACKED: [&str; 7] = [

@@ -1,12 +1,12 @@
 //! Finds the rules of operators that match a statement of the session.
 
 use super::ServerState;
-use crate::admin::RuleRoute;
-use crate::proxy::session::client::{Client, Ctx, TOO_LONG_STATEMENT};
-use crate::proxy::session::halt::Halt;
-use crate::proxy::session::worker::WorkerState;
-use crate::sql::{self, Kind, ParsedQuery, Statement};
-use crate::state::shm::{CountedFailure, FixedStr, RuleCount, StatementRule};
+use crate::session::client::{Client, Ctx, TOO_LONG_STATEMENT};
+use crate::session::halt::Halt;
+use crate::session::worker::WorkerState;
+use admin::RuleRoute;
+use sql::{Kind, ParsedQuery, Statement};
+use state::shm::{CountedFailure, FixedStr, RuleCount, StatementRule};
 
 /// SQLSTATE of a blocked statement: of the class "operator intervention", and not used by PostgreSQL.
 const BLOCKED_STATEMENT: &str = "57B01";
@@ -98,7 +98,7 @@ impl<'a> RuleMatcher<'a> {
             None => "this statement is blocked by an operator".to_owned(),
         };
         self.shared.segment.failures.count(CountedFailure::BlockedStatement);
-        crate::log!(Log, "{text}");
+        base::log!(Log, "{text}");
         Halt::reject(BLOCKED_STATEMENT, text)
     }
 

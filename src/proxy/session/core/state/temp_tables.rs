@@ -6,9 +6,9 @@
 use std::rc::Rc;
 
 use super::name_set::NameSet;
-use crate::routing::catalog::scope::SearchPath;
-use crate::routing::catalog::{Effects, NameMask};
-use crate::sql::{AffectedResults, Kind, Name, ParsedQuery, Statement};
+use routing::catalog::scope::SearchPath;
+use routing::catalog::{Effects, NameMask};
+use sql::{AffectedResults, Kind, Name, ParsedQuery, Statement};
 
 /// Maximum product of the number of names and the length of a text. Beyond it, the text is assumed to contain one.
 const MAX_SEARCHED_BYTES: usize = 16 << 20;
@@ -156,7 +156,7 @@ impl TempTables {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::parse_query;
+    use sql::parse_query;
 
     fn note(temporary: &mut TempTables, text: &str) {
         temporary.note(parse_query(text).single().unwrap());

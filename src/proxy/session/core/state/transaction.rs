@@ -11,14 +11,14 @@ use std::time::Instant;
 
 use super::ServerState;
 use super::pinned::Pin;
-use crate::base::types::NodeId;
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::sqlstate;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::requests::{Requests, WriteSet};
-use crate::proxy::session::halt::ErrorReply;
-use crate::routing::route::{RouteConfig, WriteKind};
-use crate::sql::{BeginOptions, Isolation, Kind, ParsedQuery, StateChange};
+use crate::session::client::Ctx;
+use crate::session::core::requests::{Requests, WriteSet};
+use crate::session::halt::ErrorReply;
+use base::types::NodeId;
+use base::wire::backend::TxStatus;
+use base::wire::sqlstate;
+use routing::route::{RouteConfig, WriteKind};
+use sql::{BeginOptions, Isolation, Kind, ParsedQuery, StateChange};
 
 /// An explicit transaction.
 pub(crate) struct Transaction {

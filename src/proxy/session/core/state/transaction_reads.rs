@@ -9,11 +9,11 @@
 
 use super::ServerState;
 use super::transaction::Transaction;
-use crate::base::types::NodeId;
-use crate::base::wire::sqlstate;
-use crate::proxy::session::halt::Halt;
-use crate::routing::route::{OnWrite, Reason, RouteConfig};
-use crate::sql::{Isolation, Kind, ParsedQuery, Statement};
+use crate::session::halt::Halt;
+use base::types::NodeId;
+use base::wire::sqlstate;
+use routing::route::{OnWrite, Reason, RouteConfig};
+use sql::{Isolation, Kind, ParsedQuery, Statement};
 
 /// BEGIN as DuckDB spells it. Nothing else identifies its sessions.
 const DUCKDB_BEGIN: &[u8] = b"BEGIN TRANSACTION ISOLATION LEVEL REPEATABLE READ READ ONLY";

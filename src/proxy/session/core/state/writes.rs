@@ -1,17 +1,17 @@
 //! The writes of a session that later reads must see, in this session and in others.
 
 use super::ServerState;
-use crate::base::sys::clock;
-use crate::base::types::NodeId;
-use crate::proxy::session::client::Ctx;
-use crate::proxy::session::core::requests::{Requests, WriteSet};
-use crate::proxy::session::on_demand::OnDemand;
-use crate::routing::catalog::Effects;
-use crate::routing::route::{OnWrite, RouteConfig, WriteKind};
-use crate::routing::statement::plans::{Basis, CachedPlan};
-use crate::sql::{ParsedQuery, Statement};
-use crate::state::shm::{TableId, Written};
-use crate::state::view::ClusterView;
+use crate::session::client::Ctx;
+use crate::session::core::requests::{Requests, WriteSet};
+use crate::session::on_demand::OnDemand;
+use base::sys::clock;
+use base::types::NodeId;
+use routing::catalog::Effects;
+use routing::route::{OnWrite, RouteConfig, WriteKind};
+use routing::statement::plans::{Basis, CachedPlan};
+use sql::{ParsedQuery, Statement};
+use state::shm::{TableId, Written};
+use state::view::ClusterView;
 use std::num::NonZeroU64;
 
 /// Maximum number of tables that are announced to other sessions by name.

@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use super::SessionTable;
-use crate::base::net::Transport;
-use crate::base::types::{PoolSlot, SessionSlot};
-use crate::proxy::session::Session;
-use crate::proxy::session::balanced::{BatchBuilder, BatchedStatement};
-use crate::proxy::session::worker::{CancelTarget, WorkerTask};
+use crate::session::Session;
+use crate::session::balanced::{BatchBuilder, BatchedStatement};
+use crate::session::worker::{CancelTarget, WorkerTask};
+use base::net::Transport;
+use base::types::{PoolSlot, SessionSlot};
 pub(super) use read_batches::ReadBatch;
 
 /// Interval of the search for overdue batches.
@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 impl SessionTable {
     /// Returns how long the worker may sleep before it calls `abandon_overdue_batches`; `None` without batches.
     #[inline]
-    pub fn batch_check_interval(&self) -> Option<Duration> {
+    pub(crate) fn batch_check_interval(&self) -> Option<Duration> {
         self.has_batches().then_some(CHECK_INTERVAL)
     }
 

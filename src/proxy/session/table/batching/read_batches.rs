@@ -12,13 +12,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use super::SessionTable;
-use crate::base::net::Transport;
-use crate::base::sys::clock;
-use crate::base::types::{NodeId, PoolSlot};
-use crate::proxy::session::balanced::{BatchedStatement, Held, HeldAnswers};
-use crate::proxy::session::worker::{discard_measurement, end_measurement};
-use crate::routing::route::adaptive::Outcome;
-use crate::state::shm::{GainTime, Purpose, Unprepared};
+use crate::session::balanced::{BatchedStatement, Held, HeldAnswers};
+use crate::session::worker::{discard_measurement, end_measurement};
+use base::net::Transport;
+use base::sys::clock;
+use base::types::{NodeId, PoolSlot};
+use routing::route::adaptive::Outcome;
+use state::shm::{GainTime, Purpose, Unprepared};
 
 /// Time without an answer after which the reads of a batch are sent again, one by one: the server may wait for a lock.
 const OVERDUE: Duration = Duration::from_millis(250);

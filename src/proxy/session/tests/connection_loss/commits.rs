@@ -3,8 +3,8 @@
 use super::super::fixture::{PRIMARY, STANDBY, complete, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};
 use super::*;
-use crate::base::wire::backend::TxStatus;
-use crate::proxy::session::tests::fixture::catalog;
+use crate::session::tests::fixture::catalog;
+use base::wire::backend::TxStatus;
 
 #[test]
 fn commit_of_a_lost_transaction_returns_rollback() {
@@ -93,7 +93,7 @@ fn function_that_writes_may_have_committed_after_its_row() {
         fixture.set_catalog(&catalog().functions("put", 'v', "INSERT INTO t VALUES (1)"));
         fixture.client_sends(&query("SELECT put(1)"));
         let mut row = Vec::new();
-        crate::base::wire::backend::put_data_row(&mut row, &[Some(b"1")]);
+        base::wire::backend::put_data_row(&mut row, &[Some(b"1")]);
         fixture.node_sends(PRIMARY, &row);
         fixture.lose_connection(PRIMARY);
         assert_eq!(fixture.client_got(), ["D", "E 08007", "Z I"], "{conf}");

@@ -3,7 +3,7 @@
 use super::super::fixture::{PRIMARY, SessionFixture, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};
 use super::*;
-use crate::base::wire::backend::TxStatus;
+use base::wire::backend::TxStatus;
 
 #[test]
 fn copy_data_for_a_lost_node_is_discarded() {

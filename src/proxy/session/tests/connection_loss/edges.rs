@@ -3,9 +3,9 @@
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::super::{NO_MESSAGES, extended_response, parse_bind_execute};
 use super::*;
-use crate::base::wire::backend::TxStatus;
-use crate::proxy::pool::{Phase, ServerConn};
-use crate::routing::catalog::question::{Question, question_sql};
+use crate::pool::{Phase, ServerConn};
+use base::wire::backend::TxStatus;
+use routing::catalog::question::{Question, question_sql};
 
 /// Returns an error without its ReadyForQuery.
 fn error_without_ready() -> Vec<u8> {

@@ -15,9 +15,9 @@ mod waiting;
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::{extended_response, parse_bind_execute};
-use crate::base::types::NodeId;
-use crate::base::wire::backend::{self, BEGIN_RESPONSE, Notice, TxStatus};
-use crate::base::wire::frontend;
+use base::types::NodeId;
+use base::wire::backend::{self, BEGIN_RESPONSE, Notice, TxStatus};
+use base::wire::frontend;
 
 const SYNC: &[u8] = b"S\0\0\0\x04";
 const ROW: &[u8] = b"D\0\0\0\x06\0\0";
@@ -149,6 +149,6 @@ fn read_only_error() -> Vec<u8> {
 
 fn startup_packet() -> Vec<u8> {
     let mut packet = Vec::new();
-    frontend::put_startup(&mut packet, crate::base::wire::PROTOCOL_3_0, &[("user", "u"), ("database", "d")]);
+    frontend::put_startup(&mut packet, base::wire::PROTOCOL_3_0, &[("user", "u"), ("database", "d")]);
     packet
 }

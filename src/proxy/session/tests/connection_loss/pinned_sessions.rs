@@ -3,7 +3,7 @@
 use super::super::NO_MESSAGES;
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::*;
-use crate::base::wire::backend::TxStatus;
+use base::wire::backend::TxStatus;
 
 #[test]
 fn pinned_session_is_closed_only_with_the_primary() {

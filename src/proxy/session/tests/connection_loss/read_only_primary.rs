@@ -3,9 +3,9 @@
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};
 use super::*;
-use crate::base::wire::backend::{TxStatus, put_parse_complete};
-use crate::proxy::session::{Session, WorkerTask};
-use crate::state::shm::QueryHold;
+use crate::session::{Session, WorkerTask};
+use base::wire::backend::{TxStatus, put_parse_complete};
+use state::shm::QueryHold;
 
 const ROLE: &str = "Q SELECT pg_catalog.pg_is_in_recovery()";
 

@@ -3,8 +3,8 @@
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, error, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};
 use super::*;
-use crate::base::wire::backend::TxStatus;
-use crate::proxy::session::tests::fixture::catalog;
+use crate::session::tests::fixture::catalog;
+use base::wire::backend::TxStatus;
 
 #[test]
 fn read_without_forwarded_rows_is_replayed() {

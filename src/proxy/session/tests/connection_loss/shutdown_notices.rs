@@ -3,8 +3,8 @@
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::super::{NO_MESSAGES, extended_response, parse_bind_execute};
 use super::*;
-use crate::base::wire::backend::TxStatus;
-use crate::state::shm::QueryHold;
+use base::wire::backend::TxStatus;
+use state::shm::QueryHold;
 
 #[test]
 fn statement_terminated_by_administrator_is_not_replayed() {

@@ -2,8 +2,8 @@
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::super::{extended_response, parse_bind_execute};
-use crate::base::wire::backend::TxStatus;
-use crate::routing::catalog::question::{Question, question_sql};
+use base::wire::backend::TxStatus;
+use routing::catalog::question::{Question, question_sql};
 
 #[test]
 fn new_primary_gets_settings_and_prepared_statements() {

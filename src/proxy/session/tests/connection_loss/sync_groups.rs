@@ -3,8 +3,8 @@
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::super::{NO_MESSAGES, bind, extended_response, parse_bind_execute};
 use super::*;
-use crate::base::wire::backend::TxStatus;
-use crate::base::wire::frontend;
+use base::wire::backend::TxStatus;
+use base::wire::frontend;
 
 #[test]
 fn lost_sync_group_without_sync_was_not_committed() {

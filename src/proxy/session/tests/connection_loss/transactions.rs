@@ -3,8 +3,8 @@
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::super::{NO_MESSAGES, bind, extended_response, parse_bind_execute};
 use super::*;
-use crate::base::wire::backend::{self, TxStatus};
-use crate::base::wire::frontend;
+use base::wire::backend::{self, TxStatus};
+use base::wire::frontend;
 
 /// Lets the client receive a row, after which no other node can repeat the read.
 fn send_row(fixture: &mut SessionFixture) {

@@ -3,9 +3,9 @@
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::super::{NO_MESSAGES, parse_bind_execute};
 use super::*;
-use crate::base::wire::backend::TxStatus;
-use crate::proxy::session::WorkerTask;
-use crate::state::shm::QueryHold;
+use crate::session::WorkerTask;
+use base::wire::backend::TxStatus;
+use state::shm::QueryHold;
 
 #[test]
 fn idle_session_reads_from_another_node_after_a_loss() {

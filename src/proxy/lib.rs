@@ -66,6 +66,9 @@
 //! | How long does a statement wait for a new primary? | `proxy/session/core/servers/cluster_wait.rs` |
 //! | What happens to the running statement of a killed client? | `proxy/session/abandoned.rs` |
 //! | What if a standby rejects a statement as a write? | `proxy/session/failover/read_only_error.rs` |
+#![forbid(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 pub mod pool;
 pub mod session;

@@ -21,6 +21,9 @@
 //! | How do the variables of a container become a configuration? | `cli/container/mod.rs` |
 //! | Does `rejoin` start an old primary, wait, or rebuild it? | `cli/rejoin/plan.rs` |
 //! | Where are `pcp_*`, `wd_cli`, `pg_md5` and `pg_enc`? | `cli/pcp/tool.rs`, `cli/wd_cli/mod.rs`, `cli/encode/mod.rs` |
+#![forbid(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 mod arguments;
 mod bctl;
@@ -43,12 +46,12 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use crate::base::identity;
-use crate::base::sys::notify::Notifier;
-use crate::base::sys::{threads, title};
-use crate::base::types::exit;
-use crate::daemon::supervisor::{self, Launch, Program};
 use arguments::{Action, Arguments};
+use base::identity;
+use base::sys::notify::Notifier;
+use base::sys::{threads, title};
+use base::types::exit;
+use daemon::supervisor::{self, Launch, Program};
 
 /// Runs the program that the file name in `argv[0]` selects; any other name runs the server.
 pub fn main() -> ExitCode {
@@ -57,17 +60,17 @@ pub fn main() -> ExitCode {
     let name = words.next().unwrap_or_default();
     match Path::new(&name).file_name().and_then(OsStr::to_str).unwrap_or_default() {
         "bctl" => return bctl::main(),
-        crate::routing::parser::TITLE => {
-            return crate::routing::parser::serve().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+        routing::parser::TITLE => {
+            return routing::parser::serve().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
         }
         "pg_md5" | "pg_enc" => return encode::main(),
         tool if tool == wd_cli::NAME || tool.starts_with("pcp_") => return pcp::main(),
         _ => {}
     }
-    crate::base::sys::limits::ensure_usual_stack();
+    base::sys::limits::ensure_usual_stack();
     identity::set_program_name(&name.to_string_lossy());
     if identity::is_pool() {
-        crate::base::sys::process::set_name(identity::program());
+        base::sys::process::set_name(identity::program());
     }
     let words: Vec<_> = words.collect();
     // Its `-D` is that of PostgreSQL's programs, not that of pgpool-II.
@@ -139,7 +142,7 @@ fn run_action(mut arguments: Arguments, name: &OsStr, help: fn() -> String) -> u
         Action::Upgrade => control::upgrade(&config_path(&arguments)),
         Action::Start => supervisor::start(
             &Launch { derived_files, ..launch(&arguments, name) },
-            crate::cli::child_processes::CHILD_PROCESSES,
+            crate::child_processes::CHILD_PROCESSES,
         ),
     }
 }

@@ -59,6 +59,9 @@
 //!
 //! * **Invariant:** A served result is complete and belongs to exactly the same user, role, database, settings, text and
 //!   parameters.
+#![forbid(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 pub mod cache;
 pub mod catalog;

@@ -40,6 +40,9 @@
 //! | Do enough members agree that a node has failed? | `cluster/watchdog/consensus.rs` |
 //! | What prevents commits on two primaries (split brain)? | `cluster/watchdog/lease/mod.rs`, `cluster/failover/mandate.rs` |
 //! | How does a read see the writes through other members? | `cluster/watchdog/member_writes.rs` |
+#![forbid(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 pub mod discovery;
 pub mod down_request;

@@ -31,6 +31,9 @@
 //! | Where are statements, errors and saved time counted? | `state/shm/statement_table.rs`, `state/shm/error_groups.rs`, `state/shm/gain.rs` |
 //! | Where are events and incidents kept? | `state/shm/events.rs`, `state/shm/incidents.rs` |
 //! | What can a new program read after an upgrade? | `state/shm/former.rs` |
+#![deny(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 #[forbid(unsafe_code)]
 pub mod config;

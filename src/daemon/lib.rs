@@ -63,6 +63,9 @@
 //! later. A socket between both carries cancel requests, commands and node states. Settings, events and history pass at the
 //! start (`daemon/supervisor/upgrade/handover.rs`). For reports, the new program reads four regions in the shared memory of
 //! the old program. Each region has a name and a version, so other regions may differ (`state/shm/former.rs`).
+#![forbid(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 pub mod catalog;
 pub mod certificate_watch;

@@ -28,6 +28,9 @@
 //!   tickets.
 //! * **Invariant:** An idle connection has no buffer.
 //! * **Invariant:** Data sent unencrypted before a TLS handshake is never treated as part of the encrypted data.
+#![deny(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 #[allow(unsafe_code)]
 pub mod ffi;

@@ -35,6 +35,9 @@
 //! | When is lag, a series of refused logins or a blocked pool an incident? | `admin/incident/lag.rs`, `admin/incident/logins.rs`, `admin/incident/pools.rs` |
 //! | What does the incident say about reads that a standby has cancelled? | `admin/incident/conflicts.rs` |
 //! | Which DDL counts as one migration? | `admin/incident/migrations.rs` |
+#![forbid(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 mod access;
 mod activity;
@@ -45,6 +48,8 @@ mod cluster_move;
 mod columns;
 pub mod console;
 mod errors;
+#[cfg(any(test, feature = "fixtures"))]
+pub mod fixtures;
 mod gain;
 mod health;
 pub mod incident;
@@ -67,7 +72,7 @@ mod statement_rules;
 mod statements;
 mod traffic;
 mod waiting;
-pub(crate) mod watch_report;
+pub mod watch_report;
 mod watchdog;
 
 use std::borrow::Cow;
@@ -119,12 +124,12 @@ pub use traffic::{Latency, NodeLatency, TrafficReport, TrafficRow, traffic};
 pub use waiting::{WaitReport, waiting_clients};
 pub use watchdog::{WatchdogReport, watchdog};
 
-use crate::base::identity;
-use crate::base::report::{Report, show_table, time_text};
-use crate::base::types::NodeId;
-use crate::cluster::recovery::RecoveryError;
-use crate::state::config::{self, Config, Show, ShowRow};
-use crate::state::shm::{NodeStatus, Segment};
+use base::identity;
+use base::report::{Report, show_table, time_text};
+use base::types::NodeId;
+use cluster::recovery::RecoveryError;
+use state::config::{self, Config, Show, ShowRow};
+use state::shm::{NodeStatus, Segment};
 
 /// A report to show.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -194,7 +199,7 @@ pub enum AdminError {
     InvalidWeight(String),
     #[error("no statement was given: name its fingerprint, or the statement itself")]
     NoStatement,
-    #[error("the reason must have at most {} characters", crate::state::shm::MAX_RULE_REASON)]
+    #[error("the reason must have at most {} characters", state::shm::MAX_RULE_REASON)]
     LongReason,
     #[error("invalid rule: {0}")]
     InvalidRule(&'static str),
@@ -332,62 +337,10 @@ fn parameters(rows: Vec<ShowRow>) -> Vec<Vec<String>> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-    use crate::routing::route::adaptive::Model;
-    use crate::state::shm::{
-        NodeStatus, PgRole, PgStatus, PoolRow, Probe, SessionRow, SessionStatus, Sizes, WorkerRow,
-    };
-
-    pub(crate) const NOW: u64 = 1_800_000_000;
-
-    const CONF: &str = "
-        backend_hostname0 = 'one'
-        backend_port0 = 5432
-        backend_weight0 = 1
-        backend_hostname1 = '/run'
-        backend_port1 = 5433
-        backend_weight1 = 3
-    ";
-
-    pub(crate) fn config(more: &str) -> Config {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("pgbalancer.conf");
-        std::fs::write(&path, format!("{CONF}{more}\n")).unwrap();
-        config::load(&path).unwrap().config
-    }
-
-    pub(crate) fn context<'a>(segment: &'a Segment, config: &'a Config) -> Context<'a> {
-        Context { segment, config, access: AccessLevel::Operator, session: None, now: NOW }
-    }
-
-    pub(crate) fn segment(sessions_per_worker: usize) -> Segment {
-        let sizes = Sizes {
-            workers: 2,
-            sessions_per_worker,
-            pools_per_worker: 2,
-            statements: 1,
-            nodes: 2,
-            adaptive_words: Model::words_needed(2, 2),
-            ..Sizes::default()
-        };
-        let segment = Segment::create(sizes).unwrap();
-        segment.nodes.set_status(0, NodeStatus::Up, "", NOW);
-        segment.nodes.set_status(1, NodeStatus::Waiting, "", NOW);
-        segment.nodes.set_primary(Some(0), NOW);
-        let probe = Probe {
-            pg_status: PgStatus::Up,
-            pg_role: PgRole::Standby,
-            lag_bytes: Some(4096),
-            lag_micros: Some(2_500_000),
-            state: "streaming".into(),
-            sync_state: "async".into(),
-            at: NOW,
-            ..Probe::default()
-        };
-        segment.nodes.set_probe(1, probe);
-        segment
-    }
+    use crate::fixtures::{NOW, config, context, segment};
+    use state::shm::{PoolRow, SessionRow, SessionStatus, WorkerRow};
 
     /// Returns the values of some columns, one line for each row.
     fn show(request: Request, context: &Context<'_>, wanted: &[&str]) -> Vec<String> {
@@ -458,7 +411,7 @@ pub(crate) mod tests {
             database: "db".into(),
             client_port: 7,
             status,
-            admission: crate::state::shm::Admission::In,
+            admission: state::shm::Admission::In,
             ..SessionRow::default()
         }
     }

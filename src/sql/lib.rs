@@ -25,6 +25,9 @@
 //! | Which statements must a read-only session not send? | `sql/read_only.rs` |
 //! | How are literals hidden in statistics and traces? | `sql/redact.rs` |
 //! | How are names and values quoted in internal queries? | `sql/quote.rs` |
+#![forbid(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 mod classify;
 mod code;
@@ -41,7 +44,7 @@ mod normalize;
 mod object_names;
 mod other_databases;
 mod parse_cache;
-pub mod pg_parse;
+mod pg_parse;
 mod prepared_text;
 mod quote;
 mod read_only;
@@ -95,8 +98,8 @@ pub use time_dependent::{has_time_keyword, is_transaction_time_function};
 pub use unparsed::{split_statements, statement_ranges};
 pub use volatile_calls::{NotReplicable, SEPARATOR, VolatileCalls, random_oid, replace_volatile_calls};
 
-use crate::sql::pg_parse::Refusal;
-pub use crate::sql::pg_parse::{allow_long_texts, can_parse};
+use crate::pg_parse::Refusal;
+pub use crate::pg_parse::{allow_long_texts, can_parse};
 
 /// The server shortens a longer identifier to this length, with a notice that `client_min_messages` could hide.
 pub const MAX_IDENTIFIER: usize = 63;

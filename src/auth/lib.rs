@@ -28,6 +28,9 @@
 //! * Passwords are wiped when dropped, and never appear in `Debug` output.
 //! * Each login compares the modification time of `pool_passwd`, and reads the file again if it has changed. This runs in the
 //!   event loop.
+#![forbid(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 pub mod client_login;
 pub mod external;
