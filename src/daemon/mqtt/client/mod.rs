@@ -46,8 +46,10 @@ impl Service for Mqtt {
     }
 
     fn finish(self, reason: &Exit) {
-        // After a crash of the supervisor, the broker must publish the last will.
-        if !matches!(reason, Exit::Orphaned) {
+        if matches!(reason, Exit::Orphaned) {
+            // The broker must publish the last will. A dropped client would send DISCONNECT, which withdraws it.
+            std::mem::forget(self.publisher);
+        } else {
             self.publisher.shut_down(Instant::now() + SHUTDOWN_TIMEOUT);
         }
     }
