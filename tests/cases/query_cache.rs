@@ -312,6 +312,28 @@ fn cached_read_leaves_its_portal() {
     assert_eq!(client.execute("", 0).sync().send().read_until_ready().error_code(), "25P02");
 }
 
+/// The state that it leaves would reach the next session on its connection.
+#[test]
+fn forced_read_with_side_effects_never_runs_for_its_portal() {
+    let fixture = Fixture::new("cache_forced_portal", cached);
+    let mut other = fixture.client();
+    other.run(&["CREATE SEQUENCE forced_numbers"]);
+    let mut client = reader(&fixture);
+    let read = |client: &mut Client| {
+        client.parse("", "/*FORCE QUERY CACHE*/ SELECT nextval('forced_numbers')").bind("", "", &[]);
+        assert_eq!(client.execute("", 0).sync().send().read_until_ready().kinds(), "12DCZ");
+    };
+    wait::until_true("a cached read", || {
+        client.run(&["ROLLBACK"]);
+        read(&mut client);
+        let before = cache_hits(&mut other);
+        client.run(&["BEGIN"]);
+        read(&mut client);
+        cache_hits(&mut other) > before
+    });
+    assert_eq!(client.describe('P', "").sync().send().read_until_ready().error_code(), "34000");
+}
+
 #[test]
 fn older_transaction_does_not_pass_on_a_replaced_definition() {
     let fixture = Fixture::new("cache_old_function", cached);

@@ -107,8 +107,11 @@ impl Balanced {
     /// Counts a request that the cache answers, and sends the response.
     pub(super) fn send_cached_response(&mut self, ctx: &mut Ctx<'_>, request: &Decoded<'_>, response: &[u8]) {
         report_hit(ctx, request.text());
+        let mut keeps_portal = false;
         if self.core.state.transaction().is_some() {
             let plan = self.core.state.plan(ctx, &request.query);
+            // A comment can force any function into the cache, and nothing tracks what a hidden read changes.
+            keeps_portal = plan.is_repeatable && plan.is_proven_read;
             let commit = plan.required_commit(&ctx.shared.segment, || ctx.client.key().dbname());
             self.core.state.note_cached_read(commit);
             self.core.state.drop_unnamed_portal();
@@ -139,7 +142,7 @@ impl Balanced {
         {
             self.copies.learn_cached_types(ctx, &mut self.core, execution.statement, response);
         }
-        if self.core.state.transaction().is_some()
+        if keeps_portal
             && let Some(execution) = request.execution()
             && let Some(prepared) = self.core.state.prepared().statements().get(execution.statement).cloned()
         {
