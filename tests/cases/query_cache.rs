@@ -308,6 +308,10 @@ fn cached_read_leaves_its_portal() {
     client.run(&["SELECT now()"]);
     assert_eq!(client.execute("", 0).sync().send().read_until_ready().error_code(), "34000");
     read_from_cache(&mut client);
+    client.parse("", "COMMIT AND CHAIN").bind("end", "", &[]).execute("end", 0);
+    assert_eq!(client.sync().send().read_until_ready().kinds(), "12CZ");
+    assert_eq!(client.execute("", 0).sync().send().read_until_ready().error_code(), "34000");
+    read_from_cache(&mut client);
     assert_eq!(client.execute("missing", 0).sync().send().read_until_ready().error_code(), "34000");
     assert_eq!(client.execute("", 0).sync().send().read_until_ready().error_code(), "25P02");
 }

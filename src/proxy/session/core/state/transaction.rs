@@ -450,6 +450,10 @@ impl ServerState {
     /// Removes the explicit transaction after its end.
     pub(crate) fn close_transaction(&mut self, ctx: &mut Ctx<'_>, committed: bool) {
         let Some(tx) = self.transaction.take() else { return };
+        // No server drops the portal of a cached read, and the next transaction may follow without a pause.
+        if self.prepared().portals().get(b"").is_some_and(|it| it.cached_read().is_some()) {
+            self.drop_unnamed_portal();
+        }
         self.writes.in_earlier_transaction |= tx.writes.kind().is_write();
         if committed && tx.writes.kind() >= WriteKind::NamedTables {
             self.writes.note_unknown_commit();
