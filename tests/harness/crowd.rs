@@ -95,7 +95,10 @@ impl Crowd {
     }
 
     pub(crate) fn metric(&self, name: &str) -> u64 {
-        Page::parse(&rest::get(&self.balancer, "/metrics").body).sum(name) as u64
+        // Each round asks several times, and a check of the whole page takes longer than the round itself.
+        let page = rest::get(&self.balancer, "/metrics").body;
+        let samples: String = page.split_inclusive('\n').filter(|line| line.starts_with(name)).collect();
+        Page::parse(&samples).sum(name) as u64
     }
 
     /// Returns the sample of a metric whose only label has this value.
