@@ -341,6 +341,7 @@ fn batched_are_logged_like_others() {
 #[test]
 fn named_reads_are_batched_with_the_guarantees_of_the_profile() {
     let mut crowd = Crowd::with("read_batch_profile", 6, |conf| {
+        let conf = conf.set("debug_batches", "on").set("auto_prepare", "off");
         conf.set("read_after_write", "global").set("monotonic_reads", "on")
     });
     for (number, client) in crowd.clients.iter_mut().enumerate() {
@@ -354,6 +355,12 @@ fn named_reads_are_batched_with_the_guarantees_of_the_profile() {
     let read = |client: &mut Client, number: usize| {
         client.bind("", &format!("own_{number}"), &[&(number + 1).to_string()]).execute("", 0).sync();
     };
+    // The statement is shared from its sixth execution.
+    for _ in 0..5 {
+        for reply in crowd.run(&read) {
+            reply.succeeded();
+        }
+    }
     crowd.warm_up(&read);
     let answers: Vec<_> =
         crowd.run(&read).iter().map(|reply| (reply.value().unwrap(), reply.status())).collect();
