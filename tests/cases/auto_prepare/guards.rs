@@ -22,6 +22,8 @@ fn execute(client: &mut Client) -> Reply {
 #[test]
 fn first_five_executions_are_planned_for_their_values() {
     let mut crowd = Crowd::batching("first_executions", 8);
+    let log = &shared().primary().log;
+    let since = log.position();
     let forms: [(AddMessages<'_>, usize); 4] = [
         (&|client, _| _ = add_execution(client).sync(), 5),
         (&|client, _| _ = add_execution(add_execution(client)).sync(), 2),
@@ -48,7 +50,10 @@ fn first_five_executions_are_planned_for_their_values() {
         }
     }
     assert!(crowd.batched() > 0);
-    assert_eq!(crowd.metric("pgbalancer_repeated_reads_total"), 0);
+    // The reads of a failed batch are repeated, so only the server shows its error.
+    for entry in log.entries(since, &crowd.target.database) {
+        assert!(!entry.text.contains("division by zero"), "{entry:?}");
+    }
 }
 
 #[test]
