@@ -107,6 +107,8 @@ fn reads_behind_a_blocked_replay_move_and_slow_ones_stay() {
     });
 
     slow.simple("SELECT stall()").send();
+    // It would avoid the standby if another read showed the blocked replay first.
+    site.conflicts.wait_stalled(1);
     simple.simple(PORT).send();
     reading.simple(PORT).send();
     parsing.parse("s", PORT).describe('S', "s").flush().send().read_until('T');
