@@ -41,7 +41,7 @@ LIMITED_WARM_UP = 15
 
 # Loads on a pool of 40: the script, the arguments of pgbench, and the seconds of warm-up.
 STEADY_LOADS = {
-    "100 reads a second": ("late_read.sql", ["-D", "is_quiet=0", "-c", 32, "-R", 100], WARM_UP),
+    "100 reads a second": ("late_read.sql", ["-D", "is_quiet=0", "-c", 32, "-R", 100], 3 * WARM_UP),
     "100 writers": ("write_transaction.sql", ["-c", 100, "-j", 2], WARM_UP + 1),
     "login storm": ("late_read.sql", ["-D", "is_quiet=0", "-C", "-c", 16, "-j", 16], 1),
 }

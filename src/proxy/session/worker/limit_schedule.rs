@@ -3,8 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-/// Interval of the worker's ticks shortly before a limit may end.
+/// Shortly before a limit may end, the interval of the worker's ticks is a multiple of this. No check is later than that.
 const SHORT_TICK: Duration = Duration::from_millis(25);
+/// Largest such multiple. A new interval restarts the timer, which must not put off the work of each second for long.
+const MAX_SHORT_TICKS: u32 = 10;
 /// Shortest interval of the ticks, for a check that is as near.
 pub(crate) const SHORTEST_TICK: Duration = Duration::from_millis(5);
 /// Time before a limit may end in which the short interval applies: that of the normal ticks.
@@ -34,7 +36,12 @@ impl LimitSchedule {
     /// Returns the interval of the ticks that the next check needs, unless the normal ones suffice.
     pub(crate) fn tick_interval(&self, now: Instant) -> Option<Duration> {
         let next = self.next_check.filter(|next| *next <= now + SHORT_TICKS_BEFORE)?;
-        Some(if next <= now + SHORTEST_TICK { SHORTEST_TICK } else { SHORT_TICK })
+        if next <= now + SHORTEST_TICK {
+            return Some(SHORTEST_TICK);
+        }
+        // With the exact time, each turn of a busy worker would set the timer again.
+        let ticks = (next - now).as_micros().div_ceil(SHORT_TICK.as_micros()) as u32;
+        Some(SHORT_TICK * ticks.min(MAX_SHORT_TICKS))
     }
 
     /// Returns whether a check is due; that check schedules the next one.
@@ -57,6 +64,9 @@ mod tests {
         schedule.check_at(now + Duration::from_secs(3));
         schedule.check_at(now + Duration::from_secs(9));
         assert_eq!(schedule.next_check(), Some(now + Duration::from_secs(3)));
-        assert_eq!(schedule.tick_interval(now + Duration::from_secs(2)), Some(SHORT_TICK));
+        for (at, interval) in [(2000, 250), (2800, 200), (2810, 200), (2980, 25), (2999, 5), (3001, 5)] {
+            let found = schedule.tick_interval(now + Duration::from_millis(at));
+            assert_eq!(found, Some(Duration::from_millis(interval)), "after {at} ms");
+        }
     }
 }
