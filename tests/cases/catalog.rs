@@ -1,17 +1,12 @@
 //! Routing of reads by the catalog: views, partitions, temporary objects created inside functions,
 //! and DDL of other sessions.
 
-use super::fixture::{BOTH, Fixture, PRIMARY, STANDBY, reads_on_node_1};
+use super::fixture::{BOTH, Fixture, PRIMARY, STANDBY, pinned_reads_on_node_1, reads_on_node_1};
 use crate::harness::{Client, wait};
 
 /// Two workers with one session each: a session profits from lookups of another only if they are shared.
 fn two_workers(conf: crate::harness::balancer::Conf) -> crate::harness::balancer::Conf {
     reads_on_node_1(conf).set("num_init_children", "2").set("sessions_per_child", "1")
-}
-
-/// With shared connections, a temporary table would keep all reads on the primary.
-fn own_connections(conf: crate::harness::balancer::Conf) -> crate::harness::balancer::Conf {
-    reads_on_node_1(conf).set("pool_mode", "session")
 }
 
 #[test]
@@ -54,7 +49,7 @@ fn temporary_tables_created_by_functions_are_found() {
     let setup = "CREATE TABLE parent (n int);
         CREATE FUNCTION child() RETURNS int LANGUAGE plpgsql AS
         'BEGIN CREATE TEMP TABLE child () INHERITS (parent); RETURN 1; END'";
-    let fixture = Fixture::new("hidden", own_connections);
+    let fixture = Fixture::new("hidden", pinned_reads_on_node_1);
     fixture.cluster.prepare(&fixture.database, setup);
     fixture.cluster.catch_up();
     fixture.expect(&[
@@ -74,7 +69,7 @@ fn temporary_tables_created_by_functions_are_found() {
 
 #[test]
 fn temporary_objects_are_recognized_in_any_reference() {
-    let fixture = Fixture::new("mentioned", own_connections);
+    let fixture = Fixture::new("mentioned", pinned_reads_on_node_1);
     fixture.cluster.prepare(
         &fixture.database,
         "CREATE FUNCTION reads() RETURNS bigint STABLE LANGUAGE plpgsql AS

@@ -89,3 +89,8 @@ pub(crate) const BOTH: &[usize] = &[0, 1];
 pub(crate) fn reads_on_node_1(conf: Conf) -> Conf {
     conf.with_fixed_read_node().weights([0, 1, 0])
 }
+
+/// The same, also for a session with a temporary table.
+pub(crate) fn pinned_reads_on_node_1(conf: Conf) -> Conf {
+    reads_on_node_1(conf).with_balanced_pinned_sessions()
+}

@@ -1,6 +1,6 @@
 //! Read/write split: reads go to standbys and writes to the primary, as the servers' logs show.
 
-use super::fixture::{BOTH, Fixture, PRIMARY, STANDBY, reads_on_node_1};
+use super::fixture::{BOTH, Fixture, PRIMARY, STANDBY, pinned_reads_on_node_1, reads_on_node_1};
 use crate::harness::balancer::Conf;
 use crate::harness::rest::post;
 use crate::harness::{Balancer, Client, Cluster, POOL_ACTIVITY, shared, wait};
@@ -231,7 +231,7 @@ fn a_pipeline_over_several_nodes_is_answered_in_order() {
 
 #[test]
 fn temporary_tables_are_read_on_the_primary() {
-    Fixture::new("temp", |conf| reads_on_node_1(conf).set("pool_mode", "session")).expect(&[
+    Fixture::new("temp", pinned_reads_on_node_1).expect(&[
         ("CREATE TEMP TABLE mine (n int)", PRIMARY),
         ("SELECT n FROM mine", PRIMARY),
         ("SELECT n FROM t", STANDBY),

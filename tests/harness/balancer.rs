@@ -60,6 +60,11 @@ impl Conf {
         self.set("balance_writable_transactions", "on")
     }
 
+    /// Lets standbys serve the reads of pinned sessions, as pgpool-II does. That needs session pooling, and no profile.
+    pub(crate) fn with_balanced_pinned_sessions(self) -> Conf {
+        self.set("profile", "pgpool").unset("auth_query").set("pool_mode", "session")
+    }
+
     /// Creates a configuration with the defaults of pgpool-II: one session per worker, with connections of its own.
     pub(crate) fn drop_in(cluster: &Cluster) -> Conf {
         let conf = Conf::drop_in_with(&cluster.nodes.iter().collect::<Vec<_>>());

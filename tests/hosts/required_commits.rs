@@ -142,7 +142,14 @@ fn listener_sees_the_commit_that_has_notified_it() {
         ("pool_mode", "session"),
         ("memory_cache_enabled", "on"),
     ] {
-        let balancer = start(Conf::of(cluster).set(name, value));
+        let conf = match name {
+            // LISTEN pins such a session.
+            "pool_mode" => {
+                Conf::of(cluster).with_balanced_pinned_sessions().set("read_after_write", "global")
+            }
+            _ => Conf::of(cluster),
+        };
+        let balancer = start(conf.set(name, value));
         let mut client = Client::connect(&balancer.target("postgres"));
         client.query("LISTEN news").succeeded();
         for is_in_transaction in [false, true] {

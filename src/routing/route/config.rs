@@ -60,6 +60,8 @@ pub struct RouteConfig {
     pub defers_begin: bool,
     /// COPY TO avoids the standbys, unless a client or an operator asks for them.
     pub copies_on_primary: bool,
+    /// A pinned session reads on its connection, which the server could otherwise end for being idle.
+    pub pins_reads: bool,
     /// The catalog is asked which session state functions, triggers and views leave.
     pub follows_state: bool,
     /// Sessions with another name for the database may need the numbers of the commits.
@@ -159,6 +161,8 @@ impl From<&Config> for RouteConfig {
                 && config.backend_clustering_mode == Mode::StreamingReplication,
             batches_reads: config.batches_reads(),
             copies_on_primary: config.profile == config::Profile::Recommended && !config.pgpool_quirks,
+            pins_reads: (config.profile == config::Profile::Recommended || config.shares_connections())
+                && !config.pgpool_quirks,
             defers_begin: config.shares_connections() && !config.pgpool_quirks,
             follows_state: (config.shares_connections() || !config.pgpool_quirks)
                 && config.backend_clustering_mode != Mode::Raw
@@ -247,6 +251,7 @@ impl Default for RouteConfig {
             batches_reads: false,
             defers_begin: false,
             copies_on_primary: false,
+            pins_reads: false,
             follows_state: true,
             mutation_tracking: MutationTracking {
                 factor: 5.0,

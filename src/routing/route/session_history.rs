@@ -70,7 +70,7 @@ pub struct SessionHistory {
     pub session_wrote: bool,
     /// A setting on the primary has an unknown value, so it cannot be applied to another node.
     pub unknown_setting: bool,
-    /// The session keeps a connection of a shared pool for its state.
+    /// The session has state that only its connection to the primary has, and must read there.
     pub is_pinned: bool,
     /// The transaction, or a statement outside of one, runs at SERIALIZABLE, which a standby refuses.
     pub serializable: bool,

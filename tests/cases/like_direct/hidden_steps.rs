@@ -37,7 +37,13 @@ fn second_begin_sets_the_isolation_level() {
 
 #[test]
 fn pinned_session_reads_on_its_connection() {
-    let fixture = start("", reads_on_node_1);
+    for mode in ["transaction", "session"] {
+        check_reads_of_a_pinned_session(mode);
+    }
+}
+
+fn check_reads_of_a_pinned_session(pool_mode: &str) {
+    let fixture = start("", |conf| reads_on_node_1(conf).set("pool_mode", pool_mode));
     let mut client = fixture.client();
     let node = |client: &mut Client| {
         fixture.cluster.node_of_port(&client.query_value("SELECT inet_server_port() FROM t"))
@@ -49,7 +55,7 @@ fn pinned_session_reads_on_its_connection() {
     ] {
         wait::until_equal(1, || node(&mut client));
         client.run(&[pin]);
-        assert_eq!(node(&mut client), 0, "{pin}");
+        assert_eq!(node(&mut client), 0, "{pool_mode}: {pin}");
         client.run(&[end]);
     }
 }

@@ -449,7 +449,7 @@ impl ServerState {
             unknown_setting: self.has_unknown_setting()
                 || self.own_changes.used().is_some_and(|own| own.has_local_setting)
                 || tx.is_some_and(|tx| tx.has_unknown_setting),
-            is_pinned: routes.defers_begin && self.has_pin(),
+            is_pinned: routes.pins_reads && self.has_pin(),
             serializable: tx.map_or(is_serializable, |tx| tx.is_serializable(is_serializable)),
             snapshot_on_write_node: self.needs_snapshot_on_write_node(routes),
         }
