@@ -121,6 +121,14 @@ fn console_command_commits_no_pipeline() {
     add(&mut client, "SET work_mem = 77");
     assert_eq!(client.query("SHOW pool_version").error_code(), "0A000");
     assert_ne!(client.query_value("SHOW work_mem"), "77kB");
+    for change in [
+        "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY",
+        "DISCARD TEMP",
+        "DECLARE c CURSOR WITH HOLD FOR SELECT",
+    ] {
+        let reply = add(add(&mut client, change), "SHOW pool_version").sync().send().read_until_ready();
+        assert_eq!(reply.error().map(|it| it.code).as_deref(), Some("0A000"), "{change}");
+    }
     for sql in ["BEGIN", "INSERT INTO t VALUES (2)", "SHOW pool_version", "COMMIT", "SHOW pool_version"] {
         add(&mut client, sql);
     }

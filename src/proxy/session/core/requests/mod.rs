@@ -330,7 +330,10 @@ impl Requests {
                 | Kind::Unlisten(_)
                 | Kind::Set { .. }
                 | Kind::Reset { .. }
-                | Kind::ResetAll,
+                | Kind::ResetAll
+                | Kind::SetTransaction { session: true, .. }
+                | Kind::Discard
+                | Kind::Declare { hold: true, .. },
             ) => true,
             _ => request.has_open_write || write >= WriteKind::NamedTables,
         };
