@@ -132,6 +132,7 @@ fn ordinary_texts_do_not_change_logins() {
         ("DO $$BEGIN /* alter user a set b */ PERFORM log('create user', 'grant access'); END$$", false),
         ("DO $$BEGIN RAISE 'cannot alter user without password'; END$$", false),
         ("SELECT FROM FROM", false),
+        ("SELECT public.timescaledb_post_restore()", true),
     ] {
         assert_eq!(super::parse_query(text).may_change_logins(), expected, "{text}");
     }

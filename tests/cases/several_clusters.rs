@@ -13,7 +13,8 @@ use crate::harness::certs::Authority;
 use crate::harness::client::PROTOCOL_3_0;
 use crate::harness::message::{Message, Report};
 use crate::harness::process::quoted;
-use crate::harness::{Balancer, Client, crashes, process, shared, tools, wait};
+use crate::harness::promtool::Page;
+use crate::harness::{Balancer, Client, crashes, process, rest, shared, tools, wait};
 
 const WHICH: &str = "SELECT current_setting('test.cluster')";
 
@@ -435,7 +436,7 @@ fn name_moves_to_another_cluster_between_pause_and_resume() {
 
 #[test]
 fn crashed_cluster_is_replaced_and_none_outlives_the_service() {
-    let mut balancer = start(|conf| conf);
+    let mut balancer = start(|conf| conf.set("rest_api_enabled", "on"));
     let crashed = balancer.cluster_pid("billing");
     crashes::kill(crashed);
     balancer.wait_log(&format!("cluster \"billing\" process with pid: {crashed} was terminated by sigkill"));
@@ -446,6 +447,8 @@ fn crashed_cluster_is_replaced_and_none_outlives_the_service() {
             cluster_of(&balancer, "invoices")
         }
     });
+    let metrics = Page::parse(&rest::get(&balancer, "/metrics").body);
+    assert_eq!(metrics.sum("pgbalancer_process_crashes_total"), 1.0);
     let clusters = ["billing", "rest"].map(|name| balancer.cluster_pid(name));
     balancer.signal(Signal::SIGKILL);
     balancer.exit();

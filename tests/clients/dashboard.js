@@ -184,7 +184,8 @@ async function failureIsSeenAndFoundLater(page) {
   await page.getByLabel('Time').fill(time);
   await see(page, pattern`${NODE[0]} was the primary, ${NODE[2]} was down`);
   await event.waitFor();
-  await shoot(page, 'history');
+  await see(page, /Share of the reads/);
+  await shoot(page, 'history', true);
   await chooseDay(page);
 }
 

@@ -243,8 +243,10 @@ mod tests {
             "connection_life_time = 600s",
             "default_pool_size = 20",
             "server_lifetime = 3600s",
+            "drop_empty_temp_tables = on",
         ];
         assert_lines(&converted.config, &expected);
+        assert!(converted.notes.iter().any(|note| note.contains("while it has an advisory lock")));
         assert_eq!(converted.hba, "local all all scram-sha-256\nhostssl all all all scram-sha-256\n");
         assert_eq!(*converted.passwords, "app:TEXTsecret\npgbouncer:TEXTlookup\n");
     }
@@ -265,6 +267,7 @@ mod tests {
             "database_cluster3 = '___b-3'",
         ];
         assert_lines(&parts[0].config, &expected);
+        assert!(!parts[0].config.contains("drop_empty_temp_tables"), "the default is session mode");
         assert_eq!(*parts[0].passwords, "app:TEXTsecret\n");
         assert!(parts[0].notes.iter().any(|note| note.starts_with("max_user_connections = 5")));
         assert_lines(&parts[3].config, &["backend_hostname0 = 'c'", "max_user_connections = 5"]);
