@@ -97,7 +97,7 @@ fn readiness_fails_while_all_workers_refuse_clients() {
                 .extend(std::iter::from_fn(|| Client::try_connect(&balancer.target("postgres"), &[]).ok()));
             get(&balancer, "/readyz").body.contains(reason)
         });
-        assert!(Client::try_connect(&balancer.target("postgres"), &[]).is_err());
+        assert_eq!(Client::try_connect(&balancer.target("postgres"), &[]).err().unwrap().code, "53300");
         clients.clear();
         expect(&balancer, 200, "ready");
     }

@@ -111,7 +111,8 @@ fn old_tls_versions_must_be_enabled() {
         let ciphers = "'ALL:@SECLEVEL=0'";
         Site::start(|conf, _| conf.set("ssl_ciphers", ciphers).set("ssl_min_protocol_version", min))
     };
-    assert!(handshake(&start("'TLSv1.2'").balancer).is_err());
+    let refusal = handshake(&start("'TLSv1.2'").balancer).unwrap_err().to_string();
+    assert!(refusal.contains("alert protocol version"), "{refusal}");
     assert_eq!(handshake(&start("'TLSv1'").balancer).unwrap(), "TLSv1.1");
 }
 
@@ -203,7 +204,8 @@ fn direct_tls_handshake_requires_alpn() {
     }
     // A handshake for another protocol fails.
     let socket = TcpStream::connect(("127.0.0.1", site.balancer.port)).unwrap();
-    assert!(connector(Some(b"\x08http/1.1")).connect("localhost", socket).is_err());
+    let refusal = connector(Some(b"\x08http/1.1")).connect("localhost", socket).unwrap_err().to_string();
+    assert!(refusal.contains("SSL alert number 120"), "no_application_protocol is missing in {refusal}");
 }
 
 #[test]

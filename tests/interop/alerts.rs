@@ -189,7 +189,7 @@ fn cause_client_alerts(alerts: &mut Alerts, target: &ConnectTarget) {
     client.query("DO $$ BEGIN RAISE disk_full; END $$").error().unwrap();
     alerts.expect(&["NodeFaulty"]);
     for _ in 0..35 {
-        assert!(Client::try_connect(&target.with_user("nobody"), &[]).is_err());
+        assert_eq!(Client::try_connect(&target.with_user("nobody"), &[]).err().unwrap().code, "28000");
     }
     alerts.expect(&["FailedLogins"]);
     client.query("PGPOOL PAUSE").succeeded();

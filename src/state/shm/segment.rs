@@ -341,10 +341,8 @@ mod tests {
 
     #[test]
     fn sizes_beyond_the_address_space_are_refused() {
-        assert!(
-            Segment::create(Sizes { workers: usize::MAX, sessions_per_worker: 2, ..Sizes::default() })
-                .is_err()
-        );
+        let sizes = Sizes { workers: usize::MAX, sessions_per_worker: 2, ..Sizes::default() };
+        assert_eq!(Segment::create(sizes).err().unwrap().kind(), io::ErrorKind::OutOfMemory);
     }
 
     /// Resident size of the segment in bytes.
