@@ -12,6 +12,7 @@ import functools
 import json
 import os
 import pathlib
+import statistics
 import subprocess
 import sys
 import time
@@ -125,6 +126,7 @@ def queries(options, servers, targets, names, results):
     for mode in options.modes.split(","):
         for clients in options.clients or [1, 8, 32, 200]:
             targets.tls = "tls" in mode
+            targets.more = ["memory_cache_enabled = on", f"memqcache_oiddir = '{servers.directory}/oids'"] if mode == "cache" else []
             if mode.startswith("connect"):
                 # The relays exit if a client disconnects while a server still sends.
                 able = [name for name in names if "relay" not in name]
@@ -134,7 +136,7 @@ def queries(options, servers, targets, names, results):
                 # These targets would send writes to standbys.
                 able = [name for name in names if mode != "tpcb" or not name.endswith("-3")]
                 cells = side_by_side(options, servers, targets, able, mode, clients)
-            targets.tls = False
+            targets.tls, targets.more = False, []
             results.setdefault("queries", {})[f"{mode}, {clients} clients"] = cells
             print(report.query_table(f"{mode}, {clients} clients", cells), flush=True)
 
@@ -199,10 +201,12 @@ def idle_cpu(options, _servers, targets, _names, results):
                 for _ in range(count):
                     clients.enter_context(start_session(ports[0])[0])
                 time.sleep(3)
-                before, began = cpu(roots), time.monotonic()
-                time.sleep(options.seconds)
-                used = (cpu(roots) - before) / (time.monotonic() - began) * 1000
-                results.setdefault("idle", {})[name] = used
+                rounds = []
+                for _ in range(options.rounds):
+                    before, began = cpu(roots), time.monotonic()
+                    time.sleep(options.seconds)
+                    rounds.append((cpu(roots) - before) / (time.monotonic() - began) * 1000)
+                used = results.setdefault("idle", {})[name] = statistics.median(rounds)
                 print(f"{name}, {count} idle clients: {used:.1f} ms of CPU a second", flush=True)
 
 

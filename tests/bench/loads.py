@@ -1,5 +1,6 @@
 """Loads, and the CPU time that a target and its servers use for them."""
 import os
+import pathlib
 import re
 import signal
 import subprocess
@@ -20,6 +21,7 @@ MODES = {
     "connect-scram": ["-S", "-C"],
     "tls": ["-S"],
     "connect-tls": ["-S", "-C"],
+    "cache": ["-f", str(pathlib.Path(__file__).with_name("cached_transaction.sql"))],
 }
 
 # Bulk transfers: the statement, and whether the client sends the rows.

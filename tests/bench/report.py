@@ -26,7 +26,7 @@ def ratio(cells, name, other, column):
 
 
 def query_table(title, cells):
-    unit = "connection" if title.startswith("connect") else "transaction" if title.startswith("tpcb") else "query"
+    unit = "connection" if title.startswith("connect") else "transaction" if title.startswith(("tpcb", "cache")) else "query"
     lines = [f"\n### {title}\n",
              f"| target | CPU µs a {unit} | to pgbouncer | to pgpool-II | server CPU µs | to direct | to direct-3 | a second | failed |",
              "|---|---|---|---|---|---|---|---|---|"]

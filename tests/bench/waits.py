@@ -11,6 +11,7 @@ import time
 
 from accounts import members, processes
 from applications import print_head, print_row, selected
+from own_work import READ, TABLE, counters, request
 from replays import POOLER, SERVER, WARM_UP, counting, median, print_ratios, recording, warm_up, with_servers
 from sites import REQUESTS_PER_VISIT, SITES, USER, Pdo
 from traffic import Step, message
@@ -19,6 +20,8 @@ from traffic import Step, message
 ROUND = 2 * REQUESTS_PER_VISIT
 # Columns of a round, behind those of `counting`.
 WAIT, ROUND_TRIPS = 3, 4
+# Longer than the default of login_cache_ttl.
+QUIET_SECONDS = 11
 LIST_TABLE = b"CREATE TABLE items (id int, name text, price numeric, day date, note text)\0"
 ROW = b"(%d, 'Item number %d', 19.95, '2026-01-01'::date, NULL)"
 
@@ -72,6 +75,31 @@ def waits(options, targets):
     for site, cells in results.items():
         print_row(site, *(f"{median(cells, name, ROUND_TRIPS) / ROUND:.1f}" for name in targets))
     return results
+
+
+def quiet_logins(options, targets):
+    """Counts the round trips and the server logins for a client that logs in after QUIET_SECONDS, and sends one read."""
+    targets.build_floor(["delay"])
+    with with_servers(options, targets, "pgbouncer", "earlier", "pgbalancer") as targets, contextlib.ExitStack() as stack:
+        for target in targets.values():
+            target.more = ["num_init_children=8"]
+            target.sql("ALTER SYSTEM SET log_connections = on")
+            target.sql("SELECT pg_reload_conf()")
+            (port,), _ = stack.enter_context(target.running("delay", 0, target.nodes))
+            stack.enter_context(target.started("site", [port]))
+            request(target.nodes[0], TABLE.format("items"))
+            request(target.client.port, READ)
+        cells = {name: [] for name in targets}
+        for _ in range(options.rounds):
+            time.sleep(QUIET_SECONDS)
+            for name, target in targets.items():
+                trips, logins = round_trips(target), counters(target)[0]
+                request(target.client.port, READ)
+                cells[name].append((round_trips(target) - trips, counters(target)[0] - logins))
+    print_head(f"a login and a read after {QUIET_SECONDS} quiet seconds", "target", "round trips", "server logins")
+    for name in cells:
+        print_row(name, *(f"{median(cells, name, column):g}" for column in (0, 1)))
+    return cells
 
 
 def count_instructions(kind, target, recorded):
@@ -131,4 +159,4 @@ def bulk_insert(count):
     return Step(0, message(b"Q", b"INSERT INTO items VALUES " + rows + b"\0"), (b"INSERT 0 %d\0" % count,))
 
 
-PARTS = {"waits": waits, "lists": long_lists, "site-instructions": statement_instructions}
+PARTS = {"waits": waits, "quiet-login": quiet_logins, "lists": long_lists, "site-instructions": statement_instructions}

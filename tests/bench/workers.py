@@ -244,11 +244,12 @@ def measure(options, servers, targets):
         if re.search(options.loads, title):
             print(f"\n### {title}\n\n| target | transactions a second | wake-ups for each | CPU ms for each | server logins |\n"
                   "|---|---|---|---|---|")
-            rows = results[title] = {}
-            for name in STEADY_TARGETS:
-                if not options.only or name in options.only.split(","):
-                    row = rows[name] = steady(servers, targets, name, load, options.seconds)
-                    print(f"| {name} |", "{:.0f} | {:.1f} | {:.2f} | {} |".format(*row) if row else "failed | | | |", flush=True)
+            rounds = {name: [] for name in STEADY_TARGETS if not options.only or name in options.only.split(",")}
+            for name in list(rounds) * options.rounds:
+                rounds[name].append(steady(servers, targets, name, load, options.seconds))
+            results[title] = {name: all(rows) and list(map(statistics.median, zip(*rows))) for name, rows in rounds.items()}
+            for name, row in results[title].items():
+                print(f"| {name} |", "{:.0f} | {:.1f} | {:.2f} | {:.0f} |".format(*row) if row else "failed | | | |", flush=True)
     targets.tls, targets.server_sslmode = False, "disable"
     run("ALTER SYSTEM RESET log_connections")
     run("SELECT pg_reload_conf()")
