@@ -7,7 +7,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.2.0"
+    app.kubernetes.io/version: "1.3.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   maxUnavailable: 1
@@ -25,7 +25,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.2.0"
+    app.kubernetes.io/version: "1.3.0"
     app.kubernetes.io/managed-by: Helm
 ---
 # Source: pgbalancer/templates/role.yaml
@@ -36,7 +36,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.2.0"
+    app.kubernetes.io/version: "1.3.0"
     app.kubernetes.io/managed-by: Helm
 rules:
   - apiGroups: [coordination.k8s.io]
@@ -52,7 +52,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.2.0"
+    app.kubernetes.io/version: "1.3.0"
     app.kubernetes.io/managed-by: Helm
 roleRef:
   apiGroup: rbac.authorization.k8s.io
@@ -71,7 +71,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.2.0"
+    app.kubernetes.io/version: "1.3.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   type: ClusterIP
@@ -91,7 +91,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.2.0"
+    app.kubernetes.io/version: "1.3.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   type: ClusterIP
@@ -116,7 +116,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.2.0"
+    app.kubernetes.io/version: "1.3.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   replicas: 2
@@ -141,7 +141,7 @@ spec:
       terminationGracePeriodSeconds: 40
       containers:
         - name: pgbalancer
-          image: "pgbalancer:1.2.0"
+          image: "pgbalancer:1.3.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
