@@ -306,7 +306,8 @@ impl Worker {
         self.timer.queue_interval = self.sessions.pool.queue_interval();
         let schedule = &self.sessions.shared.limit_schedule;
         self.timer.next_limit_check = schedule.next_check();
-        let limit_interval = schedule.tick_interval(self.sessions.shared.now);
+        // The ticker counts from now, and not from the start of this turn.
+        let limit_interval = schedule.next_check().and_then(|_| schedule.tick_interval(Instant::now()));
         let period =
             self.timer.queue_interval.into_iter().chain(limit_interval).min().or(ticks.then_some(TICK));
         // If the ticker cannot be set, the wait is limited instead.
