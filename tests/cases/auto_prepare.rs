@@ -473,8 +473,9 @@ fn unnamed_statements_are_prepared_in_batches() {
     };
     let forms: [(AddMessages<'_>, bool); 3] = [(&simple, false), (&extended, false), (&bind, true)];
     for (send, is_two_step) in forms {
-        let before = pair.crowd.batched();
-        for _ in 0..4 {
+        let (before, mut rounds) = (pair.crowd.batched(), 0);
+        // Reads run alone while the catalog model is late, and for a while after a stall of the server.
+        wait::until_true("four rounds with batches", || {
             for (number, client) in pair.crowd.clients.iter_mut().enumerate().filter(|_| is_two_step) {
                 describe(client, number);
             }
@@ -483,8 +484,9 @@ fn unnamed_statements_are_prepared_in_batches() {
                 send(&mut pair.direct, number);
                 assert_eq!(reply.messages, pair.direct.send().read_until_ready().messages);
             }
-        }
-        assert!(pair.crowd.batched() > before);
+            rounds += usize::from(pair.crowd.batched() > before);
+            rounds == 4
+        });
     }
     assert!(pair.kept().contains(text(0)));
     pair.crowd.holder.query("ALTER TABLE t ALTER v TYPE text").succeeded();
