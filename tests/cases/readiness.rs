@@ -91,13 +91,15 @@ fn readiness_fails_while_all_workers_refuse_clients() {
         balancer.wait_log("successfully started");
         expect(&balancer, 200, "ready");
         let mut clients = Vec::new();
-        // One worker may refuse a client while the other one still has room.
-        wait::until_true("the limit", || {
-            clients
-                .extend(std::iter::from_fn(|| Client::try_connect(&balancer.target("postgres"), &[]).ok()));
-            get(&balancer, "/readyz").body.contains(reason)
+        // One worker may refuse a client while the other one still has room. So the report and a refusal must coincide.
+        wait::until_equal((true, Err("53300".to_owned())), || {
+            let is_reported = get(&balancer, "/readyz").body.contains(reason);
+            let mut logins =
+                std::iter::repeat_with(|| Client::try_connect(&balancer.target("postgres"), &[]));
+            let next = logins.next().unwrap().map(|client| clients.push(client));
+            clients.extend(logins.map_while(Result::ok));
+            (is_reported, next.map_err(|error| error.code))
         });
-        assert_eq!(Client::try_connect(&balancer.target("postgres"), &[]).err().unwrap().code, "53300");
         clients.clear();
         expect(&balancer, 200, "ready");
     }
