@@ -121,7 +121,6 @@ impl Balanced {
                 _ => return Ok(None),
             },
             None if let Some(description) = read_description(input) => description,
-            None if self.awaits_execution(input) => return Err(Halt::Incomplete),
             None => return Ok(None),
         };
 
@@ -158,15 +157,6 @@ impl Balanced {
             && (known.types().is_none() || self.copies.is_just_parsed(&self.core.requests, known.id()))
     }
 
-    /// True if the input begins with such a second Parse, and its execution is still on its way. asyncpg sends the two in
-    /// separate packets, and the read can be prepared only as a whole.
-    fn awaits_execution(&self, input: &[u8]) -> bool {
-        let Some(known) = self.core.state.prepared().statements().get(b"") else { return false };
-        self.copies.is_just_parsed(&self.core.requests, known.id())
-            && known.strip_parse(input).is_some()
-            && may_continue(input)
-    }
-
     /// Makes the text of a request the unnamed statement of the session, so that the request is `Protocol::Known`.
     #[inline(always)]
     pub(super) fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, request: &mut Decoded<'_>) {
@@ -190,6 +180,15 @@ pub(super) fn read_description(input: &[u8]) -> Option<(Protocol<'_>, usize)> {
     let (_, sync) = messages.next_if(|(header, _)| header.kind == frontend::SYNC)?;
     let length = first.len() + describe.map_or(0, |(header, _)| header.length) + sync.len();
     Some((Protocol::Described { parse, has_describe: describe.is_some() }, length))
+}
+
+/// Waits for the rest of a request that is on its way, so that neither its route nor its answer depends on how TCP has split it.
+///
+/// For example, asyncpg sends a Parse and its execution in separate packets, and the values of a Bind can decide its node. Only a
+/// message that is longer than [`MAX_STATEMENT_LENGTH`] is handled in parts.
+pub(super) fn await_rest(header: Header, input: &[u8]) -> Result<(), Halt> {
+    let is_cut = input.len() < header.length && header.length <= MAX_STATEMENT_LENGTH;
+    if is_cut || may_continue(input) { Err(Halt::Incomplete) } else { Ok(()) }
 }
 
 /// True if the received messages end before Execute. The client then sends more without waiting for

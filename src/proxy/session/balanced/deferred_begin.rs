@@ -4,7 +4,7 @@
 //! statement would have to follow it there, also a read that a standby can serve.
 
 use super::Balanced;
-use super::decode::{Decoded, may_continue};
+use super::decode::Decoded;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::halt::Halt;
@@ -24,7 +24,9 @@ impl Balanced {
         request: &Decoded<'_>,
         options: BeginOptions,
     ) -> Result<Option<NodeId>, Halt> {
-        if !self.is_first_of_request()
+        // No server may have received a part of the request.
+        if self.core.requests.sync_group_node().is_some()
+            || self.core.requests.is_replaying()
             || !self.can_complete_command(request)
             || (request.is_simple() && !self.wants_to_defer_query(ctx, options))
         {
@@ -38,27 +40,6 @@ impl Balanced {
             && !self.core.state.rules(ctx, &request.query, request.text()).is_blocked()
             && !self.core.must_wait_to_begin(ctx);
         Ok(if may_begin { self.core.state.write_node(ctx) } else { None })
-    }
-
-    /// Waits for the Execute of a BEGIN if it is on its way, so that the route does not depend on how TCP has split the messages.
-    pub(super) fn await_rest_of_begin(
-        &self,
-        ctx: &mut Ctx<'_>,
-        query: &ParsedQuery,
-        input: &[u8],
-    ) -> Result<(), Halt> {
-        if deferrable_begin(ctx, &self.core, query).is_some()
-            && self.is_first_of_request()
-            && may_continue(input)
-        {
-            return Err(Halt::Incomplete);
-        }
-        Ok(())
-    }
-
-    /// True if no server has received any part of the next request.
-    fn is_first_of_request(&self) -> bool {
-        self.core.requests.sync_group_node().is_none() && !self.core.requests.is_replaying()
     }
 
     /// True if deferring gains something for a BEGIN in a simple query.

@@ -67,7 +67,6 @@ impl Balanced {
             ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?
         };
         self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, rest);
-        self.await_rest_of_begin(ctx, &query, rest)?;
         self.begin_repetition(ctx, &query, parse.text, rest)?;
         let (node, write) = self.route_in_sync_group(ctx, &query, parse.text)?;
         if read_description(rest).is_none() {
@@ -180,19 +179,11 @@ impl Balanced {
             return self.console_bind(ctx, portal, prepared, command, header.length, rest);
         }
 
-        // In a failed transaction, the error depends on the number of values, which follows the names.
-        let has_failed = self.core.state.failed_on().is_some();
-        if has_failed && rest.len() < header.length && header.length <= MAX_STATEMENT_LENGTH {
-            return Err(Halt::Incomplete);
-        }
         // The server skips an outstanding Close after an error, so it is not known yet whether the statement exists.
         if self.core.state.prepared().is_closing(&self.core.requests, statement) {
             return Err(WaitFor::Responses.into());
         }
         self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, rest);
-        if let Some(prepared) = &prepared {
-            self.await_rest_of_begin(ctx, prepared.query(), rest)?;
-        }
         if let Some(prepared) = &prepared
             && self.core.may_repeat_settings(prepared.query())
             && matches!(prepared.source(), PrepareSource::Message(_))
@@ -266,14 +257,8 @@ impl Balanced {
         let body = frame::body(rest.get(..header.length).unwrap_or(rest));
         let behind = rest.get(header.length..).unwrap_or_default();
         let signaled_parameter = prepared.and_then(|prepared| prepared.query().single()?.signaled.parameter);
-        let needs_values = |it: &Rc<Prepared>| {
-            it.query().single().is_some_and(|it| !it.set_config.is_empty())
-                && header.length <= MAX_STATEMENT_LENGTH
-        };
-        // A Bind can be streamed once its names are known, unless its values matter: a process ID, or arguments of
-        // `set_config`.
-        if rest.len() < header.length && (signaled_parameter.is_some() || prepared.is_some_and(needs_values))
-        {
+        // A long Bind is streamed once its names are known, unless a value is a process ID.
+        if rest.len() < header.length && signaled_parameter.is_some() {
             return Err(Halt::Incomplete);
         }
         let bound_pid =

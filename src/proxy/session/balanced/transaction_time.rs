@@ -14,7 +14,7 @@
 use super::Balanced;
 use super::plan::Plan;
 use crate::pool::{InternalQuery, OutstandingRequest};
-use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
+use crate::session::client::Ctx;
 use crate::session::core::servers::Attach;
 use crate::session::core::state::starts_with_transaction_end;
 use crate::session::halt::{Halt, WaitFor};
@@ -140,9 +140,6 @@ impl Balanced {
     ) -> Result<Option<(NodeId, WriteKind)>, Halt> {
         if !self.needs_time_of_primary(ctx) {
             return Ok(None);
-        }
-        if rest.len() < header.length && header.length <= MAX_STATEMENT_LENGTH {
-            return Err(Halt::Incomplete);
         }
         let has_time = || has_time_keyword(frame::body(rest.get(..header.length).unwrap_or(rest)));
         self.check_missed_begin(|_| has_time())?;

@@ -16,7 +16,7 @@
 //! repeat. No setting of the log may change its result.
 
 use super::Balanced;
-use super::decode::{Decoded, Protocol};
+use super::decode::{Decoded, Protocol, await_rest};
 use super::local::LocalAnswer;
 use super::pipeline::is_pipeline;
 use super::plan::{Messages, Plan, Planned};
@@ -55,6 +55,7 @@ impl Balanced {
     #[inline(always)]
     pub(super) fn on_request(&mut self, ctx: &mut Ctx<'_>, header: Header, input: &[u8]) -> Step {
         let Some(mut request) = self.decode(ctx, header, input)? else {
+            await_rest(header, input)?;
             return self.on_undecoded_message(ctx, header, input);
         };
 

@@ -41,6 +41,7 @@ use base::wire::frontend;
 const NO_MESSAGES: [&str; 0] = [];
 
 const SYNC: &[u8] = b"S\0\0\0\x04";
+const FLUSH: &[u8] = b"H\0\0\0\x04";
 
 fn parse(name: &str, sql: &str) -> Vec<u8> {
     let mut out = Vec::new();
@@ -252,11 +253,23 @@ fn setting_of_prepared_statement_is_replayed_as_its_text() {
 }
 
 #[test]
+fn split_request_is_routed_only_with_its_execute() {
+    let request = parse_bind_execute("", "SELECT 1");
+    for cut in 1..request.len() - SYNC.len() {
+        let mut fixture = SessionFixture::new("");
+        fixture.client_sends(&request[..cut]);
+        assert_eq!(fixture.sent_to(STANDBY), NO_MESSAGES, "{cut}");
+        fixture.client_sends(&request[cut..]);
+        assert_eq!(fixture.sent_to(STANDBY), ["P", "B", "E", "S"], "{cut}");
+    }
+}
+
+#[test]
 fn skipped_sync_group_keeps_the_next_unnamed_statement() {
     let mut fixture = SessionFixture::new("load_balance_mode = off");
     let failing = [parse("s", "SELECT 1/0"), parse_bind_execute("", "SELECT 1")].concat();
-    fixture.client_sends(&[failing, parse("", "SELECT 1")].concat());
-    assert_eq!(fixture.sent_to(PRIMARY), ["P", "P", "B", "E", "S", "P"]);
+    fixture.client_sends(&[failing, parse("", "SELECT 1"), FLUSH.to_vec()].concat());
+    assert_eq!(fixture.sent_to(PRIMARY), ["P", "P", "B", "E", "S", "P", "H"]);
     fixture.node_sends(PRIMARY, &error(TxStatus::Idle));
     fixture.client_sends(&parse_bind_execute("", ""));
     assert_eq!(fixture.sent_to(PRIMARY), ["B", "E", "S"]);

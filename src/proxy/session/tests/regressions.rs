@@ -1,7 +1,7 @@
 //! Regression tests for faults that left a client waiting or gave it a wrong result.
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
-use super::{NO_MESSAGES, SYNC, bind, extended_response, parse, parse_bind_execute};
+use super::{FLUSH, NO_MESSAGES, SYNC, bind, extended_response, parse, parse_bind_execute};
 use base::net::HIGH_WATER;
 use base::wire::backend::{BEGIN_RESPONSE, TxStatus, put_parse_complete, put_ready};
 
@@ -63,7 +63,7 @@ fn connection_with_an_open_sync_group_is_not_reused() {
     fixture.client_sends(&parse("", "SELECT 1"));
     let mut out = Vec::new();
     bind(&mut out, "");
-    fixture.client_sends(&out);
+    fixture.client_sends(&[&out, FLUSH].concat());
     let mut answer = Vec::new();
     put_parse_complete(&mut answer);
     fixture.node_sends(STANDBY, &answer);
@@ -191,8 +191,8 @@ fn name_closed_on_one_node_is_free_on_the_others() {
     put_ready(&mut answer, TxStatus::Idle);
     fixture.node_sends(PRIMARY, &answer);
     fixture.sent_to(STANDBY);
-    fixture.client_sends(&parse("s", "SELECT 2"));
-    assert_eq!(fixture.sent_to(STANDBY), ["C", "P"]);
+    fixture.client_sends(&[&parse("s", "SELECT 2"), FLUSH].concat());
+    assert_eq!(fixture.sent_to(STANDBY), ["C", "P", "H"]);
 }
 
 #[test]
@@ -228,6 +228,7 @@ fn write_after_a_read_in_its_sync_group_goes_to_the_primary() {
 fn cancel_request_reaches_a_sync_group_without_sync() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&parse("", "SELECT 1"));
+    fixture.client_sends(FLUSH);
     fixture.node_sends(STANDBY, b"1\0\0\0\x04");
     assert_eq!(fixture.cancel(), 1);
 }

@@ -105,7 +105,7 @@ fn sync_group_is_skipped_up_to_sync_after_error_and_node_loss() {
     let mut sync_group = parse_bind_execute("", "INSERT INTO t VALUES (1)");
     sync_group.truncate(sync_group.len() - SYNC.len());
     fixture.client_sends(&sync_group);
-    fixture.client_sends(b"H\0\0\0\x04");
+    fixture.client_sends(FLUSH);
     fixture.node_sends(PRIMARY, &error_without_ready());
     assert_eq!(fixture.client_got(), ["E 22012"]);
     fixture.lose_connection(PRIMARY);

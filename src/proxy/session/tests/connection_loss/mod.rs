@@ -14,12 +14,11 @@ mod transactions;
 mod waiting;
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
-use super::{extended_response, parse_bind_execute};
+use super::{FLUSH, SYNC, extended_response, parse_bind_execute};
 use base::types::NodeId;
 use base::wire::backend::{self, BEGIN_RESPONSE, Notice, TxStatus};
 use base::wire::frontend;
 
-const SYNC: &[u8] = b"S\0\0\0\x04";
 const ROW: &[u8] = b"D\0\0\0\x06\0\0";
 
 /// Ways to run a statement.

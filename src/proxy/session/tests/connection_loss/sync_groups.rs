@@ -74,7 +74,7 @@ fn sync_group_without_sync_continues_on_another_node() {
     let all = parse_bind_execute("", "SELECT 1");
     let (begin, end) = all.split_at(all.len() - SYNC.len() - 10);
     fixture.client_sends(begin);
-    fixture.client_sends(b"H\0\0\0\x04");
+    fixture.client_sends(FLUSH);
     fixture.node_sends(STANDBY, b"1\0\0\0\x042\0\0\0\x04");
     fixture.client_got();
     fixture.lose_connection(STANDBY);
@@ -85,17 +85,18 @@ fn sync_group_without_sync_continues_on_another_node() {
 }
 
 #[test]
-fn partly_forwarded_message_is_replayed_completely() {
+fn partly_received_request_is_replayed_completely() {
     let mut fixture = SessionFixture::new("");
     let mut out = Vec::new();
     frontend::put_parse(&mut out, b"", b"SELECT $1", &[]);
+    out.extend(FLUSH);
     bind(&mut out, "");
     let cut = out.len() - 3;
     fixture.client_sends(&out[..cut]);
     fixture.lose_connection(STANDBY);
     fixture.client_sends(&out[cut..]);
     fixture.client_sends(SYNC);
-    assert_eq!(fixture.sent_to(PRIMARY), ["P", "B", "S"]);
+    assert_eq!(fixture.sent_to(PRIMARY), ["P", "H", "B", "S"]);
 }
 
 #[test]
