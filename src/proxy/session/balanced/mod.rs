@@ -239,12 +239,7 @@ impl Balanced {
             }
         }
         let Halt::Reject(error) = halt else { return Err(halt) };
-        // A Sync would drop the portal or commit the earlier statements, so such a sync group must fail on its server, too.
-        let failing_node = if header.kind == frontend::EXECUTE {
-            self.core.requests.sync_group_without_sync()
-        } else {
-            self.core.requests.uncommitted_sync_group()
-        };
+        let failing_node = self.core.requests.sync_group_to_fail(header.kind == frontend::EXECUTE);
         let is_extended = !matches!(header.kind, frontend::QUERY | frontend::FUNCTION_CALL);
         match (failing_node, is_extended) {
             (Some(node), true) => {

@@ -32,7 +32,7 @@ impl Balanced {
         if ctx.shared.rules.all().is_empty() && !self.core.requests.is_repeating_on_primary() {
             return Ok(());
         }
-        self.apply_matching_rules(ctx, query, text)
+        self.apply_matching_rules(ctx, query, text, false)
     }
 
     /// Applies the rules again for Execute. A rule may be newer than the Bind, or the permit of an earlier request may have ended.
@@ -42,12 +42,8 @@ impl Balanced {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Result<(), Halt> {
-        let is_blocked = self.core.state.rules(ctx, query, text).is_blocked();
-        if is_blocked && self.core.requests.sync_group_without_sync().is_some() {
-            // `apply_rules` would first end the sync group, and the portal with it.
-            return Err(self.core.state.rules(ctx, query, text).reject());
-        }
-        self.apply_rules(ctx, query, text)
+        self.chooser.demand_route(None);
+        self.apply_matching_rules(ctx, query, text, true)
     }
 
     #[cold]
@@ -56,6 +52,7 @@ impl Balanced {
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         text: &[u8],
+        is_execute: bool,
     ) -> Result<(), Halt> {
         let mut is_blocked = false;
         let mut timeout = Timeout::default();
@@ -71,7 +68,7 @@ impl Balanced {
             limits.push(REPEATED_READS_RULE);
         }
         if is_blocked {
-            if self.core.requests.uncommitted_sync_group().is_none() {
+            if self.core.requests.sync_group_to_fail(is_execute).is_none() {
                 self.drain(ctx)?;
             }
             return Err(self.core.state.rules(ctx, query, text).reject());

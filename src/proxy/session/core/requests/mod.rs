@@ -233,7 +233,7 @@ impl Requests {
     }
 
     /// Returns the node of the open sync group, unless an internal Sync is ending the group.
-    pub(crate) fn sync_group_without_sync(&self) -> Option<NodeId> {
+    fn sync_group_without_sync(&self) -> Option<NodeId> {
         if self.own_sync_sent() { None } else { self.sync_group_node }
     }
 
@@ -242,6 +242,12 @@ impl Requests {
         let node = self.sync_group_without_sync()?;
         let may_commit = self.has_unanswered_write() || self.has_effects();
         may_commit.then_some(node)
+    }
+
+    /// Returns the node of the open sync group, if that must fail there when the next message is rejected. Otherwise an internal
+    /// Sync ends the group first, which would commit its statements, and drop the portal of an Execute.
+    pub(crate) fn sync_group_to_fail(&self, is_execute: bool) -> Option<NodeId> {
+        if is_execute { self.sync_group_without_sync() } else { self.uncommitted_sync_group() }
     }
 
     /// True if a Sync would commit a write of the open sync group. `was_in_transaction`: before the unanswered requests.
