@@ -57,12 +57,13 @@ fn only_listed_networks_send_exactly_one_header() {
     let mut balancer = start("127.0.0.0/8", RULE, |conf| conf);
     assert_eq!(log_in(&balancer, open(&balancer, HEADER)), Ok(()));
     balancer.wait_log("connecting host=192.0.2.7 port=4711");
-    for (header, part) in [
-        ("PROXY TCP6 2001:db8::7 ::1 4711 5432\r\n", "2001:db8::7"),
-        ("PROXY UNKNOWN\r\n", "connecting host=127.0.0.1"),
-        ("", "valid PROXY header"),
+    for (header, error, part) in [
+        ("PROXY TCP6 2001:db8::7 ::1 4711 5432\r\n", "authentication failed", "2001:db8::7"),
+        ("PROXY UNKNOWN\r\n", "authentication failed", "connecting host=127.0.0.1"),
+        ("", "must begin with a valid PROXY header", "valid PROXY header"),
     ] {
-        assert!(log_in(&balancer, open(&balancer, header)).is_err());
+        let message = log_in(&balancer, open(&balancer, header)).unwrap_err();
+        assert!(message.contains(error), "{message}");
         balancer.wait_log(part);
     }
     let assert_refused = |mut client: Client| {

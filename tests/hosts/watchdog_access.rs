@@ -90,10 +90,14 @@ fn certificate_does_not_replace_the_key() {
     context.set_private_key_file(&pair.key, SslFiletype::PEM).unwrap();
     let context = context.build();
     let (key, keyless) = (SharedKey::derive("secret").unwrap(), || Ssl::new(&context).unwrap());
-    for (client, server) in [(key.connect("a").unwrap(), keyless()), (keyless(), key.accept("a").unwrap())] {
+    for (client, server, reason) in [
+        (key.connect("a").unwrap(), keyless(), "certificate verify failed"),
+        (keyless(), key.accept("a").unwrap(), "alert handshake failure"),
+    ] {
         let (near, far) = UnixStream::pair().unwrap();
         let server = std::thread::spawn(move || server.accept(far).is_ok());
-        assert!(client.connect(near).is_err());
+        let error = client.connect(near).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
         assert!(!server.join().unwrap());
     }
 }
