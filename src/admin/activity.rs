@@ -31,7 +31,7 @@ pub const ACTIVITY_SQL: &str = "SELECT a.pid, a.usename, a.datname, a.applicatio
     ON w.pid = a.pid WHERE a.pid <> pg_backend_pid() AND a.datname IS NOT NULL";
 
 /// Maximum number of characters of a statement in [`ACTIVITY_SQL`].
-pub const MAX_REPORTED_STATEMENT: usize = 1000;
+const MAX_REPORTED_STATEMENT: usize = 1000;
 
 /// A process of a server.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -81,8 +81,8 @@ use thiserror::Error;
 
 pub use access::AccessLevel;
 pub use activity::{
-    ACTIVITY_SQL, LockReport, MAX_REPORTED_STATEMENT, MemberSessions, ServerProcess, SessionReport,
-    SessionServer, SessionSnapshot, locks, running_calls, session_activity, session_snapshots,
+    ACTIVITY_SQL, LockReport, MemberSessions, ServerProcess, SessionReport, SessionServer, SessionSnapshot,
+    locks, running_calls, session_activity, session_snapshots,
 };
 pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
 pub use cache::{CacheReport, cache};

@@ -87,7 +87,7 @@ impl StateChange {
     }
 
     /// Returns the groups of the settings that it may change.
-    pub fn setting_groups(&self) -> SettingGroups {
+    pub(crate) fn setting_groups(&self) -> SettingGroups {
         match self {
             StateChange::Setting(name) if !name.is_empty() => SettingGroups::of(name),
             StateChange::AnySetting => SettingGroups::ALL,

@@ -95,7 +95,7 @@ pub use statement::{
 };
 pub use template::Template;
 pub use time_dependent::{has_time_keyword, is_transaction_time_function};
-pub use unparsed::{split_statements, statement_ranges};
+pub use unparsed::statement_ranges;
 pub use volatile_calls::{NotReplicable, SEPARATOR, VolatileCalls, random_oid, replace_volatile_calls};
 
 use crate::pg_parse::Refusal;

@@ -20,7 +20,7 @@ const QUERIES: [&str; 18] = [
 
 /// Splits a text into its statements, without empty ones. `None`: a quote, comment or parenthesis is not
 /// closed.
-pub fn split_statements(text: &str) -> Option<Vec<&str>> {
+pub(crate) fn split_statements(text: &str) -> Option<Vec<&str>> {
     let marks = all_marks(text)?;
     let mut parts = Vec::new();
     let mut from = 0;

@@ -69,7 +69,7 @@ pub(super) fn clients(context: &Context<'_>) -> Vec<Client> {
 }
 
 /// Finds the session with this number in `SHOW CLIENTS`.
-pub fn find_client(context: &Context<'_>, number: u64) -> Option<SessionId> {
+pub(crate) fn find_client(context: &Context<'_>, number: u64) -> Option<SessionId> {
     clients(context).into_iter().find(|client| client.number() == number).map(|client| client.id)
 }
 

@@ -10,7 +10,8 @@ mod stats;
 mod table;
 mod usage;
 
-pub use connections::{find_client, has_servers};
+pub(crate) use connections::find_client;
+pub use connections::has_servers;
 pub use table::{Column, ColumnType, Row};
 pub use usage::{PoolUsageReport, pool_usage};
 

@@ -14,13 +14,14 @@ use std::{fmt, io, thread};
 #[cfg(feature = "gss")]
 use base::ffi::gss as library;
 use base::sys::state_file;
-pub use own_ticket::{SentTicket, TicketRequest, wake_for_tickets};
+pub(crate) use own_ticket::SentTicket;
+pub use own_ticket::{TicketRequest, wake_for_tickets};
 use state::config::{Config, WorkFile};
 #[cfg(not(feature = "gss"))]
 use unsupported as library;
 
 /// Reason if the wait for the KDC is given up.
-pub const SILENT_KDC: &str = "the KDC did not answer in time";
+pub(crate) const SILENT_KDC: &str = "the KDC did not answer in time";
 
 /// The Kerberos login of one client. The session shares it with the thread that checks a token.
 pub struct Exchange {

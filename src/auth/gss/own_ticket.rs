@@ -56,7 +56,7 @@ impl TicketRequest {
     ///
     /// # Errors
     /// There is no valid ticket, and the last request for one has failed.
-    pub fn try_start(&self) -> Result<Option<(SentTicket, Vec<u8>)>, String> {
+    pub(crate) fn try_start(&self) -> Result<Option<(SentTicket, Vec<u8>)>, String> {
         let create =
             || TicketCache { request: self.clone(), record: Mutex::default(), claimed_until: 0.into() };
         let cache = Arc::clone(lock(&TICKETS).entry(self.clone()).or_insert_with(|| Arc::new(create())));
@@ -124,7 +124,7 @@ impl RefreshingCache for Arc<TicketCache> {
 }
 
 /// A login that waits for the reply of the server.
-pub struct SentTicket {
+pub(crate) struct SentTicket {
     cache: Arc<TicketCache>,
     ticket: Arc<Ticket>,
     login: Initiator,
@@ -136,7 +136,7 @@ impl SentTicket {
     ///
     /// # Errors
     /// The server has rejected the ticket, or has not proved its identity.
-    pub fn finish(mut self, reply: &[u8]) -> Result<(), String> {
+    pub(crate) fn finish(mut self, reply: &[u8]) -> Result<(), String> {
         self.ticket.finish(&mut self.login, reply).inspect(|()| self.is_accepted = true)
     }
 }

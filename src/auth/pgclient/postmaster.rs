@@ -9,7 +9,7 @@ use super::client::{Client, ClientError};
 use base::sys::other_process::PROCESS_DIRECTORY;
 
 /// False during a shutdown, and on Linux while the postmaster is suspended. Also the body of `pgbalancer.admits_logins()`.
-pub static ADMITS_LOGINS_SQL: LazyLock<String> = LazyLock::new(|| {
+pub(crate) static ADMITS_LOGINS_SQL: LazyLock<String> = LazyLock::new(|| {
     format!(
         "SELECT split_part(file, chr(10), 8) NOT LIKE 'stopping%' \
          AND coalesce(pg_read_file('{PROCESS_DIRECTORY}' || split_part(file, chr(10), 1) || '/stat', 0, 64, true), '') \

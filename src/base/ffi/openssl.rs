@@ -4,13 +4,13 @@ use openssl::error::ErrorStack;
 use openssl::ssl::SslContextBuilder;
 
 /// Length of session ticket name, HMAC key and cipher key (`SSL_CTX_set_tlsext_ticket_keys(3)`).
-pub const TICKET_KEYS: usize = 80;
+pub(crate) const TICKET_KEYS: usize = 80;
 
 /// `SSL_CTRL_SET_TLSEXT_TICKET_KEYS` of `openssl/ssl.h`.
 const SET_TICKET_KEYS: libc::c_int = 59;
 
 /// Uses OpenSSL's built-in Diffie-Hellman parameters that match the strength of the certificate's key.
-pub fn set_dh_auto(builder: &mut SslContextBuilder) {
+pub(crate) fn set_dh_auto(builder: &mut SslContextBuilder) {
     // SAFETY: the builder owns a live context.
     unsafe { openssl_sys::SSL_CTX_set_dh_auto(builder.as_ptr(), 1) };
 }
@@ -19,7 +19,10 @@ pub fn set_dh_auto(builder: &mut SslContextBuilder) {
 ///
 /// # Errors
 /// OpenSSL's error stack.
-pub fn set_ticket_keys(builder: &mut SslContextBuilder, keys: &[u8; TICKET_KEYS]) -> Result<(), ErrorStack> {
+pub(crate) fn set_ticket_keys(
+    builder: &mut SslContextBuilder,
+    keys: &[u8; TICKET_KEYS],
+) -> Result<(), ErrorStack> {
     let mut keys = *keys;
     // SAFETY: the builder owns a live context; OpenSSL reads that many bytes and keeps copies.
     let done = unsafe {

@@ -49,7 +49,7 @@ pub fn of_process() -> Option<u64> {
 
 /// Returns the bytes that the kernel holds for a socket: received ones, and those to send. A cgroup counts them, too.
 #[cfg(target_os = "linux")]
-pub fn of_socket(socket: BorrowedFd<'_>) -> Option<[usize; 2]> {
+pub(crate) fn of_socket(socket: BorrowedFd<'_>) -> Option<[usize; 2]> {
     let mut counts = [0_u32; 6];
     let mut length = size_of_val(&counts) as libc::socklen_t;
     // SAFETY: the kernel writes at most `length` bytes, which is the size of `counts`.
@@ -68,7 +68,7 @@ pub fn of_socket(socket: BorrowedFd<'_>) -> Option<[usize; 2]> {
 
 /// Returns the bytes that the kernel holds for a socket: received ones, and those to send.
 #[cfg(target_os = "macos")]
-pub fn of_socket(socket: BorrowedFd<'_>) -> Option<[usize; 2]> {
+pub(crate) fn of_socket(socket: BorrowedFd<'_>) -> Option<[usize; 2]> {
     let [received, unsent] =
         [libc::SO_NREAD, libc::SO_NWRITE].map(|name| super::macos::socket_option(&socket, name));
     Some([received?, unsent?])

@@ -22,7 +22,7 @@ use super::process::{self, ProcessId};
 pub const VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// Environment variable with the watchdog timeout in microseconds.
-pub const WATCHDOG_VARIABLE: &str = "WATCHDOG_USEC";
+pub(crate) const WATCHDOG_VARIABLE: &str = "WATCHDOG_USEC";
 
 /// Environment variable with the process that the watchdog timeout is for.
 const WATCHDOG_PID: &str = "WATCHDOG_PID";

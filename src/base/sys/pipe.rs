@@ -11,7 +11,7 @@ use nix::sys::stat::{Mode, SFlag, fstat};
 use nix::unistd::{dup2_stderr, dup2_stdout};
 
 /// Writes up to this size are atomic: complete or refused, and never mixed with others.
-pub const MAX_ATOMIC_WRITE: usize = libc::PIPE_BUF;
+pub(crate) const MAX_ATOMIC_WRITE: usize = libc::PIPE_BUF;
 
 /// Wanted capacity: a burst of some thousand lines. The kernel refuses more to ordinary users.
 #[cfg(target_os = "linux")]
@@ -44,7 +44,7 @@ fn enlarge(_pipe: &OwnedFd) {
 /// Returns a non-blocking descriptor of standard error if it is a pipe or a socket.
 ///
 /// The reader may be slow and must not block the writer.
-pub fn nonblocking_stderr() -> Option<OwnedFd> {
+pub(crate) fn nonblocking_stderr() -> Option<OwnedFd> {
     let stderr = io::stderr();
     let kind = SFlag::from_bits_truncate(fstat(&stderr).ok()?.st_mode) & SFlag::S_IFMT;
     if kind != SFlag::S_IFIFO && kind != SFlag::S_IFSOCK {

@@ -11,7 +11,7 @@ pub fn is_shortage(error: &io::Error) -> bool {
 }
 
 /// Returns the error if no file can be opened now. A name lookup fails then without giving this reason.
-pub fn find_shortage() -> Option<io::Error> {
+pub(crate) fn find_shortage() -> Option<io::Error> {
     File::open("/dev/null").err().filter(is_shortage)
 }
 

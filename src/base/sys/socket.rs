@@ -24,13 +24,13 @@ use rustix::net::{
 
 use super::backend;
 
-pub use super::backend::SEND_FLAGS;
+pub(crate) use super::backend::SEND_FLAGS;
 
 /// Creates a TCP or Unix socket.
 ///
 /// # Errors
 /// No descriptor is available, or the system lacks the family.
-pub fn stream_socket(family: AddressFamily) -> io::Result<OwnedFd> {
+pub(crate) fn stream_socket(family: AddressFamily) -> io::Result<OwnedFd> {
     Ok(backend::stream_socket(family)?)
 }
 
@@ -241,7 +241,7 @@ pub fn receive_packet(fd: impl AsFd, buffer: &mut [u8]) -> io::Result<usize> {
 ///
 /// # Errors
 /// The datagram is too long, or the other end does not keep up (`WouldBlock`).
-pub fn send_with_descriptor(
+pub(crate) fn send_with_descriptor(
     fd: impl AsFd,
     packet: &[u8],
     descriptor: Option<BorrowedFd<'_>>,
@@ -259,7 +259,10 @@ pub fn send_with_descriptor(
 ///
 /// # Errors
 /// No datagram is waiting (`WouldBlock`).
-pub fn receive_with_descriptor(fd: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
+pub(crate) fn receive_with_descriptor(
+    fd: impl AsFd,
+    buffer: &mut [u8],
+) -> io::Result<(usize, Option<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     #[cfg(target_os = "linux")]
@@ -281,7 +284,7 @@ pub fn receive_with_descriptor(fd: impl AsFd, buffer: &mut [u8]) -> io::Result<(
 ///
 /// # Errors
 /// The socket refuses the option.
-pub fn set_keepalive(fd: impl AsFd) -> io::Result<()> {
+pub(crate) fn set_keepalive(fd: impl AsFd) -> io::Result<()> {
     Ok(setsockopt(&fd.as_fd(), sockopt::KeepAlive, &true)?)
 }
 
@@ -328,7 +331,7 @@ pub fn configure_server_keepalive(times: KeepaliveTimes) {
 ///
 /// # Errors
 /// The socket refuses the option.
-pub fn enable_server_keepalive(fd: impl AsFd) -> io::Result<()> {
+pub(crate) fn enable_server_keepalive(fd: impl AsFd) -> io::Result<()> {
     set_keepalive_times(fd, SERVER_KEEPALIVE.get().copied().unwrap_or_default())
 }
 

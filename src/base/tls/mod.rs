@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 
 pub use context::TicketKeys;
 pub use host_names::HostNames;
-pub use peer::{TlsInfo, channel_binding_hash};
+pub use peer::TlsInfo;
 pub(crate) use renewal::LastValid;
 pub use renewal::files_stamp;
 pub use self_signed::create_self_signed;

@@ -61,7 +61,7 @@ fn common_name(certificate: &X509Ref) -> Option<String> {
 /// Hash of a server certificate for SCRAM channel binding (RFC 5929, 4.1).
 ///
 /// Uses the hash function of its signature, but SHA-256 instead of MD5 and SHA-1.
-pub fn channel_binding_hash(certificate: &X509Ref) -> Option<Vec<u8>> {
+pub(crate) fn channel_binding_hash(certificate: &X509Ref) -> Option<Vec<u8>> {
     let signature = certificate.signature_algorithm().object().nid().signature_algorithms()?;
     let digest = match signature.digest {
         Nid::MD5 | Nid::SHA1 => MessageDigest::sha256(),

@@ -9,6 +9,7 @@ use openssl::pkey::{PKey, Private};
 use openssl::rsa::Rsa;
 use openssl::x509::{X509, X509Name};
 
+use super::peer::channel_binding_hash;
 use super::*;
 
 fn certificate(key: &PKey<Private>, digest: MessageDigest) -> X509 {

@@ -224,7 +224,7 @@ pub(super) fn streams_from(standby: &CheckedNode, sender: &CheckedNode) -> bool 
 }
 
 /// True if a standby reports that it streams from a node that is a standby, too.
-pub fn streams_from_standby(standby: &CheckedNode, nodes: &[CheckedNode]) -> bool {
+pub(crate) fn streams_from_standby(standby: &CheckedNode, nodes: &[CheckedNode]) -> bool {
     nodes
         .iter()
         .any(|sender| sender.answer().is_some_and(|it| it.in_recovery) && receives_from(standby, sender))

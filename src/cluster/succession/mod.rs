@@ -116,7 +116,8 @@ pub use promotion::{Election, Loss, Obstacle, Policy, Refusal, Successor};
 pub use quorum::Quorum;
 pub use record::Record;
 use record::RecordedPrimary;
-pub use repair::{Change, Strays, find_needed_standbys, plan_repairs, rebuild_commands};
+pub use repair::{Change, rebuild_commands};
+pub(crate) use repair::{Strays, find_needed_standbys, plan_repairs};
 
 pub use sharing::SharedRecord;
 

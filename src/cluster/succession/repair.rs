@@ -45,7 +45,7 @@ impl Change {
 
 /// Returns the changes that the nodes need, the most thorough one of each node first. A caller that must not re-point a
 /// node takes its next one. `assessment` must be relative to `primary`.
-pub fn plan_repairs(
+pub(crate) fn plan_repairs(
     nodes: &[CheckedNode],
     assessment: &Assessment,
     primary: &CheckedNode,
@@ -95,14 +95,14 @@ fn is_astray(node: &CheckedNode, answer: &Answer, primary: &CheckedNode, nodes: 
 
 /// Standbys with another source than the primary that is of no use, each with the time since when (Unix seconds).
 #[derive(Debug, Default)]
-pub struct Strays(BTreeMap<NodeId, u64>);
+pub(crate) struct Strays(BTreeMap<NodeId, u64>);
 
 impl Strays {
     /// Time in which a source may restart.
     const GRACE_SECONDS: u64 = 10;
 
     /// Evaluates a round, and returns the changes that re-point these standbys. `primary`: if it has answered.
-    pub fn plan(
+    pub(crate) fn plan(
         &mut self,
         nodes: &[CheckedNode],
         assessment: &Assessment,
@@ -134,7 +134,10 @@ impl Strays {
 }
 
 /// Returns the standbys that could confirm commits and do not follow the primary, if its commits wait for more of them.
-pub fn find_needed_standbys<'a>(nodes: &'a [CheckedNode], primary: &CheckedNode) -> Vec<&'a CheckedNode> {
+pub(crate) fn find_needed_standbys<'a>(
+    nodes: &'a [CheckedNode],
+    primary: &CheckedNode,
+) -> Vec<&'a CheckedNode> {
     let is_needed = |node: &&CheckedNode| {
         node.answer().is_some_and(|it| is_awaited(it, primary)) && follows(node, primary, nodes) != Some(true)
     };

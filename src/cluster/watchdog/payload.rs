@@ -254,7 +254,7 @@ pub(crate) fn decode_decision(data: &[u8]) -> Decision {
 /// Statuses of the nodes, as the leader sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct NodeStatusList {
+pub(crate) struct NodeStatusList {
     /// Status by node number.
     pub backend_node_status_list: Vec<i64>,
     /// −1 if there is none.
@@ -268,7 +268,7 @@ pub struct NodeStatusList {
 
 impl NodeStatusList {
     /// Encodes the node statuses of this member. Quarantine is local, so such a node is sent as waiting.
-    pub fn of(statuses: &[NodeStatus], primary: Option<NodeId>, name: &str) -> NodeStatusList {
+    pub(crate) fn of(statuses: &[NodeStatus], primary: Option<NodeId>, name: &str) -> NodeStatusList {
         let status = |status: &NodeStatus| match status {
             NodeStatus::Quarantine => NodeStatus::Waiting as i64,
             status => *status as i64,
@@ -283,7 +283,7 @@ impl NodeStatusList {
 
     /// Returns the nodes that must change here. A node that is up on the leader may be in quarantine here,
     /// and waiting or up depends on each member's own connections.
-    pub fn changes(&self, own: &[NodeStatus]) -> Vec<(NodeId, NodeStatus)> {
+    pub(crate) fn changes(&self, own: &[NodeStatus]) -> Vec<(NodeId, NodeStatus)> {
         let pairs = self.backend_node_status_list.iter().zip(own).enumerate();
         pairs
             .filter_map(|(node, (theirs, own))| match (theirs, own) {
@@ -294,7 +294,7 @@ impl NodeStatusList {
             .collect()
     }
 
-    pub fn primary(&self) -> Option<NodeId> {
+    pub(crate) fn primary(&self) -> Option<NodeId> {
         usize::try_from(self.primary_node_id).ok()
     }
 }

@@ -10,7 +10,7 @@ pub(super) const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// Exponential backoff.
 #[derive(Debug, Default)]
-pub struct Backoff {
+pub(crate) struct Backoff {
     failures: u32,
 }
 

@@ -56,7 +56,7 @@ pub fn messages(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
 }
 
 /// Returns the list of the clusters of a main file.
-pub fn clusters_message(main: &Config) -> Message {
+pub(crate) fn clusters_message(main: &Config) -> Message {
     let describe = |name: String| ListedCluster { databases: main.databases_of(&name), name };
     let list = ClusterList { clusters: main.listed_clusters().into_iter().map(describe).collect() };
     message(&ClusterInfo::from_config(main), &topic::CLUSTERS, "", &list)
@@ -236,7 +236,7 @@ fn failover(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
 }
 
 /// Message about events that the ring overwrote before they were read.
-pub fn missed_message(cluster: &ClusterInfo, ring: Ring, missed: u64, at_millis: u64) -> Message {
+pub(crate) fn missed_message(cluster: &ClusterInfo, ring: Ring, missed: u64, at_millis: u64) -> Message {
     let of = match ring {
         Ring::Events => "events",
         Ring::Measurements => "readings",
@@ -249,7 +249,7 @@ pub fn missed_message(cluster: &ClusterInfo, ring: Ring, missed: u64, at_millis:
 ///
 /// Retained messages may be outdated. The first message is sent before the queued ones, the others after
 /// them.
-pub fn connect_messages(cluster: &ClusterInfo, at_millis: u64) -> (Message, Vec<Message>) {
+pub(crate) fn connect_messages(cluster: &ClusterInfo, at_millis: u64) -> (Message, Vec<Message>) {
     let mut all = Vec::new();
     if cluster.node_status {
         let snapshot = NodeStatusChange {
@@ -281,12 +281,12 @@ pub fn connect_messages(cluster: &ClusterInfo, at_millis: u64) -> (Message, Vec<
 }
 
 /// Last will: the broker publishes it when the connection breaks.
-pub fn last_will(cluster: &ClusterInfo) -> Message {
+pub(crate) fn last_will(cluster: &ClusterInfo) -> Message {
     status_message(cluster, "offline")
 }
 
 /// Last message before a regular disconnect.
-pub fn disconnect_message(cluster: &ClusterInfo) -> Message {
+pub(crate) fn disconnect_message(cluster: &ClusterInfo) -> Message {
     status_message(cluster, "offline")
 }
 

@@ -17,10 +17,9 @@ mod time;
 pub mod topic;
 
 pub use asyncapi::document;
-pub use backoff::Backoff;
+pub(crate) use backoff::Backoff;
 pub use cluster_info::{ClusterInfo, NodeInfo};
-pub use message::{
-    Message, clusters_message, connect_messages, disconnect_message, last_will, messages, missed_message,
-};
+pub use message::{Message, messages};
+pub(crate) use message::{clusters_message, connect_messages, disconnect_message, last_will, missed_message};
 pub use outage::Outage;
 pub use queue::{Entry, Queue};

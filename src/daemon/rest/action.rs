@@ -16,7 +16,7 @@ use state::shm::MAX_RULE_REASON;
 
 /// Result of an action.
 #[derive(Serialize, JsonSchema)]
-pub struct ActionResult {
+pub(crate) struct ActionResult {
     /// Description of the result.
     pub message: String,
     /// success: the action is complete; accepted: it continues in the background.
@@ -25,7 +25,7 @@ pub struct ActionResult {
 
 /// Result of a reload.
 #[derive(Serialize, JsonSchema)]
-pub struct ReloadResult {
+pub(crate) struct ReloadResult {
     /// Description of the result.
     pub message: String,
     /// Always success.
@@ -38,7 +38,7 @@ pub struct ReloadResult {
 
 /// Token of a successful login.
 #[derive(Serialize, JsonSchema)]
-pub struct LoginResult {
+pub(crate) struct LoginResult {
     /// Value for the header `Authorization: Bearer …`.
     pub token: String,
     /// Lifetime in seconds.
@@ -51,7 +51,7 @@ pub struct LoginResult {
 
 /// User and rights of a request.
 #[derive(Serialize, JsonSchema)]
-pub struct IdentityResult {
+pub(crate) struct IdentityResult {
     /// User name of the token; empty without a token.
     pub user: String,
     /// Role: operator or viewer.
@@ -63,7 +63,7 @@ pub struct IdentityResult {
 /// Credentials of a user.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct LoginBody {
+pub(crate) struct LoginBody {
     /// User name.
     pub username: String,
     /// Password.
@@ -73,7 +73,7 @@ pub struct LoginBody {
 /// The link that `pgbalancer URL` has printed.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct LinkBody {
+pub(crate) struct LinkBody {
     /// The text after `#login=`.
     pub secret: String,
 }
@@ -183,7 +183,7 @@ pub(super) struct StopBody {
 ///
 /// # Errors
 /// The body is not valid.
-pub fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+pub(crate) fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     let body = body.trim_ascii();
     let body = if body.is_empty() { b"{}" } else { body };
     // serde would read an array as the fields in order.
@@ -315,7 +315,7 @@ const MAX_STATEMENT_LEN: usize = 64 * 1024;
 ///
 /// # Errors
 /// The body is not valid, or the statement is too long.
-pub fn parse_route_request(body: &[u8], config: &Config) -> Result<RouteRequest, ApiError> {
+pub(crate) fn parse_route_request(body: &[u8], config: &Config) -> Result<RouteRequest, ApiError> {
     let body: RouteBody = parse_body(body)?;
     if body.sql.len() > MAX_STATEMENT_LEN {
         return Err(ApiError::new(413, format!("sql is longer than {MAX_STATEMENT_LEN} bytes")));
@@ -339,7 +339,7 @@ impl From<ReloadReport> for ReloadResult {
 }
 
 /// Result of a completed command.
-pub fn success_result(command: &Command) -> ActionResult {
+pub(crate) fn success_result(command: &Command) -> ActionResult {
     let message = match command {
         Command::Attach { .. } => "Node attached successfully".to_owned(),
         Command::Detach { .. } | Command::ForceDetach { .. } => "Node detached successfully".to_owned(),
@@ -372,7 +372,7 @@ pub fn success_result(command: &Command) -> ActionResult {
 }
 
 /// Result of a command that continues in the background.
-pub fn accepted_result(command: &Command) -> ActionResult {
+pub(crate) fn accepted_result(command: &Command) -> ActionResult {
     let message = match command {
         Command::Pause => AdminError::Draining.to_string(),
         Command::Move(_) => "Started: GET /api/v1/cluster/move shows the progress".to_owned(),

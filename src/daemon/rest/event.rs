@@ -54,7 +54,7 @@ report! {
 
 /// Recorded events.
 #[derive(Serialize, JsonSchema)]
-pub struct EventList {
+pub(crate) struct EventList {
     /// Events, oldest first.
     pub events: Vec<Event>,
     /// Number of events after `since` that are no longer recorded.
@@ -158,7 +158,7 @@ impl EventQuery {
 }
 
 /// Formats events for the stream, preceded by the number of missed events, if any. `at` is in unix seconds.
-pub fn stream_text(recorded: &RecordedEvents, at: f64) -> String {
+pub(crate) fn stream_text(recorded: &RecordedEvents, at: f64) -> String {
     let missed = recorded.missed;
     let first = recorded.rows.first().map_or(recorded.last + 1, |row| row.number);
     let missed = (missed > 0).then(|| Event {

@@ -35,7 +35,7 @@ mod statements;
 #[cfg(test)]
 mod typescript;
 
-pub use action::{
+pub(crate) use action::{
     IdentityResult, LinkBody, LoginBody, LoginResult, ReloadResult, accepted_result, parse_body,
     parse_route_request, success_result,
 };
@@ -45,10 +45,12 @@ pub use authorization::{Identity, Peer, Policy, SOCKET_HEADER};
 pub use body::{FilesInUse, PendingChanges};
 pub use clusters::CLUSTER_HEADER;
 pub use clusters::ClusterState;
-pub use dashboard::{Asset, CONTENT_SECURITY_POLICY};
+pub use dashboard::Asset;
+pub(crate) use dashboard::CONTENT_SECURITY_POLICY;
 pub use endpoints::{Content, Endpoint, Handler};
 pub use error::ApiError;
-pub use event::{Event, EventList, EventQuery, stream_text};
+pub use event::{Event, EventQuery};
+pub(crate) use event::{EventList, stream_text};
 pub use findings::{Finding, Findings, Forecast};
 pub use history::History;
 pub use members::InstanceState;

@@ -173,7 +173,12 @@ pub fn check_files(launch: &Launch, loaded: &Loaded) -> Vec<FileProblem> {
 }
 
 /// Returns the problem if the user of the service cannot read the file of this parameter.
-pub fn check_readable(launch: &Launch, config: &Config, parameter: &str, path: &Path) -> Option<FileProblem> {
+pub(crate) fn check_readable(
+    launch: &Launch,
+    config: &Config,
+    parameter: &str,
+    path: &Path,
+) -> Option<FileProblem> {
     ServiceUser::find(launch, config).find_problem(path, READ).map(|problem| problem.of(parameter))
 }
 

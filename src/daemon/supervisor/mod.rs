@@ -37,9 +37,11 @@ mod upgrade;
 mod watchdog_requests;
 
 pub use clusters::check_clusters;
-pub use config_files::{FileProblem, check_files, check_readable};
+pub(crate) use config_files::check_readable;
+pub use config_files::{FileProblem, check_files};
 pub use pidfile::PidFile;
-pub use process_table::{Role, SLOW_CHECK};
+pub use process_table::Role;
+pub(crate) use process_table::SLOW_CHECK;
 pub use script_files::check_script_files;
 pub use start::{DerivedFiles, Launch, check, files, start};
 pub use upgrade::{Program, READY_TIMEOUT as UPGRADE_PATIENCE};

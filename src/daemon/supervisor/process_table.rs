@@ -60,7 +60,7 @@ impl Role {
 }
 
 /// Interval at which a reader of shared memory looks without a wake-up, since the writer may have crashed before it.
-pub const SLOW_CHECK: Duration = Duration::from_secs(1);
+pub(crate) const SLOW_CHECK: Duration = Duration::from_secs(1);
 
 /// Slot for a child process.
 pub(super) struct Slot {

@@ -172,7 +172,7 @@ impl ServerConn {
 }
 
 /// Returns the name under which servers have the statement with this content id.
-pub fn shared_name(id: u64) -> [u8; 27] {
+pub(crate) fn shared_name(id: u64) -> [u8; 27] {
     let mut name = *b"pgbalancer_0000000000000000";
     for (at, letter) in name.iter_mut().rev().take(16).enumerate() {
         *letter = b'a' + (id >> (4 * at) & 15) as u8;
@@ -181,12 +181,12 @@ pub fn shared_name(id: u64) -> [u8; 27] {
 }
 
 /// Returns the name that [`ServerConn::put_own_statement`] gives a text.
-pub fn own_statement_name(text: &str) -> [u8; 27] {
+pub(crate) fn own_statement_name(text: &str) -> [u8; 27] {
     shared_name(secret_hash(&text))
 }
 
 /// True for the names that `shared_name` returns.
-pub fn is_shared_name(name: &[u8]) -> bool {
+pub(crate) fn is_shared_name(name: &[u8]) -> bool {
     name.strip_prefix(b"pgbalancer_")
         .is_some_and(|id| id.len() == 16 && id.iter().all(|letter| (b'a'..=b'p').contains(letter)))
 }

@@ -51,7 +51,7 @@ pub enum LoginNeed {
 
 /// Everything about a login to a server that a new session needs.
 #[derive(Debug, Clone)]
-pub struct KnownLogin {
+pub(crate) struct KnownLogin {
     /// Node that reported it.
     pub node: NodeId,
     /// Authentication method that the server requested.

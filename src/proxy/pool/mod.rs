@@ -75,19 +75,23 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 pub use defaults::RoleDefaults;
 pub use failure::{Failure, FailureKind};
 pub use holder::{Holder, ListenerId};
-pub use kept_statements::{is_shared_name, own_statement_name, shared_name};
-pub use known_logins::{KnownLogin, LoginNeed};
+pub(crate) use kept_statements::{is_shared_name, own_statement_name, shared_name};
+pub(crate) use known_logins::KnownLogin;
+pub use known_logins::LoginNeed;
 pub use known_values::Known;
 pub use name_map::NameMap;
-pub use node_queue::BatchOffer;
-pub use outstanding::{CopyCheck, CopyStart, CopyUse, Outstanding, OutstandingRequest, Reply};
+pub(crate) use node_queue::BatchOffer;
+pub(crate) use outstanding::CopyStart;
+pub use outstanding::{CopyCheck, CopyUse, Outstanding, OutstandingRequest, Reply};
 pub use parameters::ServerParameters;
 pub use plan_origins::PlanUse;
 pub use roles::UserRoles;
 pub use round_trips::RoundTrips;
 pub use server_conn::{FatalError, InternalQuery, Leftover, Phase, SequenceUsers, ServerConn};
-pub use settings_change::{DISCARD_SQL, RESET_SQL, Setting};
-pub use shared::{SharedCheckout, SharedPool, SharedPoolHandle, SharedPoolKey};
+pub use settings_change::Setting;
+pub(crate) use settings_change::{DISCARD_SQL, RESET_SQL};
+pub(crate) use shared::SharedCheckout;
+pub use shared::{SharedPool, SharedPoolHandle, SharedPoolKey};
 
 use serde::{Deserialize, Serialize};
 
@@ -210,7 +214,7 @@ pub struct NodeAddress {
 
 /// Session that requests a connection.
 #[derive(Clone, Copy)]
-pub struct CheckoutRequest<'a> {
+pub(crate) struct CheckoutRequest<'a> {
     /// Who gets the connection.
     pub holder: Holder,
     pub application_name: Option<&'a str>,
@@ -238,7 +242,7 @@ pub struct CheckoutRequest<'a> {
 
 /// Result of a checkout.
 #[derive(Debug)]
-pub enum Checkout {
+pub(crate) enum Checkout {
     /// The connection in this slot is ready.
     Ready(PoolSlot),
     /// The connection is being opened; [`Outcome::Ready`] or [`Outcome::Failed`] will follow.

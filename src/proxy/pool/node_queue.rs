@@ -83,7 +83,7 @@ pub(super) struct Waiter {
 
 /// A read that may be sent together with others.
 #[derive(Debug)]
-pub struct BatchOffer {
+pub(crate) struct BatchOffer {
     pub plan: Rc<CachedPlan>,
     /// The read uses the simple query protocol.
     pub is_simple: bool,

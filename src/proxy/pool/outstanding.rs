@@ -121,7 +121,7 @@ pub enum CopyUse {
 
 /// What was sent behind a COPY FROM STDIN before the server asked for its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CopyStart {
+pub(crate) enum CopyStart {
     AwaitsData,
     HasEnded,
     /// A Sync of pgbalancer, for a message that is not allowed in a COPY.

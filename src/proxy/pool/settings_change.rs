@@ -5,10 +5,10 @@ use std::rc::Rc;
 use sql::may_need_privilege;
 
 /// Removes all settings. Unlike DISCARD ALL it keeps the plans.
-pub const RESET_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL";
+pub(crate) const RESET_SQL: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL";
 
 /// Removes all settings, and also all prepared statements.
-pub const DISCARD_SQL: &str = "DISCARD ALL";
+pub(crate) const DISCARD_SQL: &str = "DISCARD ALL";
 
 /// A statement that a connection has run to get the settings of its sessions.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]

@@ -184,7 +184,7 @@ impl ServerConn {
 
 /// Result of a checkout from a shared pool.
 #[derive(Debug, PartialEq, Eq)]
-pub enum SharedCheckout {
+pub(crate) enum SharedCheckout {
     /// The session has the connection in this slot until it releases it.
     Ready(PoolSlot),
     /// The session was queued: [`Outcome::CheckedOut`] or [`Outcome::MayRetry`] will follow.

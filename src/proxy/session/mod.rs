@@ -85,7 +85,6 @@ use state::shm::SessionCount;
 
 use walsender::Walsender;
 
-pub use self::core::servers::LostConnection;
 pub(crate) use client::log_cancel_request;
 pub use client::{Client, Ctx};
 pub use handler::SessionEvent;

@@ -34,7 +34,8 @@ impl Sketch {
     }
 
     /// Adds a table with row security, and a policy with this condition.
-    pub fn guarded_table(self, name: &str, policy: &str) -> Sketch {
+    #[cfg(test)]
+    pub(crate) fn guarded_table(self, name: &str, policy: &str) -> Sketch {
         let table = RelationRow { kind: 'r', has_row_security: true, ..RelationRow::default() };
         self.relations(name, &table).with(Attachment::Policy, Events::NONE, policy)
     }

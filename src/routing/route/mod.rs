@@ -41,7 +41,8 @@ pub use redirect::{Preference, application_preference, preference};
 pub use replay_safety::only_reads;
 pub use rules::decide;
 pub use session_history::{SessionHistory, SessionRule};
-pub use shared_writes::{NoRecentWrites, RecentWrites, SharedWrites};
+pub(crate) use shared_writes::NoRecentWrites;
+pub use shared_writes::{RecentWrites, SharedWrites};
 
 pub use crate::catalog::Effects;
 pub use crate::catalog::question::Question;

@@ -13,7 +13,7 @@ pub trait RecentWrites {
 }
 
 /// No recent writes.
-pub struct NoRecentWrites;
+pub(crate) struct NoRecentWrites;
 
 impl RecentWrites for NoRecentWrites {
     fn written_recently(&self, _: Option<TableId>) -> bool {

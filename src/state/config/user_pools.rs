@@ -26,7 +26,7 @@ impl Config {
     }
 
     /// Returns all users with values of their own.
-    pub fn user_pools(&self) -> BTreeMap<String, UserPool> {
+    pub(crate) fn user_pools(&self) -> BTreeMap<String, UserPool> {
         let sizes = limits(&self.user_pool_size_list).chain(limits(&self.user_reserve_pool_size_list));
         let users = sizes.map(|(user, _)| user).chain(modes(&self.user_pool_mode_list).map(|(user, _)| user));
         users.map(|user| (user.to_owned(), self.user_pool(user))).collect()

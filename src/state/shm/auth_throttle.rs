@@ -11,7 +11,7 @@ use super::Program;
 use super::region::{Entries, Table, Word, region};
 
 /// Failed logins that may be pending for an address. With as many, further passwords are not checked.
-pub const MAX_PENDING_FAILURES: u64 = 16;
+const MAX_PENDING_FAILURES: u64 = 16;
 
 /// Address that the limit applies to. For IPv6 it is the /64 network, since a host can use any address in it.
 pub fn throttled_address(ip: IpAddr) -> IpAddr {

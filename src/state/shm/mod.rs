@@ -60,7 +60,7 @@ mod watchdog;
 mod workers;
 
 pub use asked_texts::{Asked, AskedTexts};
-pub use auth_throttle::{AuthThrottle, MAX_PENDING_FAILURES, throttled_address};
+pub use auth_throttle::{AuthThrottle, throttled_address};
 pub use batch_obstacle::BatchObstacle;
 pub use catalog::{CatalogRegion, NameMask, TableId, catalog_place, stable_hash};
 pub use cluster_move::MoveRegion;
@@ -83,7 +83,8 @@ pub use memory_use::{MAX_PARSERS, MemoryRegion, MemoryUse, ParserReservation};
 pub use nodes::{Leadership, NodeRegion, RefusalRow};
 pub use original_times::{MeanTime, OriginalTimes};
 pub use pause::PauseRegion;
-pub use peers::{LimitShare, PeerRegion, PeerView, UsageKey, counted_keys, usage_key};
+pub(crate) use peers::usage_key;
+pub use peers::{LimitShare, PeerRegion, PeerView, UsageKey, counted_keys};
 pub use pin_cause::PinCause;
 pub use pool_board::{ForeignWant, MAX_WANTS, PoolBoard, WantRow};
 pub use processes::{ProcessGroup, ProcessKind, ProcessRegion};
@@ -94,8 +95,8 @@ pub use refused_logins::{LoginRefusal, RefusedClient, RefusedLogins};
 pub use result_store::{CacheRegion, ResultCounter, ResultStore, ResultsUsage};
 pub use routing_stats::{RULES, RoutingStats};
 pub use rows::{
-    Admission, CancelKey, EVENT_VALUES, EventKind, EventNote, EventRow, FailoverReason, HealthRow, ModelRow,
-    MqttRow, NodeRow, NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring,
+    Admission, CancelKey, EventKind, EventNote, EventRow, FailoverReason, HealthRow, ModelRow, MqttRow,
+    NodeRow, NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring,
     SessionRow, SessionStatus, Standing, WaitRow, WorkerRow, database_id,
 };
 pub use scram_keys::ScramKeyCache;

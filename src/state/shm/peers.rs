@@ -91,7 +91,7 @@ impl LimitShare {
 pub type UsageKey = u32;
 
 /// Returns the key for the names that select connections or sessions.
-pub fn usage_key(names: impl Hash) -> UsageKey {
+pub(crate) fn usage_key(names: impl Hash) -> UsageKey {
     FixedState::default().hash_one(names) as UsageKey
 }
 

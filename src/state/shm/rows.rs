@@ -591,7 +591,7 @@ row! {
 }
 
 /// Maximum count of numbers in an event.
-pub const EVENT_VALUES: usize = 6;
+pub(crate) const EVENT_VALUES: usize = 6;
 
 /// An event to be recorded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

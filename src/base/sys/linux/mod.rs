@@ -18,7 +18,7 @@ pub use poller::{Poller, Wakeup};
 pub use ticker::Ticker;
 
 /// Flags for each `send`: a closed peer raises no SIGPIPE.
-pub const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL;
+pub(crate) const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL;
 
 /// Directory with an entry for each open descriptor.
 pub(super) const DESCRIPTORS: &str = "/proc/self/fd";

@@ -41,7 +41,7 @@ impl Poller {
     ///
     /// # Errors
     /// It is not watched.
-    pub fn modify(&self, fd: impl AsFd, token: usize, interest: Interest) -> io::Result<()> {
+    pub(crate) fn modify(&self, fd: impl AsFd, token: usize, interest: Interest) -> io::Result<()> {
         Ok(epoll::modify(&self.epoll, fd, EventData::new_u64(token as u64), flags(interest))?)
     }
 
@@ -57,7 +57,7 @@ impl Poller {
     ///
     /// # Errors
     /// The kernel lacks memory.
-    pub fn add_listener(&mut self, fd: impl AsFd, token: usize) -> io::Result<()> {
+    pub(crate) fn add_listener(&mut self, fd: impl AsFd, token: usize) -> io::Result<()> {
         Ok(epoll::add(
             &self.epoll,
             fd,

@@ -37,7 +37,7 @@ pub(super) use signals::{SignalSource, fork, prepare_signals};
 pub use ticker::Ticker;
 
 /// Flags for each `send`. None is needed against SIGPIPE, which Rust's runtime ignores.
-pub const SEND_FLAGS: SendFlags = SendFlags::empty();
+pub(crate) const SEND_FLAGS: SendFlags = SendFlags::empty();
 
 /// Directory with an entry for each open descriptor.
 pub(super) const DESCRIPTORS: &str = "/dev/fd";

@@ -38,7 +38,7 @@ impl Poller {
     ///
     /// # Errors
     /// It is not watched.
-    pub fn modify(&self, fd: impl AsFd, token: usize, interest: Interest) -> io::Result<()> {
+    pub(crate) fn modify(&self, fd: impl AsFd, token: usize, interest: Interest) -> io::Result<()> {
         self.poll.registry().reregister(
             &mut SourceFd(&fd.as_fd().as_raw_fd()),
             Token(token),
@@ -60,7 +60,7 @@ impl Poller {
     ///
     /// # Errors
     /// The kernel lacks memory.
-    pub fn add_listener(&mut self, fd: impl AsFd, token: usize) -> io::Result<()> {
+    pub(crate) fn add_listener(&mut self, fd: impl AsFd, token: usize) -> io::Result<()> {
         self.add(&fd, token, Interest::Readable)?;
         self.listeners.push((fd.as_fd().as_raw_fd(), Token(token)));
         Ok(())

@@ -6,8 +6,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use crate::pool::{NodeAddress, Outcome, Phase, Pool, Settings};
+use crate::session::core::servers::LostConnection;
 use crate::session::core::state::ServerState;
-use crate::session::{Client, Ctx, LostConnection, Session, WorkerState, WorkerTask};
+use crate::session::{Client, Ctx, Session, WorkerState, WorkerTask};
 use base::net::{Address, ConnId, Owner, Peer, Resolver, Transport, Waker};
 use base::types::{NodeId, PoolSlot, SessionSlot};
 use base::wire::backend::{self, BEGIN_RESPONSE, TxStatus};

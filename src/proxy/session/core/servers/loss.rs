@@ -20,7 +20,7 @@ const IDLE_IN_TRANSACTION: &str = sqlstate::IDLE_IN_TRANSACTION_SESSION_TIMEOUT;
 
 /// Data of a lost server connection.
 #[derive(Debug, Default)]
-pub struct LostConnection {
+pub(crate) struct LostConnection {
     node: NodeId,
     /// Number of ReadyForQuery messages that the client still expects from the connection.
     request_count: usize,
@@ -54,7 +54,7 @@ impl LostConnection {
     }
 
     /// Takes the data from a connection that is closed, or will be.
-    pub fn of(backend: &mut ServerConn, reason: &str) -> LostConnection {
+    pub(crate) fn of(backend: &mut ServerConn, reason: &str) -> LostConnection {
         LostConnection {
             node: backend.node,
             request_count: backend.outstanding.iter().filter(|request| request.is_client_request()).count(),

@@ -34,7 +34,7 @@ pub(crate) use connection_queue::WAITED_TOO_LONG;
 pub(crate) use copy::begin_copy_in;
 pub(crate) use internal::{end_internal_query, on_internal_message};
 pub(crate) use link::{AttachedServer, Cleanup};
-pub use loss::LostConnection;
+pub(crate) use loss::LostConnection;
 pub(crate) use repeated_settings::on_shown_setting;
 pub(crate) use send::FAIL_TRANSACTION_SQL;
 pub(crate) use spare_connections::is_in_use;
