@@ -17,7 +17,7 @@ use super::held::{Form, HeldRead};
 use super::plan::{Messages, Plan};
 use super::slow_attempt::MIN_LIMIT_IN_BATCH;
 use crate::pool::{BatchOffer, OutstandingRequest, ServerConn, is_shared_name};
-use crate::session::client::{Ctx, logs_messages};
+use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::session::core::requests::StatementKind;
 use crate::session::core::state::ServerState;
 use crate::session::node_choice::{obstacle_of_session, obstacle_of_statement};
@@ -143,6 +143,8 @@ impl Balanced {
         let needs_proof =
             matches!(&request.protocol, Protocol::Known(_, prepared) if prepared.description_key().is_some());
         if !needs_proof
+            // Short reads would wait behind a long one.
+            && request.messages.len() <= MAX_SHORT_MESSAGE
             && request.execution().is_none_or(|it| !it.describes_statement)
             && self.may_join_batch(ctx, &request.query, text)
             && let Some(plan) = ctx.client.last_plan()

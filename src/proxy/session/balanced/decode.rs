@@ -15,6 +15,9 @@ use base::wire::frontend::{self, Parse};
 use base::wire::single_execution::SingleExecution;
 use sql::{Kind, ParsedQuery};
 
+/// Parse, Describe, Bind, Describe and Execute. To look further would take quadratic time for a long series of Parse messages.
+const MAX_REQUEST_MESSAGES: usize = 5;
+
 /// The messages that execute or describe one statement.
 pub(super) struct Decoded<'a> {
     pub(super) query: Rc<ParsedQuery>,
@@ -182,10 +185,10 @@ pub(super) fn read_description(input: &[u8]) -> Option<(Protocol<'_>, usize)> {
     Some((Protocol::Described { parse, has_describe: describe.is_some() }, length))
 }
 
-/// Waits for the rest of a request that is on its way, so that neither its route nor its answer depends on how TCP has split it.
+/// Waits for the rest of a Parse or Bind of up to [`MAX_STATEMENT_LENGTH`], and for the Execute of a short request.
 ///
-/// For example, asyncpg sends a Parse and its execution in separate packets, and the values of a Bind can decide its node. Only a
-/// message that is longer than [`MAX_STATEMENT_LENGTH`] is handled in parts.
+/// Otherwise its way would depend on how TCP has split it. For example, asyncpg sends a Parse and its execution in separate packets,
+/// and the values of a Bind can decide its node.
 pub(super) fn await_rest(header: Header, input: &[u8]) -> Result<(), Halt> {
     let is_cut = input.len() < header.length && header.length <= MAX_STATEMENT_LENGTH;
     if is_cut || may_continue(input) { Err(Halt::Incomplete) } else { Ok(()) }
@@ -199,7 +202,9 @@ pub(super) fn may_continue(messages: &[u8]) -> bool {
         return false;
     }
     let mut rest = messages;
-    while let Ok(Some(header)) = frame::header(rest) {
+    for _ in 0..MAX_REQUEST_MESSAGES {
+        // A complete header that cannot be read is invalid.
+        let Ok(Some(header)) = frame::header(rest) else { return rest.len() < frame::HEADER_LENGTH };
         if !matches!(header.kind, frontend::PARSE | frontend::BIND | frontend::DESCRIBE | frontend::EXECUTE)
             || header.length > MAX_SHORT_MESSAGE
         {
@@ -211,6 +216,5 @@ pub(super) fn may_continue(messages: &[u8]) -> bool {
             None => return true,
         }
     }
-    // If a complete header remains, the loop stopped because that header is invalid.
-    rest.len() < frame::HEADER_LENGTH
+    false
 }

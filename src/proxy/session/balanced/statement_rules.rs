@@ -42,6 +42,7 @@ impl Balanced {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Result<(), Halt> {
+        ctx.may_wait_here()?;
         self.chooser.demand_route(None);
         self.apply_matching_rules(ctx, query, text, true)
     }

@@ -74,6 +74,15 @@ fn bind_portal(out: &mut Vec<u8>, portal: &str, statement: &str) {
     out.extend_from_slice(&body);
 }
 
+/// Returns a Bind of the unnamed statement, with one value of this length.
+fn long_bind(length: usize) -> Vec<u8> {
+    let parameters =
+        [&[0, 0, 0, 1][..], &(length as u32).to_be_bytes(), &vec![b'x'; length], &[0, 0]].concat();
+    let mut out = Vec::new();
+    frontend::put_bind_raw(&mut out, b"", &parameters);
+    out
+}
+
 fn extended_response(parse: bool, status: TxStatus) -> Vec<u8> {
     let mut out = Vec::new();
     if parse {
@@ -262,6 +271,19 @@ fn split_request_is_routed_only_with_its_execute() {
         fixture.client_sends(&request[cut..]);
         assert_eq!(fixture.sent_to(STANDBY), ["P", "B", "E", "S"], "{cut}");
     }
+}
+
+#[test]
+fn bind_below_the_limit_is_routed_with_all_its_values() {
+    let mut fixture = SessionFixture::new("");
+    fixture.client_sends(&[&parse("", "SELECT $1"), FLUSH].concat());
+    assert_eq!(fixture.sent_to(STANDBY), ["P", "H"]);
+    let bind = long_bind(100_000);
+    let (begin, end) = bind.split_at(90_000);
+    fixture.client_sends(begin);
+    assert_eq!(fixture.sent_to(STANDBY), NO_MESSAGES);
+    fixture.client_sends(&[end, SYNC].concat());
+    assert_eq!(fixture.sent_to(STANDBY), ["B", "S"]);
 }
 
 #[test]

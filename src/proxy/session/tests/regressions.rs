@@ -12,8 +12,8 @@ fn mutually_recursive_execute_is_resolved_once() {
     fixture.client_sends(&parse("b", "EXECUTE a"));
     let mut out = Vec::new();
     bind(&mut out, "a");
-    fixture.client_sends(&out);
-    assert!(!fixture.client.is_closed());
+    fixture.client_sends(&[&out, FLUSH].concat());
+    assert_eq!(fixture.sent_to(PRIMARY), ["P", "P", "B", "H"]);
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! Connection loss in the middle of sync groups and messages.
 
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
-use super::super::{NO_MESSAGES, bind, extended_response, parse_bind_execute};
+use super::super::{NO_MESSAGES, extended_response, long_bind, parse_bind_execute};
 use super::*;
+use crate::session::client::MAX_STATEMENT_LENGTH;
 use base::wire::backend::TxStatus;
 use base::wire::frontend;
 
@@ -85,18 +86,17 @@ fn sync_group_without_sync_continues_on_another_node() {
 }
 
 #[test]
-fn partly_received_request_is_replayed_completely() {
+fn partly_forwarded_message_is_replayed_completely() {
     let mut fixture = SessionFixture::new("");
     let mut out = Vec::new();
     frontend::put_parse(&mut out, b"", b"SELECT $1", &[]);
-    out.extend(FLUSH);
-    bind(&mut out, "");
-    let cut = out.len() - 3;
+    let cut = out.len() + 20;
+    out.extend(long_bind(MAX_STATEMENT_LENGTH));
     fixture.client_sends(&out[..cut]);
     fixture.lose_connection(STANDBY);
     fixture.client_sends(&out[cut..]);
     fixture.client_sends(SYNC);
-    assert_eq!(fixture.sent_to(PRIMARY), ["P", "H", "B", "S"]);
+    assert_eq!(fixture.sent_to(PRIMARY), ["P", "B", "S"]);
 }
 
 #[test]
