@@ -1,7 +1,9 @@
 //! A year in an hour: the reboots, freezes, switchovers and power failures of a cluster that is set up as in the README.
+//!
+//! After each power failure, the hosts return in another order. `POWER_FAILURES` limits their number, which is 24 with three servers.
 
-use crate::harness::Client;
 use crate::harness::history::Verdict;
+use crate::harness::{Client, seeds};
 use crate::hosts::recipe::Recipe;
 
 /// Returns all orders of the numbers below `count`.
@@ -47,7 +49,10 @@ fn live_a_year(servers: usize, standby_names: &str) {
         assert!(standby_names.is_empty() || verdict.lost.is_empty());
     }
     Client::connect(&recipe.target()).run(&["CREATE TABLE blackouts ()"]);
-    for (earlier, order) in orders(servers + 1).into_iter().enumerate() {
+    let orders = orders(servers + 1);
+    let failures = seeds::number("POWER_FAILURES").map_or(usize::MAX, |it| it as usize).min(orders.len());
+    // Neighbours in the list are alike. Steps of five reach each of 6 or 24 orders once.
+    for (earlier, order) in orders.iter().cycle().step_by(5).take(failures).enumerate() {
         eprintln!(
             "power failure; order of return, with 0 for the primary and {servers} for pgbalancer: {order:?}"
         );
@@ -55,7 +60,7 @@ fn live_a_year(servers: usize, standby_names: &str) {
         Client::connect(&recipe.target()).run(&["INSERT INTO blackouts DEFAULT VALUES"]);
         recipe.cut_power();
         recipe.pass(10);
-        for host in order {
+        for &host in order {
             recipe.pass(4);
             if host == servers { recipe.start_balancer() } else { recipe.boot((primary + host) % servers) }
         }
