@@ -25,7 +25,7 @@ def kill(process):
 
 class Suite:
     """The tests of one driver. `installed` is the directory that scripts/need has filled."""
-    # If fewer tests pass directly, the installation is broken.
+    # If fewer tests pass, the installation is broken.
     minimum = 1
     # Tests with so many statements that they get six times the time limit.
     long_tests = []
@@ -89,7 +89,9 @@ class WorkerSuite(Suite):
     def list_tests(self):
         with open(self.logs / "worker.log", "a") as log:
             self.worker = self.spawn(self.command, self.directory, log)
-        return self.receive(LOAD_LIMIT) or sys.exit(f"could not load the tests: see {log.name}")
+        if not (tests := self.receive(LOAD_LIMIT)):
+            raise RuntimeError(f"could not load the tests: see {log.name}")
+        return tests
 
     def run(self, test, seconds):
         if not self.worker:
