@@ -1,4 +1,4 @@
-//! Ten minutes of load that keeps all cores busy, with bursts of logins, reloads, upgrades and failovers.
+//! Load that keeps all cores busy, with bursts of logins, reloads, upgrades and failovers. `BUSY_SECONDS` shortens its ten minutes.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -11,7 +11,6 @@ use crate::hosts::failover::wait_statuses;
 use crate::hosts::safe_failover::Trial;
 
 const ROUNDS: usize = 20;
-const ROUND_SECONDS: &str = "30";
 
 /// Growth of the memory that the second half of the rounds may have, per mille of its size.
 const GROWTH_LIMIT: u64 = 50;
@@ -49,10 +48,12 @@ fn run_load(trial: &Trial, primary: usize) {
     };
     let (pooled, direct) =
         (trial.balancer.target("postgres"), trial.site.cluster.target(primary, "postgres"));
+    let seconds = seeds::number("BUSY_SECONDS").unwrap_or(600) / ROUNDS as u64;
+    let (round, burst) = (format!("-T{seconds}"), format!("-T{}", seconds / 3));
     let loads = [
-        start(&pooled, &["-c16", "-T", ROUND_SECONDS]),
-        start(&pooled, &["-c24", "-C", "-T10"]),
-        start(&direct, &["-c8", "-C", "-T10"]),
+        start(&pooled, &["-c16", &round]),
+        start(&pooled, &["-c24", "-C", &burst]),
+        start(&direct, &["-c8", "-C", &burst]),
     ];
     for mut load in loads {
         assert!(load.wait().unwrap().success());
