@@ -5,7 +5,9 @@ use std::thread;
 
 use crate::harness::balancer::Conf;
 use crate::harness::seeds::short_or_full;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, crashes, shared, tools, wait};
+use crate::harness::{
+    Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, crashes, process, shared, tools, wait,
+};
 
 /// Eight workers with transaction pooling, all on the primary.
 fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
@@ -34,14 +36,26 @@ fn send_all(clients: &mut [Client], sql: &str) {
     }
 }
 
-/// Runs pgbench, and returns the highest number of connections to the database meanwhile.
+/// Runs pgbench, and returns the highest number of open connections to the database meanwhile.
 fn most_connections(balancer: &Balancer, database: &str, arguments: &[&str]) -> usize {
+    // A process without a state has no name yet, and may belong to the catalog.
+    let sql = format!(
+        "SELECT string_agg(client_port::text, ' ') FROM {POOL_ACTIVITY} WHERE datname = '{database}' AND state IS NOT NULL"
+    );
+    // On a busy host, the server process of a closed connection can outlast the next logins. Its socket has no inode.
+    let is_open = |port: &&u16| {
+        process::socket_inode(**port, shared().primary().port).is_some_and(|inode| inode != "0")
+    };
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         let watch = scope.spawn(|| {
             let mut most = 0;
             while !is_done.load(Ordering::Relaxed) {
-                most = most.max(connections(shared(), database));
+                let ports = shared().on_primary("postgres", &sql);
+                let ports: Vec<u16> = ports.split_whitespace().map(|port| port.parse().unwrap()).collect();
+                if ports.len() > most {
+                    most = most.max(ports.iter().filter(is_open).count());
+                }
             }
             most
         });
