@@ -224,8 +224,15 @@ impl TimeLimits {
         self.update_progress(ctx);
         let occupation = self.occupation(ctx, core, status);
         if occupation.statement.is_none() && !ctx.client.input().is_empty() {
-            // The message waits, for example for a server connection: its time has not begun.
-            self.restart_request_time(ctx.shared, status);
+            // The message waits, for example for a server connection: its time has not begun. But an open sync group is a
+            // transaction that has begun, and only its client can complete an unblocked message.
+            match core.requests.sync_group_node() {
+                None => self.restart_request_time(ctx.shared, status),
+                Some(_) if ctx.client.is_blocked() => {
+                    self.restart_request_time(ctx.shared, TxStatus::InTransaction)
+                }
+                Some(_) => {}
+            }
         }
         if occupation.statement.is_some() || !ctx.client.input().is_empty() {
             // Another limit begins as soon as the statement ends or begins, without a message of the client.

@@ -7,6 +7,7 @@ use super::fixture::{PRIMARY, SessionFixture, complete, query};
 use crate::session::{SessionEvent, WorkerTask};
 
 use base::wire::backend::{Notice, TxStatus, put_error, put_ready};
+use base::wire::frontend;
 
 pub(super) const WRITE: &str = "INSERT INTO t VALUES (1)";
 
@@ -108,5 +109,43 @@ fn time_in_a_pause_does_not_count() {
     assert_eq!(wait_and_check(&mut fixture, 100), 0);
     fixture.change_cluster(|view| view.paused = false);
     assert_eq!(wait_and_check(&mut fixture, 4), 0);
+    assert_eq!(wait_and_check(&mut fixture, 1), 1);
+}
+
+/// Sends the messages of a sync group with a Flush, and then a Bind whose Execute never follows.
+fn stall_in_sync_group(fixture: &mut SessionFixture, has_execute: bool) {
+    let mut messages = Vec::new();
+    frontend::put_parse(&mut messages, b"", WRITE.as_bytes(), &[]);
+    if has_execute {
+        frontend::put_bind(&mut messages, b"", b"");
+        frontend::put_execute(&mut messages, b"");
+    }
+    frontend::put_flush(&mut messages);
+    fixture.client_sends(&messages);
+    if has_execute {
+        fixture.node_sends(PRIMARY, b"1\0\0\0\x042\0\0\0\x04C\0\0\0\x0fINSERT 0 1\0");
+    }
+    fixture.sent_to(PRIMARY);
+    messages.clear();
+    frontend::put_bind(&mut messages, b"", b"");
+    fixture.client_sends(&messages);
+    assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);
+}
+
+#[test]
+fn incomplete_request_does_not_prolong_a_transaction() {
+    let mut fixture = SessionFixture::new("transaction_timeout = 5");
+    stall_in_sync_group(&mut fixture, true);
+    wait_and_check(&mut fixture, 4);
+    assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);
+    wait_and_check(&mut fixture, 1);
+    assert_eq!(fixture.sent_to(PRIMARY).first().map(String::as_str), Some("P"), "the text that fails");
+}
+
+#[test]
+fn waiting_parse_is_cancelled_before_an_incomplete_request() {
+    let mut fixture = SessionFixture::new("query_timeout = 5");
+    stall_in_sync_group(&mut fixture, false);
+    assert_eq!(wait_and_check(&mut fixture, 5), 0, "the sync group is made to fail first");
     assert_eq!(wait_and_check(&mut fixture, 1), 1);
 }
