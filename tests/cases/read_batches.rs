@@ -175,6 +175,18 @@ fn long_answers_and_slow_reads_are_not_batched() {
     assert!(crowd.batched() <= 2, "{}", crowd.batched());
 }
 
+#[test]
+fn long_requests_are_not_batched() {
+    let mut crowd = Crowd::batching("read_batch_long_request", 4);
+    let read = |client: &mut Client, length| {
+        let value = "x".repeat(length);
+        client.parse("", "SELECT v FROM t WHERE n = 1 AND $1 <> ''");
+        client.bind("", "", &[&value]).execute("", 0).sync();
+    };
+    crowd.warm_up(&|client, _| read(client, 1));
+    crowd.run_unbatched(&|client, _| read(client, 64 << 10));
+}
+
 /// The server reports a name that is too long while it parses the text: before the first read of a simple query runs.
 #[test]
 fn notice_reaches_only_the_client_that_caused_it() {

@@ -218,3 +218,36 @@ pub(super) fn may_continue(messages: &[u8]) -> bool {
     }
     false
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parses(count: usize, text: &[u8]) -> Vec<u8> {
+        let mut messages = Vec::new();
+        (0..count).for_each(|_| frontend::put_parse(&mut messages, b"", text, &[]));
+        messages
+    }
+
+    #[test]
+    fn request_may_continue_until_execute_flush_or_sync() {
+        let ends: [fn(&mut Vec<u8>); 3] =
+            [|out| frontend::put_execute(out, b""), frontend::put_flush, frontend::put_sync];
+        for put_end in ends {
+            let mut request = parses(1, b"SELECT 1");
+            frontend::put_describe(&mut request, frontend::STATEMENT, b"");
+            frontend::put_bind(&mut request, b"", b"");
+            frontend::put_describe(&mut request, frontend::PORTAL, b"");
+            put_end(&mut request);
+            assert!((0..request.len()).all(|length| may_continue(&request[..length])));
+            assert!(!may_continue(&request));
+        }
+    }
+
+    #[test]
+    fn long_series_and_long_messages_are_not_awaited() {
+        assert!(!may_continue(&parses(MAX_REQUEST_MESSAGES, b"SELECT 1")));
+        assert!(!may_continue(&parses(2, &[b' '; MAX_SHORT_MESSAGE / 2])));
+        assert!(!may_continue(&parses(1, &[b' '; MAX_SHORT_MESSAGE])[..100]));
+    }
+}

@@ -361,7 +361,7 @@ impl Balanced {
             && let Some(prepared) =
                 self.core.state.prepared().portals().get(portal).and_then(|it| it.prepared().cloned())
         {
-            self.apply_rules_to_portal(ctx, prepared.query(), prepared.text())?;
+            self.apply_rules(ctx, prepared.query(), prepared.text(), true)?;
         }
         let node = self.node_for_portal(ctx, portal)?;
         self.restore_cached_portal(ctx, node, portal);

@@ -262,7 +262,7 @@ impl Balanced {
             // already.
             self.core.state.await_facts(ctx, &self.core.requests, query)?;
         }
-        self.apply_rules(ctx, query, text)?;
+        self.apply_rules(ctx, query, text, false)?;
         if !is_plain {
             if ctx.client.is_read_only() && query.statements.iter().any(Statement::may_bypass_read_only) {
                 self.drain(ctx)?;

@@ -20,31 +20,22 @@ const DEADLOCK_TIMEOUT: u64 = 1_000_000;
 
 impl Balanced {
     /// Rejects or queues the statement, or sets its nodes and its time limit. Safe to repeat.
+    ///
+    /// `is_execute`: for the Execute of a portal. A rule may be newer than its Bind, or the permit of an earlier request may have ended.
     #[inline(always)]
     pub(super) fn apply_rules(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         text: &[u8],
+        is_execute: bool,
     ) -> Result<(), Halt> {
         ctx.may_wait_here()?;
         self.chooser.demand_route(None);
         if ctx.shared.rules.all().is_empty() && !self.core.requests.is_repeating_on_primary() {
             return Ok(());
         }
-        self.apply_matching_rules(ctx, query, text, false)
-    }
-
-    /// Applies the rules again for Execute. A rule may be newer than the Bind, or the permit of an earlier request may have ended.
-    pub(super) fn apply_rules_to_portal(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        query: &ParsedQuery,
-        text: &[u8],
-    ) -> Result<(), Halt> {
-        ctx.may_wait_here()?;
-        self.chooser.demand_route(None);
-        self.apply_matching_rules(ctx, query, text, true)
+        self.apply_matching_rules(ctx, query, text, is_execute)
     }
 
     #[cold]
