@@ -48,8 +48,8 @@ fn run_load(trial: &Trial, primary: usize) {
     };
     let (pooled, direct) =
         (trial.balancer.target("postgres"), trial.site.cluster.target(primary, "postgres"));
-    let seconds = seeds::number("BUSY_SECONDS").unwrap_or(600) / ROUNDS as u64;
-    let (round, burst) = (format!("-T{seconds}"), format!("-T{}", seconds / 3));
+    let seconds = seeds::number("BUSY_SECONDS").unwrap_or(600).div_ceil(ROUNDS as u64);
+    let (round, burst) = (format!("-T{seconds}"), format!("-T{}", seconds.div_ceil(3)));
     let loads = [
         start(&pooled, &["-c16", &round]),
         start(&pooled, &["-c24", "-C", &burst]),

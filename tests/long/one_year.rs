@@ -52,7 +52,9 @@ fn live_a_year(servers: usize, standby_names: &str) {
     let orders = orders(servers + 1);
     let failures = seeds::number("POWER_FAILURES").map_or(usize::MAX, |it| it as usize).min(orders.len());
     // Neighbours in the list are alike. Steps of five reach each of 6 or 24 orders once.
-    for (earlier, order) in orders.iter().cycle().step_by(5).take(failures).enumerate() {
+    // In a short series, the synchronous cluster continues where the asynchronous one ends.
+    let skipped = if standby_names.is_empty() { 0 } else { failures };
+    for (earlier, order) in orders.iter().cycle().step_by(5).skip(skipped).take(failures).enumerate() {
         eprintln!(
             "power failure; order of return, with 0 for the primary and {servers} for pgbalancer: {order:?}"
         );

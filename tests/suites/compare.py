@@ -95,7 +95,7 @@ def compare(options, suite, known):
         problems.append(f"{len(unlisted)} tests fail only through pgbalancer, and are not in known.txt")
     if count < (1 if options.tests else SUITES[suite].minimum):
         problems.append(f"only {count} tests pass on any target")
-    if not options.tests and len(sample - by_pgbouncer) > len(sample) / 2:
+    if not options.tests and len(sample - by_pgbouncer) > len(sample) / 4:
         problems.append("too many tests fail through pgbouncer")
     return [f"{suite}: {problem}" for problem in problems]
 
