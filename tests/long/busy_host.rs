@@ -10,9 +10,10 @@ use crate::harness::{Balancer, Client, ConnectTarget, process, rejoin, seeds, sh
 use crate::hosts::failover::wait_statuses;
 use crate::hosts::safe_failover::Trial;
 
-const ROUNDS: usize = 20;
+/// Every second round has a failover. The first ten of these touch new pages in the heaps of all checks, less each time.
+const ROUNDS: usize = 30;
 
-/// Growth of the memory that the second half of the rounds may have, per mille of its size.
+/// Growth of the memory that the last third of the rounds may have, per mille of its size.
 const GROWTH_LIMIT: u64 = 50;
 
 /// The program that runs now. After an upgrade it is no child of the test.
@@ -92,7 +93,7 @@ fn busy_servers_stay_in_use_and_the_memory_levels_off() {
             wait_statuses(&trial.balancer, ["up", "up", "up"]);
             let sql = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
             wait::until_equal(Some("2".to_owned()), || trial.ask(trial.wait_primary(), sql));
-        } else if round < ROUNDS / 4 {
+        } else if round < ROUNDS / 6 {
             // Later upgrades would hide a growth. The first program stays, since it has the sessions of the workload.
             running.command("--upgrade");
         }
@@ -106,8 +107,8 @@ fn busy_servers_stay_in_use_and_the_memory_levels_off() {
         "writes paused for {:?}",
         verdict.without_writes
     );
-    let (middle, last) = (sizes[ROUNDS / 2], sizes[ROUNDS - 1]);
-    assert!(middle > 0 && last * 1000 <= middle * (1000 + GROWTH_LIMIT));
+    let (warm, last) = (sizes[ROUNDS * 2 / 3], sizes[ROUNDS - 1]);
+    assert!(warm > 0 && last * 1000 <= warm * (1000 + GROWTH_LIMIT), "from {warm} to {last} KiB");
 }
 
 #[test]
