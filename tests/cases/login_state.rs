@@ -76,6 +76,49 @@ fn login_for_logical_replication_causes_no_error() {
     assert!(!balancer.log_contains("syntax error"));
 }
 
+mod hosts {
+    use super::*;
+    use crate::harness::replay::Replay;
+    use crate::harness::{process, wait};
+
+    /// `post_auth_delay` holds a login after the server has applied the defaults, and before pgbalancer asks for them.
+    #[test]
+    fn default_that_a_standby_replays_during_a_login_applies() {
+        let cluster = Cluster::private();
+        let database = cluster.database("replayed_default");
+        let alter = format!("ALTER DATABASE {database} SET app.mode");
+        cluster.prepare(&database, &format!("{alter} = 'old'"));
+        let mut replay = Replay::of(&cluster);
+        replay.catch_up();
+        replay.pause();
+        let balancer = Balancer::start(Conf::of(&cluster).with_fixed_read_node().weights([0, 1, 0]));
+        balancer.wait_roles();
+        Client::connect(&balancer.target("postgres")).run(&[&format!("{alter} = 'new'")]);
+
+        let mut standby = Client::connect(&cluster.target(1, "postgres"));
+        let login = format!(
+            "SELECT coalesce(max(pid), 0) FROM pg_locks, pg_database d WHERE objid = d.oid AND datname = '{database}'"
+        );
+        let read = "SELECT current_setting('app.mode') || ' ' || inet_server_port()";
+        let mut client =
+            Client::try_connect(&balancer.target(&database), &[("post_auth_delay", "2")]).unwrap();
+        client.simple(read).send();
+        wait::until_true("the delay of the login", || {
+            let pid = standby.query_value(&login).parse().unwrap();
+            pid > 0 && process::is_sleeping(pid)
+        });
+        replay.catch_up();
+
+        client.read_until_ready().succeeded();
+        // The primary serves while the login is slow.
+        wait::until_true("a read on the standby", || {
+            let answer = client.query_value(read);
+            assert!(answer.starts_with("new "), "{answer}");
+            answer == format!("new {}", cluster.nodes[1].port)
+        });
+    }
+}
+
 mod interop {
     use super::*;
 

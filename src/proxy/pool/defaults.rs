@@ -11,6 +11,10 @@
 //! 3. If they need another connection, its login finds `b`. It is repeated with the startup option `app.tenant=a`, to which
 //!    RESET returns, too. The same corrects a standby that still has `a` for a client with `b`.
 //!
+//! The server applies the defaults when its process starts, and the query reads the catalog a moment later. A standby may replay
+//! `b` in between: the connection then has `a`, and shows `b`. So if the defaults may be new on a node, a login that finds them is
+//! repeated once. The login of a new client is not, but its connection serves nobody else if a change was committed meanwhile.
+//!
 //! A startup option cannot restore a right that was withdrawn, or a parameter for superusers. So a connection that has
 //! differed from its key serves no new client. If the primary refuses an option, such as a revoked role, the session
 //! ends: it must not continue as another role or tenant.
@@ -32,7 +36,7 @@ use super::{Failure, Key, Pool, ServerConn};
 use auth::pgclient::access::{Access, IDENTITY_SQL};
 use auth::pgclient::same_server::SERVER_START_SQL;
 use base::net::Transport;
-use base::types::PoolSlot;
+use base::types::{NodeId, PoolSlot};
 use sql::{CLIENT_CHECK_INTERVAL, quote_literal};
 use state::shm::{ServerStart, stable_hash};
 
@@ -294,6 +298,9 @@ pub(super) struct Fit {
     pub(super) may_have_trigger: bool,
     /// `RecentLogins::changes` before the login.
     pub(super) changes: u64,
+    /// The node may have had other defaults when the login began.
+    #[serde(skip)]
+    may_precede_defaults: bool,
 }
 
 impl Key {
@@ -329,6 +336,21 @@ impl Key {
 }
 
 impl Pool {
+    /// Returns what is known before a login with this key.
+    pub(super) fn begin_fit(&mut self, node: NodeId, key: &Rc<Key>, is_for_new_client: bool) -> Fit {
+        let changes = self.login_changes();
+        let may_precede_defaults = !is_for_new_client
+            && match self.known_login(node, key) {
+                Some(last) => last.defaults.settings != key.defaults.settings,
+                None => changes > 0 && !key.defaults.settings.is_empty(),
+            };
+        Fit { is_for_new_client, changes, may_precede_defaults, ..Fit::default() }
+    }
+
+    fn login_changes(&self) -> u64 {
+        self.shared_rows.map_or(0, |(segment, _)| segment.logins.changes())
+    }
+
     /// Evaluates the defaults that a login has found. Returns false if it is repeated or given up.
     pub(super) fn fit_defaults(
         &mut self,
@@ -336,6 +358,7 @@ impl Pool {
         slot: PoolSlot,
         mut found: Found,
     ) -> bool {
+        let changes = self.login_changes();
         let Some(connection) = self.connections.get_mut(slot.index()).and_then(Option::as_mut) else {
             return false;
         };
@@ -375,9 +398,15 @@ impl Pool {
             found.role.role = connection.key.defaults.role;
         }
         if *connection.key.defaults == found.role {
-            return true;
+            if !std::mem::take(&mut login.fit.may_precede_defaults) {
+                return true;
+            }
+            self.repeat_login(wire, slot);
+            return false;
         }
         if login.fit.is_for_new_client {
+            connection.attempt.is_retired |=
+                changes != login.fit.changes && connection.key.defaults.settings != found.role.settings;
             connection.key = self.known.keys.share(connection.key.with_defaults(&Rc::new(found.role)));
             return true;
         }
@@ -392,13 +421,17 @@ impl Pool {
         if login.fit.corrections.insert(corrections).is_empty() && login.fit.trigger_correction.is_none() {
             return true;
         }
+        self.repeat_login(wire, slot);
+        false
+    }
+
+    fn repeat_login(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
         let mut terminate = Vec::new();
         base::wire::frontend::put_terminate(&mut terminate);
-        wire.send(connection.conn, &terminate);
+        wire.send(self.held(slot).conn, &terminate);
         if !self.reconnect(wire, slot) {
             self.fail_connection(wire, slot, Failure::shortage("could not connect a second time".to_owned()));
         }
-        false
     }
 
     /// True if a connection may be older than a change that no known login shows, for example after the role was dropped.

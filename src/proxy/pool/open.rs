@@ -49,8 +49,7 @@ impl Pool {
         }
         self.choose_passwords(&mut backend, request, now);
         backend.login.need = request.login_need;
-        backend.login.fit.is_for_new_client = request.is_new_client;
-        backend.login.fit.changes = self.shared_rows.map_or(0, |(segment, _)| segment.logins.changes());
+        backend.login.fit = self.begin_fit(node, key, request.is_new_client);
         // A session may leave a slow login for another connection or node (`failing_logins.rs`). If the last
         // abandoned login was refused, this session must stay, so that a client gets the error.
         if self.unheard_failures.pop(&(node, Rc::clone(key))).is_none() {
