@@ -181,17 +181,25 @@ impl JustParsed {
 }
 
 /// True if pgbalancer prepares the statement there in an outstanding sync group, which may fail before it.
+///
+/// A Parse in the open sync group does not count: if the server skips it, then also the next message.
 pub(crate) fn is_prepare_outstanding(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8]) -> bool {
-    let is_internal_prepare = |request: &OutstandingRequest| match request {
-        OutstandingRequest::Parse { name: requested, reply: Reply::Hide, .. }
-        | OutstandingRequest::Prepare { name: requested, .. } => **requested == *name,
-        _ => false,
+    let mut is_group_closed = false;
+    let is_internal_prepare = |request: &OutstandingRequest| {
+        is_group_closed |= request.ends_with_ready();
+        match request {
+            OutstandingRequest::Parse { name: requested, reply: Reply::Hide, .. } => {
+                is_group_closed && **requested == *name
+            }
+            OutstandingRequest::Prepare { name: requested, .. } => **requested == *name,
+            _ => false,
+        }
     };
     core.requests.outstanding() > 0
         && core
             .servers
             .backend(ctx.pool, node)
-            .is_some_and(|backend| backend.outstanding.iter().any(is_internal_prepare))
+            .is_some_and(|backend| backend.outstanding.iter().rev().any(is_internal_prepare))
 }
 
 /// Records that PREPARE, DEALLOCATE or DISCARD ALL has succeeded on `node`.

@@ -233,6 +233,16 @@ fn waits_change_nothing_for_statements_of_drivers() {
     }
 }
 
+#[test]
+fn message_does_not_wait_for_the_copy_that_it_has_sent_itself() {
+    // The standby gets the statement. The primary needs its name while an earlier request is outstanding there.
+    let mut pipeline = [&parse("a", ""), &parse_bind_execute("", "COPY t FROM STDIN"), SYNC].concat();
+    frontend::put_describe(&mut pipeline, b'S', b"b");
+    pipeline.extend(parse_bind_execute("", "PREPARE a AS SELECT 1"));
+    pipeline.extend(SYNC);
+    compare(&format!("{SHARED}{PREPARED}"), &[pipeline, SYNC.to_vec()]);
+}
+
 /// Returns packets with `size` steps each, and a final Sync.
 fn packets_of(steps: &[Step], size: usize, put: fn(&mut Vec<u8>, Step)) -> Vec<Vec<u8>> {
     let packet = |steps: &[Step]| {
