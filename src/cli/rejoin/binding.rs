@@ -10,18 +10,23 @@
 use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
 use super::plan::{Node, Report};
 use super::primary::Primary;
 use super::server::LocalServer;
-use super::{Options, Result, failed, is_own_address, others, saved, say, usage};
+use super::{
+    Options, POLL_INTERVAL, Result, ask_instances, failed, is_own_address, others, saved, say, usage,
+};
 use auth::pgclient::same_server::SERVER_START_SQL;
 use base::sys::{host, interfaces};
 
 /// The file beside the saved WAL. Base backups do not contain it.
 const FILE: &str = "binding.json";
+/// Time in which pgbalancer checks a server that has just started.
+const CHECK_TIME: Duration = Duration::from_secs(5);
 
 /// A node and its host at the time of the last proof.
 #[derive(Serialize, Deserialize)]
@@ -134,6 +139,25 @@ pub(super) fn prove<'a>(
         .map_err(|why| format!("could not log in to the server on this host: {why}"))?;
     let start = text.parse().map_err(|_| format!("the server has an invalid start time: {text}"))?;
     Ok(report.nodes.iter().find(|node| node.started_at == Some(start)))
+}
+
+/// Returns a report to [`prove`] the server with. Until its next check, pgbalancer reports the start before a restart, which looks like
+/// another server. So this waits for a report that has the running server, but at most for [`CHECK_TIME`].
+pub(super) fn ask_after_check(options: &Options, server: &LocalServer) -> Result<Report> {
+    let until = Instant::now() + CHECK_TIME;
+    let mut has_waited = false;
+    loop {
+        let report = ask_instances(options, server)?;
+        let is_missing =
+            server.postmaster()?.is_some() && matches!(prove(options, server, &report), Ok(None));
+        if !is_missing || Instant::now() >= until {
+            return Ok(report);
+        }
+        if !std::mem::replace(&mut has_waited, true) {
+            say("waiting: pgbalancer has not reached this server since its start");
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 /// Stores that this server is the node.

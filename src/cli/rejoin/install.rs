@@ -9,7 +9,6 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use nix::fcntl::AtFlags;
 use nix::sys::signal::{Signal, kill};
@@ -20,14 +19,12 @@ use serde::{Deserialize, Serialize};
 use super::binding::{self, Identity};
 use super::plan::Report;
 use super::server::{AUTO_CONF, LocalServer, default_save_root, find_data_directory, find_save_root, output};
-use super::{Options, POLL_INTERVAL, Result, ask_instances, failed, hold, own_command, saved, say};
+use super::{Options, Result, failed, hold, own_command, saved, say};
 use super::{others, primary::Primary};
 use crate::bctl::Instance;
 use base::sys::{file, other_process};
 
 const MAX_SETUP_BYTES: u64 = 64 << 10;
-/// Time in which pgbalancer checks a server that has just started.
-const CHECK_TIME: Duration = Duration::from_secs(5);
 const NO_ANSWER: &str = "could not ask pgbalancer, which must be running";
 
 /// What a server needs to find and to follow the primary. Options of the command override it.
@@ -160,23 +157,14 @@ fn bind_running(options: &Options, server: &LocalServer) -> Result<(Report, usiz
     if hold::is_copy(server) {
         return Err("this server is a declared copy; to make it a node again, use --as-node".to_owned());
     }
-    let until = Instant::now() + CHECK_TIME;
-    loop {
-        let report = ask_instances(options, server).map_err(|why| format!("{NO_ANSWER}: {why}"))?;
-        let node = match binding::prove(options, server, &report) {
-            Ok(node) => node,
-            Err(why) => Some(Identity::find(options, server, &report).proven().ok_or(why)?),
-        };
-        if let Some(node) = node {
-            binding::bind(server, &report, node)?;
-            let id = node.id;
-            return Ok((report, id));
-        }
-        if Instant::now() >= until {
-            return Err("pgbalancer reaches this server at the address of no node: see bctl nodes".to_owned());
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    let report = binding::ask_after_check(options, server).map_err(|why| format!("{NO_ANSWER}: {why}"))?;
+    let node = match binding::prove(options, server, &report) {
+        Ok(node) => node.ok_or("pgbalancer reaches this server at the address of no node: see bctl nodes")?,
+        Err(why) => Identity::find(options, server, &report).proven().ok_or(why)?,
+    };
+    binding::bind(server, &report, node)?;
+    let id = node.id;
+    Ok((report, id))
 }
 
 /// Tests and stores the setup, and sets the parameters. Prints the name of the service, if there is one.

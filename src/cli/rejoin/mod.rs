@@ -235,7 +235,7 @@ fn rejoin(options: &Options) -> Result<u8> {
         }
         // A refused command must leave no binding, which could let the next start rewind the server.
         if options.as_node && options.primary.is_none() {
-            binding::find_declared(&options, &server, &ask_instances(&options, &server)?)?;
+            binding::find_declared(&options, &server, &binding::ask_after_check(&options, &server)?)?;
         }
         match run_pass(&options, &server)? {
             Pass::Done => return Ok(exit::OK),

@@ -313,6 +313,26 @@ fn consent_to_a_rewind_is_used_once() {
 }
 
 #[test]
+fn server_that_has_just_restarted_is_no_copy() {
+    let mut recipe = Recipe::follow(2, "");
+    let standby = 1 - recipe.settle();
+    // Without its checks, pgbalancer reports the former start.
+    let mut checks = process::children(recipe.balancer.as_ref().unwrap().0.id().cast_signed());
+    checks.retain(|pid| !process::title(*pid).contains("REST"));
+    checks.iter().copied().for_each(process::stop);
+    let server = &recipe.site.cluster.nodes[standby];
+    server.stop();
+    server.start();
+
+    let mut declaration = recipe.rejoin(standby, "--as-node");
+    wait::until_true("the first report", || {
+        recipe.log().contains("has not reached this server") || declaration.0.try_wait().unwrap().is_some()
+    });
+    checks.into_iter().for_each(process::resume);
+    assert!(declaration.0.wait().unwrap().success());
+}
+
+#[test]
 fn start_rewinds_no_detached_or_restored_server() {
     let mut recipe = Recipe::follow(2, "");
     restore_in_place(&mut recipe);
