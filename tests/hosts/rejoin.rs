@@ -187,6 +187,9 @@ fn former_primary_tells_its_position_and_stays_no_primary() {
 
     // Without pgbalancer, the timeline of the others keeps the second primary from starting.
     trial.balancer.kill();
+    // Its checkpoint gets past the fork, so it can only start on its own timeline.
+    cluster.nodes[second].start();
+    cluster.nodes[second].kill();
     let options = format!("--before-start {}", trial.api_option());
     trial.assert_rejoin_fails(
         second,

@@ -31,12 +31,17 @@ pub(super) const TIME_LIMIT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Returns the timeline of a history file, such as 3 for `00000003.history`.
+pub(super) fn history_timeline(name: &str) -> Option<u32> {
+    u32::from_str_radix(name.strip_suffix(".history")?, 16).ok()
+}
+
 /// True if a file of a server is complete, and is part of the history of its successor. `size`: bytes of a WAL file.
 fn is_inherited(name: &str, size: u64, own: &Branch, successor: &Branch) -> bool {
     // The successor archives its own timeline, and another promotion may have given the same number to this server.
     let end_of =
         |timeline| successor.history.iter().flatten().find(|it| it.timeline == timeline).map(|it| it.end);
-    if let Some(timeline) = name.strip_suffix(".history").and_then(|it| u32::from_str_radix(it, 16).ok()) {
+    if let Some(timeline) = history_timeline(name) {
         let ancestors = |branch: &Branch| -> Vec<Fork> {
             branch.history.iter().flatten().filter(|it| it.timeline < timeline).copied().collect()
         };

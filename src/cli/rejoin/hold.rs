@@ -6,6 +6,7 @@
 
 use std::fs;
 
+use super::archive::history_timeline;
 use super::plan::Role;
 use super::server::{AUTO_CONF, LocalServer, output};
 use super::{Options, Result, binding, rebuild, saved, say, waiting_standby};
@@ -46,6 +47,9 @@ pub(super) fn begin(server: &LocalServer) -> Result<()> {
     if is_primary && let Err(why) = server.saved().seal().and_then(|()| rebuild::save(server, None)) {
         say(&format!("warning: {why}"));
     }
+    if server.role == Role::FormerPrimary {
+        forget_later_timelines(server)?;
+    }
     // In this order, the server is never a standby with a source.
     server.change_settings(|_| false, &settings)?;
     let mark = match server.role {
@@ -54,6 +58,17 @@ pub(super) fn begin(server: &LocalServer) -> Result<()> {
     };
     saved::write(&server.data, "standby.signal", mark.as_bytes())?;
     reload(server)
+}
+
+/// Removes the history files that the server has fetched as a [waiting standby](waiting_standby).
+///
+/// A usual start follows the latest timeline in `pg_wal`, and fails if the data is past its fork. The WAL receiver fetches the files
+/// again after the hold.
+fn forget_later_timelines(server: &LocalServer) -> Result<()> {
+    let wal = server.data.join("pg_wal");
+    let is_later = |name: &&String| history_timeline(name).is_some_and(|it| it > server.branch.timeline);
+    saved::list(&wal)?.iter().filter(is_later).try_for_each(|name| saved::remove(&wal.join(name)))?;
+    saved::sync(&wal)
 }
 
 /// Restores the settings of a held server. It stays a standby.
