@@ -134,7 +134,7 @@ fn error_of_a_slow_login_reaches_its_client() {
     let mut admin = Client::connect(&cluster.target(0, "template1"));
     admin.run(&["ALTER DATABASE postgres ALLOW_CONNECTIONS false"]);
     change_setting(&mut admin, "pre_auth_delay", "1");
-    let others = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE state = 'idle' AND application_name = ''";
+    let others = "SELECT count(pg_terminate_backend(pid, 10000)) FROM pg_stat_activity WHERE state = 'idle' AND application_name = ''";
     admin.query(others).succeeded();
     other.simple("SELECT txid_current()").send();
     assert_contains(&format!("{:?}", other.read_until('E').error()), "not currently accepting connections");

@@ -42,7 +42,8 @@ fn connections_move_with_the_name_of_their_server() {
     hosts.set(NAME, NEW);
     // One lost connection makes all workers look up the name.
     let pid = lost.query_value("SELECT pg_backend_pid() + 0");
-    cluster.on_primary("postgres", &format!("SELECT pg_terminate_backend({pid})"));
+    // Until the process has ended, the pool may give its connection to another client, which then gets the error.
+    assert_eq!(cluster.on_primary("postgres", &format!("SELECT pg_terminate_backend({pid}, 10000)")), "t");
     let begun = Instant::now();
     wait::until_equal(NEW.to_owned(), || server_address(&mut Client::connect(&balancer.target("postgres"))));
     wait::until_equal(NEW.to_owned(), || server_address(&mut idle));
