@@ -26,10 +26,14 @@ impl Node {
     pub(super) fn assert_running(&self) {
         if self.postmaster_pid().is_none() {
             let free = statvfs(&self.dir).map(|disk| (disk.blocks_available() * disk.fragment_size()) >> 20);
-            let log = self.log.text();
-            let end = &log[log.ceil_char_boundary(log.len().saturating_sub(2000))..];
+            let end = self.end_of_log();
             panic!("node {} has ended. Free MiB on its disk: {free:?}. End of its log:\n{end}", self.id);
         }
+    }
+
+    fn end_of_log(&self) -> String {
+        let log = self.log.text();
+        log[log.ceil_char_boundary(log.len().saturating_sub(2000))..].to_owned()
     }
 
     /// Kills the server and all its processes at once, as in a power failure.
@@ -92,7 +96,8 @@ impl Node {
         command.arg(format!("HOME={}", self.dir.display())).arg(self.bin.join("pg_ctl"));
         command.arg("-p").arg(self.bin.join("postgres"));
         command.arg("-D").arg(self.data()).arg("-s").args(arguments);
-        tools::run(&mut process::launched_by(&self.launcher, command)).succeeded();
+        let output = tools::run(&mut process::launched_by(&self.launcher, command));
+        assert!(output.ok, "{}End of the log of node {}:\n{}", output.err, self.id, self.end_of_log());
     }
 
     /// Rebuilds the data directory as a standby of `primary`, and starts the server. `name`: its
