@@ -25,8 +25,8 @@ use base::sys::{host, interfaces};
 
 /// The file beside the saved WAL. Base backups do not contain it.
 const FILE: &str = "binding.json";
-/// Time in which pgbalancer checks a server that has just started.
-const CHECK_TIME: Duration = Duration::from_secs(5);
+/// Time in which pgbalancer checks a server that has just started. The default of `sr_check_period` is 10 s.
+const CHECK_TIME: Duration = Duration::from_secs(12);
 
 /// A node and its host at the time of the last proof.
 #[derive(Serialize, Deserialize)]
