@@ -242,12 +242,13 @@ mod hosts {
     #[test]
     fn pooled_connections_that_fill_the_server_lock_nobody_out() {
         let cluster = with_lookups(Cluster::without_standbys());
-        cluster.on_primary("postgres", "ALTER SYSTEM SET max_connections = 26");
+        // The reserve is at most a tenth of the server. With fewer places, it has none for a health check that connects late.
+        cluster.on_primary("postgres", "ALTER SYSTEM SET max_connections = 46");
         cluster.primary().stop();
         cluster.primary().start();
         let database = cluster.database("full");
-        // Three places are for superusers, two for the checks, and with shared connections two for logins.
-        for (mode, places) in [("session", 21), ("transaction", 19)] {
+        // Three places are for superusers, two for the checks, and with shared connections four are the reserve.
+        for (mode, places) in [("session", 41), ("transaction", 37)] {
             let conf = conf(&cluster, mode).set("default_pool_size", "0").set("query_wait_timeout", "1");
             let balancer = start(conf.set("auth_query_cache_expiry", "0").set("failover_wait_timeout", "1"));
             let write = || {
@@ -258,7 +259,7 @@ mod hosts {
             // A connection that a check sees for a moment takes a place until the next check.
             let mut writers = Vec::new();
             wait::until_true("a full server", || {
-                writers.extend(std::iter::from_fn(write).take(26));
+                writers.extend(std::iter::from_fn(write).take(46));
                 writers.len() >= places
             });
             let err = log_in(&balancer, &database, PASSWORD).err;
