@@ -103,9 +103,9 @@ fn described_report_commands_work() {
     );
     for line in ["bctl --table nodes", "bctl -t nodes"] {
         let out = fixture.run_successfully(line);
-        let head = "┌────┬─────────────────┬───────┬──────────┬────────┬─────────┬──────────┐\n\
-            │ ID │ Host            │ Port  │ Status   │ Weight │ Role    │ Rep Lag  │\n";
-        assert!(out.starts_with(head) && out.contains("│ primary │") && out.contains("│ standby │"), "{out}");
+        // The writes of other tests can cause a lag that widens the last column.
+        let head = "\n│ ID │ Host            │ Port  │ Status   │ Weight │ Role    │ Rep Lag  ";
+        assert!(out.contains(head) && out.contains("│ primary │") && out.contains("│ standby │"), "{out}");
     }
     for line in ["bctl --json nodes", "bctl -j nodes"] {
         assert_eq!(fixture.json(line)["nodes"].as_array().unwrap().len(), 3, "{line}");
