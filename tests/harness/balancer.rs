@@ -456,16 +456,24 @@ impl Balancer {
         shared().node_of_port(&port)
     }
 
+    /// Waits for a primary, and until the replication check has a result for each node.
+    ///
+    /// The first check does not wait long for a standby. Its role is shown as standby meanwhile, but it gets no reads.
     pub(crate) fn wait_roles(&self) {
         if self.program == Program::Direct {
             return;
         }
+        let is_checked = matches!(self.program, Program::Pgbalancer(_))
+            && self.conf.values.get("sr_check_user").is_some_and(|user| user != "''");
         let nodes = self.conf.values.keys().filter(|name| name.starts_with("backend_hostname")).count();
         let mut client = Client::connect(&self.target("postgres"));
         wait::until_true("the roles of the nodes", || {
-            let roles = client.query("SHOW POOL_NODES").succeeded().column("role");
-            let count = |role: &str| roles.iter().filter(|of| *of == role).count();
-            count("primary") == 1 && count("standby") == nodes - 1
+            let rows = client.query("SHOW POOL_NODES").succeeded();
+            let count =
+                |column: &str, value: &str| rows.column(column).iter().filter(|it| *it == value).count();
+            count("role", "primary") == 1
+                && count("role", "standby") == nodes - 1
+                && (!is_checked || count("pg_status", "unknown") == 0)
         });
         client.terminate();
     }
