@@ -209,7 +209,13 @@ impl Recipe {
 
     fn kill_balancer(&mut self) {
         if let Some(job) = self.balancer.take() {
-            process::signal_with_children(job.0.id() as _, nix::sys::signal::Signal::SIGKILL);
+            let pid = job.0.id().cast_signed();
+            let children = process::children(pid);
+            process::signal_with_children(pid, nix::sys::signal::Signal::SIGKILL);
+            // The next start needs their sockets.
+            wait::until_true("the end of all processes", || {
+                !children.iter().any(|pid| process::is_alive(*pid))
+            });
         }
     }
 
