@@ -47,7 +47,8 @@ fn permitted_start_outlasts_the_grace_time() {
 
 #[test]
 fn two_synchronous_servers_wait_for_their_primary() {
-    let trial = two_servers("ANY 1 (node0, node1)", |conf| conf);
+    // A slow prepared read would be cancelled. After any cancel request, the standby does not prove that it has all commits.
+    let trial = two_servers("ANY 1 (node0, node1)", |conf| conf.set("auto_prepare", "off"));
     let nodes = &trial.site.cluster.nodes;
     let workload = trial.start_workload();
     nodes[0].freeze();
