@@ -328,8 +328,12 @@ fn unattended_start_uses_the_servers_that_answer_and_later_the_others() {
     assert!(pooler.log().contains("node 1: is used when it answers") && pooler.readiness() == "ready");
     [foreign.primary(), &cluster.nodes[1]].iter().for_each(|node| node.start());
     wait::until_equal(cluster.nodes[1].port.to_string(), read);
-    let statuses = pooler.sql("SHOW POOL_NODES");
-    assert!(statuses.lines().nth(2).unwrap().contains("|down|up|"), "{statuses}");
+    // Its first answer may be too late for the round that has found the standby.
+    let row = wait::until("an answer of the foreign server", wait::LIMIT, || {
+        let row = pooler.sql("SHOW POOL_NODES").lines().nth(2).unwrap().to_owned();
+        (!row.contains("|unknown|")).then_some(row)
+    });
+    assert!(row.contains("|down|up|"), "{row}");
 
     let wrong = tools::run(&mut home.command(&[&urls[2].replace("secret", "wrong")]));
     assert!(!wrong.ok && wrong.err.contains("password authentication failed"), "{}", wrong.err);
