@@ -166,6 +166,49 @@ fn listener_sees_the_commit_that_has_notified_it() {
 }
 
 #[test]
+fn other_sessions_see_the_commit_that_has_notified_a_listener() {
+    let cluster = &start_cluster();
+    let other_instance = start(Conf::of(cluster));
+    let writers = [cluster.target(0, "postgres"), other_instance.target("postgres")];
+    for (name, value) in
+        [("pool_mode", "transaction"), ("pool_mode", "session"), ("memory_cache_enabled", "on")]
+    {
+        let balancer = start(Conf::of(cluster).set(name, value));
+        let mut reader = Client::connect(&balancer.target("postgres"));
+        let mut elsewhere = Client::connect(&balancer.target("other"));
+        // LISTEN in a function pins its session, and the notification arrives on the session's own connection.
+        for (listen, is_busy, writer) in [
+            ("LISTEN news", false, &writers[0]),
+            ("LISTEN news", true, &writers[1]),
+            ("DO 'BEGIN LISTEN news; END'", false, &writers[1]),
+            ("DO 'BEGIN LISTEN news; END'", true, &writers[0]),
+        ] {
+            let mut listener = Client::connect(&balancer.target("postgres"));
+            listener.run(&[listen]);
+            if is_busy {
+                // The notification then arrives within the response to ROLLBACK.
+                listener.run(&["BEGIN", "LOCK quiet IN ACCESS SHARE MODE"]);
+            }
+            wait::until_equal(1, || read_node(cluster, &mut elsewhere));
+            pause_current_standby(cluster, &mut reader);
+            let before: u32 = reader.query_value(READ).parse().unwrap();
+            if name == "memory_cache_enabled" {
+                wait::until_true("a cached result", || is_cached(&mut reader, READ));
+            }
+            Client::connect(writer).run(&[&format!("NOTIFY news; {WRITE}")]);
+            if is_busy {
+                listener.simple("ROLLBACK").send();
+            }
+            listener.read_until('A');
+            let case = format!("{name} = {value}, {listen}, busy: {is_busy}");
+            assert_eq!(reader.query_value(READ), (before + 1).to_string(), "{case}");
+            assert_eq!(read_node(cluster, &mut elsewhere), 1, "other databases keep the standby: {case}");
+            cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()");
+        }
+    }
+}
+
+#[test]
 fn kept_statement_is_renewed_when_its_standby_replays_ddl() {
     let cluster = start_cluster();
     cluster.prepare("postgres", "CREATE SCHEMA postgres");

@@ -25,7 +25,7 @@
 //! | Slot | Raised by | Needed by |
 //! |---|---|---|
 //! | a table | writes to the table | reads of the table |
-//! | a database | DDL, and writes to unknown tables | all reads in the database |
+//! | a database | DDL, writes to unknown tables, and notifications | all reads in the database |
 //! | newest commit of a database | all writes in the database | reads of unknown tables, and snapshots |
 //! | all databases (slot 0) | writes that may reach other databases | all reads |
 //!

@@ -15,7 +15,7 @@ use base::wire::backend::{self, TxStatus};
 use base::wire::frontend;
 use routing::route::RouteConfig;
 use state::config::Config;
-use state::shm::{LoginId, SessionCount, SessionStatus, catalog_place};
+use state::shm::{LoginId, SessionCount, SessionStatus, Written, catalog_place};
 use state::view::ClusterView;
 
 /// Passed to every step of a session.
@@ -103,10 +103,16 @@ impl Ctx<'_> {
         self.send_to_client(|out| backend::put_ready(out, status));
     }
 
-    /// Records that the client gets a notification, so that its later reads see the commit that has sent it.
+    /// Called before the client gets a notification, so that later reads see the commit that has sent it.
     pub(crate) fn note_notification(&mut self) {
         // That commit may have no number: the sender may bypass pgbalancer, or still wait for its answer.
-        self.client.notified_commit = self.shared.segment.commit_log.next_commit_number();
+        let commit_log = &self.shared.segment.commit_log;
+        self.client.notified_commit = commit_log.next_commit_number();
+        // An application usually listens on one connection, and reads the row on another one from its pool. A notification
+        // does not tell which tables its transaction has written, so it counts as a write to all tables of the database.
+        if self.routes.must_announce_commits() {
+            commit_log.note_commit(&[Written::Database(self.client.key().dbname())]);
+        }
         // client_idle_limit counts from the last notification: the client waits for the next one.
         self.client.note_activity(self.shared.now);
     }
