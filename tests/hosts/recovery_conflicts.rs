@@ -1,6 +1,7 @@
 //! Reads that a standby cancels for a conflict with recovery are repeated on the primary.
 
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use crate::harness::balancer::Conf;
 use crate::harness::conflicts::Conflicts;
@@ -283,6 +284,62 @@ fn repeats_of_all_workers_queue_behind_one_limit() {
     site.client().run(&["INSERT INTO t VALUES (0)"]);
     gate.run(&["COMMIT"]);
     for client in &mut clients {
+        assert_eq!(client.read_until_ready().value().as_deref(), Some("100"));
+    }
+}
+
+#[test]
+fn statement_timeout_ends_repeats_that_wait_in_the_queue() {
+    check_timeout_of_moved_reads(2);
+}
+
+#[test]
+fn statement_timeout_ends_a_repeat_on_the_primary() {
+    check_timeout_of_moved_reads(1);
+}
+
+/// Moves three reads with a timeout away from a blocked standby, while `holders` other repeats keep one of the two permits each.
+fn check_timeout_of_moved_reads(holders: usize) {
+    let mut site = Site::new(|conf| conf.set("read_after_write", "off").set("monotonic_reads", "off"));
+    let mut unlimited: Vec<Client> = (0..holders).map(|_| site.client()).collect();
+    let [mut simple, mut extended, mut reading] = [(); 3].map(|()| site.client());
+    simple.run(&["SET statement_timeout = '3s'"]);
+    extended.run(&["SET statement_timeout = '3s'"]);
+    reading.run(&["BEGIN READ ONLY", "SET LOCAL statement_timeout = '3s'"]);
+
+    unlimited.iter_mut().for_each(|client| _ = client.simple(REPORT).send());
+    site.conflicts.wait_stalled(holders);
+    let mut gate = Client::connect(&site.cluster.target(0, &site.database));
+    gate.run(&["UPDATE churn SET n = 0", "BEGIN", "LOCK gate"]);
+    site.conflicts.cancel_snapshots();
+    let waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted";
+    wait::until_equal(holders.to_string(), || gate.query_value(waiting));
+
+    let mut standby = Client::connect(&site.cluster.target(1, &site.database));
+    standby.run(&["ALTER SYSTEM SET max_standby_streaming_delay = -1", "SELECT pg_reload_conf()"]);
+    standby.run(&["BEGIN", "TABLE churn"]);
+    site.cluster.on_primary(&site.database, "LOCK churn; UPDATE churn SET n = 1");
+    wait::until_equal("1".to_owned(), || standby.query_value(waiting));
+
+    let read = "SELECT stall() FROM churn";
+    let sent = Instant::now();
+    simple.simple(read).send();
+    execute(extended.parse("", read), "", "").sync().send();
+    reading.simple(read).send();
+    for (client, status) in [(&mut simple, 'I'), (&mut extended, 'I'), (&mut reading, 'E')] {
+        let reply = client.read_until_ready();
+        assert_eq!(reply.error().unwrap().message, "canceling statement due to statement timeout");
+        assert_eq!(reply.status(), status);
+        assert!(sent.elapsed() >= Duration::from_millis(2900));
+    }
+
+    // The next statements have their whole time again.
+    reading.run(&["ROLLBACK"]);
+    gate.run(&["COMMIT"]);
+    for client in [&mut simple, &mut extended, &mut reading] {
+        client.run(&["SELECT pg_sleep(0.1)"]);
+    }
+    for client in &mut unlimited {
         assert_eq!(client.read_until_ready().value().as_deref(), Some("100"));
     }
 }

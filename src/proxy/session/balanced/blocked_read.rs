@@ -104,6 +104,9 @@ impl Balanced {
             // A process that waits for a lock does not notice that its connection is closed.
             let targets = CancelTarget::of(slot, ctx.pool.held(slot)).into_iter().collect();
             ctx.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets });
+            // As on a direct connection, the wait for the lock counts towards `statement_timeout`.
+            let since = self.core.requests.running_since().unwrap_or(now);
+            self.limits.limit_repeated_read(ctx, &self.core.state, since);
             self.drop_node(ctx, node, "closed because its replay blocks a read, which is repeated", true);
         }
     }

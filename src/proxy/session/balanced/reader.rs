@@ -165,6 +165,9 @@ impl Balanced {
                 return false;
             }
             ResponseAction::RepeatOnPrimary => {
+                // The work that the standby has thrown away does not count. Otherwise a report that needs most of its timeout
+                // would fail after each conflict, although it succeeds on a direct connection.
+                self.limits.limit_repeated_read(ctx, &self.core.state, ctx.shared.now);
                 self.drop_node(
                     ctx,
                     node,

@@ -13,6 +13,8 @@ pub(crate) enum TimeLimit {
     Query,
     /// The time limit of a rule for statements.
     Rule,
+    /// The server's `statement_timeout`, for a read that has left its standby and is repeated on the primary.
+    RepeatedRead,
     /// `transaction_timeout`.
     Transaction,
     /// `idle_transaction_timeout`.
@@ -23,7 +25,7 @@ impl TimeLimit {
     /// Returns the SQLSTATE and the text for a statement that exceeds the limit, as PostgreSQL has them.
     pub(super) fn error(self) -> (&'static str, &'static str) {
         match self {
-            TimeLimit::Query | TimeLimit::Rule => {
+            TimeLimit::Query | TimeLimit::Rule | TimeLimit::RepeatedRead => {
                 (sqlstate::QUERY_CANCELED, "canceling statement due to statement timeout")
             }
             TimeLimit::Transaction => {
@@ -51,6 +53,7 @@ impl TimeLimit {
         match self {
             TimeLimit::Query => "query_timeout",
             TimeLimit::Rule => "a rule for statements",
+            TimeLimit::RepeatedRead => "statement_timeout",
             TimeLimit::Transaction => "transaction_timeout",
             TimeLimit::IdleTransaction => "idle_transaction_timeout",
         }
@@ -59,7 +62,7 @@ impl TimeLimit {
     /// Returns the counter for metrics.
     pub(super) fn counter(self) -> CountedFailure {
         match self {
-            TimeLimit::Query | TimeLimit::Rule => CountedFailure::QueryTimeout,
+            TimeLimit::Query | TimeLimit::Rule | TimeLimit::RepeatedRead => CountedFailure::QueryTimeout,
             TimeLimit::Transaction => CountedFailure::TransactionTimeout,
             TimeLimit::IdleTransaction => CountedFailure::IdleTransactionTimeout,
         }

@@ -5,6 +5,7 @@
 //!   A commit that succeeds nevertheless is uncertain (`cancelled_commit`).
 //! * An idle transaction ends its session, as in PostgreSQL: it may have leaked into the pool of an application.
 //! * The limits of the server also count the time before a transaction begins there.
+//! * `statement_timeout` also counts the time that a repeated read has waited, on a blocked standby and in the queue of repeats.
 //! * A sync group without its Sync is made to fail, and is then ended on its server, which frees the connection.
 //! * Replicated sessions end, as with PostgreSQL's own limits for transactions.
 
@@ -62,6 +63,14 @@ struct Progress {
     transaction_start: Instant,
     /// The statement that is being cancelled.
     cancelled: Option<CancelledStatement>,
+    repeat: Option<RepeatedRead>,
+}
+
+/// The `statement_timeout` of a read that is repeated on the primary.
+#[derive(Clone, Copy)]
+struct RepeatedRead {
+    timeout: Timeout,
+    since: Instant,
 }
 
 struct CancelledStatement {
@@ -89,21 +98,33 @@ pub(crate) enum Overdue {
 impl TimeLimits {
     /// Begins or ends the tracking of times, as the limits of the session and of rules need it.
     fn update_progress(&mut self, ctx: &Ctx<'_>) {
+        self.set_progress(ctx, self.progress.as_ref().and_then(|progress| progress.repeat));
+    }
+
+    fn set_progress(&mut self, ctx: &Ctx<'_>, repeat: Option<RepeatedRead>) {
         let timeouts = self.timeouts;
         let now = ctx.shared.now;
         let of_rules = ctx.shared.rules.timeout(ctx.client.slot());
-        let limits =
-            [timeouts.query, timeouts.transaction, timeouts.idle_transaction, of_rules, self.of_server];
+        let of_repeat = repeat.map(|it| it.timeout).unwrap_or_default();
+        let limits = [
+            timeouts.query,
+            timeouts.transaction,
+            timeouts.idle_transaction,
+            of_rules,
+            self.of_server,
+            of_repeat,
+        ];
         let shortest = limits.into_iter().filter_map(|timeout| timeout.get()).min();
         match (shortest, &mut self.progress) {
             (None, progress) => *progress = None,
-            (Some(shortest), Some(progress)) => progress.shortest = shortest,
+            (Some(shortest), Some(progress)) => (progress.shortest, progress.repeat) = (shortest, repeat),
             (Some(shortest), progress) => {
                 *progress = Some(Box::new(Progress {
                     shortest,
                     request_start: now,
                     transaction_start: now,
                     cancelled: None,
+                    repeat,
                 }));
             }
         }
@@ -157,6 +178,10 @@ impl TimeLimits {
 
     /// Records that the client has sent something.
     pub(crate) fn start_time_limits(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, status: TxStatus) {
+        if self.repeat().is_some() && requests.running_since().is_none() && !requests.is_replaying() {
+            // The repeated read has ended, and the next statement must not inherit its time.
+            self.set_progress(ctx, None);
+        }
         if requests.is_all_answered() && ctx.client.input().is_empty() {
             self.restart_request_time(ctx.shared, status);
         }
@@ -191,6 +216,36 @@ impl TimeLimits {
         ctx.shared.limit_schedule.check_at(end);
         let (code, text) = limit.fatal_error();
         (end <= ctx.shared.now).then_some(Overdue::Session(code, text))
+    }
+
+    /// Enforces the session's `statement_timeout` from `since` on, for a read that is about to be repeated on the primary.
+    ///
+    /// The primary starts its timer only when the read arrives. But the read first queues behind other repeats, each of which
+    /// may take the whole timeout, so the client would get its error many times later than it has asked for.
+    pub(crate) fn limit_repeated_read(&mut self, ctx: &mut Ctx<'_>, state: &ServerState, since: Instant) {
+        // A function may have changed the timeout.
+        let timeout =
+            state.gucs().known_statement_timeout().filter(|_| !state.history(&ctx.routes).unknown_setting);
+        self.set_progress(ctx, timeout.map(|timeout| RepeatedRead { timeout, since }));
+        if let Some(limit) = timeout.and_then(|it| it.get()) {
+            ctx.shared.limit_schedule.check_at(since + limit);
+        }
+    }
+
+    fn repeat(&self) -> Option<RepeatedRead> {
+        self.progress.as_ref()?.repeat
+    }
+
+    /// Returns when the repeated read that now runs or waits exceeds its `statement_timeout`.
+    fn deadline_of_repeat(&self, requests: &Requests) -> Option<Instant> {
+        let RepeatedRead { timeout, since } = self.repeat()?;
+        let is_repeat = match requests.running_since() {
+            Some(_) => requests.is_current_replay(),
+            None => requests.is_repeating_on_primary(),
+        };
+        // In a pipeline, the time of each statement begins at the end of the previous one.
+        let start = requests.last_end().map_or(since, |end| end.max(since));
+        is_repeat.then_some(start + timeout.get()?)
     }
 
     /// Records that a rule has given the next statement a time limit.
@@ -241,6 +296,12 @@ impl TimeLimits {
         if let Some(overdue) = self.enforce_for_server(ctx, core, occupation) {
             return Some(overdue);
         }
+        if let Some(end) = self.deadline_of_repeat(&core.requests) {
+            ctx.shared.limit_schedule.check_at(if end > now { end } else { now + RECHECK_INTERVAL });
+            if end <= now {
+                return self.end_repeated_read(ctx, core);
+            }
+        }
         let (end, limit) = first_deadline(ctx, occupation, &self.timeouts)?;
         ctx.shared.limit_schedule.check_at(if end > now { end } else { now + RECHECK_INTERVAL });
         match (occupation.statement, core.requests.sync_group_node()) {
@@ -258,6 +319,23 @@ impl TimeLimits {
                 Some(Overdue::Transaction(code, text))
             }
         }
+    }
+
+    /// Cancels a repeated read that has exceeded its `statement_timeout`, or rejects it if it still waits.
+    fn end_repeated_read(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) -> Option<Overdue> {
+        let limit = TimeLimit::RepeatedRead;
+        if let Some(started) = core.requests.running_since() {
+            return self.cancel_statement(ctx, core, limit, started);
+        }
+        // Other waits of a repeat are short, or the server's own timer ends them.
+        let is_queued = ctx.client.wait() == Some(WaitFor::Permit) || core.servers.is_queued();
+        if !is_queued || core.requests.outstanding() > 0 {
+            return None;
+        }
+        report_time_limit(ctx, limit);
+        core.requests.note_local_answer(ctx.shared.now);
+        let (code, text) = limit.error();
+        Some(Overdue::WaitingMessage(ErrorReply::Local(code, text.to_owned())))
     }
 
     fn occupation(&self, ctx: &Ctx<'_>, core: &Core, status: TxStatus) -> Occupation {
@@ -412,7 +490,8 @@ impl TimeLimits {
             .take_if(|cancelled| [cancelled.expected_code, QUERY_CANCELED].contains(&error.code))?;
         let (code, message) = cancelled.limit.error();
         let detail = format!("The limit is set by {} of pgbalancer.", cancelled.limit.parameter());
-        let notice = Notice { severity: "ERROR", code, message, detail: Some(&detail), hint: None };
+        let detail = (cancelled.limit != TimeLimit::RepeatedRead).then_some(detail.as_str());
+        let notice = Notice { severity: "ERROR", code, message, detail, hint: None };
         let mut out = Vec::new();
         backend::put_error(&mut out, &notice);
         out.get(frame::HEADER_LENGTH..).map(Into::into)

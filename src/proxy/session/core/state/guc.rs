@@ -345,6 +345,13 @@ impl GucTracker {
         Timeout::from_millis(own.map_or(login.statement_timeout, |it| milliseconds(it).unwrap_or(1)))
     }
 
+    /// Returns the `statement_timeout` of the session, if it has one whose value can be read.
+    pub(crate) fn known_statement_timeout(&self) -> Option<Timeout> {
+        let millis =
+            self.value("statement_timeout").map_or(Some(self.path.login.statement_timeout), milliseconds)?;
+        (millis > 0).then(|| Timeout::from_millis(millis))
+    }
+
     /// Returns [`LoginDefaults::needs_literals`] for the login of the session.
     pub(crate) fn needs_literals(&self) -> bool {
         self.path.login.needs_literals
