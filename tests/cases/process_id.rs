@@ -34,6 +34,33 @@ fn session_has_one_process_id() {
     assert_eq!(client.extended("SELECT pg_backend_pid()", &[]).value(), Some(own));
 }
 
+/// django-pgmigrate finds the blockers of a migration in this way.
+#[test]
+fn session_pooling_gives_the_id_of_the_server_process() {
+    let fixture = Fixture::new("real_process_id", |conf| reads_on_node_1(conf).set("pool_mode", "session"));
+    let nap = "CREATE FUNCTION nap() RETURNS void STABLE LANGUAGE sql AS 'SELECT pg_sleep(60)'";
+    fixture.cluster.prepare(&fixture.database, nap);
+    let [mut migration, mut blocker, mut watcher] = [(); 3].map(|()| fixture.client());
+    let [own, blocking] = [&mut migration, &mut blocker].map(|it| it.query_value("SELECT pg_backend_pid()"));
+    assert_eq!(migration.extended("SELECT pg_backend_pid()", &[]).value().as_ref(), Some(&own));
+
+    // The ID still reaches a read of its session on a standby.
+    migration.simple("SELECT nap()").send();
+    let asleep =
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    wait::until_equal("1".to_owned(), || fixture.cluster.on_node(1, &fixture.database, asleep));
+    assert_eq!(watcher.query_value(&format!("SELECT pg_cancel_backend({own})")), "t");
+    assert_eq!(migration.read_until_ready().error_code(), "57014");
+
+    blocker.run(&["BEGIN", "LOCK t IN ROW EXCLUSIVE MODE"]);
+    migration.simple("ALTER TABLE t ADD m int").send();
+    wait::until_equal(format!("{{{blocking}}}"), || {
+        watcher.query_value(&format!("SELECT pg_blocking_pids({own})"))
+    });
+    assert_eq!(watcher.query_value(&format!("SELECT pg_terminate_backend({blocking})")), "t");
+    migration.read_until_ready().succeeded();
+}
+
 #[test]
 fn pooled_session_recognizes_its_notifications() {
     let fixture = Fixture::new("pooled_process_id", |conf| {

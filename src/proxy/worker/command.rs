@@ -107,15 +107,19 @@ impl Worker {
         }
     }
 
-    /// Completes a pg_cancel_backend() with the process ID that a client of this worker got at its login: the
+    /// Completes a pg_cancel_backend() with the process ID that a client of this worker knows as its own: the
     /// function has signalled only that process, and the session may run a statement on another node.
     pub(super) fn cancel_on_other_nodes(&mut self, pid: i32) {
         let pool = &self.sessions.pool;
         // Without the process, the server has not checked the caller's privileges.
-        let Some(user) = pool.slots().find(|(_, backend)| backend.pid == pid).map(|(_, b)| b.holder) else {
-            return;
+        let Some((_, backend)) = pool.slots().find(|(_, backend)| backend.pid == pid) else { return };
+        let user = backend.holder;
+        let is_on_primary = Some(backend.node) == self.sessions.shared.cluster.primary;
+        let slots = match user {
+            // `pg_backend_pid()` gives such a session this ID, even if its login has reported another one.
+            Some(Holder::Session(slot)) if is_on_primary && !pool.settings.shares(&backend.key) => vec![slot],
+            _ => self.sessions.find_slots(|client| client.has_process_id(pid)),
         };
-        let slots = self.sessions.find_slots(|client| client.has_process_id(pid));
         // With pool_mode, another session may use the process now, and was meant.
         for slot in slots.into_iter().filter(|slot| user.is_none_or(|user| user == Holder::Session(*slot))) {
             let mut targets = Vec::new();

@@ -130,7 +130,13 @@ impl Balanced {
         let is_delivered = effect.signaled_pid() >= Some(FIRST_SESSION_PID);
         let value = || *backend::data_row(body).ok()?.first()?;
         let value = match (statement.process_call?, kind) {
-            (ProcessCall::OwnId, backend::DATA_ROW) if own < FIRST_SESSION_PID => return None,
+            // With `pool_mode = session` and a pool size, the login has no server process yet, so it reports a synthetic ID.
+            // But the session keeps the process that answers here, and tools look its ID up in `pg_locks` and elsewhere.
+            (ProcessCall::OwnId, backend::DATA_ROW)
+                if own < FIRST_SESSION_PID || !ctx.config.shares_connections() =>
+            {
+                return None;
+            }
             (ProcessCall::OwnId, backend::DATA_ROW) if value()? == server_pid.to_be_bytes() => {
                 own.to_be_bytes().to_vec()
             }
