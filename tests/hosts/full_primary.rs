@@ -88,6 +88,50 @@ fn login_keeps_the_warm_connection_while_the_primary_fills() {
     }
 }
 
+/// Starts pgbalancer with a pool that is larger than the limits of the servers, and fills it with idle connections.
+fn after_burst(cluster: &Cluster, database: &str) -> (Balancer, Vec<Client>) {
+    let balancer = Balancer::start(Conf::of(cluster).set("default_pool_size", "30"));
+    balancer.wait_roles();
+    let target = balancer.target(database).with_user("alice");
+    let mut clients: Vec<Client> = (0..30).map(|_| Client::connect(&target)).collect();
+    burst(&mut clients);
+    (balancer, clients)
+}
+
+fn burst(clients: &mut [Client]) {
+    clients.iter_mut().for_each(|client| _ = client.simple("SELECT pg_sleep(1)").send());
+    clients.iter_mut().for_each(|client| _ = client.read_until_ready().succeeded());
+}
+
+/// Logs in as a migration does. The deadline is well before `connection_life_time`.
+fn connect_directly(cluster: &Cluster, database: &str) -> Client {
+    let target = cluster.target(0, database).with_user("alice");
+    wait::until("a direct login", wait::LIMIT, || Client::try_connect(&target, &[]).ok())
+}
+
+const OF_ALICE: &str = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'alice'";
+
+#[test]
+fn idle_connections_leave_room_on_a_small_server() {
+    let (cluster, mut admin) = small_server();
+    let _running = after_burst(&cluster, "postgres");
+    // The first ones take the reserve, which the pool must restore for the others.
+    let _direct = [(); 4].map(|()| connect_directly(&cluster, "postgres"));
+    assert!(admin.query_value(OF_ALICE).parse::<u32>().unwrap() > 4);
+}
+
+#[test]
+fn idle_connections_leave_room_under_the_limit_of_a_role_or_database() {
+    let cluster = Cluster::without_standbys();
+    let database = cluster.database("limited");
+    for object in ["ROLE alice".to_owned(), format!("DATABASE {database}")] {
+        cluster.on_primary("postgres", &format!("ALTER {object} CONNECTION LIMIT 20"));
+        let _running = after_burst(&cluster, &database);
+        connect_directly(&cluster, &database);
+        cluster.on_primary("postgres", &format!("ALTER {object} CONNECTION LIMIT -1"));
+    }
+}
+
 #[test]
 fn withdrawn_access_ends_while_the_primary_is_full() {
     let (cluster, mut admin) = small_server();
@@ -179,4 +223,20 @@ fn connection_of_auth_query_leaves_a_former_primary() {
     cluster.on_node(1, "postgres", "SELECT pg_promote()");
     pcp::tool(&balancer, "pcp_detach_node 0").succeeded();
     wait_for_lookup_connections(&mut admin, 0);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn full_pool_notices_a_raised_limit_of_its_role() {
+        let cluster = Cluster::without_standbys();
+        cluster.on_primary("postgres", "ALTER ROLE alice CONNECTION LIMIT 20");
+        let (_balancer, mut clients) = after_burst(&cluster, "postgres");
+        cluster.on_primary("postgres", "ALTER ROLE alice CONNECTION LIMIT 40");
+        wait::until_true("a larger pool", || {
+            burst(&mut clients);
+            cluster.on_primary("postgres", OF_ALICE).parse::<u32>().unwrap() > 20
+        });
+    }
 }

@@ -409,7 +409,7 @@ impl Check {
         self.tracker.detached = nodes.iter().map(CheckedNode::id).filter(is_detached).collect();
         let mut findings = self.tracker.round(&nodes, current, &rules, clock::unix_seconds());
         for (id, probe) in &mut findings.probes {
-            probe.connections = self.available_connections(&nodes, *id);
+            (probe.connections, probe.connection_limit) = self.available_connections(&nodes, *id);
             probe.shutdown_at = self.node_queries.shutdown_at(*id);
             probe.is_pooler = self.node_queries.is_pooler(*id);
         }
@@ -546,16 +546,18 @@ impl Check {
         self.request(&Request::NoteRecord(Box::new(record.clone())));
     }
 
-    /// Returns the number of connections that a server has for sessions; without an answer, the last known one.
-    fn available_connections(&self, nodes: &[CheckedNode], id: NodeId) -> Option<u64> {
+    /// Returns the number of connections that a server has for sessions, and for all its clients. Without an answer, the last
+    /// known numbers stay.
+    fn available_connections(&self, nodes: &[CheckedNode], id: NodeId) -> (Option<u64>, u64) {
         let segment = &self.context.segment;
         let reply = nodes.iter().find(|node| node.backend.id == id).map(|node| &node.reply);
         let Some(Reply::Answered(Answer { connections: Some(count), .. })) = reply else {
-            return segment.nodes.get(id).probe.connections;
+            let last = segment.nodes.get(id).probe;
+            return (last.connections, last.connection_limit);
         };
         let mut own = 0;
         segment.connections.for_each(id, |_, row| own += u64::from(row.backend_pid != 0));
-        Some(count.available(own))
+        (Some(count.available(own)), count.limit)
     }
 
     /// Records the position up to which a standby must have replayed for its results to enter the query

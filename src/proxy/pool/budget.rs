@@ -144,13 +144,21 @@ impl Pool {
         usage
             .exceeded(&self.settings.budget, node, key, server, request.waited)
             .or(lacks_descriptor.then_some(Limit::Server))
+            .or_else(|| {
+                let limit =
+                    if is_brief || request.is_exempt { None } else { self.limit_with_reserve(node, key, 0) };
+                limit.filter(|_| !self.may_read_limits_again(&segment, node, key))
+            })
     }
 
     /// Returns the limit that one more connection would exceed.
     fn next_limit(&self, segment: &Segment, node: NodeId, key: &Key, waited: Duration) -> Option<Limit> {
         let budget = &self.settings.budget;
         let server = budget.without_reserve(segment.nodes.get(node).probe.connections);
-        Usage::count(segment, budget, node, key).plus(1).exceeded(budget, node, key, server, waited)
+        Usage::count(segment, budget, node, key)
+            .plus(1)
+            .exceeded(budget, node, key, server, waited)
+            .or_else(|| self.limit_with_reserve(node, key, 1))
     }
 
     /// True if the limits allow one more connection.
@@ -286,6 +294,7 @@ impl Pool {
             let usage = Usage::count(&segment, &self.settings.budget, node, key).plus(1);
             if usage.pool > min_size
                 || usage.exceeded(budget, node, key, server, Duration::ZERO).is_some()
+                || self.limit_with_reserve(node, key, 1).is_some()
                 || self.full_servers.server_limit(node, key).is_some()
                 || self.free_row_index(node) >= self.max_per_node()
             {

@@ -32,6 +32,7 @@ use std::rc::Rc;
 use serde::{Deserialize, Serialize};
 
 use super::login_triggers::{self, TriggerSettings};
+use super::reserve::ConnectionLimits;
 use super::{Failure, Key, Pool, ServerConn};
 use auth::pgclient::access::{Access, IDENTITY_SQL};
 use auth::pgclient::same_server::SERVER_START_SQL;
@@ -69,7 +70,8 @@ pub(super) fn query(user: &str, with_triggers: bool) -> String {
     let database = "(SELECT oid FROM pg_database WHERE datname = current_database())";
     format!(
         "{OWN_SETTINGS}; {triggers}SELECT 'start', {SERVER_START_SQL}; \
-         SELECT 'rights', current_user, rolsuper, oid, {IDENTITY_SQL} FROM pg_roles, (SELECT {database} AS db) own WHERE oid = {role}; \
+         SELECT 'rights', current_user, rolsuper, oid, {IDENTITY_SQL}, rolconnlimit, datconnlimit FROM pg_roles, \
+         (SELECT oid AS db, datconnlimit FROM pg_database WHERE datname = current_database() OFFSET 0) own WHERE oid = {role}; \
          SELECT 'setting', name, reset_val, context, source, boot_val FROM pg_show_all_settings() \
          WHERE source <> 'default' OR name = ANY ('{{{SETTINGS_OF_AUDITORS}}}'); \
          SELECT 'default', setrole, setdatabase, unnest(setconfig) FROM pg_db_role_setting \
@@ -182,6 +184,7 @@ pub(super) struct Found {
     server: BTreeMap<String, String>,
     others: BTreeMap<String, String>,
     server_start: Option<ServerStart>,
+    limits: ConnectionLimits,
     /// [`RoleSetting::built_in`] of the parameters that are set.
     built_in: BTreeMap<String, Option<String>>,
     /// Whether each default is for the role, and for the database. The higher pair counts.
@@ -229,7 +232,10 @@ impl Found {
                 self.role.trigger.0.insert(text(name).to_ascii_lowercase(), value.to_vec());
             }
             [Some(b"start"), time] => self.server_start = text(time).parse().ok(),
-            [Some(b"rights"), name, is_superuser, oid, identity] => {
+            [Some(b"rights"), name, is_superuser, oid, identity, of_role, of_database] => {
+                // -1 means no limit, and superusers are exempt from both.
+                let limit = |value| text(value).parse().ok().filter(|_| text(is_superuser) != "t");
+                self.limits = ConnectionLimits { role: limit(of_role), database: limit(of_database) };
                 self.role.rights = (text(name), (text(is_superuser) == "t").to_string());
                 self.role.role = text(oid).parse().unwrap_or(0);
                 self.others.insert(String::new(), text(identity));
@@ -367,6 +373,9 @@ impl Pool {
         if login.trial.is_borrowed && login.fit.role != connection.key.defaults.role {
             self.leave_other_role(wire, slot);
             return false;
+        }
+        if login.fit.role != 0 {
+            self.known_limits.note(connection.node, &connection.key, found.limits, self.unix_now);
         }
         // Not a part of the fingerprint: the restart of one node must not replace the connections to the others.
         login.server_start = found.server_start;

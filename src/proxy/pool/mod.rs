@@ -11,7 +11,8 @@
 //! 2. Otherwise [`Pool::checkout`] takes another idle connection, asks another worker for an idle connection
 //!    (`moves.rs`), or opens a connection (`open.rs`).
 //! 3. At a limit the session queues. The *budget* is the set of pgbalancer's own limits (`budget.rs`); a server
-//!    reports its limits with SQLSTATE 53300 (`server_limits.rs`). `claims.rs` decides which queue is served next.
+//!    reports its limits with SQLSTATE 53300 (`server_limits.rs`), and `reserve.rs` stays a little below them.
+//!    `claims.rs` decides which queue is served next.
 //! 4. [`Pool::release_shared`] takes the connection back after a transaction, without a reset. [`Pool::release`]
 //!    takes it back at the end of a session, and runs `reset_query_list` (`reset.rs`).
 //!
@@ -52,6 +53,7 @@ mod plan_origins;
 #[cfg(test)]
 mod queue_simulation;
 mod record;
+mod reserve;
 mod reset;
 mod roles;
 mod round_trips;
@@ -434,6 +436,7 @@ pub struct Pool {
     reported_failures: BTreeMap<NodeId, u64>,
     /// The limits that are known to be reached, both of the servers and of the budget.
     full_servers: FullServers,
+    known_limits: reserve::KnownLimits,
     /// Keys for which a login was refused after its session had stopped waiting, so that no client got the error.
     /// The next session with such a key waits for the end of its login.
     unheard_failures: lru::LruCache<(NodeId, Rc<Key>), ()>,
@@ -481,6 +484,7 @@ impl Pool {
             reports: Vec::new(),
             reported_failures: BTreeMap::new(),
             full_servers: FullServers::default(),
+            known_limits: reserve::KnownLimits::default(),
             unheard_failures: lru::LruCache::sparse(known_logins::MAX_KNOWN),
             idle_filters: Vec::new(),
             shared: SharedPools::default(),

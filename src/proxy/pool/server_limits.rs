@@ -15,7 +15,7 @@ use base::types::NodeId;
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Interval between such attempts of all workers together, while no session waits longer than `RETRY_INTERVAL`.
-const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval between attempts to open one more connection at a limit of pgbalancer. An attempt only counts connections.
 pub(super) const BUDGET_INTERVAL: Duration = Duration::from_millis(20);

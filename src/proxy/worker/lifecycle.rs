@@ -165,13 +165,14 @@ impl Worker {
         }
     }
 
-    /// Applies `connection_life_time`, `server_lifetime` and `min_pool_size` to the server connections.
+    /// Applies `connection_life_time`, `server_lifetime` and `min_pool_size` to the server connections, and restores the reserves.
     pub(super) fn maintain_connections(&mut self, now: Instant) {
         // This comes first: the pool must know which connections the connected clients still need.
         self.sessions.note_sessions();
         if let Some(life) = self.sessions.shared.common.config.connection_life_time {
             self.sessions.pool.drop_unused(&mut self.net, life, true, now);
         }
+        self.sessions.pool.restore_reserves(&mut self.net, now);
         if let Some(life) = self.sessions.shared.common.config.server_lifetime {
             self.sessions.replace_oldest_server(&mut self.net, life);
         }

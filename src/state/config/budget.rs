@@ -25,7 +25,7 @@ pub struct Budget {
     pub databases: String,
     /// Connections to each node.
     pub nodes: Vec<(NodeId, u64)>,
-    /// Connections of a server that stay free for checks, `auth_query` and the logins of new clients.
+    /// Connections of a server that stay free for checks, `auth_query`, the logins of new clients, and direct clients.
     pub own_reserve: u64,
     /// Names of the nodes on all members.
     pub node_names: Vec<(NodeId, String)>,
@@ -132,9 +132,10 @@ impl Budget {
         self.named_sizes.values().chain([&self.other_sizes]).any(|sizes| sizes.min > 0)
     }
 
-    /// Returns how many of the connections that a server has for pgbalancer are for statements: at least 90%.
+    /// Returns how many of the connections under a limit of a server are for statements. The reserve is at most a tenth,
+    /// rounded up, and fewer than ten connections have none.
     pub fn without_reserve(&self, server: Option<u64>) -> Option<u64> {
-        server.map(|free| free - self.own_reserve.min(free / 10))
+        server.map(|free| free - self.own_reserve.min(if free < 10 { 0 } else { free.div_ceil(10) }))
     }
 
     /// Returns the limits for the pool, the user, the database and the node.

@@ -372,6 +372,8 @@ row! {
         /// Number of connections that the server has for sessions, if known: without reserved ones and those of
         /// other clients.
         pub connections: Option<u64>,
+        /// `max_connections` without the reserved ones; 0 if unknown.
+        pub connection_limit: u64,
     }
 }
 
