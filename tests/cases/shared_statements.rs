@@ -15,7 +15,7 @@ fn start(topic: &str) -> (Balancer, ConnectTarget) {
     (balancer, target)
 }
 
-/// Prepares a statement, and runs it after another session has used the connection. The sixth execution of a read is shared.
+/// Prepares a statement, and runs it after another session has used the connection. The sixth execution is shared.
 fn prepare_and_run([client, other]: &mut [Client; 2], name: &str, sql: &str) -> Reply {
     client.parse(name, sql).describe('S', name).sync().send().read_until_ready().succeeded();
     other.query(sql).succeeded();
@@ -129,9 +129,14 @@ fn transactions_of_two_sessions_share_one_plan() {
             assert_eq!(client.sync().send().read_until_ready().succeeded().tags().len(), pipelined);
             client.run(&["COMMIT"]);
         }
-        // The first five executions of each read have their own plans. In a pipeline, the own copy also serves
-        // while the columns of the shared one are being checked.
-        let own = if sql.starts_with("SELECT") { 10 + usize::from(pipelined > 1) } else { 0 };
+        // The first five executions of each session have their own plans. In a pipeline, the own copy also serves
+        // while the columns of the shared one are being checked. A write prefers its own copy, so in a pipeline
+        // that copy also serves the sixth execution of each session.
+        let own = match (pipelined, sql.starts_with("SELECT")) {
+            (1, _) => 10,
+            (_, true) => 11,
+            (_, false) => 12,
+        };
         assert_eq!(
             clients[0].query_value(&format!("SELECT runs('{sql}')")),
             (30 * pipelined - own).to_string(),

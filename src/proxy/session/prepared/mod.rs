@@ -197,12 +197,13 @@ impl Prepared {
         secret_hash(&(self.definition.meaning, &self.name))
     }
 
-    /// Returns the statement with the types that the client knows now. Other sessions give it the same id, unless it is a
-    /// named read: their copies may have a generic plan already (`statements::own_plans`).
+    /// Returns the statement with the types that the client knows now. Other sessions give it the same id, unless it has a
+    /// name and a plan: their copies may have a generic plan already (`statements::own_plans`).
     pub(crate) fn with_types(&self, types: KnownTypes) -> Prepared {
         let is_known =
             !self.name.is_empty() && (types.parameters.is_some() || !self.definition.text.contains(&b'$'));
-        let origin = if self.is_read() { self.plain_id } else { self.common_origin() };
+        let has_plan = self.query.single().is_some_and(|it| it.kind.has_plan());
+        let origin = if has_plan { self.plain_id } else { self.common_origin() };
         let content = match self.parse() {
             Some(parse) if is_known && !self.may_keep_time() => {
                 Some((parse.text, parse.types_raw, &self.literal_settings, types.parameters(), types.result))

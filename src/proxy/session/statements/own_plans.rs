@@ -7,9 +7,12 @@
 //! |---|---|---|
 //! | its rows depend on the plan (`catalog::row_choice`) | `Execution` | the pages of one list would get different plans |
 //! | it has literals, and a setting such as `TimeZone` has changed since its Parse | `Execution` | after an ANALYZE, the server would read them with the new setting |
-//! | a read, in the first five executions after its Parse | `Parse` | a rare value would get the plan for frequent ones |
-//! | a read whose functions build the tenant or the time into a plan | `Parse` | the plan would be older than the statement |
+//! | it is in the first five executions after its Parse | `Parse` | a rare value would get the plan for frequent ones |
+//! | its functions build the tenant or the time into a plan, or the catalog cannot tell | `Parse` | the plan would be older than the statement |
 //! | any other | `Shared` | |
+//!
+//! The two rules with the scope `Parse` also cover writes and `FOR UPDATE`. With the plan of an earlier statement, an UPDATE under
+//! row security would change the rows of an earlier tenant.
 //!
 //! From the sixth execution of a named statement, ties do not count under a limit of one row without an offset, or under a rule
 //! with `allow_ties`. A direct connection may use a generic plan then, too.
@@ -89,10 +92,7 @@ pub(crate) fn scope_of_bind(
     };
     if plan_chooses_rows {
         PlanScope::Execution
-    } else if (prepared.is_new() || effects.has_aging_plan())
-        && prepared.is_read()
-        && effects.written.is_empty()
-    {
+    } else if prepared.is_new() || effects.has_aging_plan() || effects.lacks_facts {
         PlanScope::Parse
     } else {
         widest
