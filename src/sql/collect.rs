@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use super::classify::constant;
 use super::code::{Access, Events};
-use super::row_choice::{Choice, OrderedJoin, choice_of_select, choice_of_window, stopped_select};
+use super::row_choice::{Choice, OrderedJoin, choice_of_select, choice_of_window};
 use super::statement::{Advisory, Kind, Name, SetConfig, Statement};
 use super::time_dependent::{is_time_dependent, is_transaction_time, is_transaction_time_function};
 use super::{Argument, ProcessCall};
@@ -17,7 +17,7 @@ use crate::pg_parse::{Node, NodeList, children, kinds, nodes};
 const MAX_DEPTH: usize = 1000;
 /// Maximum number of relations, functions and CTEs in a statement.
 const MAX_NAMES: usize = 1000;
-/// Number of choices of rows above which they are not examined.
+/// Number of scans, or of choices of rows, above which they are not examined.
 const MAX_CHOICES: usize = 8;
 
 /// Error: the statement is too deep or names too many objects.
@@ -249,9 +249,6 @@ impl<'a, 's> Walk<'a, 's> {
     }
 
     fn visit(&mut self, node: Node<'a>, place: Place<'a>) {
-        if let Some(select) = stopped_select(node, place.select) {
-            self.add_early_stop(select, place);
-        }
         match node {
             Node::SelectStmt(select) => self.select(node, select, place),
             Node::InsertStmt(s) => self.visit_write(node, s.relation(), s.with_clause(), place),
@@ -345,20 +342,21 @@ impl<'a, 's> Walk<'a, 's> {
         }
         let scope = self.add_ctes(select.with_clause(), place);
         self.add_choice(|walk| choice_of_select(select, place.depth == 0, |name| walk.is_cte(name, scope)));
+        self.add_scan(select, scope);
         self.queue_children(node, Place { scope, select: Some(select), ..place }, None);
     }
 
-    /// Records a scan that a plan may stop early. One without a proof stands for all others.
-    fn add_early_stop(&mut self, select: &nodes::SelectStmt, place: Place<'a>) {
-        if self.found.early_stops.last() == Some(&None) {
+    /// Records the tables and conditions of a SELECT. Once one SELECT cannot be restricted by keys, the others do not matter.
+    fn add_scan(&mut self, select: &nodes::SelectStmt, scope: Option<usize>) {
+        if self.found.scans.last() == Some(&None) {
             return;
         }
-        let scan = if self.found.early_stops.len() < MAX_CHOICES && select.with_clause().is_none() {
-            OrderedJoin::scanned_by(select, |name| self.is_cte(name, place.scope))
+        let scan = if self.found.kind == Kind::Select && self.found.scans.len() < MAX_CHOICES {
+            OrderedJoin::scanned_by(select, |name| self.is_cte(name, scope))
         } else {
             None
         };
-        self.found.early_stops.push(scan);
+        self.found.scans.push(scan.filter(|it| it.tables.is_empty() || !it.equalities.is_empty()));
     }
 
     /// Records a choice of rows. Above the limit, one without a proof stands for all others.

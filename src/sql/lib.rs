@@ -80,9 +80,7 @@ pub use prepared_text::{highest_parameter, inner_of_prepare, may_have_returning,
 pub use quote::{quote_ident, quote_literal};
 pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, outline, shorten, summary, without_literals};
-pub use row_choice::{
-    Choice, Column, OrderedJoin, has_distinct_positions, is_extreme, may_choose_rows, skips_rows,
-};
+pub use row_choice::{Choice, Column, OrderedJoin, has_distinct_positions, may_choose_rows, skips_rows};
 pub use sequence_calls::{SequenceCall, sequence_calls};
 pub use setting_groups::SettingGroups;
 pub use settings::{

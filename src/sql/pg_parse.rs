@@ -13,7 +13,7 @@ pub(crate) use pg_raw_parse::{ConstValue, Node, nodes};
 /// Constants of PostgreSQL's headers for kinds of statements.
 pub(crate) mod kinds {
     use pg_raw_parse::raw::SQLValueFunctionOp;
-    pub(crate) use pg_raw_parse::raw::{A_Expr_Kind, BoolExprType, JoinType, SubLinkType};
+    pub(crate) use pg_raw_parse::raw::{A_Expr_Kind, BoolExprType, JoinType};
     pub(crate) use pg_raw_parse::raw::{AlterTableType, DiscardMode, TransactionStmtKind, VariableSetKind};
     use pg_raw_parse::raw::{DropBehavior, ObjectType, OnCommitAction};
 

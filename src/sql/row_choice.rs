@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::collect::relation_name;
 use super::statement::{Name, ParsedQuery};
 use super::tokens::{marks, scan};
-use crate::pg_parse::kinds::{A_Expr_Kind, BoolExprType, JoinType, SubLinkType};
+use crate::pg_parse::kinds::{A_Expr_Kind, BoolExprType, JoinType};
 use crate::pg_parse::{Node, nodes};
 
 /// Limits for the work of a proof. Further columns and conditions are ignored, which only weakens it.
@@ -80,46 +80,6 @@ impl OrderedJoin {
     pub(super) fn memory(&self) -> usize {
         (self.tables.len() + 2 * self.equalities.len() + self.order.len()) * Name::MEMORY
     }
-}
-
-/// True for an aggregate that the planner can replace by `ORDER BY … LIMIT 1`.
-pub fn is_extreme(function: &str) -> bool {
-    matches!(function, "min" | "max")
-}
-
-/// Returns the SELECT whose scan a plan may stop early because of this node. `outer`: the SELECT around the node.
-pub(super) fn stopped_select<'a>(
-    node: Node<'a>,
-    outer: Option<&'a nodes::SelectStmt>,
-) -> Option<&'a nodes::SelectStmt> {
-    match node {
-        Node::SelectStmt(select) if !matches!(select.limit_count(), Node::None) => Some(select),
-        Node::FuncCall(call)
-            if call.funcname().iter().next_back().and_then(Node::as_str).is_some_and(is_extreme) =>
-        {
-            outer.filter(|it| it.group_clause().is_empty())
-        }
-        Node::SubLink(link) if link.sub_link_type == SubLinkType::EXISTS_SUBLINK => match link.subselect() {
-            Node::SelectStmt(select) if outer.is_some() && !is_joined_to_outer(select) => Some(select),
-            _ => None,
-        },
-        _ => None,
-    }
-}
-
-/// True if a condition of a subquery compares with a column of an outer table. Such an EXISTS is usually a join.
-fn is_joined_to_outer(select: &nodes::SelectStmt) -> bool {
-    let Some(from) = FromClause::of(select, |_| false) else { return false };
-    let is_outer = |side: Node<'_>| matches!(side, Node::ColumnRef(_)) && from.column(side).is_none();
-    let mut todo = vec![select.where_clause()];
-    while let Some(condition) = todo.pop() {
-        match condition {
-            Node::BoolExpr(all) if all.boolop == BoolExprType::AND_EXPR => todo.extend(all.args().iter()),
-            Node::A_Expr(it) if is_outer(it.lexpr()) || is_outer(it.rexpr()) => return true,
-            _ => {}
-        }
-    }
-    false
 }
 
 /// True if the source of a function has the words of such a choice.

@@ -101,7 +101,7 @@ impl ParsedQuery {
             size_of::<Statement>()
                 + (one.relations.len() + one.functions.len() + one.mentions.len()) * Name::MEMORY
                 + one.choices.iter().map(Choice::memory).sum::<usize>()
-                + one.early_stops.iter().flatten().map(OrderedJoin::memory).sum::<usize>()
+                + one.scans.iter().flatten().map(OrderedJoin::memory).sum::<usize>()
         };
         size_of::<ParsedQuery>() + self.statements.iter().map(of_statement).sum::<usize>()
     }
@@ -200,8 +200,9 @@ pub struct Statement {
     pub row_locks: bool,
     /// Places at which it chooses rows by their position, at any depth.
     pub choices: Vec<Choice>,
-    /// The rows of each scan that a plan may stop early, without their order. `None`: they come from no plain join.
-    pub early_stops: Vec<Option<OrderedJoin>>,
+    /// The tables and conditions of each SELECT, at any depth. `None` ends the list, and stands for a SELECT that unique keys
+    /// cannot restrict to one row.
+    pub scans: Vec<Option<OrderedJoin>>,
     /// Contains INSERT, UPDATE, DELETE or MERGE at any depth, or SELECT INTO.
     pub modifies: bool,
     /// Has the keyword DEFAULT as a value.
@@ -357,7 +358,7 @@ impl Statement {
             ddl_code: DdlCode::Any,
             row_locks: false,
             choices: Vec::new(),
-            early_stops: Vec::new(),
+            scans: Vec::new(),
             modifies: false,
             creates_temp: Vec::new(),
             drops_at_commit: false,

@@ -140,8 +140,8 @@ pub struct Effects {
     pub settings_left_by_code: SettingGroups,
     /// One of its relations has partitions or children.
     pub has_descendants: bool,
-    /// A plan may expect to stop a scan after a few rows, and no key bounds that scan.
-    pub may_stop_early: bool,
+    /// The text is a read in which unique keys restrict each table to one row, so its work does not depend on its values.
+    pub is_bounded_by_keys: bool,
     /// Its code has a literal such as `'now'`. The planner reads that literal when it inlines the function.
     pub has_unstable_literal: bool,
     /// Estimate of the memory that its relations take in a plan on the server.

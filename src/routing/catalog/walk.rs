@@ -14,7 +14,7 @@ use super::row_choice::{ANY_OPERATOR, RowChoice, TableKeys, has_no_ties};
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, NameScope, SearchPath, is_system_schema};
 use sql::{
     Access, Choice, Code, DdlCode, Events, Kind, Name, OrderedJoin, ParsedQuery, SettingGroups, StateChange,
-    Statement, is_extreme,
+    Statement,
 };
 use state::config::FunctionState;
 use state::shm::{NameMask, TableId};
@@ -87,6 +87,8 @@ pub(super) struct Walk<'a> {
     locks_rows: bool,
     /// The text calls a function that returns a set, and so may repeat a key.
     repeats_rows: bool,
+    /// A view, a policy or a function uses a relation.
+    has_hidden_scan: bool,
     /// Some code may call any function of the database.
     may_call_any: bool,
     inexact: InexactScans,
@@ -130,6 +132,7 @@ impl<'a> Walk<'a> {
             steps: 0,
             locks_rows: false,
             repeats_rows: false,
+            has_hidden_scan: false,
             may_call_any: false,
             inexact: InexactScans::default(),
         }
@@ -156,17 +159,12 @@ impl<'a> Walk<'a> {
 
         // Find out whether another plan could return other rows.
         let summary: Option<Summary> = self.model.get(Key::Summary);
+        self.effects.comparisons = summary.unwrap_or_default().comparisons;
         for choice in query.statements.iter().flat_map(|it| &it.choices) {
-            self.effects.comparisons = summary.unwrap_or_default().comparisons;
             let found = self.examine_choice(choice, &origin.path);
             self.add_row_choice(found);
         }
-        for scan in query.statements.iter().flat_map(|it| &it.early_stops) {
-            // Without an order, the proof says that there is at most one row.
-            if !scan.as_ref().is_some_and(|join| self.is_unique(join, &origin.path)) {
-                self.effects.may_stop_early = true;
-            }
-        }
+        self.effects.is_bounded_by_keys = self.is_bounded_by_keys(query, &origin.path);
         if self.inexact.is_possible() {
             self.add_row_choice(RowChoice::ByExtension);
         }
@@ -344,6 +342,9 @@ impl<'a> Walk<'a> {
     }
 
     fn examine_choice(&mut self, choice: &Choice, path: &Path) -> RowChoice {
+        if !self.repeats_rows && choice.source.as_ref().is_some_and(|join| !join.tables.is_empty()) {
+            self.effects.depends_on |= NameMask::KEYS;
+        }
         if !self.repeats_rows && choice.source.as_ref().is_some_and(|join| self.is_unique(join, path)) {
             RowChoice::ByKey
         } else if choice.sorts_by_positions {
@@ -353,6 +354,19 @@ impl<'a> Walk<'a> {
         } else {
             RowChoice::ByPlan
         }
+    }
+
+    /// Returns [`Effects::is_bounded_by_keys`]. Without an order, the proof that no rows tie shows that there is at most one row.
+    ///
+    /// The result does not depend on [`NameMask::KEYS`], or each DROP INDEX would make all reads by key wait for a new model.
+    /// An outdated result cannot change an answer.
+    fn is_bounded_by_keys(&mut self, query: &ParsedQuery, path: &Path) -> bool {
+        let Some(statement) = query.single().filter(|it| it.kind == Kind::Select) else { return false };
+        // The scans of views, policies and functions are not in the text, so nothing is known about their conditions.
+        !self.has_hidden_scan
+            && !self.effects.reads_any
+            && !self.repeats_rows
+            && statement.scans.iter().all(|scan| scan.as_ref().is_some_and(|join| self.is_unique(join, path)))
     }
 
     /// True if keys prove that no two rows of a join are equal in its order.
@@ -367,7 +381,6 @@ impl<'a> Walk<'a> {
 
     /// Returns the keys of the one permanent table that a name in the text means.
     fn keys_of(&mut self, name: &Name, path: &Path) -> Option<TableKeys> {
-        self.effects.depends_on |= NameMask::KEYS;
         let [oid] = self.resolve(Class::Relation, name, path)[..] else { return None };
         let relation: Relation = self.model.object(Class::Relation, oid)?;
         let is_hidden = self.scope.temporary.binary_search(name).is_ok();
@@ -442,6 +455,7 @@ impl<'a> Walk<'a> {
         self.effects.reads_any |= matches!(kind, RelationKind::Foreign | RelationKind::Catalog);
         self.effects.sequences.is_opaque |= &*relation.name.name == "pg_sequences";
         self.effects.shows_calls |= origin.function.is_some();
+        self.has_hidden_scan |= origin.via != Via::Text;
         self.inexact.add_relation(&relation, access);
         self.effects.has_descendants |= relation.has_descendants;
         // A plan has several copies of the definition of a view.
@@ -533,7 +547,6 @@ impl<'a> Walk<'a> {
 
         // The effects of the call itself.
         self.repeats_rows |= function.returns_set && origin.via == Via::Text;
-        self.effects.may_stop_early |= via != Via::Text && is_extreme(&name.name);
         if is_builtin && &*name.name == "any_value" {
             self.add_row_choice(RowChoice::ByPlan);
         }

@@ -160,6 +160,13 @@ impl Preparation {
         }
     }
 
+    /// True if the prepared form can be faster than the original although it needs one more round trip.
+    ///
+    /// The time of the original includes one round trip. Planning is only a part of the rest, so that rest must be worth two more.
+    pub fn may_repay(&self, round_trip: Duration) -> bool {
+        self.original > 3.0 * round_trip.as_secs_f32()
+    }
+
     /// Returns a number that changes when the servers should plan anew.
     pub fn attempt(&self) -> u32 {
         self.attempt

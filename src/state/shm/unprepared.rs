@@ -56,7 +56,7 @@ pub enum Unprepared {
     )]
     Connection,
     #[strum(
-        message = "a bad plan could not be given up in time: it has a limit and runs in a transaction, or its timeout is short"
+        message = "a bad plan could not be given up: its timeout is short, or in a transaction that would cost too much time"
     )]
     Unbounded,
     #[strum(message = "an extension such as pgaudit or pg_hint_plan records or matches its literals")]

@@ -1,9 +1,14 @@
 //! A kept plan causes no wait, error or other answer that a direct connection would not have.
 
 use super::*;
+use crate::harness::recording_proxy::RecordingProxy;
 
 /// Its generic plan divides by zero, and the plan for the value 0 does not.
 const FAILS_IF_GENERIC: &str = "SELECT CASE WHEN $1 = 0 THEN n ELSE 100 / 0 END FROM t WHERE n = 1";
+
+/// With its value, the planner drops the subquery. In a generic plan, the subquery runs for hours.
+const ENDLESS_IF_GENERIC: &str =
+    "SELECT n FROM t WHERE (SELECT count(*) FROM t a, t b, t c, t d, t e, t f) > n OR abs(1) = 1";
 
 /// Replaces the statement `s`.
 fn prepare(client: &mut Client, sql: &str) {
@@ -89,6 +94,51 @@ fn new_statement_has_the_present_tenant() {
 }
 
 #[test]
+fn first_five_writes_are_planned_for_their_values() {
+    let mut crowd = Crowd::new("first_writes", 2);
+    let [client, other] = &mut crowd.clients[..] else { unreachable!() };
+    let update = "UPDATE t SET v = CASE WHEN $1 = 0 THEN v ELSE 100 / 0 END WHERE n = 1";
+    for sql in [update, &format!("{FAILS_IF_GENERIC} FOR UPDATE")] {
+        // PDO gives the same names to the statements of all its sessions, whether their texts are equal or not.
+        for (of_other, executions_of_other) in [("SELECT $1", 0), (sql, 5)] {
+            for _ in 0..2 {
+                prepare(client, sql);
+                prepare(other, of_other);
+                (0..executions_of_other).for_each(|_| _ = execute(other));
+                (0..5).for_each(|_| _ = execute(client));
+            }
+        }
+    }
+}
+
+#[test]
+fn new_write_has_the_present_tenant() {
+    let mut crowd = Crowd::new("tenant_of_writes", 0);
+    crowd.holder.run(&[
+        "CREATE FUNCTION tenant() RETURNS int IMMUTABLE LANGUAGE sql AS $$SELECT current_setting('app.tenant')::int$$",
+        "CREATE TABLE added (n int DEFAULT tenant(), v int); GRANT ALL ON t, added TO alice",
+        "ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON t USING (n = tenant())",
+    ]);
+    let [mut client, mut other] = [(); 2].map(|()| Client::connect(&crowd.target.with_user("alice")));
+    for sql in [
+        "UPDATE t SET v = $1 RETURNING n",
+        "WITH changed AS (UPDATE t SET v = $1 RETURNING n) TABLE changed",
+        "INSERT INTO added (v) VALUES ($1) RETURNING n",
+        "SELECT n FROM t WHERE v >= $1 FOR UPDATE",
+    ] {
+        for tenant in ["1", "2"] {
+            client.run(&[&format!("SET app.tenant = {tenant}")]);
+            prepare(&mut client, sql);
+            // The other session takes the name on the connection, so the client's own copy is gone.
+            prepare(&mut other, "SELECT $1");
+            for execution in 1..=14 {
+                assert_eq!(execute(&mut client).value().unwrap(), tenant, "execution {execution} of {sql}");
+            }
+        }
+    }
+}
+
+#[test]
 fn time_literal_of_an_inlined_function_is_not_kept() {
     let mut pair = Pair::forced();
     let client = &mut pair.crowd.clients[0];
@@ -118,38 +168,89 @@ fn lock_of_another_partition_blocks_no_read() {
 }
 
 #[test]
-fn scan_that_stops_early_is_not_prepared_in_a_transaction() {
-    let mut pair = Pair::forced().with_skewed_data();
-    for (sql, reason) in [
-        ("SELECT id FROM p WHERE shop = 3 ORDER BY id DESC LIMIT 20", "unbounded"),
-        ("SELECT 1 FROM p WHERE shop = 3 LIMIT 1", "unbounded"),
-        ("SELECT max(id) FROM p WHERE shop = 3", "unbounded"),
-        ("SELECT EXISTS (SELECT FROM p WHERE shop = 3)", "unbounded"),
-        ("SELECT EXISTS (SELECT FROM p WHERE shop = 3) FROM q WHERE id = 3", "unbounded"),
-        ("SELECT id FROM p WHERE id = 3 AND EXISTS (SELECT FROM q WHERE q.id = p.day)", ""),
-        ("SELECT max(id) FROM p WHERE shop = 3 GROUP BY day", ""),
-        ("SELECT * FROM p JOIN q ON q.id = p.day WHERE p.id = 3 ORDER BY p.id LIMIT 1", ""),
+fn release_waits_for_a_read_unless_keys_bound_its_work() {
+    let network = RecordingProxy::start(&shared().target(0, "postgres"));
+    let port = network.target().port.to_string();
+    let mut pair = Pair::with(shared(), |conf| conf.set("debug_batches", "on").set("backend_port0", &port))
+        .with_skewed_data();
+    pair.crowd.holder.run(&[
+        "CREATE VIEW shown AS TABLE p; CREATE TABLE guarded (id int PRIMARY KEY)",
+        "ALTER TABLE guarded ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON guarded USING (id IN (SELECT day FROM p))",
+    ]);
+    // Returns the number of round trips from the last SAVEPOINT to its RELEASE.
+    let round_trips = || {
+        let replies = network.messages().concat();
+        let attempt = &replies[replies.iter().rposition(|it| it.starts_with("C SAVEPOINT")).unwrap()..];
+        let before_release = attempt.iter().take_while(|it| !it.starts_with("C RELEASE"));
+        1 + before_release.filter(|it| it.starts_with("Z ")).count()
+    };
+    for (sql, expected) in [
+        ("SELECT * FROM p WHERE id = 3", 1),
+        ("SELECT * FROM p JOIN q ON q.id = p.day WHERE p.id = 3 ORDER BY p.id LIMIT 1", 1),
+        ("SELECT EXISTS (SELECT FROM p WHERE id = 3)", 1),
+        ("SELECT * FROM p WHERE shop = 3", 2),
+        ("SELECT max(id) FROM p WHERE shop = 3", 2),
+        ("SELECT count(*) FROM p JOIN q ON q.day = p.day WHERE p.id = 3", 2),
+        ("SELECT EXISTS (SELECT FROM p WHERE shop = 3) FROM q WHERE id = 3", 2),
+        ("WITH c AS (SELECT id FROM p WHERE shop = 3) SELECT * FROM c WHERE id = 3", 2),
+        ("SELECT id FROM p WHERE id = 3 UNION ALL SELECT id FROM q WHERE day = 7", 2),
+        ("SELECT * FROM shown WHERE id = 3", 2),
+        ("SELECT * FROM guarded WHERE id = 3", 2),
     ] {
-        assert!(pair.count_prepared(|pair| pair.compare(sql)) > 0, "{sql}");
-        pair.run("BEGIN ISOLATION LEVEL REPEATABLE READ");
-        assert_eq!(pair.count_prepared(|pair| pair.compare(sql)) > 0, reason.is_empty(), "{sql}");
-        assert_eq!(pair.obstacle(sql), reason, "{sql}");
-        pair.run("COMMIT");
+        wait::until_true(sql, || {
+            pair.run("BEGIN ISOLATION LEVEL REPEATABLE READ");
+            let prepared = pair.count_prepared(|pair| pair.compare(sql));
+            pair.run("COMMIT");
+            prepared > 1
+        });
+        assert_eq!(round_trips(), expected, "{sql}");
     }
+}
+
+#[test]
+fn distant_server_gets_no_further_round_trip_for_a_short_read() {
+    let network = RecordingProxy::delayed(&shared().target(0, "postgres"), Duration::from_millis(20));
+    let port = network.target().port.to_string();
+    let mut pair = Pair::with(shared(), |conf| conf.set("backend_port0", &port));
+    pair.run("BEGIN; INSERT INTO u (n) VALUES (0)");
+    wait::until_true("the obstacle", || {
+        pair.run("SELECT v FROM t WHERE n = 1");
+        let reasons = pair.crowd.clients[0].query("SHOW POOL_STATEMENTS").column("not_prepared_because");
+        reasons.iter().any(|reason| reason.starts_with("unbounded"))
+    });
+}
+
+#[test]
+fn bad_generic_plan_is_given_up_in_a_transaction() {
+    let mut pair = Pair::forced();
+    let client = &mut pair.crowd.clients[0];
+    client.run(&["SET plan_cache_mode = force_generic_plan; SET jit = off; SET statement_timeout = '10s'"]);
+    client.run(&["TABLE t"]);
+    for (start, inserted) in [
+        (&["BEGIN"][..], "0"),
+        (&["BEGIN ISOLATION LEVEL REPEATABLE READ", "INSERT INTO t VALUES (0, 0)"], "1"),
+        (&["BEGIN", "INSERT INTO t VALUES (0, 0)", "SAVEPOINT own"], "2"),
+    ] {
+        client.run(start);
+        let reply = client.query(ENDLESS_IF_GENERIC).succeeded();
+        assert_eq!(reply.status(), 'T');
+        assert_eq!(client.query("COMMIT").tags(), ["COMMIT"]);
+        assert_eq!(pair.direct.query_value("SELECT count(*) FROM t WHERE n = 0"), inserted);
+    }
+    let reasons = client.query("SHOW POOL_STATEMENTS").column("not_prepared_because");
+    assert!(reasons.iter().any(|reason| reason.starts_with("slower")), "{reasons:?}");
 }
 
 #[test]
 fn bad_generic_plan_does_not_reach_statement_timeout() {
     let mut pair = Pair::forced();
-    // With its value, the planner drops the subquery. Without, that runs for hours.
-    let read = "SELECT n FROM t WHERE (SELECT count(*) FROM t a, t b, t c, t d, t e, t f) > n OR abs(1) = 1";
     let target = &pair.crowd.target;
     pair.direct.run(&[&format!(
         "GRANT SELECT ON t TO alice; ALTER ROLE alice IN DATABASE {} SET statement_timeout = 250",
         target.database
     )]);
     let check = |mut client: Client, setting: &str| {
-        client.run(&["SET plan_cache_mode = force_generic_plan; SET jit = off", setting, read]);
+        client.run(&["SET plan_cache_mode = force_generic_plan; SET jit = off", setting, ENDLESS_IF_GENERIC]);
     };
     check(Client::connect(target), "SET statement_timeout = 250");
     check(Client::connect(target), "SET statement_timeout = 199");
@@ -171,4 +272,95 @@ fn audited_read_keeps_its_literals() {
         pair.count_prepared(|_| _ = client.extended("SELECT v FROM t WHERE n = $1", &["1"]).succeeded()),
         1
     );
+}
+
+mod hosts {
+    use nix::sys::signal::{Signal, kill};
+    use nix::unistd::Pid;
+
+    use super::*;
+
+    /// A stopped postmaster accepts a cancel request, but passes it on only after the read has ended.
+    #[test]
+    fn late_cancel_request_aborts_no_transaction() {
+        let cluster = Cluster::private();
+        let mut pair = Pair::on(&cluster, "on");
+        let mut observer = Client::connect(&cluster.target(0, &pair.crowd.target.database));
+        let postmaster = observer.query_value(r"SELECT split_part(pg_read_file('postmaster.pid'), E'\n', 1)");
+        let postmaster = Pid::from_raw(postmaster.parse().unwrap());
+        let read = "SELECT n FROM u WHERE n = 1";
+        let client = &mut pair.crowd.clients[0];
+        client.run(&["SET statement_timeout = '12s'", read, "BEGIN", "INSERT INTO t VALUES (0, 0)"]);
+        pair.direct.run(&["BEGIN", "LOCK u"]);
+
+        // pgbalancer cannot ask the server whether the read waits for a lock, so it cancels the read.
+        kill(postmaster, Signal::SIGSTOP).unwrap();
+        client.simple(read).send();
+        pair.crowd.balancer.wait_log("forwarding cancel request");
+        pair.direct.run(&["COMMIT"]);
+        let last_query = "SELECT query FROM pg_stat_activity WHERE state = 'idle in transaction'";
+        wait::until_equal(vec![read.replace('1', "$1")], || observer.query(last_query).column("query"));
+        assert!(!client.has_unread_data());
+
+        kill(postmaster, Signal::SIGCONT).unwrap();
+        assert_eq!(client.read_until_ready().succeeded().value().unwrap(), "1");
+        assert_eq!(client.query("COMMIT").tags(), ["COMMIT"]);
+        assert_eq!(observer.query_value("SELECT count(*) FROM t WHERE n = 0"), "1");
+    }
+}
+
+mod interop {
+    use super::*;
+    use crate::harness::tools;
+
+    #[test]
+    fn large_tenant_does_not_stall_a_transaction_of_psycopg2() {
+        let mut pair = Pair::forced();
+        // Tenant 0 owns a sixth of the rows, and 20,000 tenants share the rest.
+        pair.crowd.holder.run(&[
+            "CREATE TABLE contacts AS SELECT n AS id, CASE WHEN n <= 20000 THEN 0 ELSE 1 + n % 20000 END AS tenant,
+                n || '@example.org' AS email FROM generate_series(1, 120000) n",
+            "CREATE TABLE orders AS SELECT *, id % 100 AS total FROM contacts",
+            "CREATE INDEX ON contacts (tenant); CREATE INDEX ON orders (tenant); ANALYZE contacts, orders",
+        ]);
+        tools::run(&mut tools::python(&pair.crowd.target, "large_tenant.py")).succeeded();
+        assert_eq!(pair.direct.query_value("SELECT count(*) FROM t WHERE n = 0"), "1");
+        assert!(pair.prepared_calls() > 0);
+    }
+}
+
+mod long {
+    use super::*;
+
+    /// The reads end at about the time at which pgbalancer cancels them.
+    #[test]
+    fn racing_cancel_requests_abort_no_transaction() {
+        let mut pair = Pair::forced();
+        let client = &mut pair.crowd.clients[0];
+        // With this limit, an attempt is cancelled after 100 to 200 ms.
+        client.run(&["SET statement_timeout = 800; SET jit = off; SET max_parallel_workers_per_gather = 0"]);
+        let (mut rows, mut committed, mut cancels) = (200, 0, 0);
+        for round in 0..200 {
+            let read =
+                format!("SELECT count(*) FROM t a, t b, generate_series(1, {rows}) WHERE a.n + b.n > 0");
+            let insert = "INSERT INTO u (n) VALUES (0)";
+            client.run(&["BEGIN"]);
+            let statements = if round % 3 == 0 { [&*read, insert] } else { [insert, &*read] };
+            if let Some(error) = statements.iter().find_map(|sql| client.query(sql).error()) {
+                // On a busy machine, the original can exceed the limit, too.
+                assert!(error.message.contains("statement timeout"), "round {round}: {error:?}");
+                client.run(&["ROLLBACK"]);
+            } else {
+                assert_eq!(client.query("COMMIT").tags(), ["COMMIT"], "round {round}");
+                committed += 1;
+            }
+            // Steer the duration of the read towards the time of the cancel request.
+            let total = pair.crowd.balancer.log().matches("forwarding cancel request").count();
+            rows = if total > cancels { rows * 9 / 10 } else { rows * 11 / 10 + 1 };
+            cancels = total;
+        }
+        eprintln!("{cancels} cancel requests, {committed} commits");
+        assert!(cancels > 20 && committed > 100);
+        assert_eq!(pair.direct.query_value("SELECT count(*) FROM u WHERE n = 0"), committed.to_string());
+    }
 }

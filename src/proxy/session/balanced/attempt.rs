@@ -14,13 +14,16 @@
 //!
 //! A transaction that begins with the attempt needs no savepoint: it is rolled back and begun again.
 //!
+//! Unless unique keys bound the work of the read, pgbalancer must be able to cancel it. The RELEASE is then sent only after the
+//! answer has arrived (`slow_attempt.rs`).
+//!
 //! | The attempt | Then |
 //! |---|---|
 //! | succeeds | the client gets its answer |
 //! | has a notice, a changed setting, a very long answer, or one that the plan may have chosen | the original runs |
 //! | is cancelled, or ends with a deadlock, a time limit or a conflict with recovery | the session handles that error as the original's |
 //! | has any other error | the original runs, and usually has that error, too |
-//! | computes for long outside of a transaction | pgbalancer cancels it, and the original runs (`slow_attempt.rs`) |
+//! | computes for long | pgbalancer cancels it, and the original runs (`slow_attempt.rs`) |
 //!
 //! Before the client gets an error, the savepoint is removed and the transaction fails. So the server frees the same locks as without
 //! it. The reads of a pipeline share one attempt (`pipeline.rs`).
@@ -87,7 +90,7 @@ enum Awaited {
     /// The ReadyForQuery of the commands that prepare the server for the original, or for the error.
     Undone,
     /// The end of pgbalancer's cancel request, which could hit the next statement.
-    CancelDone,
+    CancelDone(TxStatus),
 }
 
 /// The prepared form of the session's unanswered messages.
@@ -108,6 +111,10 @@ pub(super) struct Attempt {
     original: Vec<u8>,
     ends_request: bool,
     undo: Undo,
+    /// Length of the messages of its SAVEPOINT; 0 without one.
+    savepoint_length: usize,
+    /// The RELEASE has not been sent yet, so that a cancel request cannot hit it.
+    owes_release: bool,
     sent: Instant,
     awaited: Awaited,
     answers: HeldAnswers,
@@ -125,6 +132,27 @@ impl Attempt {
         if !self.watch.take_own_cancel() {
             self.is_cancelled = true;
         }
+    }
+
+    pub(super) fn is_in_transaction(&self) -> bool {
+        !matches!(self.undo, Undo::Nothing)
+    }
+
+    /// True once the server has confirmed the BEGIN or the SAVEPOINT to which a cancelled read is rolled back.
+    pub(super) fn can_undo_cancel(&self, connection: &ServerConn) -> bool {
+        match self.undo {
+            Undo::Nothing => true,
+            Undo::Restart(_) => !connection.outstanding.contains(&OutstandingRequest::Begin),
+            Undo::Savepoint => self.answers.count() > 0,
+        }
+    }
+
+    /// True if pgbalancer must be able to cancel it. Outside of a transaction that costs nothing, so keys do not matter there.
+    fn needs_watch(&self) -> bool {
+        let may_be_slow = |read: &HeldRead| {
+            read.substitute.is_some() && !(self.is_in_transaction() && read.plan.effects.is_bounded_by_keys)
+        };
+        !self.is_description && self.reads.iter().any(may_be_slow)
     }
 
     pub(super) fn memory(&self) -> usize {
@@ -341,6 +369,8 @@ impl Balanced {
             original: ctx.shared.scratch.buffers().take(),
             ends_request: true,
             undo,
+            savepoint_length: out.len(),
+            owes_release: false,
             sent: ctx.shared.now,
             awaited: Awaited::Ready,
             answers: HeldAnswers::default(),
@@ -362,7 +392,7 @@ impl Balanced {
         out: &mut Vec<u8>,
     ) -> Result<(), Unprepared> {
         if let Some(parse) = prepared.unconfirmed_parse() {
-            if !matches!(attempt.undo, Undo::Nothing) {
+            if attempt.is_in_transaction() {
                 return Err(Unprepared::Protocol);
             }
             attempt.proof = Some(self.put_description(ctx, attempt.slot, &plan, &parse, out)?);
@@ -410,14 +440,24 @@ impl Balanced {
         original: &[u8],
         end: Option<OutstandingRequest>,
     ) {
+        let is_in_transaction = attempt.is_in_transaction();
+        let needs_watch = attempt.needs_watch();
+        if is_in_transaction && needs_watch {
+            // The server would otherwise confirm the BEGIN or the SAVEPOINT only together with the answer of the read.
+            let flush_start = out.len();
+            frontend::put_flush(&mut out);
+            let flush_length = out.len() - flush_start;
+            out[attempt.savepoint_length..].rotate_right(flush_length);
+        }
         if matches!(attempt.undo, Undo::Savepoint) {
-            put_command(ctx.pool.held(attempt.slot), RELEASE, RELEASE_PORTAL, &mut out);
-            frontend::put_close(&mut out, frontend::PORTAL, RELEASE_PORTAL);
-            // With its SAVEPOINT.
+            attempt.owes_release = needs_watch;
+            if !attempt.owes_release {
+                put_release(ctx.pool.held(attempt.slot), &mut out);
+            }
+            // The SAVEPOINT and its RELEASE.
             ctx.pool.count_own_queries(Purpose::Attempts, 2);
         }
         let connection = ctx.pool.held(attempt.slot);
-        let is_in_transaction = !matches!(attempt.undo, Undo::Nothing);
         // Within a transaction, an additional Sync ends nothing.
         if end.is_some() || is_in_transaction {
             frontend::put_sync(&mut out);
@@ -454,10 +494,7 @@ impl Balanced {
         }
         connection.send(ctx.wire, &out, entries);
 
-        if !is_in_transaction
-            && !attempt.is_description
-            && attempt.reads.iter().any(|read| read.substitute.is_some())
-        {
+        if needs_watch {
             attempt.watch.start(ctx.shared, attempt.reads.len(), self.time_limit(connection));
         }
         attempt.original.extend_from_slice(original);
@@ -520,16 +557,18 @@ impl Balanced {
     fn on_attempt_answered(&mut self, ctx: &mut Ctx<'_>, status: Option<TxStatus>) {
         let mut attempt = self.attempt.take().expect("only an attempt holds replies back");
         ctx.pool.held(attempt.slot).on_attempt_complete();
-        match status {
-            Some(TxStatus::Idle) if attempt.watch.has_cancelled() && self.core.requests.awaits_cancel() => {
-                attempt.awaited = Awaited::CancelDone;
+        attempt.watch.stop();
+        let awaits_own_cancel = attempt.awaited != Awaited::Undone
+            && attempt.watch.has_cancelled()
+            && self.core.requests.awaits_cancel();
+        match status.filter(|status| *status != TxStatus::Idle || !attempt.is_in_transaction()) {
+            Some(status) if awaits_own_cancel => {
+                attempt.awaited = Awaited::CancelDone(status);
                 self.attempt = Some(attempt);
             }
-            Some(status) if status != TxStatus::Idle || matches!(attempt.undo, Undo::Nothing) => {
-                self.continue_attempt(ctx, attempt, status)
-            }
+            Some(status) => self.continue_attempt(ctx, attempt, status),
             // Later statements of the client's transaction would be committed one by one.
-            _ => self.drop_node(
+            None => self.drop_node(
                 ctx,
                 attempt.node,
                 "it has left a transaction, or sent an invalid message",
@@ -540,19 +579,31 @@ impl Balanced {
 
     /// Continues an attempt that has waited for the end of a cancel request.
     pub(super) fn on_attempt_cancel_done(&mut self, ctx: &mut Ctx<'_>) {
-        if let Some(attempt) = self.attempt.take_if(|it| it.awaited == Awaited::CancelDone) {
-            self.continue_attempt(ctx, attempt, TxStatus::Idle);
+        let Some(mut attempt) = self.attempt.take() else { return };
+        if let Awaited::CancelDone(status) = attempt.awaited {
+            attempt.awaited = Awaited::Ready;
+            self.continue_attempt(ctx, attempt, status);
             self.wake_or_release(ctx);
-        } else if let Some(attempt) = &mut self.attempt {
-            // If pgbalancer's request could not be sent, the next one is the client's.
-            attempt.watch.take_own_cancel();
+        } else {
+            attempt.watch.note_cancel_done(ctx.shared.now);
+            self.attempt = Some(attempt);
         }
     }
 
-    /// Takes the next step when the server owes nothing for the attempt: answers, undoes, fails, or runs the original.
+    /// Takes the next step when the server owes nothing for the attempt: releases, answers, undoes, fails, or runs the original.
     fn continue_attempt(&mut self, ctx: &mut Ctx<'_>, mut attempt: Box<Attempt>, status: TxStatus) {
         attempt.is_cancelled |= self.core.requests.is_cancelled();
         let slot = attempt.slot;
+        // After an error, `give_up` removes the savepoint. Otherwise the attempt continues as if it had included its RELEASE.
+        if std::mem::take(&mut attempt.owes_release) && status == TxStatus::InTransaction {
+            let mut release = ctx.shared.scratch.buffers().take();
+            put_release(ctx.pool.held(slot), &mut release);
+            send_commands(ctx, slot, &mut release);
+            ctx.shared.scratch.buffers().recycle(release);
+            self.attempt = Some(attempt);
+            return;
+        }
+
         let mut response = ctx.shared.scratch.buffers().take();
         let mut commands = Vec::new();
         if attempt.awaited != Awaited::Undone {
@@ -587,10 +638,7 @@ impl Balanced {
         if !commands.is_empty() {
             ctx.pool.count_own_queries(Purpose::Attempts, 1);
             frontend::put_close(&mut commands, frontend::PORTAL, b"");
-            frontend::put_sync(&mut commands);
-            ctx.pool
-                .held(slot)
-                .put_ahead(|connection| connection.send(ctx.wire, &commands, [OutstandingRequest::Attempt]));
+            send_commands(ctx, slot, &mut commands);
             attempt.awaited = Awaited::Undone;
             self.attempt = Some(attempt);
         } else if let Some(error) = &attempt.error {
@@ -696,11 +744,24 @@ impl Balanced {
 }
 
 /// True if the connection has received nothing of the transaction but its BEGIN, which it has not answered yet.
-fn begins_now(connection: &ServerConn) -> bool {
+pub(super) fn begins_now(connection: &ServerConn) -> bool {
     let begins = connection.outstanding.iter().filter(|it| **it == OutstandingRequest::Begin);
     connection.tx == TxStatus::Idle
         && begins.count() == 1
         && !connection.outstanding.contains(&OutstandingRequest::Prelude)
+}
+
+/// Sends further commands of an attempt with a Sync. Their replies come before those of the client's messages.
+fn send_commands(ctx: &mut Ctx<'_>, slot: PoolSlot, commands: &mut Vec<u8>) {
+    frontend::put_sync(commands);
+    ctx.pool
+        .held(slot)
+        .put_ahead(|connection| connection.send(ctx.wire, commands, [OutstandingRequest::Attempt]));
+}
+
+fn put_release(connection: &mut ServerConn, out: &mut Vec<u8>) {
+    put_command(connection, RELEASE, RELEASE_PORTAL, out);
+    frontend::put_close(out, frontend::PORTAL, RELEASE_PORTAL);
 }
 
 /// Appends a command. It is parsed each time: if the server had dropped a kept SAVEPOINT, the transaction would fail.

@@ -23,6 +23,7 @@ use std::rc::Rc;
 use foldhash::fast::FixedState;
 
 use super::Balanced;
+use super::attempt::begins_now;
 use super::decode::Decoded;
 use super::held::Form;
 use super::slow_attempt::MIN_LIMIT;
@@ -154,6 +155,8 @@ impl Balanced {
     ) -> Result<Substitute, Unprepared> {
         let settings = self.core.settings_id().ok_or(Unprepared::Session)?;
         let allows_ties = self.core.state.rules(ctx, query, read.text).allows_ties();
+        let node = ctx.pool.held(slot).node;
+        let round_trip = ctx.pool.round_trips.get(node);
         // Servers may differ in their libraries and defaults, so the connection decides.
         let connection = ctx.pool.held(slot);
         if read.request.is_none() && connection.login.path.login.needs_literals {
@@ -163,6 +166,13 @@ impl Balanced {
             return Err(Unprepared::Unbounded);
         }
         let is_forced = ctx.config.debug_batches;
+        // The RELEASE behind a read that may have to be cancelled needs a round trip of its own (`slow_attempt.rs`).
+        let needs_round_trip = self.core.state.transaction().is_some()
+            && !plan.effects.is_bounded_by_keys
+            && !begins_now(connection);
+        if needs_round_trip && !is_forced && !plan.preparation.borrow().may_repay(round_trip) {
+            return Err(Unprepared::Unbounded);
+        }
         let literals = ctx.shared.scratch.messages_mut();
         let form = read.form(&mut ctx.shared.plans, plan, is_forced, literals);
         let mut preparation = plan.preparation.borrow_mut();

@@ -1,11 +1,26 @@
 //! Bounds the time that a bad kept plan can cost.
 //!
-//! A generic plan can run for hours where the plan of the values needs a millisecond. So an attempt without an answer is cancelled
-//! after a while, and the original runs. There are two exceptions:
+//! A generic plan can run for hours where the plan of the values needs a millisecond. So there is one rule: **a generic plan that
+//! `auto_prepare` introduces runs only where unique keys bound its work, or where pgbalancer can cancel it and run the original.**
 //!
-//! * In a transaction, the cancel request could hit the RELEASE of the savepoint, and abort the transaction.
-//! * A read that waits for a lock would lose its place in the queue, and `lock_timeout` would begin again. The connection does
-//!   not show such a wait, so the worker asks the server (`worker/lock_waits.rs`). Without an answer, the read is cancelled.
+//! Outside of a transaction, every attempt can be cancelled. Inside, the cancel request must hit nothing but the read, because an
+//! error in BEGIN, SAVEPOINT, RELEASE or a later statement would abort the client's transaction. So a read that keys do not bound
+//! takes these steps:
+//!
+//! 1. A Flush follows the SAVEPOINT or the BEGIN. No cancel request is sent before the server has confirmed that command.
+//! 2. Only the read and a Sync follow. An error in them fails no more than what pgbalancer can undo.
+//! 3. After a cancel request, nothing is sent until the server has answered the Sync and has also closed the connection of the
+//!    request. It has then sent all its signals (two before PostgreSQL 18). A process that waits for a command ignores them
+//!    (`DoingCommandRead` in `ProcessInterrupts`).
+//! 4. Only then is the savepoint released or rolled back. The client gets its answer after that, so that an error of the RELEASE
+//!    cannot go unnoticed.
+//!
+//! Step 4 costs a round trip. That counts as time of the prepared form, so the read stays prepared only if it saves more. If the
+//! server is too far away for that, the prepared form is not even tried (`Preparation::may_repay`).
+//!
+//! A read that waits for a lock is not cancelled: it would lose its place in the queue, and `lock_timeout` would begin again. The
+//! connection does not show such a wait, so the worker asks the server (`worker/lock_waits.rs`). Without an answer, the read is
+//! cancelled.
 //!
 //! The attempt must not use up a time limit of the client. So the question begins after an eighth of that limit at the latest, and
 //! gets another eighth.
@@ -14,7 +29,6 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use super::Balanced;
-use super::attempt::Attempt;
 use crate::pool::ServerConn;
 use crate::session::client::Ctx;
 use crate::session::worker::{LockState, WorkerState, WorkerTask};
@@ -71,6 +85,19 @@ impl SlowWatch {
         std::mem::take(&mut self.expects_own_cancel)
     }
 
+    /// Ends the watch when the read is answered. A cancel request would now hit the commands that follow the read.
+    pub(super) fn stop(&mut self) {
+        self.due = None;
+    }
+
+    /// Called when a cancel request has ended while the read still runs.
+    pub(super) fn note_cancel_done(&mut self, now: Instant) {
+        // If pgbalancer's request could not be sent, the next one is the client's.
+        self.expects_own_cancel = false;
+        // The end of a request is reported twice. The second report must not be taken for the end of the next request.
+        self.due = self.due.map(|due| due.max(now + POLL_INTERVAL));
+    }
+
     fn wait(&mut self, shared: &mut WorkerState, interval: Duration) {
         let due = shared.now + interval.min(self.patience);
         self.interval = interval;
@@ -88,21 +115,25 @@ impl Balanced {
 
     /// Cancels an attempt that is overdue, unless it waits for a lock.
     pub(super) fn check_slow_attempt(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(Attempt { node, slot, watch, .. }) = self.attempt.as_deref_mut() else { return };
+        let Some(attempt) = self.attempt.as_deref_mut() else { return };
         let now = ctx.shared.now;
-        let Some(due) = watch.due else { return };
-        if now < due || self.core.requests.awaits_cancel() {
+        let Some(due) = attempt.watch.due else { return };
+        let connection = ctx.pool.held(attempt.slot);
+        if now < due || self.core.requests.awaits_cancel() || !attempt.can_undo_cancel(connection) {
             return ctx.shared.limit_schedule.check_at(due.max(now + POLL_INTERVAL));
         }
-        let pid = ctx.pool.held(*slot).pid;
+        let pid = connection.pid;
+        let node = attempt.node;
+        let is_in_transaction = attempt.is_in_transaction();
+        let watch = &mut attempt.watch;
         let is_late = now - due >= watch.patience && !watch.has_waited_for_lock;
-        let state = match ctx.shared.lock_waits.state_of(*node, pid, due, now) {
+        let state = match ctx.shared.lock_waits.state_of(node, pid, due, now) {
             LockState::Unasked | LockState::Pending if is_late => LockState::Unknown,
             state => state,
         };
         match state {
             LockState::Unasked => {
-                ask_for_lock_waits(ctx, *node);
+                ask_for_lock_waits(ctx, node);
                 return ctx.shared.limit_schedule.check_at(now + POLL_INTERVAL);
             }
             LockState::Pending => return ctx.shared.limit_schedule.check_at(now + POLL_INTERVAL),
@@ -110,7 +141,10 @@ impl Balanced {
             LockState::Running | LockState::Unknown => {
                 watch.has_cancelled = true;
                 watch.expects_own_cancel = true;
-                let targets = self.core.cancel_targets(ctx);
+                let mut targets = self.core.cancel_targets(ctx);
+                for target in &mut targets {
+                    target.must_be_confirmed = is_in_transaction;
+                }
                 self.core.requests.begin_cancel();
                 ctx.shared
                     .tasks

@@ -115,10 +115,6 @@ pub(crate) fn obstacle_of_preparation(
     if plan.preparation.borrow().has_reached_limit && !allows_ties() {
         return Some(Unprepared::Limit);
     }
-    // For a rare value, a generic plan may scan a whole index. In a transaction, nothing can cancel that attempt.
-    if effects.may_stop_early && state.transaction().is_some() {
-        return Some(Unprepared::Unbounded);
-    }
     let obstacle = plan.preparation.borrow().obstacle()?;
     if ctx.config.debug_batches { None } else { Some(obstacle) }
 }

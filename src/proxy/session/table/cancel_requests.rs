@@ -35,6 +35,17 @@ pub(super) struct CancelRequest {
     ticket: Option<Ticket>,
     /// Time at which a server that does not answer is given up.
     deadline: Instant,
+    /// See [`CancelTarget::must_be_confirmed`].
+    must_be_confirmed: bool,
+    is_sent: bool,
+}
+
+impl CancelRequest {
+    /// True if the request should be given up. One that was never sent cannot arrive later.
+    fn is_overdue(&self, now: Instant) -> bool {
+        let is_awaited = self.must_be_confirmed && self.is_sent && self.session.is_some();
+        self.deadline <= now && !is_awaited
+    }
 }
 
 impl SessionTable {
@@ -52,7 +63,7 @@ impl SessionTable {
     }
 
     fn send_cancel(&mut self, wire: &mut dyn Transport, target: CancelTarget, ticket: Option<Ticket>) {
-        let CancelTarget { pool_slot: backend, address, tls, pid, key } = target;
+        let CancelTarget { pool_slot: backend, address, tls, pid, key, must_be_confirmed } = target;
         let mut packet = Vec::new();
         let running = &self.cancel_requests;
         frontend::put_cancel(&mut packet, pid, &key);
@@ -75,7 +86,18 @@ impl SessionTable {
         let backend_conn = owner.as_ref().map(|it| it.conn);
         let session = owner.and_then(|it| it.session());
         let deadline = self.shared.now + CANCEL_TIME;
-        let request = CancelRequest { conn, packet, tls, backend, backend_conn, session, ticket, deadline };
+        let request = CancelRequest {
+            conn,
+            packet,
+            tls,
+            backend,
+            backend_conn,
+            session,
+            ticket,
+            deadline,
+            must_be_confirmed,
+            is_sent: false,
+        };
         self.cancel_requests.push(request);
         if let Some(session) = session {
             self.run_step(wire, session, |session, ctx| session.on_event(ctx, SessionEvent::CancelBegun));
@@ -86,7 +108,7 @@ impl SessionTable {
         self.cancel_requests.iter().find(|it| it.conn == id)
     }
 
-    pub(super) fn on_cancel_connected(&self, wire: &mut dyn Transport, id: ConnId) {
+    pub(super) fn on_cancel_connected(&mut self, wire: &mut dyn Transport, id: ConnId) {
         if self.cancel_request(id).is_none_or(|it| it.tls.is_none()) {
             return self.send_cancel_packet(wire, id);
         }
@@ -109,8 +131,9 @@ impl SessionTable {
     }
 
     /// Sends the request once its connection is ready.
-    pub(super) fn send_cancel_packet(&self, wire: &mut dyn Transport, id: ConnId) {
-        let Some(request) = self.cancel_request(id) else { return };
+    pub(super) fn send_cancel_packet(&mut self, wire: &mut dyn Transport, id: ConnId) {
+        let Some(request) = self.cancel_requests.iter_mut().find(|it| it.conn == id) else { return };
+        request.is_sent = true;
         // The request may end a wait for synchronous standbys.
         if self.shared.cluster.primary.is_some() {
             self.shared.segment.commit_log.note_unconfirmed_commit();
@@ -130,7 +153,7 @@ impl SessionTable {
 
     /// Closes requests that exceed the time limit. They may still arrive, so their server connections are not reused.
     pub(super) fn tick_cancel_requests(&mut self, wire: &mut dyn Transport, now: Instant) {
-        for request in self.cancel_requests.extract_if(.., |it| it.deadline <= now).collect::<Vec<_>>() {
+        for request in self.cancel_requests.extract_if(.., |it| it.is_overdue(now)).collect::<Vec<_>>() {
             wire.close(request.conn);
             self.end_wait_for_cancel(wire, request.session, request.ticket);
         }

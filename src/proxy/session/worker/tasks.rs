@@ -90,6 +90,9 @@ pub struct CancelTarget {
     /// Process ID and secret key from the server's BackendKeyData.
     pub pid: i32,
     pub key: Vec<u8>,
+    /// True if the session must wait for the server to confirm the request, however long that takes. A request that arrived
+    /// after the session had given up on it could abort a transaction that the client never wanted to cancel.
+    pub must_be_confirmed: bool,
 }
 
 /// One question about a user, which a session shares with the thread that answers it.
@@ -109,6 +112,7 @@ impl CancelTarget {
             pool_slot,
             address: connection.login.address.clone()?,
             tls: connection.is_encrypted().then_some(connection.node),
+            must_be_confirmed: false,
             pid: connection.pid,
             key: connection.login.cancel_key.clone(),
         })
