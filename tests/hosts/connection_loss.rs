@@ -137,8 +137,7 @@ fn killed_standby_affects_clients_as_documented() {
     assert!(reply.rows().len() < 1_000_000);
     assert_eq!(code_and_status(&busy_tx.read_until_ready()), ("08006".into(), 'E'));
     assert_eq!(code_and_status(&busy_tx.query("SELECT n FROM t")), ("25P02".into(), 'E'));
-    let end = busy_tx.query("COMMIT");
-    assert_eq!((end.tags(), end.status()), (vec!["ROLLBACK".to_owned()], 'I'));
+    assert_eq!(code_and_status(&busy_tx.query("COMMIT")), ("08006".into(), 'I'));
     assert_eq!(idle_tx.query("SELECT n FROM t").succeeded().status(), 'T');
     let end = idle_tx.extended("ROLLBACK", &[]).succeeded();
     assert_eq!((end.kinds().as_str(), end.status()), ("12nCZ", 'I'));

@@ -106,6 +106,10 @@ impl Statement {
         self.begins_transaction() || self.ends_transaction()
     }
 
+    pub(super) fn is_savepoint_command(&self) -> bool {
+        matches!(self, Statement::Savepoint(_) | Statement::Release(_) | Statement::RollbackTo(_))
+    }
+
     pub(super) fn begins_transaction(&self) -> bool {
         matches!(self, Statement::Begin | Statement::BeginReadOnly | Statement::BeginRepeatable)
     }

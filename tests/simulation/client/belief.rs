@@ -37,8 +37,10 @@ pub(in crate::simulation) struct SessionModel {
     recorded_commits: usize,
     /// Rows with an outcome that depends on the open transaction or batch.
     open: Vec<Id>,
-    /// The node of the open transaction was lost: only COMMIT or ROLLBACK may succeed.
+    /// The node of the open transaction was lost: only ROLLBACK may succeed.
     is_lost: bool,
+    /// The open transaction has set a savepoint, so its loss must end the session.
+    pub(super) has_used_savepoints: bool,
     /// Unknown whether a transaction is open, until the next ReadyForQuery.
     is_unsure: bool,
     failed: bool,
@@ -77,6 +79,7 @@ impl SessionModel {
             recorded_commits: 0,
             open: Vec::new(),
             is_lost: false,
+            has_used_savepoints: false,
             is_unsure: false,
             failed: false,
             prepared: Vec::new(),
@@ -138,7 +141,7 @@ impl SessionModel {
         ledger: &mut WriteHistory,
     ) -> CheckResult {
         let statement = &sent.statement;
-        if self.is_lost && matches!(statement, Statement::RollbackTo(_) | Statement::Savepoint(_)) {
+        if self.is_lost && (statement.is_savepoint_command() || *statement == Statement::Commit) {
             return Err(format!("{statement} succeeded in a transaction that was lost with its node"));
         }
         if self.rules.is_some_and(|rules| rules.must_block(statement, self.requested_at, ledger.now)) {
@@ -175,9 +178,11 @@ impl SessionModel {
                 }
             }
             Statement::DiscardAll => self.unknown_settings.clear(),
+            Statement::Savepoint(_) => self.has_used_savepoints = true,
             _ => {}
         }
         if statement.ends_transaction() {
+            (self.is_lost, self.has_used_savepoints) = (false, false);
             self.record_outcomes(ledger)?;
         }
         Ok(())
@@ -235,6 +240,11 @@ impl SessionModel {
             return Ok(());
         }
         let explicit = self.status() != TxStatus::Idle;
+        // Other codes may concern one statement only, while the transaction still exists on its server.
+        let is_connection_lost = code.starts_with("08");
+        if is_connection_lost && self.has_used_savepoints {
+            return Err(format!("the session continues after {code} in a transaction with savepoints"));
+        }
         let ends = undone.iter().any(|sent| sent.statement.ends_transaction());
         // An insert that may have been committed gets 08007.
         let is_insert =
@@ -288,14 +298,17 @@ impl SessionModel {
     fn expect_error(&mut self, code: &str, failed: Option<&Statement>, undone: &[Sent]) -> CheckResult {
         let Some(statement) = failed else { return Err(format!("error {code} without a statement")) };
         if self.is_lost && code == "25P02" {
+            if statement.is_savepoint_command() {
+                return Err(format!("the session continues after {statement} in a lost transaction"));
+            }
             return Ok(());
         }
         if code == "25P02"
             && self.status() == TxStatus::Failed
             && matches!(statement, Statement::RollbackTo(_))
+            && !self.has_used_savepoints
         {
-            // The transaction had failed before its node was lost.
-            self.is_lost = true;
+            // pgbalancer has rejected a statement before any server knew of the transaction.
             return Ok(());
         }
         let writes = !statement.is_read() && !statement.controls_transaction();
@@ -339,7 +352,7 @@ impl SessionModel {
         }
         self.was_idle = status == TxStatus::Idle;
         if self.was_idle {
-            self.is_lost = false;
+            (self.is_lost, self.has_used_savepoints) = (false, false);
             self.record_outcomes(ledger)?;
         }
         Ok(())

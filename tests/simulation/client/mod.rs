@@ -37,6 +37,8 @@ pub(super) struct LossError {
     pub(super) is_single_read: bool,
     /// The session was pinned, or the statement would have pinned it.
     pub(super) is_pinned: bool,
+    /// The transaction had set a savepoint, or a savepoint command was outstanding.
+    pub(super) uses_savepoints: bool,
     /// An explicit transaction was open or about to begin.
     pub(super) explicit: bool,
     /// COMMIT or ROLLBACK was outstanding.
@@ -319,6 +321,8 @@ impl Client {
             is_pinned: self.model.server.is_pinned()
                 || has_lost_commit
                 || undone.iter().any(|sent| sent.statement.pins_session()),
+            uses_savepoints: self.model.has_used_savepoints
+                || undone.iter().any(|sent| sent.statement.is_savepoint_command()),
             explicit: !outside || undone.iter().any(|sent| sent.statement.controls_transaction()),
             ends: undone.iter().any(|sent| sent.statement.ends_transaction()),
             in_copy: undone.iter().any(|sent| sent.statement == Statement::CopyIn),

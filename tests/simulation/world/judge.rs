@@ -18,6 +18,9 @@ impl World {
     fn count_loss_error(&mut self, complaint: &LossError) {
         match complaint.code.as_str() {
             _ if complaint.is_fatal && complaint.is_pinned => self.count_event("a pinned session ends"),
+            _ if complaint.is_fatal && complaint.uses_savepoints => {
+                self.count_event("a session with savepoints ends")
+            }
             "08007" if complaint.ends => self.count_event("a commit is in doubt"),
             "08007" => self.count_event("a write is in doubt"),
             "08006" if complaint.explicit => self.count_event("a transaction is lost"),
@@ -63,9 +66,11 @@ impl World {
         {
             return self.fail(format!("client {client}: {code} {message} in a planned switchover"));
         }
-        if *is_fatal && !bound && self.clients[client].stage == Stage::LoggedIn {
-            return self
-                .fail(format!("client {client}: {code} {message} ended a session that was not pinned"));
+        let may_end = *bound || complaint.uses_savepoints;
+        if *is_fatal && !may_end && self.clients[client].stage == Stage::LoggedIn {
+            return self.fail(format!(
+                "client {client}: {code} {message} ended a session without pins or savepoints"
+            ));
         }
         // A read is replayed once, unless an administrator has terminated its backend.
         let losses = self.losses.iter().filter(|at| **at >= *since).count();

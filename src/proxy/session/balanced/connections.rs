@@ -220,6 +220,9 @@ impl Balanced {
         } else if is_busy {
             self.failover.on_statements_lost(ctx, &mut self.core, &lost, link.was_primary());
         }
+        if ctx.client.is_closed() {
+            return false;
+        }
         if is_repeated || (is_left_behind && !is_busy) {
             // The transaction has only read on this node and keeps no snapshot there, so it continues without an error.
             let write_node = self.core.state.write_node(ctx);

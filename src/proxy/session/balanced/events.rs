@@ -18,7 +18,7 @@ use crate::session::handler::{Handler, SessionEvent};
 use crate::session::limits::{IGNORED_CANCEL, Overdue};
 use crate::session::listeners::Notification;
 use crate::session::statements::has_user_type_parameters;
-use crate::session::transaction::roll_back_aborted;
+use crate::session::transaction::{roll_back_aborted, savepoint_loss_error};
 use crate::session::worker::{WorkerState, WorkerTask};
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::TxStatus;
@@ -160,10 +160,17 @@ impl Balanced {
                     self.drop_node(ctx, node, IGNORED_CANCEL, true);
                 }
             }
+            // The client may intend to continue with ROLLBACK TO, but the limit ends its whole transaction.
+            Some(Overdue::Transaction(code, text))
+                if self.core.state.transaction().is_some_and(|tx| tx.has_used_savepoints()) =>
+            {
+                let (code, message) = savepoint_loss_error(code, text);
+                ctx.fatal(code, &message);
+            }
             Some(Overdue::Transaction(code, text)) => {
                 // A client that has received an error expects 25P02.
                 let aborted =
-                    Aborted::new(code, text.to_owned(), self.core.state.status() == TxStatus::Failed);
+                    Aborted::lost(code, text.to_owned(), self.core.state.status() == TxStatus::Failed);
                 self.core.state.abort_transaction(aborted);
                 roll_back_aborted(ctx, &mut self.core);
                 self.core.state.end(false);

@@ -2,7 +2,7 @@
 //!
 //! Statements on other nodes continue. Reads are replayed (`replay`), other statements get an error. A
 //! transaction fails until its end (`transaction::aborted`). A session with state that cannot be restored is
-//! closed.
+//! closed, and so is a session whose lost transaction has used savepoints.
 //!
 //! The SQLSTATE tells the client whether a retry is safe: 08006 (connection_failure) if nothing was committed, and
 //! 08007 (transaction_resolution_unknown) if the server may have committed before the connection broke.
@@ -15,7 +15,10 @@ use crate::session::core::requests::Requests;
 use crate::session::core::servers::LostConnection;
 use crate::session::core::state::Aborted;
 use crate::session::halt::ErrorReply;
-use crate::session::transaction::{end_aborted, reject_query, reject_until_sync, roll_back_aborted};
+use crate::session::transaction::{
+    end_aborted, may_be_savepoint_command, reject_query, reject_until_sync, roll_back_aborted,
+    savepoint_loss_error, start_transaction,
+};
 use base::wire::sqlstate;
 use sql::{Kind, ParsedQuery, StatementEffect};
 
@@ -67,6 +70,20 @@ impl Failover {
         let first = core.requests.first_replayable();
         // After a conflict with recovery the node works, and keeps its share of the other reads.
         let failed_node = if core.requests.is_repeating_on_primary() { None } else { Some(node) };
+        // Drivers send BEGIN together with the first statement. That transaction is lost like any other, and the
+        // statements that follow must not run in autocommit. But a client whose BEGIN alone fails knows that it has
+        // no transaction.
+        let is_lone_begin =
+            last.and_then(ParsedQuery::single).is_some_and(|it| matches!(it.kind, Kind::Begin(_)))
+                && core.requests.completed_statements() == 0;
+        let has_begun = first.is_none()
+            && core.state.transaction().is_none()
+            && is_open_after(&core.requests) == Some(true)
+            && !is_lone_begin;
+        if has_begun && uses_savepoints(core) {
+            let may_have_committed = effects.len() > 1 || effects.contains(&StatementEffect::Commits);
+            return end_session(ctx, sqlstate::CONNECTION_FAILURE, message, may_have_committed);
+        }
         let messages = core.requests.abandon(ctx.shared, failed_node, first);
         let failed = first.unwrap_or(effects.len());
         let refusal = |is_unknown: bool| {
@@ -83,10 +100,16 @@ impl Failover {
             let unknown = effects
                 .get(at)
                 .is_none_or(|effect| matches!(effect, StatementEffect::Writes | StatementEffect::Commits));
+            if has_begun && at + 1 == queries && !is_open {
+                begin_lost_transaction(ctx, core, message);
+            }
             // Only the oldest request can have sent its own error to the client before the loss.
             end_failed_query(ctx, core, refusal(unknown || hides_writes), errored && at == 0);
         }
         if is_open && first.is_none() {
+            if has_begun {
+                begin_lost_transaction(ctx, core, message);
+            }
             // Without its Sync, the sync group can have taken effect only by a COMMIT of its own.
             fail_sync_group(ctx, core, refusal(commits), errored && queries == 0);
         }
@@ -98,6 +121,46 @@ impl Failover {
             self.replay_messages(ctx, core, lost, messages);
         }
     }
+}
+
+/// Records a transaction that was lost together with the request that began it.
+fn begin_lost_transaction(ctx: &Ctx<'_>, core: &mut Core, message: &str) {
+    start_transaction(core, ctx.shared.now, None, None);
+    core.state.abort_transaction(Aborted::lost(sqlstate::CONNECTION_FAILURE, message.to_owned(), true));
+}
+
+/// True if the client has set a savepoint in its transaction, or waits for the result of a savepoint command.
+fn uses_savepoints(core: &Core) -> bool {
+    core.state.transaction().is_some_and(|tx| tx.has_used_savepoints())
+        || core.requests.effects().flat_map(|it| &it.query().statements).any(may_be_savepoint_command)
+}
+
+/// Ends a session that has lost a transaction with savepoints; `transaction::aborted` gives the reason.
+fn end_session(ctx: &mut Ctx<'_>, code: &'static str, message: &str, may_have_committed: bool) {
+    let (code, message) = if may_have_committed {
+        savepoint_loss_error(sqlstate::TRANSACTION_RESOLUTION_UNKNOWN, &unknown_commit(message))
+    } else {
+        savepoint_loss_error(code, message)
+    };
+    ctx.fatal(code, &message);
+}
+
+fn unknown_commit(message: &str) -> String {
+    format!("{message}; whether the transaction was committed is not known")
+}
+
+/// Returns whether the client expects an open transaction after its unanswered requests. `None`: they neither begin
+/// nor end one, as far as their text could be parsed.
+fn is_open_after(requests: &Requests) -> Option<bool> {
+    let is_open = |statement: &sql::Statement| match statement.run_statement().kind {
+        Kind::Begin(_) => Some(true),
+        // In PostgreSQL, a COMMIT AND CHAIN that fails begins no transaction.
+        Kind::Commit { chain } => Some(chain && requests.commit_tags().contains(&true)),
+        Kind::Rollback { chain } => Some(chain),
+        Kind::PrepareTransaction => Some(false),
+        _ => None,
+    };
+    requests.unskipped_statements().filter_map(is_open).last()
 }
 
 /// Sends the error, unless the client has received one already, and ReadyForQuery.
@@ -131,39 +194,45 @@ pub(crate) fn on_transaction_lost(
     let is_open = core.requests.sync_group_node() == Some(node);
     let is_busy = queries > 0 || is_open;
 
-    let end_effect = if is_busy { transaction_end_effect(&core.requests) } else { None };
-    let commits = end_effect == Some(StatementEffect::Commits);
+    let commits = is_busy && may_commit(&core.requests);
+    // After AND CHAIN or another BEGIN, the client's next statements belong to a transaction again.
+    let ends = is_busy && is_open_after(&core.requests) == Some(false);
     // After a savepoint, a conflict with recovery ends the connection instead of the statement.
     let code = lost.timeout_code().unwrap_or(if lost.code() == sqlstate::SERIALIZATION_FAILURE {
         sqlstate::SERIALIZATION_FAILURE
     } else {
         sqlstate::CONNECTION_FAILURE
     });
+    // If another node is answering the client, that may be a COMMIT which succeeds. The next message decides then.
+    if uses_savepoints(core) && (is_busy || core.requests.is_all_answered()) {
+        return end_session(ctx, code, message, commits);
+    }
     let was_client_informed = core.state.failed_on().is_some();
     let errored = is_busy && core.requests.query_failed();
     if is_busy {
         core.requests.abandon(ctx.shared, Some(node), None);
     }
-    let message = if commits {
-        format!("{message}; whether the transaction was committed is not known")
-    } else {
-        message.to_owned()
-    };
+    if commits {
+        // Other sessions must see writes that may have been committed.
+        cache.announce_writes(ctx, &core.state, true);
+        core.state.writes_mut().note_unknown_commit();
+    }
     // The client still believes that its transaction is open. The session keeps it as failed, so that the remaining
     // statements do not run in autocommit on another connection. An idle client gets the error with its next
     // statement.
-    core.state.abort_transaction(Aborted::new(code, message.clone(), is_busy || was_client_informed));
+    core.state.abort_transaction(Aborted::lost(code, message.clone(), is_busy || was_client_informed));
+    let message = if commits { unknown_commit(message) } else { message.to_owned() };
     let code = if commits { sqlstate::TRANSACTION_RESOLUTION_UNKNOWN } else { code };
     for at in 0..queries {
         // The client has already sent COMMIT or ROLLBACK, so the last ReadyForQuery must report the status idle.
-        if end_effect.is_some() && at + 1 == queries && !is_open {
-            end_uncertain_transaction(ctx, core, cache, commits);
+        if ends && at + 1 == queries && !is_open {
+            end_aborted(ctx, core);
         }
         end_failed_query(ctx, core, ErrorReply::Local(code, message.clone()), errored && at == 0);
     }
     if is_open {
-        if end_effect.is_some() {
-            end_uncertain_transaction(ctx, core, cache, commits);
+        if ends {
+            end_aborted(ctx, core);
         }
         fail_sync_group(ctx, core, ErrorReply::Local(code, message), errored && queries == 0);
     }
@@ -173,24 +242,9 @@ pub(crate) fn on_transaction_lost(
     }
 }
 
-/// Returns the effect of the running statement that ends the transaction, if there is one.
-fn transaction_end_effect(requests: &Requests) -> Option<StatementEffect> {
+/// True if the server may have committed the transaction before its connection was lost.
+fn may_commit(requests: &Requests) -> bool {
     // The server has skipped everything after an error.
     let skipped = usize::from(requests.query_failed() && requests.commit_tags().is_empty());
-    requests
-        .data_effects()
-        .into_iter()
-        .skip(skipped)
-        .max()
-        .filter(|effect| *effect >= StatementEffect::RollsBack)
-}
-
-/// Ends a transaction after the loss; `commits`: it may have been committed.
-fn end_uncertain_transaction(ctx: &mut Ctx<'_>, core: &mut Core, cache: &ResultCache, commits: bool) {
-    if commits {
-        // Other sessions must see writes that may have been committed.
-        cache.announce_writes(ctx, &core.state, true);
-        core.state.writes_mut().note_unknown_commit();
-    }
-    end_aborted(ctx, core);
+    requests.data_effects().into_iter().skip(skipped).any(|effect| effect == StatementEffect::Commits)
 }

@@ -235,7 +235,7 @@ fn failure_of_a_delayed_begin_fails_the_transaction() {
     fixture.node_sends(PRIMARY, &answer);
     assert_eq!(fixture.client_got(), ["E 08006", "Z E"]);
     fixture.client_sends(&query("COMMIT"));
-    assert_eq!(fixture.client_got(), ["C", "Z I"]);
+    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
 }
 
 #[test]

@@ -177,7 +177,7 @@ fn lost_transaction_restores_settings_of_the_string_that_began_it() {
         (&[changed], &["a"]),
         (&[("SET search_path TO b; BEGIN", "b")], &["a"]),
         (&[("SET search_path TO b; COMMIT; BEGIN", "b")], &[]),
-        (&[changed, ("SET search_path TO c; SAVEPOINT s", "c")], &["a"]),
+        (&[changed, ("SET search_path TO c; SET work_mem = 64", "c")], &["a"]),
         (&[changed, ("COMMIT; BEGIN", "")], &[]),
         (&[changed, ("COMMIT; BEGIN; SET search_path TO c", "c")], &["b"]),
         (&[changed, ("ROLLBACK; BEGIN; SET search_path TO b", "")], &["a"]),

@@ -66,10 +66,31 @@ fn transaction_is_rolled_back_after_its_statement() {
     assert_eq!(wait_and_check(&mut fixture, 0), 0);
     assert_eq!(fixture.sent_to(PRIMARY), ["Q ROLLBACK"]);
     fixture.node_sends(PRIMARY, &complete("ROLLBACK", TxStatus::Idle));
-    fixture.client_sends(&query("ROLLBACK TO a"));
+    fixture.client_sends(&query(WRITE));
     assert_eq!(fixture.client_got(), ["E 25P02", "Z E"]);
     fixture.client_sends(&query("ROLLBACK"));
     assert_eq!((fixture.client_got(), fixture.sent_to(PRIMARY)), (vec!["C".into(), "Z I".into()], vec![]));
+}
+
+#[test]
+fn transaction_that_the_limit_has_rolled_back_is_lost() {
+    for (has_savepoint, expected) in [(false, &["E 25P04", "Z I"][..]), (true, &["E 25P04"])] {
+        let mut fixture = SessionFixture::new("transaction_timeout = 5");
+        fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
+        if has_savepoint {
+            fixture.run_query("SAVEPOINT a", PRIMARY, "SAVEPOINT", TxStatus::InTransaction);
+        }
+        fixture.client_sends(&query(WRITE));
+        fixture.node_sends(PRIMARY, &super::fixture::error(TxStatus::Failed));
+        fixture.client_got();
+        wait_and_check(&mut fixture, 5);
+        if !has_savepoint {
+            fixture.node_sends(PRIMARY, &complete("ROLLBACK", TxStatus::Idle));
+            fixture.client_sends(&query("COMMIT"));
+        }
+        assert_eq!(fixture.client_got(), expected);
+        assert_eq!(fixture.client.is_closed(), has_savepoint);
+    }
 }
 
 #[test]

@@ -1,9 +1,18 @@
 //! A transaction after the loss of its server connection, or after a time limit: pgbalancer answers for the server
 //! until it ends.
 //!
-//! The responses are those of a server in a failed transaction: 25P02 to everything except COMMIT and
-//! ROLLBACK, and the tag ROLLBACK to both. A client that does not know of the cause yet gets that error first,
-//! also for COMMIT, since it might take the tag ROLLBACK for success.
+//! The responses are those of a server in a failed transaction: 25P02 to everything except COMMIT and ROLLBACK. A
+//! client that does not know of the cause yet gets that error first.
+//!
+//! On a direct connection, a transaction is lost only together with its connection, and clients rely on that. Consider an
+//! import that sets a savepoint for each row and skips the rows that fail. It takes our error for the failure of one row,
+//! and continues. Two rules keep such a client from believing in a commit that did not happen:
+//!
+//! * COMMIT of a lost transaction always fails. PostgreSQL answers COMMIT in a failed transaction with the tag ROLLBACK,
+//!   which psycopg, SQLAlchemy and many others count as success.
+//! * The session ends if the lost transaction has used savepoints, or if the client sends a savepoint command in it. An
+//!   error is not enough: when its own savepoint command fails, psqlODBC rolls back, silently begins a new transaction,
+//!   and commits the remaining rows.
 
 use std::rc::Rc;
 
@@ -18,7 +27,7 @@ use base::wire::backend::{self, TxStatus};
 use base::wire::frame::{self, Header};
 use base::wire::{frontend, sqlstate};
 use routing::route::WriteKind;
-use sql::{Kind, ParseOutcome, ParsedQuery};
+use sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 
 /// A statement that is allowed in a failed transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,14 +54,62 @@ impl AllowedStatement {
     }
 }
 
+/// True for SAVEPOINT, RELEASE and ROLLBACK TO, and for a statement that could not be parsed and may be one of them.
+pub(crate) fn may_be_savepoint_command(statement: &Statement) -> bool {
+    matches!(
+        statement.run_statement().kind,
+        Kind::Savepoint(_) | Kind::Release(_) | Kind::RollbackTo(_) | Kind::Unknown
+    )
+}
+
+/// Returns the SQLSTATE and the message of the FATAL error for a lost transaction with savepoints.
+///
+/// Our 08006 promises that the session continues, so it becomes 57P01, as for a pinned session. Other codes tell the
+/// client more than that, and are kept.
+pub(crate) fn savepoint_loss_error(code: &'static str, message: &str) -> (&'static str, String) {
+    let code = if code == sqlstate::CONNECTION_FAILURE { sqlstate::ADMIN_SHUTDOWN } else { code };
+    (code, format!("{message}; the session has lost its savepoints"))
+}
+
+/// Ends the session if its transaction was lost and `uses_savepoints` is true.
+fn check_savepoints(state: &ServerState, uses_savepoints: bool) -> Result<(), Halt> {
+    match state.transaction().and_then(|tx| tx.aborted()?.loss()) {
+        Some((code, message)) if uses_savepoints => {
+            let (code, message) = savepoint_loss_error(code, message);
+            Err(Halt::close(code, message))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Ends the session if its transaction was lost and the query has a savepoint command.
+fn check_savepoint_commands(state: &ServerState, query: &ParsedQuery) -> Result<(), Halt> {
+    check_savepoints(state, query.statements.iter().any(may_be_savepoint_command))
+}
+
+/// Returns the error for a query that is not allowed in a failed transaction.
+fn refusal_of(state: &mut ServerState, query: &ParsedQuery) -> ErrorReply {
+    let commits = query
+        .statements
+        .first()
+        .is_some_and(|it| matches!(it.kind, Kind::Commit { .. } | Kind::PrepareTransaction));
+    let commit_error = if commits { state.aborted().and_then(Aborted::commit_error) } else { None };
+    commit_error.unwrap_or_else(|| state.aborted_transaction_error())
+}
+
 /// Handles a client message in a transaction without server.
 #[inline(never)]
 pub(crate) fn aborted_message(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]) -> Step {
     core.drain(ctx, None)?;
     roll_back_aborted(ctx, core);
+    // The session is still open in this case only if another node was answering the client at the time of the loss.
+    check_savepoints(&core.state, core.state.transaction().is_some_and(|tx| tx.has_used_savepoints()))?;
     match header.kind {
         frontend::BIND => aborted_bind(ctx, core, header, rest),
-        kind if kind == frontend::FUNCTION_CALL || header.length > MAX_STATEMENT_LENGTH => {
+        frontend::FUNCTION_CALL => Err(core.state.aborted_transaction_error().into()),
+        _ if header.length > MAX_STATEMENT_LENGTH => {
+            // Such a text is not parsed, and a driver may have put its SAVEPOINT in front of it.
+            check_savepoints(&core.state, true)?;
             Err(core.state.aborted_transaction_error().into())
         }
         frontend::QUERY => aborted_query(ctx, core, header, rest),
@@ -66,7 +123,8 @@ fn aborted_query(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]
     let query = ctx.parse(text, core.state.gucs().encoding())?;
     ctx.log_statement(text);
     let Some(statement) = AllowedStatement::of(&query) else {
-        let refusal = core.state.aborted_transaction_error();
+        check_savepoint_commands(&core.state, &query)?;
+        let refusal = refusal_of(&mut core.state, &query);
         if starts_with_transaction_end(&query) {
             // The rest of the string is rejected, too.
             end_aborted(ctx, core);
@@ -91,11 +149,8 @@ fn run_in_aborted(
         backend::put_empty_query(out);
         return Ok(());
     }
-    let uninformed = core
-        .state
-        .aborted()
-        .filter(|aborted| !aborted.is_client_informed() && portal == AllowedStatement::Commit);
-    let refusal = uninformed.map(Aborted::next_error);
+    let commits = portal == AllowedStatement::Commit;
+    let refusal = core.state.aborted().filter(|_| commits).and_then(Aborted::commit_error);
     end_aborted(ctx, core);
     if let Some(refusal) = refusal {
         return Err(refusal);
@@ -109,7 +164,8 @@ fn aborted_bind(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8])
     let head = bind_names(header, rest)?;
     let prepared = existing_statement(state, head.statement)?;
     if AllowedStatement::of_prepared(&prepared).is_none() {
-        return Err(state.aborted_transaction_error().into());
+        check_savepoint_commands(state, prepared.query())?;
+        return Err(refusal_of(state, prepared.query()).into());
     }
     Imitation::new(ctx, core)
         .bind(head.portal, Portal::new(None, Some(prepared), WriteKind::No, None))
@@ -139,7 +195,8 @@ fn aborted_parse(
 ) -> Result<(), Halt> {
     let query = ctx.parse(parse.text, core.state.gucs().encoding())?;
     if AllowedStatement::of(&query).is_none() {
-        return Err(core.state.aborted_transaction_error().into());
+        check_savepoint_commands(&core.state, &query)?;
+        return Err(refusal_of(&mut core.state, &query).into());
     }
     Imitation::new(ctx, core).parse(&query, whole)?.send();
     Ok(())
@@ -185,9 +242,13 @@ fn allowed_portal(state: &ServerState, name: &[u8]) -> Option<AllowedStatement> 
     AllowedStatement::of_prepared(portal.prepared()?)
 }
 
-fn aborted_execute(ctx: &mut Ctx<'_>, core: &mut Core, portal: &[u8]) -> Result<(), ErrorReply> {
+fn aborted_execute(ctx: &mut Ctx<'_>, core: &mut Core, portal: &[u8]) -> Result<(), Halt> {
     let Some(portal) = allowed_portal(&core.state, portal) else {
-        return Err(core.state.aborted_transaction_error());
+        // The client may have bound the portal before the loss.
+        if let Some(prepared) = core.state.prepared().portals().get(portal).and_then(|it| it.prepared()) {
+            check_savepoint_commands(&core.state, prepared.query())?;
+        }
+        return Err(core.state.aborted_transaction_error().into());
     };
     let mut out = Vec::new();
     run_in_aborted(ctx, core, portal, &mut out)?;

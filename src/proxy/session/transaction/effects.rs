@@ -107,10 +107,15 @@ fn apply(
 
             start_transaction(core, ctx.shared.now, Some(node), alone.then_some(*options));
         }
-        // Each savepoint copies the state. Above the limit, the session ends before its next statement.
-        Kind::Savepoint(name) if !ctx.is_state_too_large() => {
-            core.state.savepoint(name);
-            ctx.count_state_memory(core.state.memory());
+        Kind::Savepoint(name) => {
+            if let Some(tx) = core.state.transaction_mut() {
+                tx.note_savepoint();
+            }
+            // Each savepoint copies the state. Above the limit, the session ends before its next statement.
+            if !ctx.is_state_too_large() {
+                core.state.savepoint(name);
+                ctx.count_state_memory(core.state.memory());
+            }
         }
         Kind::Release(name) => core.state.release(name),
         Kind::RollbackTo(name) => {

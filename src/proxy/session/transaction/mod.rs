@@ -17,7 +17,9 @@ use routing::catalog::Effects;
 use routing::catalog::effects::LeftState;
 use sql::{BeginOptions, Kind, Name, ParsedQuery, StateChange, Statement};
 
-pub(super) use aborted::{aborted_message, end_aborted, roll_back_aborted};
+pub(super) use aborted::{
+    aborted_message, end_aborted, may_be_savepoint_command, roll_back_aborted, savepoint_loss_error,
+};
 pub(super) use effects::apply_request;
 pub(super) use exclusive_database::{
     close_blocking_connections, find_rights_question, wait_for_exclusive_database,

@@ -13,7 +13,7 @@ pub(crate) fn reject_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorRep
     core.requests.end_response();
     ctx.count_own_error();
     ctx.group_error(refusal.sqlstate(), ctx.last_fingerprint());
-    fail_transaction(ctx, core);
+    fail_or_lose_transaction(ctx, core, &refusal);
     let status = core.state.status();
     ctx.send_to_client(|out| {
         refusal.put(out);
@@ -26,7 +26,7 @@ pub(crate) fn reject_until_sync(ctx: &mut Ctx<'_>, core: &mut Core, refusal: Err
     core.requests.end_response();
     ctx.count_own_error();
     ctx.group_error(refusal.sqlstate(), ctx.last_fingerprint());
-    fail_transaction(ctx, core);
+    fail_or_lose_transaction(ctx, core, &refusal);
     ctx.send_to_client(|out| refusal.put(out));
     core.requests.begin_skipping();
 }
@@ -36,6 +36,21 @@ pub(crate) fn reject_message(ctx: &mut Ctx<'_>, core: &mut Core, kind: u8, refus
     match kind {
         frontend::QUERY | frontend::FUNCTION_CALL => reject_query(ctx, core, refusal),
         _ => reject_until_sync(ctx, core, refusal),
+    }
+}
+
+/// Fails the client's transaction after `refusal`.
+///
+/// pgbalancer answers BEGIN itself, so the first statement of a transaction may find that there is no server for it.
+/// That is no fault of the statement: a direct connection would be closed by now. So the transaction counts as lost.
+fn fail_or_lose_transaction(ctx: &mut Ctx<'_>, core: &mut Core, refusal: &ErrorReply) {
+    let was_open = core.state.status() == TxStatus::InTransaction;
+    fail_transaction(ctx, core);
+    if let ErrorReply::Local(code @ (sqlstate::CONNECTION_FAILURE | sqlstate::CANNOT_CONNECT_NOW), message) =
+        refusal
+        && let Some(aborted) = core.state.aborted().filter(|_| was_open)
+    {
+        aborted.note_loss(code, message.clone());
     }
 }
 
@@ -49,11 +64,7 @@ pub(crate) fn fail_transaction(ctx: &mut Ctx<'_>, core: &mut Core) {
     match tx.fail_on_write_node() {
         Some(node) => core.servers.fail_on(ctx, node),
         None => {
-            core.state.abort_transaction(Aborted::new(
-                sqlstate::IN_FAILED_SQL_TRANSACTION,
-                String::new(),
-                true,
-            ));
+            core.state.abort_transaction(Aborted::after_error());
             roll_back_aborted(ctx, core);
         }
     }

@@ -51,15 +51,17 @@ pub(crate) struct Transaction {
     /// Fingerprint of the load-balanced read that has chosen the node of its snapshot.
     first_read: Cell<Option<u64>>,
     started: Instant,
+    /// The client has set a savepoint in this transaction, even if it has released that savepoint since.
+    has_used_savepoints: bool,
     /// Set after the loss of its server connection, or after a time limit.
     aborted: Option<Box<Aborted>>,
 }
 
 /// State of a transaction without server.
 pub(crate) struct Aborted {
-    /// SQLSTATE and error message for the client.
-    code: &'static str,
-    message: String,
+    /// SQLSTATE and message of the event that has ended the whole transaction. `None` if only a statement has failed,
+    /// before any server knew of the transaction.
+    loss: Option<(&'static str, String)>,
     /// The client has received the error.
     is_client_informed: bool,
     /// The transaction was rolled back on its other nodes.
@@ -73,6 +75,14 @@ impl Transaction {
 
     pub(crate) fn writes(&self) -> &WriteSet {
         &self.writes
+    }
+
+    pub(crate) fn has_used_savepoints(&self) -> bool {
+        self.has_used_savepoints
+    }
+
+    pub(crate) fn note_savepoint(&mut self) {
+        self.has_used_savepoints = true;
     }
 
     pub(crate) fn has_lost_snapshot(&self) -> bool {
@@ -130,6 +140,7 @@ impl Transaction {
             snapshot_commit: Cell::new(0),
             first_read: Cell::new(None),
             started,
+            has_used_savepoints: false,
             aborted: None,
         }
     }
@@ -470,8 +481,31 @@ impl Aborted {
         self.is_client_informed
     }
 
-    pub(crate) fn new(code: &'static str, message: String, is_client_informed: bool) -> Aborted {
-        Aborted { code, message, is_client_informed, rolled_back: false }
+    /// Creates the state of a transaction that is gone as a whole, with its server or after a time limit.
+    pub(crate) fn lost(code: &'static str, message: String, is_client_informed: bool) -> Aborted {
+        Aborted { loss: Some((code, message)), is_client_informed, rolled_back: false }
+    }
+
+    /// Creates the state of a transaction after an ordinary statement error, which the client has received.
+    pub(crate) fn after_error() -> Aborted {
+        Aborted { loss: None, is_client_informed: true, rolled_back: false }
+    }
+
+    /// Records that the error which the client has received was the loss of the whole transaction.
+    pub(crate) fn note_loss(&mut self, code: &'static str, message: String) {
+        self.loss = Some((code, message));
+    }
+
+    /// Returns the SQLSTATE and the message of the loss, or `None` after an ordinary statement error.
+    pub(crate) fn loss(&self) -> Option<(&'static str, &str)> {
+        self.loss.as_ref().map(|(code, message)| (*code, message.as_str()))
+    }
+
+    /// Returns the error for a COMMIT of a lost transaction, however often the client has been told of the loss.
+    pub(crate) fn commit_error(&mut self) -> Option<ErrorReply> {
+        self.is_client_informed = true;
+        let (code, message) = self.loss()?;
+        Some(ErrorReply::Local(code, format!("{message}; the transaction was rolled back")))
     }
 
     pub(crate) fn is_rolled_back(&self) -> bool {
@@ -480,12 +514,12 @@ impl Aborted {
 
     /// Returns the error for a rejected statement.
     pub(crate) fn next_error(&mut self) -> ErrorReply {
-        if std::mem::replace(&mut self.is_client_informed, true) {
-            let text = "current transaction is aborted, commands ignored until end of transaction block";
-            ErrorReply::Local(sqlstate::IN_FAILED_SQL_TRANSACTION, text.to_owned())
-        } else {
-            ErrorReply::Local(self.code, self.message.clone())
-        }
+        let was_informed = std::mem::replace(&mut self.is_client_informed, true);
+        let (code, text) = self.loss().filter(|_| !was_informed).unwrap_or((
+            sqlstate::IN_FAILED_SQL_TRANSACTION,
+            "current transaction is aborted, commands ignored until end of transaction block",
+        ));
+        ErrorReply::Local(code, text.to_owned())
     }
 
     /// Records the rollback on the other nodes; returns false if that was done before.

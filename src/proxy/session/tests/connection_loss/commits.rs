@@ -7,13 +7,59 @@ use crate::session::tests::fixture::catalog;
 use base::wire::backend::TxStatus;
 
 #[test]
-fn commit_of_a_lost_transaction_returns_rollback() {
-    let mut fixture = in_transaction(PRIMARY);
+fn commit_of_a_lost_transaction_fails_although_the_loss_was_reported() {
+    for (commit, expected) in [
+        (query("COMMIT"), &["E 08006", "Z I"][..]),
+        (query("END"), &["E 08006", "Z I"]),
+        (query("PREPARE TRANSACTION 'x'"), &["E 08006", "Z I"]),
+        (query("COMMIT; SELECT 1"), &["E 08006", "Z I"]),
+        (query("COMMIT AND CHAIN"), &["E 08006", "Z E"]),
+        (parse_bind_execute("", "COMMIT"), &["1", "2", "E 08006", "Z I"]),
+        (parse_bind_execute("", "COMMIT AND CHAIN"), &["E 08006", "Z E"]),
+    ] {
+        let mut fixture = in_transaction(PRIMARY);
+        fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
+        fixture.lose_connection(PRIMARY);
+        assert_eq!(fixture.client_got(), ["E 08006", "Z E"]);
+        fixture.client_sends(&commit);
+        assert_eq!(fixture.client_got(), expected, "{}", String::from_utf8_lossy(&commit));
+    }
+}
+
+/// If the session were idle after the error, the client's next statements would be committed one by one.
+#[test]
+fn transaction_that_a_lost_request_leaves_open_stays_failed() {
+    let unparsed = "INSERT INTO t VALUES (1) WITH A FUTURE CLAUSE";
+    for (is_open, sql, code) in [
+        (false, "BEGIN; INSERT INTO t VALUES (1)", "E 08007"),
+        (true, "ROLLBACK AND CHAIN", "E 08006"),
+        (true, "COMMIT; BEGIN; INSERT INTO t VALUES (1)", "E 08007"),
+        (true, unparsed, "E 08007"),
+    ] {
+        let mut fixture = if is_open { in_transaction(PRIMARY) } else { SessionFixture::new("") };
+        fixture.client_sends(&query(sql));
+        fixture.lose_connection(PRIMARY);
+        assert_eq!(fixture.client_got(), [code, "Z E"], "{sql}");
+        fixture.client_sends(&query("INSERT INTO t VALUES (2)"));
+        assert_eq!(fixture.client_got(), ["E 25P02", "Z E"], "{sql}");
+        fixture.client_sends(&query("COMMIT"));
+        assert_eq!(fixture.client_got(), ["E 08006", "Z I"], "{sql}");
+    }
+}
+
+#[test]
+fn commit_fails_if_the_transaction_has_found_no_primary() {
+    let mut fixture = SessionFixture::new("failover_wait_timeout = 5");
+    // After this read, pgbalancer answers BEGIN itself.
+    fixture.run_query("SELECT 1", STANDBY, "SELECT 1", TxStatus::Idle);
+    fixture.client_sends(&query("BEGIN"));
+    assert_eq!(fixture.client_got(), ["C", "Z T"]);
+    fixture.start_failover();
     fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
-    fixture.lose_connection(PRIMARY);
-    fixture.client_got();
+    fixture.wait(6);
+    assert_eq!(fixture.client_got(), ["E 57P03", "Z E"]);
     fixture.client_sends(&query("COMMIT"));
-    assert!(fixture.client_bytes().starts_with(b"C\0\0\0\x0dROLLBACK\0Z\0\0\0\x05I"));
+    assert_eq!(fixture.client_got(), ["E 57P03", "Z I"]);
 }
 
 #[test]

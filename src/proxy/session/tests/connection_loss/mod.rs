@@ -7,6 +7,7 @@ mod edges;
 mod pinned_sessions;
 mod read_only_primary;
 mod reading;
+mod savepoints;
 mod shutdown_notices;
 mod state_restore;
 mod sync_groups;

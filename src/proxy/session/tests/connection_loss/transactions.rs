@@ -34,9 +34,7 @@ fn lost_node_fails_the_transaction_without_replay() {
             }
             fixture.client_sends(&query("SELECT 2"));
             assert_eq!(fixture.client_got(), ["E 25P02", "Z E"]);
-            fixture.client_sends(&query("SAVEPOINT s; SELECT 2"));
-            assert_eq!(fixture.client_got(), ["E 25P02", "Z E"]);
-            fixture.client_sends(&query("ROLLBACK TO s"));
+            fixture.client_sends(&query("SELECT 2; COMMIT"));
             assert_eq!(fixture.client_got(), ["E 25P02", "Z E"]);
             fixture.client_sends(&query(""));
             assert_eq!(fixture.client_got(), ["I", "Z E"]);
@@ -141,7 +139,7 @@ fn extended_protocol_works_in_a_lost_transaction() {
     out.extend_from_slice(b"E\0\0\0\x09\0\0\0\0\0");
     frontend::put_sync(&mut out);
     fixture.client_sends(&out);
-    assert_eq!(fixture.client_got(), ["t", "n", "2", "n", "C", "Z I"]);
+    assert_eq!(fixture.client_got(), ["t", "n", "2", "n", "E 08006", "Z I"]);
     fixture.run_query("INSERT INTO t VALUES (2)", PRIMARY, "INSERT 0 1", TxStatus::Idle);
 }
 
@@ -172,7 +170,7 @@ fn transaction_that_loses_both_nodes_fails_once() {
     assert_eq!(fixture.client_got(), ["E 08006", "Z E"]);
     fixture.lose_connection(PRIMARY);
     fixture.client_sends(&query("COMMIT"));
-    assert_eq!(fixture.client_got(), ["C", "Z I"], "the failure was already reported");
+    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
 }
 
 #[test]
@@ -185,7 +183,7 @@ fn failed_transaction_stays_failed_when_its_node_is_lost() {
     fixture.client_sends(&query("SELECT 1"));
     assert_eq!(fixture.client_got(), ["E 25P02", "Z E"]);
     fixture.client_sends(&query("COMMIT"));
-    assert_eq!(fixture.client_got(), ["C", "Z I"]);
+    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
 }
 
 #[test]
