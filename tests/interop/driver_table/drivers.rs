@@ -112,7 +112,10 @@ pub(super) struct Program {
 
 impl Program {
     pub(super) fn start(language: Language, target: &ConnectTarget) -> Program {
-        let mut command = language.command(target);
+        Program::spawn(language.command(target))
+    }
+
+    pub(super) fn spawn(mut command: Command) -> Program {
         command.env("PGSSLMODE", "disable").stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());

@@ -3,6 +3,7 @@
 //! `UPDATE_DRIVERS=1` rewrites the rows. `DRIVER=asyncpg` runs only the rows of one driver.
 
 mod drivers;
+mod lost_transactions;
 mod relay;
 mod site;
 

@@ -22,27 +22,15 @@ pub(super) struct Relay {
 impl Relay {
     /// Returns a new port that leads to a server.
     pub(super) fn listen(self: &Arc<Relay>, server_port: u16) -> u16 {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
         let relay = Arc::clone(self);
-        thread::spawn(move || {
-            for client in listener.incoming().map_while(Result::ok) {
-                let relay = Arc::clone(&relay);
-                thread::spawn(move || relay.serve(&client, server_port));
-            }
-        });
-        port
+        listen_for(server_port, move |client, server| relay.serve(client, server))
     }
 
-    fn serve(&self, client: &TcpStream, server_port: u16) -> io::Result<()> {
-        let server = &TcpStream::connect(("127.0.0.1", server_port))?;
-        client.set_nodelay(true)?;
-        server.set_nodelay(true)?;
+    fn serve(&self, client: &TcpStream, server: &TcpStream) {
         thread::scope(|scope| {
             scope.spawn(|| forward(server, client, |_| true));
             forward(client, server, |bytes| self.admit(bytes));
         });
-        Ok(())
     }
 
     /// Records bytes for the server. Returns false if the connection must break.
@@ -82,6 +70,28 @@ impl Relay {
         // psycopg sends a Flush after its Sync only if the response has not arrived yet.
         types.trim_start_matches('H').replace("SH", "S")
     }
+}
+
+/// Returns a new port. Each connection to it gets a connection to the server, and a thread that runs `serve` with both.
+pub(super) fn listen_for(
+    server_port: u16,
+    serve: impl Fn(&TcpStream, &TcpStream) + Clone + Send + 'static,
+) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    thread::spawn(move || {
+        for client in listener.incoming().map_while(Result::ok) {
+            let serve = serve.clone();
+            thread::spawn(move || -> io::Result<()> {
+                let server = TcpStream::connect(("127.0.0.1", server_port))?;
+                client.set_nodelay(true)?;
+                server.set_nodelay(true)?;
+                serve(&client, &server);
+                Ok(())
+            });
+        }
+    });
+    port
 }
 
 fn forward(mut from: &TcpStream, mut to: &TcpStream, admit: impl Fn(&[u8]) -> bool) {
