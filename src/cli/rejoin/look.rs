@@ -88,11 +88,18 @@ pub(super) fn look(
         _ => Identity::find(options, server, &report),
     };
     if options.before_start && server.role == Role::Standby {
-        if identity.proven().is_none() {
+        // A standby that was removed from the configuration is still on the host to which it was bound, so it is no copy.
+        let is_removed = matches!(identity, Identity::Unknown)
+            && Binding::load(server).is_ok_and(|it| it.is_some_and(|it| it.fits(server)));
+        if identity.proven().is_none() && !is_removed {
             return Ok(Step::Hold(Question::of(Doubt::Host, server.role)));
         }
         // A standby is held only for its host.
         hold::end(server)?;
+        if is_removed {
+            let why = "it is no node of pgbalancer any more, so it keeps its source, and follows no change of the primary";
+            return Ok(Step::Leave(why.to_owned()));
+        }
     }
     if is_recovery {
         return leave_recovery();
