@@ -71,8 +71,13 @@ impl Node {
 
     /// Starts the server on its existing data, and waits until it accepts connections.
     pub(crate) fn start(&self) {
+        self.start_with(&[]);
+    }
+
+    /// As `start`, with further options of `pg_ctl`.
+    pub(crate) fn start_with(&self, options: &[&str]) {
         let log = self.dir.join(format!("node{}.log", self.id));
-        self.pg_ctl(&["start", "-w", "-t", "60", "-l", log.to_str().unwrap()]);
+        self.pg_ctl(&[&["start", "-w", "-t", "60", "-l", log.to_str().unwrap()], options].concat());
     }
 
     /// Runs `pg_ctl stop -m fast`.

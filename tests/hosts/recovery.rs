@@ -274,6 +274,10 @@ fn pcp_recovery_node_rebuilds_standby_with_clients_active() {
     let cluster = Cluster::private();
     cluster.prepare("postgres", "CREATE TABLE t (a text)");
     cluster.prepare_recovery();
+    // The copy must not obey the targets that a point-in-time recovery has left on the primary.
+    cluster.on_primary("postgres", "ALTER SYSTEM SET recovery_target_timeline = '7'");
+    let file = cluster.primary().data().join("postgresql.conf");
+    process::write(&file, std::fs::read_to_string(&file).unwrap() + "recovery_target = 'immediate'\n");
     let balancer = start(&cluster, conf(&cluster));
     let node = &cluster.nodes[1];
     let mut client = Client::connect(&balancer.target("postgres"));

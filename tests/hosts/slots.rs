@@ -1,9 +1,13 @@
 //! Replication slots follow the primary, and nothing blocks a switchover while clients are held.
 
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+
 use super::failover::wait_statuses;
-use super::safe_failover::{Trial, assert_contains};
+use super::safe_failover::{ANY_ONE, Trial, assert_contains};
 use crate::harness::{Cluster, hardened, process, tools, wait};
 
 const SLOTS: &str =
@@ -41,6 +45,115 @@ impl Drop for PausedConsumer {
     fn drop(&mut self) {
         let _ = (self.0.kill(), self.0.wait());
     }
+}
+
+/// The loop of doc/replication.md, which is killed on drop.
+struct WalArchiver {
+    shell: Child,
+    dir: tempfile::TempDir,
+}
+
+impl WalArchiver {
+    fn start(trial: &Trial) -> WalArchiver {
+        let block = include_str!("../../doc/replication.md").split("```sh\n").nth(1).unwrap();
+        let (_, commands) = block.split("```").next().unwrap().split_once('\n').unwrap();
+        let dir = process::server_dir("archiver");
+        std::fs::create_dir(dir.path().join("archive")).unwrap();
+        let target = trial.balancer.target("postgres");
+        let mut shell = Command::new("sh");
+        shell.arg("-c").arg(format!("PATH={}:$PATH; {commands}", tools::pg_bin().display()));
+        shell.env("PGHOST", &target.host).env("PGPORT", target.port.to_string()).env("PGUSER", "postgres");
+        WalArchiver { shell: shell.current_dir(&dir).process_group(0).spawn().unwrap(), dir }
+    }
+
+    /// Lets the primary complete a WAL file, and waits until the archive has it.
+    fn wait_next_file(&self, trial: &Trial, primary: usize) {
+        let is_streaming =
+            "SELECT active AND restart_lsn IS NOT NULL FROM pg_replication_slots WHERE slot_name = 'archive'";
+        wait_value(trial, primary, is_streaming, "t");
+        trial.value(primary, "SELECT pg_logical_emit_message(false, '', '')");
+        let name = trial.value(primary, "SELECT pg_walfile_name(pg_switch_wal())");
+        wait::until_true(&name, || self.dir.path().join("archive").join(&name).exists());
+    }
+
+    fn signal(&self, signal: Signal) -> nix::Result<()> {
+        killpg(Pid::from_raw(self.shell.id().cast_signed()), signal)
+    }
+}
+
+impl Drop for WalArchiver {
+    fn drop(&mut self) {
+        let _ = (self.signal(Signal::SIGKILL), self.shell.wait());
+    }
+}
+
+#[test]
+fn documented_archive_survives_switchover_and_failover() {
+    const AT_RISK: &str = "a change of the primary leaves the physical slot \"archive\" behind";
+    const LEFT: &str = "the receiver of the physical slot \"archive\" gets no WAL";
+    let trial = Trial::start(ANY_ONE, |conf| conf.set("enable_pool_hba", "off"));
+    let archiver = WalArchiver::start(&trial);
+    archiver.wait_next_file(&trial, 0);
+    wait::until_true("the note", || trial.doctor().contains(AT_RISK));
+
+    assert_contains(&trial.bctl("nodes promote 1 --yes"), "promoted");
+    trial.balancer.wait_log(AT_RISK);
+    archiver.wait_next_file(&trial, 1);
+    wait_value(&trial, 0, "SELECT count(*) FROM pg_replication_slots", "0");
+    wait_statuses(&trial.balancer, ["up", "up", "up"]);
+    let written = trial.value(1, "SELECT pg_current_wal_flush_lsn()");
+    for standby in [0, 2] {
+        wait_value(&trial, standby, &format!("SELECT pg_last_wal_replay_lsn() >= '{written}'"), "t");
+    }
+
+    // While it is stopped, the loop stands for a receiver that does not create its slot again. The primary is idle, so the next
+    // timeline usually begins exactly at the start of a file, where pg_receivewal cannot resume by itself.
+    archiver.signal(Signal::SIGSTOP).unwrap();
+    trial.site.cluster.nodes[1].kill();
+    let primary = trial.wait_primary();
+    trial.balancer.wait_log(LEFT);
+    assert_contains(&trial.doctor(), LEFT);
+    archiver.signal(Signal::SIGCONT).unwrap();
+    archiver.wait_next_file(&trial, primary);
+    // pg_receivewal confirms its position only every 10 s.
+    wait::until_true("the end of the report", || !trial.doctor().contains(LEFT));
+
+    // The last file of a timeline stays partial, and the next timeline has its segment again.
+    let files = std::fs::read_dir(archiver.dir.path().join("archive")).unwrap();
+    let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+    let mut segments: Vec<u64> = names
+        .filter(|name| name.len() == 24)
+        .map(|name| u64::from_str_radix(&name[8..], 16).unwrap())
+        .collect();
+    segments.sort_unstable();
+    assert!(segments.windows(2).all(|pair| pair[1] == pair[0] + 1), "{segments:?}");
+}
+
+#[test]
+fn switchover_clears_recovery_targets_or_is_refused() {
+    let trial = Trial::start("", |conf| conf);
+    let cluster = &trial.site.cluster;
+    let primary = cluster.primary();
+    cluster.nodes[2].restart_with("recovery_target_name = 'never'");
+    trial.value(0, "ALTER SYSTEM SET recovery_target_timeline = '1'");
+    primary.stop();
+    primary.start_with(&["-o", "--recovery-target-xid=5"]);
+    cluster.wait_streaming(0, 2);
+    wait_statuses(&trial.balancer, ["up", "up", "up"]);
+    let report = trial.doctor();
+    assert_contains(&report, "remove recovery_target_xid from the command line");
+    assert_contains(&report, "node 2: recovery_target_name is set");
+    assert!(!report.contains("timeline"), "{report}");
+    assert_contains(&trial.bctl("nodes promote 1 --yes"), "recovery_target_xid is on its command line");
+
+    primary.restart_with("recovery_target_lsn = '0/1'\nrecovery_target_action = promote");
+    cluster.wait_streaming(0, 2);
+    wait_statuses(&trial.balancer, ["up", "up", "up"]);
+    assert_contains(&trial.bctl("nodes promote 1 --yes"), "promoted");
+    trial.value(1, "CREATE TABLE later ()");
+    wait_value(&trial, 0, "SELECT count(*) FROM public.later", "0");
+    let overrides = std::fs::read_to_string(primary.data().join("postgresql.auto.conf")).unwrap();
+    assert!(!overrides.contains("recovery_target_timeline"), "{overrides}");
 }
 
 #[test]

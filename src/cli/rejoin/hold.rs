@@ -50,6 +50,10 @@ pub(super) fn begin(server: &LocalServer) -> Result<()> {
     if server.role == Role::FormerPrimary {
         forget_later_timelines(server)?;
     }
+    // A server that is a standby already may be meant to stop at its target.
+    if server.role != Role::Standby {
+        server.clear_recovery_targets()?;
+    }
     // In this order, the server is never a standby with a source.
     server.change_settings(|_| false, &settings)?;
     let mark = match server.role {

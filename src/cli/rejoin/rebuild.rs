@@ -345,5 +345,6 @@ fn configure(server: &LocalServer, replication: &Replication) -> Result<()> {
     let Replication { conninfo, slot, .. } = replication;
     server
         .replace_settings(&[("primary_conninfo", conninfo.clone()), ("primary_slot_name", slot.clone())])?;
+    server.clear_recovery_targets()?;
     saved::write(&server.data, "standby.signal", b"")
 }

@@ -13,10 +13,11 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use super::plan::{Comparison, Relation, Role};
 use super::primary::Primary;
 use super::saved::{self, Saved};
-use super::{Options, Result, failed, hold, waiting_standby, wal};
+use super::{Options, Result, failed, hold, say, waiting_standby, wal};
 use auth::pgclient::conninfo::{Fence, Source};
 use base::sys::other_process;
 use base::sys::shell::quote_word;
+use cluster::server_control::RECOVERY_TARGETS;
 use cluster::succession::{Branch, parse_history};
 use state::position::{Lsn, parse_lsn};
 
@@ -249,6 +250,43 @@ impl LocalServer {
         self.change_settings(is_removed, settings)
     }
 
+    /// Clears the targets of an earlier point-in-time recovery. As a standby, the server would stop there, and may promote itself.
+    ///
+    /// As in a switchover, a target is overridden only if it is still set after its removal from the file of ALTER SYSTEM.
+    pub(super) fn clear_recovery_targets(&self) -> Result<()> {
+        for (name, neutral) in self.recovery_targets()? {
+            let is_target = |line: &str| {
+                line.trim_start()
+                    .split([' ', '\t', '='])
+                    .next()
+                    .is_some_and(|it| it.eq_ignore_ascii_case(name))
+            };
+            self.change_settings(is_target, &[])?;
+            if self.setting(name)? != neutral {
+                self.change_settings(is_target, &[(name, neutral.to_owned())])?;
+            }
+            if self.setting(name)? == neutral {
+                say(&format!("cleared {name}, which an earlier recovery has left"));
+            } else {
+                say(&format!(
+                    "warning: the last start had {name} on its command line; start the standby without that option"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the recovery targets that the next start would have, each with the value that clears it.
+    fn recovery_targets(&self) -> Result<Vec<(&'static str, &'static str)>> {
+        let mut found = Vec::new();
+        for (name, neutral) in RECOVERY_TARGETS {
+            if self.setting(name)? != neutral {
+                found.push((name, neutral));
+            }
+        }
+        Ok(found)
+    }
+
     pub(super) fn saved(&self) -> Saved {
         Saved::new(&self.save_root, self.system_id, self.branch.timeline)
     }
@@ -283,8 +321,13 @@ impl LocalServer {
 
     /// Starts the server with its last arguments and these. Its replay may take long, so this does not wait.
     pub(super) fn start(&self, options: &[&str], log: &Path) -> Result<()> {
-        let location = self.location();
-        let words = self.arguments.iter().chain(&location).map(String::as_str).chain(options.iter().copied());
+        let mut added = self.location();
+        // No file can override a recovery target among the last arguments. A copy may be meant to stop at its target.
+        if !hold::is_copy(self) {
+            added
+                .extend(self.recovery_targets()?.iter().map(|(name, neutral)| format!("--{name}={neutral}")));
+        }
+        let words = self.arguments.iter().chain(&added).map(String::as_str).chain(options.iter().copied());
         let mut pg_ctl = self.program("pg_ctl");
         // The WAL receiver would use the login of this command.
         pg_ctl.env_remove("PGUSER").env_remove("PGPASSWORD");

@@ -57,6 +57,7 @@ impl WaitingStandby<'_> {
         }
         if self.started_at.is_none() {
             rebuild::save(server, None)?;
+            server.clear_recovery_targets()?;
             saved::write(&server.data, "standby.signal", mark(server.branch.timeline).as_bytes())?;
         }
         say(&format!(

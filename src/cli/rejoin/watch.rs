@@ -38,8 +38,7 @@ enum Outcome {
 pub(super) fn run(options: &Options, server: &Arc<LocalServer>) -> Result<()> {
     server.unlock()?;
     let take_request = || fs::remove_file(server.data.join(RESTART_FILE)).is_ok();
-    // The start before this watch has served an earlier request.
-    take_request();
+    discard_served_request(server)?;
     // A silent instance must not delay the restart after a switchover.
     let attendant = {
         let options = options.clone();
@@ -63,6 +62,21 @@ pub(super) fn run(options: &Options, server: &Arc<LocalServer>) -> Result<()> {
     }
     say("pgbalancer has stopped the server for its start in a new role");
     Ok(())
+}
+
+/// Removes a request for a restart if the server has started since.
+///
+/// Any other request stays. A switchover just after a boot may have stopped the server before this watch began, and nothing
+/// else would start it.
+fn discard_served_request(server: &LocalServer) -> Result<()> {
+    let path = server.data.join(RESTART_FILE);
+    let Some(request) = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))? else {
+        return Ok(());
+    };
+    // A request without content comes from `request_start`, after the server has stopped.
+    let is_other_run = fs::read(server.data.join("postmaster.pid"))
+        .is_ok_and(|it| request.is_empty() || !it.starts_with(&request));
+    if is_other_run && server.postmaster()?.is_some() { saved::remove(&path) } else { Ok(()) }
 }
 
 /// Returns the lock that tells a switchover of this watch.

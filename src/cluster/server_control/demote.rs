@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use super::senders::Senders;
 use super::sql_servers::Failure;
 use super::{
-    POLL_INTERVAL, ServerControl, Servers, TaskError, constant, is_in_recovery, promote, value, value_within,
+    POLL_INTERVAL, ServerControl, Servers, TaskError, constant, is_in_recovery, promote, recovery_targets,
+    value, value_within,
 };
 use auth::pgclient::client::{Client, ClientError};
 use auth::pgclient::conninfo::Fence;
@@ -31,8 +32,11 @@ const MARK: &str = ": >standby.signal";
 const IS_SERVICE: &str = "grep -qs 'postgres[^/]*[.]service' /proc/self/cgroup";
 /// `pgbalancer rejoin --watch` locks this file in the data directory.
 pub const WATCH_FILE: &str = "rejoin.lock";
-/// This file asks it to have the service started again.
+/// This file asks it to have the service started again. Just after a boot the watch may not run yet, so a switchover always
+/// leaves the request. It contains the beginning of `postmaster.pid`, which tells a later watch which run of the server was meant.
 pub const RESTART_FILE: &str = "rejoin.restart";
+/// Time for which a switchover waits for a watch that has run before, and may be about to start again.
+const WATCH_START_TIME: Duration = Duration::from_secs(5);
 const UNMARK: &str = "rm -f standby.signal";
 
 impl ServerControl {
@@ -42,6 +46,7 @@ impl ServerControl {
         let mut standby = self.connect(new)?;
         let written = value(&mut primary, "SELECT pg_catalog.pg_current_wal_insert_lsn()");
         let written = written.map_err(|error| format!("node {old}: {error}"))?;
+        self.clear_recovery_targets(&mut primary, old).map_err(|failure| failure.text)?;
         self.point_old_primary(&mut primary, old, new, None).map_err(|failure| failure.text)?;
         let senders = Senders::drain(self.connect(old)?, &mut standby);
         let senders =
@@ -84,10 +89,23 @@ impl ServerControl {
                 .to_owned()
                 .into());
         }
+        self.clear_recovery_targets(client, old)?;
         // The fence stays until the server has started as a standby.
         self.point_old_primary(client, old, new, Some(Fence::Writes))?;
         self.say(&format!("node {old} has no WAL that node {new} lacks: restarting it as a standby"));
         Ok(restart_itself(client, "immediate")?)
+    }
+
+    /// Makes sure that the server, as a standby, does not stop at the target of an earlier point-in-time recovery.
+    fn clear_recovery_targets(&self, client: &mut Client, node: NodeId) -> Result<(), Failure> {
+        let obstacle = value(client, &recovery_targets::obstacle_sql())?;
+        if !obstacle.is_empty() {
+            return Err(format!("node {node} would not stay a standby: {obstacle}").into());
+        }
+        for name in recovery_targets::clear(client)? {
+            self.say(&format!("node {node}: cleared {name}, which an earlier recovery has left"));
+        }
+        Ok(())
     }
 
     fn restart(&self, primary: &mut Client, command: &str) -> Result<(), String> {
@@ -167,10 +185,19 @@ impl Restart {
         let program = self.program();
         run_on_server(client, &format!("{program} --version >/dev/null"))
             .map_err(|error| format!("could not run {program}, so set server_restart_command: {error}"))?;
-        match run_on_server(client, &format!("! {IS_SERVICE} || {}", is_watched())) {
+        let mut succeeds = |line: &str| match run_on_server(client, line) {
             Err(error) if !error.is_connection_usable() => Err(error.to_string()),
             result => Ok(result.is_ok()),
+        };
+        // systemd starts the watch only after the server has begun to accept connections.
+        let until = Instant::now() + WATCH_START_TIME;
+        while !succeeds(&format!("! {IS_SERVICE} || {}", is_watched()))? {
+            if Instant::now() >= until || !succeeds(&format!("test -e {WATCH_FILE}"))? {
+                return Ok(false);
+            }
+            thread::sleep(WATCH_START_TIME / 10);
         }
+        Ok(true)
     }
 
     fn program(&self) -> String {
@@ -185,10 +212,10 @@ impl Restart {
         let program = self.program();
         let data = quote_word(&self.data);
         let options = quote_word(&self.options);
-        let is_watched = is_watched();
         format!(
             "trap '' HUP INT QUIT TERM; test -x {program} && {MARK} || exit 1; action=restart; \
-             if {IS_SERVICE}; then action=stop; if {is_watched}; then : >{RESTART_FILE}; fi; fi; \
+             if {IS_SERVICE}; then action=stop; \
+             head -n 3 postmaster.pid >{RESTART_FILE}.new && mv {RESTART_FILE}.new {RESTART_FILE}; fi; \
              {program} $action -s -t 3600 -m {mode} -D {data} -o {options} </dev/null &"
         )
     }

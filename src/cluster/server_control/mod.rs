@@ -11,6 +11,7 @@ mod prepare;
 pub mod privileges;
 mod quorum;
 mod reconcile;
+mod recovery_targets;
 mod replace;
 mod restart;
 mod senders;
@@ -35,6 +36,7 @@ use state::shm::Segment;
 
 pub use demote::{RESTART_FILE, WATCH_FILE};
 pub use reconcile::{Reconciliation, reconcile};
+pub use recovery_targets::{RECOVERY_TARGETS, recovery_targets_sql};
 pub use replace::{promote, replace_primary};
 pub use restart::RestartGrace;
 pub use servers::{ChangeError, Servers};

@@ -7,7 +7,7 @@ use super::demote::{CHECKPOINT_LIMIT, Restart};
 use super::link_check::{Link, options_towards, test_link};
 use super::slots::read_slots;
 use super::sql_servers::{CONNINFO, RELOAD};
-use super::{LIMIT, MIN_VERSION, POLL_INTERVAL, ServerControl, TaskError, constant, value};
+use super::{LIMIT, MIN_VERSION, POLL_INTERVAL, ServerControl, TaskError, constant, recovery_targets, value};
 use crate::probe::query::query_node;
 use crate::succession::Quorum;
 use auth::pgclient::client::{Client, ClientError};
@@ -93,8 +93,13 @@ impl ServerControl {
         }
         standby.refuse(REPLAY_OBSTACLE, "would not catch up")?;
         primary.refuse(START_OBSTACLE, "would not start again")?;
+        primary.refuse(&recovery_targets::obstacle_sql(), "would not stay a standby")?;
         self.check_logical_slots(primary, standby, accepts_slot_loss)?;
         self.check_return(primary, standby)?;
+        // This is no reason to refuse, since a receiver may well create its slot again by itself.
+        for warning in self.record.slots.receivers.describe_at_risk(&primary.run(read_slots)?) {
+            self.say(&warning);
+        }
         primary.run(|client| client.rows("CHECKPOINT", CHECKPOINT_LIMIT))?;
         let written =
             constant(&primary.value("SELECT checkpoint_lsn FROM pg_catalog.pg_control_checkpoint()")?);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Slots, default_name};
+use super::{Receivers, Slots, default_name};
 use crate::probe::CheckedNode;
 
 /// Part of the record of the primary.
@@ -26,6 +26,9 @@ pub struct SlotMemory {
     /// Servers that have left the configuration, until their copies are dropped or for [`DEPARTED_DAYS`].
     #[serde(default)]
     pub departed: BTreeMap<String, LeftCopies>,
+    /// The physical slots that programs other than the nodes have used on a primary.
+    #[serde(default)]
+    pub receivers: Receivers,
 }
 
 /// Days after which a server that has left the configuration, and does not answer, counts as gone for good.
@@ -75,6 +78,7 @@ impl SlotMemory {
         }
         self.note_departures(nodes, now);
         self.note_physical(nodes, slots);
+        self.receivers.note(nodes, primary, &self.physical.values().map(|slot| &slot.name).collect(), now);
         self.logical.insert(primary.address(), slots.logical().map(|slot| slot.name.clone()).collect());
         self.logical.retain(|address, names| {
             let Some(node) = nodes.iter().find(|node| node.address() == *address) else { return false };

@@ -22,6 +22,7 @@
 
 mod memory;
 mod plan;
+mod receivers;
 #[cfg(test)]
 mod tests;
 
@@ -34,6 +35,7 @@ use state::position::Lsn;
 
 pub use memory::{LeftCopies, SlotMemory};
 pub use plan::{Plan, Planner, SlotChange};
+pub use receivers::{LeftSlot, Receivers};
 
 /// Returns [`Slots`] in JSON, for any login. `to_jsonb` hides that the columns depend on the version.
 pub const QUERY: &str = "SELECT pg_catalog.json_build_object(\

@@ -135,6 +135,10 @@ impl Case<'_> {
             return plan;
         }
         self.plan_logical(server, slots, &mut plan);
+        // Nothing advances such a slot, so after a switchover it would fill the disk of the old primary.
+        let is_outdated = |slot: &&Slot| self.memory.receivers.is_outdated(slot, server, self.on_primary);
+        plan.changes
+            .extend(slots.list.iter().filter(is_outdated).map(|slot| SlotChange::Drop(slot.name.clone())));
         // The setting has no effect on a standby. Without it, consumers would wait for no standby after a promotion.
         if slots.synchronises && slots.awaited.is_empty() && !self.on_primary.awaited.is_empty() {
             let own = self.memory.physical.get(&self.primary.address());

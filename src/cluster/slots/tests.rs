@@ -192,3 +192,52 @@ fn forgotten_slots_of_the_primary_are_reported() {
         rig.plan(0).warnings.iter().map(|it| it.split('"').nth(1).unwrap().to_owned()).collect::<Vec<_>>();
     assert_eq!(names, ["old", "stuck"]);
 }
+
+impl Rig {
+    /// Lets a receiver stream from a server through the slot `archive`.
+    fn start_receiver(&mut self, id: usize, restart: u64) {
+        let slot =
+            Slot { name: "archive".into(), is_active: true, restart: Some(restart), ..Slot::default() };
+        self.slots(id).list.push(slot);
+        self.plan(0);
+    }
+
+    /// Makes node 1 the primary. The receiver on node 0 is disconnected a round earlier.
+    fn switch_over_with_receiver(&mut self) {
+        self.slot(0, "archive").is_active = false;
+        self.plan(0);
+        assert_eq!(self.memory.receivers.left_behind().count(), 0);
+        self.answer(0).in_recovery = true;
+        self.answer(1).in_recovery = false;
+    }
+
+    fn drops_archive(&mut self) -> bool {
+        self.plan(0).changes.contains(&Drop("archive".into()))
+    }
+}
+
+#[test]
+fn left_slot_is_reported_until_its_receiver_moves() {
+    let mut rig = Rig::new();
+    rig.start_receiver(0, 990);
+    rig.switch_over_with_receiver();
+    assert!(!rig.drops_archive());
+    assert_eq!(rig.memory.receivers.left_behind().count(), 1);
+    rig.start_receiver(1, 800);
+    assert_eq!(rig.memory.receivers.left_behind().count(), 1, "that WAL may be gone");
+    rig.slot(1, "archive").restart = Some(990);
+    rig.plan(0);
+    assert_eq!(rig.memory.receivers.left_behind().count(), 0);
+    assert!(!rig.drops_archive(), "the receiver has not confirmed more WAL yet");
+    rig.slot(1, "archive").restart = Some(1000);
+    assert!(rig.drops_archive());
+}
+
+#[test]
+fn receivers_with_equal_slot_names_keep_their_slots() {
+    let mut rig = Rig::new();
+    rig.start_receiver(0, 990);
+    rig.start_receiver(1, 1000);
+    rig.switch_over_with_receiver();
+    assert!(!rig.drops_archive());
+}

@@ -11,6 +11,7 @@ use auth::pgclient::client::{Client, ClientError, Target};
 use auth::pgclient::same_server::is_same_server;
 use auth::pool_passwd::PoolPasswd;
 use base::log;
+use base::sys::clock;
 use base::types::NodeId;
 use cluster::failover::ServerLogin;
 use cluster::probe::CheckedNode;
@@ -26,6 +27,9 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time after which a server that has left the configuration is tried again.
 const DEPARTED_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Seconds in which a receiver can create its slot on a new primary without a warning in the log.
+const RECEIVER_GRACE_SECONDS: u64 = 10;
 
 /// The planner, and the work on each server.
 pub(super) struct SlotUpkeep {
@@ -74,6 +78,13 @@ impl SlotUpkeep {
         memory: &SlotMemory,
     ) {
         let mut plans = self.plan(context, nodes, memory);
+        let primary = context.segment.nodes.primary();
+        if let Some(plan) = primary.and_then(|id| plans.get_mut(&id)) {
+            let left = memory.receivers.left_behind();
+            let overdue = left
+                .filter(|slot| clock::unix_seconds().saturating_sub(slot.since) >= RECEIVER_GRACE_SECONDS);
+            plan.warnings.extend(overdue.map(|slot| format!("{}; {}", slot.describe(), slot.advise())));
+        }
 
         for (node, plan) in nodes.iter().filter_map(|node| Some((node, plans.remove(&node.id())?))) {
             let server = self.servers.entry(node.id()).or_default();

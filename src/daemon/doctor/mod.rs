@@ -12,6 +12,7 @@ mod kerberos;
 mod logins;
 mod oauth;
 mod privileges;
+mod recovery_targets;
 mod rehearsal;
 mod rejoin;
 mod replication;
@@ -189,6 +190,7 @@ fn diagnose_loaded(
     problems.extend(server::problems(launch, config, &facts));
     problems.extend(logins::problems(launch, config, &facts));
     problems.extend(replication::problems(launch, config, &facts, &instance));
+    problems.extend(recovery_targets::problems(config, &facts));
     problems.extend(replication::election_problems(config));
     problems.extend(single_sign_on::problems(launch, config));
     if let Some(work_dir) = &instance.running_in {
@@ -202,6 +204,7 @@ fn diagnose_loaded(
     notes.extend(ties::notes(&instance.statements));
     notes.extend(instance.saturation.clone());
     notes.extend(replication::feedback_notes(config, &facts));
+    notes.extend(replication::receiver_notes(&facts, &instance));
     if checks_hardening {
         notes.extend(files::short_lived_certificates(config));
         problems.extend(privileges::problems(config, &accounts, &facts));

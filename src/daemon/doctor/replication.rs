@@ -100,6 +100,8 @@ pub(super) fn problems(
         problems.extend(unknown_names(launch, &answers, primary.id));
     }
     problems.extend(answers.iter().filter_map(|(backend, answer)| waiting_consumers(backend, answer)));
+    let left_slots = tracker.record().slots.receivers.left_behind();
+    problems.extend(left_slots.map(|slot| Problem::new(slot.describe(), slot.advise())));
     if config.keeps_slots() {
         for (address, copies) in &instance.record.slots.departed {
             problems.push(Problem::new(copies.describe(address), copies.advise()));
@@ -139,6 +141,13 @@ pub(super) fn feedback_notes(config: &Config, facts: &[ServerFacts]) -> Vec<Stri
         )
     };
     standbys.map(note).collect()
+}
+
+/// Returns a note for each slot of a receiver on the primary. pgbalancer cannot tell whether the receiver would create it again.
+pub(super) fn receiver_notes(facts: &[ServerFacts], instance: &Instance) -> Vec<String> {
+    let primaries = facts.iter().filter_map(|server| server.answer.as_ref()).filter(|it| !it.in_recovery);
+    let slots = primaries.filter(|_| facts.len() > 1).filter_map(|answer| answer.slots.as_ref());
+    slots.flat_map(|slots| instance.record.slots.receivers.describe_at_risk(slots)).collect()
 }
 
 /// Returns the standbys whose delay would be a problem if it lasted.

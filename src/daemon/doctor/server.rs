@@ -12,6 +12,7 @@ use base::tls::Validity;
 use base::types::NodeId;
 use cluster::probe::Answer;
 use cluster::probe::query::query_node_with_history;
+use cluster::server_control::recovery_targets_sql;
 use sql::quote_literal;
 use state::config::{Backend, Config, PoolMode};
 
@@ -80,6 +81,8 @@ pub(super) struct ServerFacts {
     /// Connections that only superusers or certain roles get.
     pub(super) reserved_connections: u64,
     pub(super) pending_restart: Vec<String>,
+    /// The recovery targets with which the server has started, each with whether it is on the command line.
+    pub(super) recovery_targets: Vec<(String, bool)>,
     /// True for a standby with `hot_standby_feedback = off`.
     pub(super) lacks_feedback: bool,
     /// WAL files that `pgbalancer rejoin` has saved beside the data directory, and could not archive.
@@ -226,6 +229,10 @@ impl ServerFacts {
         .is_empty();
         let pending = rows("SELECT name FROM pg_catalog.pg_settings WHERE pending_restart ORDER BY name");
         self.pending_restart = pending.into_iter().flatten().flatten().collect();
+        for row in rows(&recovery_targets_sql()) {
+            let [Some(name), Some(is_fixed)] = row.as_slice() else { continue };
+            self.recovery_targets.push((name.clone(), is_fixed == "t"));
+        }
         let names: Vec<String> = users.iter().map(|user| quote_literal(user)).collect();
         let sql = format!(
             "SELECT rolname, rolcanlogin, coalesce(rolvaliduntil < pg_catalog.now(), false), rolsuper OR \

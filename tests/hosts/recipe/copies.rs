@@ -8,7 +8,7 @@ use pgbalancer::base::sys::shell::quote_word;
 
 use super::{Recipe, Service};
 use crate::harness::server_watch::ask_once;
-use crate::harness::{Client, tools, wait};
+use crate::harness::{Client, process, tools, wait};
 use crate::hosts::safe_failover::assert_contains;
 
 const OLDER_DATA: &str = "has returned with older data";
@@ -36,13 +36,15 @@ struct Day {
     primary: usize,
     /// The programs after an upgrade.
     new_bin: PathBuf,
+    /// Further variables for the commands.
+    variables: Vec<(&'static str, String)>,
 }
 
 impl Day {
     fn begin(servers: usize, standby_names: &str) -> Day {
         let recipe = Recipe::follow(servers, standby_names);
         let new_bin = recipe.site.cluster.primary().bin.clone();
-        Day { recipe, primary: 0, new_bin }
+        Day { recipe, primary: 0, new_bin, variables: Vec::new() }
     }
 
     fn standbys(&self) -> Vec<usize> {
@@ -117,6 +119,7 @@ impl Day {
             let line = line.replace("sudo -u postgres", "runuser -u postgres --").replace("sudo ", "");
             let mut shell = nodes[id].shell(&format!("sh -ec {}", quote_word(&line)));
             shell.env("DATA", &data).env("OLD_DATA", old_data).env("BACKUP", data.with_extension("snapshot"));
+            shell.envs(self.variables.iter().cloned());
             shell.env("BIN", &self.new_bin).env("OLD_BIN", &nodes[id].bin);
             shell.env("INITDB_OPTIONS", "-E UTF8 --locale=C.UTF-8 --no-sync");
             shell.env("PRIMARY_HOST", &nodes[self.primary].host).env("REPLICATION_USER", "postgres");
@@ -257,6 +260,123 @@ fn primary_from_an_older_snapshot_waits_for_a_choice() {
 #[test]
 fn upgraded_primary_serves_after_the_printed_command() {
     upgrade(Day::begin(2, ""));
+}
+
+/// Sets a target in each of the two files. PostgreSQL allows only one besides the timeline.
+fn leave_recovery_targets(day: &mut Day) {
+    let id = day.primary;
+    day.on_node(id, "ALTER SYSTEM SET recovery_target_timeline = 'current'");
+    let lines = "Recovery_Target_Time = '2020-01-01'\nrecovery_target_action = promote\n";
+    day.run_line(id, &format!("printf %s {} >>$DATA/postgresql.conf", quote_word(lines)));
+}
+
+#[test]
+fn rewound_server_ignores_old_recovery_targets() {
+    let mut day = Day::begin(2, "");
+    leave_recovery_targets(&mut day);
+    day.recipe.replace_running_primary();
+    day.recipe.site.heal();
+    day.recipe.wait_log("the server is now a standby");
+    day.insert();
+    day.assert_all_have("100");
+}
+
+#[test]
+fn held_server_ignores_old_recovery_targets() {
+    let mut day = Day::begin(2, "");
+    leave_recovery_targets(&mut day);
+    day.recipe.replace_running_primary();
+    day.crash(0);
+    day.recipe.site.heal();
+    day.run_line(0, "bctl nodes detach 0");
+    day.run_line(0, "sudo systemctl start $SERVICE");
+    let state = "SELECT pg_is_in_recovery() AND current_setting('recovery_target_time') = ''";
+    assert_eq!(day.on_node(0, state), "t");
+}
+
+mod interop {
+    use super::*;
+
+    /// Lets all servers archive with pgBackRest. Node 0 is the one that is backed up.
+    fn set_up_pgbackrest(day: &mut Day) {
+        let repository = day.recipe.path("pgbackrest");
+        let repository = repository.display();
+        for id in [1, 0] {
+            let node = &day.recipe.site.cluster.nodes[id];
+            let file = day.recipe.path(&format!("pgbackrest{id}.conf"));
+            let socket = day.recipe.dir.path().display();
+            let text = format!(
+                "[global]\nrepo1-path={repository}\nlock-path={repository}-locks\nspool-path={repository}-spool\n\
+                 log-level-file=off\nstart-fast=y\ncompress-type=lz4\n\
+                 [main]\npg1-path={}\npg1-port={}\npg1-socket-path={socket}\n\
+                 recovery-option=restore_command=pgbackrest --config={} --stanza=main archive-get %f %p\n",
+                node.data().display(),
+                node.port,
+                file.display()
+            );
+            process::write(&file, text);
+            let mut settings = format!(
+                "archive_mode = on\narchive_command = 'pgbackrest --config={} --stanza=main archive-push %p'\n",
+                file.display()
+            );
+            if id == 0 {
+                settings += &format!("unix_socket_directories = '{socket}'\n");
+                day.variables =
+                    vec![("STANZA", "main".to_owned()), ("PGBACKREST_CONFIG", file.display().to_string())];
+            }
+            node.restart_with(&settings);
+            day.recipe.settle();
+        }
+        day.run_line(0, "sudo -u postgres pgbackrest --stanza=$STANZA stanza-create");
+    }
+
+    fn wait_archived(day: &mut Day) {
+        let last = day.on_node(day.primary, "SELECT pg_walfile_name(pg_switch_wal())");
+        let is_done = format!("SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name = '{last}.done'");
+        day.wait_value(day.primary, &is_done, "1");
+    }
+
+    #[test]
+    fn switchover_after_a_recovery_keeps_backups_whole() {
+        let mut day = Day::begin(2, "");
+        set_up_pgbackrest(&mut day);
+        day.run_section("Take a full backup");
+        day.insert();
+        // pgBackRest chooses a backup that has ended in an earlier second than the target.
+        let later = day.on_node(0, "SELECT now() + interval '1 s'");
+        day.wait_value(0, &format!("SELECT now() > '{later}'"), "t");
+        day.variables.push(("TARGET_TIME", day.on_node(0, "SELECT now()")));
+        day.insert();
+        day.assert_all_have("200");
+        wait_archived(&mut day);
+
+        let [stop, _, choose, copy] = blocks("Restore the primary");
+        day.run_section("First suspend");
+        day.run_block(stop);
+        day.run_section("Point-in-time recovery");
+        day.wait_value(0, "SELECT pg_is_in_recovery()", "f");
+        day.wait_refusal(OLDER_DATA);
+        day.run_block(choose);
+        day.run_block(copy);
+        day.run_section("Resume");
+        day.assert_all_have("100");
+        assert_ne!(day.on_node(0, "SHOW recovery_target_time"), "");
+
+        day.run_line(1, "bctl nodes promote 1");
+        day.insert();
+        day.assert_all_have("200");
+        assert_eq!(day.primary, 1);
+        day.insert();
+        wait_archived(&mut day);
+
+        // A restore of the first backup must reach the last row. The server is on its own from here on.
+        day.recipe.kill_balancer();
+        day.run_line(0, "sudo systemctl stop $SERVICE");
+        day.run_line(0, "sudo -u postgres pgbackrest --stanza=$STANZA restore --delta --archive-mode=off");
+        day.recipe.site.cluster.nodes[0].start();
+        day.wait_value(0, "SELECT pg_is_in_recovery()", "f");
+        assert_eq!(day.on_node(0, ROWS), "300");
+    }
 }
 
 mod long {

@@ -1,7 +1,7 @@
 //! An operator's days: copies, restores and drills. No row that a person has put or kept somewhere disappears, and at most one
 //! printed command restores the service.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::{Job, Recipe, Service};
@@ -337,6 +337,67 @@ fn start_rewinds_no_detached_or_restored_server() {
     let mut recipe = Recipe::follow(2, "");
     restore_in_place(&mut recipe);
     detach_to_rescue(&mut recipe);
+}
+
+#[test]
+fn removed_standby_keeps_its_source_at_a_boot() {
+    let mut recipe = Recipe::follow(3, "");
+    let file = recipe.path("pgbalancer.conf");
+    let text = std::fs::read_to_string(&file).unwrap();
+    let is_of_node_2 =
+        |line: &str| line.starts_with("backend_") && line.split([' ', '=']).next().unwrap().ends_with('2');
+    process::write(&file, text.split_inclusive('\n').filter(|line| !is_of_node_2(line)).collect::<String>());
+    recipe.bctl("reload");
+    wait::until_true("the removal", || !recipe.bctl("--json nodes").contains("\"node2\""));
+
+    recipe.power_off(2);
+    recipe.boot_and_wait(2);
+    recipe.sql_on(0, "CREATE TABLE after_boot ()");
+    wait_answer(&recipe.site.cluster.target(2, "postgres"), "SELECT count(*) FROM public.after_boot", "0");
+    assert_contains(&recipe.clone_host(2).reboot(), "starts as a standby without a source");
+}
+
+/// A control group with the name of a service, by which a server knows that it cannot restart itself.
+struct ServiceGroup(PathBuf);
+
+impl ServiceGroup {
+    /// Creates the group, and moves a process there.
+    fn with_process(pid: i32) -> ServiceGroup {
+        let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
+        let root = mounts.lines().find(|line| line.contains(" cgroup2 ")).expect("a mount of cgroup2");
+        let path = Path::new(root.split(' ').nth(1).unwrap()).join(format!("postgresql-test{pid}.service"));
+        std::fs::create_dir(&path).unwrap();
+        let group = ServiceGroup(path);
+        std::fs::write(group.0.join("cgroup.procs"), pid.to_string()).unwrap();
+        group
+    }
+}
+
+impl Drop for ServiceGroup {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir(&self.0);
+    }
+}
+
+#[test]
+fn watch_that_starts_late_completes_the_switchover() {
+    let mut recipe = Recipe::follow(2, "");
+    recipe.services[0] = Service::Off;
+    let _group = ServiceGroup::with_process(recipe.site.cluster.nodes[0].postmaster_pid().unwrap());
+    recipe.bctl("nodes promote 1 --yes");
+    wait::until_true("the stop", || recipe.site.cluster.nodes[0].postmaster_pid().is_none());
+    let request = recipe.site.cluster.nodes[0].data().join("rejoin.restart");
+    let served = std::fs::read(&request);
+    recipe.services[0] = Service::Running(recipe.rejoin(0, "--watch"));
+    assert_eq!(recipe.settle(), 1);
+
+    // If a person has started the server instead, the next watch must not wait for its stop.
+    recipe.services[0] = Service::Off;
+    let lock = request.with_extension("lock");
+    std::fs::remove_file(&lock).ok();
+    process::write(&request, served.unwrap());
+    let _watch = recipe.rejoin(0, "--watch");
+    wait::until_true("the watch", || lock.exists() && !request.exists());
 }
 
 mod long {

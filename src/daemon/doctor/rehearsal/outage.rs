@@ -214,7 +214,8 @@ fn check_control(server: &SurveyedServer, forecast: &mut Forecast) {
             "whether the servers can reload: the login may not read pg_file_settings".to_owned(),
         );
     }
-    if server.setting("recovery_target_timeline") != "latest" {
+    // On a primary, the parameter is cleared when the server becomes a standby.
+    if server.answer.in_recovery && server.setting("recovery_target_timeline") != "latest" {
         let text = "it would not follow a new primary onto its timeline";
         forecast.add_problem(server, text, "set recovery_target_timeline = 'latest' there, and restart it");
     }
