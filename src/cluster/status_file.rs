@@ -9,7 +9,7 @@
 use super::failover::{DETACHED, FAILED_PRIMARY};
 use base::log::Level;
 use base::types::{MAX_NODES, NodeId};
-use state::shm::NodeStatus;
+use state::shm::{NodeStatus, Renumbering};
 
 /// Maximum file size in bytes; the rest has no meaning.
 pub const MAX_BYTES: u64 = (MAX_NODES * 16) as u64;
@@ -70,6 +70,12 @@ pub fn read(bytes: &[u8]) -> SavedStatus {
         remembered.lines.push((Level::Log, line.to_owned()));
     }
     remembered
+}
+
+/// Returns the text of a status file with its lines in the order of the new node numbers. New nodes get `unused`.
+pub fn renumber(text: &str, renumbering: &Renumbering) -> String {
+    let line = |id| renumbering.old_id(id).and_then(|old| text.lines().nth(old)).unwrap_or("unused");
+    (0..MAX_NODES).flat_map(|id| [line(id), "\n"]).collect()
 }
 
 fn text(bytes: &[u8]) -> Vec<String> {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use pgbalancer::base::sys::host;
 use serde_json::Value;
 
 use super::upgrade::UpgradeFixture;
@@ -44,6 +45,19 @@ fn bctl(balancer: &Balancer, command: &str) -> String {
 
 fn event_file(balancer: &Balancer) -> PathBuf {
     balancer.dir.path().join(format!("pgbalancer_events.{}", balancer.port))
+}
+
+#[test]
+fn only_instance_of_another_host_is_an_incident() {
+    let conf = Conf::of(shared()).set("rest_api_enabled", "on").set("only_instance", "'0123456789abcdef'");
+    let mut balancer = Balancer::start(conf);
+    incident(&balancer, "only_instance_off", "ongoing");
+    let remedy = format!("'{}'", host::identity());
+    balancer.wait_log(&format!("set only_instance = {remedy} and reload"));
+    balancer.rewrite(|conf| conf.set("only_instance", &remedy));
+    balancer.reload();
+    incident(&balancer, "only_instance_off", "ended");
+    assert_eq!(balancer.log().matches("WARNING:  only_instance has no effect").count(), 1);
 }
 
 /// Makes logins that the server refuses.

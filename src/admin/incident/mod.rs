@@ -19,6 +19,7 @@
 
 mod conflicts;
 mod episodes;
+mod host_identity;
 mod lag;
 mod logins;
 mod migrations;
@@ -29,6 +30,7 @@ mod saved;
 mod slow_nodes;
 
 pub use conflicts::{ConflictDetector, FEEDBACK_ADVICE};
+pub use host_identity::HostIdentityDetector;
 pub use lag::LagDetector;
 pub use logins::LoginDetector;
 pub use migrations::MigrationDetector;

@@ -329,10 +329,20 @@ pub fn configure_server_keepalive(times: KeepaliveTimes) {
 
 /// Enables TCP keepalive for a connection to a server.
 ///
+/// The kernel sends no keepalives while data is unacknowledged, so a query to a silent host would wait for about 15 minutes of
+/// retransmissions. If all three times are configured, `TCP_USER_TIMEOUT` gives that case the same time limit.
+///
 /// # Errors
 /// The socket refuses the option.
 pub(crate) fn enable_server_keepalive(fd: impl AsFd) -> io::Result<()> {
-    set_keepalive_times(fd, SERVER_KEEPALIVE.get().copied().unwrap_or_default())
+    let times = SERVER_KEEPALIVE.get().copied().unwrap_or_default();
+    #[cfg(target_os = "linux")]
+    if times.idle > 0 && times.interval > 0 && times.count > 0 {
+        let seconds = times.idle.saturating_add(times.interval.saturating_mul(times.count));
+        let millis = seconds.saturating_mul(1000).min(i32::MAX.unsigned_abs());
+        rustix::net::sockopt::set_tcp_user_timeout(&fd, millis)?;
+    }
+    set_keepalive_times(fd, times)
 }
 
 /// Sends small messages at once instead of waiting for an acknowledgement (`TCP_NODELAY`).

@@ -6,6 +6,7 @@
 mod access;
 mod databases;
 mod ini;
+mod keepalive;
 mod output;
 mod pgbouncer;
 mod pgcat;

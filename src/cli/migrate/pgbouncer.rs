@@ -6,7 +6,7 @@ use std::path::Path;
 use super::databases::{self, Cluster, Database};
 use super::ini::{Ini, ReadFile, parse_options};
 use super::output::{Converted, convert_service};
-use super::{access, tls};
+use super::{access, keepalive, tls};
 use sql::quote_literal;
 use state::config::OTHER_DATABASES;
 
@@ -128,7 +128,7 @@ static RULES: &[(&str, Rule)] = {
         ("tcp_keepidle", Seconds("tcp_keepalives_idle", None)),
         ("tcp_keepintvl", Seconds("tcp_keepalives_interval", None)),
         ("tcp_socket_buffer", Needless),
-        ("tcp_user_timeout", Missing("no counterpart; tcp_keepidle has one")),
+        ("tcp_user_timeout", Together),
         ("track_extra_parameters", Needless),
         ("transaction_timeout", Text("transaction_timeout")),
         ("unix_socket_dir", Text("unix_socket_directories")),
@@ -366,8 +366,19 @@ fn pooling(ini: &Ini, out: &mut Converted) {
 }
 
 fn other_settings(ini: &Ini, out: &mut Converted) {
+    let user_timeout = ini.non_empty("tcp_user_timeout").filter(|text| *text != "0");
+    if let Some(text) = user_timeout {
+        match text.parse() {
+            Ok(millis) => {
+                let idle = ini.get("tcp_keepidle").and_then(|idle| idle.parse().ok());
+                keepalive::convert_user_timeout(millis, idle, out);
+            }
+            Err(_) => out.error(format_args!("tcp_user_timeout = {text}"), "is not a time in milliseconds"),
+        }
+    }
     out.section("Other settings");
-    for (key, rule) in RULES {
+    for (key, rule) in RULES.iter().filter(|(key, _)| user_timeout.is_none() || !key.starts_with("tcp_keep"))
+    {
         let value = ini.get(key);
         match (rule, value) {
             (Rule::Text(name), Some(value)) => out.set_text(name, value),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use toml::{Table, Value};
 
+use super::keepalive;
 use super::output::{Converted, convert_service};
 use admin::pgbouncer::CONSOLE;
 use auth::hba::quote;
@@ -53,7 +54,7 @@ static GENERAL: &[(&str, Rule)] = {
         ("tcp_keepalives_count", Same("tcp_keepalives_count")),
         ("tcp_keepalives_idle", Same("tcp_keepalives_idle")),
         ("tcp_keepalives_interval", Same("tcp_keepalives_interval")),
-        ("tcp_user_timeout", Missing("no counterpart; tcp_keepalives_idle has one")),
+        ("tcp_user_timeout", Together),
         ("tls_certificate", Same("ssl_cert")),
         ("tls_private_key", Same("ssl_key")),
         ("validate_config", Needless),
@@ -372,8 +373,15 @@ fn pooling(pools: &[Pool<'_>], nodes: &[PgcatServer], out: &mut Converted) {
 }
 
 fn other_settings(general: &Table, out: &mut Converted) {
+    let number = |key| general.get(key).and_then(Value::as_integer).map(i64::unsigned_abs);
+    let user_timeout = number("tcp_user_timeout").filter(|millis| *millis > 0);
+    if let Some(millis) = user_timeout {
+        keepalive::convert_user_timeout(millis, number("tcp_keepalives_idle"), out);
+    }
     out.section("Other settings");
-    for (key, value) in general {
+    for (key, value) in
+        general.iter().filter(|(key, _)| user_timeout.is_none() || !key.starts_with("tcp_keep"))
+    {
         let rule = GENERAL.iter().find(|(known, _)| known == key).map(|(_, rule)| rule);
         match (rule, value) {
             (Some(Rule::Same(name)), Value::String(text)) => out.set_text(name, text),

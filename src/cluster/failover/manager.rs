@@ -10,6 +10,7 @@ use super::mandate::Mandate;
 use super::node::{Node, Rules};
 use super::planned::Planned;
 use super::reconcile::Reconciler;
+use super::renumber::addresses;
 use super::request::{Action, Input, NodeStates, Reply, Request, Ticket};
 use super::scripts::Scripts;
 use super::switchover::Switchover;
@@ -17,7 +18,7 @@ use crate::succession::{Obstacle, Refusal};
 use base::log::Level;
 use base::sys::process::ProcessId;
 use base::types::NodeId;
-use state::shm::{FailoverReason, NodeStatus, QueryHold};
+use state::shm::{FailoverReason, NodeStatus, QueryHold, Renumbering};
 
 /// Manages the status and roles of the nodes; see the module documentation.
 #[derive(Debug)]
@@ -368,6 +369,9 @@ impl Manager {
 
     fn reload(&mut self, rules: Rules, nodes: Vec<Node>) {
         self.rules = rules;
+        if let Some(renumbering) = Renumbering::between(&addresses(&self.nodes), &addresses(&nodes)) {
+            self.renumber(&renumbering);
+        }
         let known = std::mem::take(&mut self.nodes);
         let mut added = Vec::new();
         for mut node in nodes {

@@ -27,6 +27,7 @@ mod mandate;
 mod node;
 mod planned;
 mod reconcile;
+mod renumber;
 mod request;
 mod requested_promotion;
 mod scripts;

@@ -53,6 +53,11 @@ impl Reconciler {
         self.attaches.iter().map(|(.., until)| *until).min()
     }
 
+    /// Forgets the report and the attempts, whose node numbers are no longer valid.
+    pub(super) fn forget_nodes(&mut self) {
+        *self = Reconciler { is_completing_promotion: self.is_completing_promotion, ..Reconciler::default() };
+    }
+
     /// Returns the reported change of the synchronous standbys, unless it has just been attempted.
     fn take_quorum_change(&mut self, now: Duration) -> Option<QuorumChange> {
         self.quorum.take_if(|(attempted, ..)| self.report.quorum.as_ref() != Some(attempted));

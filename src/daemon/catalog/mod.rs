@@ -145,6 +145,8 @@ struct Catalog {
     servers: Vec<Backend>,
     /// The node with the current catalog: usually the primary.
     default_node: Option<NodeId>,
+    /// When another postmaster was last found at the address of the first choice.
+    server_changed_at: u64,
     /// When the waiting workers were last woken.
     woken_at: Instant,
     cleaned_at: Instant,
@@ -231,6 +233,7 @@ impl Catalog {
             databases: BTreeMap::new(),
             servers: Vec::new(),
             default_node: None,
+            server_changed_at: 0,
             woken_at: Instant::now(),
             cleaned_at: Instant::now(),
             gave_way_at: None,
@@ -270,7 +273,11 @@ impl Catalog {
             let is_spare = cluster.node(server.id).is_some_and(|node| !node.shares_reads());
             (cluster.is_suspect(server.id), Some(server.id) != self.default_node, is_spare)
         });
-        if self.first_choice() != former_choice {
+        // After a failover behind a single address, the node is the same, but its former host may be silent.
+        let change = self.first_choice().map(|node| self.context.segment.nodes.get(node).probe.server_change);
+        let changed_at = change.map_or(0, |change| change.found_at);
+        let has_new_server = std::mem::replace(&mut self.server_changed_at, changed_at) != changed_at;
+        if self.first_choice() != former_choice || has_new_server {
             self.restart_checks();
         }
     }

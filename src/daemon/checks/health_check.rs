@@ -53,6 +53,8 @@ struct Check {
     silence: SilenceCheck,
     /// Counters at the last reported result.
     reported: HealthRow,
+    /// Host name and port of the server that is checked.
+    address: Option<(String, u16)>,
 }
 
 impl Service for Check {
@@ -69,6 +71,16 @@ impl Service for Check {
 
     fn on_reload(&mut self) -> Flow {
         self.passwords = self.context.load_passwords();
+        let address = self.context.config.node_addresses().remove(&self.node);
+        if self.address != address {
+            // The failures of the former server, and its attempt that may still run, must not count against the new one.
+            self.address = address;
+            self.tasks = BackgroundTasks::new();
+            self.checker = Checker::new(self.node, HealthRow::default());
+            self.reported = HealthRow::default();
+            self.silence = SilenceCheck::new(self.node);
+            self.context.segment.nodes.set_suspect(self.node, false);
+        }
         self.checker.forget_refusal();
         self.must_log_in = true;
         Ok(())
@@ -110,6 +122,7 @@ impl Check {
             checker: Checker::new(node, context.segment.nodes.health(node)),
             silence: SilenceCheck::new(node),
             reported: context.segment.nodes.health(node),
+            address: context.config.node_addresses().remove(&node),
             context,
         }
     }

@@ -6,6 +6,7 @@ mod health_connection;
 mod node_queries;
 mod record_writer;
 pub mod replication_check;
+mod server_changes;
 mod shutdown_checkpoint;
 mod silence_check;
 mod sleep;

@@ -43,6 +43,10 @@ const SHUTDOWN_TEST_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit of such a login, so that it leaves time for the queries of its round. A shutdown is reported before the authentication.
 const SHUTDOWN_TEST_TIME: Duration = Duration::from_millis(500);
 
+/// Longest wait for the first answer on a kept connection, however high `connect_timeout` is. The host may be gone while its
+/// address leads to a successor, which only a new login finds. That login has the full time limits.
+const MAX_SILENCE: Duration = Duration::from_secs(10);
+
 /// An account on a node.
 pub(super) struct Login {
     pub(super) target: Target,
@@ -217,6 +221,13 @@ impl NodeQueries {
         }
     }
 
+    /// Forgets all that is known about the servers, because the node numbers stand for other ones now.
+    pub(super) fn forget_servers(&mut self) {
+        for node in self.nodes.values_mut() {
+            *node = NodeState { busy: node.busy, ..NodeState::default() };
+        }
+    }
+
     /// Closes the kept connections to the matching nodes.
     pub(super) fn close(&mut self, is_meant: impl Fn(NodeId) -> bool) {
         self.nodes.iter_mut().filter(|(id, _)| is_meant(**id)).for_each(|(_, node)| node.client = None);
@@ -368,7 +379,10 @@ fn query_or_reconnect(
 ) -> Result<(Connection, Answer), ClientError> {
     if let Some(mut connection) = kept {
         let closed = extra.and_then(|extra| connection.log_in_beside(extra, job).err());
-        match (connection.query(job), closed.filter(ClientError::is_server_closed)) {
+        match (
+            connection.query(job, job.limits.whole.min(MAX_SILENCE)),
+            closed.filter(ClientError::is_server_closed),
+        ) {
             (Ok(answer), None) => return Ok((connection, answer)),
             (Ok(_), Some(error)) => {
                 // Of all shutdowns and crashes, only the smart shutdown leaves connections open.
@@ -379,7 +393,7 @@ fn query_or_reconnect(
         }
     }
     let mut connection = Connection::open(job)?;
-    let answer = connection.query(job)?;
+    let answer = connection.query(job, job.limits.whole)?;
     Ok((connection, answer))
 }
 
@@ -452,8 +466,9 @@ impl Connection {
         Ok(())
     }
 
-    fn query(&mut self, job: &Job) -> Result<Answer, ClientError> {
-        let mut answer = query_node_again(&mut self.client, &mut self.queries, job.limits.whole)?;
+    /// Runs the queries of a round. `first_limit` applies to those that each round has.
+    fn query(&mut self, job: &Job, first_limit: Duration) -> Result<Answer, ClientError> {
+        let mut answer = query_node_again(&mut self.client, &mut self.queries, first_limit)?;
         if job.needs_direct_address {
             self.look_for_pooler(job, &answer)?;
         }

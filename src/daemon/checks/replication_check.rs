@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use super::delay_source::DelaySource;
 use super::node_queries::{Job, Login, NodeQueries, Renewal};
 use super::record_writer::RecordWriter;
+use super::server_changes::ServerChanges;
 use super::shutdown_checkpoint::PrimaryRun;
 use super::sleep::Sleep;
 use super::slot_upkeep::SlotUpkeep;
@@ -35,7 +36,7 @@ use cluster::succession::{Policy, Record};
 use state::config::{
     Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay, ReadAfterWrite, WorkFile, is_template,
 };
-use state::shm::{Cause, Leadership, NodeStatus, PgRole, Purpose, QueryHold};
+use state::shm::{Cause, Leadership, NodeAddresses, NodeStatus, PgRole, Purpose, QueryHold, Renumbering};
 
 /// Stands for an `sr_check_period` of 0 where a period is needed.
 const DEFAULT_PERIOD: Duration = Duration::from_secs(10);
@@ -87,6 +88,10 @@ struct Check {
     leadership: Leadership,
     statistics: Statistics,
     sleep: Sleep,
+    server_changes: ServerChanges,
+    /// The nodes of the configuration in force, and the number of reloads that it includes.
+    addresses: NodeAddresses,
+    applied_reloads: u64,
 }
 
 impl Service for Check {
@@ -97,6 +102,10 @@ impl Service for Check {
     }
 
     fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        // Results with the former node numbers would be applied to other servers. The reload follows at once.
+        if self.context.segment.nodes.is_renumbering(self.applied_reloads) {
+            return Ok(Some(SLOW_CHECK));
+        }
         // A round has three steps: `begin` starts the queries, `take_replies` collects the replies, and
         // `close` evaluates them. The round has a deadline, so a hung node cannot hold back the results of
         // the others.
@@ -202,18 +211,43 @@ impl Check {
             leadership: Leadership::Unmanaged,
             statistics: Statistics::default(),
             sleep: Sleep::new(&context.segment),
+            server_changes: ServerChanges::default(),
+            addresses: context.config.node_addresses(),
+            applied_reloads: 0,
             context,
         };
-        let segment = check.context.segment;
-        let is_unseen = |id: &NodeId| segment.nodes.get(*id).reason.as_str() == failover::UNSEEN;
-        check.tracker.unseen = (0..segment.sizes().nodes).filter(is_unseen).collect();
+        check.find_unseen_nodes();
         log!(Log, "process started");
         check.prepare();
         Ok(check)
     }
 
+    fn find_unseen_nodes(&mut self) {
+        let segment = self.context.segment;
+        let is_unseen = |id: &NodeId| segment.nodes.get(*id).reason.as_str() == failover::UNSEEN;
+        self.tracker.unseen = (0..segment.sizes().nodes).filter(is_unseen).collect();
+    }
+
+    /// Follows a reload that may have renumbered the nodes (`supervisor/renumber.rs`). The record identifies servers by their
+    /// addresses, so it stays valid. What the rounds have collected by node number is dropped, as at a start of this process.
+    fn follow_node_numbers(&mut self) {
+        let segment = self.context.segment;
+        let before = std::mem::replace(&mut self.addresses, self.context.config.node_addresses());
+        let renumbering = Renumbering::between(&before, &self.addresses);
+        self.applied_reloads = segment.program.reloads();
+        segment.nodes.renumber_probes(renumbering.as_ref(), self.applied_reloads);
+        if renumbering.is_some() {
+            self.tracker = Tracker::with_record(self.tracker.record().clone());
+            self.find_unseen_nodes();
+            self.node_queries.forget_servers();
+            self.primary_run = None;
+            service::wake_workers(&segment);
+        }
+    }
+
     /// Applies the current configuration, and starts a round at once.
     fn prepare(&mut self) {
+        self.follow_node_numbers();
         self.passwords = self.context.load_passwords();
         self.node_queries.forget();
         self.delays.forget();
@@ -408,8 +442,10 @@ impl Check {
         };
         self.tracker.detached = nodes.iter().map(CheckedNode::id).filter(is_detached).collect();
         let mut findings = self.tracker.round(&nodes, current, &rules, clock::unix_seconds());
+        self.server_changes.note_round(&nodes, findings.new_primary.unwrap_or(current));
         for (id, probe) in &mut findings.probes {
             (probe.connections, probe.connection_limit) = self.available_connections(&nodes, *id);
+            probe.server_change = self.server_changes.last(*id);
             probe.shutdown_at = self.node_queries.shutdown_at(*id);
             probe.is_pooler = self.node_queries.is_pooler(*id);
         }

@@ -12,10 +12,13 @@ use std::time::{Duration, Instant};
 
 use super::service::{self, Flow, NoCommand, Service};
 use admin::incident::{
-    ConflictDetector, LagDetector, LoginDetector, Now, PoolDetector, SecondPrimaryDetector, SlowNodeDetector,
+    ConflictDetector, HostIdentityDetector, LagDetector, LoginDetector, Now, PoolDetector,
+    SecondPrimaryDetector, SlowNodeDetector,
 };
 use admin::ipc::child_context::ChildContext;
 use admin::ipc::message::{Request, StopMode};
+use base::log::{Level, Line};
+use base::sys::host;
 use causes::Causes;
 use event_file::EventFile;
 use gateway::GatewayWatch;
@@ -35,6 +38,7 @@ pub fn run(context: ChildContext) -> ! {
             reads: 0,
             active_at: Instant::now(),
             gateway: GatewayWatch::default(),
+            host_identity: HostIdentityDetector::default(),
             lag: LagDetector::default(),
             conflicts: ConflictDetector::default(),
             logins: LoginDetector::default(),
@@ -56,6 +60,7 @@ struct Watch {
     /// The last look that has found new reads, or waiting clients.
     active_at: Instant,
     gateway: GatewayWatch,
+    host_identity: HostIdentityDetector,
     lag: LagDetector,
     conflicts: ConflictDetector,
     logins: LoginDetector,
@@ -125,6 +130,17 @@ impl Watch {
             let reads: BTreeMap<_, _> =
                 used.map(|(id, _)| (*id, segment.counters.node_totals(*id).select)).collect();
             notes.extend(self.slow_nodes.update(&model, &AdaptiveSettings::from(config), &reads, now));
+        }
+        let other_identity = (!config.only_instance.is_empty() && !config.use_watchdog)
+            .then(host::identity)
+            .filter(|identity| *identity != config.only_instance);
+        let was_open = self.host_identity.is_open();
+        for note in self.host_identity.update(other_identity, now) {
+            // Incidents are logged at LOG, but this one lasts until an operator acts.
+            if !was_open {
+                Line::new(Level::Warning, note.summary.clone()).hint(note.cause.as_str()).emit();
+            }
+            notes.push(note);
         }
         for note in notes {
             // The next look repeats a lost note. Without its last note, an incident expires.

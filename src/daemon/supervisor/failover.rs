@@ -25,6 +25,10 @@ pub(super) struct Failover {
     pub(super) record: Record,
     /// Start of the last round of the replication check whose results have arrived (CLOCK_MONOTONIC in microseconds).
     pub(super) checked_at: u64,
+    /// When a reload has last renumbered the nodes, on the same clock.
+    pub(super) renumbered_at: u64,
+    /// A reload would renumber the nodes, and waits until the manager allows that.
+    pub(super) is_reload_postponed: bool,
     /// Zero of the manager's clock.
     started_at: Instant,
     /// Replay progress of the standby to promote, since all held transactions have ended.
@@ -54,6 +58,8 @@ impl Failover {
             scripts: Scripts::default(),
             record: Record::default(),
             checked_at: 0,
+            renumbered_at: 0,
+            is_reload_postponed: false,
             started_at: Instant::now(),
             catch_up: None,
         }
@@ -73,6 +79,9 @@ impl Supervisor {
     /// Passes a request to the process that decides: the local manager, the new program after an upgrade, or
     /// the watchdog leader.
     pub(super) fn handle_failover_request(&mut self, request: failover::Request, by: ProcessId) -> Outcome {
+        if let Some(answer) = self.refuse_former_numbers(&request) {
+            return Outcome::Answered(answer);
+        }
         match self.service_owner {
             ServiceOwner::Current => {}
             // The old program still decides. `Primary` only reports an observation, which this program needs
@@ -232,8 +241,9 @@ impl Supervisor {
     /// Writes the status file, unless the other program of an upgrade is in service and writes it.
     pub(super) fn write_status_file(&self) {
         if self.service_owner == ServiceOwner::Current {
-            self.file_writer
-                .replace(status_file::update(&self.config, self.failover.manager.node_states().nodes));
+            for update in status_file::updates(&self.config, self.failover.manager.node_states().nodes) {
+                self.file_writer.replace(update);
+            }
         }
     }
 
@@ -264,6 +274,10 @@ impl Supervisor {
         self.failover.scripts.poll(now);
         if self.failover.manager.due().is_some_and(|due| due <= self.failover.started_at.elapsed()) {
             self.step_manager(Input::Time);
+        }
+        if self.failover.is_reload_postponed && self.failover.manager.may_renumber() {
+            // Errors are in the log.
+            let _ = self.reload();
         }
         let are_members_drained = self.share_switchover();
         if let (QueryHold::Transactions, number) = self.segment.pause.hold() {

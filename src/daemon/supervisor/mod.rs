@@ -22,6 +22,7 @@ mod pidfile;
 mod process_table;
 mod promotion;
 mod reload;
+mod renumber;
 mod replies;
 mod roll_call;
 mod scram_salts;

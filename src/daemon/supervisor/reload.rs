@@ -41,6 +41,7 @@ impl Supervisor {
         let mut report = ReloadReport::default();
         let mut pending_restart = self.segment.program.config_files().pending_restart;
         self.notify_systemd(Notifier::reloading);
+        self.failover.is_reload_postponed = false;
         // A lack of processes must not prevent the reload that would end it.
         if !completes_in_time(|| self.read_files()).unwrap_or(true) {
             let text = "could not read the configuration files: the disk does not complete reads; nothing was changed";
@@ -53,8 +54,11 @@ impl Supervisor {
         self.config.follow_main_table();
         match config::reload(&self.config, &self.launch.config_path) {
             Ok(reloaded) => {
-                self.prepare_settings_for(&reloaded.config);
-                let before = std::mem::replace(&mut self.config, reloaded.config);
+                if let Some(answer) = self.postpone_renumbering(&reloaded.config) {
+                    self.notify_systemd(Notifier::ready);
+                    return answer;
+                }
+                let before = self.replace_config(reloaded.config);
                 self.reload_addresses(&before);
                 self.adaptive_state.schedule_check(&self.config);
                 base::log::configure(state::config::log_settings(&self.config, self.launch.debug));

@@ -167,7 +167,7 @@ fn prepare(
     scram::set_mock_secret(scram_salts::secret(&launch.working_path(config.work_file(WorkFile::Salts))));
     // After a crash in a move, the file may describe the old cluster.
     let discard = launch.discard_status || config.cluster_move.stage == MoveStage::Switched;
-    let saved = status_file::load(&launch.working_path(config.work_file(WorkFile::Status)), discard);
+    let saved = status_file::load(&launch.working_path(config.work_file(WorkFile::Status)), discard, &config);
     let (segment, memory) = SharedMemory::create(sizes(&config))
         .map_err(|error| fatal("could not create the shared memory segment", error))?;
     server_password::share_results(segment);

@@ -184,6 +184,37 @@ impl Pool {
         }
     }
 
+    /// Closes the idle connections to a server that another one has replaced at the primary's address
+    /// (`daemon/checks/server_changes.rs`). Returns those that are in use, which the caller must end as lost.
+    pub(crate) fn leave_former_servers(&mut self, wire: &mut dyn Transport) -> Vec<(PoolSlot, ConnId)> {
+        let Some((segment, _)) = self.shared_rows else { return Vec::new() };
+        let mut former = Vec::new();
+        for node in self.settings.node_addresses.iter().map(|it| it.node) {
+            let change = segment.nodes.get(node).probe.server_change;
+            if change.found_at == 0 {
+                continue;
+            }
+            let is_former = |it: &ServerConn| {
+                it.node == node
+                    && !it.is_opening()
+                    && !it.attempt.is_replaced_server
+                    && change.has_replaced(it.login.server_start, self.moves.micros(it.usage.created_at))
+            };
+            former
+                .extend(self.slots().filter(|(_, it)| is_former(it)).map(|(slot, it)| (node, slot, it.conn)));
+        }
+        // All of them are retired first. Otherwise a session could repeat its request on the next dead connection.
+        for (node, slot, _) in &former {
+            self.distrust_older(Some(*node));
+            self.retire(wire, *slot);
+        }
+        former
+            .into_iter()
+            .filter(|(_, slot, _)| self.peek(*slot).is_some())
+            .map(|(_, slot, id)| (slot, id))
+            .collect()
+    }
+
     /// Replaces the connections to a database, or all: idle ones are closed, and those in use are marked.
     pub(crate) fn replace_connections(&mut self, wire: &mut dyn Transport, database: Option<&str>) {
         self.distrust_older(None);

@@ -9,6 +9,7 @@ use super::load::{self, Loaded};
 use super::param::{Change, Param};
 use super::table::PARAMETERS;
 use super::{Config, InvalidConfig, Note, show};
+use crate::shm::NodeAddresses;
 
 /// Parameters that name the server of a node.
 const SERVER_PARAMETERS: [&str; 3] = ["backend_hostname", "backend_port", "backend_data_directory"];
@@ -24,6 +25,13 @@ pub struct Reloaded {
     pub changed: Vec<String>,
     /// Names of the parameters that need a restart for their new value.
     pub needs_restart: Vec<String>,
+}
+
+impl Config {
+    /// Returns the addresses of the nodes.
+    pub fn node_addresses(&self) -> NodeAddresses {
+        self.backends().into_iter().map(|backend| (backend.id, (backend.hostname, backend.port))).collect()
+    }
 }
 
 /// Reads the configuration again. A missing file is an error here: defaults would interrupt the service.

@@ -226,7 +226,7 @@ parameters! {
             "Maximum number of cached pairs of user and database, per session slot of a worker.";
         connection_cache: bool = switch(true), Init,
             "Caches server connections for later sessions.";
-        tcp_keepalives_idle: Duration = seconds(0, 0, 32767), Init,
+        tcp_keepalives_idle: Duration = seconds(60, 0, 32767), Init,
             "Silence on a server connection before a TCP keepalive; 0: the system's default (pgbalancer only).";
         tcp_keepalives_interval: Duration = seconds(0, 0, 32767), Init,
             "Time between two TCP keepalives; 0: the system's default (pgbalancer only).";

@@ -9,6 +9,8 @@ use super::Config;
 pub enum WorkFile {
     /// States of the nodes, in the format of pgpool-II.
     Status,
+    /// The addresses that the lines of that file stand for.
+    StatusAddresses,
     /// Record of the last primary. `-D` keeps it, because it protects commits.
     PrimaryRecord,
     /// Settings of operators that survive a restart.
@@ -37,6 +39,7 @@ impl WorkFile {
     pub fn name(self) -> String {
         match self {
             WorkFile::Status => "pgpool_status".into(),
+            WorkFile::StatusAddresses => "pgbalancer_status.json".into(),
             WorkFile::PrimaryRecord => "pgbalancer_primary.json".into(),
             WorkFile::Settings => "pgbalancer_settings".into(),
             WorkFile::Salts => "pgbalancer_salts".into(),

@@ -42,6 +42,7 @@ mod recent_logins;
 mod recovery_conflicts;
 mod refused_logins;
 mod region;
+mod renumbering;
 mod result_store;
 mod routing_stats;
 mod rows;
@@ -92,12 +93,13 @@ pub use program::{ConfigFilesRow, Generation, Program};
 pub use recent_logins::{LoginId, RecentLogins};
 pub use recovery_conflicts::{ConflictOutcome, RecoveryConflicts};
 pub use refused_logins::{LoginRefusal, RefusedClient, RefusedLogins};
+pub use renumbering::{NodeAddresses, Renumbering};
 pub use result_store::{CacheRegion, ResultCounter, ResultStore, ResultsUsage};
 pub use routing_stats::{RULES, RoutingStats};
 pub use rows::{
     Admission, CancelKey, EventKind, EventNote, EventRow, FailoverReason, HealthRow, ModelRow, MqttRow,
     NodeRow, NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring,
-    SessionRow, SessionStatus, Standing, WaitRow, WorkerRow, database_id,
+    ServerChange, SessionRow, SessionStatus, Standing, WaitRow, WorkerRow, database_id,
 };
 pub use scram_keys::ScramKeyCache;
 pub use segment::{Regions, Segment, Sizes};

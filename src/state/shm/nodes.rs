@@ -6,7 +6,7 @@ use super::encoding::row;
 use super::fixed_str::FixedStr;
 use super::region::{Entries, Row, Table, Word, record, region};
 use super::rows::{HealthRow, NodeRow, NodeState, NodeStatus, PgRole, Probe};
-use super::{CacheRegion, CommitLog, Generation, PeerRegion, StartPermit, seqlock};
+use super::{CacheRegion, CommitLog, Generation, PeerRegion, Renumbering, StartPermit, seqlock};
 use base::sys::clock;
 use base::types::NodeId;
 
@@ -78,6 +78,10 @@ region! {
         /// Written by the supervisor.
         awaits_first_primary: &'static Word<bool>,
         refusal: &'static Row<RefusalRow>,
+        /// Number of the last reload that has renumbered the nodes; written by the supervisor.
+        renumbering_reload: &'static Word,
+        /// Number of the reload whose node numbers the probes have; written by the replication check.
+        probes_reload: &'static Word,
         nodes: Table<Node> = [sizes.nodes],
     }
 }
@@ -168,6 +172,56 @@ impl NodeRegion {
         }
     }
 
+    /// Moves status and role history of the nodes to their new numbers. `reload`: the number that the running reload will get.
+    /// Only for the supervisor, which must then set the primary and the weights.
+    pub fn renumber(&self, renumbering: &Renumbering, reload: u64) {
+        // This comes first, so that a process that sees any of the changes below also sees the reason.
+        self.renumbering_reload.set(reload);
+        self.generation.increment();
+        let read = |it: &Node| {
+            let times = [it.full_disk_until.get(), it.primary_seen_at.get(), it.standby_since.get()];
+            (it.status.get(), it.state.get(), it.is_confirmed_primary.get(), times)
+        };
+        let before: Vec<(NodeStatus, NodeState, bool, [u64; 3])> = self.nodes.iter().map(read).collect();
+        for (id, node) in self.nodes.iter().enumerate().filter(|(id, _)| !renumbering.keeps(*id)) {
+            let (status, state, is_confirmed_primary, [full_disk_until, primary_seen_at, standby_since]) =
+                renumbering.old_id(id).and_then(|old| before.get(old).copied()).unwrap_or_default();
+            node.state.set(&state);
+            node.status.set(status);
+            node.is_confirmed_primary.set(is_confirmed_primary);
+            node.full_disk_until.set(full_disk_until);
+            node.primary_seen_at.set(primary_seen_at);
+            node.standby_since.set(standby_since);
+            self.commit_log.forget_replayed(id);
+        }
+        self.generation.increment();
+    }
+
+    /// Moves the probes to the new numbers of their nodes, if the reload with this number has changed any. Only for the
+    /// replication check, which calls it at its start and after each reload.
+    pub fn renumber_probes(&self, renumbering: Option<&Renumbering>, reload: u64) {
+        if let Some(renumbering) = renumbering {
+            let before: Vec<Probe> = self.nodes.iter().map(|it| it.probe.get()).collect();
+            for id in 0..before.len() {
+                let probe =
+                    renumbering.old_id(id).and_then(|old| before.get(old).copied()).unwrap_or_default();
+                let root = probe.root.and_then(|root| renumbering.new_id(usize::try_from(root).ok()?));
+                self.set_probe(id, Probe { root: root.map(|root| root as u64), ..probe });
+            }
+        }
+        let was_awaited = self.is_renumbering(reload);
+        self.probes_reload.set(reload);
+        if was_awaited {
+            self.generation.increment();
+        }
+    }
+
+    /// True if the node numbers here are not yet those of a process that has applied this many reloads, or if the probes
+    /// still have the former numbers.
+    pub fn is_renumbering(&self, applied_reloads: u64) -> bool {
+        applied_reloads.min(self.probes_reload.get()) < self.renumbering_reload.get()
+    }
+
     /// Returns the node to which writes are routed.
     pub fn primary(&self) -> Option<NodeId> {
         usize::try_from(self.primary.get()).ok()?.checked_sub(1)
@@ -226,7 +280,7 @@ impl NodeRegion {
             PgRole::Primary | PgRole::Unknown => self.commit_log.forget_replayed(id),
         }
         let seen = |p: &Probe| (p.pg_status, p.pg_role, p.lag_bytes, p.lag_micros, p.diverged, p.is_pooler);
-        if seen(&before) != seen(&probe) {
+        if seen(&before) != seen(&probe) || before.server_change != probe.server_change {
             self.generation.increment();
         }
     }

@@ -312,6 +312,31 @@ impl Standing {
 }
 
 row! {
+    /// The last time that the replication check has found another postmaster at the address of the primary.
+    /// Times are microseconds of CLOCK_MONOTONIC.
+    pub struct ServerChange {
+        /// When the new server was found; 0 if that has never happened.
+        pub found_at: u64,
+        pub new_server: ServerStart,
+        /// Start of the last query that the former server has answered.
+        pub former_asked_at: u64,
+    }
+}
+
+impl ServerChange {
+    /// True if a connection that was opened at this time, and has reached this server, leads to a former server.
+    ///
+    /// Replication connections, for example, do not know their server. They count only if they are older than the last answer
+    /// of the former server, because a later one may have reached the new server before the check did.
+    pub fn has_replaced(&self, server: Option<ServerStart>, opened_at: u64) -> bool {
+        match server {
+            Some(server) => server != self.new_server && opened_at < self.found_at,
+            None => opened_at < self.former_asked_at,
+        }
+    }
+}
+
+row! {
     /// Result of the replication check for a node.
     pub struct Probe {
         /// Whether the node answers.
@@ -351,6 +376,7 @@ row! {
         pub system_id: u64,
         /// The server that has answered, if its start time is known.
         pub server: Option<ServerStart>,
+        pub server_change: ServerChange,
         /// The address leads to a pooler in transaction mode, and sessions share connections.
         pub is_pooler: bool,
         /// The node counts as the primary only because no node can be asked.
@@ -446,6 +472,8 @@ code! {
         NodeSlow = 31,
         /// A process of pgbalancer gives no sign of life.
         ProcessSilent = 32,
+        /// `only_instance` has no effect, because it is not the identity of this host.
+        OnlyInstanceOff = 33,
     }
 }
 
@@ -465,7 +493,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 33] = [
+    pub const ALL: [EventKind; 34] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -499,10 +527,11 @@ impl EventKind {
         EventKind::SecondPrimary,
         EventKind::NodeSlow,
         EventKind::ProcessSilent,
+        EventKind::OnlyInstanceOff,
     ];
 
     /// The kinds that have a start and an end, the worst first.
-    pub const INCIDENTS: [EventKind; 9] = [
+    pub const INCIDENTS: [EventKind; 10] = [
         EventKind::ProcessSilent,
         EventKind::SecondPrimary,
         EventKind::BlockedPool,
@@ -511,6 +540,7 @@ impl EventKind {
         EventKind::RecoveryConflict,
         EventKind::NodeSlow,
         EventKind::SlowStatement,
+        EventKind::OnlyInstanceOff,
         EventKind::Migration,
     ];
 
@@ -536,6 +566,7 @@ impl EventKind {
             EventKind::Role => "role",
             EventKind::ProcessCrash => "process_crash",
             EventKind::ProcessSilent => "process_silent",
+            EventKind::OnlyInstanceOff => "only_instance_off",
             EventKind::Recovery => "recovery",
             EventKind::Rewind => "rewind",
             EventKind::ProcessStart => "process_start",

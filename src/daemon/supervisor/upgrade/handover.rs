@@ -16,7 +16,7 @@ use admin::operator::{Entry, Setting, known_items};
 use auth::oauth;
 use base::sys::clock;
 use base::sys::inherited_fds::{self, create_memory_file, read_memory_file};
-use state::shm::{Ring, UpgradeStage};
+use state::shm::{NodeAddresses, Renumbering, Ring, UpgradeStage};
 
 /// Environment variable with the descriptor of a [`Handover`].
 const STATE: &str = "PGBALANCER_STATE";
@@ -40,6 +40,7 @@ struct Handover {
     #[serde(flatten)]
     events: SavedEvents,
     history: String,
+    node_addresses: NodeAddresses,
 }
 
 impl Supervisor {
@@ -52,6 +53,7 @@ impl Supervisor {
             overrides: self.settings().overrides(&self.config),
             events: SavedEvents::of(&self.segment.events, &Ring::ALL),
             history: String::from_utf8_lossy(&history).into_owned(),
+            node_addresses: self.config.node_addresses(),
         };
         Ok([
             (STATE, create_memory_file(&serde_json::to_vec(&state)?)?),
@@ -70,6 +72,16 @@ impl Supervisor {
             state = take_file(STATE)?.map(|json| serde_json::from_slice::<Handover>(&json)).transpose()?;
             if state.as_ref().is_none_or(|state| state.link != link) {
                 return Err(io::Error::other(TOO_OLD));
+            }
+            // The two programs exchange the states of the nodes by their numbers.
+            let addresses = self.config.node_addresses();
+            if let Some(changes) =
+                state.as_ref().and_then(|it| Renumbering::between(&it.node_addresses, &addresses))
+            {
+                let text = format!(
+                    "the configuration file renumbers the nodes ({changes}): reload it before the upgrade"
+                );
+                return Err(io::Error::other(text));
             }
             self.service_owner = ServiceOwner::Old;
             self.segment.lease.set_upgrade_stage(UpgradeStage::Waiting);

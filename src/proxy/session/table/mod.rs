@@ -204,9 +204,21 @@ impl SessionTable {
         if has_changed {
             self.shared.generation = generation;
             self.update_cluster_view(wire);
+            self.end_former_servers(wire);
             self.release_lost_cancels(wire);
         }
         has_changed
+    }
+
+    /// Ends the connections to a server that has lost the primary's address. Its host may never answer or close them.
+    fn end_former_servers(&mut self, wire: &mut dyn Transport) {
+        for (slot, id) in self.pool.leave_former_servers(wire) {
+            // The loss of an earlier connection may have closed this one.
+            if self.backend(id, slot).is_some() {
+                wire.close(id);
+                self.on_closed(wire, id, Owner::Backend(slot), "another server has taken over its address");
+            }
+        }
     }
 
     /// Reads the cluster state, closes unusable idle connections, and notifies the sessions concerned.
@@ -216,6 +228,13 @@ impl SessionTable {
         // while a SIGHUP is pending; `on_reload` ends it. The count is read last, because RELOAD comes before RESUME.
         if self.shared.applied_reloads != self.shared.segment.program.reloads() {
             view.keep_pauses_of(&self.shared.cluster);
+        }
+        // The node numbers in shared memory may already stand for other servers than those in this worker's configuration.
+        // New work waits until they agree again, so that no write goes to the server that had the primary's number before.
+        if self.shared.segment.nodes.is_renumbering(self.shared.applied_reloads) {
+            view.paused = true;
+            view.primary = None;
+            view.hold = QueryHold::Writes;
         }
         let before = std::mem::replace(&mut self.shared.cluster, Rc::new(view));
         self.shared.rules.reload();
@@ -392,6 +411,8 @@ impl SessionTable {
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
         self.pool.renew_all_statements(&self.shared.segment, &self.shared.cluster);
         self.pool.tick(wire, now);
+        // Such a connection may have been on its way from another worker when the change was published.
+        self.end_former_servers(wire);
         if self.shared.segment.nodes.is_asleep() {
             self.pool.drop_idle(wire, |_| true);
         }
