@@ -1,11 +1,8 @@
 # Short names for scripts/. Each script installs the packages that it needs (scripts/need).
-.PHONY: build optimised release dist dist-check install packages packages-check demo demo-check demo-versions test test-hosts test-interop test-long bench book check clean
+.PHONY: build release dist dist-check install packages packages-check demo demo-check demo-versions test test-hosts test-interop test-long bench book check clean
 
 build:
 	scripts/build
-
-optimised:
-	scripts/build dist
 
 release:
 	scripts/release

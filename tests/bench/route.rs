@@ -7,15 +7,11 @@ use std::hint::black_box;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use pgbalancer::routing::catalog::sketch::Sketch;
-use pgbalancer::routing::route::adaptive::{
-    AdaptiveSettings, Candidate, ChoiceReason, Model, Outcome, StatementClass,
-};
-use pgbalancer::routing::route::{
-    RouteConfig, SessionView, choose_balance_node, decide, draw_by_weight, node_for_read,
-};
-use pgbalancer::sql::{ParseCache, fingerprint, parse_query};
-use pgbalancer::state::view::{ClusterView, NodeView};
+use routing::catalog::sketch::Sketch;
+use routing::route::adaptive::{AdaptiveSettings, Candidate, ChoiceReason, Model, Outcome, StatementClass};
+use routing::route::{RouteConfig, SessionView, choose_balance_node, decide, draw_by_weight, node_for_read};
+use sql::{ParseCache, fingerprint, parse_query};
+use state::view::{ClusterView, NodeView};
 
 const ROUNDS: usize = 300;
 const TURNS: u32 = 200;

@@ -166,7 +166,7 @@ fn passwords_are_not_logged() {
 /// Content of `.pgpoolkey`. With this key `pg_enc` prints the same text as `encrypted`.
 const KEY: &str = "pgpoolkey\n";
 fn encrypted(password: &str) -> String {
-    let key = pgbalancer::auth::pool_key::PoolKey::new(KEY.trim().as_bytes()).unwrap();
+    let key = auth::pool_key::PoolKey::new(KEY.trim().as_bytes()).unwrap();
     format!("AES{}", key.encrypt(password.as_bytes()).unwrap())
 }
 

@@ -97,7 +97,7 @@ fn servers_check_local_clients_if_no_login_is_configured() {
             assert!(!is_admitted(target, user, "wrong"), "a pooled connection proves no password");
         }
     }
-    let addresses = pgbalancer::base::sys::interfaces::addresses().unwrap();
+    let addresses = base::sys::interfaces::addresses().unwrap();
     for (address, _) in
         addresses.iter().filter(|(address, _)| address.is_ipv4() && !address.is_loopback()).take(1)
     {

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
-use pgbalancer::base::wire::encoding::ClientEncoding;
+use base::wire::encoding::ClientEncoding;
 
 use crate::harness::balancer::Conf;
 use crate::harness::cluster::{Cluster, ConnectTarget};

@@ -4,12 +4,12 @@
 
 use std::time::{Duration, Instant};
 
-use pgbalancer::sql::{Kind, ParseOutcome, ParsedQuery, Statement, parse_query};
+use sql::{Kind, ParseOutcome, ParsedQuery, Statement, parse_query};
 
 use crate::harness::seeds::{number, short_or_full};
 
 #[path = "../fuzz/sql.rs"]
-mod sql;
+mod generator;
 
 /// xorshift64*, as in pgbalancer.
 struct Random(u64);
@@ -45,7 +45,7 @@ fn check(text: &str) -> ParsedQuery {
     // Time in which other processes run does not count.
     let cpu_time = || Duration::from(nix::time::ClockId::CLOCK_PROCESS_CPUTIME_ID.now().unwrap());
     let began = cpu_time();
-    pgbalancer::sql::allow_long_texts();
+    sql::allow_long_texts();
     let found = parse_query(text);
     let took = cpu_time().saturating_sub(began);
     assert!(took < Duration::from_secs(2), "{took:?} for {text}");
@@ -63,7 +63,7 @@ fn generated_statements_are_parsed_within_bounds() {
     let (mut random, began) = (Random(42), Instant::now());
     let (mut made, mut understood, mut reads) = (0_u64, 0_u64, 0_u64);
     loop {
-        let found = check(&sql::make(&random.bytes()));
+        let found = check(&generator::make(&random.bytes()));
         made += 1;
         understood += u64::from(found.parse == ParseOutcome::Ok);
         reads += u64::from(found.statements.iter().any(|statement| statement.kind == Kind::Select));

@@ -68,7 +68,7 @@ fn group_rule_follows_grants_and_is_never_skipped() {
 
 #[test]
 fn peer_admits_only_the_system_user() {
-    let own = pgbalancer::base::sys::process::user_name().unwrap();
+    let own = base::sys::process::user_name().unwrap();
     let conf = Conf::of(shared()).set("pgbouncer_admin_users", &format!("'{own}, stranger'"));
     let balancer = start(conf, "local pgbouncer all peer");
     let error = |user| login_error(&balancer.unix_target("pgbouncer").with_user(user), "false");

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use pgbalancer::base::sys::host;
+use base::sys::host;
 use serde_json::Value;
 
 use super::upgrade::UpgradeFixture;

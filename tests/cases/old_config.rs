@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-use pgbalancer::state::config::{self, ClusteringMode, Config, parse_text};
+use state::config::{self, ClusteringMode, Config, parse_text};
 
 use crate::harness::balancer::Program;
 use crate::harness::process;

@@ -34,7 +34,7 @@ fn columns(reply: &Reply) -> Vec<(String, u32)> {
     let Some(Message { body, .. }) = reply.messages.iter().find(|message| message.kind == 'T') else {
         return Vec::new();
     };
-    let types = pgbalancer::base::wire::backend::column_types(body).unwrap();
+    let types = base::wire::backend::column_types(body).unwrap();
     types.into_iter().map(|(name, oid, _)| (String::from_utf8_lossy(name).into_owned(), oid)).collect()
 }
 

@@ -90,7 +90,7 @@ fn standby_of_a_session_gets_the_setting_of_a_former_role() {
 fn assert_privileged_settings_are_known(cluster: &Cluster) {
     let mut client = Client::connect(&cluster.target(0, "postgres"));
     let mut names = client.query("SELECT name FROM pg_settings WHERE context = 'superuser'").column("name");
-    names.retain(|name| !pgbalancer::sql::may_need_privilege(name));
+    names.retain(|name| !sql::may_need_privilege(name));
     assert_eq!(names, [""; 0]);
 }
 

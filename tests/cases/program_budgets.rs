@@ -20,7 +20,7 @@ struct Container {
 
 impl Container {
     fn start(mebibytes: u64, change: impl FnOnce(Conf) -> Conf) -> Container {
-        pgbalancer::base::sys::limits::raise_open_files().unwrap();
+        base::sys::limits::raise_open_files().unwrap();
         let mut conf = change(Conf::of(shared()).unset("sessions_per_child").set("default_pool_size", "20"));
         let (size, mut launcher) = (mebibytes.to_string(), vec!["prlimit", "--nofile=1024:1024"]);
         if std::process::Command::new("unshare")

@@ -1,6 +1,6 @@
 //! Lines of pool_hba.conf by which clients avoid single sign-on.
 
-use pgbalancer::auth::hba::{self, Method};
+use auth::hba::{self, Method};
 
 /// Returns the lines by which clients can avoid the first rule with an external method.
 fn bypasses(text: &str) -> Vec<u32> {

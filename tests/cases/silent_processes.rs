@@ -133,8 +133,8 @@ mod long {
         let balancer = Balancer::start_with_clusters(main, &[("billing", Conf::of(shared()))]);
         balancer.wait_log("[billing] pgbalancer successfully started");
         let prefixes = ["", "/clusters/main", "/clusters/billing"];
-        let config = pgbalancer::state::config::load(&balancer.conf_path()).ok().unwrap().config;
-        let gateways = children(&balancer, "gateway", pgbalancer::daemon::gateway::process_count(&config));
+        let config = state::config::load(&balancer.conf_path()).ok().unwrap().config;
+        let gateways = children(&balancer, "gateway", daemon::gateway::process_count(&config));
         freeze_until_killed(&gateways, || {
             for prefix in prefixes {
                 wait_outage(&balancer, prefix, "gateway", "down");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgbalancer::base::sys::clock::unix_seconds;
+use base::sys::clock::unix_seconds;
 use serde_json::{Value, json};
 
 use super::statement_statistics::bctl;

@@ -145,7 +145,7 @@ mod hosts {
     use std::io::Write;
     use std::process::Stdio;
 
-    use pgbalancer::auth::pgclient::auth_query::{RECOMMENDED_QUERY, setup_sql};
+    use auth::pgclient::auth_query::{RECOMMENDED_QUERY, setup_sql};
 
     use super::*;
     use crate::harness::tools::{self, CommandOutput};

@@ -32,10 +32,7 @@ start() { # COMMAND...
 
 make() {
     command make --dry-run -C "$ROOT" "$1"
-    case $1 in
-    optimised) link_program "$HOME/target/dist" ;;
-    *) link_program "$HOME/target/release" ;;
-    esac
+    link_program "$HOME/target/release"
 }
 
 apt() {

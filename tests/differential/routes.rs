@@ -6,13 +6,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use pgbalancer::routing::catalog::sketch::Sketch;
-use pgbalancer::routing::route::{
-    Explanation, RouteConfig, SessionHistory, SessionView, Target, WriteKind, explain,
-};
-use pgbalancer::sql::parse_query;
-use pgbalancer::state::shm::TableId;
-use pgbalancer::state::view::{ClusterView, NodeView};
+use routing::catalog::sketch::Sketch;
+use routing::route::{Explanation, RouteConfig, SessionHistory, SessionView, Target, WriteKind, explain};
+use sql::parse_query;
+use state::shm::TableId;
+use state::view::{ClusterView, NodeView};
 
 use super::{PGPOOL, node_and_statement};
 use crate::harness::balancer::{Conf, Program};
@@ -209,7 +207,7 @@ fn state<'a>(states: &'a [State], row: &Row) -> &'a State {
 fn explained(row: &Row, states: &[State]) -> Explanation {
     let missing = |_: &Path| Err(std::io::ErrorKind::NotFound.into());
     let conf = format!("load_balance_mode = on\n{}", row.conf);
-    let loaded = pgbalancer::state::config::parse_text(&conf, Path::new("routing.md"), &missing).unwrap();
+    let loaded = state::config::parse_text(&conf, Path::new("routing.md"), &missing).unwrap();
     let node = |id, weight| NodeView {
         id,
         usable: true,

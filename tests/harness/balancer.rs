@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
+use auth::pgclient::auth_query::DIRECT_QUERY;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgbalancer::auth::pgclient::auth_query::DIRECT_QUERY;
 
 use super::client::Client;
 use super::cluster::{Cluster, ConnectTarget, Node};

@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use pgbalancer::auth::scram::{Binding, ClientExchange, MECHANISM, SaltedKeys};
+use auth::scram::{Binding, ClientExchange, MECHANISM, SaltedKeys};
 
 use super::cluster::ConnectTarget;
 use super::message::{Body, Message, Reply, Report};

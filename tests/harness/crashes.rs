@@ -9,10 +9,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use admin::ipc::exit_code::{NO_RESTART, RESTART};
+use base::sys::process::PANICKED;
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
-use pgbalancer::admin::ipc::exit_code::{NO_RESTART, RESTART};
-use pgbalancer::base::sys::process::PANICKED;
 
 use super::{process, wait};
 

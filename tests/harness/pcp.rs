@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use pgbalancer::auth::pcp_conf;
+use auth::pcp_conf;
 
 use super::Balancer;
 use super::tools::{CommandOutput, own_tool, run};

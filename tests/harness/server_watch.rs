@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use pgbalancer::auth::pgclient::client::{Client, Limits, Target};
+use auth::pgclient::client::{Client, Limits, Target};
 
 use super::ConnectTarget;
 
@@ -104,7 +104,7 @@ pub(crate) fn ask_once(server: &ConnectTarget, sql: &str) -> Option<String> {
 /// Returns the first value of a query, or `None` if the server does not answer. Keeps a good connection in `kept`.
 fn ask(server: &ConnectTarget, kept: &mut Option<Client>, sql: &str) -> Option<String> {
     let target = Target {
-        purpose: pgbalancer::state::shm::Purpose::Other,
+        purpose: state::shm::Purpose::Other,
         host: server.host.clone(),
         port: server.port,
         user: server.user.clone(),

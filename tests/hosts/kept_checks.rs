@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use auth::pgclient::auth_query::setup_sql;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgbalancer::auth::pgclient::auth_query::setup_sql;
 
 use super::safe_failover::assert_contains;
 use crate::cases::health::{column, counted, wait_counted};

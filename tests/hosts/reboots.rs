@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use base::sys::host;
 use nix::sys::signal::Signal;
-use pgbalancer::base::sys::host;
 
 use super::failover::wait_statuses;
 use super::safe_failover::{Trial, assert_contains, prepare_failover};

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use pgbalancer::auth::pgclient::client::{Client as Asking, Limits, Target};
-use pgbalancer::auth::pool_passwd::Secret;
-use pgbalancer::cluster::recovery::{self, NodeStatuses, RealServers, RecoveryError, Stage, Supervisor};
-use pgbalancer::state::config::{self, Config};
-use pgbalancer::state::shm::NodeStatus;
+use auth::pgclient::client::{Client as Asking, Limits, Target};
+use auth::pool_passwd::Secret;
+use cluster::recovery::{self, NodeStatuses, RealServers, RecoveryError, Stage, Supervisor};
+use state::config::{self, Config};
+use state::shm::NodeStatus;
 
 use crate::harness::balancer::Conf;
 use crate::harness::cluster::other_versions;
@@ -211,7 +211,7 @@ fn older_extensions_pass_fewer_arguments_to_the_scripts() {
 fn long_recovery_stage_reports_progress() {
     let server = shared().target(0, "postgres");
     let target = Target {
-        purpose: pgbalancer::state::shm::Purpose::Other,
+        purpose: state::shm::Purpose::Other,
         host: server.host,
         port: server.port,
         user: server.user,

@@ -188,7 +188,7 @@ fn clients_of_two_users_share_five_connections_each() {
         std::io::ErrorKind::ConnectionRefused,
         "only localhost"
     );
-    let rules = pgbalancer::auth::hba::load(&home.temporary_directories()[0].join("pool_hba.conf")).unwrap();
+    let rules = auth::hba::load(&home.temporary_directories()[0].join("pool_hba.conf")).unwrap();
     assert_eq!([false, true].map(|has_tls| rules.find_remote_access(None, has_tls).is_some()), [false, true]);
     let pid = pooler.child.id() as i32;
     let titles = process::children(pid)
@@ -517,14 +517,13 @@ fn start_removes_only_the_files_of_killed_processes() {
 
 #[test]
 fn ordinary_role_counts_the_connections_of_others() {
-    use pgbalancer::auth::pgclient::client::{Client, Target};
+    use auth::pgclient::client::{Client, Target};
     let _others = [(); 3].map(|()| crate::harness::Client::connect(&shared().target(0, "postgres")));
     let text = format!("backend_hostname0 = '127.0.0.1'\nbackend_port0 = {}", shared().primary().port);
-    let config =
-        pgbalancer::state::config::parse_text(&text, Path::new("/a"), &|_| Ok(String::new())).unwrap().config;
+    let config = state::config::parse_text(&text, Path::new("/a"), &|_| Ok(String::new())).unwrap().config;
     let mut client =
         Client::connect(&Target::of(&config.backends()[0], "bob", "postgres"), None, wait::LIMIT).unwrap();
-    let answer = pgbalancer::cluster::probe::query::query_node(&mut client, wait::LIMIT).unwrap();
+    let answer = cluster::probe::query::query_node(&mut client, wait::LIMIT).unwrap();
     assert!(answer.connections.unwrap().open >= 4);
 }
 

@@ -7,10 +7,10 @@ use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::time::Duration;
 
+use base::tls::SharedKey;
+use cluster::watchdog::packet::{Packet, kind};
+use cluster::watchdog::{Heartbeat, PACKET_LENGTH};
 use openssl::ssl::{Ssl, SslContext, SslFiletype, SslMethod};
-use pgbalancer::base::tls::SharedKey;
-use pgbalancer::cluster::watchdog::packet::{Packet, kind};
-use pgbalancer::cluster::watchdog::{Heartbeat, PACKET_LENGTH};
 
 use crate::harness::balancer::Conf;
 use crate::harness::certs::Authority;

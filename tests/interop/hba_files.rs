@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use pgbalancer::auth::hba::{self, HbaMatch};
-use pgbalancer::sql::quote_literal;
+use auth::hba::{self, HbaMatch};
+use sql::quote_literal;
 
 use crate::cases::hba_syntax::login_error;
 use crate::harness::balancer::Conf;

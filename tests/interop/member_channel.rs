@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
+use base::tls::SharedKey;
 use openssl::ssl::SslStream;
-use pgbalancer::base::tls::SharedKey;
 use serde_json::{Value, json};
 
 use crate::cases::upgrade::UpgradeFixture;

@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use daemon::mqtt::topic;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgbalancer::daemon::mqtt::topic;
 use serde_json::{Value, json};
 
 use crate::harness::balancer::Conf;

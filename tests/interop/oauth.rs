@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use pgbalancer::base::sys::clock::unix_seconds;
+use base::sys::clock::unix_seconds;
 use serde_json::json;
 
 use crate::cases::upgrade::UpgradeFixture;

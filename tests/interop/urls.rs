@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pgbalancer::auth::pgclient::conninfo;
+use auth::pgclient::conninfo;
 
 use crate::harness::balancer::Conf;
 use crate::harness::certs::Authority;

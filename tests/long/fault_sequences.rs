@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use pgbalancer::state::shm::Standing;
+use state::shm::Standing;
 
 use crate::harness::history::LEDGER;
 use crate::harness::seeds::run_fault_sequences;

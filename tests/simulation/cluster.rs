@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgbalancer::base::types::NodeId;
+use base::types::NodeId;
 
 use super::postgres::{Node, SharedState};
 use super::rng::Rng;

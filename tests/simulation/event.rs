@@ -1,7 +1,7 @@
 //! Events of the simulation.
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::failover::ScriptId;
+use base::types::NodeId;
+use cluster::failover::ScriptId;
 
 use super::network::End;
 use super::schedule::Micros;

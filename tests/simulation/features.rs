@@ -1,7 +1,7 @@
 //! Optional features of a run: forced batches, aliases, read-only endpoints, rules and the query cache.
 
-use pgbalancer::sql;
-use pgbalancer::state::shm::StatementRule;
+use sql;
+use state::shm::StatementRule;
 
 use super::rng::Rng;
 use super::scenario::Scenario;

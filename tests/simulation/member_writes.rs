@@ -8,11 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pgbalancer::cluster::watchdog::lease::{
-    Contact, LeaseVote, Observation, Participant, ReceivedVote, Roster, Update,
-};
-use pgbalancer::cluster::watchdog::member_writes::{Changes, Question, WriteExchange};
-use pgbalancer::state::shm::{NameMask, Segment, Sizes, TableId, Written};
+use cluster::watchdog::lease::{Contact, LeaseVote, Observation, Participant, ReceivedVote, Roster, Update};
+use cluster::watchdog::member_writes::{Changes, Question, WriteExchange};
+use state::shm::{NameMask, Segment, Sizes, TableId, Written};
 
 use super::rng::Rng;
 use crate::harness::seeds::number;

@@ -30,8 +30,8 @@ mod write_history;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use pgbalancer::base::log;
-use pgbalancer::state::shm::{Segment, Sizes};
+use base::log;
+use state::shm::{Segment, Sizes};
 
 use crate::harness::seeds::{number, short_or_full};
 use mutations::Mutation;

@@ -6,8 +6,8 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use pgbalancer::base::net::{Address, ConnId, HIGH_WATER, Mail, Owner, Transport};
-use pgbalancer::base::types::NodeId;
+use base::net::{Address, ConnId, HIGH_WATER, Mail, Owner, Transport};
+use base::types::NodeId;
 
 use super::event::Event;
 use super::rng::Rng;

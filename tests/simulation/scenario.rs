@@ -1,6 +1,6 @@
 //! Scenario of a run, drawn from its seed: the cluster, the configuration, the clients and the faults.
 
-use pgbalancer::base::types::NodeId;
+use base::types::NodeId;
 
 use super::features::Features;
 use super::network::FIRST_PORT;

@@ -9,11 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use pgbalancer::cluster::failover::Request;
-use pgbalancer::cluster::watchdog::packet::Packet;
-use pgbalancer::cluster::watchdog::payload::Proposal;
-use pgbalancer::cluster::watchdog::{Input, Member, MemberConfig, Output, QuorumRules, Settings, Watchdog};
-use pgbalancer::state::shm::{Cause, MemberState, NodeStatus};
+use cluster::failover::Request;
+use cluster::watchdog::packet::Packet;
+use cluster::watchdog::payload::Proposal;
+use cluster::watchdog::{Input, Member, MemberConfig, Output, QuorumRules, Settings, Watchdog};
+use state::shm::{Cause, MemberState, NodeStatus};
 
 use super::rng::Rng;
 use crate::harness::seeds::{number, short_or_full};

@@ -4,14 +4,14 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use pgbalancer::base::net::{ConnId, Mail, Owner, Peer, Resolver, Waker};
-use pgbalancer::base::types::{NodeId, SessionSlot};
-use pgbalancer::proxy::pool::{Holder, Phase, Pool, ServerConn, Settings};
-use pgbalancer::proxy::session::{Client, Session, SessionTable, WorkerState, WorkerTask};
-use pgbalancer::routing::cache::QueryCache;
-use pgbalancer::routing::catalog::sketch::Sketch;
-use pgbalancer::state::config::{self, Config};
-use pgbalancer::state::shm::{Segment, WorkerRow};
+use base::net::{ConnId, Mail, Owner, Peer, Resolver, Waker};
+use base::types::{NodeId, SessionSlot};
+use proxy::pool::{Holder, Phase, Pool, ServerConn, Settings};
+use proxy::session::{Client, Session, SessionTable, WorkerState, WorkerTask};
+use routing::cache::QueryCache;
+use routing::catalog::sketch::Sketch;
+use state::config::{self, Config};
+use state::shm::{Segment, WorkerRow};
 
 use super::event::Event;
 use super::features::Endpoint;

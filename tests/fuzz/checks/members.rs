@@ -6,12 +6,12 @@ use std::sync::LazyLock;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use pgbalancer::admin::operator::{Entry, OperatorSettings};
-use pgbalancer::cluster::watchdog::lease::{LeaseVote, Observation, Primary, ReceivedVote, Voter};
-use pgbalancer::cluster::watchdog::member_writes::Changes;
-use pgbalancer::daemon::members::channel::{Call, SessionList, Status, receive};
-use pgbalancer::state::config::{ClusterMove, Config, parse_text};
-use pgbalancer::state::shm::{Segment, Sizes};
+use admin::operator::{Entry, OperatorSettings};
+use cluster::watchdog::lease::{LeaseVote, Observation, Primary, ReceivedVote, Voter};
+use cluster::watchdog::member_writes::Changes;
+use daemon::members::channel::{Call, SessionList, Status, receive};
+use state::config::{ClusterMove, Config, parse_text};
+use state::shm::{Segment, Sizes};
 
 const LIMIT: usize = 64 << 10;
 

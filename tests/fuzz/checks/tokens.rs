@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use pgbalancer::auth::hba::{self, Hba, Method};
-use pgbalancer::auth::oauth::{Jwt, Key, Source, check_claims, sasl};
-use pgbalancer::auth::token::Tokens;
+use auth::hba::{self, Hba, Method};
+use auth::oauth::{Jwt, Key, Source, check_claims, sasl};
+use auth::token::Tokens;
 
 const SIGNED_CLAIMS: &str = r#"{"sub":"ann"}"#;
 const CLAIMS: &str =

@@ -4,14 +4,14 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use pgbalancer::cluster::failover::Request;
-use pgbalancer::cluster::watchdog::packet::Packet;
-use pgbalancer::cluster::watchdog::payload::Proposal;
-use pgbalancer::cluster::watchdog::{
+use cluster::failover::Request;
+use cluster::watchdog::packet::Packet;
+use cluster::watchdog::payload::Proposal;
+use cluster::watchdog::{
     ClusterCommand, Heartbeat, HeartbeatKeys, Input, IpcRequest, Member, MemberConfig, Output, QuorumRules,
     Settings, Watchdog, ipc,
 };
-use pgbalancer::state::shm::{Cause, NodeStatus};
+use state::shm::{Cause, NodeStatus};
 
 const KEY: &str = "secret";
 const OTHER_KEY: &str = "another secret";

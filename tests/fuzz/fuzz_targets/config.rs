@@ -6,7 +6,10 @@ use std::path::Path;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {
-    let _ = pgbalancer::state::config::parse_text(text, Path::new("fuzz.conf"), &|_| {
-        Err(std::io::ErrorKind::NotFound.into())
-    });
+    let _ =
+        state::config::parse_text(
+            text,
+            Path::new("fuzz.conf"),
+            &|_| Err(std::io::ErrorKind::NotFound.into()),
+        );
 });

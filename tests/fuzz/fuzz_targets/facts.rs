@@ -4,5 +4,5 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {
-    let _ = pgbalancer::sql::parse_query(text);
+    let _ = sql::parse_query(text);
 });

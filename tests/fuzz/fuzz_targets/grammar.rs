@@ -4,8 +4,8 @@
 use libfuzzer_sys::fuzz_target;
 
 #[path = "../sql.rs"]
-mod sql;
+mod generator;
 
 fuzz_target!(|bytes: &[u8]| {
-    let _ = pgbalancer::sql::parse_query(&sql::make(bytes));
+    let _ = sql::parse_query(&generator::make(bytes));
 });

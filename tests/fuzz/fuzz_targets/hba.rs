@@ -1,8 +1,8 @@
 //! Parses any text as pool_hba.conf and checks a client against its rules. It must not panic.
 #![no_main]
 
+use auth::hba::{self, Client, HbaMatch, Host, Peer};
 use libfuzzer_sys::fuzz_target;
-use pgbalancer::auth::hba::{self, Client, HbaMatch, Host, Peer};
 
 fuzz_target!(|text: &str| {
     let mut include = |name: &str| Ok(format!("{name} @{name}"));

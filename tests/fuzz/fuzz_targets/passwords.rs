@@ -1,9 +1,9 @@
 //! Parses any bytes as pool_passwd, with and without a key. It must not panic.
 #![no_main]
 
+use auth::pool_key::PoolKey;
+use auth::pool_passwd::PoolPasswd;
 use libfuzzer_sys::fuzz_target;
-use pgbalancer::auth::pool_key::PoolKey;
-use pgbalancer::auth::pool_passwd::PoolPasswd;
 
 fuzz_target!(|bytes: &[u8]| {
     let key = PoolKey::new(b"a key");

@@ -1,9 +1,9 @@
 //! Sends any bytes as a PCP client, split anywhere. It must not panic or accept a login.
 #![no_main]
 
+use auth::pcp_conf::PcpConf;
+use daemon::pcp::{NextStep, PcpConnection};
 use libfuzzer_sys::fuzz_target;
-use pgbalancer::auth::pcp_conf::PcpConf;
-use pgbalancer::daemon::pcp::{NextStep, PcpConnection};
 
 fuzz_target!(|pieces: Vec<Vec<u8>>| {
     let users = PcpConf::parse(b"ann:5ebe2294ecd0e0f08eab7690d2a6ee69", "pcp.conf").0;

@@ -1,10 +1,10 @@
 //! Sends any request head to the REST API. It must not panic or accept a token.
 #![no_main]
 
+use admin::AccessLevel;
+use auth::token::Tokens;
+use daemon::rest::{EventQuery, MatchedEndpoint, Peer, Policy, RequestHead};
 use libfuzzer_sys::fuzz_target;
-use pgbalancer::admin::AccessLevel;
-use pgbalancer::auth::token::Tokens;
-use pgbalancer::daemon::rest::{EventQuery, MatchedEndpoint, Peer, Policy, RequestHead};
 
 fuzz_target!(|fields: (String, String, Option<String>, Option<String>, Option<String>, Option<String>)| {
     let (method, target, host, origin, authorization, last_event) = &fields;

@@ -1,8 +1,8 @@
 //! Runs a SCRAM exchange with any bytes as the peer's messages, as server and as client. It must not succeed.
 #![no_main]
 
+use auth::scram::{Binding, ClientExchange, SaltedKeys, ServerExchange, Verifier};
 use libfuzzer_sys::fuzz_target;
-use pgbalancer::auth::scram::{Binding, ClientExchange, SaltedKeys, ServerExchange, Verifier};
 
 const VERIFIER: &str = "SCRAM-SHA-256$1:W22ZaJ0SNY7soEsUEjb6gQ==$WG5d8oPm3OtcPnkdi4Uo7BkeZkBFzpcXkuLmtbsT4qY=:\
                         wfPLwcE6nTWhTAmQ7tl2KeoiWGPlZqQxSrmfPwDl2dU=";

@@ -1,8 +1,8 @@
 //! Parses any bytes as messages of a client and of a server. It must not panic.
 #![no_main]
 
+use base::wire::{backend, frame, frontend, startup};
 use libfuzzer_sys::fuzz_target;
-use pgbalancer::base::wire::{backend, frame, frontend, startup};
 
 fuzz_target!(|bytes: &[u8]| {
     let _ = frame::header(bytes);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use pgbalancer::base::sys::shell::quote_word;
+use base::sys::shell::quote_word;
 
 use super::{Recipe, Service};
 use crate::harness::server_watch::ask_once;
@@ -153,8 +153,7 @@ impl Day {
         let flushed: u64 =
             self.on_node(self.primary, "SELECT pg_current_wal_flush_lsn() - '0/0'").parse().unwrap();
         wait::until_true("the record of that position", || {
-            let record =
-                pgbalancer::cluster::succession::Record::load(&self.recipe.path("pgbalancer_primary.json"));
+            let record = cluster::succession::Record::load(&self.recipe.path("pgbalancer_primary.json"));
             let record: serde_json::Value = serde_json::from_slice(&record.unwrap().to_bytes()).unwrap();
             record["primary"]["samples"].as_array().unwrap().iter().any(|it| it[0].as_u64() >= Some(flushed))
         });

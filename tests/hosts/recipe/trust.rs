@@ -42,7 +42,7 @@ impl Recipe {
     }
 
     fn renew_certificate(&self) {
-        let texts = pgbalancer::base::tls::create_self_signed(&["another.example"]).unwrap();
+        let texts = base::tls::create_self_signed(&["another.example"]).unwrap();
         for (name, text) in ["pgbalancer.crt", "pgbalancer.key"].into_iter().zip(texts) {
             process::write(&self.path(name), text.as_bytes());
         }

@@ -161,7 +161,7 @@ fn make_users(cluster: &Cluster) -> String {
     let mut passwords = String::new();
     // The oldest versions have another default.
     client.query("SET password_encryption = 'scram-sha-256'").succeeded();
-    let key = pgbalancer::auth::pool_key::PoolKey::new(KEY.trim().as_bytes()).unwrap();
+    let key = auth::pool_key::PoolKey::new(KEY.trim().as_bytes()).unwrap();
     for (kind, backend, user) in each_user() {
         let secret = secret(&user);
         let until = if user.ends_with(EXPIRED) { "2000-01-01" } else { "infinity" };

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use pgbalancer::daemon::mqtt::client::Publisher;
-use pgbalancer::state::config::Config;
-use pgbalancer::state::shm::{EventKind, EventNote, Segment, Sizes};
+use daemon::mqtt::client::Publisher;
+use state::config::Config;
+use state::shm::{EventKind, EventNote, Segment, Sizes};
 
 use super::BTreeSet;
 use crate::harness::mosquitto::Mosquitto;

@@ -20,8 +20,8 @@ use std::path::Path;
 use crate::harness::seeds::number;
 use compare::{Compared, compare};
 use measure::{Figures, figures};
-use pgbalancer::routing::route::adaptive::Algorithm;
 use policy::{LeastInFlight, PeakEwma, Policy, Prequal, RoundRobin, RunningCounts, WeightedRandom};
+use routing::route::adaptive::Algorithm;
 use scenario::Scenario;
 use world::{Measurements, WORKERS, World};
 

@@ -1,7 +1,7 @@
 //! The formulas of the original pgbalancer, which were never compiled into it: a score of lifetime success
 //! rate, latency and a "load" derived from latency; the node with the highest score is chosen.
 
-use pgbalancer::routing::route::adaptive::Candidate;
+use routing::route::adaptive::Candidate;
 
 use super::policy::{Policy, Token, random_unit};
 use crate::simulation::rng::Rng;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use pgbalancer::routing::route::adaptive::{
+use routing::route::adaptive::{
     AdaptiveSettings, Algorithm, Candidate, ChoiceReason, Model, Outcome, StatementClass,
 };
 

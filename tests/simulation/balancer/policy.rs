@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use pgbalancer::routing::route::adaptive::Candidate;
+use routing::route::adaptive::Candidate;
 
 use crate::simulation::rng::Rng;
 
@@ -13,7 +13,7 @@ pub(super) struct Token {
     pub(super) begin: u64,
     /// Number of statements that ran on the node when it began.
     pub(super) before: usize,
-    pub(super) ours: Option<pgbalancer::routing::route::adaptive::RunningStatement>,
+    pub(super) ours: Option<routing::route::adaptive::RunningStatement>,
 }
 
 pub(super) trait Policy {

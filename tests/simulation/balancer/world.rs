@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use pgbalancer::routing::route::adaptive::Candidate;
+use routing::route::adaptive::Candidate;
 
 use super::node::{Arrival, Node};
 use super::policy::{Policy, Token, random_unit};

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgbalancer::base::wire::backend::TxStatus;
+use base::wire::backend::TxStatus;
 
 use super::super::features::{Endpoint, Rules};
 use super::super::postgres::{ServerSession, SharedState, Storage};

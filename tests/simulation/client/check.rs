@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use pgbalancer::base::wire::backend::{self, TxStatus};
-use pgbalancer::base::wire::frame;
+use base::wire::backend::{self, TxStatus};
+use base::wire::frame;
 
 use super::super::statement::{Id, Statement};
 

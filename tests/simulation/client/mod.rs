@@ -4,7 +4,7 @@ mod belief;
 mod check;
 mod script;
 
-use pgbalancer::base::wire::{PROTOCOL_3_0, frontend};
+use base::wire::{PROTOCOL_3_0, frontend};
 
 use super::features::{Endpoint, Rules};
 use super::rng::Rng;
@@ -160,7 +160,7 @@ impl Client {
 
     /// True if it has no open transaction.
     pub(super) fn is_idle(&self) -> bool {
-        self.model.status() == pgbalancer::base::wire::backend::TxStatus::Idle
+        self.model.status() == base::wire::backend::TxStatus::Idle
     }
 
     /// Returns the messages of the next step.
@@ -311,7 +311,7 @@ impl Client {
         }
         self.last_request.failed = true;
         let reads = matches!(undone, [sent] if sent.effective_statement.is_read());
-        let outside = self.model.status() == pgbalancer::base::wire::backend::TxStatus::Idle;
+        let outside = self.model.status() == base::wire::backend::TxStatus::Idle;
         let has_lost_commit = self.has_commit_tag && message.ends_with("the state of its last transaction");
         effects.loss_errors.push(LossError {
             code: code.to_owned(),

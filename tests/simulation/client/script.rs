@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use pgbalancer::base::wire::backend::TxStatus;
-use pgbalancer::base::wire::frontend;
+use base::wire::backend::TxStatus;
+use base::wire::frontend;
 
 use super::super::features::{Endpoint, Features};
 use super::super::rng::Rng;

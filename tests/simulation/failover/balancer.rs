@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::failover::{Action, Input, Manager, Node, Request, Rules};
-use pgbalancer::cluster::probe::{self, CheckedNode, Reply, Tracker, Unreachable};
-use pgbalancer::cluster::status_file;
-use pgbalancer::cluster::succession::{Policy, Record, Refusal};
-use pgbalancer::state::config::LogStandbyDelay;
-use pgbalancer::state::shm::{Cause, Leadership, NodeStatus, Probe, QueryHold, StartPermit};
+use base::types::NodeId;
+use cluster::failover::{Action, Input, Manager, Node, Request, Rules};
+use cluster::probe::{self, CheckedNode, Reply, Tracker, Unreachable};
+use cluster::status_file;
+use cluster::succession::{Policy, Record, Refusal};
+use state::config::LogStandbyDelay;
+use state::shm::{Cause, Leadership, NodeStatus, Probe, QueryHold, StartPermit};
 
 use super::super::schedule::{MILLISECOND, Micros, SECOND};
 use super::World;

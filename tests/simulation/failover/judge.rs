@@ -1,10 +1,10 @@
 //! The guarantees of a failover. They are checked against the model, not against pgbalancer's view of it.
 
-use pgbalancer::auth::pgclient::conninfo::Fence;
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::probe::CheckedNode;
-use pgbalancer::cluster::succession::{Change, Obstacle};
-use pgbalancer::state::shm::Probe;
+use auth::pgclient::conninfo::Fence;
+use base::types::NodeId;
+use cluster::probe::CheckedNode;
+use cluster::succession::{Change, Obstacle};
+use state::shm::Probe;
 
 use super::super::schedule::{Micros, SECOND};
 use super::World;

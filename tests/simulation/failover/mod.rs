@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::failover::Request;
-use pgbalancer::cluster::succession::Change;
-use pgbalancer::state::config::{Backend, Config};
-use pgbalancer::state::shm::Cause;
+use base::types::NodeId;
+use cluster::failover::Request;
+use cluster::succession::Change;
+use state::config::{Backend, Config};
+use state::shm::Cause;
 
 use super::rng::Rng;
 use super::schedule::{MILLISECOND, Micros, SECOND, Schedule};

@@ -1,15 +1,15 @@
 //! Model of PostgreSQL servers with streaming replication, and of the network between them. Uses no decision of
 //! pgbalancer.
 
-use pgbalancer::cluster::probe::{SettingOrigin, StartupWait, Unreachable};
-use pgbalancer::cluster::succession::QuorumChange;
+use cluster::probe::{SettingOrigin, StartupWait, Unreachable};
+use cluster::succession::QuorumChange;
 use std::collections::BTreeMap;
 
-use pgbalancer::auth::pgclient::conninfo::{Fence, Source};
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::probe::{Answer, Replica, Reply, Upstream};
-use pgbalancer::cluster::succession::{Branch, Change, Fork};
-use pgbalancer::state::position::Lsn;
+use auth::pgclient::conninfo::{Fence, Source};
+use base::types::NodeId;
+use cluster::probe::{Answer, Replica, Reply, Upstream};
+use cluster::succession::{Branch, Change, Fork};
+use state::position::Lsn;
 
 use super::super::rng::Rng;
 use super::super::schedule::{MILLISECOND, Micros, SECOND};

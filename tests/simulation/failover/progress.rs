@@ -1,8 +1,8 @@
 //! Progress: when the faults have ended, writes work again within a minute, unless the state is one that doc/failover.md lists
 //! under "When an operator must decide".
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::succession::Obstacle;
+use base::types::NodeId;
+use cluster::succession::Obstacle;
 
 use super::super::schedule::{Micros, SECOND};
 use super::postgres::Server;

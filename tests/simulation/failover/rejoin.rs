@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use pgbalancer::auth::pgclient::conninfo::Fence;
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cli::rejoin::consent::{self, Doubt};
-use pgbalancer::cli::rejoin::plan::{
+use auth::pgclient::conninfo::Fence;
+use base::types::NodeId;
+use cli::rejoin::consent::{self, Doubt};
+use cli::rejoin::plan::{
     Comparison, Finding, Gate, Method, Node, Relation, Report, Role, Verdict, choose_method,
 };
-use pgbalancer::state::shm::{PgRole, QueryHold};
 use serde_json::json;
+use state::shm::{PgRole, QueryHold};
 
 use super::super::schedule::{MILLISECOND, Micros};
 use super::World;

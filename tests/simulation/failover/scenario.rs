@@ -1,7 +1,7 @@
 //! Scenario of a run, drawn from its seed: the servers, the configuration and the faults.
 
-use pgbalancer::base::sys::host;
-use pgbalancer::base::types::NodeId;
+use base::sys::host;
+use base::types::NodeId;
 
 use super::super::rng::Rng;
 use super::super::schedule::{MILLISECOND, Micros, SECOND};

@@ -2,10 +2,10 @@
 //!
 //! Either a failover comes first, or an operator must decide. In both cases the restored server is neither used nor changed.
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::failover::Request;
-use pgbalancer::cluster::succession::Obstacle;
-use pgbalancer::state::shm::Standing;
+use base::types::NodeId;
+use cluster::failover::Request;
+use cluster::succession::Obstacle;
+use state::shm::Standing;
 
 use super::super::schedule::{MILLISECOND, Micros, SECOND};
 use super::postgres::{Receiver, Start};

@@ -3,16 +3,16 @@
 //! A procedure blocks, so the world advances inside its calls, and a killed one is unwound. A task that starts meanwhile
 //! runs inside such a call, as if the process of the first one got no CPU.
 
-use pgbalancer::cluster::succession::QuorumChange;
+use cluster::succession::QuorumChange;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::failover::{Input, ScriptEnd, ScriptId, ServerTask};
-use pgbalancer::cluster::probe::{CheckedNode, Reply};
-use pgbalancer::cluster::server_control::{ChangeError, Reconciliation, Servers, reconcile, replace_primary};
-use pgbalancer::cluster::succession::{Change, Policy, Record};
+use base::types::NodeId;
+use cluster::failover::{Input, ScriptEnd, ScriptId, ServerTask};
+use cluster::probe::{CheckedNode, Reply};
+use cluster::server_control::{ChangeError, Reconciliation, Servers, reconcile, replace_primary};
+use cluster::succession::{Change, Policy, Record};
 
 use super::super::schedule::{MILLISECOND, Micros, SECOND};
 use super::World;

@@ -7,7 +7,7 @@ mod transaction;
 
 use std::collections::BTreeMap;
 
-use pgbalancer::base::types::NodeId;
+use base::types::NodeId;
 
 pub(super) use process::{Process, SharedState};
 pub(super) use storage::Storage;

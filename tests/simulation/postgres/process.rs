@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use pgbalancer::base::wire::backend::{self, Column, Notice, TxStatus};
-use pgbalancer::base::wire::{frame, frontend};
+use base::wire::backend::{self, Column, Notice, TxStatus};
+use base::wire::{frame, frontend};
 
 use super::super::features::DATABASE;
 use super::super::rng::Rng;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgbalancer::base::wire::backend::TxStatus;
+use base::wire::backend::TxStatus;
 
 use super::super::features::ALIAS_SETTING;
 use super::super::statement::{HUGE, Id, ROWS, Statement};

@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use pgbalancer::base::sys::clock;
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::failover::Request;
-use pgbalancer::cluster::health::{self, Checker, Moment, Outcome, Report, Step};
-use pgbalancer::cluster::probe::{
+use base::sys::clock;
+use base::types::NodeId;
+use cluster::failover::Request;
+use cluster::health::{self, Checker, Moment, Outcome, Report, Step};
+use cluster::probe::{
     Answer, CheckInterval, CheckedNode, Findings, Replica, Reply, Round, Rules, Tracker, Unreachable,
     Upstream,
 };
-use pgbalancer::state::config::{Backend, Config, LogStandbyDelay};
-use pgbalancer::state::shm::{Cause, HealthRow, Leadership, NodeStatus, QueryHold};
+use state::config::{Backend, Config, LogStandbyDelay};
+use state::shm::{Cause, HealthRow, Leadership, NodeStatus, QueryHold};
 
 use super::super::event::Event;
 use super::super::network::FIRST_PORT;
@@ -259,7 +259,7 @@ impl World {
     }
 
     fn apply(&mut self, findings: Findings) {
-        findings.lines.into_iter().for_each(pgbalancer::base::log::Line::emit);
+        findings.lines.into_iter().for_each(base::log::Line::emit);
         for (id, probe) in findings.probes {
             self.segment.nodes.set_probe(id, probe);
         }

@@ -7,14 +7,14 @@ mod scripts;
 
 use std::time::Duration;
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::failover::{
+use base::types::NodeId;
+use cluster::failover::{
     Action, CatchUp, Input, Manager, Node, Reply, Request, Rules, is_detached_by_operator,
 };
-use pgbalancer::proxy::session::WorkerTask;
-use pgbalancer::state::config::Config;
-use pgbalancer::state::shm::{Cause, NodeStatus, QueryHold};
-use pgbalancer::state::view::ClusterView;
+use proxy::session::WorkerTask;
+use state::config::Config;
+use state::shm::{Cause, NodeStatus, QueryHold};
+use state::view::ClusterView;
 
 use super::event::Event;
 use super::mutations::Mutation;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::failover::{Command, Input, Request, Script, ScriptEnd, ScriptId};
+use base::types::NodeId;
+use cluster::failover::{Command, Input, Request, Script, ScriptEnd, ScriptId};
 
 use super::super::event::Event;
 use super::super::rng::Rng;

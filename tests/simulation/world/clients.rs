@@ -1,6 +1,6 @@
 //! Steps of the clients, and the data that they receive.
 
-use pgbalancer::base::net::Owner;
+use base::net::Owner;
 
 use super::super::client::{LastRequest, Stage};
 use super::super::event::Event;

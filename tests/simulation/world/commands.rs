@@ -1,9 +1,9 @@
 //! Commands of operators, and the rule for their answers: after a command that has reported success, the cluster
 //! accepts writes within a limited time.
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::failover::{Input, Reply, Request};
-use pgbalancer::state::shm::QueryHold;
+use base::types::NodeId;
+use cluster::failover::{Input, Reply, Request};
+use state::shm::QueryHold;
 
 use super::super::scenario::{Command, OperatorRequest, WAIT_TIMEOUT};
 use super::super::schedule::{Micros, SECOND};

@@ -1,7 +1,7 @@
 //! Sets the rules for statements, checks the statements that servers run, and counts the use of the features.
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::state::shm::{CountedFailure, ResultCounter, RuleCount, StatementRule, Totals};
+use base::types::NodeId;
+use state::shm::{CountedFailure, ResultCounter, RuleCount, StatementRule, Totals};
 
 use super::super::event::Event;
 use super::super::features::{Endpoint, Rules};

@@ -1,8 +1,8 @@
 //! Rules that must hold in every run.
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::proxy::pool::ServerConn;
-use pgbalancer::state::shm::{NodeStatus, QueryHold, RuleCount};
+use base::types::NodeId;
+use proxy::pool::ServerConn;
+use state::shm::{NodeStatus, QueryHold, RuleCount};
 
 use super::super::client::{LossError, Stage};
 use super::super::event::Event;

@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use pgbalancer::cluster::failover::Request;
-use pgbalancer::state::config::Config;
-use pgbalancer::state::shm::{NodeStatus, Segment};
+use cluster::failover::Request;
+use state::config::Config;
+use state::shm::{NodeStatus, Segment};
 
 use super::client::Client;
 use super::cluster::Cluster;

@@ -1,6 +1,6 @@
 //! Mail between workers, and the limit for the server connections that move with it.
 
-use pgbalancer::base::types::NodeId;
+use base::types::NodeId;
 
 use super::super::network::Peer;
 use super::super::scenario::USER_LIMIT;

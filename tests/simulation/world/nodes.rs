@@ -1,6 +1,6 @@
 //! Connections to the nodes, their server processes, and replication between the nodes.
 
-use pgbalancer::base::types::NodeId;
+use base::types::NodeId;
 
 use super::super::event::Event;
 use super::super::mutations::Mutation;

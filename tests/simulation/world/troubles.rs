@@ -1,7 +1,7 @@
 //! Start and end of the faults.
 
-use pgbalancer::base::types::NodeId;
-use pgbalancer::cluster::failover::Request;
+use base::types::NodeId;
+use cluster::failover::Request;
 
 use super::super::event::Event;
 use super::super::network::{End, Peer};
