@@ -2,14 +2,14 @@
 //!
 //! | Figure | Meaning | Measured in |
 //! |---|---|---|
-//! | plans | prepared calls; the typical time of the original text, minus the time of each | `routing/statement/saving.rs` |
-//! | attempts | time of prepared forms that were given up, or were far slower | `proxy/session/balanced/attempt.rs`, read batches |
+//! | plans | executions of statements that `auto_prepare` has prepared | `proxy/session/client/statistics.rs` |
+//! | attempts | time of prepared forms that were given up | `proxy/session/balanced/attempt.rs`, read batches |
 //! | logins | client logins minus server logins | `proxy/pool/open.rs` |
 //! | round trips | requests that were answered without a server | `proxy/session/balanced/local.rs` |
 //! | own work | logins and queries of pgbalancer itself | `auth/pgclient/cost.rs`, `Pool::count_own_queries` |
 //!
-//! There is no total, because pgbalancer cannot see the CPU of a server. The response time of a check is mostly the delay of the
-//! network. That delay cancels out only between two forms of the same read.
+//! The savings are counts and not times, because pgbalancer cannot see the CPU time of a server. Response times are no substitute: under
+//! load they consist mostly of waiting, so an estimate from them is many times too high.
 
 use std::fmt;
 
@@ -41,9 +41,7 @@ pub struct GainReport {
     pub summary: String,
     /// Reads that `auto_prepare` has run as a prepared statement; null if `max_tracked_statements` is 0.
     pub saved_plans: Option<u64>,
-    /// Estimate of the response time that they have saved; negative if they were slower, null if unknown.
-    pub saved_plans_ms: Option<f64>,
-    /// Response time lost by prepared forms that were given up, or were far slower.
+    /// Response time lost by prepared forms that were given up.
     pub failed_attempts_ms: f64,
     /// `client_logins` minus `server_logins`, at least 0.
     pub saved_logins: u64,
@@ -120,13 +118,11 @@ pub fn gain(context: &Context<'_>) -> GainReport {
     let saved_round_trips = segment.gain.saved_round_trips();
     let time = |kind| segment.gain.micros(kind) as f64 / 1e3;
     let plans: u64 = statements.iter().map(|it| it.prepared).sum();
-    let plans_ms = statements.iter().map(|it| it.saved_ms).sum::<f64>() + time(GainTime::KeptDescriptions);
     let is_tracked = segment.sizes().statements > 0;
     let (peak_clients, peak_connections) = segment.connection_peaks();
     GainReport {
-        summary: summary(is_tracked.then_some((plans, plans_ms)), saved_logins, saved_round_trips),
+        summary: summary(is_tracked.then_some(plans), saved_logins, saved_round_trips),
         saved_plans: is_tracked.then_some(plans),
-        saved_plans_ms: is_tracked.then_some(plans_ms),
         failed_attempts_ms: time(GainTime::Attempts),
         saved_logins,
         saved_round_trips,
@@ -192,19 +188,14 @@ fn cause_and_remedy(purpose: Purpose) -> Option<&'static str> {
     })
 }
 
-/// `plans`: their number, and the milliseconds that they have saved.
-fn summary(plans: Option<(u64, f64)>, logins: u64, round_trips: u64) -> String {
+/// Returns [`GainReport::summary`]. `plans` is `None` if statements are not tracked.
+fn summary(plans: Option<u64>, logins: u64, round_trips: u64) -> String {
     let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
     let rest = format!("{} and {}", counted(logins, "login"), counted(round_trips, "round trip"));
-    let Some((count, millis)) = plans else {
+    let Some(count) = plans else {
         return format!("Saved {rest}. Plans are not counted: max_tracked_statements is 0.");
     };
-    let time = match millis {
-        1.0.. => format!(" (about {})", time_text(millis)),
-        ..=-1.0 => format!(" (but about {} slower)", time_text(-millis)),
-        _ => String::new(),
-    };
-    format!("Saved {}{time}, {rest}.", counted(count, "plan"))
+    format!("Saved {}, {rest}.", counted(count, "plan"))
 }
 
 /// Returns the reads that could gain most, in the order of their shares.
@@ -317,7 +308,7 @@ fn advice(obstacle: Unprepared, config: &Config) -> Option<(&'static str, &'stat
 }
 
 fn time_text(millis: f64) -> String {
-    if millis.abs() < 1e3 { format!("{millis:.0} ms") } else { format!("{:.1} s", millis / 1e3) }
+    if millis < 1e3 { format!("{millis:.0} ms") } else { format!("{:.1} s", millis / 1e3) }
 }
 
 impl GainCandidate {
@@ -385,9 +376,8 @@ impl fmt::Display for GainReport {
 }
 
 #[test]
-fn summary_tells_gains_from_losses_and_from_unknown_figures() {
-    assert_eq!(summary(Some((9, 2500.0)), 1, 0), "Saved 9 plans (about 2.5 s), 1 login and 0 round trips.");
-    assert!(summary(Some((9, -7.0)), 0, 0).contains("7 ms slower"));
+fn summary_has_only_counts_and_names_unknown_ones() {
+    assert_eq!(summary(Some(9), 1, 0), "Saved 9 plans, 1 login and 0 round trips.");
     assert!(summary(None, 0, 0).contains("Plans are not counted"));
 }
 

@@ -30,7 +30,7 @@ report! {
         /// User name.
         user: String => bctl(11, "User").show(3, "username"),
         /// Text without literals and comments; empty without the role operator.
-        text: String => bctl(2, "Statement").major().show(22, "statement"),
+        text: String => bctl(2, "Statement").major().show(21, "statement"),
         /// True for a SELECT.
         is_read: bool,
         /// Finished calls, including errors and cache hits.
@@ -57,23 +57,21 @@ report! {
         batched: u64 => show(15, "batched"),
         /// Calls that `auto_prepare` has run as a prepared statement.
         prepared: u64 => show(16, "prepared"),
-        /// Estimate of the time on servers that these calls have saved; negative if they were slower.
-        saved_ms: f64 => bctl(12, "Saved ms").show(17, "saved_ms").decimals(3),
         /// Calls by node.
         nodes: Vec<NodeCalls> => show(13, "nodes").show_with(shares_text),
         /// Calls on the primary.
         primary_calls: u64,
         /// Their main routing rule.
         route: Option<MainCause>
-            => bctl(3, "On Primary").major().show(19, "primary_reason").read_as("route.text").show_with(cause_text),
+            => bctl(3, "On Primary").major().show(18, "primary_reason").read_as("route.text").show_with(cause_text),
         /// Calls that have pinned a session.
-        pins: u64 => show(18, "pins"),
+        pins: u64 => show(17, "pins"),
         /// Their main cause.
-        pin: Option<MainCause> => show(20, "pin_cause").show_with(cause_text),
+        pin: Option<MainCause> => show(19, "pin_cause").show_with(cause_text),
         /// Main reason why waiting calls were not batched.
-        obstacle: Option<MainCause> => show(21, "batch_obstacle").show_with(cause_text),
+        obstacle: Option<MainCause> => show(20, "batch_obstacle").show_with(cause_text),
         /// Main reason why calls of a read were not prepared.
-        not_prepared: Option<MainCause> => show(23, "not_prepared_because").show_with(cause_text),
+        not_prepared: Option<MainCause> => show(22, "not_prepared_because").show_with(cause_text),
     }
 }
 
@@ -223,7 +221,6 @@ impl Sum {
             cache_hits: totals.get(StatementCount::CacheHits),
             batched: totals.get(StatementCount::Batched),
             prepared: totals.get(StatementCount::Prepared),
-            saved_ms: millis(totals.get(StatementCount::SavedMicros).cast_signed() as f64),
             nodes: nodes.filter(|node| node.calls > 0).collect(),
             primary_calls,
             route,

@@ -28,7 +28,7 @@
 //! | Does a standby or a cached result have the writes that a read must see? | `state/shm/commit_log.rs` |
 //! | Where are the status and the role of a node? | `state/shm/nodes.rs`, `state/view.rs` |
 //! | What holds sessions back during a failover or a pause? | `state/shm/pause.rs`, `state/shm/lease.rs` |
-//! | Where are statements, errors and saved time counted? | `state/shm/statement_table.rs`, `state/shm/error_groups.rs`, `state/shm/gain.rs` |
+//! | Where are statements, errors and saved logins counted? | `state/shm/statement_table.rs`, `state/shm/error_groups.rs`, `state/shm/gain.rs` |
 //! | Where are events and incidents kept? | `state/shm/events.rs`, `state/shm/incidents.rs` |
 //! | What can a new program read after an upgrade? | `state/shm/former.rs` |
 #![deny(unsafe_code)]

@@ -127,25 +127,21 @@ fn frequent_read_is_prepared_with_its_varying_literals() {
 }
 
 #[test]
-fn reports_show_prepared_calls_and_saved_time() {
+fn reports_show_prepared_calls() {
     let mut pair = Pair::on(shared(), "off");
     let mut reads = super::gain::new_joins();
     assert_eq!(pair.obstacle(&reads.next().unwrap()), "measuring");
-    wait::until_true("saved time", || {
+    wait::until_true("prepared calls", || {
         let read = &reads.next().unwrap();
         (0..4).for_each(|_| pair.compare(read));
         let report = pair.crowd.holder.query("SHOW POOL_STATEMENTS");
-        report.column("saved_ms").iter().any(|it| it.parse::<f64>().unwrap() > 0.0)
+        report.column("prepared").iter().any(|it| it.parse::<u64>().unwrap() > 0)
             && pair.obstacle(read).is_empty()
     });
     let report = rest::get(&pair.crowd.balancer, "/api/v1/statements").success_json();
-    let row = report["statements"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|it| it["saved_ms"].as_f64() > Some(0.0))
-        .unwrap();
-    assert!(row["prepared"] != 0 && row["prepared"].as_u64() < row["calls"].as_u64(), "{row}");
+    let row =
+        report["statements"].as_array().unwrap().iter().find(|it| it["prepared"].as_u64() > Some(0)).unwrap();
+    assert!(row["prepared"].as_u64() < row["calls"].as_u64() && row.get("saved_ms").is_none(), "{row}");
 }
 
 #[test]

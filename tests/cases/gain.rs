@@ -41,11 +41,17 @@ fn savings_stand_beside_the_counts_of_own_work() {
     assert!(first.starts_with("Saved ") && first.contains("  login checks "), "{first}");
     let mut reads = new_joins();
     wait::until_true("saved plans", || {
-        let (read, before) = (reads.next().unwrap(), figure(&crowd, "saved_plans_ms"));
+        let (read, before) = (reads.next().unwrap(), figure(&crowd, "saved_plans"));
         (0..40).for_each(|_| drop(crowd.holder.query(&read).succeeded()));
-        figure(&crowd, "saved_plans_ms") > before
+        figure(&crowd, "saved_plans") > before
     });
-    assert!(figure(&crowd, "saved_plans") > 0.0 && figure(&crowd, "client_statements") >= 39.0);
+    assert!(figure(&crowd, "client_statements") >= 39.0);
+    // pgbalancer cannot see the CPU time of a server, so it claims no saved time.
+    let report = report(&crowd);
+    assert!(
+        report.get("saved_plans_ms").is_none() && !report["summary"].to_string().contains("about"),
+        "{report}"
+    );
     wait::until_true("an empty transaction without a server", || {
         let before = figure(&crowd, "saved_round_trips");
         crowd.holder.run(&["BEGIN", "COMMIT"]);

@@ -99,8 +99,22 @@ async function keyboardOpensAndClosesNode(page) {
   await page.getByRole('dialog').waitFor({ state: 'detached' });
 }
 
+async function slowNodeIsNotGreen(page) {
+  const stateOf = (id) => page.locator('.node', { hasText: `node ${id}` }).locator('.state');
+  await operatorLogsIn(page);
+  await stateOf(1).and(page.locator('.good')).waitFor();
+  // The tests of the detector cause this incident with a node that really is slow.
+  const incident = { kind: 'node_slow', subject: '1', summary: 'node 1 answers 40 times slower than node 0', cause: '', started_at: 1, ended_at: null };
+  await page.route('**/api/v1/status', async (route) => {
+    await route.fulfill({ json: { ...(await (await route.fetch()).json()), incidents: [incident] } });
+  });
+  await stateOf(1).and(page.locator('.warn', { hasText: 'Slow' })).waitFor();
+  await stateOf(2).and(page.locator('.good')).waitFor();
+  await page.unrouteAll({ behavior: 'ignoreErrors' });
+  await stateOf(1).and(page.locator('.good')).waitFor();
+}
+
 async function laggingStandbyIsExplained(page) {
-  await logIn(page, 'bob', 'pencil');
   await open(page, 'cluster');
   await see(page, `${NODE[0]} is the primary, and all standbys keep up.`);
   await page.reload();
@@ -464,6 +478,7 @@ const SCENARIOS = {
   holders: [operatorLogsIn, holdersOfAFullPoolAreNamedAndEnded, incompleteAnswerIsMarkedAndOvercome, loadingPageIsNotShownAsEmpty, cascadeIsDrawn],
   operation: [
     readOnlyUserSeesNoActions,
+    slowNodeIsNotGreen,
     laggingStandbyIsExplained,
     blockingSessionIsTerminated,
     routeIsExplained,

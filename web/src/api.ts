@@ -2,7 +2,7 @@
 import type { Responses } from './responses'
 
 export type Status = Responses['status']
-export type Node = Responses['nodes']['nodes'][number] & { incidentLag?: string }
+export type Node = Responses['nodes']['nodes'][number] & { incidentLag?: string; isSlow?: boolean }
 export type Standby = Responses['replication']['standbys'][number]
 export type History = Responses['history']
 export type NodeHistory = History['nodes'][number]

@@ -54,8 +54,10 @@ function Path({ node, standby }: { node: Node; standby: Standby | undefined }) {
   const isCurrent = !isBehind(node, standby) && (node.replication_lag_bytes ?? 0) < SMALL_DELAY && (node.replication_lag_seconds ?? 0) < 1
   const text = isBroken ? 'not replicating' : delay === undefined ? 'delay unknown' : isCurrent ? 'up to date' : `${delay} behind`
   const isGuess = !isBroken && standby?.upstream == null
+  // The line shows the replication, which can be healthy although the node answers slowly.
+  const [tone] = stateOf({ ...node, isSlow: false }, standby)
   return (
-    <span class={`path ${isBroken ? 'broken' : stateOf(node, standby)[0]} ${isGuess ? 'guess' : ''}`}>
+    <span class={`path ${isBroken ? 'broken' : tone} ${isGuess ? 'guess' : ''}`}>
       {text} {isGuess && <small>source unknown</small>}
     </span>
   )
@@ -109,7 +111,7 @@ function HealthStrip({ states }: { states: ReturnType<typeof healthOf> }) {
   const count = (tone: string) => states.filter((state) => state === tone).length
   const faults = [
     ['down', count('bad')],
-    ['lagging', count('warn')],
+    ['lagging or slow', count('warn')],
     ['detached', count('off')],
   ].filter(([, minutes]) => minutes !== 0)
   const text = faults.length === 0 ? 'without faults' : faults.map(([name, minutes]) => `${name} for ${minutes} min`).join(', ')

@@ -13,7 +13,7 @@ import { PoolsPage } from './pools'
 import { RoutingPage } from './routing'
 import { SessionsPage } from './sessions'
 import { SettingsPage } from './settings'
-import { withIncidentLag } from './state'
+import { withIncidents } from './state'
 import { StatementsPage } from './statements'
 import { ThemeButton } from './theme'
 import 'uplot/dist/uPlot.min.css'
@@ -79,7 +79,7 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
   }, [page])
   // Otherwise the event of a failure could stand below a healthy node until the next request.
   useEffect(nodes.refresh, [events?.[0]?.id])
-  const known = nodes.data?.nodes.map((node) => withIncidentLag(node, status.data?.incidents ?? [])) ?? []
+  const known = nodes.data?.nodes.map((node) => withIncidents(node, status.data?.incidents ?? [])) ?? []
   setNodes(known)
   return (
     <>

@@ -306,7 +306,6 @@ export interface Responses {
         text: string
       } | null
       rows: number
-      saved_ms: number
       text: string
       total_ms: number
       user: string
@@ -392,7 +391,6 @@ export interface Responses {
     peak_connections: number
     saved_logins: number
     saved_plans: number | null
-    saved_plans_ms: number | null
     saved_round_trips: number
     server_logins: number
     summary: string

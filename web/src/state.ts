@@ -33,11 +33,13 @@ export function isInUse(node: Node): boolean {
   return ['up', 'waiting'].includes(node.status)
 }
 
-/** Adds the delay that an open incident names. The node's own figure may be in bytes only, or stand still while replay is paused. */
-export function withIncidentLag(node: Node, incidents: Incident[]): Node {
-  if (node.replication_lag_bytes === 0 || (node.replication_lag_seconds ?? 0) >= LONG_DELAY_SECONDS) return node
-  const incident = incidents.find((one) => one.kind === 'lag' && one.subject === `${node.id}`)
-  return { ...node, incidentLag: incident?.summary.match(/up to \d+ \w+/)?.[0] }
+/** Adds what only the open incidents know about a node: that it is slow, and its replication lag as a time. */
+export function withIncidents(node: Node, incidents: Incident[]): Node {
+  const find = (kind: string) => incidents.find((one) => one.kind === kind && one.subject === `${node.id}`)
+  // The node's own figure for the lag may be in bytes only, or stand still while replay is paused.
+  const isLagKnown = node.replication_lag_bytes === 0 || (node.replication_lag_seconds ?? 0) >= LONG_DELAY_SECONDS
+  const incidentLag = isLagKnown ? undefined : find('lag')?.summary.match(/up to \d+ \w+/)?.[0]
+  return { ...node, incidentLag, isSlow: find('node_slow') !== undefined }
 }
 
 export function isBehind(node: Node, standby: Standby | undefined): boolean {
@@ -48,6 +50,7 @@ export function isBehind(node: Node, standby: Standby | undefined): boolean {
 /** Returns colour and name of a node's state. */
 export function stateOf(node: Node, standby: Standby | undefined): [Tone, string] {
   if (node.fault === '' && isBehind(node, standby)) return ['warn', 'Lagging']
+  if (node.isSlow && toneOf(node.state) === 'good') return ['warn', 'Slow']
   return STATES[node.state] ?? ['off', node.state]
 }
 
@@ -114,10 +117,10 @@ const ORDER: Tone[] = ['off', 'good', 'warn', 'bad']
 /** Returns the worst state of each minute of the last hour, oldest first. */
 export function healthOf(id: number, history: History | undefined, events: Event[]): (Tone | null)[] {
   const own = history?.nodes.find((node) => node.node === id)
-  // Without the standby's application name, only an incident knows the delay as a time.
-  const lags = events.filter((event) => event.kind === 'lag' && event.node === id).map(spanOf)
-  const isInLag = (time = 0) => lags.some(([start, end]) => start <= time && time <= end)
-  const isLate = (at: number) => (own?.lag_seconds[at] ?? 0) >= LONG_DELAY_SECONDS || isInLag(history?.at[at])
+  // Without the standby's application name, only an incident knows the delay as a time. The same holds for a slow node.
+  const incidents = events.filter((event) => ['lag', 'node_slow'].includes(event.kind) && event.node === id).map(spanOf)
+  const isInIncident = (time = 0) => incidents.some(([start, end]) => start <= time && time <= end)
+  const isLate = (at: number) => (own?.lag_seconds[at] ?? 0) >= LONG_DELAY_SECONDS || isInIncident(history?.at[at])
   const states = own?.state.map((state, at) => (toneOf(state) === 'good' && isLate(at) ? 'lagging' : state)) ?? []
   const size = 60 / (history?.interval ?? 5)
   return Array.from({ length: 60 }, (_, at) => {

@@ -32,7 +32,6 @@ export interface Row extends Statement {
 const COLUMNS: [string, (row: Row) => number | null | undefined, (value: number) => string][] = [
   ['Load now', (row) => row.share, percent],
   ['Total time', (row) => row.total_ms, millis],
-  ['Saved', (row) => (row.prepared > 0 ? row.saved_ms : null), millis],
   ['Calls', (row) => row.calls, number],
   ['p99', (row) => row.p99_ms, millis],
   ['Waited', (row) => row.wait_ms, millis],
@@ -84,7 +83,7 @@ export function StatementsPage({ history, query, mayChange }: { history?: Histor
       </div>
       <StatementTable rows={rows} openedKey={query.has('filter') && rows.length === 1 ? rows[0]?.key : undefined} history={history} {...shared} />
       <p class="hint">
-        Load compares the 20 busiest statements of the last 5 to 10 s, with their running calls. Other figures count completed calls since the start. Saved estimates the gain of automatic preparation.
+        Load compares the 20 busiest statements of the last 5 to 10 s, with their running calls. Other figures count completed calls since the start.
       </p>
     </>
   )
@@ -226,7 +225,7 @@ function Details({ row, slowdowns }: { row: Row; slowdowns: Slowdown[] }) {
     Duration: `median ${millis(row.p50_ms)} · p95 ${millis(row.p95_ms)} · p99 ${millis(row.p99_ms)}`,
     Slower: slowdowns.map((one) => `${millis(one.slow_ms)} instead of ${millis(one.usual_ms)} at ${time(one.since)}`).join(' · '),
     Calls: `${number(row.calls)} with ${plural(row.rows, 'row')} · ${share(row.cache_hits)} from the cache · ${share(row.batched)} in batches`,
-    Prepared: row.prepared > 0 && `${share(row.prepared)} of the calls, which has ${row.saved_ms < 0 ? 'cost' : 'saved'} about ${millis(Math.abs(row.saved_ms))}`,
+    Prepared: row.prepared > 0 && `${share(row.prepared)} of the calls`,
     'Not prepared': because(row.not_prepared),
     Nodes: hasSeveralNodes() && row.nodes.map(({ node, calls }) => `${share(calls)} on ${nameOf(node)}`).join(' · '),
     'On primary': hasSeveralNodes() && row.is_read && row.route && `${because(row.route)} ${routeRemedy(row.route.name)}`,

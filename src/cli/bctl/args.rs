@@ -443,7 +443,6 @@ pub(super) enum StatementOrder {
     Wait,
     Errors,
     Rows,
-    Saved,
 }
 
 #[derive(Debug, Subcommand)]

@@ -4,4 +4,3 @@ mod batch_limit;
 pub mod plans;
 pub mod preparation;
 pub mod prepared_form;
-pub(crate) mod saving;

@@ -8,7 +8,6 @@
 //!    (Page's CUSUM test). The phase ends when this excess is too
 //!    large, and otherwise after a period that doubles each time.
 //! 3. **Measuring** again, since the whole server may have become slower. What is left of the excess then is a loss. A small
-//!    credit from earlier savings pays for single delays, such as a read from the disk, but cannot hide a bad plan for long.
 //! 4. **Paused** after a loss, until the original has run for 30 times as long. Failed attempts thus cost about 3%, and less
 //!    with each one. The next attempt prepares a new statement, because the server never reconsiders an old one.
 //!
@@ -25,7 +24,6 @@
 
 use std::time::Duration;
 
-use super::saving::Saving;
 use state::shm::{MeanTime, Unprepared};
 
 /// Executions that are not measured: the caches of the server are cold, and most texts that are this rare stay so.
@@ -55,7 +53,6 @@ const MAX_DOUBLINGS: u8 = 10;
 /// Seconds from which on a read is left alone. Planning is a small part of that, and a batch would soon give it up.
 pub const LONG_READ: f32 = 0.1;
 
-/// Half of the savings is credited, up to this many times the excess that ends a period.
 const MAX_CREDIT: f32 = 5.0;
 
 /// Values that take this many times as long as the original use that for the next [`AVOIDED_USES`].
@@ -122,8 +119,6 @@ pub struct Preparation {
     new_variants: usize,
     /// The plan may have chosen the rows of an answer. Such a text is never prepared again.
     pub has_reached_limit: bool,
-    /// For reports. No decision depends on it.
-    pub saving: Saving,
 }
 
 impl Default for Preparation {
@@ -144,7 +139,6 @@ impl Default for Preparation {
             variants: Vec::new(),
             new_variants: 0,
             has_reached_limit: false,
-            saving: Saving::default(),
         }
     }
 }
@@ -221,7 +215,6 @@ impl Preparation {
             Phase::Measuring(_) if time >= LONG_READ => self.pause(Unprepared::Long, NOISE),
             Phase::Measuring(times) => {
                 times.add(time, batch_size);
-                self.saving.note_original(time);
                 if times.rounds >= if self.original == 0.0 { FIRST_ROUNDS } else { MEASURED_ROUNDS } {
                     let mean = times.total / times.count;
                     self.decide(mean);
@@ -253,17 +246,14 @@ impl Preparation {
 
     /// Ends a measurement with this result.
     fn decide(&mut self, mean: f32) {
-        self.saving.end_measurement(mean);
         // A mean of few executions is often too low, so it falls slowly.
         self.original = mean.max(self.original.midpoint(mean));
         let loss = std::mem::take(&mut self.streak).excess_over(self.original);
         let unpaid = loss - self.credit;
         self.credit = (-unpaid).clamp(0.0, self.credit);
         if unpaid > self.max_excess() / 2.0 {
-            self.saving.blame_plan_for_delays();
             return self.note_loss(Unprepared::Slower, loss);
         }
-        self.saving.excuse_delays();
         self.phase = Phase::Prepared(self.period);
     }
 
@@ -271,18 +261,16 @@ impl Preparation {
         NOISE.max(MAX_EXCESS * self.original)
     }
 
-    /// Records the time of the prepared form with the hash of its values. Returns [`Saving::of_execution`].
-    pub fn note_prepared(&mut self, time: Duration, batch_size: u32, values: u64) -> i64 {
+    /// Records the time of the prepared form with the hash of its values.
+    pub fn note_prepared(&mut self, time: Duration, batch_size: u32, values: u64) {
         let time = time.as_secs_f32();
-        let saved = self.saving.of_execution(time);
-        let Some(time) = self.time_that_counts(time, values) else { return saved };
+        let Some(time) = self.time_that_counts(time, values) else { return };
         self.new_variants = 0;
         self.streak.add(time, batch_size);
         let excess = self.streak.excess_over(self.original);
         if excess <= 0.0 {
             self.credit = (self.credit - excess / 2.0).min(MAX_CREDIT * self.max_excess());
             self.streak = Times::default();
-            self.saving.excuse_delays();
         }
         if let Phase::Prepared(left) = self.phase {
             self.phase = Phase::Prepared(left - 1.0 / batch_size as f32);
@@ -294,7 +282,6 @@ impl Preparation {
                 self.losses = self.losses.saturating_sub(1);
             }
         }
-        saved
     }
 
     /// Remembers whether these values were slow. Returns their seconds, with those of an earlier delay that this one confirms;
@@ -406,7 +393,7 @@ mod tests {
         let obstacle_after = |millis: &[u64]| {
             let mut preparation = Preparation::default();
             preparation.decide(0.001);
-            millis.iter().for_each(|it| _ = preparation.note_prepared(Duration::from_millis(*it), 1, 7));
+            millis.iter().for_each(|it| preparation.note_prepared(Duration::from_millis(*it), 1, 7));
             preparation.obstacle()
         };
         assert_eq!(obstacle_after(&[1, 90, 1, 90, 1]), None);

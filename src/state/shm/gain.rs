@@ -12,9 +12,7 @@ use base::sys::clock;
 /// A sum of microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount)]
 pub enum GainTime {
-    /// Saved by describing kept statements.
-    KeptDescriptions,
-    /// Lost by prepared forms that have failed or were far slower.
+    /// Lost by prepared forms that have failed or were given up.
     Attempts,
     /// Used for separate Parse requests that `describe_from_memory` can save.
     AvoidableDescriptions,
@@ -81,14 +79,9 @@ region! {
 }
 
 impl GainStats {
-    /// Adds microseconds, which may be negative.
-    pub fn add_micros(&self, worker: usize, kind: GainTime, micros: i64) {
-        self.times.of(worker).with(kind as usize, |sum| sum.fetch_add(micros.cast_unsigned(), Relaxed));
-    }
-
     /// Adds a duration.
     pub fn add(&self, worker: usize, kind: GainTime, time: Duration) {
-        self.add_micros(worker, kind, clock::micros(time).cast_signed());
+        self.times.of(worker).with(kind as usize, |sum| sum.fetch_add(clock::micros(time), Relaxed));
     }
 
     /// Adds a login or a query of pgbalancer. `worker`: `None` outside of the pools.
@@ -110,9 +103,9 @@ impl GainStats {
     }
 
     /// Returns the sum over all processes.
-    pub fn micros(&self, kind: GainTime) -> i64 {
+    pub fn micros(&self, kind: GainTime) -> u64 {
         let rows = (0..self.workers).map(|row| self.times.of(row).with(kind as usize, Word::get));
-        rows.fold(0, u64::wrapping_add).cast_signed()
+        rows.fold(0, u64::wrapping_add)
     }
 
     /// Counts a completed login of a pool to a server.

@@ -20,7 +20,7 @@ const CLASSES: usize = 96;
 /// Width of the lowest classes in microseconds.
 const RESOLUTION: u64 = 16;
 
-const CLASSES_AT: usize = 9;
+const CLASSES_AT: usize = 8;
 const RULES_AT: usize = CLASSES_AT + CLASSES;
 const PINS_AT: usize = RULES_AT + RULES;
 const OBSTACLES_AT: usize = PINS_AT + PinCause::COUNT;
@@ -82,8 +82,6 @@ pub enum StatementCount {
     Batched,
     /// Calls that `auto_prepare` has run as a prepared statement.
     Prepared,
-    /// Estimate of the time that these calls have saved, as the bits of an `i64`.
-    SavedMicros,
     /// Calls in the class of this duration in microseconds.
     Duration(u64),
     /// Calls that the rule with this number has sent to the primary.
@@ -108,7 +106,6 @@ impl StatementCount {
             StatementCount::CacheHits => 5,
             StatementCount::Batched => 6,
             StatementCount::Prepared => 7,
-            StatementCount::SavedMicros => 8,
             StatementCount::Duration(micros) => {
                 let steps = micros / RESOLUTION;
                 let shift = (steps | 4).ilog2() - 2;

@@ -16,7 +16,7 @@ use admin::StatementReport;
 use base::report::Report;
 
 /// Counters, in the order of `StatementOrder`.
-const COUNTERS: [&str; 6] = ["total_ms", "calls", "wait_ms", "errors", "rows", "saved_ms"];
+const COUNTERS: [&str; 5] = ["total_ms", "calls", "wait_ms", "errors", "rows"];
 /// Bytes of a text in the table.
 const TEXT_WIDTH: usize = 60;
 
@@ -59,8 +59,7 @@ fn growth(mut rows: Vec<Value>, earlier: &HashMap<String, Value>) -> Vec<Value> 
         for name in COUNTERS {
             if let (Some(before), Some(value)) = (before, row.get_mut(name)) {
                 let change = value.as_f64().unwrap_or_default() - number(before, name);
-                // Only a saving can shrink.
-                *value = json!(if name == "saved_ms" { change } else { change.max(0.0) });
+                *value = json!(change.max(0.0));
             }
         }
     }

@@ -703,15 +703,12 @@ impl Balanced {
     fn note_success(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt) {
         let total = ctx.shared.now - attempt.sent;
         let time = total / attempt.reads.len() as u32;
-        for (index, read) in attempt.reads.iter().enumerate() {
-            if attempt.is_description {
-                let saved = read.plan.preparation.borrow_mut().saving.of_description(time);
-                ctx.shared.segment.gain.add_micros(ctx.shared.worker, GainTime::KeptDescriptions, saved);
-            } else if attempt.watch.has_waited_for_lock() {
-                // The time says nothing about the plan.
-                self.core.requests.note_attempt(index, read.substitute.map(|_| Ok(0)));
-            } else {
-                self.core.requests.note_attempt(index, read.note_time(time, 1).map(Ok));
+        // A description runs no statement.
+        for (index, read) in attempt.reads.iter().enumerate().filter(|_| !attempt.is_description) {
+            self.core.requests.note_attempt(index, read.substitute.map(|_| Ok(())));
+            // After a wait for a lock, the time says nothing about the plan.
+            if !attempt.watch.has_waited_for_lock() {
+                read.note_time(time, 1);
                 if read.plan.awaits_batches() {
                     let length = attempt.answers.get(attempt.first_answer() + index).len();
                     read.plan.batch_limit.note_answer(

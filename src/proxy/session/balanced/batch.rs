@@ -47,9 +47,6 @@ pub(crate) struct BatchedStatement {
     pid: i32,
     /// Length of the request in the session's input.
     length: usize,
-
-    /// Microseconds that the substitute has saved.
-    saved: Option<i64>,
     measurement: Option<RunningStatement>,
 }
 
@@ -64,8 +61,8 @@ impl BatchedStatement {
     }
 
     /// Records the time of a read in a batch of this size.
-    pub(crate) fn note_time(&mut self, time: Duration, size: u32) {
-        self.saved = self.read.note_time(time, size);
+    pub(crate) fn note_time(&self, time: Duration, size: u32) {
+        self.read.note_time(time, size);
     }
 
     pub(crate) fn number(&self) -> u64 {
@@ -242,7 +239,6 @@ impl Balanced {
             query: request.query,
             read,
             pid: ctx.pool.held(batch.pool_slot).pid,
-            saved: None,
             measurement,
         })
     }
@@ -364,8 +360,8 @@ impl Balanced {
         let mut call = ctx.begin_call(&member.query, text, Some((node, self.chooser.rule())));
         if let Some(call) = &mut call {
             call.add(StatementCount::Batched, 1);
-            if let Some(saved) = member.saved {
-                call.count_prepared(saved);
+            if member.read.substitute.is_some() {
+                call.count_prepared();
             }
         }
         if logs_messages(&ctx.config) {

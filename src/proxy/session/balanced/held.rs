@@ -177,16 +177,14 @@ impl HeldRead {
         self.form.response(ctx, self.prepared.as_deref(), answer).ok_or(Unprepared::Failed)
     }
 
-    /// Records its time in a batch of this size. Returns the microseconds that its substitute has saved.
-    pub(super) fn note_time(&self, time: Duration, batch_size: u32) -> Option<i64> {
+    /// Records its time in a batch of this size.
+    pub(super) fn note_time(&self, time: Duration, batch_size: u32) {
         let mut preparation = self.plan.preparation.borrow_mut();
         if let Some(substitute) = self.substitute {
-            return Some(preparation.note_prepared(time, batch_size, substitute.values));
-        }
-        if self.form != Form::Named {
+            preparation.note_prepared(time, batch_size, substitute.values);
+        } else if self.form != Form::Named {
             preparation.note_original(time, batch_size);
         }
-        None
     }
 
     /// Records that the response was given up. `cause`: the reason and the lost time, if this read is to blame.

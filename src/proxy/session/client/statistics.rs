@@ -66,11 +66,10 @@ impl Call {
         self.statement.slot().add(count, more);
     }
 
-    /// Counts that a prepared form has answered it, and has saved these microseconds.
-    pub(crate) fn count_prepared(&mut self, saved: i64) {
+    /// Counts that a prepared form has answered it.
+    pub(crate) fn count_prepared(&mut self) {
         self.unprepared = None;
         self.add(StatementCount::Prepared, 1);
-        self.add(StatementCount::SavedMicros, saved.cast_unsigned());
     }
 
     /// Records why its prepared form was given up.

@@ -203,9 +203,9 @@ impl Requests {
         }
     }
 
-    /// Records that an attempt has measured the running statement at `index`. `result`: the microseconds that its prepared form has
-    /// saved, or the reason of its failure; `None` if it has run as its original text.
-    pub(crate) fn note_attempt(&mut self, index: usize, result: Option<Result<i64, Unprepared>>) {
+    /// Records that an attempt has measured the running statement at `index`. `result` says whether its prepared form has
+    /// answered or why it has failed, and is `None` if the statement has run as its original text.
+    pub(crate) fn note_attempt(&mut self, index: usize, result: Option<Result<(), Unprepared>>) {
         let running = self.queue.front_mut().and_then(|request| match index {
             0 => request.running.first.as_mut(),
             _ => request.running.later.get_mut(index - 1),
@@ -214,7 +214,7 @@ impl Requests {
         let Some(running) = running else { return };
         running.is_batched = true;
         match (&mut running.call, result) {
-            (Some(call), Some(Ok(saved))) => call.count_prepared(saved),
+            (Some(call), Some(Ok(()))) => call.count_prepared(),
             (Some(call), Some(Err(reason))) => call.note_failed_attempt(reason),
             _ => {}
         }
@@ -236,15 +236,6 @@ impl Requests {
             && ctx.client.last_plan().is_some_and(|plan| plan.has_lasting_description())
         {
             ctx.shared.count_time(GainTime::AvoidableDescriptions, time);
-        }
-        if let Some(plan) =
-            ctx.client.last_plan().filter(|plan| plan.is_repeatable && ctx.config.auto_prepare)
-        {
-            let mut preparation = plan.preparation.borrow_mut();
-            // At other times, a kept statement may have answered.
-            if preparation.obstacle() == Some(Unprepared::Measuring) {
-                preparation.saving.note_description(time);
-            }
         }
     }
 
@@ -382,9 +373,6 @@ impl Requests {
                 let times = &ctx.shared.segment.original_times;
                 let text = if preparation.is_new() { query.known_fingerprint() } else { None };
                 preparation.note_original(duration, 1);
-                if let Some(loss) = preparation.saving.take_loss() {
-                    shared.count_time(GainTime::Attempts, loss);
-                }
                 if let Some(text) = text
                     && let Some(seconds) = preparation.share_measurement(duration, times.get(text.key))
                 {

@@ -127,7 +127,7 @@ impl SessionTable {
             );
             for index in 0..batch.answers.count() {
                 match batch.members.pop_front() {
-                    Some(mut member) => {
+                    Some(member) => {
                         member.note_time(pace.total / pace.count, batch.size);
                         if batch.members.is_empty() {
                             member.plan().batch_limit.note_outcome(true);
