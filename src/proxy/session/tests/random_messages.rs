@@ -264,7 +264,7 @@ impl FragmentedSession {
         let has_lost_unknown_state = String::from_utf8_lossy(bytes).contains("f(1)")
             && String::from_utf8_lossy(&self.client_received)
                 .contains("lost state that only the server knows");
-        if self.has_lost_committed_state() || has_lost_unknown_state {
+        if self.has_lost_committed_state() || has_lost_unknown_state || self.has_lost_savepoints(bytes) {
             return Ok(());
         }
         if self.servers.iter().any(FakeServer::is_copying) {
@@ -285,6 +285,15 @@ impl FragmentedSession {
         let last = format_messages(&self.client_received, false);
         prop_assert_eq!(last.len(), 1, "{:?} after {}", last, format_sent(bytes));
         Ok(())
+    }
+
+    /// True if the session was closed because it has lost a transaction with savepoints. That is right only if the client has
+    /// sent a savepoint command, or a text that cannot be parsed and so may hide one.
+    fn has_lost_savepoints(&self, sent: &[u8]) -> bool {
+        let sent = String::from_utf8_lossy(sent);
+        ["SAVEPOINT s", "ROLLBACK TO s", "BAD"].iter().any(|text| sent.contains(text))
+            && self.fixture.client.is_closed()
+            && String::from_utf8_lossy(&self.client_received).contains("has lost its savepoints")
     }
 
     /// True if the session was closed because the primary crashed between a COMMIT of a SET and its ReadyForQuery.
