@@ -1,6 +1,7 @@
 //! Quotes values and names for internal queries.
 
 use base::wire::encoding::ClientEncoding;
+pub use postgres_protocol::escape::escape_identifier as quote_ident;
 
 /// Returns an expression for a text that is valid with any standard_conforming_strings and client_encoding.
 pub fn quote_literal(text: &str) -> String {
@@ -13,11 +14,6 @@ pub fn quote_literal(text: &str) -> String {
     } else {
         format!("'{escaped}'")
     }
-}
-
-/// Returns a name as a quoted identifier.
-pub fn quote_ident(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 #[cfg(test)]

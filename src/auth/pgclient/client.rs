@@ -22,6 +22,9 @@ use base::sys::shortage;
 use base::tls::{HostNames, NegotiationError, ServerTlsConfig, SslMode, Validity};
 use base::wire::frame::{self, FrameError};
 use base::wire::{PROTOCOL_3_0, ParseError, backend, frontend};
+use bytes::BytesMut;
+use postgres_protocol::IsNull;
+use postgres_protocol::message::frontend::{self as messages, BindError};
 use state::config::{Backend, KerberosLogin, PasswordCommand, RequireAuth};
 use state::shm::Purpose;
 
@@ -94,6 +97,9 @@ pub enum ClientError {
     Tls { host: String, reason: NegotiationError },
     #[error("connection lost: {0}")]
     Io(#[source] io::Error),
+    /// The query contains a null byte or is too long for the protocol. Nothing has been sent.
+    #[error("could not encode the query: {0}")]
+    Encode(#[source] io::Error),
     #[error("server closed the connection")]
     Closed,
     #[error(transparent)]
@@ -494,27 +500,15 @@ impl Client {
     ) -> Result<Vec<Row>, ClientError> {
         let deadline = Instant::now() + limit;
         let start = format!("BEGIN; {}", self.preamble(deadline)?);
-        let values = query.contains("$1").then_some(value);
-        let mut out = Vec::new();
-        let mut parameters = Vec::new();
-        frontend::TextParameters::new(&mut parameters, 0).finish();
+        let mut out = BytesMut::new();
         // After an error the server skips all up to the Sync, so the query never runs without the settings.
         for statement in start.split_terminator("; ") {
-            frontend::put_parse(&mut out, b"", statement.as_bytes(), &[]);
-            frontend::put_bind_raw(&mut out, b"", &parameters);
-            frontend::put_execute(&mut out, b"");
+            put_execution(&mut out, statement, None).map_err(ClientError::Encode)?;
         }
-        frontend::put_parse(&mut out, b"", query.as_bytes(), &[]);
-        let mut bound = frontend::TextParameters::new(&mut parameters, values.iter().len());
-        if let Some(value) = values {
-            bound.push(value);
-        }
-        bound.finish();
-        frontend::put_bind_raw(&mut out, b"", &parameters);
-        frontend::put_execute(&mut out, b"");
-        frontend::put_sync(&mut out);
+        put_execution(&mut out, query, query.contains("$1").then_some(value)).map_err(ClientError::Encode)?;
+        messages::sync(&mut out);
         // After an error this rolls back.
-        frontend::put_query(&mut out, b"COMMIT");
+        messages::query("COMMIT", &mut out).map_err(ClientError::Encode)?;
         self.send(&out, deadline)?;
         let rows = self.read_result(|client| client.message(deadline));
         if rows.as_ref().err().is_none_or(ClientError::is_connection_usable) {
@@ -600,8 +594,8 @@ impl Client {
     }
 
     fn send_text(&mut self, query: &str, deadline: Instant) -> Result<(), ClientError> {
-        let mut out = Vec::new();
-        frontend::put_query(&mut out, query.as_bytes());
+        let mut out = BytesMut::new();
+        messages::query(query, &mut out).map_err(ClientError::Encode)?;
         self.send(&out, deadline)
     }
 
@@ -696,10 +690,24 @@ impl Client {
 impl Drop for Client {
     /// Sends Terminate, so that the server does not log a lost connection. Gives up if that would block.
     fn drop(&mut self) {
-        let mut out = Vec::new();
-        frontend::put_terminate(&mut out);
+        let mut out = BytesMut::new();
+        messages::terminate(&mut out);
         let _ = self.stream.set_timeout(Duration::from_millis(1)).and_then(|()| self.stream.write_all(&out));
     }
+}
+
+/// Appends Parse, Bind and Execute for an unnamed statement. Its parameter and its results are in text format.
+fn put_execution(out: &mut BytesMut, statement: &str, parameter: Option<&str>) -> io::Result<()> {
+    let as_text = |value: &str, out: &mut BytesMut| {
+        out.extend_from_slice(value.as_bytes());
+        Ok(IsNull::No)
+    };
+    messages::parse("", statement, [], out)?;
+    messages::bind("", "", [], parameter, as_text, [], out).map_err(|error| match error {
+        BindError::Conversion(error) => io::Error::other(error),
+        BindError::Serialization(error) => error,
+    })?;
+    messages::execute("", 0, out)
 }
 
 /// Leaves half of the remaining time to the server, so that a slow KDC does not make it look dead.
@@ -816,6 +824,16 @@ mod tests {
             assert!(refused.is_connection_usable());
             assert_eq!(refused.to_string(), "ERROR: no (42501)");
             assert_eq!(client.rows("SELECT 1", LIMIT).unwrap(), [[Some("x".to_owned()), None]]);
+        });
+    }
+
+    #[test]
+    fn query_with_a_null_byte_is_refused_instead_of_truncated() {
+        with_server(vec![welcome()], |target| {
+            let mut client = Client::connect(target, None, LIMIT).unwrap().with_few_settings();
+            let query = "DELETE FROM t\0 WHERE id = 1";
+            assert!(matches!(client.rows(query, LIMIT), Err(ClientError::Encode(_))));
+            assert!(matches!(client.rows_with_parameter(query, "", LIMIT), Err(ClientError::Encode(_))));
         });
     }
 

@@ -3,8 +3,10 @@
 use std::path::Path;
 use std::sync::Mutex;
 
+use ::syslog::Severity;
+
 use super::Level;
-use crate::sys::syslog::{self, Priority};
+use crate::sys::syslog;
 
 /// Longest line in bytes, because daemons may truncate messages above 1024 bytes including the header.
 const MAX_LINE_LENGTH: usize = 900;
@@ -41,31 +43,31 @@ pub(super) fn write(level: Level, record: &str) {
     let Some(state) = state.as_mut() else { return };
     if state.lost > 0 {
         let text = format!("WARNING:  {} log records were lost", state.lost);
-        if state.write(Priority::Notice, &text) {
+        if state.write(Severity::LOG_NOTICE, &text) {
             state.lost = 0;
         }
     }
-    if !state.write(priority(level), record) {
+    if !state.write(severity(level), record) {
         state.lost += 1;
     }
 }
 
 impl SyslogState {
-    fn write(&mut self, priority: Priority, record: &str) -> bool {
+    fn write(&mut self, severity: Severity, record: &str) -> bool {
         self.record += 1;
-        pieces(self.record, record).iter().all(|piece| self.to.write(priority, piece).is_ok())
+        pieces(self.record, record).iter().all(|piece| self.to.write(severity, piece).is_ok())
     }
 }
 
 /// Maps severities as PostgreSQL and pgpool-II do.
-fn priority(level: Level) -> Priority {
+fn severity(level: Level) -> Severity {
     match level {
-        Level::Log | Level::Info => Priority::Info,
-        Level::Notice | Level::Warning => Priority::Notice,
-        Level::Error => Priority::Warning,
-        Level::Fatal => Priority::Error,
-        Level::Panic => Priority::Critical,
-        _ => Priority::Debug,
+        Level::Log | Level::Info => Severity::LOG_INFO,
+        Level::Notice | Level::Warning => Severity::LOG_NOTICE,
+        Level::Error => Severity::LOG_WARNING,
+        Level::Fatal => Severity::LOG_ERR,
+        Level::Panic => Severity::LOG_CRIT,
+        _ => Severity::LOG_DEBUG,
     }
 }
 

@@ -50,7 +50,7 @@ impl Drain {
         match self {
             Drain::Delayed(since) => Some(since + config.upgrade_drain_delay?),
             Drain::Running { since, step } => {
-                Some(since + config.drain_timeout / DRAIN_STEPS.into() * step.into())
+                Some(since + config.drain_timeout / u32::from(DRAIN_STEPS) * u32::from(step))
             }
         }
     }

@@ -1,59 +1,25 @@
 //! Password and account checks with libpam. Calls block as long as the modules do, and these may sleep on
 //! purpose after a wrong password: never call this in an event loop.
+//!
+//! We use only the raw bindings of the `pam` crate. Its `Client` frees copies of the password without wiping them.
+
+#[cfg(any(not(target_os = "linux"), feature = "portable"))]
+mod portable;
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr;
 
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+use pam::ffi;
+#[cfg(any(not(target_os = "linux"), feature = "portable"))]
+use portable as ffi;
 use zeroize::Zeroizing;
 
-const SUCCESS: c_int = 0;
-/// The only number here in which OpenPAM differs from Linux-PAM.
-const CONVERSATION_ERROR: c_int = if cfg!(target_os = "linux") { 19 } else { 6 };
-const RHOST: c_int = 4;
-
-// Message styles (pam_appl.h of Linux-PAM).
-const PROMPT_ECHO_OFF: c_int = 1;
-const ERROR_MSG: c_int = 3;
-const TEXT_INFO: c_int = 4;
-
-/// Maximum number of messages in one call (PAM_MAX_NUM_MSG).
-const MOST_MESSAGES: c_int = 32;
-
-#[repr(C)]
-struct Message {
-    style: c_int,
-    text: *const c_char,
-}
-
-#[repr(C)]
-struct Response {
-    text: *mut c_char,
-    code: c_int,
-}
-
-#[repr(C)]
-struct Conversation {
-    call: unsafe extern "C" fn(c_int, *mut *const Message, *mut *mut Response, *mut c_void) -> c_int,
-    data: *mut c_void,
-}
-
-/// Opaque `pam_handle_t`.
-enum Handle {}
-
-#[link(name = "pam")]
-unsafe extern "C" {
-    fn pam_start(
-        service: *const c_char,
-        user: *const c_char,
-        conversation: *const Conversation,
-        handle: *mut *mut Handle,
-    ) -> c_int;
-    fn pam_end(handle: *mut Handle, status: c_int) -> c_int;
-    fn pam_set_item(handle: *mut Handle, item: c_int, value: *const c_void) -> c_int;
-    fn pam_authenticate(handle: *mut Handle, flags: c_int) -> c_int;
-    fn pam_acct_mgmt(handle: *mut Handle, flags: c_int) -> c_int;
-    fn pam_strerror(handle: *mut Handle, code: c_int) -> *const c_char;
-}
+use ffi::{
+    PAM_CONV_ERR, PAM_ERROR_MSG, PAM_MAX_NUM_MSG, PAM_PROMPT_ECHO_OFF, PAM_RHOST, PAM_SUCCESS, PAM_TEXT_INFO,
+    pam_acct_mgmt, pam_authenticate, pam_conv, pam_end, pam_handle_t, pam_message, pam_response,
+    pam_set_item, pam_start, pam_strerror,
+};
 
 /// Checks password and account with a PAM service. `host` is the client's address, `None` for local clients.
 ///
@@ -70,25 +36,25 @@ pub fn check(service: &str, user: &str, password: &str, host: Option<&str>) -> R
     bytes.push(0);
     let password =
         CStr::from_bytes_with_nul(&bytes).map_err(|_| "the password contains a null byte".to_owned())?;
-    let conversation = Conversation { call: converse, data: password.as_ptr().cast_mut().cast() };
+    let conversation = pam_conv { conv: Some(converse), appdata_ptr: password.as_ptr().cast_mut().cast() };
     let mut handle = ptr::null_mut();
     // SAFETY: the strings end with NUL; they, the conversation and the password live until pam_end.
     let started = unsafe { pam_start(service.as_ptr(), user.as_ptr(), &conversation, &mut handle) };
-    if started != SUCCESS || handle.is_null() {
+    if started != PAM_SUCCESS || handle.is_null() {
         return Err(format!("could not create PAM authenticator: {}", text(handle, started)));
     }
-    let status = host.as_ref().map_or(SUCCESS, |host| {
+    let status = host.as_ref().map_or(PAM_SUCCESS, |host| {
         // SAFETY: the handle comes from pam_start; PAM copies the string.
-        unsafe { pam_set_item(handle, RHOST, host.as_ptr().cast()) }
+        unsafe { pam_set_item(handle, PAM_RHOST, host.as_ptr().cast()) }
     });
-    let mut failed = (status != SUCCESS).then_some(("pam_set_item(PAM_RHOST)", status));
-    let steps: [(&str, unsafe extern "C" fn(*mut Handle, c_int) -> c_int); 2] =
+    let mut failed = (status != PAM_SUCCESS).then_some(("pam_set_item(PAM_RHOST)", status));
+    let steps: [(&str, unsafe extern "C" fn(*mut pam_handle_t, c_int) -> c_int); 2] =
         [("pam_authenticate", pam_authenticate), ("pam_acct_mgmt", pam_acct_mgmt)];
     for (name, step) in steps {
         if failed.is_none() {
             // SAFETY: the handle comes from pam_start, and all data of its conversation is alive.
             let status = unsafe { step(handle, 0) };
-            failed = (status != SUCCESS).then_some((name, status));
+            failed = (status != PAM_SUCCESS).then_some((name, status));
         }
     }
     let result = match failed {
@@ -96,11 +62,11 @@ pub fn check(service: &str, user: &str, password: &str, host: Option<&str>) -> R
         None => Ok(()),
     };
     // SAFETY: the handle comes from pam_start and is not used again.
-    unsafe { pam_end(handle, failed.map_or(SUCCESS, |(_, status)| status)) };
+    unsafe { pam_end(handle, failed.map_or(PAM_SUCCESS, |(_, status)| status)) };
     result
 }
 
-fn text(handle: *mut Handle, status: c_int) -> String {
+fn text(handle: *mut pam_handle_t, status: c_int) -> String {
     // SAFETY: Linux-PAM uses only the code and returns a constant string.
     let text = unsafe { pam_strerror(handle, status) };
     if text.is_null() {
@@ -114,41 +80,41 @@ fn text(handle: *mut Handle, status: c_int) -> String {
 /// prompts cannot be answered and end the conversation.
 unsafe extern "C" fn converse(
     count: c_int,
-    messages: *mut *const Message,
-    responses: *mut *mut Response,
+    messages: *mut *const pam_message,
+    responses: *mut *mut pam_response,
     data: *mut c_void,
 ) -> c_int {
-    if !(1..=MOST_MESSAGES).contains(&count) {
-        return CONVERSATION_ERROR;
+    if !(1..=PAM_MAX_NUM_MSG).contains(&count) {
+        return PAM_CONV_ERR;
     }
     let wanted = count as usize;
     // SAFETY: the array is zeroed, so all its pointers are null. PAM frees it.
-    let answers = unsafe { libc::calloc(wanted, size_of::<Response>()) }.cast::<Response>();
+    let answers = unsafe { libc::calloc(wanted, size_of::<pam_response>()) }.cast::<pam_response>();
     if answers.is_null() {
-        return CONVERSATION_ERROR;
+        return PAM_CONV_ERR;
     }
     for at in 0..wanted {
         // SAFETY: Linux-PAM passes `count` pointers to messages.
-        let style = unsafe { (**messages.add(at)).style };
+        let style = unsafe { (**messages.add(at)).msg_style };
         match style {
-            PROMPT_ECHO_OFF => {
+            PAM_PROMPT_ECHO_OFF => {
                 // SAFETY: `data` is the password of `check`, which is still running; `at` is within the
                 // array.
-                unsafe { (*answers.add(at)).text = libc::strdup(data.cast::<c_char>()) };
+                unsafe { (*answers.add(at)).resp = libc::strdup(data.cast::<c_char>()) };
             }
-            ERROR_MSG | TEXT_INFO => {}
+            PAM_ERROR_MSG | PAM_TEXT_INFO => {}
             _ => {
                 // SAFETY: array and strings were allocated here (strings by strdup, or null) and are not
                 // shared yet.
                 unsafe {
-                    (0..at).for_each(|at| libc::free((*answers.add(at)).text.cast()));
+                    (0..at).for_each(|at| libc::free((*answers.add(at)).resp.cast()));
                     libc::free(answers.cast());
                 }
-                return CONVERSATION_ERROR;
+                return PAM_CONV_ERR;
             }
         }
     }
     // SAFETY: PAM passes a valid pointer for the result.
     unsafe { *responses = answers };
-    SUCCESS
+    PAM_SUCCESS
 }
