@@ -65,6 +65,7 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
     incidents('recovery_conflict', 'history'),
     incidents('node_slow', 'routing'),
     incidents('slow_statement'),
+    incidents('only_instance_off', 'history'),
     when(queued > 0, `Rules have queued ${plural(queued, 'statement')}.`, 'statements'),
     when(status.connections > status.max_connections * MAX_CLIENTS, 'Most client slots are in use.', 'sessions'),
     when(lacksMember, 'A watchdog member is missing.', 'history'),
