@@ -2,6 +2,7 @@
 
 use super::failover::{Scripts, status_file};
 use crate::harness::balancer::Conf;
+use crate::harness::instances::{Instances, System};
 use crate::harness::rest::{get, post};
 use crate::harness::{Balancer, Client, Cluster, process, shared, wait};
 
@@ -139,4 +140,109 @@ fn no_write_reaches_another_server_during_renumberings() {
         }
     });
     assert_eq!(cluster.on_primary(&database, "SELECT count(*) FROM t"), confirmed.to_string());
+}
+
+#[test]
+fn transaction_on_a_renumbered_primary_is_reported_as_it_has_ended() {
+    let cluster = shared();
+    let database = cluster.database("renumbered_transaction");
+    cluster.prepare(&database, "CREATE TABLE t (n int)");
+    let mut balancer = start(listing(cluster, &[1, 0, 2]));
+    let endings = [
+        &["COMMIT"][..],
+        &["INSERT INTO t VALUES ($n)", "COMMIT"],
+        &["ROLLBACK TO s", "INSERT INTO t VALUES ($n)", "COMMIT"],
+    ];
+    let begin = |n: usize| {
+        let mut client = Client::connect(&balancer.target(&database));
+        client.run(&["BEGIN", &format!("INSERT INTO t VALUES ({n})"), "SAVEPOINT s"]);
+        client
+    };
+    let clients: Vec<_> = (0..endings.len()).map(begin).collect();
+    reload(&mut balancer, listing(cluster, &[0, 2]));
+    wait_nodes(&balancer, cluster, &[(0, "primary"), (2, "standby")]);
+    for (n, (mut client, ending)) in clients.into_iter().zip(endings).enumerate() {
+        let replies: Vec<_> =
+            ending.iter().map(|sql| client.try_query(&sql.replace("$n", &n.to_string()))).collect();
+        // Drivers take a COMMIT without an error for a success, unless they have seen an error before.
+        let has_succeeded = replies.iter().all(|it| it.as_ref().is_ok_and(|reply| reply.error().is_none()));
+        let expected = if has_succeeded { ending.len().min(2) } else { 0 };
+        let stored = cluster.on_primary(&database, &format!("SELECT count(*) FROM t WHERE n = {n}"));
+        assert_eq!(stored, expected.to_string(), "{ending:?}");
+    }
+}
+
+/// Gives a member other servers, and keeps its other parameters.
+fn relist(member: &mut Balancer, cluster: &Cluster, order: &[usize]) {
+    member.rewrite(|conf| {
+        let conf = conf.without_node(order.len());
+        order.iter().enumerate().fold(conf, |conf, (id, server)| {
+            conf.set(&format!("backend_port{id}"), &cluster.nodes[*server].port.to_string())
+        })
+    });
+}
+
+/// Retires node 0 on one member after the other, by a restart or a reload. Each member must take writes after each step.
+fn assert_rolling_renumbering_is_safe(system: System, database: &str) {
+    let cluster = shared();
+    let database = cluster.database(database);
+    cluster.prepare(&database, "CREATE TABLE t (n int)");
+    let conf = listing(cluster, &[1, 0, 2]).set("failover_command", "'true'").set("wd_write_leases", "on");
+    let mut instances = Instances::start(system, &conf);
+    let leader = instances.leader();
+    let [first, last] = [1, 2].map(|offset| (leader + offset) % 3);
+    let mut clients: Vec<_> = instances.all.iter().map(|it| Client::connect(&it.target(&database))).collect();
+    let mut confirmed = 0;
+    let mut check = |all: &[Balancer], clients: &mut [Client], renumbered: &[usize], standby: &str| {
+        for (id, member) in all.iter().enumerate() {
+            let states = [(1, "down"), (0, "primary"), (2, standby)];
+            wait_nodes(member, cluster, &states[usize::from(renumbered.contains(&id))..]);
+            clients[id].run(&["INSERT INTO t VALUES (1)"]);
+            confirmed += 1;
+        }
+    };
+    command(&instances.all[leader], "nodes/0/detach");
+    check(&instances.all, &mut clients, &[], "standby");
+
+    // Like a new pod, this member remembers nothing.
+    let member = &mut instances.all[first];
+    member.stop();
+    relist(member, cluster, &[0, 2]);
+    member.start_again(&["-D"]);
+    wait::until_true("the new member to be ready", || instances.is_ready(first));
+    clients[first] = Client::connect(&instances.all[first].target(&database));
+    check(&instances.all, &mut clients, &[first], "standby");
+
+    // Commands mean the same server in both directions.
+    command(&instances.all[first], "nodes/1/detach");
+    check(&instances.all, &mut clients, &[first], "down");
+    relist(&mut instances.all[leader], cluster, &[0, 2]);
+    instances.all[leader].reload();
+    check(&instances.all, &mut clients, &[first, leader], "down");
+    command(&instances.all[last], "nodes/2/attach");
+    check(&instances.all, &mut clients, &[first, leader], "standby");
+
+    relist(&mut instances.all[last], cluster, &[0, 2]);
+    instances.all[last].reload();
+    check(&instances.all, &mut clients, &[0, 1, 2], "standby");
+    assert_eq!(cluster.on_primary(&database, "SELECT count(*) FROM t"), confirmed.to_string());
+    for member in &instances.all {
+        let events = get(member, "/api/v1/events?follow=0").success_json();
+        let is_failover = |event: &serde_json::Value| event["kind"] == "failover_start";
+        assert!(!events["events"].as_array().unwrap().iter().any(is_failover), "{events}");
+    }
+}
+
+#[test]
+fn watchdog_members_are_renumbered_one_by_one() {
+    assert_rolling_renumbering_is_safe(System::Watchdog, "rolling_watchdog");
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn members_with_a_store_are_renumbered_one_by_one() {
+        assert_rolling_renumbering_is_safe(System::Etcd, "rolling_store");
+    }
 }

@@ -36,6 +36,7 @@ use serde::{Deserialize, Deserializer};
 
 pub use setting::{Change, Setting};
 use state::config::Config;
+use state::shm::Renumbering;
 pub use versions::{Entry, Version, Versions};
 
 /// The settings as this member knows them.
@@ -82,6 +83,14 @@ impl OperatorSettings {
         let is_new = self.versions.merge((setting.clone(), version));
         let value = self.versions.get(&setting)?.value.clone();
         (is_new || value.as_ref() != self.in_force.get(&setting)).then_some(Change { setting, value })
+    }
+
+    /// Moves the settings of nodes to their new numbers. They keep their versions, so other members see no change.
+    pub fn renumber(&mut self, renumbering: &Renumbering) {
+        self.versions.renumber(renumbering);
+        let in_force = std::mem::take(&mut self.in_force).into_iter();
+        self.in_force =
+            in_force.filter_map(|(it, value)| Some((it.renumbered(renumbering)?, value))).collect();
     }
 
     /// Returns the latest changes that are not in force here.

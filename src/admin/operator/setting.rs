@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Command, DatabaseChange, RuleDefinition};
 use state::config::Config;
-use state::shm::FixedStr;
+use state::shm::{FixedStr, Renumbering};
 
 /// Key of a setting. Nodes have the name of `Config::shared_node_names`. Other versions read the names of the variants.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,6 +31,18 @@ impl Setting {
             | Setting::Weight(_)
             | Setting::PausedDatabase(_)
             | Setting::DisabledDatabase(_) => false,
+        }
+    }
+
+    /// Returns the same setting with the node number of another list; `None` if that list lacks the node.
+    pub fn renumbered(self, renumbering: &Renumbering) -> Option<Setting> {
+        let rename = |name: String| Some(renumbering.new_id(name.parse().ok()?)?.to_string());
+        match self {
+            Setting::Detached(name) => rename(name).map(Setting::Detached),
+            Setting::Weight(name) => rename(name).map(Setting::Weight),
+            Setting::Pause | Setting::Rule(_) | Setting::PausedDatabase(_) | Setting::DisabledDatabase(_) => {
+                Some(self)
+            }
         }
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Setting;
+use state::shm::Renumbering;
 
 /// Maximum number of entries. More than can be in force, so only the oldest undone ones are forgotten.
 const MAX_ENTRIES: usize = 1024;
@@ -54,6 +55,17 @@ impl Versions {
     pub fn merge_all(&mut self, entries: Vec<Entry>) {
         for entry in entries.into_iter().take(MAX_ENTRIES) {
             self.merge(entry);
+        }
+    }
+
+    /// Moves the entries about nodes to their new numbers, and forgets those of removed nodes.
+    pub fn renumber(&mut self, renumbering: &Renumbering) {
+        let is_moved = |setting: &Setting| setting.clone().renumbered(renumbering).as_ref() != Some(setting);
+        let moved: Vec<_> = self.entries.extract_if(.., |setting, _| is_moved(setting)).collect();
+        for (setting, (version, _)) in moved {
+            if let Some(setting) = setting.renumbered(renumbering) {
+                self.insert(setting, version);
+            }
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::packet::kind;
 use super::payload::{
-    Decision, NodeStatusList, Proposal, decode_decision, encode_decision, from_json, to_json,
+    Decision, FailoverCommand, NodeStatusList, Proposal, decode_decision, encode_decision, from_json, to_json,
 };
 use super::quorum::{QuorumRules, Votes};
 use super::request_log::vote_messages;
@@ -13,7 +13,7 @@ use super::state::{Output, Watchdog};
 use crate::failover::{DETACHED, NodeStates, Request};
 use base::log::Level;
 use base::types::NodeId;
-use state::shm::{MemberState, NodeStatus, QueryHold};
+use state::shm::{AddressHashes, MemberState, NodeStatus, QueryHold, Renumbering};
 
 /// Time limit for the leader's answer, and for the election of a leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,6 +34,8 @@ pub(super) struct Consensus {
     /// Nodes that an operator has detached.
     pub(super) detached: Vec<NodeId>,
     primary: Option<NodeId>,
+    /// The list of nodes to which all numbers here refer.
+    nodes: AddressHashes,
 }
 
 impl Consensus {
@@ -52,14 +54,47 @@ impl Watchdog {
         match confirmed_leader {
             Some(leader) if leader == self.setup.own => self.decide_own_proposal(proposal),
             Some(leader) => {
-                let Some(function) = proposal.to_command() else {
+                let Some(mut function) = proposal.to_command() else {
                     debug_assert!(false, "only requests that the members decide on are proposed");
                     return self.apply_decision(proposal, Decision::Refused);
                 };
+                function.address_hashes = self.address_hashes_for(leader);
                 let id = self.send(leader, kind::FAILOVER_COMMAND, to_json(&function));
                 self.consensus.sent.insert(id, (proposal, self.now + ANSWER_TIMEOUT));
             }
             None => self.consensus.waiting.push((proposal, self.now + ANSWER_TIMEOUT)),
+        }
+    }
+
+    /// Returns the list that goes along with node numbers. It is empty for pgpool-II, which sends no start time.
+    fn address_hashes_for(&self, member: usize) -> AddressHashes {
+        let is_pgbalancer = self.peers.get(&member).is_some_and(|peer| peer.info.started_at.is_some());
+        if is_pgbalancer { self.consensus.nodes.clone() } else { AddressHashes::new() }
+    }
+
+    /// Takes the list of nodes after a start or a reload. The statuses must follow.
+    pub(super) fn update_node_list(&mut self, nodes: AddressHashes) {
+        let consensus = &mut self.consensus;
+        let renumbering = Renumbering::between(&consensus.nodes, &nodes);
+        consensus.reported.iter_mut().for_each(|servers| servers.renumber(&nodes));
+        consensus.nodes = nodes;
+        let Some(renumbering) = renumbering else { return };
+
+        // Votes and open proposals have the former numbers. The health checks report a lasting failure again.
+        consensus.votes.forget();
+        consensus.sent.clear();
+        consensus.waiting.clear();
+        for (old, mut proposal) in std::mem::take(&mut consensus.failed) {
+            if let (Some(new), Request::Failed { node, .. }) =
+                (renumbering.new_id(old), &mut proposal.request)
+            {
+                *node = new;
+                consensus.failed.insert(new, proposal);
+            }
+        }
+        // The leader may know a server that this member has only now.
+        if let Some(leader) = self.leader.filter(|_| self.state == MemberState::Standby) {
+            self.request_node_statuses(leader);
         }
     }
 
@@ -152,8 +187,9 @@ impl Watchdog {
             return self.reply_error(id, command);
         }
 
-        let proposal =
-            from_json(data).and_then(|function| Proposal::from(&function, &format!("member {id}")));
+        let proposal = from_json::<FailoverCommand>(data)
+            .and_then(|function| function.renumbered(&self.consensus.nodes))
+            .and_then(|function| Proposal::from(&function, &format!("member {id}")));
         let known =
             proposal.filter(|wish| wish.node().is_some_and(|node| node < self.consensus.statuses.len()));
         let verdict = match known {
@@ -258,14 +294,16 @@ impl Watchdog {
         let Consensus { statuses, primary, detached, .. } = &self.consensus;
         let mut servers = NodeStatusList::of(statuses, *primary, &self.info().node_name);
         servers.detached_node_list.clone_from(detached);
+        servers.address_hashes = self.address_hashes_for(id);
         self.reply(id, kind::DATA, command, to_json(&servers));
     }
 
     /// Applies the node statuses sent by the leader.
     pub(super) fn apply_node_statuses(&mut self, id: usize, data: &[u8]) {
-        if let Some(servers) = from_json::<NodeStatusList>(data)
+        if let Some(mut servers) = from_json::<NodeStatusList>(data)
             && self.leader == Some(id)
         {
+            servers.renumber(&self.consensus.nodes);
             self.consensus.reported = Some(servers);
             self.follow_statuses(true);
         }

@@ -8,7 +8,7 @@ use subtle::ConstantTimeEq;
 use crate::failover;
 use base::sys::process::ProcessId;
 use base::types::NodeId;
-use state::shm::{Cause, NodeStatus};
+use state::shm::{AddressHashes, Cause, NodeStatus, Renumbering};
 
 /// Description of a member, as it sends it to the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,6 +112,21 @@ pub struct FailoverCommand {
     pub node_count: i64,
     /// Nodes; pgpool-II reads only the first.
     pub node_id_list: Vec<i64>,
+    /// The sender's list of nodes. It is not sent to pgpool-II.
+    #[serde(default, skip_serializing_if = "AddressHashes::is_empty")]
+    pub address_hashes: AddressHashes,
+}
+
+impl FailoverCommand {
+    /// Translates the node numbers to those of this list; `None` if it lacks one of the servers.
+    pub(crate) fn renumbered(mut self, nodes: &AddressHashes) -> Option<FailoverCommand> {
+        if let Some(renumbering) = Renumbering::between(&self.address_hashes, nodes) {
+            for node in &mut self.node_id_list {
+                *node = i64::try_from(renumbering.new_id(usize::try_from(*node).ok()?)?).ok()?;
+            }
+        }
+        Some(self)
+    }
 }
 
 /// Detaches the primary, and the node takes its place.
@@ -169,6 +184,7 @@ impl Proposal {
             flags: flags | if self.confirmed { CONFIRMED } else { 0 },
             node_count: 1,
             node_id_list: vec![i64::try_from(self.node()?).ok()?],
+            address_hashes: AddressHashes::new(),
         })
     }
 
@@ -264,6 +280,9 @@ pub(crate) struct NodeStatusList {
     /// Nodes that an operator has detached; pgpool-II neither sends nor reads this.
     #[serde(default)]
     pub detached_node_list: Vec<NodeId>,
+    /// The list of nodes to which the numbers refer. It is not sent to pgpool-II.
+    #[serde(default, skip_serializing_if = "AddressHashes::is_empty")]
+    pub address_hashes: AddressHashes,
 }
 
 impl NodeStatusList {
@@ -278,7 +297,24 @@ impl NodeStatusList {
             primary_node_id: primary.and_then(|node| i64::try_from(node).ok()).unwrap_or(-1),
             node_name: name.to_owned(),
             detached_node_list: Vec::new(),
+            address_hashes: AddressHashes::new(),
         }
+    }
+
+    /// Translates the node numbers to those of this list. A server that the leader lacks is reported as unused, which
+    /// leaves its status here as it is.
+    pub(crate) fn renumber(&mut self, nodes: &AddressHashes) {
+        if let Some(renumbering) = Renumbering::between(&self.address_hashes, nodes) {
+            let status = |id| renumbering.old_id(id).and_then(|old| self.backend_node_status_list.get(old));
+            let count = nodes.keys().last().map_or(0, |last| last + 1);
+            self.backend_node_status_list =
+                (0..count).map(|id| status(id).copied().unwrap_or(NodeStatus::Unused as i64)).collect();
+            let primary = self.primary().and_then(|node| renumbering.new_id(node));
+            self.primary_node_id = primary.and_then(|node| i64::try_from(node).ok()).unwrap_or(-1);
+            self.detached_node_list =
+                self.detached_node_list.iter().filter_map(|node| renumbering.new_id(*node)).collect();
+        }
+        self.address_hashes.clone_from(nodes);
     }
 
     /// Returns the nodes that must change here. A node that is up on the leader may be in quarantine here,

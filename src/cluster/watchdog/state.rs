@@ -25,7 +25,7 @@ use crate::failover;
 use base::log::Level;
 use base::types::NodeId;
 use state::config::Config;
-use state::shm::{MemberRow, MemberState, Membership, NodeStatus, WatchdogRow};
+use state::shm::{AddressHashes, MemberRow, MemberState, Membership, NodeStatus, WatchdogRow};
 
 /// Size of each member's own range of command numbers. The ranges lie above pgpool-II's, which starts at 1.
 const COMMAND_IDS_PER_MEMBER: u32 = 1 << 23;
@@ -97,6 +97,8 @@ pub enum Input {
     ClusterCommand(ClusterCommand),
     /// The configuration was reloaded.
     Reload(Box<MemberConfig>),
+    /// The list of nodes here; must precede the statuses with its numbers.
+    NodeList(AddressHashes),
     /// Current node statuses and primary here.
     NodeStatuses(Vec<NodeStatus>, Option<NodeId>),
     /// Nodes that an operator has detached; must precede their new status.
@@ -210,6 +212,7 @@ impl Watchdog {
                 self.propose(proposal);
             }
             Input::NodeStatuses(statuses, primary) => self.update_node_statuses(statuses, primary),
+            Input::NodeList(nodes) => self.update_node_list(nodes),
             Input::DetachedNodes(nodes) => self.consensus.detached = nodes,
             Input::Escalated(escalated) => self.escalated = escalated,
             Input::ClusterCommand(what) => {

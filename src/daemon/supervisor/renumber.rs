@@ -39,27 +39,31 @@ impl Supervisor {
             self.prepare_settings_for(&next);
             return std::mem::replace(&mut self.config, next);
         };
-        const REASON: &str = "a reload has renumbered the nodes";
-        let mut weights = Vec::new();
-        for (old, name) in
-            self.config.shared_node_names().into_iter().filter(|(id, _)| !renumbering.keeps(*id))
-        {
-            let Some(weight) = self.segment.nodes.weight(old) else { continue };
-            self.change_setting(Change::undo(Setting::Weight(name)), REASON);
+        let weights: Vec<_> =
+            (0..self.segment.sizes().nodes).map(|id| self.segment.nodes.weight(id)).collect();
+        if self.config.has_external_manager() {
+            // With discovery, the settings name their nodes by address.
+            self.prepare_settings_for(&next);
+        } else {
             // As in any reload, a new weight in the file replaces the one that an operator has set.
-            let is_unchanged =
-                |new: &usize| next.backend_weight.get(*new) == self.config.backend_weight.get(old);
-            let name =
-                renumbering.new_id(old).filter(is_unchanged).and_then(|new| next.shared_node_name(new));
-            weights.extend(name.map(|name| Change::set(Setting::Weight(name), weight.to_string())));
+            for (old, name) in self.config.shared_node_names() {
+                let is_replaced = |new| next.backend_weight.get(new) != self.config.backend_weight.get(old);
+                if self.segment.nodes.weight(old).is_some()
+                    && renumbering.new_id(old).is_some_and(is_replaced)
+                {
+                    self.change_setting(Change::undo(Setting::Weight(name)), "the configuration has changed");
+                }
+            }
+            self.renumber_settings(&renumbering);
         }
-        self.prepare_settings_for(&next);
         let before = std::mem::replace(&mut self.config, next);
 
         self.segment.nodes.renumber(&renumbering, self.segment.program.reloads() + 1);
         self.failover.renumbered_at = clock::monotonic_micros();
-        for change in weights {
-            self.change_setting(change, REASON);
+        for id in (0..weights.len()).filter(|id| !renumbering.keeps(*id)) {
+            let is_set = self.config.shared_node_name(id).is_some_and(|it| self.is_set(&Setting::Weight(it)));
+            let weight = renumbering.old_id(id).and_then(|old| *weights.get(old)?);
+            self.segment.nodes.set_weight(id, weight.filter(|_| is_set));
         }
         for backend in self.config.backends() {
             self.record_node_status(backend.id, clock::unix_millis());
@@ -71,12 +75,15 @@ impl Supervisor {
         if let Some(model) = route::adaptive_model(&self.segment) {
             model.reset();
         }
-        if self.config.use_watchdog && !self.config.has_external_manager() {
+        if self.config.use_watchdog && !self.config.has_external_manager() && !self.config.members_need_tls()
+        {
             Line::new(
                 Level::Warning,
-                "the nodes are renumbered, but the members know them only by their numbers",
+                "the nodes are renumbered, but pgpool-II knows them only by their numbers",
             )
-            .hint("Stop all members, and start them with the same list of servers.")
+            .hint(
+                "If a member runs pgpool-II, stop all members, and start them with the same list of servers.",
+            )
             .emit();
         }
         before

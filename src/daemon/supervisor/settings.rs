@@ -13,7 +13,7 @@ use base::sys::{clock, state_file};
 use base::types::NodeId;
 use cluster::failover::{self, DETACHED, Input, NodeStates};
 use state::config::{Config, WorkFile};
-use state::shm::{DatabaseHold, NodeStatus, QueryHold, StatementRule};
+use state::shm::{DatabaseHold, NodeStatus, QueryHold, Renumbering, StatementRule};
 
 /// Maximum number of bytes that are read from the file, more than all settings need.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -173,6 +173,12 @@ impl Supervisor {
                 self.settings.value.apply(Change::undo(setting), clock::unix_millis());
             }
         }
+        self.settings.tried_in = None;
+    }
+
+    /// Moves the settings of nodes to their new numbers, without changing their effects.
+    pub(super) fn renumber_settings(&mut self, renumbering: &Renumbering) {
+        self.settings.value.renumber(renumbering);
         self.settings.tried_in = None;
     }
 

@@ -1,6 +1,8 @@
 //! What the parameters mean for the member channel.
 
 use super::{ClusteringMode, Config, ReadAfterWrite, WdLeaderElection};
+use crate::shm::AddressHashes;
+use base::sys::host;
 use base::types::NodeId;
 
 impl ReadAfterWrite {
@@ -46,7 +48,29 @@ impl Config {
         self.wd_leader_election == WdLeaderElection::Members && !self.has_external_manager()
     }
 
-    /// Returns the nodes with the names that they have on all members. Discovery numbers them differently on each one.
+    /// Returns the hashes by which other members recognize the nodes of this one. With discovery there are none, because
+    /// the names of the nodes are their addresses.
+    pub fn address_hashes(&self) -> AddressHashes {
+        if self.has_external_manager() {
+            return AddressHashes::new();
+        }
+        let hash = |(name, port): (String, u16)| {
+            // If members run on the hosts of the servers, a local address means another server to each of them.
+            let is_local = name.is_empty()
+                || name.starts_with(['/', '@'])
+                || name == "localhost"
+                || name.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback());
+            let place = if is_local { host::name() } else { String::new() };
+            // FNV-1a, because all versions of the program must compute the same value.
+            format!("{place} {name} {port}").bytes().fold(0xcbf2_9ce4_8422_2325_u64, |sum, byte| {
+                (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+            })
+        };
+        self.node_addresses().into_iter().map(|(id, address)| (id, hash(address))).collect()
+    }
+
+    /// Returns the nodes with the names by which members refer to them: the address with discovery, and otherwise the number.
+    /// The receiver of a number translates it with the sender's [`Config::address_hashes`].
     pub fn shared_node_names(&self) -> Vec<(NodeId, String)> {
         let named = self.backends().into_iter().map(|node| {
             if self.has_external_manager() {

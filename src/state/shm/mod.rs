@@ -93,7 +93,7 @@ pub use program::{ConfigFilesRow, Generation, Program};
 pub use recent_logins::{LoginId, RecentLogins};
 pub use recovery_conflicts::{ConflictOutcome, RecoveryConflicts};
 pub use refused_logins::{LoginRefusal, RefusedClient, RefusedLogins};
-pub use renumbering::{NodeAddresses, Renumbering};
+pub use renumbering::{AddressHashes, NodeAddresses, Renumbering};
 pub use result_store::{CacheRegion, ResultCounter, ResultStore, ResultsUsage};
 pub use routing_stats::{RULES, RoutingStats};
 pub use rows::{

@@ -8,6 +8,8 @@
 //! | 0: a, 1: b, 2: c | 0: b, 1: c | a is removed; b and c take their state to their new numbers |
 //! | 0: a, 1: b | 0: c, 1: a, 2: b | c is a new node |
 //! | 0: a, 1: b | 0: c, 1: b | no other server claims number 0, so c counts as a new address of a |
+//!
+//! The same rule relates the lists of two members, which differ during a rolling update (`daemon/members/numbering.rs`).
 
 use std::collections::BTreeMap;
 
@@ -15,6 +17,9 @@ use base::types::NodeId;
 
 /// Host name and port of each node.
 pub type NodeAddresses = BTreeMap<NodeId, (String, u16)>;
+
+/// A hash of the address of each node, which a member sends along with its node numbers. Empty if the sender has none.
+pub type AddressHashes = BTreeMap<NodeId, u64>;
 
 /// A change of the configuration in which at least one server gets another node number.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +30,7 @@ pub struct Renumbering {
 
 impl Renumbering {
     /// Compares two lists of nodes. Returns `None` if all servers that stay keep their numbers.
-    pub fn between(before: &NodeAddresses, after: &NodeAddresses) -> Option<Renumbering> {
+    pub fn between<A: Eq>(before: &BTreeMap<NodeId, A>, after: &BTreeMap<NodeId, A>) -> Option<Renumbering> {
         // Two nodes may have the same address, so the unchanged ones are matched first.
         let unchanged = before.iter().filter(|(id, address)| after.get(id) == Some(address));
         let mut result = Renumbering { new_ids: unchanged.map(|(id, _)| (*id, *id)).collect() };
@@ -34,10 +39,10 @@ impl Renumbering {
         result.new_ids.iter().any(|(old, new)| old != new).then_some(result)
     }
 
-    fn match_remaining(
+    fn match_remaining<A>(
         &mut self,
-        before: &NodeAddresses,
-        after: &NodeAddresses,
+        before: &BTreeMap<NodeId, A>,
+        after: &BTreeMap<NodeId, A>,
         is_match: impl Fn(NodeId, NodeId) -> bool,
     ) {
         for old in before.keys().copied() {

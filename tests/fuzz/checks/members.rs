@@ -61,8 +61,7 @@ fn apply(stream: &[u8]) -> bool {
     });
     let changes =
         finish(receive(&mut &*stream, LIMIT)).map(|it: Changes| SEGMENT.peers.apply_changes(&it.markers));
-    let sessions = finish(receive(&mut &*stream, LIMIT))
-        .map(|it: SessionList| drop(it.renumber(&[(0, "a".to_owned())])));
+    let sessions = finish(receive(&mut &*stream, LIMIT)).map(|it: SessionList| drop(it.renumber(&CONFIG)));
     call.or(status).or(changes).or(sessions).is_ok()
 }
 

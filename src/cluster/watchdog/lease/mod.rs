@@ -81,7 +81,8 @@
 //! # Assumptions and limits
 //!
 //! * `CLOCK_MONOTONIC` runs at about the same speed on all hosts. A suspended host whose clock stops breaks that.
-//! * All members have the same node numbers, and any two quorums overlap. `enable_consensus_with_half_votes` and
+//! * Each member works with its own node numbers. Votes and rosters are translated when they arrive (`daemon/members/numbering.rs`).
+//! * Any two quorums overlap. `enable_consensus_with_half_votes` and
 //!   `wd_*_removal_timeout` can break the overlap; `Config::promotion_warning` reports them.
 //! * Members of an earlier term that were cut off before they learned of its end may renew their leases among themselves. Then
 //!   only an operator who states that they are stopped (`--members-are-stopped`) closes a revoked roster.
@@ -114,8 +115,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use base::types::NodeId;
-use state::shm::{PromotionNeed, WriteLease};
+use base::types::{MAX_NODES, NodeId};
+use state::shm::{AddressHashes, PromotionNeed, Renumbering, WriteLease};
 
 pub use participant::{LOCK_TIME, Participant};
 pub use roster::{Contact, Roster, Update};
@@ -144,6 +145,13 @@ impl Primary {
         self.timeline > other.timeline || self.system_id != other.system_id || other.timeline == 0
     }
 
+    /// Returns the same server under its number in another list. If that list lacks the server, it gets a number that no
+    /// node has. It must not simply vanish, because a vote without a primary would claim that its sender has no lease.
+    #[must_use]
+    pub fn renumbered(self, renumbering: &Renumbering) -> Primary {
+        Primary { node: renumbering.new_id(self.node).unwrap_or(MAX_NODES), ..self }
+    }
+
     fn to_words(primary: Option<Primary>) -> [u64; 2] {
         primary.map_or([0; 2], |it| [(it.node as u64 + 1) << 32 | u64::from(it.timeline), it.system_id])
     }
@@ -162,6 +170,9 @@ pub struct Observation {
     pub last: Option<Primary>,
     /// The nodes that have failed for it.
     pub failed: Vec<NodeId>,
+    /// The list of nodes to which the numbers above refer.
+    #[serde(default)]
+    pub nodes: AddressHashes,
     /// The other program of an upgrade has a copy of its lease, so it cannot return the lease early.
     pub shares_lease: bool,
     #[serde(skip)]
@@ -169,6 +180,18 @@ pub struct Observation {
     /// With the need of an operator: the members of earlier terms are stopped.
     #[serde(skip)]
     pub are_earlier_stopped: bool,
+}
+
+impl Observation {
+    /// Translates the node numbers to those of another list.
+    pub fn renumber(&mut self, nodes: &AddressHashes) {
+        if let Some(renumbering) = Renumbering::between(&self.nodes, nodes) {
+            self.primary = self.primary.map(|it| it.renumbered(&renumbering));
+            self.last = self.last.map(|it| it.renumbered(&renumbering));
+            self.failed = self.failed.iter().filter_map(|node| renumbering.new_id(*node)).collect();
+        }
+        self.nodes.clone_from(nodes);
+    }
 }
 
 /// What a member tells the others over the member channel.
@@ -189,6 +212,13 @@ pub struct LeaseVote {
 }
 
 impl LeaseVote {
+    /// Returns the same vote with the node numbers of another list.
+    #[must_use]
+    pub fn renumbered(self, renumbering: &Renumbering) -> LeaseVote {
+        let [backed, last] = [self.backed, self.last].map(|it| it.map(|it| it.renumbered(renumbering)));
+        LeaseVote { backed, last, ..self }
+    }
+
     /// Returns the format of the channel.
     pub fn to_words(self) -> [u64; 8] {
         let [[a, b], [c, d]] = [self.backed, self.last].map(Primary::to_words);

@@ -82,6 +82,7 @@ impl Participant {
     pub fn recall(&mut self, roster: Roster) {
         if roster.own_entry(&self.contact).is_some() {
             self.recalled = roster;
+            self.recalled.renumber(&self.seen.nodes);
         }
     }
 
@@ -97,6 +98,10 @@ impl Participant {
         seen: Observation,
         heard: impl Fn(usize) -> ReceivedVote,
     ) -> Grant {
+        if self.seen.nodes != seen.nodes {
+            self.roster.renumber(&seen.nodes);
+            self.recalled.renumber(&seen.nodes);
+        }
         if self.seen != seen {
             self.seen = seen;
             self.next_request = now;
@@ -205,7 +210,8 @@ impl Participant {
     /// Handles the record that the last request has stored; `None` if there was no answer.
     pub fn on_answer(&mut self, now: Duration, answer: Option<Roster>) {
         let Some(asked_at) = self.asked_at.take() else { return };
-        let Some(roster) = answer else { return };
+        let Some(mut roster) = answer else { return };
+        roster.renumber(&self.seen.nodes);
         self.changes.retain(|name, _| roster.members.contains_key(name));
         for name in roster.members.keys().filter(|name| roster.renewals(name) != self.roster.renewals(name)) {
             self.changes.insert(name.clone(), (now, self.is_connected(now)));

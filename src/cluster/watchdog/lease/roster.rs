@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Observation, Primary};
 use crate::succession::SharedRecord;
-use state::shm::MAX_MEMBERS;
+use state::shm::{AddressHashes, MAX_MEMBERS, Renumbering};
 
 /// Members, leader and primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +16,9 @@ pub struct Roster {
     /// Each earlier term has a member that knows of its end. So its members cannot renew their leases among themselves.
     pub(super) oldest_open_term: u64,
     pub(super) primary: Option<Primary>,
+    /// The list of nodes to which the number of `primary` refers.
+    #[serde(default)]
+    nodes: AddressHashes,
     /// The term since which no leases are granted.
     pub(super) revoked_in: Option<u64>,
     /// Name of the member that has the lock.
@@ -87,7 +90,24 @@ impl Roster {
     pub fn is_equivalent(&self, other: &Roster) -> bool {
         let own = self.members.values().map(|entry| &entry.contact);
         let others = other.members.values().map(|entry| &entry.contact);
-        (self.term, self.primary) == (other.term, other.primary) && own.eq(others)
+        (self.term, self.primary_in(&other.nodes)) == (other.term, other.primary) && own.eq(others)
+    }
+
+    /// Translates all node numbers to those of this list. In the store, each entry has the numbers of its own member.
+    pub(super) fn renumber(&mut self, nodes: &AddressHashes) {
+        self.primary = self.primary_in(nodes);
+        self.nodes.clone_from(nodes);
+        self.members.values_mut().for_each(|entry| entry.seen.renumber(nodes));
+    }
+
+    fn primary_in(&self, nodes: &AddressHashes) -> Option<Primary> {
+        let primary = self.primary?;
+        Some(Renumbering::between(&self.nodes, nodes).map_or(primary, |it| primary.renumbered(&it)))
+    }
+
+    fn set_primary(&mut self, primary: Primary, nodes: &AddressHashes) {
+        self.primary = Some(primary);
+        self.nodes.clone_from(nodes);
     }
 
     pub(super) fn own_entry(&self, contact: &Contact) -> Option<&Entry> {
@@ -116,12 +136,13 @@ impl Roster {
             .insert(name.to_owned(), Entry { number, renewals, joined_in: self.term, ..Entry::default() });
     }
 
-    fn decide(&mut self, decision: &Decision) {
+    /// `nodes`: the list of the member that has decided.
+    fn decide(&mut self, decision: &Decision, nodes: &AddressHashes) {
         self.term += 1;
         match decision {
             Decision::Revoke => self.revoked_in = Some(self.term),
             Decision::Choose(primary) => {
-                self.primary = Some(*primary);
+                self.set_primary(*primary, nodes);
                 self.revoked_in = None;
             }
             Decision::Remove(name) => {
@@ -156,7 +177,9 @@ impl Update {
             let left = if self.claim == Claim::Leave && is_in_order { roster.term + 1 } else { known.term };
             roster.oldest_open_term = roster.oldest_open_term.max(left);
         }
-        roster.primary = roster.primary.or(self.seen.primary);
+        if let (None, Some(first)) = (roster.primary, self.seen.primary) {
+            roster.set_primary(first, &self.seen.nodes);
+        }
         if is_in_order {
             self.use_lock(&mut roster);
         }
@@ -189,13 +212,18 @@ impl Update {
             Claim::Keep | Claim::Take => {}
         }
         if self.claim == Claim::Leave {
-            roster.decide(&Decision::Remove(name.clone()));
+            roster.decide(&Decision::Remove(name.clone()), &self.seen.nodes);
             return;
         }
         let may_decide = roster.leader.as_ref() == Some(name) && roster.term == self.known.term;
+        // The primary may outlast many changes of the list, and older versions store no list. So the leader keeps writing the
+        // same server in the terms of its present list.
+        if may_decide && let Some(same) = self.seen.primary.filter(|own| self.known.primary == Some(*own)) {
+            roster.set_primary(same, &self.seen.nodes);
+        }
         match &self.decision {
             Some(Decision::Remove(other)) if !self.is_silent(roster, other) => {}
-            Some(decision) if may_decide => roster.decide(decision),
+            Some(decision) if may_decide => roster.decide(decision, &self.seen.nodes),
             _ => {}
         }
     }

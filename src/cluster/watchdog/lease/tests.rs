@@ -112,7 +112,8 @@ impl World {
         };
         let lost = if own.is_none() { last } else { None };
         let failed = lost.iter().map(|it| it.node).collect();
-        let seen = Observation { primary: own, last, failed, shares_lease: false, need, are_earlier_stopped };
+        let seen =
+            Observation { primary: own, last, failed, need, are_earlier_stopped, ..Observation::default() };
         let ids: Vec<(usize, usize)> =
             member.participant.members().map(|it| (it.0, it.1.name.parse().unwrap())).collect();
         let heard = |number| member.heard[ids.iter().find(|it| it.0 == number).unwrap().1];

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::{EXPIRY_TIME, Grant, LEASE_TIME, LeaseVote, Observation, Primary, ReceivedVote};
-use state::shm::PromotionNeed;
+use state::shm::{AddressHashes, PromotionNeed, Renumbering};
 
 /// Time for which the choice of an operator overrides the order of the timelines.
 const FORCE_TIME: Duration = Duration::from_secs(15);
@@ -18,6 +18,8 @@ const _: () =
 pub struct Voter {
     backed: Option<Primary>,
     last: Option<Primary>,
+    /// The list of nodes to which the numbers of these primaries refer.
+    nodes: AddressHashes,
     /// Time of the last change of `backed`, or of the start: an earlier process may have backed any primary.
     changed_at: Option<Duration>,
     forced_until: Duration,
@@ -39,6 +41,11 @@ impl Voter {
         others: &[ReceivedVote],
         quorum: usize,
     ) -> Grant {
+        if let Some(renumbering) = Renumbering::between(&self.nodes, &seen.nodes) {
+            self.backed = self.backed.map(|it| it.renumbered(&renumbering));
+            self.last = self.last.map(|it| it.renumbered(&renumbering));
+        }
+        self.nodes.clone_from(&seen.nodes);
         if seen.need == PromotionNeed::Operator {
             self.forced_until = now + FORCE_TIME;
         }

@@ -177,7 +177,12 @@ impl Channel {
         for peer in self.peers.borrow().values().filter(|peer| is_asked(peer)) {
             let key = self.key();
             let member = peer.member;
-            let call = call.clone();
+            let nodes = &self.numbering.borrow().nodes;
+            let call = if call.names_node() && !nodes.is_empty() && peer.takes_node_list() {
+                Call::WithNodeList(nodes.clone(), Box::new(call.clone()))
+            } else {
+                call.clone()
+            };
             calls.spawn_local(async move { (member, call_once(&key, &member, &call).await) });
         }
         calls

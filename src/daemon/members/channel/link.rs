@@ -16,6 +16,7 @@ use admin::operator::{Setting, Version};
 use admin::{Instance, SessionId};
 use base::tls::SharedKey;
 use state::config::ClusterMove;
+use state::shm::{AddressHashes, Renumbering};
 
 /// Time limit for a handshake, and for a call.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,9 +51,25 @@ pub enum Call {
     Move(Box<ClusterMove>),
     Signal(admin::Signal),
     TryClients(admin::ClientTrial),
+    /// A call that names a node, with the sender's list of nodes.
+    WithNodeList(AddressHashes, Box<Call>),
 }
 
 impl Call {
+    /// True if the receiver needs the sender's list of nodes to understand the call.
+    pub(super) fn names_node(&self) -> bool {
+        matches!(self, Call::Attach(_) | Call::Adopt(Setting::Detached(_) | Setting::Weight(_), _))
+    }
+
+    /// Returns the same call with the node number of another list; `None` if that list lacks the node.
+    pub(super) fn renumbered(self, renumbering: &Renumbering) -> Option<Call> {
+        Some(match self {
+            Call::Attach(name) => Call::Attach(renumbering.new_id(name.parse().ok()?)?.to_string()),
+            Call::Adopt(setting, version) => Call::Adopt(setting.renumbered(renumbering)?, version),
+            other => other,
+        })
+    }
+
     fn max_reply(&self) -> usize {
         match self {
             Call::Sessions => 64 << 20,

@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::spawn_local;
 
+use super::numbering::Numbering;
 use crate::service::{self, Flow, Service};
 use admin::Instance;
 use admin::ipc::child_context::ChildContext;
@@ -39,7 +40,7 @@ pub use peers::Status;
 pub use sessions::SessionList;
 pub(crate) use sessions::sessions_of_members;
 use state::config::ClusterMove;
-use state::shm::{Segment, UsageKey};
+use state::shm::{Renumbering, Segment, UsageKey};
 
 const NAME: &str = "member channel";
 
@@ -70,6 +71,8 @@ struct Channel {
     /// Tells the tasks of the members that a read may wait.
     new_reads: Notify,
     settings: RefCell<Versions>,
+    /// The node numbers in `settings`, and in all that this process sends.
+    numbering: RefCell<Numbering>,
     /// The latest move that another member has reported.
     latest_move: RefCell<Box<ClusterMove>>,
     /// Receivers of the supervisor's answers.
@@ -120,6 +123,10 @@ impl Service for Rc<Channel> {
         if let Some(key) = configured_key(&self.context.borrow()) {
             self.key.replace(key);
         }
+        let before = self.numbering.replace(Numbering::of(&self.context.borrow()));
+        if let Some(renumbering) = Renumbering::between(&before.nodes, &self.numbering.borrow().nodes) {
+            self.settings.borrow_mut().renumber(&renumbering);
+        }
         Ok(())
     }
 
@@ -152,6 +159,7 @@ impl Channel {
             obstacle: RefCell::new(Some(Obstacle::Configuration)),
             new_reads: Notify::new(),
             settings: RefCell::default(),
+            numbering: RefCell::new(Numbering::of(&context)),
             latest_move: RefCell::default(),
             answers: RefCell::default(),
             cancels: RefCell::default(),
@@ -199,6 +207,11 @@ impl Channel {
             }
         };
         self.ask_supervisor(&reply).await;
+    }
+
+    /// True while the supervisor may have other node numbers than this process.
+    fn is_renumbering(&self) -> bool {
+        self.numbering.borrow().is_changing(&self.segment)
     }
 
     fn key(&self) -> Rc<SharedKey> {

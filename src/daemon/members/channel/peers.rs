@@ -17,8 +17,12 @@ use admin::ipc::message::wake_supervisor;
 use admin::operator::{Entry, known_items};
 use base::log::{Level, Line};
 use base::sys::{clock, process, signals};
+use cluster::watchdog::lease::LeaseVote;
 use state::config::{Budget, ClusterMove};
-use state::shm::{Admission, LimitShare, MAX_MEMBERS, PeerView, SessionStatus, UsageKey, counted_keys};
+use state::shm::{
+    AddressHashes, Admission, LimitShare, MAX_MEMBERS, PeerView, Renumbering, SessionStatus, UsageKey,
+    counted_keys,
+};
 
 /// Calls for changed tables per `INTERVAL`, if there is a query cache.
 const CACHE_CALLS: u32 = 10;
@@ -35,6 +39,8 @@ const LOSS_TIME: Duration = Duration::from_secs(10);
 pub struct Status {
     /// Its `lease::LeaseVote`.
     pub view: [u64; 8],
+    /// The list to which the node numbers in `view` and `settings` refer.
+    nodes: AddressHashes,
     switchovers: [u64; 2],
     sessions: u64,
     connections: u64,
@@ -73,6 +79,15 @@ pub(super) struct Peer {
 }
 
 impl Status {
+    /// Translates the node numbers to those of this list. Settings of servers that it lacks are dropped.
+    fn renumber(&mut self, nodes: &AddressHashes) {
+        let Some(renumbering) = Renumbering::between(&self.nodes, nodes) else { return };
+        self.view = LeaseVote::from_words(self.view).renumbered(&renumbering).to_words();
+        let settings = std::mem::take(&mut self.settings).into_iter();
+        self.settings =
+            settings.filter_map(|(it, version)| Some((it.renumbered(&renumbering)?, version))).collect();
+    }
+
     fn row(&self, asked_at: u64) -> PeerView {
         let Status { view, switchovers, sessions, connections, is_paused, needs_no_lease, .. } = *self;
         PeerView { view, switchovers, asked_at, sessions, connections, is_paused, needs_no_lease }
@@ -83,6 +98,11 @@ impl Peer {
     /// True if it does not run, or has no write lease. Any other silent member may still serve clients.
     pub(super) fn is_stopped(&self) -> bool {
         !self.is_expected() && (self.is_expired || self.failure == Some(io::ErrorKind::ConnectionRefused))
+    }
+
+    /// False if it has answered without a list of nodes, as older versions do.
+    pub(super) fn takes_node_list(&self) -> bool {
+        self.row.is_none() || !self.status.nodes.is_empty()
     }
 
     fn is_lost(&self) -> bool {
@@ -233,6 +253,7 @@ impl Channel {
     }
 
     fn on_status(&self, member: &Instance, mut status: Status, asked_at: u64) {
+        status.renumber(&self.numbering.borrow().nodes);
         self.settings.borrow_mut().merge_all(std::mem::take(&mut status.settings));
         if let Some(record) =
             status.cluster_move.take().filter(|it| it.version() > self.latest_move.borrow().version())
@@ -288,7 +309,10 @@ impl Channel {
         }
         let peers = self.peers.borrow();
         Status {
+            // For a moment after a reload, the vote may still have the former number. It then matches no other vote, unless two
+            // primaries have the same timeline.
             view: segment.peers.own_view(),
+            nodes: self.numbering.borrow().nodes.clone(),
             switchovers: segment.lease.switchovers(),
             sessions,
             connections,

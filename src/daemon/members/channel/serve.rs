@@ -18,7 +18,7 @@ use admin::ipc::message::{Answer, MoveRequest, Request, Ticket};
 use admin::{Command, DatabaseChange, Instance};
 use base::sys::clock;
 use cluster::failover;
-use state::shm::NodeStatus;
+use state::shm::{NodeStatus, Renumbering};
 
 /// Unfinished handshakes of a listening socket. A further one ends the oldest, so silent hosts lock no member out.
 const MAX_HANDSHAKES: usize = 128;
@@ -108,6 +108,20 @@ impl Channel {
     }
 
     async fn obey(&self, call: Call) -> Answer {
+        let call = match call {
+            Call::WithNodeList(..) if self.is_renumbering() => {
+                return Answer::Refused("a reload is renumbering its nodes: try again".to_owned());
+            }
+            Call::WithNodeList(nodes, call) => {
+                match Renumbering::between(&nodes, &self.numbering.borrow().nodes) {
+                    Some(renumbering) => call.renumbered(&renumbering),
+                    None => Some(*call),
+                }
+            }
+            call => Some(call),
+        };
+        // This member does not use the server, so it has nothing to do.
+        let Some(call) = call else { return Answer::Done };
         let request = match call {
             Call::Adopt(setting, version) => Request::Adopt((setting, version)),
             Call::Cancel { pid, key } => return self.cancel_here(pid, key).await,
@@ -134,7 +148,7 @@ impl Channel {
             Call::Move(record) => Request::Move(MoveRequest::Adopt(record)),
             Call::Signal(signal) => Request::Operator(Command::Signal(signal)),
             Call::InvalidateCache => Request::Operator(Command::InvalidateCache),
-            Call::Status | Call::Changes | Call::Sessions => {
+            Call::Status | Call::Changes | Call::Sessions | Call::WithNodeList(..) => {
                 return Answer::Refused("not a command".to_owned());
             }
         };

@@ -12,11 +12,15 @@ use admin::{AccessLevel, Context, MemberSessions, SessionSnapshot};
 use base::sys::clock;
 use base::tls::SharedKey;
 use base::types::NodeId;
+use state::config::Config;
+use state::shm::{AddressHashes, Renumbering};
 
 /// The sessions of a member, and the shared names of its nodes.
 #[derive(Serialize, Deserialize)]
 pub struct SessionList {
     nodes: Vec<(NodeId, String)>,
+    #[serde(default)]
+    address_hashes: AddressHashes,
     sessions: Vec<SessionSnapshot>,
 }
 
@@ -29,14 +33,23 @@ impl SessionList {
             session: None,
             now: clock::unix_seconds(),
         };
-        SessionList { nodes: config.shared_node_names(), sessions: admin::session_snapshots(&context) }
+        SessionList {
+            nodes: config.shared_node_names(),
+            address_hashes: config.address_hashes(),
+            sessions: admin::session_snapshots(&context),
+        }
     }
 
     /// Returns the sessions with the node numbers of this member.
-    pub fn renumber(mut self, own: &[(NodeId, String)]) -> Vec<SessionSnapshot> {
+    pub fn renumber(mut self, config: &Config) -> Vec<SessionSnapshot> {
+        let renumbering = Renumbering::between(&self.address_hashes, &config.address_hashes());
+        let own = config.shared_node_names();
         let theirs = |name| self.nodes.iter().find(|(_, known)| known == name).map(|(id, _)| *id);
         let pairs: Vec<_> = own.iter().filter_map(|(id, name)| Some((theirs(name)?, *id))).collect();
-        let ours = |node| pairs.iter().find(|(theirs, _)| *theirs == node).map(|(_, ours)| *ours);
+        let ours = |node| match &renumbering {
+            Some(renumbering) => renumbering.new_id(node),
+            None => pairs.iter().find(|(theirs, _)| *theirs == node).map(|(_, ours)| *ours),
+        };
         for it in &mut self.sessions {
             it.session.node = it.session.node.and_then(ours);
             it.servers.retain_mut(|server| ours(server.node).map(|node| server.node = node).is_some());
@@ -66,7 +79,7 @@ pub(crate) async fn sessions_of_members(
     }
     for (member, reply) in calls.join_all().await {
         match reply {
-            Ok(list) => found.sessions.extend(list.renumber(&context.borrow().config.shared_node_names())),
+            Ok(list) => found.sessions.extend(list.renumber(&context.borrow().config)),
             Err(_) => found.unreachable.push(member.name.to_string()),
         }
     }

@@ -11,8 +11,12 @@ impl Channel {
     pub(super) async fn follow_settings(self: Rc<Self>) {
         let mut seen = 0;
         loop {
+            let nodes = self.numbering.borrow().nodes.clone();
+            // After a reload, it is not known whose node numbers the answer has. The next request gets the same changes.
             if let Answer::Settings(entries, revision) =
                 self.ask_supervisor(&Request::WatchSettings(seen)).await
+                && !self.is_renumbering()
+                && nodes == self.numbering.borrow().nodes
             {
                 self.settings.borrow_mut().merge_all(entries);
                 seen = revision;
@@ -24,8 +28,9 @@ impl Channel {
 
     /// Passes the changes after the revision `offered` to the supervisor, which ignores those that it has.
     pub(super) async fn offer_settings(&self, offered: &mut u64) {
-        let entries = self.settings.borrow().take_since(offered, usize::MAX);
-        for entry in entries {
+        // A reload may renumber the nodes during each wait, so the entries are taken one by one.
+        while !self.is_renumbering() {
+            let Some(entry) = self.settings.borrow().take_since(offered, 1).pop() else { break };
             self.ask_supervisor(&Request::Adopt(entry)).await;
         }
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::members::numbering::Numbering;
 use admin::LeaseDemand;
 use admin::ipc::child_context::ChildContext;
 use admin::ipc::message::{Request, wake_supervisor};
@@ -50,13 +51,31 @@ fn probed_primary(segment: &Segment, node: NodeId) -> Option<Primary> {
 }
 
 /// Source of observations.
-#[derive(Default)]
 pub(super) struct Observer {
-    last: Option<Primary>,
+    pub(super) numbering: Numbering,
+    /// The last observation.
+    seen: Observation,
 }
 
 impl Observer {
+    pub(super) fn new(context: &ChildContext) -> Observer {
+        Observer { numbering: Numbering::of(context), seen: Observation::default() }
+    }
+
+    /// Returns what this member knows of the servers. While a reload renumbers the nodes, the shared memory could show the
+    /// number of one server with the probe of another, so the last observation stays in force.
     pub(super) fn observe(&mut self, context: &ChildContext) -> Observation {
+        if !self.numbering.is_changing(&context.segment) {
+            self.seen.renumber(&self.numbering.nodes);
+            let seen = self.read(context);
+            if !self.numbering.is_changing(&context.segment) {
+                self.seen = seen;
+            }
+        }
+        self.seen.clone()
+    }
+
+    fn read(&self, context: &ChildContext) -> Observation {
         let ChildContext { segment, config, .. } = context;
         // The members may have other IDs for the nodes.
         if config.has_external_manager() {
@@ -69,11 +88,10 @@ impl Observer {
             let probe = segment.nodes.get(node).probe;
             let has_no_login = config.sr_check_user.is_empty() || probe.pg_status == PgStatus::Up;
             let unknown = has_no_login.then_some(Primary { node, timeline: 0, system_id: 0 });
-            let silent = self.last.filter(|last| last.node == node).or(unknown);
+            let silent = self.seen.last.filter(|last| last.node == node).or(unknown);
             let probed = probed_primary(segment, node);
             if probe.pg_role == PgRole::Standby { probed } else { probed.or(silent) }
         });
-        self.last = primary.or(self.last);
         let has_failed = |node: &NodeId| {
             let row = segment.nodes.get(*node);
             row.status == NodeStatus::Quarantine
@@ -81,7 +99,8 @@ impl Observer {
         };
         Observation {
             primary,
-            last: self.last,
+            last: primary.or(self.seen.last),
+            nodes: self.numbering.nodes.clone(),
             failed: (0..segment.sizes().nodes).filter(has_failed).collect(),
             shares_lease: segment.lease.upgrade_stage() != UpgradeStage::Alone,
             need: segment.lease.promotion_need(),
@@ -91,7 +110,7 @@ impl Observer {
 }
 
 /// Puts a grant into force.
-pub(super) fn apply(context: &ChildContext, grant: Grant) {
+pub(super) fn apply(context: &ChildContext, numbering: &Numbering, grant: Grant) {
     let segment = context.segment;
     let before = context.segment.lease.get();
     let extended = |(node, until)| WriteLease {
@@ -111,6 +130,7 @@ pub(super) fn apply(context: &ChildContext, grant: Grant) {
     }
     if let Some(chosen) = grant
         .follow
+        .filter(|_| !numbering.is_changing(&segment))
         .filter(|it| context.config.needs_write_lease() && Some(it.node) != segment.nodes.primary())
     {
         follow(context, chosen);
@@ -141,13 +161,13 @@ fn follow(context: &ChildContext, chosen: Primary) {
 
 /// Leases of a member that uses the protocol of the watchdog.
 pub(super) struct QuorumLeases {
-    observer: Observer,
+    pub(super) observer: Observer,
     voter: Voter,
 }
 
 impl QuorumLeases {
     pub(super) fn new(context: &ChildContext) -> QuorumLeases {
-        let mut observer = Observer::default();
+        let mut observer = Observer::new(context);
         let leased =
             observer.observe(context).primary.filter(|it| context.segment.lease.is_valid_for(Some(it.node)));
         QuorumLeases { observer, voter: Voter::new(leased) }
@@ -180,6 +200,10 @@ impl QuorumLeases {
             grant = grant.without_reachable_quorum(now(), &others, quorum);
         }
         let of_follower = Grant { lease: grant.lease, vote: grant.vote, ..Grant::default() };
-        apply(context, if segment.watchdog.get().leads() { grant } else { of_follower });
+        apply(
+            context,
+            &self.observer.numbering,
+            if segment.watchdog.get().leads() { grant } else { of_follower },
+        );
     }
 }

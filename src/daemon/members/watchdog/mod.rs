@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 pub(super) use connections::listen_for_members;
 
+use super::numbering::Numbering;
 use crate::service::{self, Exit, Flow, Service};
 use crate::supervisor::SLOW_CHECK;
 use admin::ipc::child_context::ChildContext;
@@ -149,6 +150,8 @@ impl Service for WatchdogProcess {
     }
 
     fn on_reload(&mut self) -> Flow {
+        self.leases.observer.numbering = Numbering::of(&self.context);
+        self.generation = None;
         self.update_node_statuses();
         let config = &self.context.config;
         self.members = members(config).into_iter().filter(|member| member.id != config.own_member).collect();
@@ -332,6 +335,8 @@ impl WatchdogProcess {
             match output {
                 Output::Send(member, packet) => self.links.send(&mut self.net, member, &packet),
                 Output::CloseConnections(member) => self.links.close_member(&mut self.net, member),
+                // The supervisor would apply these node numbers to other servers.
+                Output::Request(_) | Output::NodeStates(_) if self.is_renumbering() => {}
                 Output::Request(request) => self.send_request(&Request::Failover(request)),
                 Output::NodeStates(told) => self.send_request(&Request::NodeStates(told)),
                 Output::Execute(what) => self.send_request(&what.into()),
@@ -347,11 +352,16 @@ impl WatchdogProcess {
         }
     }
 
+    /// True from the moment at which a reload renumbers the nodes until the state machine has the new numbers.
+    fn is_renumbering(&self) -> bool {
+        self.generation.is_none() || self.leases.observer.numbering.is_changing(&self.context.segment)
+    }
+
     /// Passes the node statuses to the state machine if they have changed.
     fn update_node_statuses(&mut self) {
         let segment = self.context.segment;
         let generation = segment.generation.get();
-        if self.generation.replace(generation) != Some(generation) {
+        if self.generation != Some(generation) && !self.leases.observer.numbering.is_changing(&segment) {
             let statuses = (0..segment.sizes().nodes).map(|node| segment.nodes.get(node).status);
             let statuses = statuses.collect::<Vec<_>>();
             let used = statuses.iter().rposition(|status| *status != state::shm::NodeStatus::Unused);
@@ -360,8 +370,16 @@ impl WatchdogProcess {
                 let row = segment.nodes.get(*node);
                 is_detached_by_operator(row.status, row.reason.as_str())
             };
-            self.input(Input::DetachedNodes((0..segment.sizes().nodes).filter(is_detached).collect()));
-            self.input(Input::NodeStatuses(statuses, segment.nodes.primary()));
+            let detached = (0..segment.sizes().nodes).filter(is_detached).collect();
+            let primary = segment.nodes.primary();
+            // A reload may have begun while the statuses were read.
+            if self.leases.observer.numbering.is_changing(&segment) {
+                return;
+            }
+            self.generation = Some(generation);
+            self.input(Input::NodeList(self.leases.observer.numbering.nodes.clone()));
+            self.input(Input::DetachedNodes(detached));
+            self.input(Input::NodeStatuses(statuses, primary));
         }
     }
 

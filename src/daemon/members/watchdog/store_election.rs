@@ -12,6 +12,7 @@ use super::leases::{self, Observer};
 use super::saved_roster::SavedRoster;
 use super::store;
 use super::virtual_ip::LeaderTasks;
+use crate::members::numbering::Numbering;
 use crate::service::background_tasks::BackgroundTasks;
 use crate::service::{Exit, Flow, Service};
 use admin::ipc::child_context::ChildContext;
@@ -74,10 +75,11 @@ impl Service for Election {
         self.publish();
         self.participant.guards_writes = self.context.config.needs_write_lease();
         self.participant.shares_writes = self.context.config.shares_writes();
+        let is_current = !self.observer.numbering.is_changing(&segment);
         let seen = self.observer.observe(&self.context);
         let grant = self.participant.grant(leases::now(), seen, |member| leases::heard(&segment, member));
-        leases::apply(&self.context, grant);
-        if has_new_votes && self.row.leads() {
+        leases::apply(&self.context, &self.observer.numbering, grant);
+        if has_new_votes && self.row.leads() && is_current && !self.observer.numbering.is_changing(&segment) {
             self.confirm_failures();
         }
         if let Some(update) = self.participant.next_request(leases::now()) {
@@ -97,6 +99,7 @@ impl Service for Election {
     fn on_reload(&mut self) -> Flow {
         // Other credentials may fail for another reason.
         self.has_failed = false;
+        self.observer.numbering = Numbering::of(&self.context);
         self.tasks.reload(&self.context.config);
         Ok(())
     }
@@ -134,7 +137,7 @@ impl Election {
             requests: BackgroundTasks::new(),
             participant: Participant::new(contact),
             saved: SavedRoster::configured(&context.config),
-            observer: Observer::default(),
+            observer: Observer::new(&context),
             tasks: LeaderTasks::new(&context.config, context.segment)?,
             row: WatchdogRow {
                 started_at: clock::unix_seconds(),
