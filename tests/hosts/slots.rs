@@ -99,6 +99,9 @@ fn documented_archive_survives_switchover_and_failover() {
     assert_contains(&trial.bctl("nodes promote 1 --yes"), "promoted");
     trial.balancer.wait_log(AT_RISK);
     archiver.wait_next_file(&trial, 1);
+    // The old slot is dropped only after pgbalancer has found the receiver on the new primary, and has then seen it advance.
+    wait::until_true("the receiver on the new primary", || !trial.doctor().contains(LEFT));
+    archiver.wait_next_file(&trial, 1);
     wait_value(&trial, 0, "SELECT count(*) FROM pg_replication_slots", "0");
     wait_statuses(&trial.balancer, ["up", "up", "up"]);
     let written = trial.value(1, "SELECT pg_current_wal_flush_lsn()");

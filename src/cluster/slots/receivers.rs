@@ -22,6 +22,8 @@ pub struct Receivers(BTreeMap<String, Receiver>);
 struct Receiver {
     /// The address of the primary from which the receiver has streamed last.
     source: String,
+    /// The position of the slot when the receiver was first seen on `source`.
+    first_position: Option<u64>,
     /// When another server took the place of `source`, in Unix seconds.
     left_at: Option<u64>,
     /// Earlier sources that may still have their slot of this name.
@@ -84,7 +86,8 @@ impl Receivers {
             // since the last checkpoint is always there.
             let file_size = on_primary.file_size.max(1);
             let is_current = slot.restart.is_some_and(|at| at / file_size >= on_primary.redo / file_size);
-            if is_current || receiver.source.is_empty() {
+            if receiver.source != address && (is_current || receiver.source.is_empty()) {
+                receiver.first_position = slot.restart;
                 receiver.earlier_sources.insert(std::mem::replace(&mut receiver.source, address.clone()));
             }
         }
@@ -122,13 +125,16 @@ impl Receivers {
     }
 
     /// True if the slot of a former primary keeps only WAL that its receiver has got, as the slot on the present primary shows.
+    ///
+    /// A later position alone is no proof. An operator may have created the new slot with reserved WAL, and a receiver that
+    /// fails on it makes it active for a moment. The old slot then has the only copy of the missing WAL, so we also require that
+    /// the new slot has advanced.
     pub(super) fn is_outdated(&self, slot: &Slot, server: &CheckedNode, on_primary: &Slots) -> bool {
-        let has_moved =
-            self.0.get(&slot.name).is_some_and(|it| it.earlier_sources.contains(&server.address()));
+        let Some(receiver) = self.0.get(&slot.name) else { return false };
         let present = on_primary.get(&slot.name).filter(|it| is_streaming(it));
-        has_moved
+        receiver.earlier_sources.contains(&server.address())
             && !slot.is_active
             && !slot.is_logical()
-            && present.is_some_and(|it| it.restart > slot.restart)
+            && present.is_some_and(|it| it.restart > slot.restart.max(receiver.first_position))
     }
 }

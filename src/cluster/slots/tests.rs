@@ -234,6 +234,17 @@ fn left_slot_is_reported_until_its_receiver_moves() {
 }
 
 #[test]
+fn left_slot_stays_until_the_new_one_advances() {
+    let mut rig = Rig::new();
+    rig.start_receiver(0, 990);
+    rig.switch_over_with_receiver();
+    rig.start_receiver(1, 995);
+    assert!(!rig.drops_archive(), "the server may have reserved this position");
+    rig.slot(1, "archive").restart = Some(1000);
+    assert!(rig.drops_archive());
+}
+
+#[test]
 fn receivers_with_equal_slot_names_keep_their_slots() {
     let mut rig = Rig::new();
     rig.start_receiver(0, 990);
