@@ -31,7 +31,8 @@ def with_book_links(page):
         if not match[1]:
             return match[0]
         target = (page.parent / match[1]).resolve()
-        if target in FILES:
+        # mdBook makes its sidebar of SUMMARY.md, but no page.
+        if target in FILES and target.name != "SUMMARY.md":
             return os.path.relpath(FILES[target], pathlib.Path(FILES[page]).parent)
         if not target.exists():
             sys.exit(f"{page}: broken link {match[1]}")

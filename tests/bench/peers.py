@@ -1,4 +1,4 @@
-"""The comparison of failures in the README: pgbalancer in the recommended profile, next to other poolers.
+"""The comparison of failures in doc/benchmarks.md: pgbalancer in the recommended profile, next to other poolers.
 
 doc/benchmarks.md describes their settings.
 """
