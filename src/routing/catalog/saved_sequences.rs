@@ -18,10 +18,11 @@ const OF_TABLES_SQL: &str = "SELECT refobjid FROM pg_catalog.pg_attrdef a JOIN p
     WHERE adrelid = ANY ('{{tables}}')
     UNION ALL SELECT objid FROM pg_catalog.pg_depend WHERE classid = '1259' AND refclassid = '1259' AND refobjid = ANY ('{{tables}}')";
 
-/// [`SavedValue::users`] of the sequence `candidate`.
+/// [`SavedValue::users`] of the sequence `candidate`. In PostgreSQL 13 each sequence has a row type, which depends on it
+/// internally (`i`) but takes no values.
 const USERS_SQL: &str = "pg_catalog.array_to_string(ARRAY(
     SELECT COALESCE(adrelid, '0') FROM pg_catalog.pg_depend LEFT JOIN pg_catalog.pg_attrdef a ON classid = '2604' AND objid = a.oid
-    WHERE refclassid = '1259' AND refobjid = candidate
+    WHERE refclassid = '1259' AND refobjid = candidate AND deptype <> 'i'
     UNION ALL SELECT refobjid FROM pg_catalog.pg_depend WHERE classid = '1259' AND objid = candidate AND refclassid = '1259'), ',')";
 
 /// No function lists the values of a connection, so each candidate is tried. A block catches the errors, which the server would
