@@ -173,6 +173,9 @@ fn locked_catalog_fails_no_statement() {
     let (mut one, mut two) = (fixture.client(), fixture.client());
     let mut lock = Client::connect(&fixture.cluster.target(0, &fixture.database));
     lock.query("BEGIN; LOCK TABLE pg_policy IN ACCESS EXCLUSIVE MODE").succeeded();
+    // If the primary does not answer, the catalog is read on a standby. The standbys learn of the lock from the WAL, but
+    // the primary sends that only after some commit has flushed it.
+    fixture.cluster.prepare(&fixture.database, "UPDATE t SET n = 1");
     one.simple("SELECT n FROM t").send();
     assert_eq!(two.query_value("SELECT 1"), "1");
     assert_eq!(one.read_until_ready().value().as_deref(), Some("1"));
