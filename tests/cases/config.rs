@@ -158,6 +158,16 @@ fn shipped_sample_file_starts() {
     assert_eq!(clients[0].query_value("PGPOOL SHOW sessions_per_child"), "5000");
 }
 
+/// This also proves that `scripts/with-processors` has an effect on the program.
+#[test]
+fn number_of_workers_follows_the_processors() {
+    let processors = std::env::var("VISIBLE_PROCESSORS")
+        .map_or_else(|_| base::sys::host::processors(), |number| number.parse().unwrap());
+    let balancer = Balancer::start(Conf::of(shared()).unset("num_init_children"));
+    let workers = Client::connect(&balancer.target("postgres")).query_value("PGPOOL SHOW num_init_children");
+    assert_eq!(workers, processors.div_ceil(4).clamp(2, 8).min(processors).to_string());
+}
+
 /// `check_temp_table` was a boolean before pgpool-II 4.1.
 #[test]
 fn check_temp_table_accepts_old_boolean_values() {

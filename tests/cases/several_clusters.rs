@@ -270,11 +270,11 @@ fn assert_can_cancel(balancer: &Balancer, connector: &SslConnector, client: &mut
 fn busy_cluster_borrows_open_files_and_can_still_cancel() {
     let authority = Authority::new();
     let connector = tls_connector(&authority);
-    // With one processor there is one gateway process.
+    // With one processor there is one gateway process. The library of scripts/with-processors would show another number.
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap();
     let processor = allowed.trim().split([',', '-']).next().unwrap();
-    let launcher = ["taskset", "-c", processor, "prlimit", "--nofile=256:256"];
+    let launcher = ["env", "--unset=LD_PRELOAD", "taskset", "-c", processor, "prlimit", "--nofile=256:256"];
     let balancer = start_by(&launcher, |conf| with_tls(conf, &authority));
     let mut client = Client::connect(&balancer.target("invoices"));
 
