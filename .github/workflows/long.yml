@@ -20,6 +20,8 @@ jobs:
           # The expensive cases, with the versions of PostgreSQL that .ci/run leaves out.
           - make test-interop PGBALANCER_SERVERS='14 16'
           - make test-interop PGBALANCER_SERVERS='17 18'
+          # The first tier with these versions.
+          - for version in 13 14 16 17 18; do make test PGVERSION=$version || exit; done
     container:
       image: rust:1.95-bookworm
       # The scripts create network namespaces and containers, and keep the files of servers in memory.

@@ -32,8 +32,8 @@ jobs:
         with:
           cache: ${{ matrix.image }}
       - run: make demo-check demo-versions
-      # The cases of the first tier are written for this version.
-      - run: make test PGVERSION=15
+      # With the PostgreSQL of the distribution.
+      - run: make test
 
   macos:
     runs-on: macos-15

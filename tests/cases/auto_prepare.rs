@@ -13,7 +13,7 @@ use crate::harness::balancer::Conf;
 use crate::harness::crowd::{AddMessages, Crowd};
 use crate::harness::message::Reply;
 use crate::harness::seeds::number;
-use crate::harness::{Client, Cluster, rest, shared, shared_with_tls, wait};
+use crate::harness::{Client, Cluster, rest, server_version, shared, shared_with_tls, wait};
 use crate::simulation::rng::Rng;
 
 /// The function shows the statements of the server connection, which a read of the view would close first.
@@ -177,9 +177,10 @@ fn explained_obstacles_and_rules_prevent_preparation() {
     ] {
         check(&mut pair, sql, reason);
     }
-    pair.crowd
-        .holder
-        .run(&["CREATE FUNCTION add_sequence() RETURNS void LANGUAGE sql AS 'CREATE SEQUENCE s'"]);
+    pair.crowd.holder.run(&[
+        "CREATE FUNCTION add_sequence() RETURNS void LANGUAGE sql AS 'CREATE SEQUENCE s'",
+        "GRANT SELECT ON t, u TO alice",
+    ]);
     for (begin, reason) in [
         ("BEGIN; INSERT INTO t VALUES (0, 0)", ""),
         ("BEGIN ISOLATION LEVEL REPEATABLE READ", ""),
@@ -188,7 +189,7 @@ fn explained_obstacles_and_rules_prevent_preparation() {
         ("BEGIN; SELECT set_config('app.x', v::text, true) IS NULL FROM t WHERE n = 1", "session"),
         ("BEGIN; CREATE TABLE other ()", "session"),
         ("BEGIN; SELECT add_sequence()", "session"),
-        ("BEGIN; SET LOCAL ROLE pg_read_all_data", ""),
+        ("BEGIN; SET LOCAL ROLE alice", ""),
     ] {
         pair.crowd.clients[0].query(begin).succeeded();
         pair.direct.query("BEGIN").succeeded();
@@ -280,14 +281,14 @@ fn kept_statements_follow_local_settings_and_row_security_in_all_workers() {
     let mut clients = crowd.balancer.clients_of_workers(3, |_| Client::connect(&crowd.target));
     let direct = Client::connect(&cluster.target(0, &crowd.target.database));
     let mut pair = Pair { crowd, direct };
-    pair.crowd.holder.query(schema).succeeded();
+    pair.crowd.holder.run(&[schema, "GRANT SELECT ON owned TO alice"]);
     let read = "SELECT n, timestamptz '2026-01-01' - timestamptz 'epoch' FROM owned WHERE n < 20 ORDER BY n";
     for round in 0..36 {
         std::mem::swap(&mut pair.crowd.clients[0], &mut clients[round % 3]);
         pair.run("BEGIN");
         pair.run(&format!("SELECT set_config('app.tenant', '{}', true)", round % 2));
         pair.run(&format!("SET LOCAL TimeZone = '{}'", ["UTC", "Asia/Tokyo"][round / 2 % 2]));
-        pair.run(&format!("SET LOCAL ROLE {}", if round % 5 == 4 { "NONE" } else { "pg_read_all_data" }));
+        pair.run(&format!("SET LOCAL ROLE {}", if round % 5 == 4 { "NONE" } else { "alice" }));
         let [ours, expected] = pair.replies(|client| (FORMS[round % 3](client, read), client).1);
         assert_eq!(ours.succeeded().messages, expected.messages, "round {round}");
         pair.run("COMMIT");
@@ -336,6 +337,9 @@ fn new_tenant_gains_from_the_measurements_of_others() {
 
 #[test]
 fn transaction_misses_the_rows_of_a_partition_that_is_being_detached() {
+    if !server_version::has_or_skips(14, "DETACH PARTITION CONCURRENTLY") {
+        return;
+    }
     let mut pair = Pair::forced();
     let (client, read) = (&mut pair.crowd.clients[0], "SELECT count(*) FROM parted");
     client.run(&[

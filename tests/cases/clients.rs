@@ -88,7 +88,9 @@ fn assert_pgbench_succeeds(name: &str, arguments: &[&str]) {
     for load in [&["-t", "40"][..], &["-S", "-t", short_or_full("40", "200")]] {
         let mut bench = tools::pgbench(&balancer.target(&database));
         let ran = tools::run(bench.args(["-n", "-c", "4", "-j", "2"]).args(load).args(arguments)).succeeded();
-        assert!(ran.out.contains("number of failed transactions: 0 "), "{}", ran.out);
+        // Only pgbench 15 and later have a line for failed transactions, but each version counts the processed ones.
+        let count = 4 * load.last().unwrap().parse::<u32>().unwrap();
+        assert!(ran.out.contains(&format!("actually processed: {count}/{count}\n")), "{}", ran.out);
     }
     let history = cluster.on_primary(&database, "SELECT count(*) FROM pgbench_history");
     assert_eq!(history, "160");

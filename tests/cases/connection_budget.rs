@@ -63,7 +63,9 @@ fn most_connections(balancer: &Balancer, database: &str, arguments: &[&str]) -> 
         let ran = tools::run(bench.args(["-n", "-j", "2"]).args(arguments));
         is_done.store(true, Ordering::Relaxed);
         let most = watch.join().unwrap();
-        assert!(ran.succeeded().out.contains("number of failed transactions: 0 "));
+        // Before version 15, pgbench does not count failed transactions, but exits with an error at the first one.
+        let out = ran.succeeded().out;
+        assert!(out.contains("failed transactions: 0 ") || !out.contains("failed transactions"), "{out}");
         most
     })
 }

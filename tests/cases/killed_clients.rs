@@ -2,7 +2,7 @@
 
 use super::fixture::Fixture;
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, POOL_ACTIVITY, rest, shared, wait};
+use crate::harness::{Balancer, Client, POOL_ACTIVITY, rest, server_version, shared, wait};
 
 /// Starts pgbalancer with a pool of 3, and all statements on the primary.
 fn start(topic: &str, change: impl FnOnce(Conf) -> Conf) -> Fixture {
@@ -153,6 +153,9 @@ fn abandoned_writes_exceed_the_pool_by_its_size() {
 
 #[test]
 fn server_that_checks_its_clients_ends_their_writes() {
+    if !server_version::has_or_skips(14, "client_connection_check_interval") {
+        return;
+    }
     let setting = "client_connection_check_interval = 100";
     let fixture = Fixture::new("killed_checked", |conf| conf.weights([1, 0, 0]));
     let _holder = lock_table(&fixture);

@@ -2,7 +2,9 @@
 
 use crate::harness::balancer::Conf;
 use crate::harness::message::Message;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, shared, tools, wait};
+use crate::harness::{
+    Balancer, Client, Cluster, ConnectTarget, POOL_ACTIVITY, server_version, shared, tools, wait,
+};
 use crate::hosts::failover::{conf, start};
 
 /// One worker with many sessions, all on the primary.
@@ -253,6 +255,9 @@ fn notifications_of_other_sessions_are_never_own() {
 
 #[test]
 fn listener_outlives_the_idle_session_timeout_of_its_role() {
+    if !server_version::has_or_skips(14, "idle_session_timeout") {
+        return;
+    }
     let database = shared().database("idle_listener");
     shared().prepare(
         "postgres",

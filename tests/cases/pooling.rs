@@ -210,6 +210,8 @@ fn pooled_connection_closed_by_the_server_is_replaced() {
     let balancer = Balancer::start(one_worker());
     let target = balancer.target(&database);
     let pid = backend_pid(&target);
-    cluster.on_primary("postgres", &format!("SELECT pg_terminate_backend({pid}, 5000)"));
+    cluster.on_primary("postgres", &format!("SELECT pg_terminate_backend({pid})"));
+    let count = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {pid}");
+    wait::until_equal("0".to_owned(), || cluster.on_primary("postgres", &count));
     assert_ne!(backend_pid(&target), pid);
 }

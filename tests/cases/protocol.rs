@@ -7,7 +7,7 @@ use crate::harness::balancer::Conf;
 use crate::harness::client::{Client, PROTOCOL_3_0};
 use crate::harness::message::{Body, Reply};
 use crate::harness::recording_proxy::RecordingProxy;
-use crate::harness::{Balancer, ConnectTarget, shared, tools, wait};
+use crate::harness::{Balancer, ConnectTarget, server_version, shared, tools, wait};
 
 const PROTOCOL_3_2: i32 = 0x3_0002;
 const SSL_REQUEST: i32 = 80_877_103;
@@ -380,16 +380,24 @@ fn simple_query_after_extended_messages_without_sync() {
         Client::connect(target).query("CREATE TABLE t (n int); INSERT INTO t VALUES (1)").succeeded();
         let count = || Client::connect(target).query_value("SELECT count(*) FROM t");
         let mut client = Client::connect(target);
+        // PostgreSQL 18 begins an implicit transaction block at the message after an Execute, and a simple query does not end it.
+        let finish = |client: &mut Client| {
+            let reply = client.read_until_ready();
+            if reply.status() == 'T' && server_version::major() >= 18 {
+                client.query("COMMIT").succeeded();
+            }
+            reply.kinds()
+        };
         // After a read, after a write, and after a Parse and Describe without Execute.
         client.parse("", "SELECT n FROM t").bind("", "", &[]).execute("", 0).simple("SELECT 5").send();
-        assert_eq!(client.read_until_ready().kinds(), "12DCTDCZ");
+        assert_eq!(finish(&mut client), "12DCTDCZ");
         client
             .parse("s", "INSERT INTO t VALUES (2)")
             .bind("", "s", &[])
             .execute("", 0)
             .simple("SELECT n FROM t")
             .send();
-        assert_eq!(client.read_until_ready().kinds(), "12CTDDCZ");
+        assert_eq!(finish(&mut client), "12CTDDCZ");
         client.parse("r", "SELECT 6").describe('S', "r").simple("SELECT 7").sync().send();
         assert_eq!(
             (client.read_until_ready().kinds().as_str(), client.read_until_ready().kinds().as_str()),

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use super::fixture::Fixture;
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, pcp, ports, shared, tools, wait};
+use crate::harness::{
+    Balancer, Client, Cluster, ConnectTarget, pcp, ports, server_version, shared, tools, wait,
+};
 
 const PORT: &str = "SELECT current_setting('port')";
 const SCHEMA: &str = "CREATE TABLE t AS SELECT 1 AS n; CREATE TABLE u AS TABLE t; CREATE SEQUENCE s;
@@ -98,6 +100,11 @@ fn reports_and_dumps_cause_no_statement_on_the_primary() {
         for (wanted, is_it) in
             [("standby", true), ("read-only", true), ("primary", false), ("read-write", false)]
         {
+            if wanted != "read-write"
+                && !server_version::has_or_skips(14, "most values of target_session_attrs")
+            {
+                continue;
+            }
             let psql = tools::psql(&target).env("PGTARGETSESSIONATTRS", wanted).args(["-c", PORT]).output();
             assert_eq!(psql.unwrap().status.success(), is_it, "{wanted}");
         }
@@ -165,9 +172,11 @@ fn primary_steps_in_only_if_allowed_and_stays_read_only() {
         assert_writes_fail(&mut client);
         let replication = Client::try_connect(&target, &[("replication", "database")]);
         assert_eq!(replication.err().map(|error| error.code).as_deref(), Some("57P03"));
-        let hidden = "DO $$BEGIN SET default_transaction_read_only = off; END$$";
-        let error = tools::run(tools::psql(&target).args(["-c", hidden, "-c", "DELETE FROM t"])).err;
-        assert!(error.contains("cannot turn off"), "{error}");
+        if server_version::has_or_skips(14, "reports of default_transaction_read_only") {
+            let hidden = "DO $$BEGIN SET default_transaction_read_only = off; END$$";
+            let error = tools::run(tools::psql(&target).args(["-c", hidden, "-c", "DELETE FROM t"])).err;
+            assert!(error.contains("cannot turn off"), "{error}");
+        }
         assert_eq!(client.query_value("TABLE t"), "1");
         client.query("SELECT pg_advisory_lock(1)").succeeded();
         let mut unpinned = Client::connect(&target);

@@ -3,7 +3,7 @@
 use super::fixture::{BOTH, Fixture, PRIMARY, STANDBY, pinned_reads_on_node_1, reads_on_node_1};
 use crate::harness::balancer::Conf;
 use crate::harness::rest::post;
-use crate::harness::{Balancer, Client, Cluster, POOL_ACTIVITY, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, POOL_ACTIVITY, server_version, shared, wait};
 
 #[test]
 fn each_statement_goes_where_it_can_run() {
@@ -390,6 +390,9 @@ fn separate_clients(fixture: &Fixture) -> (Client, Client) {
 
 #[test]
 fn pg_terminate_backend_runs_on_the_node_of_the_process() {
+    if !server_version::has_or_skips(14, "pg_terminate_backend() with a timeout") {
+        return;
+    }
     let fixture = Fixture::new("terminate", reads_on_node_1);
     let (mut victim, mut other) = separate_clients(&fixture);
     victim.query("SELECT n FROM t").succeeded();

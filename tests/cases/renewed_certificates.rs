@@ -30,6 +30,8 @@ fn clients_and_rest_api_get_the_renewed_certificate() {
         (balancer.target("postgres"), format!("https://localhost:{}/healthz", balancer.rest_port()));
     let is_signed_by = |authority: &Authority| {
         let mut psql = tools::psql(&target);
+        // Before version 15, libpq ignores the IP addresses of a certificate.
+        psql.env("PGHOST", "localhost");
         psql.args(["-c", ""]).env("PGSSLMODE", "verify-full").env("PGSSLROOTCERT", authority.cert());
         tools::run(&mut psql).ok
             && tools::run(Command::new("curl").arg("--cacert").arg(authority.cert()).arg(&url)).ok

@@ -3,7 +3,7 @@
 
 use super::fixture::{Fixture, reads_on_node_1};
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, Cluster};
+use crate::harness::{Balancer, Client, Cluster, server_version};
 
 const SETUP: &str = "
     CREATE SCHEMA one; CREATE TABLE one.own (name text); INSERT INTO one.own VALUES ('one');
@@ -35,12 +35,18 @@ fn reads_see_settings_that_functions_have_changed() {
             "CREATE FUNCTION enter(tenant text) RETURNS text LANGUAGE plpgsql AS
              $$BEGIN PERFORM set_config('app.tenant', tenant, false); RETURN NULL; END$$;
              CREATE FUNCTION enter_indirectly(tenant text) RETURNS text LANGUAGE sql AS 'SELECT enter (tenant)';
-             CREATE FUNCTION enter_atomically(tenant text) RETURNS text
-             BEGIN ATOMIC SELECT set_config('app.tenant', tenant, false); END;
              CREATE PROCEDURE enter_by_call(tenant text) LANGUAGE plpgsql AS
              $$BEGIN EXECUTE 'SET app.tenant = ' || tenant; END$$",
         );
-        for change in changes {
+        let has_atomic = server_version::has_or_skips(14, "BEGIN ATOMIC");
+        if has_atomic {
+            fixture.cluster.prepare(
+                &fixture.database,
+                "CREATE FUNCTION enter_atomically(tenant text) RETURNS text
+                 BEGIN ATOMIC SELECT set_config('app.tenant', tenant, false); END",
+            );
+        }
+        for change in changes.into_iter().filter(|change| has_atomic || !change.contains("atomically")) {
             for is_extended in [false, true] {
                 let run = |client: &mut Client, sql: &str| {
                     let reply = if is_extended { client.extended(sql, &[]) } else { client.query(sql) };

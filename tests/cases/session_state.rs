@@ -3,7 +3,7 @@
 use super::fixture::{Fixture, reads_on_node_1};
 use crate::harness::balancer::Conf;
 use crate::harness::rest::get;
-use crate::harness::{Client, wait};
+use crate::harness::{Client, server_version, wait};
 
 const TENANT: &str = "SELECT coalesce(current_setting('app.tenant', true), '')";
 /// The same on the primary.
@@ -76,6 +76,9 @@ fn ordinary_statements_leave_one_connection_to_all() {
             "SELECT pg_advisory_unlock_all(); CLOSE ALL; UNLISTEN *; RESET ALL",
             "SET default_transaction_isolation = serializable",
         ] {
+            if sql.ends_with("RETURN 1") && !server_version::has_or_skips(14, "function bodies with RETURN") {
+                continue;
+            }
             for (is_extended, client) in [!sql.contains("; CLOSE"), false].into_iter().zip(&mut clients) {
                 if is_extended { client.extended(sql, &[]) } else { client.query(sql) }.succeeded();
             }

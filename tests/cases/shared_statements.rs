@@ -2,7 +2,7 @@
 
 use crate::harness::balancer::Conf;
 use crate::harness::message::Reply;
-use crate::harness::{Balancer, Client, ConnectTarget, shared};
+use crate::harness::{Balancer, Client, ConnectTarget, server_version, shared};
 
 /// Starts a balancer with one server connection, to the primary.
 fn start(topic: &str) -> (Balancer, ConnectTarget) {
@@ -102,6 +102,9 @@ fn renewal_during_unknown_code_leaves_the_connection_to_others() {
 
 #[test]
 fn transactions_of_two_sessions_share_one_plan() {
+    if !server_version::has_or_skips(14, "the counts of plans in pg_prepared_statements") {
+        return;
+    }
     let (_balancer, target) = start("shared_transactions");
     // A read of the view itself would close the shared statements first.
     shared().prepare(

@@ -1,8 +1,8 @@
 //! A transaction at REPEATABLE READ or above has one snapshot, although several nodes serve the session.
 
 use super::fixture::{Fixture, reads_on_node_1};
-use crate::harness::Client;
 use crate::harness::message::Reply;
+use crate::harness::{Client, server_version};
 
 const PORT: &str = "SELECT inet_server_port() FROM t LIMIT 1";
 const COUNT: &str = "SELECT count(*) FROM t";
@@ -67,6 +67,12 @@ fn snapshot_of_a_writing_transaction_is_on_the_primary() {
 fn snapshot_of_a_read_only_transaction_stays_on_its_standby() {
     in_each_mode("snapshot_read", |fixture, is_extended| {
         for begin in READ_ONLY_BEGINS {
+            // Such a session runs its transactions on the primary, unless the server reports that they are read-only.
+            if begin[0].starts_with("SET")
+                && !server_version::has_or_skips(14, "reports of default_transaction_read_only")
+            {
+                continue;
+            }
             let mut client = fixture.client();
             let reads = [
                 PORT,

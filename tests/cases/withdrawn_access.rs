@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, server_version, shared, wait};
 
 const MODES: [&str; 2] = ["session", "transaction"];
 
@@ -86,6 +86,9 @@ fn client_logs_in_while_a_transaction_fills_the_pool() {
 
 #[test]
 fn storm_of_clients_needs_one_login_per_period() {
+    if !server_version::has_or_skips(14, "the count of sessions in pg_stat_database") {
+        return;
+    }
     let name = create_role(shared(), "storm", "");
     let balancer = Balancer::start(conf(shared(), "transaction").set("num_init_children", "4"));
     let (target, start) = (target(&balancer, &name), Instant::now());

@@ -297,7 +297,10 @@ fn start(dir: &Path, &Layout { version, standbys, hosts, .. }: &Layout) -> PathB
     std::fs::write(&hba, HBA).unwrap();
     let mut script = script();
     if let Some(version) = version {
-        script.env("PGBIN", tools::installed(&format!("postgres/{version}/bin")));
+        script.env("PGBIN", tools::installed(&format!("postgres/{version}/bin"))).env("SETTINGS", SETTINGS);
+    } else {
+        // The installed server may be PostgreSQL 13, which stores passwords as MD5 hashes by default.
+        script.env("SETTINGS", format!("{SETTINGS}\npassword_encryption = 'scram-sha-256'"));
     }
     let port = |_| if hosts.is_empty() { ports::free().to_string() } else { "5432".to_owned() };
     let ports: Vec<String> = (0..=standbys).map(port).collect();
@@ -305,7 +308,6 @@ fn start(dir: &Path, &Layout { version, standbys, hosts, .. }: &Layout) -> PathB
     let output = script
         .env("PORTS", ports.join(" "))
         .env("HOSTS", hosts.join(" "))
-        .env("SETTINGS", SETTINGS)
         .arg("up")
         .arg(&servers)
         .arg(standbys.to_string())

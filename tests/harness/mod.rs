@@ -42,6 +42,7 @@ pub(crate) mod replay;
 pub(crate) mod rest;
 pub(crate) mod seeds;
 pub(crate) mod server_control;
+pub(crate) mod server_version;
 pub(crate) mod server_watch;
 mod several_clusters;
 pub(crate) mod slapd;

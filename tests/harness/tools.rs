@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::OnceLock;
 
 use super::cluster::ConnectTarget;
 use super::{crashes, tier};
@@ -138,13 +139,18 @@ pub(crate) fn with_environment(mut command: Command, server: &ConnectTarget) -> 
     command
 }
 
-/// Returns the directory of PostgreSQL's client programs. Debian installs each version outside of PATH.
-pub(crate) fn pg_bin() -> PathBuf {
-    let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let mut found: Vec<PathBuf> = versions.map(|version| version.path().join("bin")).collect();
-    found.retain(|bin| bin.join("pgbench").exists());
-    found.sort();
-    found.pop().unwrap_or_default()
+/// Returns the directory of PostgreSQL's client programs.
+///
+/// `scripts/cluster` chooses the server with the same shell function. Both must have the same version, because `pg_dump`
+/// refuses a newer server.
+pub(crate) fn pg_bin() -> &'static Path {
+    static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
+    DIRECTORY.get_or_init(|| {
+        let common = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/common");
+        let found = run(Command::new("bash").args(["-c", ". \"$0\" && pg_bin", common]));
+        assert!(found.ok, "PostgreSQL is not installed: run scripts/need server\n{}", found.err);
+        found.out.trim_end().into()
+    })
 }
 
 pub(crate) fn script_path(name: &str) -> PathBuf {

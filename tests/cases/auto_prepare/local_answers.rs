@@ -63,8 +63,15 @@ fn begin_with_any_modes_needs_no_server() {
 #[test]
 fn known_settings_need_no_server() {
     let mut pair = Pair::local(shared(), "on");
-    let script = "SET work_mem = 5000; SHOW work_mem; SET TIME ZONE 'cet'; SET datestyle = 'ISO, YMD'; SET /* A\\B */ NAMES 'UTF8'; \
-        BEGIN; SET LOCAL work_mem = 2048; SHOW work_mem; SET jit = off; ROLLBACK; SHOW work_mem; RESET jit";
+    let reported = if server_version::has_or_skips(14, "local answers that change a reported setting") {
+        "SET TIME ZONE 'cet'; SET datestyle = 'ISO, YMD'; "
+    } else {
+        ""
+    };
+    let script = &format!(
+        "SET work_mem = 5000; SHOW work_mem; {reported}SET /* A\\B */ NAMES 'UTF8'; \
+        BEGIN; SET LOCAL work_mem = 2048; SHOW work_mem; SET jit = off; ROLLBACK; SHOW work_mem; RESET jit"
+    );
     pair.compare_each(script);
     pair.run("RESET ALL");
     pair.without_server(|pair| pair.compare_each(script));

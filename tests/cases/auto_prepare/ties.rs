@@ -18,6 +18,9 @@ fn count_shared(pair: &mut Pair, sql: &str, values: &[&str], executions: usize) 
 
 #[test]
 fn one_row_or_a_rule_keeps_the_plan_of_a_named_read() {
+    if !server_version::has_or_skips(14, "the counts of plans in pg_prepared_statements") {
+        return;
+    }
     let mut pair = Pair::with(shared(), |conf| conf.set("auto_prepare", "off"));
     pair.crowd.holder.run(&["CREATE FUNCTION uses() RETURNS numeric STABLE LANGUAGE sql AS $$
         SELECT coalesce(sum(generic_plans + custom_plans), 0) FROM pg_prepared_statements

@@ -100,8 +100,8 @@ fn new_statement_finds_a_table_earlier_in_search_path() {
 #[test]
 fn new_statement_finds_a_better_overload() {
     assert_prepared_anew(
-        "CREATE FUNCTION label(bigint) RETURNS text IMMUTABLE RETURN 'old'",
-        "CREATE FUNCTION label(int) RETURNS text IMMUTABLE RETURN 'new'",
+        "CREATE FUNCTION label(bigint) RETURNS text IMMUTABLE LANGUAGE sql AS $$SELECT 'old'$$",
+        "CREATE FUNCTION label(int) RETURNS text IMMUTABLE LANGUAGE sql AS $$SELECT 'new'$$",
         "SELECT label(n) FROM counters",
     );
 }

@@ -2,7 +2,7 @@
 
 use super::{Application, PRIMARY, TENANTS};
 use crate::cases::query_cache::is_cached;
-use crate::harness::{Client, grown_schema, shared, wait};
+use crate::harness::{Client, grown_schema, server_version, shared, wait};
 
 /// A write, and a read by `alice` that has another result after it.
 const RELATED: &[(&str, &str)] = &[
@@ -58,7 +58,9 @@ fn stale_reads(
         assert_ne!(old, new, "{write}; {read}");
         reader.query_value(read) != new
     };
-    RELATED.iter().copied().filter(is_stale).collect()
+    let can_run =
+        |(write, _): &(&str, &str)| !write.starts_with("MERGE") || server_version::has_or_skips(15, "MERGE");
+    RELATED.iter().copied().filter(can_run).filter(is_stale).collect()
 }
 
 #[test]

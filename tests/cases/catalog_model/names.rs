@@ -3,7 +3,7 @@
 
 use super::{Application, NEEDS_PRIMARY, PRIMARY, STANDBY};
 use crate::harness::balancer::Conf;
-use crate::harness::{Client, shared};
+use crate::harness::{Client, server_version, shared};
 
 /// `probe` needs the primary in the schemas `live`, `"Odd, name"`, `bob` and `closed`, but not in `public`.
 fn start(more: &str) -> Application<'static> {
@@ -138,9 +138,14 @@ fn view_keeps_its_tables_under_another_search_path() {
 
 #[test]
 fn function_that_reads_a_sequence_runs_on_the_primary() {
+    let parsed_body = if server_version::has_or_skips(14, "function bodies with RETURN") {
+        format!("RETURN ({NEEDS_PRIMARY})")
+    } else {
+        format!("LANGUAGE sql AS '{NEEDS_PRIMARY}'")
+    };
     let application = start(&format!(
         "CREATE FUNCTION in_sql() RETURNS bigint STABLE LANGUAGE sql AS '{NEEDS_PRIMARY}';
-         CREATE FUNCTION parsed() RETURNS bigint STABLE RETURN ({NEEDS_PRIMARY});
+         CREATE FUNCTION parsed() RETURNS bigint STABLE {parsed_body};
          CREATE FUNCTION nested() RETURNS bigint STABLE LANGUAGE plpgsql AS 'BEGIN RETURN in_sql(); END';
          CREATE FUNCTION own_path() RETURNS bigint STABLE LANGUAGE sql SET search_path = live AS 'TABLE probe'"
     ));
