@@ -9,11 +9,14 @@ use state::config::{self, ClusteringMode, Config, parse_text};
 use crate::harness::balancer::Program;
 use crate::harness::process;
 
-/// Files with the parameters of several versions, and Debian's files if they are installed.
+/// Files with the parameters of several versions, and Debian's files if they are installed. An ordinary user cannot read
+/// the one in /etc.
 fn files() -> Vec<PathBuf> {
     let own = ["3.0", "3.4", "3.7", "4.0", "4.2", "4.7"].map(own_file);
     let debian = ["/usr/share/doc/pgpool2/examples/pgpool.conf.sample", "/etc/pgpool2/pgpool.conf"];
-    own.into_iter().chain(debian.map(PathBuf::from).into_iter().filter(|path| path.is_file())).collect()
+    own.into_iter()
+        .chain(debian.map(PathBuf::from).into_iter().filter(|path| std::fs::File::open(path).is_ok()))
+        .collect()
 }
 
 fn own_file(version: &str) -> PathBuf {

@@ -198,6 +198,13 @@ impl Program {
     }
 }
 
+/// Without root, the tests can inspect the program through /proc only if its processes are dumpable.
+fn allow_inspection(command: &mut Command) {
+    if !nix::unistd::Uid::effective().is_root() {
+        command.env("PGBALANCER_DUMPABLE", "1");
+    }
+}
+
 pub(crate) struct Balancer {
     program: Program,
     child: Option<Child>,
@@ -362,6 +369,7 @@ impl Balancer {
         self.stop();
         let log = File::create(self.log_path()).unwrap();
         let mut command = process::launched_by(&self.launcher, self.command(&self.options));
+        allow_inspection(&mut command);
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         self.child = Some(child);
     }
@@ -383,10 +391,7 @@ impl Balancer {
         command.arg(self.program_path()).arg("-f").arg(self.conf_path()).args(arguments);
         // Relative file names must not find files of the project.
         command.current_dir(self.dir.path()).stdin(Stdio::null());
-        if !nix::unistd::Uid::effective().is_root() {
-            // Without root, only dumpable processes can be inspected through /proc.
-            command.env("PGBALANCER_DUMPABLE", "1");
-        }
+        allow_inspection(&mut command);
         for (option, name) in [("-a", "pool_hba.conf"), ("-F", "pcp.conf"), ("-k", ".pgpoolkey")] {
             if self.dir.path().join(name).exists() {
                 command.arg(option).arg(self.dir.path().join(name));
