@@ -153,6 +153,7 @@ fn every_kind_of_event_matches_the_asyncapi_document() {
     on("events/failover", &|event| event["new_primary"] == 1);
     on("events/failover_end", &|event| event["new"] == "1");
     on("nodes/1/role", &|event| event["role"] == "primary" && event["old_role"] == "standby");
+    on("nodes/1/status", &|event| event["role"] == "primary");
     on("events/role", &|event| event["node_id"] == 0 && event["new"] == "standby");
     post(&balancer, "/api/v1/nodes/0/recovery", "");
     on("events/recovery", &|event| event["node_id"] == 0 && event["new"] == "started");

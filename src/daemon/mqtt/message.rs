@@ -91,7 +91,14 @@ fn node_messages(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
                 reason: reason.to_owned(),
                 timestamp,
             };
-            vec![message(cluster, &topic::NODE_ROLE, &node.to_string(), &role)]
+            let mut all = vec![message(cluster, &topic::NODE_ROLE, &node.to_string(), &role)];
+            // The retained status also names the role, so later subscribers would otherwise get the former one.
+            if let Some(info) = node_info(cluster, node) {
+                let role = if row.new.as_str() == "primary" { "primary" } else { "standby" };
+                let state = NodeState { role, ..state(info, row.at_millis) };
+                all.push(message(cluster, &topic::NODE_STATUS, &node.to_string(), &state));
+            }
+            all
         }
         EventKind::Promotion => vec![event("promote", reason)],
         EventKind::Failback => vec![event("failback", reason)],
