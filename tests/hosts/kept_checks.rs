@@ -16,7 +16,9 @@ const KEPT: &str = "FROM pg_stat_activity WHERE application_name = 'pgbalancer h
 
 /// Waits until the health check uses a kept connection, and returns its server process.
 fn wait_kept(cluster: &Cluster, node: usize) -> String {
-    let sql = format!("SELECT max(pid) {KEPT} AND query LIKE '%EXECUTE pgbalancer%'");
+    // The newest process need not have the highest ID, because process IDs wrap around.
+    let newest = "(array_agg(pid ORDER BY backend_start DESC))[1]";
+    let sql = format!("SELECT {newest} {KEPT} AND query LIKE '%EXECUTE pgbalancer%'");
     wait::until("a kept connection", wait::LIMIT, || {
         Some(cluster.on_node(node, "postgres", &sql)).filter(|pid| pid.parse::<i32>().is_ok())
     })
