@@ -58,7 +58,12 @@ impl Watch {
 
     /// True if another instance may have made a failover meanwhile.
     pub(super) fn is_interrupted(&self) -> bool {
-        self.seconds_up.saturating_add(self.seconds_down) > BRIEF_SECONDS
+        self.all_gaps() > BRIEF_SECONDS
+    }
+
+    /// Returns all seconds without a check, whether the primary was running or down when they began.
+    fn all_gaps(&self) -> u64 {
+        self.seconds_up.saturating_add(self.seconds_down)
     }
 }
 
@@ -104,7 +109,12 @@ impl Election<'_> {
         reach: Lsn,
         is_covered: impl Fn(&CheckedNode) -> bool,
     ) -> Option<Obstacle> {
-        let unwatched = primary.watch.unwatched();
+        // A primary that was seen down is usually assumed to stay down during a restart of pgbalancer. But if later records
+        // could not be saved, we may have used that primary again ourselves, so all time since this record counts.
+        let unwatched = match self.record.trust {
+            Trust::Unreliable => primary.watch.all_gaps(),
+            Trust::Current | Trust::Restored => primary.watch.unwatched(),
+        };
         let limit = self.policy.max_loss_time.as_secs();
         let old = self.record.primary_node(self.nodes);
         // As a standby, the old primary tells its final position itself.

@@ -34,6 +34,16 @@ fn position_expires_only_in_unwatched_time() {
 }
 
 #[test]
+fn unreliable_record_does_not_prove_that_the_primary_stayed_down() {
+    let mut record = record("", &[]);
+    record.note_round(&cluster([None, at_100("a"), at_100("b")]), 11);
+    record.note_time(40);
+    assert_eq!(elect(&record, at_100("a"), at_100("b")), Ok(1));
+    record.distrust();
+    assert_eq!(elect(&record, at_100("a"), at_100("b")), Err(Obstacle::Unwatched));
+}
+
+#[test]
 fn old_list_of_synchronous_standbys_proves_less() {
     let mut record = record("a", &["a"]);
     record.note_time(100);
