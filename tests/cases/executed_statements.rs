@@ -161,6 +161,30 @@ fn statement_with_a_skipped_close_keeps_its_types() {
 }
 
 #[test]
+fn statement_survives_a_skipped_replacement_in_a_pipeline() {
+    // The plan decides which rows this read returns, so pgbalancer closes it after one use, ahead of the next request.
+    const REPLACEMENT: &str = "SELECT n FROM pin WHERE n > $1 LIMIT 2";
+    let fixture = Fixture::new("skipped_replacement", |conf| conf);
+    let mut client = fixture.client();
+    client.query("CREATE TEMP TABLE pin (n int)").succeeded();
+    // A new text may wait for the catalog, and the error would then arrive before the rest of the pipeline is sent.
+    client
+        .parse("", REPLACEMENT)
+        .bind("", "", &["4"])
+        .execute("", 0)
+        .sync()
+        .send()
+        .read_until_ready()
+        .succeeded();
+    client.parse("s", "DISCARD TEMP").sync().send().read_until_ready().succeeded();
+    client.parse("s", "SELECT 1").close('S', "s").parse("s", REPLACEMENT).bind("p", "s", &["4"]).sync();
+    client.close('P', "p").sync().send();
+    assert_eq!(client.read_until_ready().error_code(), "42P05");
+    client.read_until_ready().succeeded();
+    client.bind("", "s", &[]).execute("", 0).sync().send().read_until_ready().succeeded();
+}
+
+#[test]
 fn statement_survives_a_skipped_batch_that_replaces_it_twice() {
     let fixture = Fixture::new("skipped_batch", reads_on_node_1);
     let mut client = fixture.client();

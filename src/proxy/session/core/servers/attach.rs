@@ -415,12 +415,28 @@ fn may_precede_closes(request: &OutstandingRequest) -> bool {
 }
 
 /// Closes the statements that the session does not have any more.
+///
+/// A name stays in the list while the client's own Close of it is unanswered. If the server skips that Close after an error, the name
+/// still means the client's earlier statement, and our Close would remove that statement instead of its replacement.
 pub(crate) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>) {
+    let mut postponed = Vec::new();
     while let Some(name) = backend.statements_to_close.pop() {
-        if !backend.statements.contains(&name) {
+        let is_closed_by_client = |request: &OutstandingRequest| match request {
+            OutstandingRequest::Close { statement: Some((closed, _)), existed, .. } => {
+                *existed && *closed == name
+            }
+            _ => false,
+        };
+        if backend.statements.contains(&name) {
+            continue;
+        }
+        if backend.outstanding.iter().any(is_closed_by_client) {
+            postponed.push(name);
+        } else {
             backend.put_hidden_close(out, name);
         }
     }
+    backend.statements_to_close.append(&mut postponed);
 }
 
 /// Lets the session's own connection listen on all its channels, for a statement that calls `pg_listening_channels()`;
