@@ -446,9 +446,10 @@ pub(crate) fn run_writers_and_readers(
 ) -> usize {
     let told = [0; 3].map(AtomicI64::new);
     std::thread::scope(|scope| {
+        // All clients log in before their threads start. Otherwise `kill` could end a worker in the middle of a first login.
         for (table, told) in told.iter().enumerate() {
+            let mut client = Client::connect(target);
             scope.spawn(move || {
-                let mut client = Client::connect(target);
                 for turn in 1i64.. {
                     if over.load(Ordering::Relaxed) {
                         return;
@@ -476,8 +477,8 @@ pub(crate) fn run_writers_and_readers(
         let readers: Vec<_> = (0..6)
             .map(|reader| {
                 let told = &told;
+                let mut client = Client::connect(target);
                 scope.spawn(move || {
-                    let mut client = Client::connect(target);
                     let mut reads = 0;
                     while !over.load(Ordering::Relaxed) {
                         let table = (reader + reads) % told.len();
