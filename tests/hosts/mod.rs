@@ -1,6 +1,7 @@
 //! Tests of `make test-hosts`: private clusters, failover, partitions and load. They need root.
 
 mod changed_passwords;
+mod command_user;
 mod connection_loss;
 pub(crate) mod discovery;
 mod election;

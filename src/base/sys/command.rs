@@ -36,7 +36,7 @@ pub enum CommandResult {
 /// Runs a command line in its own process group, with no signal blocked.
 ///
 /// # Errors
-/// The command cannot be started, or its output cannot be read.
+/// The command cannot be started, [may not be run by root](super::command_user), or its output cannot be read.
 pub fn output(line: &str, limit: Duration) -> io::Result<CommandResult> {
     output_with(line, &[], limit)
 }
@@ -47,7 +47,7 @@ pub fn output(line: &str, limit: Duration) -> io::Result<CommandResult> {
 /// As `output`.
 pub fn output_with(line: &str, variables: &[(&str, &str)], limit: Duration) -> io::Result<CommandResult> {
     let deadline = Instant::now() + limit;
-    let mut shell = shell::command(line);
+    let mut shell = shell::command(line)?;
     shell.envs(variables.iter().copied());
     shell.stdout(Stdio::piped());
     let mut group = Group(shell.spawn()?);

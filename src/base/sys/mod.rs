@@ -15,6 +15,7 @@ mod macos;
 pub mod async_fd;
 pub mod clock;
 pub mod command;
+pub mod command_user;
 pub mod dns;
 pub mod file;
 pub mod host;

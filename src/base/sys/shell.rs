@@ -9,11 +9,11 @@ use std::process::{Command, Stdio};
 use nix::errno::Errno;
 
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, killpg, sigprocmask};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, User, setgid, setsid, setuid};
 
 use super::pipe::output_pipe;
 use super::process::{self, ProcessId};
-use super::signals;
+use super::{command_user, signals};
 
 /// A running shell or task. The caller of `run` or `fork` reaps it.
 pub struct Shell {
@@ -29,7 +29,7 @@ pub struct Shell {
 /// There is no process, descriptor or memory for it, or no shell.
 pub fn run(line: &str) -> io::Result<Shell> {
     let (output, theirs) = output_pipe()?;
-    let mut command = command(line);
+    let mut command = command(line)?;
     command.stdout(theirs.as_fd().try_clone_to_owned()?).stderr(theirs);
     let child = command.spawn()?;
     Ok(Shell { pid: ProcessId::try_from(child.id()).unwrap_or_default(), output })
@@ -54,14 +54,44 @@ pub fn fork(task: impl FnOnce(File) -> i32) -> io::Result<Shell> {
 }
 
 /// Command for `/bin/sh -c` with empty standard input, its own process group and no signal blocked.
-pub(super) fn command(line: &str) -> Command {
+///
+/// # Errors
+/// [`command_user`] finds no user that may run it.
+pub(super) fn command(line: &str) -> io::Result<Command> {
     let mut command = Command::new("/bin/sh");
-    command.arg("-c").arg(line).stdin(Stdio::null()).process_group(0);
+    command.arg("-c").arg(line).stdin(Stdio::null());
+    if let Some(user) = command_user::find()? {
+        run_as(&mut command, &user);
+    } else {
+        command.process_group(0);
+    }
     // SAFETY: between fork and exec only sigprocmask is called, which may be, on memory of this frame.
     unsafe {
         command.pre_exec(|| Ok(sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?));
     }
-    command
+    Ok(command)
+}
+
+/// Makes a command of root run as `user`, with the groups of that user.
+///
+/// The command gets none of root's environment, which may contain credentials. It also runs in a session of its own, because a
+/// process can type into its controlling terminal (`TIOCSTI`), where root's shell would read the input.
+fn run_as(command: &mut Command, user: &User) {
+    command.env_clear().env("HOME", &user.dir).env("USER", &user.name).env("LOGNAME", &user.name);
+    command.env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin").current_dir("/");
+    let groups = process::groups_of(user);
+    let uid = user.uid;
+    let gid = user.gid;
+    // SAFETY: between fork and exec only system calls are made, on memory that the closure owns. The type of the number of groups
+    // differs between systems.
+    unsafe {
+        command.pre_exec(move || {
+            setsid()?;
+            Errno::result(libc::setgroups(groups.len() as _, groups.as_ptr()))?;
+            setgid(gid)?;
+            Ok(setuid(uid)?)
+        });
+    }
 }
 
 /// Sends a signal to the process group of a shell. It is no error if no process is left.

@@ -16,8 +16,8 @@ use nix::unistd::{Uid, User};
 
 use crate::identity::SERVICE_USER;
 
-const GROUP_WRITES: u32 = 0o020;
-const ALL_WRITE: u32 = 0o002;
+pub(super) const GROUP_WRITES: u32 = 0o020;
+pub(super) const ALL_WRITE: u32 = 0o002;
 const OTHERS_READ: u32 = 0o044;
 /// Mode of a directory that was given to its group on purpose: setgid and writable. Kubernetes does that for `fsGroup`,
 /// and makes all files writable for the group at each mount.

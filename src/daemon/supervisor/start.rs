@@ -23,7 +23,7 @@ use base::log;
 use base::net::inbox::Inboxes;
 use base::sys::file::create_private_file;
 use base::sys::notify::Notifier;
-use base::sys::{clock, limits, process, random, signals, state_file};
+use base::sys::{clock, command_user, limits, process, random, signals, state_file};
 use base::tls::TicketKeys;
 use base::types::{NodeId, exit};
 use cluster::failover::UNSEEN;
@@ -108,6 +108,7 @@ struct Failure {
 
 /// Starts the children of these roles and runs until shutdown. Returns the exit code.
 pub fn start(launch: &Launch, roles: &'static [Role]) -> u8 {
+    command_user::exempt_service();
     let mut inheritance = None;
     match prepare(launch, roles, &mut inheritance) {
         Ok(supervisor) => {

@@ -13,6 +13,7 @@ use super::param::Param;
 use super::table::{self, Config};
 use super::value::Value;
 use super::{ConfigError, FilePosition, InvalidConfig, Note, check, discovered};
+use base::sys::command_user;
 
 /// Maximum nesting depth of `include`.
 const MAX_INCLUDE_DEPTH: usize = 10;
@@ -74,7 +75,7 @@ pub(super) fn unreadable(path: &Path, error: &io::Error) -> ConfigError {
 
 /// Reads a file. Comments may have any encoding; values that are not UTF-8 are found by their U+FFFD.
 pub(super) fn read_file(path: &Path) -> io::Result<String> {
-    std::fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+    command_user::read_config(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn parse(text: &str, path: &Path, main: Option<&MainSettings>) -> Result<Loaded, InvalidConfig> {
