@@ -13,50 +13,57 @@ struct Addition {
 const ADDITIONS: &[Addition] = &[
     Addition {
         applies: |config| config.use_watchdog && config.promotes() && !config.needs_write_lease(),
-        text: "A member that is cut off with the primary may confirm commits that a failover loses. We recommend \
-               `wd_write_leases = on`, which needs `wd_authkey`, and a majority of the members on `wd_channel_port`.",
+        text: "Commits can be lost if a network failure isolates this pgbalancer together with the primary, because it \
+               keeps writing there while the other watchdog members promote a standby. We recommend `wd_write_leases = \
+               on`, which prevents that. It needs `wd_authkey`, and a majority of the members must be reachable on \
+               `wd_channel_port`.",
     },
     Addition {
         applies: Config::needs_write_lease,
-        text: "Writes stop without a lease of the other members or of their store, so that a failover loses no commits \
-               of a member that is cut off.",
+        text: "Writes stop without a lease, which is a permission that the other watchdog members (or etcd or \
+               Kubernetes) keep renewing. If this pgbalancer cannot reach them, it refuses writes, because they may have \
+               promoted a standby and the commits would be lost.",
     },
     Addition {
         applies: Config::has_channel,
-        text: "Members connect on `wd_channel_port` (9010). While it is blocked, they share no pauses, limits or cancel \
-               requests, the query cache is unused, and a failover takes up to 6 s longer.",
+        text: "The watchdog members also connect to each other on `wd_channel_port` (9010), so open that port in your \
+               firewalls. While it is blocked, pauses, limits and cancel requests apply to one member only, the query \
+               cache is not used, and a failover takes up to 6 seconds longer.",
     },
     Addition {
         applies: |config| config.use_watchdog && config.members_need_tls(),
-        text: "Members prove `wd_authkey` by TLS. While any member is still pgpool-II, set `wd_auth_method = pgpool`.",
+        text: "The watchdog members use TLS to prove to each other that they know `wd_authkey`. pgpool-II cannot do \
+               that, so set `wd_auth_method = pgpool` as long as any member still runs pgpool-II.",
     },
     Addition {
         applies: |config| config.promotes() && !config.use_watchdog && !config.defers_to_site(),
-        text: "With `failover_by_sql` or discovery, only an operator starts a failover while another pgbalancer with the \
-               same `sr_check_user` uses the servers. Set `use_watchdog` on both.",
+        text: "With `failover_by_sql` or node discovery, there is no automatic failover while another pgbalancer uses \
+               the same servers with the same `sr_check_user`, because the two could promote different standbys. If you \
+               run several instances, set `use_watchdog = on` in all of them.",
     },
     Addition {
         applies: |config| {
             config.backend_clustering_mode == ClusteringMode::StreamingReplication
                 && config.backends().len() > 1
         },
-        text: "A primary that a failover has replaced, and a standby that does not follow the primary, get no \
-               statements, since their data differs. `pgbalancer_primary.json` in `work_dir` records that, also across \
-               `-D`.",
+        text: "pgbalancer sends no queries to an old primary that returns after a failover, or to a standby that does \
+               not replicate from the current primary, because their data may have diverged. It remembers the failover \
+               in the file `pgbalancer_primary.json` in `work_dir`, even if you start it with `-D`.",
     },
     Addition {
         applies: |config| config.backend_clustering_mode.replicates(),
-        text: "SERIALIZABLE and two-phase commit are refused, since they can leave the nodes with different data. With \
-               `native_replication`, `pgpool_quirks = on` allows them.",
+        text: "SERIALIZABLE transactions and two-phase commit are refused, because they can commit on one server and \
+               fail on another. With `native_replication`, you can allow them with `pgpool_quirks = on`.",
     },
     Addition {
         applies: |config| config.ssl && config.ssl_min_protocol_version.word() == "TLSv1.2",
-        text: "TLS versions before 1.2 are refused (`ssl_min_protocol_version`).",
+        text: "Clients must use TLS 1.2 or later. To admit older clients, lower `ssl_min_protocol_version`.",
     },
     Addition {
         applies: |config| config.enable_pool_hba && !config.allow_server_trust,
-        text: "The method `password` refuses a user that is not in `pool_passwd` if the server asks for no password, \
-               since any password would pass. `allow_server_trust = on` admits such users.",
+        text: "With the method `password` in `pool_hba.conf`, the server checks the password of a user who is not in \
+               `pool_passwd`. If the server does not ask for a password, any password would pass, so the login is \
+               refused. Set `allow_server_trust = on` to admit such users.",
     },
 ];
 
