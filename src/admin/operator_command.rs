@@ -282,13 +282,16 @@ impl fmt::Display for Command {
     }
 }
 
-/// Parameters that a reload found changed, with the node number if any.
+/// Result of a reload: the changed parameters, with the node number if any, and the warnings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReloadReport {
     /// The new values are in force.
     pub changed: Vec<String>,
     /// The new values need a restart.
     pub needs_restart: Vec<String>,
+    /// Warnings about the files, such as a line that was ignored. An older program sends none.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 impl ReloadReport {

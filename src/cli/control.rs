@@ -14,8 +14,8 @@ use base::sys::process::{ProcessId, is_alive, send_signal};
 use base::sys::signals::Signal;
 use base::types::exit;
 use daemon::doctor;
-use daemon::supervisor::{self, Launch, PidFile, UPGRADE_PATIENCE};
-use state::config::{self, Config, InvalidConfig, Loaded, log_settings};
+use daemon::supervisor::{self, ClusterProblems, Launch, PidFile, UPGRADE_PATIENCE};
+use state::config::{self, InvalidConfig, Loaded, log_settings};
 
 /// Interval after which the stop signal is sent again.
 const STOP_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -121,12 +121,19 @@ pub(super) fn migrate(path: &Path) -> u8 {
 /// Makes the running pgbalancer reload its configuration. Fails if it will reject pool_hba.conf or a TLS file.
 pub(super) fn reload(launch: &Launch) -> u8 {
     let path = &launch.config_path;
-    let Ok(config) = load(path) else { return exit::FATAL };
+    let Ok(Loaded { config, notes, .. }) = load(path) else { return exit::FATAL };
+    // `load` has printed the other notes.
+    for note in notes.iter().filter(|note| note.place.is_some()) {
+        base::log!(Warning, "{note}");
+    }
     let file = PidFile::new(&config.pid_file_name, path);
     if signal_supervisor(&file, Signal::Hangup, "could not reload configuration file pid").is_none() {
         return exit::USAGE;
     }
-    let mut rejections = supervisor::check_clusters(launch, &config);
+    let ClusterProblems { mut rejections, warnings } = supervisor::check_clusters(launch, &config);
+    for text in warnings {
+        base::log!(Warning, "{text}");
+    }
     rejections.extend(supervisor::check(launch, &config).err());
     for text in &rejections {
         base::log!(Fatal, "a file was rejected, and its old content stays in force: {text}");
@@ -136,7 +143,7 @@ pub(super) fn reload(launch: &Launch) -> u8 {
 
 /// Replaces the running pgbalancer by this version, and waits until the new one serves clients.
 pub(super) fn upgrade(path: &Path) -> u8 {
-    let Ok(config) = load(path) else { return exit::FATAL };
+    let Ok(Loaded { config, .. }) = load(path) else { return exit::FATAL };
     let file = PidFile::new(&config.pid_file_name, path);
     let before = file.inode();
     let running_cluster = |name| {
@@ -188,7 +195,7 @@ fn wait_for_successor(file: &PidFile, old: ProcessId, before: Option<u64>) -> u8
 
 /// Stops the running pgbalancer and waits for its end.
 pub(super) fn stop(path: &Path, mode: StopMode) -> u8 {
-    let Ok(config) = load(path) else { return exit::FATAL };
+    let Ok(Loaded { config, .. }) = load(path) else { return exit::FATAL };
     let file = PidFile::new(&config.pid_file_name, path);
     let Some(pid) = signal_supervisor(&file, mode.signal(), "could not stop process with pid") else {
         return exit::FATAL;
@@ -245,7 +252,7 @@ fn print_progress(text: &str) {
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
-fn load(path: &Path) -> Result<Config, ()> {
+fn load(path: &Path) -> Result<Loaded, ()> {
     match config::load(path) {
         Ok(loaded) => {
             // Messages of a command go to standard error, wherever the server logs.
@@ -260,7 +267,7 @@ fn load(path: &Path) -> Result<Config, ()> {
             for note in missing {
                 base::log!(Warning, "{note}");
             }
-            Ok(loaded.config)
+            Ok(loaded)
         }
         Err(rejected) => {
             rejected.log(Level::Fatal);

@@ -27,6 +27,57 @@ fn rejected_configuration_file_fails_the_reload() {
     pcp::tool(&balancer, "pcp_reload_config").succeeded();
 }
 
+fn bctl_reload(balancer: &Balancer) -> tools::CommandOutput {
+    let port = balancer.rest_port().to_string();
+    tools::run(Command::new(tools::own_tool("bctl")).args(["--port", &port, "reload"]))
+}
+
+#[test]
+fn misspelt_parameter_is_rejected_with_the_profile() {
+    let main = Conf::of(shared()).set("rest_api_enabled", "on").with_row(0, "other", "other");
+    // This file has no profile of its own, and so gets that of the main file.
+    let other = Conf::drop_in(shared());
+    let mut balancer = Balancer::start_with_clusters(main.clone(), &[("other", other.clone())]);
+    balancer.rewrite(|conf| conf.set("default_poolsize", "5").set("max_pol", "3"));
+    for ran in [bctl_reload(&balancer), tools::run(&mut balancer.command(&["-t"]))] {
+        assert!(!ran.ok && ran.err.contains("did you mean default_pool_size?"), "{}", ran.err);
+        assert!(ran.err.contains("did you mean max_pool?"), "{}", ran.err);
+    }
+    balancer.rewrite(|_| main.clone());
+    balancer.write_cluster("other", &other.clone().set("default_poolsize", "5"));
+    let ran = bctl_reload(&balancer);
+    assert!(!ran.ok && ran.err.contains("cluster \"other\": "), "{}", ran.err);
+    balancer.write_cluster("other", &other.set("print_timestamp", "on"));
+    let told = bctl_reload(&balancer).succeeded().err;
+    assert!(
+        told.contains("warning: cluster \"other\": ") && told.contains("print_timestamp has no"),
+        "{told}"
+    );
+}
+
+#[test]
+fn reload_returns_the_warnings_about_a_pgpool_conf() {
+    const WARNING: &str = "unknown parameter default_poolsize is ignored: did you mean default_pool_size?";
+    let conf = Conf::drop_in(shared()).set("rest_api_enabled", "on");
+    let mut balancer = Balancer::start_with(conf, &[pcp::CONF, ("pool_hba.conf", "host all all\n")]);
+    balancer.rewrite(|conf| conf.set("default_poolsize", "5"));
+    let result = post(&balancer, RELOAD, "").success_json();
+    assert!(result["warnings"].to_string().contains(WARNING), "{result}");
+    assert!(bctl_reload(&balancer).succeeded().err.contains(WARNING));
+    assert!(tools::run(&mut balancer.command(&["reload"])).succeeded().err.contains(WARNING));
+
+    // More text than one message of the supervisor can carry.
+    let long_name = "x".repeat(2000);
+    balancer
+        .rewrite(|conf| (0..80).fold(conf, |conf, number| conf.set(&format!("{long_name}{number}"), "1")));
+    assert!(bctl_reload(&balancer).succeeded().err.contains("more in the log"));
+
+    // The parameters take effect although another file is rejected.
+    balancer.rewrite(|conf| conf.set("enable_pool_hba", "on"));
+    let message = post(&balancer, RELOAD, "").error_message(409);
+    assert!(message.contains("pool_hba.conf") && message.contains(WARNING), "{message}");
+}
+
 #[test]
 fn rejected_pool_hba_file_fails_the_reload() {
     let conf = Conf::drop_in(shared()).set("rest_api_enabled", "on").set("enable_pool_hba", "on");
@@ -104,9 +155,7 @@ mod interop {
         // pgpool-II's tool shows notices with this option only.
         let told = pcp::debian_tool(&balancer, "pcp_reload_config -d").succeeded().out;
         assert!(told.contains(pending) && told.contains("Command Successful"), "{told}");
-        let mut bctl = Command::new(tools::own_tool("bctl"));
-        let port = balancer.rest_port().to_string();
-        let told = tools::run(bctl.args(["--port", &port, "reload"])).succeeded();
+        let told = bctl_reload(&balancer).succeeded();
         assert_eq!(told.out, format!("Configuration reloaded; {pending}\n"));
         // Each reload logs a problem once, however many processes there are.
         let log = balancer.log()[begin..].to_owned();

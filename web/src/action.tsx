@@ -104,5 +104,5 @@ export function ActionDialog() {
 
 function resultText(result: ActionResult): string {
   const list = (names: string[] | undefined, text: string) => (names?.length ? ` ${text}: ${names.join(', ')}.` : '')
-  return `${result.message}.${list(result.changed, 'Changed')}${list(result.needs_restart, 'These need a restart')}`
+  return `${result.message}.${list(result.changed, 'Changed')}${list(result.needs_restart, 'These need a restart')}${list(result.warnings, 'Warnings')}`
 }

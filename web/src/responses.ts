@@ -689,6 +689,7 @@ export interface Responses {
     message: string
     needs_restart: Array<string>
     status: string
+    warnings: Array<string>
   }
   'control/logrotate': {
     message: string

@@ -68,6 +68,9 @@ pub(super) fn reload(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     let report: ReloadReport = serde_json::from_value(answer.value).unwrap_or_default();
     let changes = if report.is_empty() { String::new() } else { format!("; {report}") };
     out.print_result(&answer.text, &format!("Configuration reloaded{}", format::escape_control(&changes)));
+    for warning in &report.warnings {
+        out.print_hint(&format!("warning: {}", format::escape_control(warning)));
+    }
     Ok(())
 }
 

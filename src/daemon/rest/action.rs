@@ -34,6 +34,8 @@ pub(crate) struct ReloadResult {
     pub changed: Vec<String>,
     /// Changed parameters that keep their old value until a restart.
     pub needs_restart: Vec<String>,
+    /// Warnings about the files, such as an unknown parameter that was ignored.
+    pub warnings: Vec<String>,
 }
 
 /// Token of a successful login.
@@ -333,8 +335,8 @@ pub(crate) fn parse_route_request(body: &[u8], config: &Config) -> Result<RouteR
 impl From<ReloadReport> for ReloadResult {
     fn from(report: ReloadReport) -> ReloadResult {
         let ActionResult { message, status } = success_result(&Command::Reload);
-        let ReloadReport { changed, needs_restart } = report;
-        ReloadResult { message, status, changed, needs_restart }
+        let ReloadReport { changed, needs_restart, warnings } = report;
+        ReloadResult { message, status, changed, needs_restart, warnings }
     }
 }
 

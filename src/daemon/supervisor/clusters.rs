@@ -360,17 +360,32 @@ impl Supervisor {
     }
 }
 
-/// Checks the files of the further clusters, as their start does. Returns a text for each faulty cluster.
-pub fn check_clusters(launch: &Launch, main: &Config) -> Vec<String> {
+/// Problems in the files of the further clusters. Each text begins with the name of its cluster.
+#[derive(Default)]
+pub struct ClusterProblems {
+    /// One text for each cluster that rejects its files.
+    pub rejections: Vec<String>,
+    /// Warnings about files that are used nevertheless.
+    pub warnings: Vec<String>,
+}
+
+/// Checks the files of the further clusters, as their start does.
+pub fn check_clusters(launch: &Launch, main: &Config) -> ClusterProblems {
+    let mut problems = ClusterProblems::default();
     if !main.has_gateway() {
-        return Vec::new();
+        return problems;
     }
-    let check = |name: &str| {
-        let config = main.load_cluster(name).map_err(|rejected| rejected.summary())?.config;
-        super::check(&launch.of_cluster(main, name), &config)
-    };
-    main.further_clusters()
-        .into_iter()
-        .filter_map(|name| Some(format!("cluster \"{name}\": {}", check(name).err()?)))
-        .collect()
+    for name in main.further_clusters() {
+        let rejection = match main.load_cluster(name) {
+            Ok(loaded) => {
+                problems
+                    .warnings
+                    .extend(loaded.notes.iter().map(|note| format!("cluster \"{name}\": {note}")));
+                super::check(&launch.of_cluster(main, name), &loaded.config).err()
+            }
+            Err(rejected) => Some(rejected.summary()),
+        };
+        problems.rejections.extend(rejection.map(|text| format!("cluster \"{name}\": {text}")));
+    }
+    problems
 }

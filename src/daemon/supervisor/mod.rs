@@ -37,7 +37,7 @@ mod status_file;
 mod upgrade;
 mod watchdog_requests;
 
-pub use clusters::check_clusters;
+pub use clusters::{ClusterProblems, check_clusters};
 pub(crate) use config_files::check_readable;
 pub use config_files::{FileProblem, check_files};
 pub use pidfile::PidFile;

@@ -21,10 +21,37 @@ use state::shm::{ConfigFilesRow, EventKind};
 /// Interval at which the sources of derived files are checked.
 const DERIVATION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Logs the warnings about pool_passwd. The children read the same file without logging.
-pub(super) fn log_password_notes(files: &Files) {
+/// Limits in bytes for one message and for all messages in the answer to a reload. The answer must fit into one datagram, even if
+/// JSON needs six bytes for each character.
+const MAX_MESSAGE: usize = 1000;
+const MAX_MESSAGES: usize = 8000;
+
+/// Returns the first messages that fit into an answer, and a last one that counts the others.
+fn limit_messages(mut messages: Vec<String>) -> Vec<String> {
+    let mut total = 0;
+    let mut kept = 0;
+    for message in &mut messages {
+        if message.len() > MAX_MESSAGE {
+            message.replace_range(message.floor_char_boundary(MAX_MESSAGE).., "...");
+        }
+        total += message.len();
+        if total > MAX_MESSAGES {
+            break;
+        }
+        kept += 1;
+    }
+    let omitted = messages.split_off(kept).len();
+    if omitted > 0 {
+        messages.push(format!("{omitted} more in the log"));
+    }
+    messages
+}
+
+/// Logs and returns the warnings about pool_passwd. The children read the same file without logging.
+pub(super) fn log_password_notes(files: &Files) -> Vec<String> {
     let (_, notes) = pool_passwd::load(files.pool_passwd.as_deref(), &files.key);
     notes.iter().for_each(|note| base::log!(Warning, "{note}"));
+    notes
 }
 
 /// Reads the TLS files, and ignores the results.
@@ -38,6 +65,7 @@ impl Supervisor {
     /// Reloads all configuration files. Returns an error if one was rejected; its old content stays in force.
     pub(super) fn reload(&mut self) -> Answer {
         let mut rejections = Vec::new();
+        let mut warnings = Vec::new();
         let mut report = ReloadReport::default();
         let mut pending_restart = self.segment.program.config_files().pending_restart;
         self.notify_systemd(Notifier::reloading);
@@ -63,7 +91,9 @@ impl Supervisor {
                 self.adaptive_state.schedule_check(&self.config);
                 base::log::configure(state::config::log_settings(&self.config, self.launch.debug));
                 reloaded.notes.iter().for_each(|note| base::log!(Warning, "{note}"));
-                report = ReloadReport { changed: reloaded.changed, needs_restart: reloaded.needs_restart };
+                warnings.extend(reloaded.notes.iter().map(ToString::to_string));
+                report.changed = reloaded.changed;
+                report.needs_restart = reloaded.needs_restart;
                 pending_restart = report.needs_restart.len() as u64;
                 let level = if report.needs_restart.is_empty() { Level::Log } else { Level::Warning };
                 Line::new(level, format!("reload config files. {report}")).emit();
@@ -78,8 +108,10 @@ impl Supervisor {
                 let path = self.launch.config_path.display();
                 let text = format!("configuration file {path} contains errors; nothing was changed");
                 base::log!(Warning, "{text}");
-                rejections
-                    .push(rejected.lines().last().map_or(text.clone(), |error| format!("{text}: {error}")));
+                let mut errors = rejected.errors.iter().map(ToString::to_string);
+                rejections.push(format!("{text}: {}", errors.next().unwrap_or_default()));
+                rejections.extend(errors);
+                warnings.extend(rejected.notes.iter().map(ToString::to_string));
             }
         }
         if self.config.has_clusters() && self.config.names_with_clusters() != former_names {
@@ -88,14 +120,22 @@ impl Supervisor {
         rejections.extend(self.configure_clusters());
         let tls_errors = self.load_certificates();
         rejections.extend(self.reload_access_rules());
+        warnings.extend(log_password_notes(&self.files));
         // Also after an error: pool_hba.conf and pool_passwd are read again, too.
         self.segment.program.count_reload();
         self.processes.signal(Number::SIGHUP, |_| true);
         self.notify_systemd(Notifier::ready);
         self.publish_files_state(!rejections.is_empty(), pending_restart);
         rejections.extend(tls_errors);
-        rejections.extend(super::check_clusters(&self.launch, &self.config));
-        if rejections.is_empty() { Answer::Reloaded(report) } else { Answer::Refused(rejections.join("; ")) }
+        let clusters = super::check_clusters(&self.launch, &self.config);
+        rejections.extend(clusters.rejections);
+        warnings.extend(clusters.warnings);
+        if rejections.is_empty() {
+            return Answer::Reloaded(ReloadReport { warnings: limit_messages(warnings), ..report });
+        }
+        // If one file is rejected, the others still take effect, so their warnings matter.
+        rejections.extend(warnings.iter().map(|text| format!("warning: {text}")));
+        Answer::Refused(limit_messages(rejections).join("; "))
     }
 
     /// Reloads the configuration if the files from which it was written have changed.
@@ -221,7 +261,6 @@ impl Supervisor {
         if let Some(text) = &text {
             base::log!(Warning, "{text}");
         }
-        log_password_notes(&self.files);
         text
     }
 }

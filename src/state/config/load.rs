@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use super::clusters::{self, MAIN_CLUSTER, MainSettings};
 use super::legacy_mode::OldMode;
 use super::lexer::{self, Line};
-use super::names::{self, Meaning, Naming};
+use super::names::{self, Meaning, Naming, UnknownName};
 use super::param::Param;
 use super::table::{self, Config};
 use super::value::Value;
-use super::{ConfigError, FilePosition, InvalidConfig, Note, check, discovered};
+use super::{ConfigError, FilePosition, InvalidConfig, Note, Profile, check, discovered};
 use base::sys::command_user;
 
 /// Maximum nesting depth of `include`.
@@ -130,6 +130,7 @@ fn build(
         config,
         places: HashMap::new(),
         inherited: Vec::new(),
+        unknown_names: Vec::new(),
         notes: lines.notes,
         errors: lines.errors,
         old_names_identify_member: false,
@@ -142,6 +143,7 @@ fn build(
     } else if !builder.config.further_clusters().is_empty() {
         builder.config.cluster = Some(MAIN_CLUSTER.to_owned());
     }
+    builder.report_unknown_names();
     builder.apply_profile();
     builder.config.borrow_health_check_login(builder.place("sr_check_database").is_some());
     builder.apply_old_watchdog_defaults(own_member);
@@ -233,10 +235,15 @@ impl SettingsReader<'_> {
 
     /// Ignores a name without a value, except for a switch of pgpool-II: there a bare `enable_pool_hba` or `ssl` is on.
     fn without_value(&mut self, name: &str, place: FilePosition) {
-        let is_switch = matches!(
-            Naming::new(std::iter::once(name), 0).meaning(name),
-            Meaning::Param(param, ..) if param.is_switch_of_pgpool()
-        );
+        let is_switch = match Naming::new(std::iter::once(name), 0).meaning(name) {
+            Meaning::Param(param, ..) => param.is_switch_of_pgpool(),
+            // It may be a misspelt switch, so it is reported like any other unknown name.
+            Meaning::Unknown(_) => {
+                self.settings.push(Setting { name: name.to_owned(), value: String::new(), place });
+                return;
+            }
+            _ => false,
+        };
         let effect = if is_switch { "taken as on, as in pgpool-II" } else { "the line is ignored" };
         self.notes.push(Note { place: Some(place.clone()), text: format!("{name} has no value; {effect}") });
         if is_switch {
@@ -274,6 +281,8 @@ pub(super) struct ConfigBuilder {
     places: HashMap<(&'static str, Option<usize>), FilePosition>,
     /// Parameters that have their values from the main file of the service.
     inherited: Vec<&'static str>,
+    /// Unknown names, which are reported as soon as the profile is known.
+    unknown_names: Vec<(UnknownName, FilePosition)>,
     pub(super) notes: Vec<Note>,
     pub(super) errors: Vec<ConfigError>,
     /// True if old names, which need no number, identify this watchdog member.
@@ -330,7 +339,7 @@ impl ConfigBuilder {
                 Meaning::Obsolete(reason) => {
                     self.note(&setting.place, Some(names::obsolete_warning(&setting.name, reason)));
                 }
-                Meaning::Unknown(text) => self.note(&setting.place, Some(text)),
+                Meaning::Unknown(name) => self.unknown_names.push((name, setting.place.clone())),
                 Meaning::Wrong(text) => self.errors.push(error_at(setting.place.clone(), text)),
             }
         }
@@ -416,6 +425,18 @@ impl ConfigBuilder {
             let text = format!("{name} is not set: using {default}, the default of older versions");
             self.notes.push(Note { place: place.clone(), text });
             self.old_defaults.push(format!("{name} = {default}  # the default of older versions"));
+        }
+    }
+
+    /// Reports unknown names as errors with the recommended profile, as PostgreSQL does. pgpool-II ignores them, so a file that was
+    /// written for it only gets warnings.
+    fn report_unknown_names(&mut self) {
+        for (name, place) in std::mem::take(&mut self.unknown_names) {
+            if self.config.profile == Profile::Recommended {
+                self.errors.push(error_at(place, name.error()));
+            } else {
+                self.note(&place, Some(name.warning()));
+            }
         }
     }
 
@@ -681,10 +702,25 @@ mqtt_topic_prefix = 'pgbalancer'
         assert_eq!(
             notes(&loaded),
             [
-                "/etc/x/p.conf:3: unknown parameter listen_adresses is ignored: is listen_addresses meant?",
+                "/etc/x/p.conf:3: unknown parameter listen_adresses is ignored: did you mean listen_addresses?",
                 "/etc/x/p.conf:4: unknown parameter frobnicate is ignored",
             ]
         );
+    }
+
+    #[test]
+    fn unknown_names_are_errors_with_the_recommended_profile() {
+        let text = "default_poolsize = 5\ninclude 'more.conf'\nenable_pool_hab\nprofile = recommended";
+        assert_eq!(
+            errors(text, &[("/etc/x/more.conf", "frobnicate = 1")]),
+            [
+                "/etc/x/p.conf:1: unknown parameter default_poolsize: did you mean default_pool_size?",
+                "/etc/x/more.conf:1: unknown parameter frobnicate",
+                "/etc/x/p.conf:3: unknown parameter enable_pool_hab: did you mean enable_pool_hba?",
+            ]
+        );
+        // Names that were once valid are no typing errors.
+        assert_eq!(loaded("profile = recommended\nprint_timestamp = on\nlogdir = /x").notes.len(), 2);
     }
 
     #[test]

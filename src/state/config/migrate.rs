@@ -138,7 +138,7 @@ fn classify_line(line: &[u8], loaded: &Loaded) -> LineKind {
             Meaning::Param(param, id, Some(_)) => LineKind::Renamed(name.to_owned(), param.name_of(id)),
             Meaning::Obsolete(reason) => LineKind::Obsolete(reason),
             Meaning::Mode(_) => LineKind::Mode,
-            Meaning::Unknown(text) => LineKind::Unknown(text),
+            Meaning::Unknown(name) => LineKind::Unknown(name.warning()),
             Meaning::Param(_, _, None) | Meaning::Wrong(_) => LineKind::Other,
         },
         Ok(Line::Include(file)) => LineKind::Include(file.to_owned()),

@@ -90,8 +90,8 @@ pub(super) enum Meaning {
     Mode(ModePart),
     /// Has no effect any more, for this reason.
     Obsolete(&'static str),
-    /// Unknown name, with the warning.
-    Unknown(String),
+    /// Name that no version has had.
+    Unknown(UnknownName),
     /// Invalid name, with the error.
     Wrong(String),
 }
@@ -164,7 +164,7 @@ fn meaning(name: &str, own: usize) -> Meaning {
     }
     match find_renamed(|old| old.eq_ignore_ascii_case(name)) {
         Some(param) => renamed_param(name, param, None),
-        None => Meaning::Unknown(unknown(name, base)),
+        None => Meaning::Unknown(UnknownName::new(name)),
     }
 }
 
@@ -216,7 +216,7 @@ fn old_meaning(name: &str, replacement: Replacement, id: Option<Result<usize, ()
         }
         (Replacement::Mode(_) | Replacement::OwnMember(_), Some(_))
         | (Replacement::OtherMember(_), Some(Err(()))) => {
-            return Meaning::Unknown(unknown(name, name));
+            return Meaning::Unknown(UnknownName::new(name));
         }
     };
     match table::find(new) {
@@ -237,15 +237,36 @@ fn renamed_param(name: &str, param: &'static Param, id: Option<usize>) -> Meanin
     Meaning::Param(param, id, Some(note))
 }
 
-fn unknown(name: &str, base: &str) -> String {
-    match nearest(base) {
-        Some(known) => format!("unknown parameter {name} is ignored: is {known} meant?"),
-        None => format!("unknown parameter {name} is ignored"),
+/// A name that is no parameter.
+pub(super) struct UnknownName {
+    name: String,
+    /// The end of the message, which suggests a similar name. Empty if there is none.
+    suggestion: String,
+}
+
+impl UnknownName {
+    fn new(name: &str) -> UnknownName {
+        let (base, id) = split_number(name);
+        let suggest = |param: &Param| {
+            let id = if matches!(param.spec.nodes, Nodes::One) { None } else { id.and_then(Result::ok) };
+            format!(": did you mean {}?", param.name_of(id))
+        };
+        UnknownName { name: name.to_owned(), suggestion: nearest(base).map(suggest).unwrap_or_default() }
+    }
+
+    /// Returns the message for a file that is used nevertheless.
+    pub(super) fn warning(&self) -> String {
+        format!("unknown parameter {} is ignored{}", self.name, self.suggestion)
+    }
+
+    /// Returns the message for a file that is rejected.
+    pub(super) fn error(&self) -> String {
+        format!("unknown parameter {}{}", self.name, self.suggestion)
     }
 }
 
-/// Returns the most similar known name, if the difference is small.
-fn nearest(name: &str) -> Option<&'static str> {
+/// Returns the parameter with the most similar name, if the difference is small.
+fn nearest(name: &str) -> Option<&'static Param> {
     let name = name.to_ascii_lowercase();
     // Parameter names are short: a longer text is not a typing error.
     if name.len() > 64 {
@@ -253,7 +274,7 @@ fn nearest(name: &str) -> Option<&'static str> {
     }
     let most = (name.len() / 4).max(1);
     let distances = PARAMETERS.iter().map(|param| (distance(&name, param.name), param.name));
-    distances.filter(|(distance, _)| *distance <= most).min().map(|(_, name)| name)
+    distances.filter(|(distance, _)| *distance <= most).min().and_then(|(_, name)| table::find(name))
 }
 
 /// Returns the Levenshtein distance between two names.
@@ -277,7 +298,8 @@ mod tests {
     fn tell(name: &str, own: usize) -> String {
         match meaning(name, own) {
             Meaning::Param(param, id, None) => param.name_of(id),
-            Meaning::Param(_, _, Some(text)) | Meaning::Unknown(text) | Meaning::Wrong(text) => text,
+            Meaning::Param(_, _, Some(text)) | Meaning::Wrong(text) => text,
+            Meaning::Unknown(name) => name.warning(),
             Meaning::Obsolete(reason) => obsolete_warning(name, reason),
             Meaning::Mode(part) => format!("{part:?}"),
         }
@@ -313,9 +335,15 @@ mod tests {
             ("replication_mode", "Replication"),
             ("debug_level", "debug_level has no effect any more: replaced by log_min_messages"),
             ("Parallel_mode", "Parallel_mode has no effect any more: the parallel mode does not exist"),
-            ("listen_adresses", "unknown parameter listen_adresses is ignored: is listen_addresses meant?"),
-            ("backend_hostnam0", "unknown parameter backend_hostnam0 is ignored: is backend_hostname meant?"),
-            ("port1", "unknown parameter port1 is ignored: is port meant?"),
+            (
+                "listen_adresses",
+                "unknown parameter listen_adresses is ignored: did you mean listen_addresses?",
+            ),
+            (
+                "backend_hostnam0",
+                "unknown parameter backend_hostnam0 is ignored: did you mean backend_hostname0?",
+            ),
+            ("port1", "unknown parameter port1 is ignored: did you mean port?"),
             ("work_mem", "unknown parameter work_mem is ignored"),
         ] {
             assert_eq!(tell(name, 1), expected);

@@ -141,6 +141,9 @@ a `reload`. Parameters marked `session` change at a reload, and a client can ove
 *Default* applies to a file without `profile`, as in pgpool-II. *Recommended* is the default with
 `profile = recommended`, where that differs. A line in the file overrides both.
 
+An unknown name is an error with `profile = recommended`, as in PostgreSQL. Without that profile, the line is ignored with
+a warning, as in pgpool-II.
+
 ## Parameters that most sites need
 
 "
