@@ -52,7 +52,7 @@ impl Site {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
-    /// Moves the files to another directory, and starts the program there. Only ports and sockets are changed.
+    /// Moves the files to another directory, and starts the program there. Only paths, ports and sockets are changed.
     fn start(self) -> Running {
         let (port, pcp_port, rest_port) = (ports::free(), ports::free(), ports::free());
         let (text, dir) = (self.read("pgbalancer.conf"), self.dir.path().display());
@@ -60,6 +60,7 @@ impl Site {
             "{text}port = {port}\npcp_port = {pcp_port}\nrest_api_port = {rest_port}\n\
              unix_socket_directories = '{dir}'\npcp_socket_dir = '{dir}'\n"
         );
+        let text = text.replace(&format!("{dir}/pgb/"), &format!("{dir}/etc/"));
         let has_syslog = text.contains("\nlog_destination = 'syslog'");
         process::write(&self.path("pgbalancer.conf"), text);
         let moved = self.dir.path().join("etc");
@@ -97,6 +98,8 @@ fn address(cluster: &Cluster, node: usize) -> String {
 fn superuser_adopts_no_role_or_schema_of_others() {
     let cluster = Cluster::without_standbys();
     let arguments = ["--primary", &address(&cluster, 0), "--promote=pgbalancer", "--superuser=postgres"];
+    Site::new().assert_refused(PASSWORD, &arguments, "already has a password");
+    cluster.on_primary("postgres", &format!("ALTER ROLE {USER} PASSWORD NULL"));
     cluster.on_primary(
         "postgres",
         &format!("CREATE ROLE {USER}_admin; CREATE SCHEMA pgbalancer AUTHORIZATION {USER}_admin"),
@@ -104,6 +107,43 @@ fn superuser_adopts_no_role_or_schema_of_others() {
     Site::new().assert_refused(PASSWORD, &arguments, "another role owns it");
     cluster.on_primary("postgres", "DROP SCHEMA pgbalancer");
     Site::new().assert_refused(PASSWORD, &arguments, "init has not created it");
+}
+
+#[test]
+fn superuser_on_a_second_host_keeps_the_passwords() {
+    let cluster = Cluster::without_standbys();
+    let primary = address(&cluster, 0);
+    let arguments = ["-U", "own", "--primary", &primary, "--promote=pgbalancer", "--superuser=postgres"];
+    let [first, second] = [Site::new(), Site::new()];
+    // This attempt fails after it has created the roles, and must not stand in the way of the next one.
+    first.assert_refused("", &[&arguments[..], &["--set=max_pol=3"]].concat(), "did you mean max_pool?");
+    first.init("", &arguments).succeeded();
+    let verifiers =
+        || cluster.on_primary("postgres", "SELECT array_agg(rolpassword ORDER BY oid) FROM pg_authid");
+    let before = verifiers();
+    second.assert_refused("", &arguments, "already has a password");
+    assert_eq!(verifiers(), before);
+
+    // The advice in the message works.
+    std::fs::create_dir(second.path("")).unwrap();
+    process::give_to_server_user(&second.path(""));
+    for name in ["pool_passwd", "rejoin.json"] {
+        process::write(&second.path(name), first.read(name));
+    }
+    second.init("", &[&arguments[..], &["--force"]].concat()).succeeded();
+    assert_eq!(second.read("pool_passwd"), first.read("pool_passwd"));
+}
+
+#[test]
+fn superuser_on_several_hosts_at_once_succeeds_on_one() {
+    let cluster = Cluster::without_standbys();
+    cluster.on_primary("postgres", "CREATE ROLE own");
+    let arguments = ["-U", "own", "--primary", &address(&cluster, 0), "--superuser=postgres"];
+    let results = std::thread::scope(|scope| {
+        [(); 4].map(|()| scope.spawn(|| Site::new().init("", &arguments))).map(|host| host.join().unwrap())
+    });
+    let refused = results.iter().filter(|ran| ran.err.contains("already has a password")).count();
+    assert_eq!((results.iter().filter(|ran| ran.ok).count(), refused), (1, 3));
 }
 
 fn grant(cluster: &Cluster) {
@@ -264,6 +304,12 @@ fn init_writes_the_strictest_sslmode_that_works() {
     expect("127.0.0.1", "verify-ca");
     assert_eq!(site.read("server-ca.crt"), certificates);
     assert!(!site.read("pool_hba.conf").contains("reject"), "a superuser stays a client");
+
+    // Ansible validates a copy in another directory, where the certificates must be found, too.
+    let copy = site.dir.path().join("copy");
+    process::write(&copy, site.read("pgbalancer.conf"));
+    let mut check = process::as_server_user(&site.program);
+    tools::run(check.arg("-f").arg(copy).arg("-a").arg(site.path("pool_hba.conf")).arg("-t")).succeeded();
 }
 
 #[test]

@@ -111,7 +111,7 @@ impl Verifier {
     }
 
     /// True if this is the verifier of `password`. Takes as long as a login.
-    pub(crate) fn matches_password(&self, password: &str) -> bool {
+    pub fn matches_password(&self, password: &str) -> bool {
         let derived = Verifier::derive(password, &self.salt, self.iterations);
         derived.stored_key.ct_eq(&*self.stored_key).into()
     }

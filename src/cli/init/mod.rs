@@ -31,6 +31,7 @@ pub(super) use files::write_files;
 use login::Login;
 use plan::{Plan, Purpose};
 use promotion::Promoter;
+use roles::Superuser;
 use state::config;
 use url::Connection;
 pub(super) use url::Url;
@@ -143,9 +144,8 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
         }
         return exit::OK;
     }
-    let written = prepare(options, launch);
-    let plan = match written {
-        Ok(written) => written,
+    let (plan, superuser) = match prepare(options, launch) {
+        Ok(prepared) => prepared,
         Err(text) => {
             eprintln!("{text}\nnothing was written");
             return exit::FATAL;
@@ -155,6 +155,9 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
     if let Err(text) = files::write_all(&launch.config_path, texts) {
         eprintln!("{text}");
         return exit::FATAL;
+    }
+    if let Some(superuser) = superuser {
+        superuser.keep_passwords();
     }
     let code = super::control::test(launch);
     if code == exit::OK {
@@ -191,7 +194,7 @@ fn print_rehearsal(launch: &Launch) {
     }
 }
 
-fn prepare(options: &Options, launch: &Launch) -> Result<Plan, String> {
+fn prepare(options: &Options, launch: &Launch) -> Result<(Plan, Option<Superuser>), String> {
     let connection = options.connection()?;
     let path = &launch.config_path;
     if !options.replaces_files {
@@ -207,15 +210,15 @@ fn prepare(options: &Options, launch: &Launch) -> Result<Plan, String> {
     let mut superuser = None;
     if let Some(name) = &options.superuser {
         let mut own = Login::new(Some(name), &connection)?;
-        let primary = superuser.insert(servers::open_all(&named, &mut own)?.swap_remove(0));
-        login.password = Some(roles::create_check_role(primary, &login.user, path)?.password);
+        let superuser = superuser.insert(Superuser::new(servers::open_all(&named, &mut own)?.swap_remove(0)));
+        login.password = Some(roles::create_check_role(superuser, &login.user, path)?.password);
         login.database = own.database;
     }
     let mut found = servers::find(&named, &mut login)?;
     eprint!("{}", advice::list_nodes(&found, &[]));
     let mut promotion = promotion::decide(options, &mut found, &login)?;
-    if let (Some(primary), Promoter::Pgbalancer) = (&mut superuser, promotion.promoter) {
-        promotion.grant(roles::FailoverAccess::create(primary, &login.user, path)?);
+    if let (Some(superuser), Promoter::Pgbalancer) = (&mut superuser, promotion.promoter) {
+        promotion.grant(roles::FailoverAccess::create(superuser, &login.user, path)?);
     }
     let plan = Plan::new(Purpose::Init, path, options, &found, &login, &promotion)?;
     servers::refuse_poolers(&mut found, &mut login, &plan.config)?;
@@ -231,5 +234,5 @@ fn prepare(options: &Options, launch: &Launch) -> Result<Plan, String> {
     if options.has_urls() && !plan.rejects_own_role && plan.service.is_none() {
         eprint!("{}", plan.describe_clients(&login));
     }
-    Ok(plan)
+    Ok((plan, superuser))
 }

@@ -115,7 +115,7 @@ impl Plan {
             promotion.lines,
             if promotion.access.is_some() && service.is_none() { "rest_api_ssl = on\n" } else { "" },
             *login_lines(auth_query, login),
-            login.trust.config_lines(purpose, modes.iter().copied().any(verifies))
+            login.trust.config_lines(purpose, path, modes.iter().copied().any(verifies))
         ));
         let text = with_options(&text, options)?;
         let mut config = config::parse_text(&text, path, &|path| std::fs::read_to_string(path))
@@ -232,15 +232,24 @@ pub(super) fn is_plain(value: &str) -> bool {
     !value.contains(|letter: char| "'\\".contains(letter) || letter.is_control())
 }
 
+/// Returns the path with which the configuration file `config` names a file beside it.
+///
+/// The path is absolute, because tools such as Ansible validate a copy of the configuration file in another directory. Only if the
+/// directory has a name that cannot be written as a value, the path is relative.
+pub(super) fn path_beside(config: &Path, name: &str) -> String {
+    config.with_file_name(name).to_str().filter(|path| is_plain(path)).unwrap_or(name).to_owned()
+}
+
 /// Returns a new certificate and key, unless others are named. Those of an earlier run stay: clients may verify them.
 fn certificate_files(path: &Path, config: &Config) -> Result<Vec<File>, String> {
-    if (config.ssl_cert == CERTIFICATE_FILE) != (config.ssl_key == KEY_FILE) {
+    let has_own_certificate = config.ssl_cert == path_beside(path, CERTIFICATE_FILE);
+    if has_own_certificate != (config.ssl_key == path_beside(path, KEY_FILE)) {
         return Err(
             "a certificate needs its key\nUse both --set ssl_cert=FILE and --set ssl_key=FILE.".to_owned()
         );
     }
     let paths = [CERTIFICATE_FILE, KEY_FILE].map(|name| path.with_file_name(name));
-    if config.ssl_cert != CERTIFICATE_FILE || paths.iter().all(|path| path.exists()) {
+    if !has_own_certificate || paths.iter().all(|path| path.exists()) {
         return Ok(Vec::new());
     }
     let own = host::name();
@@ -277,7 +286,7 @@ host    all       \"{user}\"  all  reject
     )
 }
 
-/// Returns the start of the configuration file. That of `init` names no directory, so that it can be moved.
+/// Returns the start of the configuration file.
 fn listener_lines(purpose: Purpose<'_>, path: &Path) -> String {
     let addresses = match purpose {
         Purpose::Init => "listen_addresses = '*'".to_owned(),
@@ -286,13 +295,15 @@ fn listener_lines(purpose: Purpose<'_>, path: &Path) -> String {
             path.parent().unwrap_or(path).display()
         ),
     };
+    let certificate = path_beside(path, CERTIFICATE_FILE);
+    let key = path_beside(path, KEY_FILE);
     let mut text = format!(
         "# Written by `pgbalancer init`. All parameters: pgbalancer.conf.sample, doc/ref/configuration.md
 profile = recommended
 {addresses}
 ssl = on
-ssl_cert = '{CERTIFICATE_FILE}'
-ssl_key = '{KEY_FILE}'
+ssl_cert = '{certificate}'
+ssl_key = '{key}'
 "
     );
     for (name, usual) in PORTS {

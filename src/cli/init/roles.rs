@@ -7,6 +7,9 @@
 //! | `NAME_rewind` | reads all files of a server | `rejoin.json` |
 //!
 //! The last two exist only if pgbalancer promotes. The passwords are random. A second run keeps those of the first one.
+//!
+//! `init` never replaces a password that its own files do not have. That password may be in the files of another host, whose
+//! pgbalancer has not started yet and would be locked out.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -50,9 +53,75 @@ pub(super) struct FailoverAccess {
     host: String,
 }
 
+/// The superuser's connection to the primary.
+///
+/// If `init` fails before it has written its files, nobody knows the new passwords, and they would make the next attempt refuse
+/// the roles. So they are removed when this value is dropped, unless [`Superuser::keep_passwords`] was called.
+pub(super) struct Superuser {
+    primary: FoundServer,
+    /// Roles whose password is in no file yet.
+    unsaved_roles: Vec<String>,
+}
+
+impl Superuser {
+    pub(super) fn new(primary: FoundServer) -> Superuser {
+        Superuser { primary, unsaved_roles: Vec::new() }
+    }
+
+    /// Called when the files with the passwords have been written.
+    pub(super) fn keep_passwords(mut self) {
+        self.unsaved_roles.clear();
+    }
+}
+
+impl Drop for Superuser {
+    fn drop(&mut self) {
+        // Errors are ignored: the role may have been rolled back, and otherwise the next attempt says what to do.
+        let _ = self.primary.execute("ROLLBACK");
+        for name in &self.unsaved_roles {
+            let _ = self.primary.execute(&remove_password_sql(name));
+        }
+    }
+}
+
+fn remove_password_sql(name: &str) -> String {
+    format!("ALTER ROLE {} PASSWORD NULL", quote_ident(name))
+}
+
+/// Fails if the role has a password other than `known`.
+fn check_password_is_known(primary: &mut FoundServer, name: &str, known: Option<&str>) -> Result<(), String> {
+    let query = format!(
+        "SELECT rolpassword FROM pg_authid WHERE rolname = {} AND rolpassword IS NOT NULL",
+        quote_literal(name)
+    );
+    if !primary.execute(&query)? {
+        return Ok(());
+    }
+    let verifier = primary.value(&query).and_then(|text| Verifier::parse(&text));
+    if verifier.zip(known).is_some_and(|(verifier, password)| verifier.matches_password(password)) {
+        return Ok(());
+    }
+    Err(format!(
+        "\"{name}\" already has a password, and a new one would lock out whoever uses it\n\
+         If init has run on another host, copy pool_passwd and {} from there and add --force, or name a new role with -U.\n\
+         If nothing uses the role, run this on the primary and try again: {}",
+        Setup::FILE,
+        remove_password_sql(name)
+    ))
+}
+
 impl Account {
-    /// Creates the role or sets its password. `known`: the password in the files of an earlier run.
-    fn create(primary: &mut FoundServer, name: String, known: Option<String>) -> Result<Account, String> {
+    /// Creates the role or sets its password, in an open transaction. `known`: the password in the files of an earlier run.
+    fn create(
+        primary: &mut FoundServer,
+        unsaved_roles: &mut Vec<String>,
+        name: String,
+        known: Option<String>,
+    ) -> Result<Account, String> {
+        // A tool such as Ansible runs init on all hosts at once, and only one of them may find the role without a password.
+        // This lock does not block logins.
+        primary.execute("LOCK TABLE pg_authid IN SHARE ROW EXCLUSIVE MODE")?;
+        check_password_is_known(primary, &name, known.as_deref())?;
         let literal = quote_literal(&name);
         let users = format!("SELECT 1 FROM pg_stat_activity WHERE usename = {literal}");
         if known.is_none() && primary.execute(&users)? {
@@ -68,6 +137,9 @@ impl Account {
         }
         let exists = primary.execute(&format!("SELECT 1 FROM pg_roles WHERE rolname = {literal}"))?;
         let verb = if exists { "ALTER" } else { "CREATE" };
+        if known.is_none() {
+            unsaved_roles.push(name.clone());
+        }
         let password = known.map_or_else(random_password, Zeroizing::new);
         primary.execute(&format!(
             "{verb} ROLE {} LOGIN PASSWORD '{}'",
@@ -99,15 +171,18 @@ pub(super) fn read_token(path: &Path) -> Result<String, String> {
 /// # Errors
 /// The login is no superuser, or the role belongs to someone else.
 pub(super) fn create_check_role(
-    primary: &mut FoundServer,
+    superuser: &mut Superuser,
     name: &str,
     config: &Path,
 ) -> Result<Account, String> {
+    let Superuser { primary, unsaved_roles } = superuser;
     if !primary.is_superuser {
         return Err("--superuser names no superuser\nOn a managed server, use a URL instead.".to_owned());
     }
     primary.execute("SET search_path = pg_catalog, pg_temp")?;
-    let account = Account::create(primary, name.to_owned(), stored_password(config, name))?;
+    primary.execute("BEGIN")?;
+    let account = Account::create(primary, unsaved_roles, name.to_owned(), stored_password(config, name))?;
+    primary.execute("COMMIT")?;
     primary.execute(&setup_sql(name))?;
     eprintln!("prepared the role \"{name}\": it reads statistics and password hashes");
     await_replay(primary);
@@ -129,10 +204,11 @@ impl FailoverAccess {
     /// # Errors
     /// A role belongs to someone else, or the `rejoin.json` of an earlier run is invalid.
     pub(super) fn create(
-        primary: &mut FoundServer,
+        superuser: &mut Superuser,
         user: &str,
         config: &Path,
     ) -> Result<FailoverAccess, String> {
+        let Superuser { primary, unsaved_roles } = superuser;
         let earlier = Setup::load(config.parent().unwrap_or(config))?;
         let name = format!("{user}_admin");
         let rewind_name = format!("{user}_rewind");
@@ -150,13 +226,13 @@ impl FailoverAccess {
             }
         }
         primary.execute("BEGIN")?;
-        let admin = Account::create(primary, name.clone(), stored_password(config, &name))?;
+        let admin = Account::create(primary, unsaved_roles, name.clone(), stored_password(config, &name))?;
         primary.execute(&format!("ALTER ROLE {} SUPERUSER", quote_ident(&name)))?;
         eprintln!("prepared the role \"{name}\": a SUPERUSER, for failovers and switchovers");
 
         let login = earlier.as_ref().and_then(|it| conninfo::settings(&it.login)).unwrap_or_default();
         let known = login.into_iter().find_map(|(key, value)| (key == "password").then_some(value));
-        let rewind = Account::create(primary, rewind_name, known)?;
+        let rewind = Account::create(primary, unsaved_roles, rewind_name, known)?;
         let role = quote_ident(&rewind.name);
         primary.execute(&format!(
             "GRANT pg_read_all_settings TO {role}; GRANT EXECUTE ON FUNCTION {REWIND_FUNCTIONS} TO {role}"

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 use super::super::passfile;
-use super::plan::{Purpose, is_plain};
+use super::plan::{Purpose, is_plain, path_beside};
 use super::url::Connection;
 use base::tls::{SYSTEM_FILES, ServerTlsConfig};
 use state::config::BackendSslmode::{self, Allow, Auto, Disable, Prefer, Require, VerifyCa, VerifyFull};
@@ -121,8 +121,8 @@ impl ServerTrust {
         allowed().find(|mode| siblings.contains(mode)).or_else(|| allowed().next()).unwrap_or(VerifyFull)
     }
 
-    /// Returns the lines for the configuration file. `verifies`: the certificate of a server is checked.
-    pub(super) fn config_lines(&self, purpose: Purpose<'_>, verifies: bool) -> String {
+    /// Returns the lines for the configuration file `path`. `verifies`: the certificate of a server is checked.
+    pub(super) fn config_lines(&self, purpose: Purpose<'_>, path: &Path, verifies: bool) -> String {
         let Config { backend_require_auth, backend_sslrootcert, .. } = &self.config;
         let mut text = format!(
             "\n# Protection against false servers, as in libpq\nbackend_require_auth = '{backend_require_auth}'\n"
@@ -138,7 +138,8 @@ impl ServerTrust {
             text += &format!("backend_ssl_{limit}_protocol_version = '{version}'\n");
         }
         for file in &self.files {
-            text += &format!("{} = '{}'\n", file.parameter, file.original(purpose).unwrap_or(file.name));
+            let name = file.original(purpose).map_or_else(|| path_beside(path, file.name), str::to_owned);
+            text += &format!("{} = '{name}'\n", file.parameter);
         }
         text
     }
