@@ -72,6 +72,26 @@ fn rejected_spans_are_counted_and_delay_no_statement() {
     balancer.wait_log("could not send traces to http://127.0.0.1:");
 }
 
+#[test]
+fn statement_that_was_not_parsed_is_sent_without_its_text() {
+    let collector = FakeApiServer::start(|_| (200, "{}".to_owned()));
+    let balancer = start(|conf| with_collector(conf, collector.port, "1"));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    let mistakes = ["ALTER ROLE a PASSWORD hidden", "SELECT 'it's hidden', 1", "hidden"];
+    for sql in mistakes {
+        client.query(sql).error().unwrap();
+    }
+    let mut requests = Vec::new();
+    wait::until_true("all spans", || {
+        requests.extend(collector.take_requests());
+        spans(&requests).len() >= mistakes.len()
+    });
+    for span in spans(&requests) {
+        assert_eq!(attribute(&span, "db.response.status_code"), "42601");
+        assert!(!span.to_string().to_lowercase().contains("hidden"), "{span}");
+    }
+}
+
 mod interop {
     use super::*;
 

@@ -17,6 +17,7 @@ use memchr::memmem::Finder;
 use base::sys::{clock, random};
 use base::types::NodeId;
 use sender::Exporter;
+use sql::ParsedQuery;
 use state::config::Config;
 use state::shm::Segment;
 
@@ -48,6 +49,7 @@ pub struct Span {
     id: u64,
     /// Span of the client that contains this one; 0: none.
     parent_id: u64,
+    /// Empty if the statement was not parsed.
     text: Vec<u8>,
     user: String,
     database: String,
@@ -89,9 +91,17 @@ impl Tracer {
         Ok(Some(Tracer { sample_rate, skipped, parent_finder, queue, thread, segment }))
     }
 
-    /// Returns a span if the statement is to be traced: if the client traces it, or at random.
+    /// Returns a span if the statement is to be traced: if the client traces it, or at random. `query`: the parse result of
+    /// `text`, if there is one.
     #[inline(never)]
-    pub fn begin(&self, text: &[u8], user: &str, database: &str, rule: u8) -> Option<Box<Span>> {
+    pub fn begin(
+        &self,
+        text: &[u8],
+        query: Option<&ParsedQuery>,
+        user: &str,
+        database: &str,
+        rule: u8,
+    ) -> Option<Box<Span>> {
         let parent = if self.parent_finder.find(text).is_some() { parent::find(text) } else { None };
         let is_sampled = parent.as_ref().map_or_else(|| self.is_drawn(), |parent| parent.is_sampled);
         if !is_sampled {
@@ -101,6 +111,9 @@ impl Tracer {
             || ((u128::from(random_id()) << 64) | u128::from(random_id()), 0),
             |parent| (parent.trace_id, parent.span_id),
         );
+        // Literals are recognised by their quotes. In a text that the grammar has not accepted, these may be missing or
+        // misplaced, and then any word may be a secret.
+        let text = if query.is_some_and(ParsedQuery::is_parsed) { text } else { &[] };
         Some(Box::new(Span {
             trace_id,
             id: random_id(),
@@ -185,7 +198,7 @@ mod tests {
             let (tracer, _spans) = tracer(rate);
             let mut sampled = 0;
             for _ in 0..10_000 {
-                let span = tracer.begin(b"SELECT 1", "", "", 0);
+                let span = tracer.begin(b"SELECT 1", None, "", "", 0);
                 if span.is_some() {
                     sampled += 1;
                 }
@@ -200,8 +213,8 @@ mod tests {
         let statement = |flags: &str| {
             format!("SELECT 1 /*traceparent='00-{:032x}-{:016x}-{flags}'*/", 0xabc, 0xd).into_bytes()
         };
-        assert_eq!(tracer.begin(&statement("00"), "ann", "db", 3), None);
-        let span = tracer.begin(&statement("01"), "ann", "db", 3).unwrap();
+        assert_eq!(tracer.begin(&statement("00"), None, "ann", "db", 3), None);
+        let span = tracer.begin(&statement("01"), None, "ann", "db", 3).unwrap();
         assert_eq!((span.trace_id, span.parent_id), (0xabc, 0xd));
         for _ in 0..3 {
             tracer.end(&span, 2, Duration::from_millis(5));

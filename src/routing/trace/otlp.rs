@@ -1,7 +1,7 @@
 //! Requests of the OpenTelemetry protocol (OTLP) over HTTP, in its JSON encoding.
 //!
 //! Attribute names follow OpenTelemetry's semantic conventions for databases. Statements are sent without
-//! their literals, which may be secret.
+//! their literals, which may be secret, and without any text if they were not parsed.
 
 use serde_json::{Value, json};
 
@@ -41,19 +41,20 @@ fn encode(span: &Span, nodes: &[Address]) -> Value {
     let mut attributes = vec![
         text("db.system.name", "postgresql"),
         text("db.namespace", &span.database),
-        text("db.operation.name", &command),
-        text("db.query.text", &statement),
         text("user.name", &span.user),
         text("pgbalancer.routing_rule", rule),
         number("pgbalancer.node_id", span.node),
     ];
+    if !statement.is_empty() {
+        attributes.extend([text("db.operation.name", &command), text("db.query.text", &statement)]);
+    }
     if let Some((host, port)) = nodes.get(span.node) {
         attributes.extend([text("server.address", host), number("server.port", usize::from(*port))]);
     }
     let mut encoded = json!({
         "traceId": format!("{:032x}", span.trace_id),
         "spanId": format!("{:016x}", span.id),
-        "name": format!("{command} {}", span.database),
+        "name": format!("{command} {}", span.database).trim_start(),
         "kind": CLIENT,
         "startTimeUnixNano": span.time.0.to_string(),
         "endTimeUnixNano": span.time.1.to_string(),

@@ -156,7 +156,7 @@ impl Requests {
             .shared
             .tracer
             .as_ref()
-            .and_then(|tracer| tracer.begin(text, ctx.client.user(), &key.database, rule));
+            .and_then(|tracer| tracer.begin(text, kind.query(), ctx.client.user(), &key.database, rule));
         let class = kind.query().map(|query| ctx.shared.class(query, text)).unwrap_or_default();
         let ticket = ctx.client.begin_measurement(ctx.shared, node, class).map(Box::new);
         let call = kind.query().and_then(|query| ctx.begin_call(query, text, Some((node, rule))));
