@@ -16,7 +16,7 @@ thread_local! {
 struct Database(ConnectTarget);
 
 /// Drops the database of this target when the calling thread ends, unless a thread has panicked.
-pub(super) fn drop_at_end(target: ConnectTarget) {
+pub(crate) fn drop_at_end(target: ConnectTarget) {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let report = std::panic::take_hook();

@@ -8,7 +8,7 @@ pub(crate) mod cluster;
 pub(crate) mod conflicts;
 pub(crate) mod crashes;
 pub(crate) mod crowd;
-mod databases;
+pub(crate) mod databases;
 pub(crate) mod grown_schema;
 pub(crate) mod haproxy;
 pub(crate) mod hardened;

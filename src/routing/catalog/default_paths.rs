@@ -12,8 +12,11 @@ use super::definition::Definition;
 pub(super) const SERVER_SQL: &str =
     "SELECT '', set_config('search_path', NULL, true); SET LOCAL search_path = pg_catalog";
 
-/// Returns the defaults of the database and of the roles.
-pub(super) const ROLES_SQL: &str = "SELECT pg_get_userbyid(nullif(setrole, 0)), substr(setting, 13) \
+/// Bytes of a path that are compared. Every role can give itself a default of any length, so a longer path always counts as replaced.
+pub(super) const MAX_PATH: usize = 8191;
+
+/// Returns the defaults of the database and of the roles, each cut behind [`MAX_PATH`].
+pub(super) const ROLES_SQL: &str = "SELECT pg_get_userbyid(nullif(setrole, 0)), substr(setting, 13, 8192) \
     FROM pg_db_role_setting, unnest(setconfig) setting WHERE starts_with(setting, 'search_path=') \
     AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))";
 

@@ -78,8 +78,10 @@ pub struct SequenceUse {
 pub struct Effects {
     /// The names that were looked up. Without any, the effects need no model.
     pub depends_on: NameMask,
-    /// No current model was available: the rest is only what an older one tells.
+    /// No current model was available, or `has_unread_code` is set. The other fields may be incomplete.
     pub lacks_facts: bool,
+    /// The text reaches code that is too long for the model.
+    pub has_unread_code: bool,
     /// The text names an object that the model lacks.
     pub has_missing_name: bool,
     pub relations: Vec<UsedRelation>,

@@ -28,7 +28,7 @@ use super::definition::Definition;
 use super::model::{Image, Oid};
 use super::patch::{self, Changes, KeptModel};
 use super::sources::{
-    BUILTINS, Fields, Keys, LITERAL_CATALOGS_SQL, MAX_TEXT, Partial, RANGE, ROLE_CATALOGS, SOURCES, Source,
+    BUILTINS, Fields, Keys, LITERAL_CATALOGS_SQL, MAX_TREE, Partial, RANGE, ROLE_CATALOGS, SOURCES, Source,
     row_count,
 };
 use super::table_changes::{NewTables, Tables};
@@ -109,8 +109,8 @@ impl Connection {
     pub fn open(target: &Target, secret: Option<&Secret>) -> Result<Connection, ClientError> {
         let login =
             Target { application_name: APPLICATION_NAME, purpose: Purpose::Catalog, ..target.clone() };
-        // A row has up to two texts, with up to four bytes for a character.
-        let mut client = Client::connect(&login, secret, ANSWER_TIMEOUT)?.with_message_limit(9 * MAX_TEXT);
+        // A row has up to two trees and a source. A byte may become four in UTF-8.
+        let mut client = Client::connect(&login, secret, ANSWER_TIMEOUT)?.with_message_limit(9 * MAX_TREE);
         // Only VACUUM FULL and the like lock a catalog.
         let limits = format!(
             "SET LOCAL statement_timeout = {timeout}; SET LOCAL idle_in_transaction_session_timeout = {timeout}; \

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::row_choice::Comparisons;
-use sql::{Access, Code, Events, Name, SettingGroups};
+use sql::{Access, Code, Events, Name, SettingGroups, StateChange};
 use state::shm::{NameMask, TableId, stable_hash};
 
 /// Object identifier of PostgreSQL.
@@ -43,13 +43,28 @@ pub struct Body {
     pub is_deferred: bool,
     /// The code chooses rows by their position, as a part of the plan of the statement that uses it.
     pub chooses_rows: bool,
+    /// Some of the code was too long to be read, so it may do anything.
+    pub is_unread: bool,
 }
 
 impl Body {
+    /// Returns the body of code that was not read.
+    pub(super) fn unread() -> Body {
+        let mut code = Code {
+            has_time_literal: true,
+            has_unstable_literal: true,
+            changes_path: true,
+            ..Code::default()
+        };
+        code.add(StateChange::Unknown);
+        Body { code, is_unread: true, ..Body::default() }
+    }
+
     /// Adds all that another body does.
     pub(super) fn merge(&mut self, other: &Body) {
         self.code.merge(&other.code);
         self.objects.extend(&other.objects);
+        self.is_unread |= other.is_unread;
         self.locks_rows |= other.locks_rows;
         self.is_deferred |= other.is_deferred;
         self.chooses_rows |= other.chooses_rows;

@@ -7,13 +7,49 @@ use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language
 use super::model::{Body, FIRST_USER_OID, Oid};
 use super::{known_functions, node_tree};
 use sql::{
-    Access, Code, Events, SettingGroups, StateChange, has_login_command, may_change_shared_objects,
-    may_choose_rows,
+    Access, Code, Events, SettingGroups, has_login_command, may_change_shared_objects, may_choose_rows,
 };
 use state::shm::stable_hash;
 
-/// Characters of a source or a stored tree that are read. A longer one counts as unknown code.
-pub(super) const MAX_TEXT: usize = 4 << 20;
+/// Bytes of a stored tree that are read. Writing such a tree costs the server more time than scanning it costs us.
+pub(super) const MAX_TREE: usize = 4 << 20;
+
+/// Bytes of the source of a function that are read. A source is much slower to scan than a tree, while the server can store it
+/// without looking at it. The longest functions of common extensions have less than half of this.
+const MAX_SOURCE: usize = 256 << 10;
+
+/// What the queries return in place of a text that they do not read.
+const UNREAD: &str = "?";
+
+/// Expands to an SQL expression for a column with code, or for [`UNREAD`].
+///
+/// Statements wait while a check reads new code, and any role can create code of any size. So a text beyond its limit is not read.
+/// `octet_length` finds that out without fetching the text. Temporary objects are not read at all: by default every role may
+/// create them, and the model leaves them out anyway.
+macro_rules! code {
+    ($column:literal, $limit:literal, schema = $schema:expr) => {
+        concat!(
+            "CASE WHEN ",
+            $column,
+            " IS NULL THEN NULL WHEN octet_length(",
+            $column,
+            "::text) > ",
+            $limit,
+            " OR pg_is_other_temp_schema(",
+            $schema,
+            ") THEN '?' ELSE ",
+            $column,
+            "::text END"
+        )
+    };
+    ($column:literal, $limit:literal, relation = $relation:literal) => {
+        code!(
+            $column,
+            $limit,
+            schema = concat!("(SELECT relnamespace FROM pg_class r WHERE r.oid = ", $relation, ")")
+        )
+    };
+}
 
 /// Added to the version of each row, so that a sum of versions also counts the rows.
 const ROW: u64 = 1 << 40;
@@ -32,7 +68,7 @@ pub(super) struct Source {
     condition: &'static str,
     /// Any key other than `oid` stands for several rows, and the columns are aggregates.
     key: &'static str,
-    /// `{text}` ends the arguments of `left`; `{sqlbody}`, `{inherits}` and `{final}` depend on the version.
+    /// `{tree}` and `{source}` are the limits of [`code!`]; `{sqlbody}`, `{inherits}` and `{final}` depend on the version.
     columns: &'static str,
     pub(super) read: fn(&mut Fields<'_>) -> Option<Definition>,
     pub(super) partial: Partial,
@@ -129,7 +165,8 @@ impl Source {
     pub(super) fn rows_sql(&self, keys: Keys<'_>, major_version: u32) -> (String, Option<String>) {
         let columns = self
             .columns
-            .replace("{text}", &format!("::text, {MAX_TEXT}"))
+            .replace("{tree}", &MAX_TREE.to_string())
+            .replace("{source}", &MAX_SOURCE.to_string())
             .replace("{sqlbody}", if major_version >= 14 { "prosqlbody" } else { "NULL" })
             .replace("{inherits}", if major_version >= 16 { "inherit_option" } else { "true" })
             .replace("{final}", &(major_version >= 16).to_string());
@@ -181,7 +218,10 @@ const RELATIONS: Source = Source::new(
 const TYPES: Source = Source::new(
     "pg_type",
     "oid >= 16384 AND typtype <> 'c' AND typarray <> 0",
-    "typnamespace, typname, typbasetype, typarray, left(typdefaultbin{text})",
+    concat!(
+        "typnamespace, typname, typbasetype, typarray, ",
+        code!("typdefaultbin", "{tree}", schema = "typnamespace")
+    ),
     |row| {
         let schema = row.number()?;
         let name = row.string()?;
@@ -193,6 +233,22 @@ const TYPES: Source = Source::new(
             default: row.tree()?,
         })
     },
+);
+
+const RULE_COLUMNS: &str = concat!(
+    "ev_class, ev_type, concat(",
+    code!("ev_action", "{tree}", relation = "ev_class"),
+    ", ",
+    code!("ev_qual", "{tree}", relation = "ev_class"),
+    ")"
+);
+
+const POLICY_COLUMNS: &str = concat!(
+    "polrelid, polcmd, concat(",
+    code!("polqual", "{tree}", relation = "polrelid"),
+    ", ",
+    code!("polwithcheck", "{tree}", relation = "polrelid"),
+    ")"
 );
 
 /// The objects of PostgreSQL.
@@ -250,29 +306,40 @@ pub(super) const SOURCES: [Source; 18] = [
     Source::new("pg_inherits", "true", "string_agg(inhparent::text, ' ')", |row| Some(Definition::Parents(row.oids()?)))
         .grouped_by("inhrelid")
         .partial(Partial::Read("inhrelid")),
-    // 1790 is the type `refcursor`.
+    // 1790 is the type `refcursor`. For the SET clauses, only the compressed size is known without fetching them.
     Source::new(
         "pg_proc",
         "oid >= 16384",
-        "pronamespace, proname, CASE WHEN prorettype = 1790 THEN 'v' ELSE provolatile END, \
-         (SELECT lanname FROM pg_language l WHERE l.oid = prolang), probin, left(prosrc{text}), \
-         left(concat({sqlbody}, proargdefaults){text}), \
-         (SELECT concat_ws(' ', aggtransfn::oid, aggfinalfn::oid, aggcombinefn::oid, aggmtransfn::oid, aggminvtransfn::oid, \
-         aggmfinalfn::oid) FROM pg_aggregate WHERE prokind = 'a' AND aggfnoid = c.oid), \
-         concat_ws(' ', prorettype, proargtypes, array_to_string(proallargtypes, ' ')), \
-         CASE WHEN pronargs > 0 AND pronargs - pronargdefaults <= 1 THEN proargtypes[0] ELSE 0 END, \
-         CASE WHEN prosecdef THEN proowner ELSE 0 END, array_to_string(proconfig, chr(1)), proretset",
+        concat!(
+            "pronamespace, proname, CASE WHEN prorettype = 1790 THEN 'v' ELSE provolatile END, \
+             (SELECT lanname FROM pg_language l WHERE l.oid = prolang), probin, ",
+            code!("prosrc", "{source}", schema = "pronamespace"),
+            ", concat(",
+            code!("{sqlbody}", "{tree}", schema = "pronamespace"),
+            ", ",
+            code!("proargdefaults", "{tree}", schema = "pronamespace"),
+            "), (SELECT concat_ws(' ', aggtransfn::oid, aggfinalfn::oid, aggcombinefn::oid, aggmtransfn::oid, aggminvtransfn::oid, \
+             aggmfinalfn::oid) FROM pg_aggregate WHERE prokind = 'a' AND aggfnoid = c.oid), \
+             concat_ws(' ', prorettype, proargtypes, array_to_string(proallargtypes, ' ')), \
+             CASE WHEN pronargs > 0 AND pronargs - pronargdefaults <= 1 THEN proargtypes[0] ELSE 0 END, \
+             CASE WHEN prosecdef THEN proowner ELSE 0 END, \
+             CASE WHEN pg_column_size(proconfig) > 1024 OR pg_is_other_temp_schema(pronamespace) THEN '?' \
+             ELSE array_to_string(proconfig, chr(1)) END, proretset"
+        ),
         function,
     )
     .partial(Partial::Functions),
     Source::new(
         "pg_trigger",
         "tgenabled <> 'D'",
-        "tgrelid, tgtype, tgfoid, tgconstrrelid, tgisinternal, tgdeferrable, left(tgqual{text})",
+        concat!(
+            "tgrelid, tgtype, tgfoid, tgconstrrelid, tgisinternal, tgdeferrable, ",
+            code!("tgqual", "{tree}", relation = "tgrelid")
+        ),
         trigger,
     )
     .partial(Partial::ReadCode("tgrelid")),
-    Source::new("pg_rewrite", "oid >= 16384", "ev_class, ev_type, left(concat(ev_action, ev_qual){text})", |row| {
+    Source::new("pg_rewrite", "oid >= 16384", RULE_COLUMNS, |row| {
         let relation = row.number()?;
         let events = match row.letter()? {
             '1' => Events::NONE,
@@ -283,7 +350,7 @@ pub(super) const SOURCES: [Source; 18] = [
         Some(Definition::Attached { relation, kind: Attachment::Trigger, events, body: row.tree()? })
     })
     .partial(Partial::ReadCode("ev_class")),
-    Source::new("pg_policy", "true", "polrelid, polcmd, left(concat(polqual, polwithcheck){text})", |row| {
+    Source::new("pg_policy", "true", POLICY_COLUMNS, |row| {
         let relation = row.number()?;
         let events = match row.letter()? {
             'a' => Events::INSERT,
@@ -294,7 +361,7 @@ pub(super) const SOURCES: [Source; 18] = [
         Some(Definition::Attached { relation, kind: Attachment::Policy, events, body: row.tree()? })
     })
     .partial(Partial::ReadCode("polrelid")),
-    Source::new("pg_attrdef", "true", "adrelid, left(adbin{text})", |row| {
+    Source::new("pg_attrdef", "true", concat!("adrelid, ", code!("adbin", "{tree}", relation = "adrelid")), |row| {
         let relation = row.number()?;
         let events = Events::INSERT | Events::UPDATE;
         Some(Definition::Attached { relation, kind: Attachment::Expression, events, body: row.tree()? })
@@ -325,8 +392,13 @@ pub(super) const SOURCES: [Source; 18] = [
     )
     .grouped_by("indrelid")
     .partial(Partial::Compare),
-    Source::new("pg_constraint", "oid >= 16384 AND contype = 'c'", "conrelid, contypid, left(conbin{text})", expression)
-        .partial(Partial::ReadCode("conrelid")),
+    Source::new(
+        "pg_constraint",
+        "oid >= 16384 AND contype = 'c'",
+        concat!("conrelid, contypid, ", code!("conbin", "{tree}", schema = "connamespace")),
+        expression,
+    )
+    .partial(Partial::ReadCode("conrelid")),
     Source::new("pg_operator", "oid >= 16384", "oprnamespace, oprname, oprcode::oid, oprleft, oprright", |row| {
         Some(Definition::Operator {
             schema: row.number()?,
@@ -388,11 +460,19 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
     let language = match language {
         "internal" => Language::Internal,
         "c" => Language::C(library),
-        "sql" | "plpgsql" if source.len() < MAX_TEXT => Language::Readable,
+        "sql" | "plpgsql" => Language::Readable,
         _ => Language::Other,
     };
     let mut body = *row.tree()?;
-    if language == Language::Readable {
+    if language == Language::Readable && source == UNREAD {
+        body.merge(&Body::unread());
+        // The server allows DDL only in a VOLATILE function.
+        let may_have_ddl = volatility == 'v';
+        body.code.changes_definitions = may_have_ddl;
+        body.code.changes_others = may_have_ddl;
+        body.changes_shared_objects = may_have_ddl;
+        body.has_login_command = may_have_ddl;
+    } else if language == Language::Readable {
         body.code.merge(&Code::scan(source));
         body.changes_shared_objects = may_change_shared_objects(source);
         body.has_login_command = has_login_command(source);
@@ -411,6 +491,9 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
     let only_argument = row.number()?;
     let definer = row.number()?;
     let settings = row.text()?;
+    if settings == UNREAD {
+        body.merge(&Body::unread());
+    }
     let setting = |name: &str| settings.split('\x01').find_map(|it| it.strip_prefix(name)).map(str::to_owned);
     let search_path = setting("search_path=");
     let role = setting("role=");
@@ -517,12 +600,10 @@ impl<'a> Fields<'a> {
         oids(self.text()?)
     }
 
+    /// Reads one stored tree, or two that are concatenated.
     fn tree(&mut self) -> Option<Box<Body>> {
         let text = self.text()?;
-        let mut body = node_tree::scan(text);
-        if text.len() >= MAX_TEXT {
-            body.code.add(StateChange::Unknown);
-        }
-        Some(Box::new(body))
+        let is_unread = text.starts_with(UNREAD) || text.ends_with(UNREAD);
+        Some(Box::new(if is_unread { Body::unread() } else { node_tree::scan(text) }))
     }
 }

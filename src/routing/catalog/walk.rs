@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use foldhash::HashSet;
 
+use super::default_paths::MAX_PATH;
 use super::effects::{Call, Declarations, Effects, UsedRelation, Via};
 use super::known_functions;
 use super::model::{
@@ -201,13 +202,16 @@ impl<'a> Walk<'a> {
 
         effects.written.sort_unstable();
         effects.written.dedup();
-        effects
+        if effects.has_unread_code { effects.without_facts() } else { effects }
     }
 
     fn path(&mut self, settings: SearchPath) -> Rc<Path> {
         let role = settings.role.as_deref().unwrap_or_default();
-        let is_former = settings.setting.as_ref().is_some_and(|it| self.model.is_former_path(role, it));
-        if is_former {
+        let may_be_former = settings
+            .setting
+            .as_ref()
+            .is_some_and(|it| it.len() > MAX_PATH || self.model.is_former_path(role, it));
+        if may_be_former {
             return Rc::new(Path { settings, schemas: None });
         }
         let schemas = settings.schemas().and_then(|listed| {
@@ -666,6 +670,7 @@ impl<'a> Walk<'a> {
         if body.reads_role_setting && origin.via != Via::Code {
             self.effects.role_setting.get_or_insert_with(|| origin.via.clone());
         }
+        self.effects.has_unread_code |= body.is_unread;
         self.effects.may_leave_database |= body.changes_shared_objects;
         self.effects.has_login_command |= body.has_login_command;
         self.effects.is_time_dependent |= body.is_time_dependent;

@@ -2,7 +2,7 @@
 
 use super::{Application, NEEDS_PRIMARY, PRIMARY, STANDBY, one_connection, pin};
 use crate::harness::balancer::Conf;
-use crate::harness::{Balancer, Client, ConnectTarget, crashes, grown_schema, shared, wait};
+use crate::harness::{Balancer, Client, ConnectTarget, crashes, databases, grown_schema, shared, wait};
 
 const MIGRATION: &str = "BEGIN; ALTER TABLE tenant_1.orders ADD note text";
 
@@ -115,6 +115,45 @@ fn migrations_do_not_read_the_catalog_after_each_step() {
     });
     let catalog = catalog_rows(&database);
     assert!(rows < STEPS * catalog / 2, "{rows} rows were read; the catalog has {catalog}");
+}
+
+#[test]
+fn code_that_is_too_long_to_read_runs_on_the_primary() {
+    let more = "DO $$ BEGIN
+        EXECUTE format('CREATE FUNCTION long_source() RETURNS int STABLE LANGUAGE sql AS %L', 'SELECT 1' || repeat(' ', 300000));
+        EXECUTE format('CREATE VIEW long_tree AS SELECT length(%L) AS n', repeat('x', 1200000));
+        EXECUTE format('CREATE FUNCTION long_path() RETURNS int STABLE LANGUAGE sql SET search_path = %s AS ''SELECT 1''',
+            (SELECT string_agg('s' || md5(n::text), ',') FROM generate_series(1, 200) n));
+        END $$;
+        CREATE VIEW calls_long_source AS SELECT long_source()";
+    let application = Application::start(shared(), more, |conf| conf);
+    for from in ["long_source()", "long_tree", "long_path()", "calls_long_source"] {
+        let mut client = application.client();
+        application.wait_for_standby(&mut client, "countries");
+        assert_eq!(application.node_of(&mut client, from), PRIMARY, "{from}");
+        assert_eq!(pin(&mut client), "", "{from}");
+    }
+}
+
+/// A source that cannot be converted to UTF-8 makes each check fail that reads it.
+#[test]
+fn code_of_temporary_objects_is_not_read() {
+    let database = format!("temporary_code_{}", std::process::id());
+    let create = format!("CREATE DATABASE {database} TEMPLATE template0 ENCODING 'WIN1252' LOCALE 'C'");
+    Client::connect(&shared().target(PRIMARY, "postgres")).run(&[&create]);
+    databases::drop_at_end(shared().target(PRIMARY, &database));
+    let mut owner = Client::connect(&shared().target(PRIMARY, &database));
+    owner.run(&[
+        "CREATE TABLE items ()",
+        "DO $$ BEGIN
+         EXECUTE format('CREATE FUNCTION pg_temp.f() RETURNS int LANGUAGE sql AS %L', 'SELECT 1 -- ' || chr(129));
+         EXECUTE format('CREATE TEMP VIEW v AS SELECT 1 FROM items AS %I', chr(129));
+         END $$",
+    ]);
+    shared().catch_up();
+    let balancer = Balancer::start(Conf::of(shared()).without_node(2).set("backend_weight0", "0"));
+    let application = Application { cluster: shared(), database, balancer };
+    application.wait_for_standby(&mut application.client(), "items");
 }
 
 #[test]
