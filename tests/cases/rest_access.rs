@@ -164,9 +164,10 @@ fn api_is_open_with_a_warning_until_a_secret_is_set() {
 #[test]
 fn failed_logins_are_limited_per_address() {
     let balancer = start(|conf| conf);
-    login(&balancer, pcp::USER, pcp::PASSWORD).success_json();
     for _ in 0..10 {
-        login(&balancer, pcp::USER, "wrong").error_message(401);
+        // The login to one account must not allow further guesses for another one.
+        login(&balancer, pcp::USER, pcp::PASSWORD).success_json();
+        login(&balancer, "other", "wrong").error_message(401);
     }
     let late = login(&balancer, pcp::USER, pcp::PASSWORD);
     assert!(

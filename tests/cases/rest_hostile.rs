@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use super::rest::start;
 use crate::harness::balancer::Conf;
-use crate::harness::rest::{get, open, post, read_to_end, request, send_raw};
+use crate::harness::rest::{get, open, over_unix, post, read_to_end, request, send_raw};
 use crate::harness::{Balancer, Client, process, wait};
 
 /// Checks that SQL and REST requests are served and that the REST process was not replaced.
@@ -25,7 +25,8 @@ impl Watch {
         assert_eq!(self.client.query_value("SELECT 1"), "1");
         assert_eq!(get(balancer, "/api/v1/status").status, 200);
         assert_eq!(balancer.child_titled("REST API"), Some(self.pid));
-        assert!(process::memory_kib(self.pid) < 64 * 1024, "{} KiB", process::memory_kib(self.pid));
+        let memory = process::data_memory_kib(self.pid);
+        assert!(memory < 48 * 1024, "{memory} KiB");
     }
 }
 
@@ -103,7 +104,7 @@ fn header_and_body_sizes_are_limited() {
 }
 
 #[test]
-fn many_long_bodies_do_not_delay_short_requests() {
+fn many_long_bodies_do_not_delay_other_requests() {
     let balancer = start(|conf| conf);
     let mut watch = Watch::new(&balancer);
     let half = "x".repeat(600_000);
@@ -119,7 +120,32 @@ fn many_long_bodies_do_not_delay_short_requests() {
     }
     let login = "{\"username\":\"operator\",\"password\":\"operator_secret\"}";
     assert_eq!(post(&balancer, "/api/v1/auth/login", login).status, 200);
+    let long_login = format!("{login}{}", " ".repeat(100_000));
+    assert_eq!(post(&balancer, "/api/v1/auth/login", &long_login).status, 200);
     watch.check(&balancer);
+}
+
+#[test]
+fn requests_that_wait_for_their_client_do_not_close_the_port() {
+    let balancer = start(|conf| conf);
+    let mut watch = Watch::new(&balancer);
+    let without_body = "POST /api/v1/auth/login HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 50\r\n\r\n";
+    let unread = "GET /api/v1/config HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(20);
+    for (text, status) in [(without_body, b"HTTP/1.1 100"), (unread.as_str(), b"HTTP/1.1 200")] {
+        let mut held = Vec::new();
+        for _ in 0..520 {
+            let mut stream = open(&balancer);
+            stream.write_all(text.as_bytes()).unwrap();
+            // The start of the answer proves that the request has begun.
+            let mut first = [0; 12];
+            stream.read_exact(&mut first).unwrap();
+            assert_eq!(&first, status);
+            held.push(stream);
+        }
+        assert_eq!((get(&balancer, "/healthz").status, get(&balancer, "/readyz").status), (200, 200));
+        over_unix(&balancer, "GET", "/api/v1/config").success_json();
+        watch.check(&balancer);
+    }
 }
 
 #[test]

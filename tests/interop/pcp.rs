@@ -448,6 +448,33 @@ fn a_switchover_makes_another_node_the_primary() {
 }
 
 #[test]
+fn successful_login_allows_no_further_guesses() {
+    let balancer = start(|conf| conf);
+    for _ in 0..10 {
+        PcpClient::log_in(balancer.pcp_port());
+        let mut guess = PcpClient::open(balancer.pcp_port());
+        guess.authenticate("other", "wrong");
+        guess.read_error();
+    }
+    let mut late = PcpClient::open(balancer.pcp_port());
+    late.send('M', b"");
+    assert!(late.read_error().concat().contains("too many failed logins"));
+}
+
+#[test]
+fn displaced_stranger_is_closed_although_it_does_not_read() {
+    let balancer = start(|conf| conf);
+    let mut stranger = PcpClient::open(balancer.pcp_port());
+    stranger.stream.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
+    let salt_requests = pcp::packet('M', b"").repeat(10_000);
+    while stranger.stream.write_all(&salt_requests).is_ok() {}
+    let _silent: Vec<PcpClient> = (0..256).map(|_| PcpClient::open(balancer.pcp_port())).collect();
+    PcpClient::log_in(balancer.pcp_port()).assert_served();
+    let error = stranger.stream.write_all(&salt_requests).unwrap_err();
+    assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "the connection is still open");
+}
+
+#[test]
 fn failed_logins_are_limited() {
     let balancer = Balancer::start_with(Conf::of(shared()), &[pcp::CONF]);
     let log_in = |password: &str| {

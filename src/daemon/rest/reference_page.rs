@@ -40,8 +40,10 @@ Access:
 
 Errors are `{\"error\": \"<title>\", \"message\": \"<cause and remedy>\", \"status\": <status>}`. Times are unix seconds.
 A trailing slash in a path is ignored; HEAD is GET without the body; the body of a POST is optional. Each action is logged
-with user and address. Limits: 32 KiB and 100 fields per request head, 1 MiB per body, 512 connections (then the
-longest-idle ones are closed), 64 event streams. If a head is too long (431) or not HTTP (400), the error has no body.
+with user and address. Limits: 32 KiB and 100 fields per request head, 1 MiB per body, 512 connections, 64 event streams, and
+16 MB for all unfinished requests and unread responses. At one of the last three limits, the address that holds the most loses the
+connection that has waited longest for its client. A new event stream gets 503 unless another address has more streams.
+If a head is too long (431) or not HTTP (400), the error has no body.
 ";
 
 /// Returns the page in Markdown.

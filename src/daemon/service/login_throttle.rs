@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use state::shm::throttled_address;
 
-/// Maximum number of failures of an address within `WINDOW`. A successful login resets the count.
+/// Maximum number of failures of an address within `WINDOW`. A successful login does not reset the count: whoever has one
+/// account could otherwise guess the passwords of the others without a limit.
 const MAX_FAILURES: u32 = 10;
 
 const WINDOW: Duration = Duration::from_secs(60);
@@ -39,16 +40,18 @@ impl LoginThrottle {
             self.evict_addresses(now);
         }
         let (count, since) = self.by_address.entry(address).or_insert((0, now));
-        if now.saturating_duration_since(*since) >= WINDOW {
+        if *count == 0 || now.saturating_duration_since(*since) >= WINDOW {
             *count = 0;
             *since = now;
         }
         *count += 1;
     }
 
-    /// Resets the count after a successful login.
-    pub(crate) fn reset(&mut self, from: Option<IpAddr>) {
-        self.by_address.remove(&from.map(throttled_address));
+    /// Takes back one failure that was recorded in advance, for a login that has then succeeded.
+    pub(crate) fn withdraw_failure(&mut self, from: Option<IpAddr>) {
+        if let Some((count, _)) = self.by_address.get_mut(&from.map(throttled_address)) {
+            *count = count.saturating_sub(1);
+        }
     }
 
     fn evict_addresses(&mut self, now: Instant) {
@@ -87,15 +90,17 @@ mod tests {
     }
 
     #[test]
-    fn successful_login_resets_the_limit() {
+    fn successful_login_withdraws_only_its_own_failure() {
         let now = Instant::now();
         let mut attempts = LoginThrottle::default();
         for _ in 0..MAX_FAILURES {
             attempts.record_failure(None, now);
         }
         assert_eq!(attempts.check(None, now), Err(WINDOW.as_secs() + 1));
-        attempts.reset(None);
+        attempts.withdraw_failure(None);
         assert_eq!(attempts.check(None, now), Ok(()));
+        attempts.record_failure(None, now);
+        assert!(attempts.check(None, now).is_err());
     }
 
     #[test]

@@ -45,6 +45,7 @@
 
 pub(super) mod background_tasks;
 pub(super) mod check_login;
+pub(super) mod displacement;
 pub(super) mod etcd_client;
 pub(super) mod json;
 pub(super) mod login_throttle;

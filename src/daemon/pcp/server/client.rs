@@ -1,9 +1,11 @@
 //! State and time limits of a PCP client.
 
+use std::cmp::Reverse;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crate::pcp::PcpConnection;
+use crate::service::displacement::AddressCounts;
 use admin::Actor;
 use base::net::{ConnId, Peer};
 
@@ -83,15 +85,17 @@ impl Client {
     }
 }
 
-/// Selects the client to disconnect if there are too many. Clients that have not logged in go first, longest
-/// connected first, so that idle strangers cannot block the port; then the longest idle.
+/// Selects the client to disconnect if there are too many. Clients that have not logged in go first, so that strangers cannot
+/// block the port. Then the address with the most connections decides, and then the longest wait.
 pub(super) fn client_to_disconnect<'a>(clients: impl Iterator<Item = (u32, &'a Client)>) -> Option<u32> {
-    let idle = clients.filter(|(_, client)| !client.is_busy);
-    let rank = |client: &Client| match client.protocol.user() {
-        None => (false, client.since),
-        Some(_) => (true, client.last_activity),
+    let idle: Vec<_> = clients.filter(|(_, client)| !client.is_busy).collect();
+    let counts = AddressCounts::new(idle.iter().map(|(_, client)| client.ip()));
+    let rank = |client: &Client| {
+        let is_known = client.protocol.user().is_some();
+        let waits_since = if is_known { client.last_activity } else { client.since };
+        (is_known, Reverse(counts.get(client.ip())), waits_since)
     };
-    idle.min_by_key(|(_, client)| rank(client)).map(|(slot, _)| slot)
+    idle.into_iter().min_by_key(|(_, client)| rank(client)).map(|(slot, _)| slot)
 }
 
 #[cfg(test)]

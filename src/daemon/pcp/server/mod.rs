@@ -290,7 +290,14 @@ impl PcpServer {
         let mut out = Vec::new();
         refusal.put(&mut out);
         self.net.send(conn, &out);
-        self.net.close_when_sent(conn);
+        if client.protocol.user().is_some() {
+            self.net.close_when_sent(conn);
+        } else {
+            // A closing connection does not count towards `MAX_CLIENTS`. If we waited for strangers to read, they could use up
+            // all descriptors. The few answers of a real login always fit into the socket.
+            self.net.flush();
+            self.net.close(conn);
+        }
         self.remove_client(slot, refusal.detail.as_deref().unwrap_or(&refusal.message));
     }
 

@@ -39,9 +39,7 @@ impl PcpServer {
             }
             let users = if is_known { self.users.last() } else { self.users.current() };
             let next = client.protocol.next_step(users, salt);
-            if !is_known && client.protocol.user().is_some() {
-                self.attempts.reset(client.ip());
-            } else if !is_known && matches!(next, NextStep::SendError(_)) {
+            if !is_known && matches!(next, NextStep::SendError(_)) {
                 self.attempts.record_failure(client.ip(), now);
                 self.context.segment.failures.count(CountedFailure::Pcp);
             }

@@ -40,7 +40,7 @@ const MAX_HEADERS: usize = 100;
 /// Pause in accepting clients after EMFILE or ENOMEM.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 
-/// Address of a client.
+/// Address and connection of a client.
 #[derive(Clone)]
 pub(super) struct Origin {
     pub(super) peer: Peer,
@@ -48,6 +48,19 @@ pub(super) struct Origin {
     pub(super) text: String,
     /// Set if the port of a service with several clusters has passed the request on.
     pub(super) relayed: Option<HttpClient>,
+    pub(super) connection: Rc<HttpConnection>,
+}
+
+impl Origin {
+    /// Counts a new connection. Returns `None` if there is no room for it, and then the caller closes its socket.
+    pub(super) fn admit(
+        server: &RestServer,
+        peer: Peer,
+        text: String,
+        relayed: Option<HttpClient>,
+    ) -> Option<Origin> {
+        Some(Origin { peer, text, relayed, connection: server.connections.add(peer.ip())? })
+    }
 }
 
 /// Returns the path of the Unix socket, if there is one.
@@ -102,7 +115,9 @@ async fn accept_tcp(server: &Rc<RestServer>, listener: &TcpListener) {
                 limit_unsent_output(socket.as_fd());
                 let ip = address.ip().to_canonical();
                 let text = format!("{ip}({})", address.port());
-                spawn_tcp_connection(server, socket, Origin { peer: Peer::Ip(ip), text, relayed: None });
+                if let Some(origin) = Origin::admit(server, Peer::Ip(ip), text, None) {
+                    spawn_tcp_connection(server, socket, origin);
+                }
             }
             Err(error) => pause(&error).await,
         }
@@ -116,7 +131,9 @@ async fn accept_unix(server: &Rc<RestServer>, listener: &UnixListener) {
                 let owners = [0, nix::unistd::geteuid().as_raw()];
                 let is_owner = socket.peer_cred().is_ok_and(|client| owners.contains(&client.uid()));
                 let peer = if is_owner { Peer::Owner } else { Peer::Unix };
-                spawn_connection(server, socket, Origin { peer, text: "[local]".to_owned(), relayed: None });
+                if let Some(origin) = Origin::admit(server, peer, "[local]".to_owned(), None) {
+                    spawn_connection(server, socket, origin);
+                }
             }
             Err(error) => pause(&error).await,
         }
@@ -135,18 +152,14 @@ pub(super) fn spawn_connection<S: AsyncRead + AsyncWrite + Unpin + 'static>(
     socket: S,
     origin: Origin,
 ) {
-    // If all connections are busy, the new one is closed.
-    let Some(http_connection) = server.connections.add(&server.displaced) else { return };
     let server = Rc::clone(server);
     spawn_local(async move {
-        serve(&server, &http_connection, socket, origin, Requests::Answered).await;
-        server.connections.remove(&http_connection);
+        serve(&server, socket, &origin, Requests::Answered).await;
+        server.connections.remove(&origin.connection);
     });
 }
 
 fn spawn_tcp_connection(server: &Rc<RestServer>, socket: TcpStream, origin: Origin) {
-    // If all connections are busy, the new one is closed.
-    let Some(http_connection) = server.connections.add(&server.displaced) else { return };
     let server = Rc::clone(server);
     spawn_local(async move {
         let mut stopping = server.stopping.subscribe();
@@ -156,19 +169,15 @@ fn spawn_tcp_connection(server: &Rc<RestServer>, socket: TcpStream, origin: Orig
         };
         let transport = tokio::select! {
             done = timeout(HEADER_TIMEOUT, negotiate(&server, socket, origin.peer)) => done.ok().flatten(),
-            () = http_connection.close_requested.notified() => None,
+            () = origin.connection.close_requested.notified() => None,
             () = shutdown => None,
         };
         match transport {
-            Some(Transport::Plain(socket, requests)) => {
-                serve(&server, &http_connection, socket, origin, requests).await
-            }
-            Some(Transport::Tls(stream)) => {
-                serve(&server, &http_connection, stream, origin, Requests::Answered).await
-            }
+            Some(Transport::Plain(socket, requests)) => serve(&server, socket, &origin, requests).await,
+            Some(Transport::Tls(stream)) => serve(&server, stream, &origin, Requests::Answered).await,
             None => {}
         }
-        server.connections.remove(&http_connection);
+        server.connections.remove(&origin.connection);
     });
 }
 
@@ -213,11 +222,11 @@ async fn negotiate(server: &RestServer, mut socket: TcpStream, peer: Peer) -> Op
 
 async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
     server: &Rc<RestServer>,
-    http_connection: &Rc<HttpConnection>,
     socket: S,
-    origin: Origin,
+    origin: &Origin,
     requests: Requests,
 ) {
+    let http_connection = &origin.connection;
     let service = service_fn(|request| {
         let server = Rc::clone(server);
         let origin = origin.clone();
@@ -238,6 +247,7 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             response.body_mut().set_active_request(busy);
+            server.connections.make_room_for_buffer(&origin.connection);
             Ok::<_, Infallible>(response)
         }
     });
@@ -246,7 +256,7 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(MAX_HEAD_LENGTH)
         .max_headers(MAX_HEADERS)
-        .serve_connection(TokioIo::new(WriteTimeout::new(socket)), service);
+        .serve_connection(TokioIo::new(WriteTimeout::new(socket, http_connection)), service);
     let mut connection = pin!(connection);
     let mut stopping = server.stopping.subscribe();
     let mut shutdown = pin!(async {
@@ -258,13 +268,15 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
     let mut ends = false;
     loop {
         tokio::select! {
-            // Errors are caused by the client and not logged.
-            _ = connection.as_mut() => return,
+            // A displaced connection has lost its buffer, and must not go on with a part of a body.
+            biased;
             () = http_connection.close_requested.notified() => return,
             () = &mut shutdown, if !ends => {
                 ends = true;
                 connection.as_mut().graceful_shutdown();
             }
+            // Errors are caused by the client and not logged.
+            _ = connection.as_mut() => return,
         }
     }
 }

@@ -1,25 +1,22 @@
 //! Event streams: read from the ring in shared memory, at the pace of each client.
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Response;
 use hyper::body::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{self, Sender};
 use tokio::task::spawn_local;
 use tokio::time::Instant;
 
 use super::RestServer;
+use super::connection::Origin;
+use super::connection_limit::MAX_STREAMS;
 use super::reply::{self, JSON, ResponseBody};
 use crate::rest::{ApiError, EventList, EventQuery, stream_text};
 use crate::service::json;
 use base::sys::clock;
 use state::shm::Ring;
-
-/// Maximum number of streams.
-pub(super) const MAX_STREAMS: usize = 64;
 
 /// Maximum silence of a stream. Then a comment is sent, so that both sides notice a lost connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -30,6 +27,7 @@ const RETRY_FIELD: &str = "retry: 1000\n\n";
 impl RestServer {
     pub(super) fn events(
         self: &Rc<Self>,
+        origin: &Origin,
         feed: EventQuery,
         is_head: bool,
         may_read: impl Fn(&RestServer) -> bool + 'static,
@@ -42,24 +40,24 @@ impl RestServer {
         if is_head {
             return Ok(reply::uncached(200, "text/event-stream", Bytes::new()));
         }
-        let permit = self.admit_stream()?;
+        self.admit_stream(origin)?;
         let since = feed.since.unwrap_or_else(|| segment.events.last(feed.ring));
         // Capacity 1: the next part is built only after the client has taken the previous one.
         let (sender, receiver) = mpsc::channel(1);
         let server = Rc::clone(self);
         spawn_local(async move {
             server.stream_events(&sender, feed.ring, since, may_read).await;
-            drop(permit);
         });
         Ok(reply::events(receiver))
     }
 
-    /// Returns the permit that a new stream holds until its end, unless there are too many.
-    pub(super) fn admit_stream(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
-            let text = format!("there are already {MAX_STREAMS} event streams; follow=0 returns a list");
-            ApiError { retry_after: Some(10), ..ApiError::new(503, text) }
-        })
+    /// Counts the response as a stream until its end, unless there are too many.
+    pub(super) fn admit_stream(&self, origin: &Origin) -> Result<(), ApiError> {
+        if self.connections.admit_stream(&origin.connection) {
+            return Ok(());
+        }
+        let text = format!("there are already {MAX_STREAMS} event streams; follow=0 returns a list");
+        Err(ApiError { retry_after: Some(10), ..ApiError::new(503, text) })
     }
 
     /// Sends events until the client disconnects or loses its rights, or the process shuts down.

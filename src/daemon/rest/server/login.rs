@@ -63,17 +63,20 @@ impl RestServer {
         let account = self.account_stamp(&username);
         let role = match file.0 {
             Some(file) => self.check_in_thread(origin, file, username.clone(), password).await?,
-            None => self.is_pcp_user(&username, &password).then_some(Role::Operator),
+            None => {
+                self.begin_attempt(origin)?;
+                self.is_pcp_user(&username, &password).then_some(Role::Operator)
+            }
         };
         let name = username.escape_debug().take(128).collect::<String>();
         match role.zip(account) {
             Some((role, account)) => {
-                self.attempts.borrow_mut().reset(origin.peer.ip());
+                self.attempts.borrow_mut().withdraw_failure(origin.peer.ip());
                 base::log!(Log, "REST user \"{name}\" from {}: login as {}: done", origin.text, role.name());
                 self.token(username, role, account)
             }
             None => {
-                self.count_failure(origin);
+                self.context.borrow().segment.failures.count(CountedFailure::Rest);
                 base::log!(Warning, "REST user \"{name}\" from {}: login: refused", origin.text);
                 Err(self.refusal(origin, "username and/or password does not match"))
             }
@@ -89,7 +92,8 @@ impl RestServer {
         let LinkBody { secret } = parse_body(body)?;
         self.check_throttle(origin)?;
         let refuse = |refusal: LinkRefusal| {
-            self.count_failure(origin);
+            self.context.borrow().segment.failures.count(CountedFailure::Rest);
+            self.attempts.borrow_mut().record_failure(origin.peer.ip(), Instant::now());
             base::log!(Warning, "refused a login to the dashboard from {}: {refusal}", origin.text);
             ApiError::new(401, refusal.to_string())
         };
@@ -107,9 +111,12 @@ impl RestServer {
         self.token(user.to_owned(), Role::Operator, account)
     }
 
-    fn count_failure(&self, origin: &Origin) {
-        self.context.borrow().segment.failures.count(CountedFailure::Rest);
+    /// Counts a login as failed until its password has proved to be right. A client that disconnects during the slow check
+    /// would otherwise not be counted, and could keep the threads busy without any limit.
+    fn begin_attempt(&self, origin: &Origin) -> Result<(), ApiError> {
+        self.check_throttle(origin)?;
         self.attempts.borrow_mut().record_failure(origin.peer.ip(), Instant::now());
+        Ok(())
     }
 
     /// Returns the error for a failed login: `text`, unless there is no user at all.
@@ -161,10 +168,11 @@ impl RestServer {
     ) -> Result<Option<Role>, ApiError> {
         let busy =
             || ApiError { retry_after: Some(5), ..ApiError::new(503, "too many logins at once; try again") };
-        let turn = timeout(THREAD_WAIT_TIMEOUT, self.checkers.acquire()).await;
-        let Ok(Ok(_turn)) = turn else { return Err(busy()) };
-        self.check_throttle(origin)?;
+        let turn = timeout(THREAD_WAIT_TIMEOUT, self.checkers.clone().acquire_owned()).await;
+        let Ok(Ok(turn)) = turn else { return Err(busy()) };
+        self.begin_attempt(origin)?;
         let checked = spawn_blocking(move || {
+            let _turn = turn;
             let users = file.lock().unwrap_or_else(PoisonError::into_inner).current().clone();
             let authenticated = users.authenticate(&name, &password);
             if password.len() <= MAX_PASSWORD_LENGTH { authenticated } else { None }

@@ -74,9 +74,6 @@ const MAX_PASSWORD_CHECKS: usize = 2;
 /// Maximum number of reports that query servers at the same time.
 const MAX_SERVER_QUERIES: usize = 2;
 
-/// Maximum number of long request bodies read at the same time.
-const MAX_LONG_BODIES: usize = 16;
-
 /// Serves REST clients until a stop signal or the end of the supervisor.
 pub fn run(mut context: ChildContext) -> ! {
     // One more thread writes the reports of the watches.
@@ -163,15 +160,16 @@ struct RestServer {
     pcp_users: RefCell<ReloadingFile<PcpConf>>,
     auth_file: RefCell<AuthFile>,
     attempts: RefCell<LoginThrottle>,
-    checkers: Semaphore,
-    server_queries: Semaphore,
+    /// The permits of these two move into the threads, which go on if their client disconnects. Otherwise clients could
+    /// queue any amount of work for the threads by leaving early.
+    checkers: Arc<Semaphore>,
+    server_queries: Arc<Semaphore>,
     /// Held while the report of a watch is written.
     report_writer: Arc<Mutex<()>>,
     parsers: ParserPool,
     activity: Mutex<RecentActivity>,
     self_check: RefCell<SelfCheck>,
     login_check: RefCell<LoginCheck>,
-    long_bodies: Semaphore,
     commands: RefCell<PendingCommands<Requester>>,
     recovering: RefCell<OnlineRecovery<()>>,
     statement_rate: RefCell<StatementRate>,
@@ -180,10 +178,6 @@ struct RestServer {
     history: History,
     metrics_history: MetricsHistory,
     connections: ConnectionLimit,
-    /// Connections closed in favour of new ones since the last log message.
-    displaced: Cell<u64>,
-    /// Limits the number of event streams.
-    streams: Arc<Semaphore>,
     /// The OpenAPI document and its ETag.
     document: LazyCell<(Bytes, String)>,
     /// True during shutdown.
@@ -206,14 +200,13 @@ impl RestServer {
             pcp_users: RefCell::new(ReloadingFile::new(context.files.pcp.clone(), pcp_conf::load)),
             auth_file: RefCell::new(AuthFile::of(config)),
             attempts: RefCell::new(LoginThrottle::default()),
-            checkers: Semaphore::new(MAX_PASSWORD_CHECKS),
-            server_queries: Semaphore::new(MAX_SERVER_QUERIES),
+            checkers: Arc::new(Semaphore::new(MAX_PASSWORD_CHECKS)),
+            server_queries: Arc::new(Semaphore::new(MAX_SERVER_QUERIES)),
             report_writer: Arc::default(),
             parsers: ParserPool::new(context.segment, None),
             activity: Mutex::default(),
             self_check: RefCell::default(),
             login_check: RefCell::new(LoginCheck::new(&context)),
-            long_bodies: Semaphore::new(MAX_LONG_BODIES),
             commands: RefCell::new(PendingCommands::new(config)),
             recovering: RefCell::new(OnlineRecovery::new(RecoveryOwner::Rest)),
             statement_rate: RefCell::new(StatementRate::default()),
@@ -221,8 +214,6 @@ impl RestServer {
             history: saved_history::load(context.history.as_ref())?,
             metrics_history: MetricsHistory::default(),
             connections: ConnectionLimit::default(),
-            displaced: Cell::new(0),
-            streams: Arc::new(Semaphore::new(events::MAX_STREAMS)),
             document: LazyCell::new(tagged_document),
             stopping: watch::Sender::new(false),
             wake_streams: watch::Sender::new(()),
@@ -284,12 +275,8 @@ impl RestServer {
             base::log!(Warning, "could not save the history for an upgrade: {error}");
         }
         self.host.set(None);
-        if self.displaced.take() > 0 {
-            base::log!(
-                Warning,
-                "REST API connections were closed: there are more than {} at once",
-                connection_limit::MAX_CONNECTIONS
-            );
+        if let Some(reason) = self.connections.take_shortage() {
+            base::log!(Warning, "REST API connections were closed: {reason}");
         }
     }
 }

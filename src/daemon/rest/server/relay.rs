@@ -42,7 +42,9 @@ const BUFFER_SIZE: usize = 32 * 1024;
 pub(super) fn accept(server: &Rc<RestServer>, socket: UnixStream, client: HttpClient) {
     if nix::unistd::write(&socket, b"+").is_ok() {
         let peer = client.ip.map_or(if client.is_owner { Peer::Owner } else { Peer::Unix }, Peer::Ip);
-        spawn_connection(server, socket, Origin { peer, text: client.from.clone(), relayed: Some(client) });
+        if let Some(origin) = Origin::admit(server, peer, client.from.clone(), Some(client)) {
+            spawn_connection(server, socket, origin);
+        }
     }
 }
 
@@ -156,14 +158,14 @@ impl RestServer {
         // The cluster cannot notice that the main file loses a user.
         let is_admitted_here = may_read(self);
         let (mut parts, body) =
-            self.ask_cluster(cluster, head, origin, self.read(body).await?).await?.into_parts();
+            self.ask_cluster(cluster, head, origin, self.read(origin, body).await?).await?.into_parts();
         parts.headers.remove(CONNECTION);
         parts.headers.remove(TRANSFER_ENCODING);
         let (sender, receiver) = mpsc::channel(1);
         if cluster != MAIN_CLUSTER
             && parts.headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream")
         {
-            let permit = self.admit_stream()?;
+            self.admit_stream(origin)?;
             let server = Rc::clone(self);
             spawn_local(async move {
                 let mut stopping = server.stopping.subscribe();
@@ -172,7 +174,6 @@ impl RestServer {
                     () = sender.closed() => {}
                     _ = stopping.wait_for(|stopping| *stopping) => {}
                 }
-                drop(permit);
             });
         } else {
             spawn_local(async move { copy_body(body, &sender, || true).await });

@@ -1,9 +1,9 @@
 //! HTTP responses: a complete text, or a stream that ends with its sender.
 
 use std::convert::Infallible;
+use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::header::{
@@ -13,31 +13,12 @@ use hyper::header::{
 use hyper::{Response, StatusCode};
 use tokio::sync::mpsc::Receiver;
 
-use super::connection_limit::ActiveRequest;
+use super::connection_limit::{ActiveRequest, MAX_SHORT_BODY};
 use crate::rest::{self, ApiError, Asset};
 use crate::service::json;
 
 /// Content type of JSON bodies.
 pub(super) const JSON: &str = "application/json";
-
-/// Length up to which a report is always sent.
-const MAX_SHORT_REPORT: usize = 32 * 1024;
-
-/// Bytes of longer reports that may wait for their clients. One report counts with at most a quarter of that.
-const MAX_UNREAD: u32 = 32 << 20;
-static UNREAD: Semaphore = Semaphore::const_new(MAX_UNREAD as usize);
-
-/// A report that counts towards `MAX_UNREAD` until it is sent, or its connection is closed.
-struct LongReport {
-    bytes: Bytes,
-    _permit: SemaphorePermit<'static>,
-}
-
-impl AsRef<[u8]> for LongReport {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
 
 /// Body of a response.
 pub(super) struct ResponseBody {
@@ -48,6 +29,8 @@ pub(super) struct ResponseBody {
 
 enum BodyData {
     Whole(Bytes),
+    /// The range of the connection's buffer that is still to be sent.
+    Buffered(Range<usize>),
     Stream(Receiver<Bytes>),
 }
 
@@ -56,8 +39,18 @@ impl ResponseBody {
         ResponseBody { data: BodyData::Whole(bytes.into()), active_request: None }
     }
 
-    /// Keeps the connection busy until the end of the body.
+    /// Keeps the connection busy until the end of the body. A long body moves to the connection's buffer, where its memory is counted,
+    /// unless all clients share that memory, as with the files of the dashboard.
     pub(super) fn set_active_request(&mut self, busy: ActiveRequest) {
+        if let BodyData::Whole(bytes) = &mut self.data
+            && bytes.len() > MAX_SHORT_BODY
+            && bytes.is_unique()
+        {
+            let mut buffer = Vec::from(std::mem::take(bytes));
+            buffer.shrink_to_fit();
+            self.data = BodyData::Buffered(0..buffer.len());
+            busy.connection().buffer.replace(buffer);
+        }
         self.active_request = Some(busy);
     }
 }
@@ -70,9 +63,13 @@ impl Body for ResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let next = match &mut self.data {
+        let ResponseBody { data, active_request } = &mut *self;
+        let next = match data {
             BodyData::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
             BodyData::Whole(bytes) => Poll::Ready(Some(std::mem::take(bytes))),
+            BodyData::Buffered(rest) => {
+                Poll::Ready(active_request.as_ref().and_then(|request| next_part(request, rest)))
+            }
             BodyData::Stream(receiver) => receiver.poll_recv(cx),
         };
         if let Poll::Ready(None) = next {
@@ -82,28 +79,30 @@ impl Body for ResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(&self.data, BodyData::Whole(bytes) if bytes.is_empty())
+        self.size_hint().exact() == Some(0)
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.data {
             BodyData::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            BodyData::Buffered(rest) => SizeHint::with_exact(rest.len() as u64),
             BodyData::Stream(_) => SizeHint::new(),
         }
     }
 }
 
+/// Copies the start of `rest` from the connection's buffer. A slice would keep the whole body in memory while hyper holds it.
+fn next_part(request: &ActiveRequest, rest: &mut Range<usize>) -> Option<Bytes> {
+    let part = rest.start..rest.end.min(rest.start + MAX_SHORT_BODY);
+    if part.is_empty() {
+        return None;
+    }
+    rest.start = part.end;
+    request.connection().buffer.borrow().get(part).map(Bytes::copy_from_slice)
+}
+
 /// Response that must not be cached.
 pub(super) fn uncached(status: u16, kind: &'static str, bytes: impl Into<Bytes>) -> Response<ResponseBody> {
-    let mut bytes: Bytes = bytes.into();
-    if bytes.len() > MAX_SHORT_REPORT {
-        let counted = u32::try_from(bytes.len()).unwrap_or(u32::MAX).min(MAX_UNREAD / 4);
-        let Ok(_permit) = UNREAD.try_acquire_many(counted) else {
-            let error = ApiError::new(503, "too many long responses are waiting to be read");
-            return error_response(&ApiError { retry_after: Some(5), ..error });
-        };
-        bytes = Bytes::from_owner(LongReport { bytes, _permit });
-    }
     build_response(status, kind, "no-store", ResponseBody::whole(bytes))
 }
 

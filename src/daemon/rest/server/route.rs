@@ -66,7 +66,7 @@ impl RestServer {
             );
             let question = match report {
                 // A session might have a login that this request lacks.
-                Ok(report) if report.rule == Reason::NoFacts.rule() => {
+                Ok(report) if report.rule == Reason::NoFacts.rule() && !effects.has_unread_code => {
                     return Err(ApiError::new(503, NO_CATALOG));
                 }
                 Ok(report) => return Ok(reply::uncached(200, JSON, json::text(&report))),
@@ -163,10 +163,15 @@ impl RestServer {
         sql: String,
     ) -> Result<((NodeId, Client), String), ApiError> {
         let busy = || ApiError { retry_after: Some(5), ..ApiError::new(503, "too many requests; try again") };
-        let Ok(Ok(_turn)) = timeout(QUERY_TIMEOUT, self.server_queries.acquire()).await else {
+        let Ok(Ok(turn)) = timeout(QUERY_TIMEOUT, self.server_queries.clone().acquire_owned()).await else {
             return Err(busy());
         };
-        spawn_blocking(move || query(connection, &logins, &sql)).await.map_err(|_| busy())?
+        spawn_blocking(move || {
+            let _turn = turn;
+            query(connection, &logins, &sql)
+        })
+        .await
+        .map_err(|_| busy())?
     }
 }
 

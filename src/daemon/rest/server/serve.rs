@@ -1,5 +1,6 @@
 //! Handling of a request, from its head to the response.
 
+use std::error::Error;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use super::RestServer;
 use super::clusters::{ServiceRequest, take_name};
 use super::commands::Performed;
 use super::connection::Origin;
+use super::connection_limit::{ClientWait, MAX_SHORT_BODY};
 use super::login_check::LoginCheck;
 use super::reply::{self, JSON, ResponseBody};
 use crate::doctor;
@@ -34,9 +36,6 @@ use state::config;
 
 /// Maximum length of a request body.
 const MAX_BODY_LENGTH: usize = 1024 * 1024;
-
-/// Maximum length of a body that is read without waiting for other bodies.
-const MAX_SHORT_BODY_LENGTH: u64 = 64 * 1024;
 
 /// Time limit for reading a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -143,11 +142,11 @@ impl RestServer {
                 let bytes = report(&self.view(&self.context.borrow(), is_operator), &found, &activity)?;
                 Ok(reply::uncached(found.endpoint.status, JSON, bytes))
             }
-            Handler::Route => self.route(&self.read(body).await?).await,
+            Handler::Route => self.route(&self.read(origin, body).await?).await,
             Handler::Document => Ok(reply::with_etag(&self.document.0, &self.document.1, head.if_none_match)),
             Handler::Events => {
                 let may_read = Self::keeps_access(found.endpoint.access, &head, origin);
-                self.events(EventQuery::parse(&found, &head)?, found.is_head, may_read)
+                self.events(origin, EventQuery::parse(&found, &head)?, found.is_head, may_read)
             }
             Handler::Identity => {
                 let may_change = admit(AccessLevel::Operator).is_ok();
@@ -163,12 +162,12 @@ impl RestServer {
                 let failure = |error| ApiError::new(503, format!("could not start the check: {error}"));
                 Ok(reply::uncached(200, JSON, json::text(&findings.map_err(failure)?)))
             }
-            Handler::WatchReport => self.store_watch_report(&found, &self.read(body).await?).await,
-            Handler::Rewind => self.note_rewind(&found, &self.read(body).await?),
-            Handler::Login => self.login(origin, &self.read(body).await?).await,
-            Handler::LoginByLink => self.login_by_link(origin, &self.read(body).await?),
+            Handler::WatchReport => self.store_watch_report(&found, &self.read(origin, body).await?).await,
+            Handler::Rewind => self.note_rewind(&found, &self.read(origin, body).await?),
+            Handler::Login => self.login(origin, &self.read(origin, body).await?).await,
+            Handler::LoginByLink => self.login_by_link(origin, &self.read(origin, body).await?),
             Handler::Command(command) => {
-                let body = self.read(body).await?;
+                let body = self.read(origin, body).await?;
                 let mut command = command(&self.view(&self.context.borrow(), is_operator), &found, &body)?;
                 // An open API admits each local client, as a user without a name.
                 command.permit_sql(!actor.user.is_empty() || origin.peer == Peer::Owner);
@@ -297,28 +296,46 @@ fn head(parts: &Parts) -> Result<RequestHead<'_>, ApiError> {
 }
 
 impl RestServer {
-    /// Reads the body, limited in length and time. Only a few long bodies are read at once, to bound the
-    /// memory; short ones, which are all that real clients send, do not wait.
-    pub(super) async fn read(&self, body: &mut Incoming) -> Result<Bytes, ApiError> {
+    /// Reads the body, limited in length and time.
+    pub(super) async fn read(&self, origin: &Origin, body: &mut Incoming) -> Result<Bytes, ApiError> {
         let too_long = || ApiError::new(413, format!("the body is longer than {MAX_BODY_LENGTH} bytes"));
         if body.size_hint().lower() > MAX_BODY_LENGTH as u64 {
             return Err(too_long());
         }
-        let is_short = body.size_hint().upper().is_some_and(|length| length <= MAX_SHORT_BODY_LENGTH);
+        let connection = &origin.connection;
+        let _wait = ClientWait::new(connection);
+        let announced = body.size_hint().upper().and_then(|length| usize::try_from(length).ok());
+        let longest = announced.unwrap_or(MAX_BODY_LENGTH);
+        let mut body = Limited::new(body, MAX_BODY_LENGTH);
         let whole = async {
-            let _turn = if is_short { None } else { self.long_bodies.acquire().await.ok() };
-            Limited::new(body, MAX_BODY_LENGTH).collect().await
+            while let Some(frame) = body.frame().await {
+                // The other frames are trailers.
+                if let Ok(part) = frame?.into_data() {
+                    append_to_body(&mut connection.buffer.borrow_mut(), &part, longest);
+                    self.connections.make_room_for_buffer(connection);
+                }
+            }
+            Ok::<_, Box<dyn Error + Send + Sync>>(connection.buffer.take())
         };
         match timeout(BODY_TIMEOUT, whole).await {
             Err(_) => Err(ApiError::new(
                 408,
                 format!("the body took longer than {} seconds", BODY_TIMEOUT.as_secs()),
             )),
-            Ok(Ok(collected)) => Ok(collected.to_bytes()),
+            Ok(Ok(collected)) => Ok(collected.into()),
             Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => Err(too_long()),
             Ok(Err(error)) => Err(ApiError::bad_request(format!("could not read the body: {error}"))),
         }
     }
+}
+
+/// Appends a part to a body of at most `longest` bytes. A long body gets all its memory at once, since many buffers that
+/// grow side by side would leave the heap twice as large as their total.
+fn append_to_body(buffer: &mut Vec<u8>, part: &[u8], longest: usize) {
+    if buffer.len() + part.len() > MAX_SHORT_BODY {
+        buffer.reserve_exact(longest.saturating_sub(buffer.len()));
+    }
+    buffer.extend_from_slice(part);
 }
 
 /// Compares the configuration file with the parameters in force.

@@ -56,9 +56,15 @@ impl RestServer {
             let context = self.context.borrow();
             logins(&context.config, &context.segment, &context.load_passwords())
         };
-        let Ok(Ok(_turn)) = timeout(ACTIVITY_TIMEOUT, self.server_queries.acquire()).await else {
+        let Ok(Ok(turn)) = timeout(ACTIVITY_TIMEOUT, self.server_queries.clone().acquire_owned()).await
+        else {
             return Activity::default();
         };
-        spawn_blocking(move || query_all(&logins)).await.unwrap_or_default()
+        spawn_blocking(move || {
+            let _turn = turn;
+            query_all(&logins)
+        })
+        .await
+        .unwrap_or_default()
     }
 }

@@ -1,12 +1,15 @@
-//! Stream with a write timeout.
+//! Stream with a write timeout. While its client does not read, the connection may also be displaced.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
+
+use super::connection_limit::{ClientWait, HttpConnection};
 
 /// Maximum time in which a client reads nothing of a pending answer.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -15,21 +18,29 @@ pub(super) struct WriteTimeout<S> {
     socket: S,
     /// Write timeout; runs only while a write is pending.
     limit: Pin<Box<Sleep>>,
-    is_waiting: bool,
+    connection: Rc<HttpConnection>,
+    /// Set while a write is pending.
+    wait: Option<ClientWait>,
 }
 
 impl<S> WriteTimeout<S> {
-    pub(super) fn new(socket: S) -> WriteTimeout<S> {
-        WriteTimeout { socket, limit: Box::pin(sleep(WRITE_TIMEOUT)), is_waiting: false }
+    pub(super) fn new(socket: S, connection: &Rc<HttpConnection>) -> WriteTimeout<S> {
+        WriteTimeout {
+            socket,
+            limit: Box::pin(sleep(WRITE_TIMEOUT)),
+            connection: Rc::clone(connection),
+            wait: None,
+        }
     }
 
     /// Returns an error if a write has been pending for too long.
     fn check_timeout<T>(&mut self, cx: &mut Context<'_>, wrote: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if wrote.is_ready() {
-            self.is_waiting = false;
+            self.wait = None;
             return wrote;
         }
-        if !std::mem::replace(&mut self.is_waiting, true) {
+        if self.wait.is_none() {
+            self.wait = Some(ClientWait::new(&self.connection));
             self.limit.as_mut().reset(Instant::now() + WRITE_TIMEOUT);
         }
         ready!(self.limit.as_mut().poll(cx));
@@ -78,6 +89,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::connection_limit::ConnectionLimit;
     use super::*;
 
     #[test]
@@ -85,7 +97,7 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let (ours, theirs) = tokio::net::UnixStream::pair().unwrap();
-            let mut patient = WriteTimeout::new(ours);
+            let mut patient = WriteTimeout::new(ours, &ConnectionLimit::default().add(None).unwrap());
             let mut wrote = 0;
             let mut has_waited = false;
             // Fills the socket; the timeout starts only then.
@@ -96,7 +108,7 @@ mod tests {
                         Poll::Ready(Err(error)) => return Poll::Ready(error.kind()),
                         Poll::Pending if has_waited => return Poll::Pending,
                         Poll::Pending => {
-                            assert!(patient.is_waiting && patient.limit.deadline() > Instant::now());
+                            assert!(patient.wait.is_some() && patient.limit.deadline() > Instant::now());
                             patient.limit.as_mut().reset(Instant::now());
                             has_waited = true;
                         }
