@@ -16,6 +16,7 @@ RUN ln -s entrypoint.sh /opt/bitnami/scripts/pgpool/run.sh \
         /opt/pgpool-II/bin /var/run/pgpool /config \
     && ln -s /opt/bitnami/scripts/pgpool/entrypoint.sh /opt/pgpool-II/bin/entrypoint.sh \
     && ln -s /opt/bitnami/scripts/pgpool/entrypoint.sh /opt/pgpool-II/bin/start.sh \
+    && ln -s /usr/sbin /opt/bitnami/pgpool/bin \
     && chmod -R g+w /opt/bitnami/pgpool /var/run/pgpool
 
 USER 1001

@@ -1,13 +1,7 @@
 #!/bin/sh
-# Runs the scripts of the user, then pgbalancer. Its configuration comes from environment variables.
+# Starts pgbalancer. With --container, it writes its configuration from the environment variables and the mounted files,
+# and then runs the scripts in /docker-entrypoint-initdb.d.
 set -e
-for script in /docker-entrypoint-initdb.d/*.sh; do
-    if [ -x "$script" ]; then
-        "$script"
-    elif [ -e "$script" ]; then
-        . "$script"
-    fi
-done
 # Some deployments name the start script of pgpool-II as the first argument.
 case ${1:-} in
 */run.sh | */start.sh) shift ;;

@@ -150,7 +150,7 @@ Start options:
   -C, --clear-oidmaps     accepted for compatibility, without effect
   -d, --debug             log debug messages
       --container=DIR     stay in the foreground, take the configuration from the environment variables of
-                          pgpool-II's container images, and write it to DIR
+                          pgpool-II's container images, run their start scripts, and keep the state in DIR
   -x, --debug-assertions  accepted for compatibility, without effect
 
 Stop options:

@@ -32,7 +32,7 @@ pub(crate) struct Client {
     /// Messages received during startup, except for authentication, parameters and the key.
     pub(crate) greeting: Vec<Message>,
     /// Password for cleartext or SCRAM authentication.
-    pub(super) password: Option<String>,
+    pub(crate) password: Option<String>,
 }
 
 impl Client {

@@ -2,11 +2,17 @@
 //! <https://github.com/bitnami/containers/tree/main/bitnami/pgpool>.
 
 use std::fmt::Write;
+use std::path::PathBuf;
 
-use super::files::Files;
+use nix::unistd::{AccessFlags, access};
+
+use super::files::{Files, Key, Places};
 use super::variables::Variables;
+use auth::md5;
 
 pub(super) const NODES: &str = "PGPOOL_BACKEND_NODES";
+
+const BASE_DIRECTORY: &str = "/opt/bitnami/pgpool";
 
 /// Variable, parameter, and default; an empty default keeps the parameter's default.
 const SETTINGS: &[(&str, &str, &str)] = &[
@@ -27,6 +33,7 @@ const SETTINGS: &[(&str, &str, &str)] = &[
     ("PGPOOL_HEALTH_CHECK_RETRY_DELAY", "health_check_retry_delay", "5"),
     ("PGPOOL_DISABLE_LOAD_BALANCE_ON_WRITE", "disable_load_balance_on_write", "transaction"),
     ("PGPOOL_LOG_LINE_PREFIX", "log_line_prefix", ""),
+    ("PGPOOL_PASSWD_FILE", "pool_passwd", ""),
     ("PGPOOL_CLIENT_MIN_MESSAGES", "client_min_messages", ""),
 ];
 
@@ -46,20 +53,20 @@ const SWITCHES: &[(&str, &str, bool)] = &[
 ];
 
 /// Variables that need no parameter.
-const WITHOUT_EFFECT: [&str; 8] = [
+const WITHOUT_EFFECT: [&str; 6] = [
     // Added to the command line by packaging/container/entrypoint.sh.
     "PGPOOL_EXTRA_FLAGS",
     "PGPOOL_TIMEOUT",
-    "PGPOOL_AES_KEY",
-    "PGPOOL_PASSWD_FILE",
     "PGPOOL_HEALTH_CHECK_PSQL_TIMEOUT",
     "PGPOOL_WORK_DIR",
     "PGPOOL_DAEMON_USER",
     "PGPOOL_DAEMON_GROUP",
 ];
 
-pub(super) fn files(variables: &mut Variables) -> Files {
-    let mut files = Files::default();
+pub(super) fn read(variables: &mut Variables, files: &mut Files) {
+    choose_places(variables, files);
+    files.key =
+        Some(variables.get("PGPOOL_AES_KEY").map_or(Key::ExistingOrRandom, |key| Key::Given(key.into())));
     files.set("listen_addresses", "*");
     files.set("search_primary_node_timeout", "0");
     for (variable, parameter, default) in SETTINGS {
@@ -74,16 +81,38 @@ pub(super) fn files(variables: &mut Variables) -> Files {
     for variable in WITHOUT_EFFECT {
         variables.get(variable);
     }
-    set_nodes(variables, &mut files);
-    set_users(variables, &mut files);
-    let with_certificates = set_tls(variables, &mut files);
-    set_rules(variables, &mut files, with_certificates);
+    set_nodes(variables, files);
+    set_users(variables, files);
+    let with_certificates = set_tls(variables, files);
+    set_rules(variables, files, with_certificates);
     files.include = variables.file("PGPOOL_USER_CONF_FILE");
     files.own_rules = variables.file("PGPOOL_USER_HBA_FILE");
     if let Some(profile) = variables.plain(super::parameters::PROFILE) {
         files.set("profile", profile);
     }
-    files
+}
+
+/// Puts the files where the original has them, because start scripts and `kubectl exec … pg_md5` name those paths.
+///
+/// With a read-only root file system, those directories may lack a volume. The files then stay beside the sockets.
+fn choose_places(variables: &mut Variables, files: &mut Files) {
+    let base = PathBuf::from(variables.plain("PGPOOL_BASE_DIR").unwrap_or_else(|| BASE_DIRECTORY.to_owned()));
+    let directory = files.places.directory.clone();
+    let [conf, etc] = ["conf", "etc"].map(|name| {
+        let place = base.join(name);
+        if access(&place, AccessFlags::W_OK).is_ok() {
+            return place;
+        }
+        if place.exists() {
+            variables.warnings.push(format!(
+                "{} is not writable, so the files in it are not used; pgbalancer writes its own to {}",
+                place.display(),
+                directory.display()
+            ));
+        }
+        directory.clone()
+    });
+    files.places = Places::new(&directory, &conf, &etc);
 }
 
 fn on_or_off(value: bool) -> &'static str {
@@ -134,7 +163,7 @@ fn set_nodes(variables: &mut Variables, files: &mut Files) {
 fn set_users(variables: &mut Variables, files: &mut Files) {
     let administrator = variables.required("PGPOOL_ADMIN_USERNAME");
     let password = variables.required("PGPOOL_ADMIN_PASSWORD");
-    files.administrator = Some((administrator, password.into()));
+    files.administrator = Some((administrator, md5::hex_digest(password.as_bytes(), b"")));
 
     let superuser = variables.get("PGPOOL_POSTGRES_USERNAME").unwrap_or_else(|| "postgres".to_owned());
     let superuser_password = variables.required("PGPOOL_POSTGRES_PASSWORD");

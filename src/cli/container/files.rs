@@ -1,70 +1,133 @@
 //! Configuration files that the variables of a container describe.
 
 use std::fmt::Write;
-use std::io;
+use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
-use auth::md5;
-use base::sys::file;
+use base::sys::{file, host};
+use base::tls::create_self_signed;
+use state::config::{self, Config};
 
-/// Paths of the written files. All are in the one directory that is writable in every deployment.
+/// In pool_hba.conf, this line separates the rules that were there before the start from those that we add.
+const GENERATED_RULES: &str = "# The lines below are written again at each start of the container.\n";
+
+/// Paths of the written files.
 pub(super) struct Places {
+    /// The one directory that is writable in every deployment. Only pgbalancer puts files there.
+    pub(super) directory: PathBuf,
     pub(super) config: PathBuf,
     pub(super) hba: PathBuf,
     pub(super) passwords: PathBuf,
     pub(super) pcp: PathBuf,
+    /// Key for the passwords that `pg_enc` has encrypted.
+    pub(super) key: PathBuf,
 }
 
 impl Places {
-    pub(super) fn new(directory: &Path) -> Self {
+    /// Puts pcp.conf into `etc`, and the other files into `conf`.
+    pub(super) fn new(directory: &Path, conf: &Path, etc: &Path) -> Self {
         Self {
-            config: directory.join("pgpool.conf"),
-            hba: directory.join("pool_hba.conf"),
-            passwords: directory.join("pool_passwd"),
-            pcp: directory.join("pcp.conf"),
+            directory: directory.to_owned(),
+            config: conf.join("pgpool.conf"),
+            hba: conf.join("pool_hba.conf"),
+            passwords: conf.join("pool_passwd"),
+            pcp: etc.join("pcp.conf"),
+            key: conf.join(".pgpoolkey"),
         }
+    }
+
+    /// Returns the variables in which the start scripts of Bitnami's image find these paths.
+    pub(super) fn as_variables(&self) -> [(&'static str, &Path); 7] {
+        [
+            ("PGPOOL_TMP_DIR", &self.directory),
+            ("PGPOOL_CONF_DIR", self.config.parent().unwrap_or(&self.directory)),
+            ("PGPOOL_ETC_DIR", self.pcp.parent().unwrap_or(&self.directory)),
+            ("PGPOOL_CONF_FILE", &self.config),
+            ("PGPOOL_PGHBA_FILE", &self.hba),
+            ("PGPOOL_PCP_CONF_FILE", &self.pcp),
+            ("PGPOOLKEYFILE", &self.key),
+        ]
+    }
+
+    /// Returns the paths of the self-signed certificate and of its key.
+    pub(super) fn certificate(&self) -> [PathBuf; 2] {
+        ["self-signed.crt", "self-signed.key"].map(|name| self.directory.join(name))
     }
 }
 
+/// The content of the key file.
+pub(super) enum Key {
+    Given(Zeroizing<String>),
+    /// An existing key stays, because existing passwords may be encrypted with it.
+    ExistingOrRandom,
+}
+
 /// Contents of the files.
-#[derive(Default)]
+///
+/// pgpool.conf has four parts: `defaults`, `base`, `settings` and `include`. The last value of a parameter counts, so a
+/// default of the image can never replace a setting of the user.
 pub(super) struct Files {
-    /// Names and values of parameters. A later value replaces an earlier one.
-    pub(super) settings: Vec<(String, String)>,
-    /// Lines of pool_hba.conf.
-    pub(super) rules: Vec<String>,
-    /// Names and passwords of PostgreSQL users.
-    pub(super) users: Vec<(String, Zeroizing<String>)>,
-    /// Name and password of the administrator.
-    pub(super) administrator: Option<(String, Zeroizing<String>)>,
+    pub(super) places: Places,
+    /// Names and values of the parameters that the image sets unless the user does.
+    pub(super) defaults: Vec<(String, String)>,
     /// Configuration file of the user that is read before the settings.
     pub(super) base: Option<String>,
+    /// Names and values of the parameters that come from variables.
+    pub(super) settings: Vec<(String, String)>,
     /// Configuration file of the user that is read after the settings.
     pub(super) include: Option<String>,
-    /// File of the user that replaces pool_hba.conf.
+    /// Lines of pool_hba.conf.
+    pub(super) rules: Vec<String>,
+    /// File of the user that replaces `rules`.
     pub(super) own_rules: Option<String>,
+    /// Names of PostgreSQL users, and their passwords in a format of pool_passwd.
+    pub(super) users: Vec<(String, Zeroizing<String>)>,
+    /// Name of the administrator, and the MD5 digest of the password.
+    pub(super) administrator: Option<(String, Zeroizing<String>)>,
+    /// `None` if no key file is written.
+    pub(super) key: Option<Key>,
+    /// True if the settings name [`Places::certificate`], which must therefore be created.
+    pub(super) needs_certificate: bool,
 }
 
 impl Files {
+    /// Starts with the settings that keep all files and sockets in `directory`.
+    pub(super) fn new(directory: &Path) -> Files {
+        let mut files = Files {
+            places: Places::new(directory, directory, directory),
+            defaults: Vec::new(),
+            base: None,
+            settings: Vec::new(),
+            include: None,
+            rules: Vec::new(),
+            own_rules: None,
+            users: Vec::new(),
+            administrator: None,
+            key: None,
+            needs_certificate: false,
+        };
+        for name in ["unix_socket_directories", "pcp_socket_dir", "work_dir"] {
+            files.set_default(name, &directory.to_string_lossy());
+        }
+        files.set_default("pid_file_name", &directory.join("pgpool.pid").to_string_lossy());
+        files.set_default("rest_api_trust_local", "off");
+        files
+    }
+
     pub(super) fn set(&mut self, name: &str, value: impl Into<String>) {
         self.settings.push((name.to_owned(), value.into()));
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
-        self.settings.iter().any(|(known, _)| known == name)
-    }
-
-    /// Sets a parameter unless it has a value.
     pub(super) fn set_default(&mut self, name: &str, value: &str) {
-        if !self.has(name) {
-            self.set(name, value);
-        }
+        self.defaults.push((name.to_owned(), value.to_owned()));
     }
 
+    /// Adds a user with a plain password.
     pub(super) fn user(&mut self, name: String, password: String) {
-        self.users.push((name, Zeroizing::new(password)));
+        self.users.push((name, auth::pool_passwd::stored_text(&Zeroizing::new(password))));
     }
 
     /// Returns what no configuration file can express.
@@ -77,31 +140,139 @@ impl Files {
             .collect()
     }
 
-    /// Writes all files, readable for their owner only.
-    pub(super) fn write(&self, places: &Places) -> io::Result<()> {
-        let include = |file: &Option<String>| {
-            file.iter().map(|file| format!("include = '{file}'\n")).collect::<String>()
-        };
-        let mut config = include(&self.base);
-        for (name, value) in &self.settings {
-            let _ = writeln!(config, "{name} = '{value}'");
+    /// Returns the configuration that the server would load from these files, or its errors.
+    pub(super) fn effective_config(&self) -> Result<Config, Vec<String>> {
+        // As in the server, comments may have any encoding.
+        let read = |path: &Path| fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        match config::parse_text(&self.config_text(), &self.places.config, &read) {
+            Ok(loaded) => Ok(loaded.config),
+            Err(invalid) => Err(invalid.lines().collect()),
         }
-        config.push_str(&include(&self.include));
-        let mut passwords = Zeroizing::new(String::new());
-        for (name, password) in &self.users {
-            let _ = writeln!(passwords, "{name}:TEXT{}", password.as_str());
-        }
-        let mut pcp = String::new();
-        if let Some((name, password)) = &self.administrator {
-            let _ = writeln!(pcp, "{name}:{}", md5::hex_digest(password.as_bytes(), b"").as_str());
-        }
-        let rules = match &self.own_rules {
-            Some(file) => std::fs::read(file)?,
-            None => (self.rules.join("\n") + "\n").into_bytes(),
-        };
-        file::replace(&places.config, config.as_bytes(), 0o600)?;
-        file::replace(&places.passwords, passwords.as_bytes(), 0o600)?;
-        file::replace(&places.pcp, pcp.as_bytes(), 0o600)?;
-        file::replace(&places.hba, &rules, 0o600)
     }
+
+    fn config_text(&self) -> Zeroizing<String> {
+        let mut text = Zeroizing::new(String::new());
+        for (settings, file) in [(&self.defaults, &self.base), (&self.settings, &self.include)] {
+            for (name, value) in settings {
+                let _ = writeln!(text, "{name} = '{value}'");
+            }
+            if let Some(file) = file {
+                let _ = writeln!(text, "include = '{file}'");
+            }
+        }
+        text
+    }
+
+    /// Returns the generated lines of the three files that can contain a password: pool_passwd, pcp.conf and
+    /// pool_hba.conf.
+    pub(super) fn lines_with_passwords(&self) -> [(&Path, Zeroizing<String>); 3] {
+        let rules = match self.own_rules {
+            Some(_) => String::new(),
+            None => self.rules.iter().map(|rule| format!("{rule}\n")).collect(),
+        };
+        [
+            (&self.places.passwords, account_lines(&self.users)),
+            (&self.places.pcp, account_lines(self.administrator.as_slice())),
+            (&self.places.hba, rules.into()),
+        ]
+    }
+
+    /// Writes all files, readable for their owner only. Problems that need not prevent the start go to `warnings`.
+    pub(super) fn write(&self, warnings: &mut Vec<String>) -> Result<(), String> {
+        let [(_, passwords), (pcp_path, pcp), (_, rules)] = self.lines_with_passwords();
+        write_private(&self.places.config, self.config_text().as_bytes())?;
+        write_private(pcp_path, pcp.as_bytes())?;
+        self.write_rules(&rules)?;
+        self.write_key()?;
+        if self.needs_certificate {
+            self.write_certificate()?;
+        }
+        if self.places.passwords.starts_with(&self.places.directory) {
+            return write_private(&self.places.passwords, passwords.as_bytes());
+        }
+        // A pool_passwd of the user is often a read-only mount, and may have all users already.
+        if let Err(error) = self.add_users(passwords) {
+            warnings.push(format!("the users of the variables are not added to pool_passwd: {error}"));
+        }
+        Ok(())
+    }
+
+    /// Writes the lines of our users to a pool_passwd that may have further users, and keeps those.
+    fn add_users(&self, mut text: Zeroizing<String>) -> Result<(), String> {
+        if self.users.is_empty() {
+            return Ok(());
+        }
+        for line in read_existing(&self.places.passwords)?.lines() {
+            if !self.users.iter().any(|(name, _)| line.split(':').next() == Some(name)) {
+                let _ = writeln!(text, "{line}");
+            }
+        }
+        write_private(&self.places.passwords, text.as_bytes())
+    }
+
+    fn write_rules(&self, rules: &str) -> Result<(), String> {
+        let path = &self.places.hba;
+        if let Some(file) = &self.own_rules {
+            let own = fs::read(file).map_err(|error| format!("could not read \"{file}\": {error}"))?;
+            return write_private(path, &own);
+        }
+        if path.starts_with(&self.places.directory) {
+            return write_private(path, rules.as_bytes());
+        }
+        // Bitnami's image appends its rules, so those that a volume or a derived image has put there stay in force.
+        let existing = read_existing(path)?;
+        let mut text = existing.split(GENERATED_RULES).next().unwrap_or_default().to_owned();
+        if !text.is_empty() && !text.ends_with('\n') {
+            text.push('\n');
+        }
+        write_private(path, (text + GENERATED_RULES + rules).as_bytes())
+    }
+
+    fn write_key(&self) -> Result<(), String> {
+        let path = &self.places.key;
+        match &self.key {
+            Some(Key::Given(key)) => write_private(path, key.as_bytes()),
+            Some(Key::ExistingOrRandom) if !path.exists() => {
+                write_private(path, crate::init::random_password().as_bytes())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn write_certificate(&self) -> Result<(), String> {
+        let own_name = host::name();
+        let mut hosts = vec!["localhost"];
+        if !own_name.is_empty() && own_name.is_ascii() {
+            hosts.push(&own_name);
+        }
+        let texts =
+            create_self_signed(&hosts).map_err(|error| format!("could not create a certificate: {error}"))?;
+        for (path, text) in self.places.certificate().iter().zip(texts) {
+            write_private(path, text.as_bytes())?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns a line `name:secret` for each account.
+fn account_lines(accounts: &[(String, Zeroizing<String>)]) -> Zeroizing<String> {
+    let mut text = Zeroizing::new(String::new());
+    for (name, secret) in accounts {
+        let _ = writeln!(text, "{name}:{}", secret.as_str());
+    }
+    text
+}
+
+/// Returns the text of a file, which is empty if the file does not exist.
+pub(super) fn read_existing(path: &Path) -> Result<Zeroizing<String>, String> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(text.into()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Zeroizing::default()),
+        Err(error) => Err(format!("could not read \"{}\": {error}", path.display())),
+    }
+}
+
+pub(super) fn write_private(path: &Path, content: &[u8]) -> Result<(), String> {
+    file::replace(path, content, 0o600)
+        .map_err(|error| format!("could not write \"{}\": {error}", path.display()))
 }

@@ -1,10 +1,15 @@
-//! `--container DIR`: start in a container image, configured by the environment variables of both image families of
-//! pgpool-II. Writes ordinary configuration files, and does not depend on the server.
+//! `--container DIR`: start in a container image, configured by the environment variables and mounted files of the
+//! images `bitnami/pgpool` and `pgpool/pgpool`, or by `DATABASE_URL`.
+//!
+//! A start has three steps, in the order of Bitnami's image: write ordinary configuration files, run the user's start
+//! scripts, which may change those files, and start the server. This module does not depend on the server.
 
 mod bitnami;
 mod files;
 mod parameters;
 mod password_files;
+mod pgbouncer;
+mod start_scripts;
 #[cfg(test)]
 mod tests;
 mod url;
@@ -15,19 +20,21 @@ use std::sync::Arc;
 
 use super::arguments::{Action, Arguments};
 use daemon::supervisor::DerivedFiles;
-use files::{Files, Places};
+use files::Files;
 use password_files::PasswordFiles;
+use start_scripts::StartScripts;
 use variables::Variables;
 
-/// Writes the configuration files into `directory`, and makes the server use them. The sockets and state files of the
-/// server are there, too. Returns what keeps the files current, or all mistakes in the variables.
+/// Writes the configuration files, runs the start scripts, and makes the server use the files. The sockets and state
+/// files of the server are in `directory`. Returns what keeps the files current, or all mistakes in the variables.
 ///
-/// With URLs, it only completes the arguments.
+/// With URLs, it writes nothing, and only completes the arguments.
 pub(super) fn configure(
     directory: &Path,
     arguments: &mut Arguments,
 ) -> Result<Option<Arc<dyn DerivedFiles>>, Vec<String>> {
     let mut variables = environment();
+    let scripts = StartScripts::new(&mut variables);
     if !arguments.init.has_urls() {
         arguments.init.urls = url::find(&mut variables);
         arguments.init.url_file = url::file(&mut variables);
@@ -35,29 +42,28 @@ pub(super) fn configure(
     if arguments.init.has_urls() {
         arguments.action = Action::Serve;
         url::complete(&mut arguments.init, &mut variables, directory);
-        for name in variables.unknown() {
-            eprintln!("WARNING:  environment variable {name} has no effect with a URL");
+        print_warnings(&variables, "has no effect with a URL");
+        if !variables.mistakes.is_empty() {
+            return Err(variables.mistakes);
         }
-        return if variables.mistakes.is_empty() { Ok(None) } else { Err(variables.mistakes) };
+        scripts.run(&[]).map_err(|error| vec![error])?;
+        return Ok(None);
     }
-    if variables.names("PGPOOL_").is_empty() {
-        variables.mistakes.push(
-            "no server is named: set DATABASE_URL to postgres://USER:PASSWORD@HOST/DATABASE".to_owned(),
-        );
-    }
-    let password_files = PasswordFiles::watch(&variables, directory);
+    let sources = password_files::sources(&variables);
     let files = describe(&mut variables, directory)?;
-    for name in variables.unknown() {
-        eprintln!("WARNING:  environment variable {name} is unknown and has no effect");
-    }
-    let places = Places::new(directory);
-    write(&files, directory)?;
-    arguments.foreground = true;
     arguments.discard_status |= variables.switch("PGPOOL_DISCARD_STATUS", true);
-    arguments.config_path = Some(places.config);
-    arguments.hba_path = Some(places.hba);
-    arguments.pcp_path = Some(places.pcp);
-    Ok(password_files.map(|it| Arc::new(it) as _))
+    files.write(&mut variables.warnings).map_err(|error| vec![error])?;
+    print_warnings(&variables, "is unknown and has no effect");
+    let places = &files.places;
+    scripts.run(&places.as_variables()).map_err(|error| vec![error])?;
+    arguments.foreground = true;
+    arguments.config_path = Some(places.config.clone());
+    arguments.hba_path = Some(places.hba.clone());
+    arguments.pcp_path = Some(places.pcp.clone());
+    if files.key.is_some() && arguments.key_path.is_none() {
+        arguments.key_path = Some(places.key.clone());
+    }
+    Ok(sources.map(|sources| Arc::new(PasswordFiles::new(sources, files)) as _))
 }
 
 fn environment() -> Variables {
@@ -68,32 +74,51 @@ fn environment() -> Variables {
     )
 }
 
-fn write(files: &Files, directory: &Path) -> Result<(), Vec<String>> {
-    let failed = |error| vec![format!("could not write to \"{}\": {error}", directory.display())];
-    files.write(&Places::new(directory)).map_err(failed)
+/// `about_unknown` completes the warning about each variable that nothing has read.
+fn print_warnings(variables: &Variables, about_unknown: &str) {
+    for warning in &variables.warnings {
+        eprintln!("WARNING:  {warning}");
+    }
+    for name in variables.unknown() {
+        eprintln!("WARNING:  environment variable {name} {about_unknown}");
+    }
 }
 
-/// Translates the variables.
+/// Translates the variables. Writes nothing.
 fn describe(variables: &mut Variables, directory: &Path) -> Result<Files, Vec<String>> {
-    let has_parameters = !variables.names(parameters::PREFIX).is_empty();
-    let mut files = if !has_parameters || variables.plain(bitnami::NODES).is_some() {
-        bitnami::files(variables)
+    let mut files = Files::new(directory);
+    let is_bitnami = !variables.names(bitnami::NODES).is_empty();
+    if is_bitnami {
+        bitnami::read(variables, &mut files);
+    } else if parameters::is_used(variables) {
+        parameters::read(variables, &mut files);
     } else {
-        parameters::files(variables)
-    };
-    let directory = directory.to_string_lossy();
-    let pid_file = format!("{directory}/pgpool.pid");
-    let defaults = [
-        ("unix_socket_directories", &*directory),
-        ("pcp_socket_dir", &directory),
-        ("work_dir", &directory),
-        ("pid_file_name", &pid_file),
-        ("rest_api_trust_local", "off"),
-    ];
-    let defaults = defaults.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    // Before the settings of the variables, which may replace them.
-    files.settings.splice(0..0, defaults);
+        return Err(vec![format!(
+            "no server is named: set DATABASE_URL to postgres://USER:PASSWORD@HOST/DATABASE, set {} or {}, or mount \
+             /config/pgpool.conf",
+            bitnami::NODES,
+            parameters::FIRST_HOST
+        )]);
+    }
     let mut mistakes = std::mem::take(&mut variables.mistakes);
     mistakes.extend(files.mistakes());
-    if mistakes.is_empty() { Ok(files) } else { Err(mistakes) }
+    if !mistakes.is_empty() {
+        return Err(mistakes);
+    }
+    // The rest depends on values that may come from a variable, a mounted file, a file that it includes, or the profile.
+    let config = files.effective_config()?;
+    if !is_bitnami {
+        parameters::complete(&config, variables, &mut files);
+    }
+    if !config.pool_passwd.is_empty() {
+        files.places.passwords = config.path(&config.pool_passwd);
+    }
+    if let Some(file) = &files.own_rules
+        && !config.enable_pool_hba
+    {
+        variables
+            .warnings
+            .push(format!("the rules in {file} have no effect, because enable_pool_hba is off"));
+    }
+    Ok(files)
 }

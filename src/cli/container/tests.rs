@@ -3,19 +3,30 @@ use std::path::Path;
 use super::describe;
 use super::files::Files;
 use super::variables::Variables;
+use crate::init::Options;
+use auth::pool_passwd::Secret;
 
 const BITNAMI: &str =
     "PGPOOL_BACKEND_NODES=0:pg-0:5433,1:pg-1 PGPOOL_ADMIN_USERNAME=admin PGPOOL_ADMIN_PASSWORD=a
     PGPOOL_POSTGRES_PASSWORD=p PGPOOL_SR_CHECK_USER=repl PGPOOL_SR_CHECK_PASSWORD=r";
 
-fn read(text: &str) -> (Result<Files, Vec<String>>, Variables) {
+fn variables(text: &str) -> Variables {
     let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
-    let mut variables = Variables::new(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    Variables::new(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())))
+}
+
+fn read(text: &str) -> (Result<Files, Vec<String>>, Variables) {
+    let mut variables = variables(text);
     (describe(&mut variables, Path::new("/run/x")), variables)
 }
 
 fn value(files: &Files, name: &str) -> Option<String> {
-    files.settings.iter().rfind(|(known, _)| known == name).map(|(_, value)| value.clone())
+    files
+        .defaults
+        .iter()
+        .chain(&files.settings)
+        .rfind(|(known, _)| known == name)
+        .map(|(_, value)| value.clone())
 }
 
 #[test]
@@ -38,7 +49,7 @@ fn nodes_and_users_of_bitnami_are_configured() {
     }
     let users: Vec<_> =
         files.users.iter().map(|(name, password)| format!("{name}:{}", password.as_str())).collect();
-    assert_eq!(users, ["postgres:p", "repl:r", "app:1", "web:2"]);
+    assert_eq!(users, ["postgres:TEXTp", "repl:TEXTr", "app:TEXT1", "web:TEXT2"]);
     assert_eq!(files.rules, ["local all all trust", "host all all all scram-sha-256"]);
 }
 
@@ -114,7 +125,7 @@ fn secrets_come_from_files() {
     let text = BITNAMI
         .replace("PGPOOL_POSTGRES_PASSWORD=p", &format!("PGPOOL_POSTGRES_PASSWORD_FILE={}", path.display()));
     let files = read(&text).0.unwrap();
-    assert_eq!(files.users[0].1.as_str(), "from a file");
+    assert_eq!(Secret::parse(&files.users[0].1), Secret::parse("from a file"));
 }
 
 #[test]
@@ -149,8 +160,79 @@ fn url_is_served_on_port_5432_unless_another_is_named() {
         ("PGPOOL_PARAMS_PORT=1", None, "port=1"),
         ("PGPOOL_PARAMS_PORT=1", Some(2), "port=2"),
     ] {
-        let mut options = crate::init::Options { port, ..Default::default() };
+        let mut options = Options { port, ..Default::default() };
         super::url::complete(&mut options, &mut read(text).1, Path::new("/run/x"));
         assert_eq!(options.settings.iter().rfind(|setting| setting.starts_with("port=")).unwrap(), expected);
+    }
+}
+
+/// Returns the options of a start with a URL and these variables.
+fn with_url(text: &str) -> (Options, Variables) {
+    let mut options = Options::default();
+    let mut variables = variables(text);
+    super::url::complete(&mut options, &mut variables, Path::new("/run/x"));
+    (options, variables)
+}
+
+#[test]
+fn stricter_settings_of_pgbouncer_are_not_dropped() {
+    let (options, _) = with_url("SERVER_TLS_SSLMODE=verify-full PGBOUNCER_SERVER_TLS_CA_FILE=/ca");
+    assert_eq!(
+        options.libpq_defaults,
+        [("PGSSLMODE", "verify-full".into()), ("PGSSLROOTCERT", "/ca".into())]
+    );
+    assert_eq!(with_url("SERVER_TLS_SSLMODE=disable").0.libpq_defaults, []);
+    for text in ["AUTH_TYPE=hba", "PGBOUNCER_AUTH_TYPE=cert", "CLIENT_TLS_SSLMODE=verify-full"] {
+        assert!(with_url(text).1.mistakes[0].contains("would admit more clients"), "{text}");
+    }
+}
+
+#[test]
+fn passwords_that_are_encoded_already_stay_as_they_are() {
+    let text = "PGPOOL_PARAMS_BACKEND_HOSTNAME0=db PGPOOL_SKIP_PASSWORD_ENCRYPTION=true A_USERNAME=ann A_PASSWORD=md5ab
+        PGPOOL_PCP_USER=admin PGPOOL_PCP_PASSWORD=cd PGPOOL_PASSWORD_ENCRYPTION_METHOD=md5";
+    let files = read(text).0.unwrap();
+    let texts = files.lines_with_passwords().map(|(_, text)| text.to_string());
+    assert_eq!(texts, ["ann:md5ab\n", "admin:cd\n", "local all all trust\nhost all all all md5\n"]);
+}
+
+#[test]
+fn mounted_certificate_alone_does_not_require_tls() {
+    let volume = tempfile::tempdir().unwrap();
+    std::fs::create_dir(volume.path().join("tls")).unwrap();
+    for name in ["tls/tls.crt", "tls/tls.key"] {
+        std::fs::write(volume.path().join(name), "").unwrap();
+    }
+    for (more, rule) in [("", "host all"), ("PGPOOL_PARAMS_SSL=on", "hostssl all")] {
+        let text = format!(
+            "PGPOOL_PARAMS_BACKEND_HOSTNAME0=db PGPOOL_CONF_VOLUME={} {more}",
+            volume.path().display()
+        );
+        let files = read(&text).0.unwrap();
+        assert!(files.rules[1].starts_with(rule) && !files.needs_certificate, "{more}");
+        assert_eq!(value(&files, "ssl").as_deref(), Some("on"));
+    }
+}
+
+#[test]
+fn existing_users_and_rules_of_bitnami_outlast_each_start() {
+    let base = tempfile::tempdir().unwrap();
+    let path = |name: &str| base.path().join(name);
+    for name in ["conf", "etc"] {
+        std::fs::create_dir(path(name)).unwrap();
+    }
+    std::fs::write(path("conf/pool_passwd"), "postgres:old\nann:a").unwrap();
+    std::fs::write(path("conf/pool_hba.conf"), "host all bob all reject").unwrap();
+    let files = read(&format!("{BITNAMI} PGPOOL_BASE_DIR={}", base.path().display())).0.unwrap();
+    for _ in 0..2 {
+        files.write(&mut Vec::new()).unwrap();
+        let [users, rules] = ["conf/pool_passwd", "conf/pool_hba.conf"]
+            .map(|name| std::fs::read_to_string(path(name)).unwrap());
+        assert_eq!(users, "postgres:TEXTp\nrepl:TEXTr\nann:a\n");
+        let rules: Vec<_> = rules.lines().filter(|line| !line.starts_with('#')).collect();
+        assert_eq!(
+            rules,
+            ["host all bob all reject", "local all all trust", "host all all all scram-sha-256"]
+        );
     }
 }

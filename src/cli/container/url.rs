@@ -2,14 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-use super::files::Files;
 use super::variables::Variables;
-use super::{bitnami, parameters};
+use super::{bitnami, parameters, pgbouncer};
 use crate::init::{Options, Url};
 use auth::password::Password;
 
 const URL: &str = "DATABASE_URL";
-const PORT: u16 = 5432;
+const PORT: &str = "5432";
+
+/// Admits clients without TLS, for a private network.
+const ALLOW_PLAINTEXT: &str = "PGBALANCER_ALLOW_PLAINTEXT";
 
 /// Returns the URLs of the variable, unless the servers are named in another way.
 ///
@@ -34,17 +36,34 @@ pub(super) fn file(variables: &mut Variables) -> Option<PathBuf> {
 
 /// Adds the defaults of the image, the variables and the mounted files. The command line overrides them.
 pub(super) fn complete(options: &mut Options, variables: &mut Variables, directory: &Path) {
-    let mut files = Files::default();
-    files.set("listen_addresses", "*");
-    files.set("port", PORT.to_string());
-    files.set("unix_socket_directories", directory.to_string_lossy());
-    files.set("rest_api_trust_local", "off");
-    parameters::set_parameters(variables, &mut files);
-    parameters::set_certificate(variables, &mut files);
-    files.settings.extend(options.listen.take().map(|addresses| ("listen_addresses".to_owned(), addresses)));
-    files.settings.extend(options.port.take().map(|port| ("port".to_owned(), port.to_string())));
-    options.settings.splice(0..0, files.settings.iter().map(|(name, value)| format!("{name}={value}")));
+    options.own_rules = parameters::own_file(variables, "pool_hba.conf").map(PathBuf::from);
+    let defaults = [
+        ("listen_addresses", "*"),
+        ("port", PORT),
+        ("unix_socket_directories", &directory.to_string_lossy()),
+        ("rest_api_trust_local", "off"),
+    ];
+    let mut settings = Vec::from(defaults.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    settings.extend(pgbouncer::read(variables, options));
+    settings.extend(parameters::settings(variables));
+    if let Some(certificate) = parameters::mounted_certificate(variables) {
+        settings.push(("ssl".to_owned(), "on".to_owned()));
+        settings.extend(certificate);
+    }
+    settings.extend(options.listen.take().map(|addresses| ("listen_addresses".to_owned(), addresses)));
+    settings.extend(options.port.take().map(|port| ("port".to_owned(), port.to_string())));
+    options.settings.splice(0..0, settings.iter().map(|(name, value)| format!("{name}={value}")));
     options.administrator =
         parameters::administrator(variables).map(|(name, password)| (name, Password::new(password)));
-    options.own_rules = parameters::own_file(variables, "pool_hba.conf").map(PathBuf::from);
+    options.allows_plaintext = variables.switch(ALLOW_PLAINTEXT, false);
+    if options.allows_plaintext {
+        variables.warnings.push(match &options.own_rules {
+            Some(file) => {
+                format!("{ALLOW_PLAINTEXT} has no effect, because {} has the rules", file.display())
+            }
+            None => format!(
+                "{ALLOW_PLAINTEXT} is set: passwords and data of clients may cross the network unencrypted"
+            ),
+        });
+    }
 }

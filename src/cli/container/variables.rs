@@ -8,12 +8,19 @@ pub(super) struct Variables {
     values: BTreeMap<String, String>,
     /// Names that a function of this type has asked for.
     known: BTreeSet<String>,
+    /// Each of these prevents the start.
     pub(super) mistakes: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
 impl Variables {
     pub(super) fn new(values: impl IntoIterator<Item = (String, String)>) -> Self {
-        Self { values: values.into_iter().collect(), known: BTreeSet::new(), mistakes: Vec::new() }
+        Self {
+            values: values.into_iter().collect(),
+            known: BTreeSet::new(),
+            mistakes: Vec::new(),
+            warnings: Vec::new(),
+        }
     }
 
     /// Returns the value of a variable, or the content of the file in `NAME_FILE`; `None` if both are empty.
@@ -40,7 +47,17 @@ impl Variables {
     /// Returns the value of a variable for which there is no file.
     pub(super) fn plain(&mut self, name: &str) -> Option<String> {
         self.known.insert(name.to_owned());
-        self.values.get(name).filter(|value| !value.is_empty()).cloned()
+        self.peek(name).map(str::to_owned)
+    }
+
+    /// Like [`Self::plain`], but the variable still counts as unused.
+    pub(super) fn peek(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(String::as_str).filter(|value| !value.is_empty())
+    }
+
+    /// True if the variable has a value that no function has asked for.
+    pub(super) fn is_unused(&self, name: &str) -> bool {
+        self.peek(name).is_some() && !self.known.contains(name)
     }
 
     /// True if the variable is set to an empty text.

@@ -29,6 +29,7 @@ use daemon::doctor::{self, LiveReports, Problem, Unverified};
 use daemon::supervisor::Launch;
 pub(super) use files::write_files;
 use login::Login;
+pub(super) use plan::random_password;
 use plan::{Plan, Purpose};
 use promotion::Promoter;
 use roles::Superuser;
@@ -73,6 +74,12 @@ pub(super) struct Options {
     /// Name and password for the dashboard, from the variables of a container.
     #[arg(skip)]
     pub(super) administrator: Option<(String, auth::password::Password)>,
+    /// Clients on other hosts may send their passwords without TLS. Only a variable of a container sets this.
+    #[arg(skip)]
+    pub(super) allows_plaintext: bool,
+    /// Values for libpq's variables that are not set, from other variables of a container.
+    #[arg(skip)]
+    pub(super) libpq_defaults: Vec<(&'static str, String)>,
     /// Name of a variable with further URLs.
     #[arg(long)]
     pub(super) url_from_env: Option<String>,
@@ -107,7 +114,11 @@ impl Options {
 
     /// Reads the URLs and libpq's variables.
     fn connection(&self) -> Result<Connection, String> {
-        let variable = |name: &str| std::env::var(name).ok();
+        let variable = |name: &str| {
+            let default = self.libpq_defaults.iter().find(|(known, _)| *known == name);
+            let set = std::env::var(name).ok().filter(|value| !value.is_empty());
+            set.or_else(|| default.map(|(_, value)| value.clone()))
+        };
         let mut urls = self.urls.clone();
         if let Some(name) = &self.url_from_env {
             let text = variable(name).filter(|text| !text.trim().is_empty()).ok_or_else(|| {

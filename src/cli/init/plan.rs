@@ -56,6 +56,12 @@ host    all       all   ::1/128      password
 hostssl all       all   all          password
 ";
 
+const RULES_WITHOUT_HASHES_OR_TLS: &str = "\
+# The server checks the passwords. They may cross the network in clear text.
+local   all       all            password
+host    all       all   all      password
+";
+
 const SLEEP_LINES: &str = "
 # Without clients, the server gets no connections, so that a provider can let it sleep
 server_sleep_timeout = 60
@@ -146,6 +152,7 @@ impl Plan {
         let rules = match auth_query {
             Some(_) if options.superuser.is_some() && offers_tls => RULES_WITH_TLS,
             Some(_) => RULES_WITH_HASHES,
+            None if options.allows_plaintext => RULES_WITHOUT_HASHES_OR_TLS,
             None => RULES_WITHOUT_HASHES,
         };
         let texts = [passwords, pool_hba(rules, &rejected, login).into(), pcp_conf, pcppass, text];
@@ -221,7 +228,7 @@ fn administrator_files(options: &Options, pcp_port: impl Display) -> (Zeroizing<
 }
 
 /// Returns 128 random bits as 32 hexadecimal digits.
-pub(super) fn random_password() -> Zeroizing<String> {
+pub(crate) fn random_password() -> Zeroizing<String> {
     let mut key = [0; 16];
     random::fill(&mut key);
     md5::hex_digest(&key, &[])
@@ -276,7 +283,8 @@ host    all       \"{user}\"  all  reject
         );
     }
     // With a plain password in pool_passwd, the method `md5` would not use SCRAM.
-    if rules != RULES_WITHOUT_HASHES && login.needs_binding && !rejected.contains(&&login.user) {
+    let has_hashes = [RULES_WITH_HASHES, RULES_WITH_TLS].contains(&rules);
+    if has_hashes && login.needs_binding && !rejected.contains(&&login.user) {
         let _ = writeln!(own_rules, "hostssl all       \"{}\"  all  scram-sha-256", login.user);
     }
     format!(

@@ -8,7 +8,7 @@ mod databases;
 mod ini;
 mod keepalive;
 mod output;
-mod pgbouncer;
+pub(super) mod pgbouncer;
 mod pgcat;
 mod skipped_rules;
 mod tls;

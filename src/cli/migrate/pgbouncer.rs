@@ -320,21 +320,44 @@ fn note_ignored(ini: &Ini, path: &Path, out: &mut Converted) {
     }
 }
 
+/// Returns the parameters for `max_client_conn = most`, in a service with this number of clusters.
+pub(crate) fn client_limit(most: u64, clusters: usize) -> [(&'static str, u64); 3] {
+    let workers = most
+        .div_ceil(SESSIONS_PER_WORKER)
+        .clamp(1, 4)
+        .div_ceil(clusters as u64)
+        .max((most + 1).div_ceil(MAX_SESSIONS));
+    // The reserved connection lets further clients fail instead of wait.
+    [
+        ("num_init_children", workers),
+        ("sessions_per_child", (most + 1).div_ceil(workers)),
+        ("reserved_connections", 1),
+    ]
+}
+
+/// Returns the names of all settings of the section `[pgbouncer]`.
+pub(crate) fn setting_names() -> impl Iterator<Item = &'static str> {
+    RULES.iter().map(|(key, _)| *key)
+}
+
+/// Returns the parameter and its value for a setting that has exactly one counterpart; `None` for an invalid time.
+pub(crate) fn convert_setting(key: &'static str, value: &str) -> Option<(&'static str, String)> {
+    match RULES.iter().find(|(known, _)| *known == key) {
+        Some((_, Rule::Seconds(name, _))) => Some((name, format!("{}s", whole_seconds(value)?))),
+        Some((_, Rule::Text(name) | Rule::Number(name))) => Some((name, value.to_owned())),
+        _ => Some((key, value.to_owned())),
+    }
+}
+
 /// Writes addresses, limits and the log of clients.
 fn clients(ini: &Ini, clusters: usize, out: &mut Converted) {
     out.section("Clients");
     out.set_text("listen_addresses", ini.get("listen_addr").unwrap_or_default());
     out.set("port", ini.get("listen_port").unwrap_or("6432"));
     let most: u64 = ini.get("max_client_conn").and_then(|text| text.parse().ok()).unwrap_or(100);
-    let workers = most
-        .div_ceil(SESSIONS_PER_WORKER)
-        .clamp(1, 4)
-        .div_ceil(clusters as u64)
-        .max((most + 1).div_ceil(MAX_SESSIONS));
-    out.set("num_init_children", workers);
-    // The reserved connection lets further clients fail instead of wait.
-    out.set("sessions_per_child", (most + 1).div_ceil(workers));
-    out.set("reserved_connections", 1);
+    for (name, value) in client_limit(most, clusters) {
+        out.set(name, value);
+    }
     for name in ["log_connections", "log_disconnections"] {
         out.set(name, if ini.get(name) == Some("0") { "off" } else { "on" });
     }
