@@ -8,7 +8,7 @@ use super::{CANCEL_REQUEST, GSSENC_REQUEST, ParseError, SSL_REQUEST};
 /// Longest cancel key of protocol 3.2.
 const MAX_KEY: usize = 256;
 
-/// Maximum length of a role or database name in bytes (NAMEDATALEN - 1).
+/// Maximum length of a role, database or application name in bytes (NAMEDATALEN - 1).
 const MAX_NAME: usize = 63;
 
 /// First packet of a client.
@@ -65,6 +65,7 @@ pub struct Startup {
     pub user: String,
     /// Defaults to the user's name.
     pub database: String,
+    /// At most 63 bytes, like the two names above.
     pub application_name: Option<String>,
     /// All options in order, except user, database and `_pq_.` options. Includes application_name and
     /// replication.
@@ -192,16 +193,19 @@ impl Startup {
             Ok(text) => text.to_owned(),
             // PostgreSQL accepts and replaces invalid bytes in application_name, too.
             Err(_) if name == "application_name" => String::from_utf8_lossy(value).into_owned(),
-            Err(_) => return Err(StartupError::Encoding(name)),
+            Err(_) => return Err(StartupError::Encoding(truncate_name(name))),
         };
         match name.as_str() {
             "user" => self.user = truncate_name(text),
             "database" => self.database = truncate_name(text),
             _ if name.starts_with("_pq_.") => self.unknown_protocol_options.push(name),
+            "application_name" => {
+                let text = truncate_name(text);
+                self.application_name = Some(text.clone());
+                self.options.push((name, text));
+            }
             _ => {
-                if name == "application_name" {
-                    self.application_name = Some(text.clone());
-                } else if name == "replication" {
+                if name == "replication" {
                     self.replication = replication(&text)?;
                 }
                 self.options.push((name, text));
@@ -212,6 +216,7 @@ impl Startup {
 }
 
 /// Truncates a name as the server does. Rules and limits then apply to the same user as on the server.
+/// It also keeps a stranger from filling the log, since each line about a refused login repeats these texts.
 fn truncate_name(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(MAX_NAME));
     text
@@ -232,7 +237,7 @@ fn replication(value: &str) -> Result<Option<Replication>, StartupError> {
     {
         Ok(None)
     } else {
-        Err(StartupError::Replication(value.to_owned()))
+        Err(StartupError::Replication(truncate_name(value.to_owned())))
     }
 }
 
