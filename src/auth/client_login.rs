@@ -2,8 +2,6 @@
 //! Unknown users get the same requests as known ones: only the log tells that a user does not exist. The
 //! session sends the bytes, and the error message if the result is `Rejected`.
 
-use std::hint::black_box;
-
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
@@ -12,7 +10,8 @@ use super::oauth::sasl;
 use super::password::Password;
 use super::pool_passwd::Secret;
 use super::scram::{
-    self, MECHANISM, MECHANISM_PLUS, ProvedKeys, SaltedKeys, ScramError, ServerExchange, ServerProof,
+    self, Derivation, MECHANISM, MECHANISM_PLUS, ProvedKeys, SaltedKeys, ScramError, ServerExchange,
+    ServerProof,
 };
 use base::wire::{ParseError, backend, frontend};
 
@@ -293,15 +292,29 @@ fn scram_exchange(
     }
 }
 
-/// Checks a cleartext password against the secret in `pool_passwd`.
+/// Describes the derivation whose keys [`check_password`] needs. For a user without a SCRAM verifier it is a decoy with
+/// PostgreSQL's default cost, which hides that the user does not exist.
+pub fn derivation_for_check(user: &str, secret: Option<&Secret>, sent: &str) -> Derivation {
+    match secret {
+        Some(Secret::Scram(verifier)) => verifier.derivation_for(user, sent),
+        _ => Derivation::new(user, sent, &[0; 16], scram::ITERATIONS),
+    }
+}
+
+/// Checks a cleartext password against a stored secret. A SCRAM verifier matches only with the `keys` of [`derivation_for_check`].
 ///
 /// # Errors
 /// The reason for the log.
-pub fn check_password(user: &str, secret: &Secret, sent: &str) -> Result<(), String> {
+pub fn check_password(
+    user: &str,
+    secret: &Secret,
+    sent: &str,
+    keys: Option<&ProvedKeys>,
+) -> Result<(), String> {
     let is_right = match secret {
         Secret::Plain(password) => password.as_bytes().ct_eq(sent.as_bytes()).into(),
         Secret::Md5(stored) => md5::stored_password(user, sent).as_bytes().ct_eq(stored.as_bytes()).into(),
-        Secret::Scram(verifier) => verifier.matches_password(sent),
+        Secret::Scram(verifier) => keys.is_some_and(|keys| keys.belong_to(verifier)),
         Secret::Aes(_) | Secret::Proved(_) => {
             return Err(unusable_secret_reason(user, Some(secret), "password"));
         }
@@ -310,19 +323,15 @@ pub fn check_password(user: &str, secret: &Secret, sent: &str) -> Result<(), Str
 }
 
 /// Returns whether a server with the secret `stored` accepts a login with `own`; `None` if their forms cannot be compared.
+/// To compare a plain password with a SCRAM verifier, derive its keys first.
 pub fn is_same_password(user: &str, own: &Secret, stored: &Secret) -> Option<bool> {
     match (own, stored) {
-        (_, Secret::Aes(_) | Secret::Proved(_)) => None,
-        (Secret::Plain(password), _) => Some(check_password(user, stored, password).is_ok()),
+        (_, Secret::Aes(_) | Secret::Proved(_)) | (Secret::Plain(_), Secret::Scram(_)) => None,
+        (Secret::Plain(password), _) => Some(check_password(user, stored, password, None).is_ok()),
         (Secret::Md5(own), Secret::Md5(stored)) => Some(own.as_bytes().ct_eq(stored.as_bytes()).into()),
         (Secret::Proved(keys), Secret::Scram(verifier)) => Some(keys.belong_to(verifier)),
         _ => None,
     }
-}
-
-/// Takes as long as `check_password` with a SCRAM verifier, to hide that a user does not exist.
-pub fn simulate_password_check(sent: &str) {
-    black_box(scram::Verifier::derive(sent, &[0; 16], scram::ITERATIONS));
 }
 
 fn unusable_secret_reason(user: &str, secret: Option<&Secret>, method: &str) -> String {
@@ -494,22 +503,28 @@ mod tests {
         assert!(!format!("{:?}", sent(b"hush")).contains("hush"));
     }
 
+    fn check_with_keys(user: &str, secret: &Secret, sent: &str) -> Result<(), String> {
+        let derivation = SaltedKeys::new().derive(derivation_for_check(user, Some(secret), sent)).unwrap();
+        let std::task::Poll::Ready(Ok(keys)) = derivation.keys() else { panic!() };
+        check_password(user, secret, sent, Some(&keys))
+    }
+
     #[test]
     fn cleartext_password_is_checked_against_each_secret() {
         let verifier = Secret::Scram(crate::scram::Verifier::derive("pw", b"salt", 10));
         for secret in [secret("pw").unwrap(), Secret::Md5(md5::stored_password("ann", "pw")), verifier] {
-            assert_eq!(check_password("ann", &secret, "pw"), Ok(()), "{secret:?}");
+            assert_eq!(check_with_keys("ann", &secret, "pw"), Ok(()), "{secret:?}");
             for wrong in ["", "p", "pw ", "Pw"] {
                 assert_eq!(
-                    check_password("ann", &secret, wrong).unwrap_err(),
+                    check_with_keys("ann", &secret, wrong).unwrap_err(),
                     "password does not match",
                     "{secret:?} takes {wrong}"
                 );
             }
         }
         let hashed = Secret::Md5(md5::stored_password("ann", "pw"));
-        assert_eq!(check_password("bob", &hashed, "pw").unwrap_err(), "password does not match");
-        let error = check_password("ann", &secret("AESab==").unwrap(), "ab==").unwrap_err();
+        assert_eq!(check_with_keys("bob", &hashed, "pw").unwrap_err(), "password does not match");
+        let error = check_with_keys("ann", &secret("AESab==").unwrap(), "ab==").unwrap_err();
         assert!(error.contains("unable to decrypt password"), "{error}");
     }
 

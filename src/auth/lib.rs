@@ -17,6 +17,7 @@
 //! | Where does the stored password come from? | `auth/pool_passwd.rs`, `auth/pgclient/auth_query.rs` |
 //! | How are LDAP, PAM, Kerberos and OAuth logins checked? | `auth/external/mod.rs`, `auth/gss/mod.rs`, `auth/oauth/mod.rs` |
 //! | Why can a client not tell whether a user exists? | `auth/scram/mock.rs` |
+//! | Why does a role with many SCRAM iterations delay no other user? | `auth/scram/derivation.rs` |
 //! | How is password guessing slowed down? | `state/shm/auth_throttle.rs` |
 //! | How does pgbalancer log in to a server? | `auth/server_login.rs`; with expiring passwords, `auth/server_password.rs` |
 //! | Who may log in to the REST API and to PCP? | `auth/rest_users.rs`, `auth/token.rs`, `auth/pcp_conf.rs` |

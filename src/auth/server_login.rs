@@ -2,13 +2,19 @@
 //! Records the method that the server requested, so that without pool_hba.conf the client is asked for the
 //! same.
 
+use std::sync::Arc;
+use std::task::Poll;
+
 use thiserror::Error;
 
 use super::client_login::AuthMethod;
 use super::gss::{SILENT_KDC, SentTicket, TicketRequest};
 use super::md5;
 use super::pool_passwd::Secret;
-use super::scram::{Binding, ClientExchange, ClientProof, MECHANISM, MECHANISM_PLUS, SaltedKeys, ScramError};
+use super::scram::{
+    Binding, ClientExchange, ClientProof, Derivation, DerivationError, MECHANISM, MECHANISM_PLUS, SaltedKeys,
+    ScramError,
+};
 use base::wire::backend::Authentication;
 use base::wire::frontend;
 use state::config::RequireAuth;
@@ -79,6 +85,8 @@ pub enum LoginError {
     OutOfOrder,
     #[error(transparent)]
     Scram(#[from] ScramError),
+    #[error(transparent)]
+    Derivation(#[from] DerivationError),
 }
 
 impl LoginError {
@@ -107,7 +115,14 @@ enum State {
     /// Password sent, or SCRAM or Kerberos completed: only AuthenticationOk may follow.
     Answered,
     ScramFirst(ClientExchange),
-    ScramFinal(ClientProof),
+    /// A thread derives the keys for the answer to `server_first`.
+    AwaitingKeys {
+        exchange: ClientExchange,
+        server_first: Vec<u8>,
+        derivation: Arc<Derivation>,
+    },
+    /// The derivation, if there was one, is cached when the server has accepted the proof.
+    ScramFinal(ClientProof, Option<Arc<Derivation>>),
     AwaitingTicket,
     TicketSent(SentTicket),
     Done,
@@ -179,6 +194,25 @@ impl ServerLogin {
         Ok(())
     }
 
+    /// Appends the SCRAM proof to `out`, if the login waits for its keys and a thread has derived them.
+    ///
+    /// # Errors
+    /// No thread could be started.
+    pub fn send_proof(&mut self, out: &mut Vec<u8>, keys: &mut SaltedKeys) -> Result<(), LoginError> {
+        self.state = match std::mem::replace(&mut self.state, State::Over) {
+            State::AwaitingKeys { exchange, server_first, derivation } => match derivation.keys() {
+                Poll::Pending => State::AwaitingKeys { exchange, server_first, derivation },
+                Poll::Ready(derived) => {
+                    let (proof, answer) = exchange.with_keys(derived?).server_first(&server_first, keys)?;
+                    frontend::put_sasl_response(out, &answer);
+                    State::ScramFinal(proof, Some(derivation))
+                }
+            },
+            other => other,
+        };
+        Ok(())
+    }
+
     /// True if the server has completed the authentication.
     pub fn is_done(&self) -> bool {
         matches!(self.state, State::Done)
@@ -210,12 +244,20 @@ impl ServerLogin {
             (State::Start, Authentication::Md5 { salt }) => self.md5(salt, out)?,
             (State::Start, Authentication::Sasl(offered)) => self.scram(&offered, out)?,
             (State::ScramFirst(exchange), Authentication::SaslContinue(data)) => {
-                let (proof, answer) = exchange.server_first(data, keys)?;
-                frontend::put_sasl_response(out, &answer);
-                State::ScramFinal(proof)
+                if let Some(wanted) = exchange.needed_derivation(&self.user, data, keys)? {
+                    let derivation = keys.find_or_derive(wanted)?;
+                    State::AwaitingKeys { exchange, server_first: data.to_vec(), derivation }
+                } else {
+                    let (proof, answer) = exchange.server_first(data, keys)?;
+                    frontend::put_sasl_response(out, &answer);
+                    State::ScramFinal(proof, None)
+                }
             }
-            (State::ScramFinal(proof), Authentication::SaslFinal(data)) => {
+            (State::ScramFinal(proof, derivation), Authentication::SaslFinal(data)) => {
                 proof.server_final(data)?;
+                if let Some(accepted) = derivation {
+                    keys.remember(&accepted);
+                }
                 State::Answered
             }
             (State::Start, Authentication::Gss) => {
@@ -230,6 +272,7 @@ impl ServerLogin {
             _ => return Err(LoginError::OutOfOrder),
         };
         self.send_ticket(out)?;
+        self.send_proof(out, keys)?;
         Ok(if self.is_done() { Step::Done } else { Step::Continue })
     }
 

@@ -1,4 +1,4 @@
-//! Failed logins: prompts, errors and delays do not reveal whether a user exists.
+//! Failed logins: prompts, errors and delays do not reveal whether a user exists, and cost other clients nothing.
 
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
@@ -209,4 +209,82 @@ fn each_user_name_has_one_salt_in_all_workers() {
     balancer.stop();
     balancer.start_again(&[]);
     assert_eq!(salt(&balancer.target("postgres").with_user("nobody")), salts[1]);
+}
+
+/// Returns a SCRAM verifier that matches no password.
+fn verifier_with_iterations(iterations: i32) -> String {
+    let key = format!("{}=", "A".repeat(43));
+    format!("SCRAM-SHA-256${iterations}:c2FsdA==${key}:{key}")
+}
+
+/// A derivation with this count would take ten minutes, and the client would give up.
+#[test]
+fn refusal_does_not_run_the_highest_iteration_count() {
+    let passwords = format!("by_scram:{0}\nby_password:{0}\n", verifier_with_iterations(i32::MAX));
+    let rules =
+        "host all postgres all trust\nhost all by_scram all scram-sha-256\nhost all all all password\n";
+    let balancer = start(Conf::of(shared()), rules, &passwords);
+    for user in ["by_scram", "by_password"] {
+        let (kind, text) = failed_login(&balancer.target("postgres").with_user(user)).pop().unwrap();
+        assert!(kind == 'E' && text.contains("password authentication failed"), "{user}: {text}");
+    }
+    balancer.wait_log("the SCRAM verifier has 2147483647 iterations");
+}
+
+#[test]
+fn long_startup_texts_are_cut_in_the_log() {
+    let conf = Conf::of(shared()).set("log_line_prefix", "'%a %u %d: '");
+    let balancer = start(conf, "host all postgres all trust\nhost all all all reject\n", "");
+    let long = "x".repeat(3000);
+    let stranger = balancer.target(&long).with_user(&long);
+    for (option, logged) in
+        [("application_name", "login refused"), ("replication", "invalid value for parameter")]
+    {
+        assert!(Client::try_connect(&stranger, &[(option, &long)]).is_err());
+        balancer.wait_log(logged);
+    }
+    let mut client = Client::open(&stranger);
+    client.send_packet(&Body::default().int32(0x3_0000).text(&long).bytes(b"\xff\0\0").0);
+    balancer.wait_log("is not valid UTF-8");
+    assert!(!balancer.log().contains(&long[..64]));
+
+    for target in [balancer.target("postgres"), shared().target(0, "postgres")] {
+        let mut client = Client::try_connect(&target, &[("application_name", &long)]).unwrap();
+        assert_eq!(client.parameters["application_name"], long[..63]);
+        assert_eq!(client.query_value("SHOW application_name"), long[..63]);
+    }
+}
+
+mod hosts {
+    use super::*;
+    use crate::harness::Cluster;
+
+    /// Returns the user CPU time of a process or thread, in clock ticks.
+    fn cpu_ticks(directory: &str) -> u64 {
+        let stat = std::fs::read_to_string(format!("{directory}/stat")).unwrap();
+        stat.rsplit_once(')').unwrap().1.split_whitespace().nth(11).unwrap().parse().unwrap()
+    }
+
+    /// The main thread's share of the worker's CPU time shows where the keys are derived, however busy the machine is.
+    #[test]
+    fn cleartext_guesses_are_checked_outside_the_event_loop() {
+        let cluster = Cluster::without_standbys();
+        let verifier = verifier_with_iterations(1_000_000);
+        cluster.on_primary("postgres", &format!("ALTER ROLE scram_user PASSWORD '{verifier}'"));
+        let conf = Conf::of(&cluster).without_auth_query().set("num_init_children", "1");
+        let rules = "host all postgres all trust\nhost all all all password\n";
+        let balancer = start(conf, rules, &format!("listed:{verifier}\n"));
+        let worker = balancer.worker_of(&Client::connect(&balancer.target("postgres")));
+        let ticks =
+            || [format!("/proc/{worker}"), format!("/proc/{worker}/task/{worker}")].map(|it| cpu_ticks(&it));
+        // The first password is compared with pool_passwd, and the second one is used for a login to the server.
+        for user in ["listed", "scram_user"] {
+            let before = ticks();
+            let refusal = Client::with_password(&balancer.target("postgres").with_user(user), "wrong").err();
+            assert_eq!(refusal.unwrap().code, "28P01");
+            let after = ticks();
+            let [all_threads, event_loop] = [0, 1].map(|index| after[index] - before[index]);
+            assert!(2 * event_loop < all_threads, "{user}: {event_loop} of {all_threads} ticks");
+        }
+    }
 }

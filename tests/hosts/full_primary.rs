@@ -138,6 +138,8 @@ fn withdrawn_access_ends_while_the_primary_is_full() {
     let cases = [
         ("unchanged", "COMMENT ON ROLE NAME IS 'same'", Ok(())),
         ("password", "ALTER ROLE NAME PASSWORD 'new'", Err("28P01")),
+        ("sent", "COMMENT ON ROLE NAME IS 'same'", Ok(())),
+        ("sent_old", "ALTER ROLE NAME PASSWORD 'new'", Err("28P01")),
         ("expired", "ALTER ROLE NAME VALID UNTIL '2000-01-01'", Err("28P01")),
         ("nologin", "ALTER ROLE NAME NOLOGIN", Err("28000")),
         ("noconnect", "REVOKE CONNECT ON DATABASE shop FROM NAME", Err("42501")),
@@ -153,10 +155,9 @@ fn withdrawn_access_ends_while_the_primary_is_full() {
     admin.run(&["SELECT pg_reload_conf()"]);
     // With the cached hashes, only the check of the access notices a change.
     let conf = conf(&cluster).set("auth_query_cache_expiry", "1h").set("num_init_children", "1");
-    let balancer = Balancer::start_with(
-        conf,
-        &[("pool_hba.conf", "local all all trust\nhost all postgres all trust\nhost all all all md5\n")],
-    );
+    let rules = "local all all trust\nhost all postgres all trust\nhost all user_sent,user_sent_old all password\n\
+                 host all all all md5\n";
+    let balancer = Balancer::start_with(conf, &[("pool_hba.conf", rules)]);
     let target = |name: &str| balancer.target("shop").with_user(&format!("user_{name}"));
     let mut run_as = |name: &str, sql: &str| admin.run(&[&sql.replace("NAME", &format!("user_{name}"))]);
     for (name, ..) in cases {

@@ -3,6 +3,7 @@
 //! Every call ends within its time limit, whatever the server does. For auxiliary processes and threads only:
 //! the event loop of a worker must never block.
 
+use std::cell::RefCell;
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -27,6 +28,12 @@ use postgres_protocol::IsNull;
 use postgres_protocol::message::frontend::{self as messages, BindError};
 use state::config::{Backend, KerberosLogin, PasswordCommand, RequireAuth};
 use state::shm::Purpose;
+
+thread_local! {
+    /// The SCRAM keys of this thread's logins. The lookups of all users wait while the thread of `auth_query` logs in, and a
+    /// stranger can cause such logins by naming other databases, so the keys must not be derived each time.
+    static SCRAM_KEYS: RefCell<SaltedKeys> = RefCell::default();
+}
 
 /// Default for the maximum size of a message in bytes.
 const MAX_MESSAGE: usize = 1 << 20;
@@ -428,16 +435,16 @@ impl Client {
             .with_channel_binding(self.stream.end_point())
             .with_ticket(target.kerberos.as_ref().map(|login| TicketRequest::new(login, &target.host)))
             .with_require_auth(target.require_auth);
-        let mut keys = SaltedKeys::default();
         let mut logged_in = false;
         loop {
             let (kind, body) = self.message(deadline)?;
             match kind {
                 b'R' => {
                     out.clear();
-                    logged_in =
-                        login.on_authentication(backend::authentication(&body)?, &mut out, &mut keys)?
-                            == Step::Done;
+                    let request = backend::authentication(&body)?;
+                    let step = SCRAM_KEYS
+                        .with_borrow_mut(|keys| login.on_authentication(request, &mut out, keys))?;
+                    logged_in = step == Step::Done;
                     wait_for_ticket(&mut login, &mut out, deadline)?;
                     self.send(&out, deadline)?;
                 }

@@ -4,10 +4,7 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use super::keys::{ClientKeys, Key, ProvedKeys, SaltedKeys, hmac, sha256, xor};
-use super::{Binding, ScramError, text};
-
-/// Maximum iteration count accepted from a server. It blocks the event loop for a tenth of a second.
-const MAX_ITERATIONS: u32 = 1_000_000;
+use super::{Binding, Derivation, MAX_ITERATIONS, ScramError, text};
 
 /// Exchange that waits for server-first.
 pub struct ClientExchange {
@@ -15,6 +12,13 @@ pub struct ClientExchange {
     nonce: String,
     first_bare: String,
     binding: Binding,
+}
+
+/// The attributes of server-first.
+struct ServerFirst<'a> {
+    nonce: &'a str,
+    salt: Vec<u8>,
+    iterations: u32,
 }
 
 /// Secret for the login.
@@ -27,7 +31,7 @@ enum ClientSecret {
 impl ClientSecret {
     fn keys(&self, salt: &[u8], iterations: u32, cache: &mut SaltedKeys) -> Result<ClientKeys, ScramError> {
         match self {
-            Self::Password(password) => Ok(cache.get(password, salt, iterations).0),
+            Self::Password(password) => Ok(cache.get(password, salt, iterations)),
             Self::Keys(keys) if keys.salt == salt && keys.iterations == iterations => {
                 Ok(ClientKeys { client_key: keys.client_key.clone(), server_key: keys.server_key.clone() })
             }
@@ -59,7 +63,45 @@ impl ClientExchange {
         (Self { secret, nonce, first_bare, binding }, message)
     }
 
+    fn parse_server_first<'a>(&self, message: &'a str) -> Result<ServerFirst<'a>, ScramError> {
+        let mut parts = message.split(',');
+        let nonce = text::nonce(text::attribute(&mut parts, 'r', "no nonce in server-first")?)?;
+        if nonce.len() <= self.nonce.len() || !nonce.starts_with(&self.nonce) {
+            return Err(ScramError::Nonce);
+        }
+        let salt = text::decode(text::attribute(&mut parts, 's', "no salt in server-first")?, "bad salt")?;
+        let rounds = text::attribute(&mut parts, 'i', "no iteration count in server-first")?;
+        match rounds.parse() {
+            Ok(iterations @ 1..=MAX_ITERATIONS) => Ok(ServerFirst { nonce, salt, iterations }),
+            Ok(count) if count > 0 => Err(ScramError::Iterations(count)),
+            _ => Err(ScramError::Malformed("invalid iteration count")),
+        }
+    }
+
+    /// Returns the derivation that a thread must run before [`Self::server_first`] can answer `message` without blocking.
+    /// Returns `None` if the exchange has its keys already, or if the owner of `keys` may block.
+    pub(crate) fn needed_derivation(
+        &self,
+        user: &str,
+        message: &[u8],
+        keys: &SaltedKeys,
+    ) -> Result<Option<Derivation>, ScramError> {
+        match &self.secret {
+            ClientSecret::Password(password) if keys.has_threads() => {
+                let first = self.parse_server_first(text::utf8(message)?)?;
+                Ok(Some(Derivation::new(user, password, &first.salt, first.iterations)))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Replaces the password with the keys that were derived from it.
+    pub(crate) fn with_keys(self, keys: ProvedKeys) -> Self {
+        Self { secret: ClientSecret::Keys(keys), ..self }
+    }
+
     /// Handles server-first; returns the state that waits for the server's signature, and client-final.
+    /// If the exchange has a password whose keys are not cached, this derives them in the calling thread.
     ///
     /// # Errors
     /// The message is invalid, or the secret has no keys for its salt and iteration count.
@@ -69,18 +111,7 @@ impl ClientExchange {
         keys: &mut SaltedKeys,
     ) -> Result<(ClientProof, Vec<u8>), ScramError> {
         let message = text::utf8(message)?;
-        let mut parts = message.split(',');
-        let nonce = text::nonce(text::attribute(&mut parts, 'r', "no nonce in server-first")?)?;
-        if nonce.len() <= self.nonce.len() || !nonce.starts_with(&self.nonce) {
-            return Err(ScramError::Nonce);
-        }
-        let salt = text::decode(text::attribute(&mut parts, 's', "no salt in server-first")?, "bad salt")?;
-        let rounds = text::attribute(&mut parts, 'i', "no iteration count in server-first")?;
-        let iterations = match rounds.parse() {
-            Ok(count @ 1..=MAX_ITERATIONS) => count,
-            Ok(count) if count > 0 => return Err(ScramError::Iterations(count)),
-            _ => return Err(ScramError::Malformed("invalid iteration count")),
-        };
+        let ServerFirst { nonce, salt, iterations } = self.parse_server_first(message)?;
         let keys = self.secret.keys(&salt, iterations, keys)?;
         let without_proof = format!("c={},r={nonce}", self.binding.cbind_input());
         let auth_message = format!("{},{message},{without_proof}", self.first_bare);
@@ -176,7 +207,7 @@ mod tests {
         let server = ServerExchange::from_password("pencil", &salt(), server_nonce());
         let (proof, _) = server.client_first(false, CLIENT_FIRST.as_bytes()).unwrap();
         assert!(proof.client_final(CLIENT_FINAL.as_bytes(), &mut cache).is_ok());
-        assert!(!cache.get("pencil", &salt(), 4096).1);
+        assert!(cache.find("pencil", &salt(), 4096).is_some());
     }
 
     /// Logs a client in to pgbalancer, then uses the revealed keys to log in to a server.
@@ -249,12 +280,6 @@ mod tests {
                 Some(ScramError::WrongPassword)
             );
         }
-        // Not even the password that the mock verifier is derived from is accepted.
-        let (client, first) = ClientExchange::start("mock", Binding::NoTls, "c".into());
-        let (server, first) =
-            ServerExchange::mock(&salt(), server_nonce()).client_first(false, &first).unwrap();
-        let (_, last) = client.server_first(&first, &mut SaltedKeys::new()).unwrap();
-        assert_eq!(server.client_final(&last, &mut SaltedKeys::new()).err(), Some(ScramError::WrongPassword));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -13,8 +14,10 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-use super::mock;
+use super::derivation::{Derivation, DerivationError, DerivationThreads};
 use super::text::{decode, decode_key};
+use super::{MAX_ITERATIONS, mock};
+use base::net::Waker;
 use state::shm::Segment;
 
 pub(super) type Key = Zeroizing<[u8; 32]>;
@@ -47,7 +50,7 @@ fn saslprep(password: &str) -> Zeroizing<String> {
 }
 
 /// Computes SaltedPassword, which takes half a millisecond at 4096 iterations.
-fn salted(password: &str, salt: &[u8], iterations: u32) -> Key {
+pub(super) fn salted(password: &str, salt: &[u8], iterations: u32) -> Key {
     let password = saslprep(password);
     let mut key = Zeroizing::new([0; 32]);
     let sha256 = MessageDigest::sha256();
@@ -110,7 +113,12 @@ impl Verifier {
         self.iterations
     }
 
-    /// True if this is the verifier of `password`. Takes as long as a login.
+    /// Describes the derivation of the keys that `password` has with the salt and the iteration count of this verifier.
+    pub fn derivation_for(&self, user: &str, password: &str) -> Derivation {
+        Derivation::new(user, password, &self.salt, self.iterations)
+    }
+
+    /// True if this is the verifier of `password`. It derives the keys, so an event loop must not call it.
     pub fn matches_password(&self, password: &str) -> bool {
         let derived = Verifier::derive(password, &self.salt, self.iterations);
         derived.stored_key.ct_eq(&*self.stored_key).into()
@@ -134,7 +142,7 @@ impl fmt::Debug for Verifier {
     }
 }
 
-/// Keys that a client revealed by proving a verifier.
+/// Keys that a client revealed by proving a verifier, or that were derived from the password that it sent.
 /// They suffice to log in as that user to any server that has the same verifier, and reveal no more than the
 /// client has sent.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
@@ -153,6 +161,11 @@ impl ProvedKeys {
             client_key,
             server_key: verifier.server_key.clone(),
         }
+    }
+
+    pub(super) fn derived(salted: &Key, salt: &[u8], iterations: u32) -> Self {
+        let ClientKeys { client_key, server_key } = ClientKeys::new(salted);
+        Self { salt: salt.to_vec(), iterations, client_key, server_key }
     }
 
     pub(crate) fn server_key(&self) -> &[u8] {
@@ -190,6 +203,8 @@ pub struct SaltedKeys {
     entries: LruCache<(Vec<u8>, u32), Entry>,
     /// Shared memory with the keys of all processes.
     shared: Option<Segment>,
+    /// `None` if the owner may block, and so derives keys in its own thread.
+    threads: Option<DerivationThreads>,
 }
 
 struct Entry {
@@ -204,7 +219,7 @@ impl SaltedKeys {
         // Grows as needed: reserving the full table would cost every worker its memory.
         let mut entries = LruCache::unbounded();
         entries.resize(CACHED_KEYS);
-        Self { entries, shared: None }
+        Self { entries, shared: None, threads: None }
     }
 
     /// Creates a cache that shares its keys with the other processes.
@@ -212,32 +227,98 @@ impl SaltedKeys {
         Self { shared: Some(segment), ..Self::new() }
     }
 
-    /// Returns the keys, and whether they had to be derived.
-    pub(super) fn get(&mut self, password: &str, salt: &[u8], iterations: u32) -> (ClientKeys, bool) {
-        let name = (salt.to_vec(), iterations);
-        let tag = sha256(password.as_bytes());
-        match self.entries.get(&name) {
-            Some(entry) if bool::from(entry.password.ct_eq(&*tag)) => (ClientKeys::new(&entry.salted), false),
-            _ => {
-                let (salted, is_new) = self.salted(password, &tag, salt, iterations);
-                let keys = ClientKeys::new(&salted);
-                self.entries.put(name, Entry { password: tag, salted });
-                (keys, is_new)
+    /// Moves derivations to threads. They trigger `waker` for each result; the owner must then call [`Self::start_waiting`].
+    pub fn with_threads(self, waker: Waker) -> Self {
+        Self { threads: Some(DerivationThreads::new(waker)), ..self }
+    }
+
+    pub(super) fn has_threads(&self) -> bool {
+        self.threads.is_some()
+    }
+
+    /// Starts the derivations that have waited for a free thread.
+    pub fn start_waiting(&mut self) {
+        if let Some(threads) = &mut self.threads {
+            threads.start_waiting();
+        }
+    }
+
+    /// Starts or queues a derivation, whether or not its keys are cached. Without threads, it is finished on return.
+    ///
+    /// # Errors
+    /// The iteration count is too high, or too many derivations are waiting.
+    pub fn derive(&mut self, wanted: Derivation) -> Result<Arc<Derivation>, DerivationError> {
+        if wanted.iterations > MAX_ITERATIONS {
+            return Err(DerivationError::TooManyIterations(wanted.iterations));
+        }
+        match &mut self.threads {
+            Some(threads) => threads.submit(wanted),
+            None => {
+                wanted.run();
+                Ok(Arc::new(wanted))
             }
         }
     }
 
-    /// Takes the key from shared memory, or derives it and stores it there.
-    fn salted(&self, password: &str, tag: &Key, salt: &[u8], iterations: u32) -> (Key, bool) {
-        let place = self.shared.zip(SharedKeySlot::of(tag, salt, iterations));
-        if let Some(left) = place.as_ref().and_then(|(segment, place)| place.key(segment)) {
-            return (left, false);
+    /// Like [`Self::derive`], but returns a finished derivation if the keys are known.
+    ///
+    /// # Errors
+    /// As for [`Self::derive`].
+    pub fn find_or_derive(&mut self, wanted: Derivation) -> Result<Arc<Derivation>, DerivationError> {
+        if let Some(salted) = self.find(&wanted.password, &wanted.salt, wanted.iterations) {
+            wanted.result.get_or_init(|| Ok(salted));
+            return Ok(Arc::new(wanted));
         }
-        let salted = salted(password, salt, iterations);
-        if let Some((segment, place)) = &place {
-            place.store(segment, &salted);
+        match self.threads.as_ref().and_then(|threads| threads.find_finished(&wanted)) {
+            Some(finished) => Ok(finished),
+            None => self.derive(wanted),
         }
-        (salted, true)
+    }
+
+    /// Caches the result of a derivation after a server has accepted it. If wrong passwords were cached too, a stranger could
+    /// displace the keys of the right ones.
+    pub(crate) fn remember(&mut self, accepted: &Derivation) {
+        let Derivation { password, salt, iterations, result, .. } = accepted;
+        if let Some(Ok(salted)) = result.get()
+            && self.find(password, salt, *iterations).is_none()
+        {
+            self.store(password, salt, *iterations, salted);
+        }
+    }
+
+    /// Returns the keys from the cache, or else derives them in the calling thread and caches them.
+    pub(super) fn get(&mut self, password: &str, salt: &[u8], iterations: u32) -> ClientKeys {
+        let salted = self.find(password, salt, iterations).unwrap_or_else(|| {
+            let salted = salted(password, salt, iterations);
+            self.store(password, salt, iterations, &salted);
+            salted
+        });
+        ClientKeys::new(&salted)
+    }
+
+    /// Returns SaltedPassword if this process or another one has cached it.
+    pub(super) fn find(&mut self, password: &str, salt: &[u8], iterations: u32) -> Option<Key> {
+        let name = (salt.to_vec(), iterations);
+        let tag = sha256(password.as_bytes());
+        if let Some(entry) = self.entries.get(&name)
+            && bool::from(entry.password.ct_eq(&*tag))
+        {
+            return Some(entry.salted.clone());
+        }
+        let segment = self.shared.as_ref()?;
+        let salted = SharedKeySlot::of(&tag, salt, iterations)?.key(segment)?;
+        self.entries.put(name, Entry { password: tag, salted: salted.clone() });
+        Some(salted)
+    }
+
+    fn store(&mut self, password: &str, salt: &[u8], iterations: u32, salted: &Key) {
+        let tag = sha256(password.as_bytes());
+        if let Some(segment) = &self.shared
+            && let Some(slot) = SharedKeySlot::of(&tag, salt, iterations)
+        {
+            slot.store(segment, salted);
+        }
+        self.entries.put((salt.to_vec(), iterations), Entry { password: tag, salted: salted.clone() });
     }
 }
 
@@ -319,15 +400,10 @@ mod tests {
     #[test]
     fn changed_password_invalidates_cached_keys() {
         let mut keys = SaltedKeys::new();
-        let mut get = |password| {
-            let (keys, is_new) = keys.get(password, b"salt", 2);
-            (keys.client_key, is_new)
-        };
-        let (one, is_new) = get("one");
-        assert!(is_new);
-        assert_eq!(get("one"), (one.clone(), false));
-        let (two, is_new) = get("two");
-        assert!(is_new && two != one);
+        let one = keys.get("one", b"salt", 2).client_key;
+        assert_eq!(keys.find("one", b"salt", 2), Some(salted("one", b"salt", 2)));
+        assert_eq!(keys.find("two", b"salt", 2), None);
+        assert_ne!(keys.get("two", b"salt", 2).client_key, one);
         assert_eq!(keys.entries.len(), 1);
     }
 
@@ -335,17 +411,23 @@ mod tests {
     fn key_is_derived_once_for_all_processes() {
         mock::salt_for("", &mut base::sys::random::fill);
         let segment = Segment::create(Sizes::default()).unwrap();
-        let of_a_process = |password, salt: &[u8], iterations| {
-            let (keys, is_new) = SaltedKeys::shared(segment).get(password, salt, iterations);
-            (keys.client_key, is_new)
-        };
-        let (key, is_new) = of_a_process("password", b"salt", 2);
-        assert!(is_new && key == SaltedKeys::new().get("password", b"salt", 2).0.client_key);
-        assert_eq!(of_a_process("password", b"salt", 2), (key, false));
-        assert!(
+        SaltedKeys::shared(segment).get("password", b"salt", 2);
+        let mut other_process = SaltedKeys::shared(segment);
+        assert_eq!(other_process.find("password", b"salt", 2), Some(salted("password", b"salt", 2)));
+        for (password, salt, iterations) in
             [("other", "salt", 2), ("password", "tlas", 2), ("password", "salt", 3)]
-                .into_iter()
-                .all(|(password, salt, iterations)| of_a_process(password, salt.as_bytes(), iterations).1)
-        );
+        {
+            assert_eq!(other_process.find(password, salt.as_bytes(), iterations), None);
+        }
+    }
+
+    #[test]
+    fn only_accepted_passwords_are_cached() {
+        let mut keys = SaltedKeys::new();
+        let right = keys.find_or_derive(Derivation::new("ann", "right", b"salt", 2)).unwrap();
+        keys.remember(&right);
+        keys.find_or_derive(Derivation::new("ann", "wrong", b"salt", 2)).unwrap();
+        assert_eq!(keys.find("wrong", b"salt", 2), None);
+        assert_eq!(keys.find("right", b"salt", 2), Some(salted("right", b"salt", 2)));
     }
 }

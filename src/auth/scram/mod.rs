@@ -7,12 +7,14 @@ use base64::engine::general_purpose::STANDARD;
 use thiserror::Error;
 
 mod client;
+mod derivation;
 mod keys;
 mod mock;
 mod server;
 mod text;
 
 pub use client::{ClientExchange, ClientProof};
+pub use derivation::{Derivation, DerivationError};
 pub use keys::{ProvedKeys, SaltedKeys, Verifier};
 pub use mock::set_mock_secret;
 pub use server::{ServerExchange, ServerProof};
@@ -60,6 +62,10 @@ impl Binding {
 
 /// Iteration count of verifiers derived by pgbalancer; PostgreSQL's default.
 pub(super) const ITERATIONS: u32 = 4096;
+
+/// Highest iteration count with which keys are derived for a server or for a client's password. That takes a third of a second,
+/// and cannot be interrupted. PostgreSQL allows counts that would take ten minutes.
+const MAX_ITERATIONS: u32 = 1_000_000;
 
 /// Why an exchange failed. The texts are for the log.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

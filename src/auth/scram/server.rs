@@ -1,5 +1,5 @@
 //! Server side of SCRAM, for logins of clients.
-//! An unknown user causes the same messages and takes the same time as a known one.
+//! An unknown user causes the same messages as a known one, and its proof is checked in the same way.
 
 use std::hint::black_box;
 
@@ -31,7 +31,9 @@ impl ServerSecret {
     }
 
     /// Checks the proof; returns ServerKey, and the revealed keys if only a verifier is known.
-    /// Each refusal costs one key derivation, so that its duration does not reveal the reason.
+    ///
+    /// As in PostgreSQL (`verify_client_proof`), the check is two hashes, whatever the iteration count of the role is. Only a plain
+    /// password in pool_passwd must be turned into a verifier first. That happens once for all workers, with our own low count.
     fn check(
         self,
         proof: &[u8; 32],
@@ -40,25 +42,24 @@ impl ServerSecret {
     ) -> Option<(Key, Option<ProvedKeys>)> {
         let is_mock = matches!(self, Self::Mock { .. });
         let is_verifier = matches!(self, Self::Verifier(_));
-        let (verifier, was_derived) = match self {
+        let verifier = match self {
             Self::Password { password, salt } => {
-                let (keys, is_new) = keys.get(&password, &salt, ITERATIONS);
-                (Verifier::of(keys, &salt, ITERATIONS), is_new)
+                Verifier::of(keys.get(&password, &salt, ITERATIONS), &salt, ITERATIONS)
             }
-            Self::Verifier(verifier) => (verifier, false),
-            Self::Mock { salt } => (Verifier::derive("mock", &salt, ITERATIONS), true),
+            Self::Verifier(verifier) => verifier,
+            Self::Mock { salt } => Verifier {
+                iterations: ITERATIONS,
+                salt,
+                stored_key: Key::default(),
+                server_key: Key::default(),
+            },
         };
         match black_box(recover_client_key(&verifier, proof, message)) {
             Some(client_key) if !is_mock => {
                 let proved_keys = is_verifier.then(|| ProvedKeys::new(&verifier, client_key));
                 Some((verifier.server_key, proved_keys))
             }
-            _ => {
-                if !was_derived {
-                    black_box(Verifier::derive("mock", &verifier.salt, verifier.iterations));
-                }
-                None
-            }
+            _ => None,
         }
     }
 }

@@ -25,7 +25,7 @@ pub enum FailureKind {
     /// The server has reached this connection limit, and sessions share the existing connections.
     /// `None`: the server reported the limit a moment ago and was not asked again.
     TooManyConnections(Option<Limit>),
-    /// This host lacks file descriptors, memory or ports for the connection; nothing is known about the server.
+    /// This host lacks file descriptors, memory, ports or threads for the connection; nothing is known about the server.
     Shortage,
     /// The server requires a password in this way, and no suitable one is known.
     NoPassword(RequestedAuth),

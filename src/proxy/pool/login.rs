@@ -193,6 +193,30 @@ impl Login {
         )
     }
 
+    /// Appends the answer that had to wait for a thread, if it is ready now: a Kerberos ticket or a SCRAM proof.
+    pub(super) fn resume(&mut self, out: &mut Vec<u8>, keys: &mut SaltedKeys) -> Result<(), Failure> {
+        self.auth.send_ticket(out).map_err(|error| self.to_failure(&error))?;
+        self.auth.send_proof(out, keys).map_err(|error| self.to_failure(&error))
+    }
+
+    fn to_failure(&self, error: &LoginError) -> Failure {
+        let requested_auth = self.auth.requested_auth();
+        let text = error.to_string();
+        match error {
+            LoginError::NoSecret { .. } => Failure::no_password(text, requested_auth),
+            // The client can send the password that a hash in pool_passwd does not reveal.
+            LoginError::Unusable { .. } if requested_auth == RequestedAuth::Password => {
+                Failure::no_password(text, requested_auth)
+            }
+            LoginError::Scram(ScramError::OtherVerifier) => {
+                Failure { kind: FailureKind::Denied, ..Failure::permanent(text) }
+            }
+            // A full queue says nothing about the password or the server, so the session may try again.
+            LoginError::Derivation(_) => Failure::shortage(text),
+            _ => Failure::permanent(text),
+        }
+    }
+
     /// Handles one frame.
     ///
     /// # Errors
@@ -210,19 +234,7 @@ impl Login {
         match header.kind {
             backend::AUTHENTICATION => {
                 let message = backend::authentication(body).map_err(|e| broken(&e))?;
-                let result = self.auth.on_authentication(message, out, keys);
-                let requested_auth = self.auth.requested_auth();
-                result.map_err(|e| match e {
-                    LoginError::NoSecret { .. } => Failure::no_password(e.to_string(), requested_auth),
-                    // The client can send the password that a hash in pool_passwd does not reveal.
-                    LoginError::Unusable { .. } if requested_auth == RequestedAuth::Password => {
-                        Failure::no_password(e.to_string(), requested_auth)
-                    }
-                    LoginError::Scram(ScramError::OtherVerifier) => {
-                        Failure { kind: FailureKind::Denied, ..Failure::permanent(e.to_string()) }
-                    }
-                    _ => Failure::permanent(e.to_string()),
-                })?;
+                self.auth.on_authentication(message, out, keys).map_err(|error| self.to_failure(&error))?;
             }
             backend::PARAMETER_STATUS => {
                 let (name, value) = backend::parameter_status(body).map_err(|e| broken(&e))?;

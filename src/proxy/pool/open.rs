@@ -125,10 +125,11 @@ impl Pool {
         Checkout::Failed(failure)
     }
 
-    /// Continues the connections that waited for a thread: for a password, a name lookup or a Kerberos ticket.
+    /// Continues the connections that waited for a thread: for a password, a name lookup, SCRAM keys or a Kerberos ticket.
     ///
     /// Returns the nodes that have a new address.
     pub(crate) fn on_resolved(&mut self, wire: &mut dyn Transport, now: Instant) -> Vec<NodeId> {
+        self.salted_keys.start_waiting();
         self.on_passwords(wire, now);
         let hosts = self.resolver.collect(now);
         let moved = hosts.iter().flat_map(|host| self.replace_old_addresses(wire, host, now)).collect();
@@ -137,7 +138,7 @@ impl Pool {
         }
         for slot in (0..self.connections.len() as u32).map(PoolSlot) {
             self.retry_resolving(wire, slot, now);
-            self.send_ticket(wire, slot);
+            self.resume_login(wire, slot);
         }
         moved
     }
@@ -301,12 +302,13 @@ impl Pool {
         wire.send(backend.conn, &out);
     }
 
-    /// Continues a login that waits for a Kerberos ticket.
-    fn send_ticket(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
-        let Some(ServerConn { phase: Phase::Login(login), conn, .. }) = self.get(slot) else { return };
+    /// Continues a login that waits for a Kerberos ticket or for its SCRAM keys.
+    fn resume_login(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+        let connection = self.connections.get_mut(slot.index()).and_then(Option::as_mut);
+        let Some(ServerConn { phase: Phase::Login(login), conn, .. }) = connection else { return };
         let mut out = Vec::new();
-        if let Err(error) = login.auth.send_ticket(&mut out) {
-            self.fail_connection(wire, slot, Failure::permanent(error.to_string()));
+        if let Err(failure) = login.resume(&mut out, &mut self.salted_keys) {
+            self.fail_connection(wire, slot, failure);
         } else if !out.is_empty() {
             wire.send(*conn, &out);
         }

@@ -80,6 +80,8 @@ pub(crate) enum WaitFor {
     ConnectionLimit,
     /// The result of `auth_query`, or a change of its node.
     UserLookup,
+    /// The thread that derives SCRAM keys from the client's password.
+    KeyDerivation,
     /// The end of a pause.
     Resume,
     /// The sessions or server connections of a database must end.

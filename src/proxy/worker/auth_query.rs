@@ -189,7 +189,7 @@ impl Worker {
             );
             false
         });
-        for slot in self.sessions.find_slots(Client::awaits_server_check) {
+        for slot in self.sessions.find_slots(Client::awaits_thread) {
             self.with_session(slot, |_, ctx| ctx.client.wake());
         }
     }

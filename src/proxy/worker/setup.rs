@@ -65,7 +65,7 @@ impl Worker {
             net.open_mailbox(mailbox, MAILBOX)?;
             pool.has_mailbox = true;
         }
-        pool.salted_keys = SaltedKeys::shared(context.segment);
+        pool.salted_keys = SaltedKeys::shared(context.segment).with_threads(waker.clone());
         pool.connectors = to_connectors(&context.access_config.tls.servers);
         pool.roles.configure(&context.config);
         let row = WorkerRow {

@@ -115,9 +115,17 @@ impl Client {
         }
     }
 
-    /// True if the session waits for a thread that asks a server.
-    pub(crate) fn awaits_server_check(&self) -> bool {
-        matches!(self.wait(), Some(WaitFor::UserLookup | WaitFor::SuperuserCheck | WaitFor::StoppedNodes))
+    /// True if the session waits for a thread that asks a server or derives keys.
+    pub(crate) fn awaits_thread(&self) -> bool {
+        matches!(
+            self.wait(),
+            Some(
+                WaitFor::UserLookup
+                    | WaitFor::KeyDerivation
+                    | WaitFor::SuperuserCheck
+                    | WaitFor::StoppedNodes
+            )
+        )
     }
 
     /// Lets the time limit for the next wait for the cluster begin anew; returns whether one has run.

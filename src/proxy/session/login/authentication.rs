@@ -14,7 +14,7 @@ use crate::pool::{Failure, FailureKind, KnownLogin};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, Step};
 use crate::session::worker::WorkerTask;
-use auth::client_login::{AuthMethod, ClientLogin, Outcome, check_password, simulate_password_check};
+use auth::client_login::{AuthMethod, ClientLogin, Outcome};
 use auth::external::{LookupRequest, LookupResult};
 use auth::hba::{self, HbaMatch, Host, Interface, Map, Method};
 use auth::password::Password;
@@ -185,10 +185,7 @@ impl Login {
                 let text = format!("{method} authentication failed for user \"{}\"", ctx.client.key().user);
                 self.reject_authentication(ctx, sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, &text, &why);
             }
-            (_, LookupResult::Failed(why)) => {
-                base::log::Line::new(base::log::Level::Log, TOO_MANY_WAITING).detail(&why).emit();
-                ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, TOO_MANY_WAITING);
-            }
+            (_, LookupResult::Failed(why)) => reject_overloaded(ctx, &why),
             _ => {
                 self.reject_authentication(
                     ctx,
@@ -311,30 +308,7 @@ impl Login {
         let sent = Rc::new(Secret::Plain((*password).to_owned().into()));
         let user = ctx.client.key().user.clone();
         match checker.clone() {
-            PasswordChecker::Internal => {
-                let passwords = Rc::clone(&ctx.shared.auth.passwords);
-                let secret = passwords.get(&user).or(self.auth_query_secret.as_deref());
-                // If the check of a verifier takes time for some users, it must take the same time for all.
-                let has_slow_checks = passwords.has_verifiers() || !ctx.config.auth_query.is_empty();
-                if has_slow_checks && !matches!(secret, Some(Secret::Scram(_))) {
-                    simulate_password_check(&password);
-                }
-                let checked = secret.map(|secret| check_password(&user, secret, &password));
-                if checked == Some(Ok(())) {
-                    ctx.client.keep_secret(Some(sent));
-                    return self.accept(ctx);
-                }
-                self.password_error = checked.and_then(Result::err);
-                if self.is_checked_only_here(ctx) {
-                    let why = self.password_error.take();
-                    return self
-                        .reject_password(ctx, why.as_deref().unwrap_or("the user is not in pool_passwd"));
-                }
-                ctx.client.keep_unverified_password(sent);
-                ctx.enter_endpoint();
-                self.phase = LoginPhase::AwaitingServer { is_authenticated: false };
-                self.attach_first_server(ctx);
-            }
+            PasswordChecker::Internal => self.start_cleartext_check(ctx, password),
             PasswordChecker::OAuth(options) => self.check_token(ctx, options, password),
             PasswordChecker::Pam(options) => {
                 let check = ExternalCheck::Password {
@@ -516,6 +490,12 @@ impl Login {
         ctx.shared.segment.failures.count(CountedFailure::Client);
         ctx.fatal_with(sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, message, Some(&why), Some(hint));
     }
+}
+
+/// Rejects a client whose check found no thread. The reason is only logged.
+pub(super) fn reject_overloaded(ctx: &mut Ctx<'_>, why: &str) {
+    base::log::Line::new(base::log::Level::Log, TOO_MANY_WAITING).detail(why).emit();
+    ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, TOO_MANY_WAITING);
 }
 
 /// The message includes the remedy, since many drivers show no hint.

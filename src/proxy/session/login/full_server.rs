@@ -6,6 +6,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
 
 use super::locks::reject_role;
 use super::user_lookup::subject;
@@ -18,6 +19,8 @@ use auth::client_login::is_same_password;
 use auth::pgclient::access::{Access, Closed};
 use auth::pgclient::kept_lookups::Keepers;
 use auth::pgclient::user_record::{Question, Source, Subject, UserRecord};
+use auth::pool_passwd::Secret;
+use auth::scram::Derivation;
 use auth::server_login::RequestedAuth;
 use base::types::NodeId;
 use base::wire::sqlstate;
@@ -31,6 +34,8 @@ pub(super) struct AccessCheck {
     known: KnownLogin,
     /// `RecentLogins::changes` before the query.
     changes: u64,
+    /// Set if the session's password is being compared with a SCRAM verifier that the query has returned.
+    derivation: Option<Arc<Derivation>>,
 }
 
 impl Login {
@@ -62,25 +67,36 @@ impl Login {
         ctx.shared.tasks.push(WorkerTask::RunAuthQuery(Arc::clone(&lookup)));
         self.has_checked_access = true;
         let changes = ctx.shared.segment.logins.changes();
-        self.phase = LoginPhase::AwaitingAccessCheck(Box::new(AccessCheck { lookup, id, known, changes }));
+        self.phase = LoginPhase::AwaitingAccessCheck(Box::new(AccessCheck {
+            lookup,
+            id,
+            known,
+            changes,
+            derivation: None,
+        }));
         ctx.client.begin_wait(WaitFor::UserLookup);
         true
     }
 
     /// Called after each wait.
     pub(super) fn continue_access_check(&mut self, ctx: &mut Ctx<'_>) {
-        let LoginPhase::AwaitingAccessCheck(check) = &self.phase else { return };
-        let Some(answer) = check.lookup.answer().get() else {
+        let LoginPhase::AwaitingAccessCheck(check) = &mut self.phase else { return };
+        let lookup = Arc::clone(&check.lookup);
+        let id = check.id;
+        let Some(answer) = lookup.answer().get() else {
             return ctx.client.begin_wait(WaitFor::UserLookup);
         };
         match answer {
-            Ok(UserRecord::Access(access)) => self.apply_access(ctx, check, access),
+            Ok(UserRecord::Access(access)) => match check.has_current_password(ctx, access) {
+                Poll::Ready(has_password) => self.apply_access(ctx, access, has_password),
+                Poll::Pending => return ctx.client.begin_wait(WaitFor::KeyDerivation),
+            },
             Ok(_) => {}
             Err(error) => {
                 base::log!(Log, "could not check the access of user \"{}\": {error}", ctx.client.key().user)
             }
         }
-        ctx.shared.segment.logins.release_claim(check.id);
+        ctx.shared.segment.logins.release_claim(id);
         if !ctx.client.is_closed() {
             self.phase = LoginPhase::AwaitingServer { is_authenticated: true };
             ctx.client.require_login(LoginNeed::None);
@@ -89,8 +105,8 @@ impl Login {
     }
 
     /// Rejects the client as the server would, or records the login as accepted, or leaves the decision to a real login.
-    fn apply_access(&self, ctx: &mut Ctx<'_>, check: &AccessCheck, access: &Access) {
-        let has_password = has_current_password(ctx, &check.known, access);
+    fn apply_access(&self, ctx: &mut Ctx<'_>, access: &Access, has_password: Option<bool>) {
+        let LoginPhase::AwaitingAccessCheck(check) = &self.phase else { return };
         if has_password == Some(false) {
             self.reject_password(ctx, "the password of the role has changed or expired");
         } else if !access.can_log_in {
@@ -131,19 +147,33 @@ fn subject_with_kept_connection(ctx: &Ctx<'_>, node: NodeId) -> Option<Subject> 
     Some(Subject { access_to: Some(ctx.client.key().dbname().to_owned()), ..subject })
 }
 
-/// Returns whether the server would accept the password of the session; `None` if that is unknown.
-fn has_current_password(ctx: &Ctx<'_>, known: &KnownLogin, access: &Access) -> Option<bool> {
-    let key = ctx.client.key();
-    if !known.auth_kind.checks_password() || ctx.pool.has_password_command(known.node, key) {
-        return Some(true);
+impl AccessCheck {
+    /// Returns whether the server would accept the password of the session; `None` if that is unknown.
+    fn has_current_password(&mut self, ctx: &mut Ctx<'_>, access: &Access) -> Poll<Option<bool>> {
+        let key = ctx.client.key();
+        if !self.known.auth_kind.checks_password() || ctx.pool.has_password_command(self.known.node, key) {
+            return Poll::Ready(Some(true));
+        }
+        // The server may pass a cleartext password to LDAP or PAM.
+        if self.known.auth_kind == RequestedAuth::Password {
+            return Poll::Ready(None);
+        }
+        if !access.is_password_valid {
+            return Poll::Ready(Some(false));
+        }
+        let own = ctx.pool.secret_for(&key.user, ctx.client.checkout_request(std::time::Duration::ZERO));
+        let (Some(own), Some(stored)) = (own, &access.password) else { return Poll::Ready(None) };
+        let (Secret::Plain(password), Secret::Scram(verifier)) = (own, stored) else {
+            return Poll::Ready(is_same_password(&key.user, own, stored));
+        };
+
+        // The keys are usually cached. If the role has a new password, a thread must derive them. Should that fail, the result
+        // is unknown, and a real login decides.
+        if self.derivation.is_none() {
+            let wanted = verifier.derivation_for(&key.user, password);
+            self.derivation = ctx.pool.salted_keys.find_or_derive(wanted).ok();
+        }
+        let Some(derivation) = &self.derivation else { return Poll::Ready(None) };
+        derivation.keys().map(|keys| is_same_password(&key.user, &Secret::Proved(keys.ok()?), stored))
     }
-    // The server may pass a cleartext password to LDAP or PAM.
-    if known.auth_kind == RequestedAuth::Password {
-        return None;
-    }
-    if !access.is_password_valid {
-        return Some(false);
-    }
-    let own = ctx.pool.secret_for(&key.user, ctx.client.checkout_request(std::time::Duration::ZERO))?;
-    is_same_password(&key.user, own, access.password.as_ref()?)
 }

@@ -1,6 +1,7 @@
 //! A session from its first packet until the client has logged in. Then another kind of session takes over.
 
 mod authentication;
+mod cleartext;
 mod first_server;
 mod full_server;
 mod gss;
@@ -14,7 +15,7 @@ mod startup;
 mod user_lookup;
 
 use std::rc::Rc;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::time::Instant;
 
 use crate::pool::Failure;
@@ -27,6 +28,7 @@ use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::handler::Handler;
 use auth::client_login::{ClientLogin, NO_CHANNEL_BINDING};
 use auth::pool_passwd::Secret;
+use auth::scram::Derivation;
 use authentication::{ExternalCheck, PasswordChecker};
 use base::types::{NodeId, PoolSlot};
 use base::wire::{frame, sqlstate};
@@ -61,6 +63,10 @@ pub(crate) struct Login {
     /// users are in pool_passwd.
     password_error: Option<String>,
 
+    /// The derivation from the check of the cleartext password. A server login with that password follows, and finds the keys as
+    /// long as we hold them. Otherwise it would occupy a server connection while it queues for the same work again.
+    password_derivation: Option<Arc<Derivation>>,
+
     /// Password or verifier from `auth_query`, until the client is authenticated.
     auth_query_secret: Option<Rc<Secret>>,
 
@@ -94,6 +100,11 @@ enum LoginPhase {
         login: Box<ClientLogin>,
         checker: PasswordChecker,
     },
+    /// Waits for the keys that the check of a cleartext password needs.
+    AwaitingKeys {
+        check: Box<cleartext::CleartextCheck>,
+        derivation: Arc<Derivation>,
+    },
     /// Waits for another thread: host name lookup, PAM or LDAP.
     AwaitingExternalCheck {
         check: Box<ExternalCheck>,
@@ -123,6 +134,7 @@ impl Login {
             LoginPhase::AwaitingLookup(_) | LoginPhase::AwaitingAccessCheck(_) => {
                 Err(WaitFor::UserLookup.into())
             }
+            LoginPhase::AwaitingKeys { .. } => Err(WaitFor::KeyDerivation.into()),
             _ => Err(WaitFor::Login.into()),
         }
     }
@@ -133,6 +145,7 @@ impl Login {
             LoginPhase::AwaitingServer { .. } => self.attach_first_server(ctx),
             LoginPhase::AwaitingLookup(_) => self.continue_lookup(ctx),
             LoginPhase::AwaitingAccessCheck(_) => self.continue_access_check(ctx),
+            LoginPhase::AwaitingKeys { .. } => self.continue_cleartext_check(ctx),
             LoginPhase::Complete(stage) => {
                 return Some((stage, std::mem::take(&mut self.core)));
             }
