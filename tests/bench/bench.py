@@ -33,6 +33,7 @@ import published
 import replays
 import slow_standby
 import stacks
+import strangers
 import waits
 import report
 import workers
@@ -45,7 +46,7 @@ from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample"]
 IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-4") for count in (1000, 10000)]
 WITH_OWN_SERVERS = {**replays.PARTS, **waits.PARTS, **own_work.PARTS, "pages": pages.measure, "clusters": clusters.measure,
-                    "stacks": stacks.measure, "slow-standby": slow_standby.measure, **applications.PARTS}
+                    "stacks": stacks.measure, "slow-standby": slow_standby.measure, "strangers": strangers.measure, **applications.PARTS}
 PARTS = ["peers", *WITH_OWN_SERVERS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
          "failover", "api", "balance", "workers", "catalog", "idle"]
 
@@ -272,7 +273,7 @@ def main():
     names = options.only.split(",") if options.only else list(ABOUT | ABOUT_POOLING)
     # These parts have servers of their own, or need only the primary. They use no relays.
     is_small = options.publish or set(options.parts.split(",")) <= {*replays.PARTS, *waits.PARTS, *own_work.PARTS, "pages", "clusters", "stacks",
-                                                                    "slow-standby", "workers", "idle"}
+                                                                    "slow-standby", "strangers", "workers", "idle"}
     size = {"scale": 1, "standbys": 0} if is_small else {}
     with Servers(options.bin, options.cluster, **size) as servers:
         targets = Targets(servers, os.path.abspath(options.program), options.earlier)

@@ -84,6 +84,22 @@ def strict_reads_table(modes):
                   for name, mode in modes.items()])
 
 
+def strangers_table(scenes):
+    """Also says whether the target is met. The first scene has no strangers."""
+    def cell(scene, request):
+        failed = scene["failed"][request]
+        return f"{scene['longest_ms'][request]:.0f} ms" + (f", **{failed} failed**" if failed else "")
+
+    quiet, *attacks = scenes.values()
+    added = max(ms - quiet["longest_ms"][request] for scene in attacks for request, ms in scene["longest_ms"].items())
+    is_met = added <= 100 and not any(any(scene["failed"].values()) for scene in attacks)
+    rows = [[title, *(cell(scene, request) for request in quiet["longest_ms"]), f"{scene['guesses']:,.0f}"]
+            for title, scene in scenes.items()]
+    return (table(["strangers", *quiet["longest_ms"], "refused guesses per second"], rows)
+            + f"\n\nThe strangers added at most {max(added, 0):.0f} ms. The target of 100 ms without a failed request is "
+            + ("met." if is_met else "**not met**."))
+
+
 def own_cpu_sentence(sites):
     count = sum(site["own_ms"]["pgbalancer"] > site["direct_ms"] * (1 - site["to_direct"]["pgbalancer"]) for site in sites.values())
     return (f"For {count} of these {len(sites)} applications, pgbalancer itself uses more CPU time than it saves on the server.\n"
@@ -167,7 +183,7 @@ def latency_chart(scene):
 
 
 BLOCKS = {"sites": sites_table, "waits": waits_table, "pages": pages_table, "peers": peers_table, "strict-reads": strict_reads_table,
-          "migrations": migrations_sentence, "own-work": own_work_table, "stacks": stacks_table}
+          "migrations": migrations_sentence, "own-work": own_work_table, "stacks": stacks_table, "strangers": strangers_table}
 
 
 def generated():

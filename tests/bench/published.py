@@ -21,6 +21,7 @@ import peers
 import replays
 import slow_standby
 import stacks
+import strangers
 import waits
 from replays import POOLER, SERVER
 from report import medians, quotient
@@ -91,8 +92,13 @@ def driver_stacks(options, targets):
     return {title: row(found["cells"]) for title, found in stacks.measure(options, targets).items()}
 
 
+def waits_beside_strangers(options, targets):
+    return strangers.measure(options, targets)["pgbalancer"]
+
+
 PARTS = {"sites": sites, "waits": waiting_times, "pages": loads, "peers": failures, "strict-reads": strict_reads, "migrations": migrations,
-         "own-work": own_work.measure, "slow-standby": slow_standby.measure, "stacks": driver_stacks}
+         "own-work": own_work.measure, "slow-standby": slow_standby.measure, "stacks": driver_stacks,
+         "strangers": waits_beside_strangers}
 
 
 def conditions(options):
