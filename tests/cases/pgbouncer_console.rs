@@ -26,7 +26,7 @@ fn start_pgbouncer() -> Pgbouncer {
          stats_users = stats\nignore_startup_parameters = extra_float_digits",
         shared().primary().port
     );
-    Pgbouncer::start("/usr/sbin/pgbouncer".as_ref(), &text, &[])
+    Pgbouncer::start(&tools::installed("peers/bin/pgbouncer"), &text, &[])
 }
 
 /// Returns the columns with their types.
@@ -103,6 +103,21 @@ fn flood_at_the_limit_spares_the_login_of_an_operator() {
     boss.send_raw(b"p\0\0\0\x0bsecret\0");
     boss.read_until_ready().succeeded();
     boss.run(&["SHOW POOLS"]);
+}
+
+/// pgbouncer_fdw casts the parts of the version to integers, and reads the columns of each report by their position.
+#[test]
+fn reports_can_be_read_by_position_and_cast() {
+    let balancer = start(|conf| conf);
+    let _client = Client::connect(&balancer.target("postgres"));
+    let mut stats = console(&balancer, "stats");
+    let version = stats.query_value("SHOW VERSION");
+    let parts = version.strip_prefix("PgBouncer ").unwrap().split('.');
+    assert_eq!(parts.map(|part| part.parse::<u32>().is_ok()).collect::<Vec<_>>(), [true; 3], "{version}");
+    let databases = columns(&stats.query("SHOW DATABASES").succeeded());
+    assert_eq!((databases.len(), databases[16].0.as_str()), (17, "disabled"));
+    let users = stats.query("SHOW USERS").succeeded().rows();
+    assert_eq!(users[0][1..3], [None, None], "an empty string is no integer");
 }
 
 #[test]
@@ -342,11 +357,8 @@ mod interop {
         ] {
             let command = format!("SHOW {report}");
             let (theirs, ours) = (theirs.query(&command).succeeded(), ours.query(&command).succeeded());
-            let known = columns(&ours);
-            assert!(!known.is_empty(), "{report}");
-            for column in columns(&theirs) {
-                assert!(known.contains(&column), "{report}: {column:?} is missing in {known:?}");
-            }
+            assert!(!columns(&ours).is_empty(), "{report}");
+            assert_eq!(columns(&ours), columns(&theirs), "{report}");
             assert_eq!(ours.tags(), theirs.tags(), "{report}");
         }
         let names = |client: &mut Client| client.query("SHOW LISTS").column("list");

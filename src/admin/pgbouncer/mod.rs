@@ -1,5 +1,7 @@
 //! Reports of the admin console in the format of pgbouncer 1.26: same columns, types and units.
 //!
+//! Add no column: pgbouncer_fdw reads the reports through dblink, which fails unless the number of columns is as expected.
+//!
 //! pgbalancer has no counterpart to some values; they are 0, empty or NULL, as doc/pgbouncer-console.md lists.
 
 mod connections;
@@ -16,7 +18,6 @@ pub use table::{Column, ColumnType, Row};
 pub use usage::{PoolUsageReport, pool_usage};
 
 use super::{AccessLevel, Context, is_paused};
-use base::identity;
 use connections::{client_rows, server_rows, socket_rows};
 use table::{int, int8, numeric, row, text};
 
@@ -110,8 +111,6 @@ pub static REPORTS: &[Report] = &[
             int("current_client_connections"),
             int("paused"),
             int("disabled"),
-            // Name of reserve_pool_size up to pgbouncer 1.23, which exporters still read.
-            int("reserve_pool"),
         ],
         rows: pools::database_rows,
     },
@@ -236,9 +235,11 @@ pub static REPORTS: &[Report] = &[
     },
 ];
 
-/// Returns the answer to `SHOW VERSION`. Tools read the first number, and omit what that version lacks.
+/// Returns the answer to `SHOW VERSION`.
+///
+/// Nothing may follow the number, because pgbouncer_fdw converts all the text after the second dot to an integer.
 pub fn version() -> String {
-    format!("PgBouncer {VERSION} (pgbalancer {})", identity::VERSION)
+    format!("PgBouncer {VERSION}")
 }
 
 fn state_rows(context: &Context<'_>) -> Vec<Row> {

@@ -188,7 +188,6 @@ pub(super) fn database_rows(context: &Context<'_>) -> Vec<Row> {
             pool.clients(),
             !is_console && (is_paused(context) || hold.is_some_and(|hold| hold.is_paused)),
             hold.is_some_and(|hold| hold.is_disabled),
-            reserve,
         ]
     };
     let others = databases.iter().map(|(name, pool)| row(name, pool));
@@ -206,12 +205,12 @@ pub(super) fn user_rows(context: &Context<'_>) -> Vec<Row> {
         let listed = limit_in_list(&config.max_user_connections_list, name);
         let clients = limit_in_list(&config.max_user_client_connections_list, name);
         let own = config.user_pool(name);
-        let [size, reserve] =
-            [own.size, own.reserve].map(|it| it.map(|size| size.to_string()).unwrap_or_default());
+        // For a size that is not set, pgbouncer sends an empty string, which pgbouncer_fdw cannot convert to an integer.
+        let [size, reserve] = [own.size, own.reserve].map(|it| it.map(|size| size.to_string()));
         row![
             name.as_str(),
-            size.as_str(),
-            reserve.as_str(),
+            size,
+            reserve,
             own.mode.map(|mode| mode.word()),
             listed.unwrap_or(config.max_user_connections.unsigned_abs()),
             pool.servers(),
