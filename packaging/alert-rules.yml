@@ -77,6 +77,14 @@ groups:
         expr: pgbalancer_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'}
+      - alert: PgbalancerStateUnsaved
+        expr: pgbalancer_open_incidents{kind="state_unsaved"} > 0
+        labels: {severity: warning}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}{{ $labels.instance }} cannot save its state, so a restart would lose changes'}
+      - alert: PgbalancerNotListening
+        expr: pgbalancer_open_incidents{kind="not_listening"} > 0
+        labels: {severity: warning}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}{{ $labels.instance }} does not listen on one of its addresses'}
       - alert: PgbalancerReloadFailed
         expr: pgbalancer_config_last_reload_successful == 0
         labels: {severity: warning}

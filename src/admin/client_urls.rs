@@ -7,6 +7,7 @@ use base::net::join_port;
 use base::report::report;
 use base::sys::host::{is_own_address, is_wildcard};
 use state::config::Config;
+use state::shm::EventKind;
 
 /// Characters that are encoded in a part of a URL.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
@@ -43,10 +44,17 @@ pub struct ClientLogin<'a> {
     pub parameters: &'a [(String, String)],
 }
 
-/// Returns the forms with placeholders.
+/// Returns the forms with placeholders. They never name an address that was skipped at the start.
 pub fn client_url_forms(context: &Context<'_>) -> ClientUrls {
     let login = ClientLogin { host: "HOST", user: "USER", database: "DATABASE", parameters: &[] };
-    ClientUrls { urls: client_urls(context.config, &login) }
+    let mut config = context.config.clone();
+    for incident in context.segment.events.open_incidents() {
+        if incident.kind == EventKind::NotListening {
+            let skipped = incident.incident.subject;
+            config.listen_addresses.retain(|name| join_port(name, context.config.port) != skipped.as_str());
+        }
+    }
+    ClientUrls { urls: client_urls(&config, &login) }
 }
 
 /// Returns the URL for each kind of driver; none without a TCP port. If other hosts can connect, it works from those.

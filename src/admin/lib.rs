@@ -208,6 +208,9 @@ pub enum AdminError {
     /// The pause is in effect, but running transactions have not ended in time.
     #[error("paused, but earlier transactions are still running; RESUME ends the pause")]
     Draining,
+    /// The command has taken effect, but its state file could not be written. Interfaces show this as a warning.
+    #[error("the change is in force, but was not saved and would be lost in a restart: could not write {0}")]
+    NotSaved(String),
     #[error("PAUSE waits for all transactions to end, so it cannot run inside one")]
     PauseInTransaction,
     #[error("permission denied: superusers only, except for sessions of the same user")]

@@ -334,6 +334,9 @@ impl fmt::Display for Actor {
 pub fn audit(actor: &Actor, command: &Command, result: &Result<(), AdminError>) {
     match result {
         Ok(()) => base::log!(Log, "{}: {}: done", actor, command),
+        Err(warning @ AdminError::NotSaved(_)) => {
+            base::log!(Log, "{}: {}: done; {}", actor, command, warning)
+        }
         Err(error) => base::log!(Log, "{}: {}: refused: {}", actor, command, error),
     }
 }

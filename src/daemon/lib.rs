@@ -17,6 +17,7 @@
 //! | How is a hanging child noticed? | `daemon/supervisor/roll_call.rs` |
 //! | Where is a failover executed? | `daemon/supervisor/failover.rs`; `cluster/README.md` lists the stages |
 //! | Where is the command of an operator executed? | `daemon/supervisor/operator_commands.rs` |
+//! | What happens if `work_dir` is full or read-only? | `daemon/supervisor/unsaved_state.rs` |
 //! | How does an upgrade keep the clients connected? | `daemon/supervisor/upgrade/mod.rs` |
 //! | How do I add an event, and its MQTT message? | `state/shm/rows.rs`, `daemon/supervisor/events.rs`, `daemon/mqtt/message.rs` |
 //!

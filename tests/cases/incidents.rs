@@ -11,7 +11,7 @@ use super::upgrade::UpgradeFixture;
 use crate::harness::balancer::Conf;
 use crate::harness::load::{self, Load};
 use crate::harness::rest::get;
-use crate::harness::{Balancer, Client, Cluster, process, shared, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, pcp, process, shared, tools, wait};
 
 const SCHEMA: &str =
     "CREATE TABLE orders (id int PRIMARY KEY, note text); CREATE INDEX by_note ON orders (note);
@@ -33,7 +33,7 @@ fn events(balancer: &Balancer) -> Vec<Value> {
 }
 
 /// Waits for an incident in this state.
-fn incident(balancer: &Balancer, kind: &str, state: &str) -> Value {
+pub(super) fn incident(balancer: &Balancer, kind: &str, state: &str) -> Value {
     let find = || events(balancer).into_iter().find(|event| event["kind"] == kind && event["new"] == state);
     wait::until(&format!("{kind} {state}"), 2 * wait::LIMIT, find)["incident"].clone()
 }
@@ -58,6 +58,24 @@ fn only_instance_of_another_host_is_an_incident() {
     balancer.reload();
     incident(&balancer, "only_instance_off", "ended");
     assert_eq!(balancer.log().matches("WARNING:  only_instance has no effect").count(), 1);
+}
+
+#[test]
+fn missing_listen_address_is_skipped_and_reported() {
+    // The range is reserved for documentation (RFC 5737).
+    let addresses = "'203.0.113.77,127.0.0.1'";
+    let conf = Conf::of(shared()).set("rest_api_enabled", "on").set("rest_api_listen_addresses", addresses);
+    let conf = conf.set("listen_addresses", addresses).set("pcp_listen_addresses", addresses);
+    let balancer = Balancer::start_with(conf, &[pcp::CONF]);
+    assert_eq!(Client::connect(&balancer.target("postgres")).query_value("SELECT 1"), "1");
+    pcp::tool(&balancer, "pcp_node_count").succeeded();
+    let status = get(&balancer, "/api/v1/status").success_json().to_string();
+    for port in [balancer.port, balancer.pcp_port(), balancer.rest_port()] {
+        balancer.wait_log(&format!("WARNING:  could not listen on 203.0.113.77:{port}"));
+        assert!(status.contains(&format!("not listening on 203.0.113.77:{port}")), "{status}");
+    }
+    let urls = get(&balancer, "/api/v1/urls").success_json().to_string();
+    assert!(urls.contains("@127.0.0.1:") && !urls.contains("203.0.113.77"), "{urls}");
 }
 
 /// Makes logins that the server refuses.

@@ -121,6 +121,7 @@ mod transaction_pooling;
 mod transaction_reads;
 mod transaction_snapshots;
 mod unreachable;
+mod unsaved_state;
 pub(crate) mod upgrade;
 mod withdrawn_access;
 mod writable_transactions;

@@ -67,3 +67,19 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="PgbalancerFailoverWouldFail",alertstate="firing"})
         eval_time: 20m
         exp_samples: [{labels: '{instance="faulty"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'pgbalancer_open_incidents{instance="faulty",kind="state_unsaved"}', values: '1x20'}
+      - {series: 'pgbalancer_open_incidents{instance="sound",kind="state_unsaved"}', values: '0x20'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="PgbalancerStateUnsaved",alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="faulty"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'pgbalancer_open_incidents{instance="faulty",kind="not_listening"}', values: '1x20'}
+      - {series: 'pgbalancer_open_incidents{instance="sound",kind="not_listening"}', values: '0x20'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="PgbalancerNotListening",alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="faulty"}', value: 1}]

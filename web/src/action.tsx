@@ -38,7 +38,7 @@ export function ActionButton({ label, action, class: kind, description }: Action
   )
 }
 
-type Progress = { step: 'ask' | 'run' } | { step: 'done'; text: string; isError: boolean }
+type Progress = { step: 'ask' | 'run' } | { step: 'done'; text: string; tone: 'good' | 'warn' | 'bad' }
 
 /** Dialog for all actions. The page contains it once. */
 export function ActionDialog() {
@@ -60,9 +60,10 @@ export function ActionDialog() {
     setProgress({ step: 'run' })
     try {
       const result = await action.run(fields)
-      setProgress({ step: 'done', text: resultText(result), isError: false })
+      const warning = result.warning ? ` Warning: ${result.warning}.` : ''
+      setProgress({ step: 'done', text: resultText(result) + warning, tone: warning ? 'warn' : 'good' })
     } catch (error) {
-      setProgress({ step: 'done', text: (error as Error).message, isError: true })
+      setProgress({ step: 'done', text: (error as Error).message, tone: 'bad' })
     }
     action.onDone?.()
   }
@@ -77,7 +78,7 @@ export function ActionDialog() {
             {action?.fields}
           </>
         )}
-        <p role="status" class={progress.step === 'done' ? `result ${progress.isError ? 'bad' : 'good'}` : undefined}>
+        <p role="status" class={progress.step === 'done' ? `result ${progress.tone}` : undefined}>
           {progress.step === 'run' && 'Please wait …'}
           {progress.step === 'done' && progress.text}
         </p>

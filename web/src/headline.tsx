@@ -54,6 +54,7 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
   const waiting = when(longest >= LONG_POOL_WAIT, `${waitingText(sum(pools, (pool) => pool.waiting))} for a connection, up to ${duration(longest)}.`, 'pools')
   return [
     incidents('process_silent', 'history'),
+    incidents('not_listening', 'history'),
     when(status.paused, 'New transactions are paused.'),
     when(group !== undefined && !group.quorum, 'The watchdog has no quorum.', 'history'),
     waiting.length > 0 ? waiting : incidents('blocked_pool', 'pools'),
@@ -65,6 +66,7 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
     incidents('recovery_conflict', 'history'),
     incidents('node_slow', 'routing'),
     incidents('slow_statement'),
+    incidents('state_unsaved', 'history'),
     incidents('only_instance_off', 'history'),
     when(queued > 0, `Rules have queued ${plural(queued, 'statement')}.`, 'statements'),
     when(status.connections > status.max_connections * MAX_CLIENTS, 'Most client slots are in use.', 'sessions'),

@@ -679,10 +679,12 @@ export interface Responses {
   'control/pause': {
     message: string
     status: string
+    warning?: string | null
   }
   'control/resume': {
     message: string
     status: string
+    warning?: string | null
   }
   'control/reload': {
     changed: Array<string>
@@ -694,9 +696,11 @@ export interface Responses {
   'control/logrotate': {
     message: string
     status: string
+    warning?: string | null
   }
   'control/stop': {
     message: string
     status: string
+    warning?: string | null
   }
 }

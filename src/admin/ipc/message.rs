@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::de::DeserializeOwned;
@@ -92,6 +93,8 @@ pub enum Request {
     NoteEvent(EventNote),
     /// Begin, update or end an incident. An open one needs a note at least every 20 s.
     NoteIncident(IncidentNote),
+    /// The result of the last write of a state file. After an error, the child repeats the write until it succeeds.
+    NoteWrite { path: PathBuf, error: Option<String> },
     /// Keep this record of the replication check for the next failover.
     NoteRecord(Box<Record>),
     /// The replication check has sent all results of the round with this start (CLOCK_MONOTONIC in microseconds).
@@ -155,6 +158,8 @@ pub enum Answer {
     Refused(String),
     /// In force, but running transactions have not ended yet.
     Draining,
+    /// In force, but not saved for the next start. The text has the file and the error.
+    NotSaved(String),
     /// The configuration was reloaded.
     Reloaded(ReloadReport),
     /// No member has this session.
@@ -273,6 +278,13 @@ impl ToSupervisor {
     /// The supervisor is gone, or does not keep up (`WouldBlock`).
     pub fn send(&self, request: &Request) -> io::Result<()> {
         self.send_with(None, request)
+    }
+
+    /// Reports the result of writing a state file, so that the supervisor can begin or end the incident `state_unsaved`.
+    pub fn report_write(&self, path: &Path, error: Option<String>) {
+        if let Err(error) = self.send(&Request::NoteWrite { path: path.to_owned(), error }) {
+            base::log!(Debug1, "could not report the write of {}: {error}", path.display());
+        }
     }
 
     /// Sends a request, and returns the ID that its answer will have.

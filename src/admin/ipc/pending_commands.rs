@@ -93,6 +93,7 @@ impl<T> PendingCommands<T> {
             Answer::UnknownSession(id) => Err(AdminError::UnknownSession(id)),
             Answer::AlreadyPrimary(node) => Err(AdminError::AlreadyPrimary { node }),
             Answer::Draining => Err(AdminError::Draining),
+            Answer::NotSaved(why) => Err(AdminError::NotSaved(why)),
         };
         crate::audit(&waiting.actor, &waiting.command, &result.clone().map(drop));
         waiting.requester.map(|asker| (asker, result))

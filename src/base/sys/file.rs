@@ -48,9 +48,12 @@ fn put(path: &Path, content: &[u8], mode: u32, finish: fn(&File) -> io::Result<(
     // A process that died may have left it.
     let _ = fs::remove_file(&new);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
-    file.write_all(content)?;
-    finish(&file)?;
-    fs::rename(new, path)
+    let result = file.write_all(content).and_then(|()| finish(&file)).and_then(|()| fs::rename(&new, path));
+    if result.is_err() {
+        // On a full disk, the partial file would take the space that smaller files need.
+        let _ = fs::remove_file(&new);
+    }
+    result
 }
 
 /// A value that changes when a file is modified or replaced.

@@ -36,6 +36,7 @@ fn post_action(
 ) -> Result<(), Failure> {
     let answer = api.post(path, body, ResponseTimeout::Default)?;
     out.print_result(&answer.text, done);
+    out.print_warning_of(&answer);
     Ok(())
 }
 
@@ -58,6 +59,7 @@ fn post_slow_action(
         _ => done,
     };
     out.print_result(&answer.text, &messages);
+    out.print_warning_of(&answer);
     Ok(())
 }
 

@@ -41,6 +41,15 @@ impl Output {
         }
     }
 
+    /// Prints the warning in the result of an action. The exit code does not show it, so `--quiet` does not hide it.
+    pub(super) fn print_warning_of(&self, answer: &ApiResponse) {
+        if self.format != Format::Json
+            && let Some(warning) = answer.value.get("warning").and_then(|it| it.as_str())
+        {
+            eprintln!("bctl: warning: {}", super::format::escape_control(warning));
+        }
+    }
+
     /// Pretty-prints JSON text.
     pub(super) fn print_json(&self, text: &str) {
         print(&format!("{}\n", json::pretty(text)));

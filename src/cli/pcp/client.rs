@@ -156,8 +156,9 @@ impl Client {
             match kind {
                 b'E' => return Err(Failure::ServerError(error_text(&body))),
                 b'N' => {
-                    if self.debug {
-                        eprint!("{}", error_text(&body));
+                    let text = error_text(&body);
+                    if self.debug || text.starts_with("WARNING:") {
+                        eprint!("{text}");
                     }
                 }
                 _ => return Ok((kind, body)),

@@ -16,7 +16,9 @@ const WRITE_LIMIT: Duration = Duration::from_secs(2);
 
 pub(super) struct RecordWriter {
     jobs: Sender<Record>,
-    results: Receiver<bool>,
+    results: Receiver<io::Result<()>>,
+    /// The error of the last completed write.
+    pub(super) error: Option<String>,
     /// Start and revision of the write in progress. There is at most one.
     writing: Option<(Instant, u64)>,
     /// The last record, and a number that differs after each change of its roles.
@@ -44,6 +46,7 @@ impl RecordWriter {
         Ok(RecordWriter {
             jobs,
             results,
+            error: None,
             writing: None,
             last,
             revision,
@@ -113,9 +116,10 @@ impl RecordWriter {
         let Some((begun, revision)) = self.writing else { return };
         let limit = if waits { WRITE_LIMIT.saturating_sub(begun.elapsed()) } else { Duration::ZERO };
         match self.results.recv_timeout(limit) {
-            Ok(is_written) => {
+            Ok(result) => {
                 self.writing = None;
-                self.written = is_written.then_some(revision);
+                self.written = result.is_ok().then_some(revision);
+                self.error = result.err().map(|error| error.to_string());
             }
             Err(_) if waits => {
                 log!(Warning, "the disk of work_dir is slow: the record of the primary is not written yet")
@@ -125,7 +129,7 @@ impl RecordWriter {
     }
 }
 
-fn write_all(path: &Path, records: &Receiver<Record>, done: &Sender<bool>) {
+fn write_all(path: &Path, records: &Receiver<Record>, done: &Sender<io::Result<()>>) {
     let mut has_failed = false;
     for record in records {
         let result = twin_file::write(path, &record.to_bytes());
@@ -143,7 +147,7 @@ fn write_all(path: &Path, records: &Receiver<Record>, done: &Sender<bool>) {
             let _ = twin_file::mark_outdated(path);
         }
         // The receiver is gone after an upgrade.
-        let _ = done.send(!has_failed);
+        let _ = done.send(result);
     }
 }
 

@@ -573,6 +573,8 @@ impl Check {
         let by_sql = self.context.config.failover_by_sql;
         if let Some(writer) = &mut self.record_writer {
             writer.write(record, by_sql);
+            let path = self.context.config.work_file(WorkFile::PrimaryRecord);
+            self.context.supervisor.report_write(&path, writer.error.clone());
         }
         if let Some(offer) = self.record_writer.as_ref().and_then(RecordWriter::offer) {
             self.request(&Request::OfferRecord(Box::new(offer)));

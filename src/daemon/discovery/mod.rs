@@ -154,7 +154,9 @@ impl Discovery {
     /// Writes the nodes to their file, and has all processes read it.
     fn publish_nodes(&mut self) {
         let path = self.context.config.work_file(WorkFile::DiscoveredNodes);
-        if let Err(error) = config::write_nodes(&path, self.nodes.nodes()) {
+        let error = config::write_nodes(&path, self.nodes.nodes()).err().map(|error| error.to_string());
+        self.context.supervisor.report_write(&path, error.clone());
+        if let Some(error) = error {
             return self.log_error_once(format!("could not write {}: {error}", path.display()));
         }
         self.is_unsaved = false;

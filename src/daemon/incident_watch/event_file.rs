@@ -7,12 +7,16 @@ use std::time::{Duration, Instant};
 use crate::service::background_tasks::BackgroundTasks;
 use admin::incident::SavedEvents;
 use admin::ipc::child_context::ChildContext;
+use admin::ipc::message::ToSupervisor;
 use base::sys::file;
 use state::config::WorkFile;
 use state::shm::{Ring, Segment};
 
-/// Time between two writes without a new event: while an incident is open, and after an error.
+/// Time between two writes without a new event, while an incident is open.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Time after which a failed write is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Time that the process waits for its last write.
 const LAST_WRITE_TIME: Duration = Duration::from_secs(1);
@@ -23,7 +27,10 @@ pub(super) struct EventFile {
     path: PathBuf,
     writes: BackgroundTasks<io::Result<()>>,
     is_writing: bool,
-    has_failed: bool,
+    /// The error of the last write.
+    error: Option<String>,
+    /// False until the supervisor has been told the result of the last write.
+    is_reported: bool,
     /// Number of the last event at the start of the last write.
     saved_number: u64,
     saved_at: Instant,
@@ -36,19 +43,24 @@ impl EventFile {
             path: context.files.work_dir.join(WorkFile::Events(context.config.port).name()),
             writes: BackgroundTasks::new(),
             is_writing: false,
-            has_failed: false,
+            error: None,
+            is_reported: true,
             saved_number: 0,
             saved_at: Instant::now(),
         }
     }
 
-    pub(super) fn save_if_due(&mut self, now: Instant) {
+    pub(super) fn save_if_due(&mut self, now: Instant, supervisor: &ToSupervisor) {
         let events = self.segment.events;
-        let is_outdated = self.has_failed || !events.open_incidents().is_empty();
         let is_due = events.last(Ring::Events) != self.saved_number
-            || (is_outdated && now >= self.saved_at + REFRESH_INTERVAL);
+            || (self.error.is_some() && now >= self.saved_at + RETRY_INTERVAL)
+            || (!events.open_incidents().is_empty() && now >= self.saved_at + REFRESH_INTERVAL);
         if self.await_write(now) && is_due {
             self.start_write(file::replace_durably);
+        }
+        if !self.is_reported {
+            self.is_reported = true;
+            supervisor.report_write(&self.path, self.error.clone());
         }
     }
 
@@ -89,8 +101,10 @@ impl EventFile {
 
     fn on_result(&mut self, result: io::Result<()>) {
         self.is_writing = false;
-        let is_logged = std::mem::replace(&mut self.has_failed, result.is_err());
-        if let Err(error) = result
+        self.is_reported = false;
+        let is_logged = self.error.is_some();
+        self.error = result.err().map(|error| error.to_string());
+        if let Some(error) = &self.error
             && !is_logged
         {
             base::log!(Warning, "could not save the events in {}: {error}", self.path.display());

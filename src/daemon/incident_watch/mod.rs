@@ -80,7 +80,7 @@ impl Service for Watch {
 
     fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
         if now >= self.next_look {
-            self.file.save_if_due(now);
+            self.file.save_if_due(now, &self.context.supervisor);
             self.look();
             self.next_look = now + self.choose_interval(now);
         }

@@ -116,11 +116,17 @@ impl PcpError {
 
 /// Appends a notice, which the PCP tools show only with `--debug`.
 pub fn put_notice(message: &str, out: &mut Vec<u8>) {
+    put_message("NOTICE", "00000", message, out);
+}
+
+/// Appends a warning. Our PCP tools always show it, and those of pgpool-II only with `--debug`.
+pub fn put_warning(message: &str, out: &mut Vec<u8>) {
+    put_message("WARNING", base::wire::sqlstate::WARNING, message, out);
+}
+
+fn put_message(severity: &'static str, code: &'static str, message: &str, out: &mut Vec<u8>) {
     let message = sanitize_text(message);
-    backend::put_notice(
-        out,
-        &Notice { severity: "NOTICE", code: "00000", message: &message, detail: None, hint: None },
-    );
+    backend::put_notice(out, &Notice { severity, code, message: &message, detail: None, hint: None });
 }
 
 impl fmt::Display for PcpError {

@@ -11,7 +11,7 @@ mod report;
 mod request;
 pub mod server;
 
-pub use error::{PcpError, put_notice};
+pub use error::{PcpError, put_notice, put_warning};
 pub use protocol::{NextStep, PcpConnection};
 pub use report::{RequestKind, classify, put_command_complete, report};
 pub use request::Request;

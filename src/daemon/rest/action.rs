@@ -21,6 +21,9 @@ pub(crate) struct ActionResult {
     pub message: String,
     /// success: the action is complete; accepted: it continues in the background.
     pub status: &'static str,
+    /// Set if the change is in force, but could not be saved for the next start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// Result of a reload.
@@ -334,7 +337,7 @@ pub(crate) fn parse_route_request(body: &[u8], config: &Config) -> Result<RouteR
 
 impl From<ReloadReport> for ReloadResult {
     fn from(report: ReloadReport) -> ReloadResult {
-        let ActionResult { message, status } = success_result(&Command::Reload);
+        let ActionResult { message, status, .. } = success_result(&Command::Reload);
         let ReloadReport { changed, needs_restart, warnings } = report;
         ReloadResult { message, status, changed, needs_restart, warnings }
     }
@@ -370,7 +373,7 @@ pub(crate) fn success_result(command: &Command) -> ActionResult {
         Command::SetWatchdog(false) => "Watchdog stopped successfully".to_owned(),
         Command::OnAllMembers(_) => "Command sent to all watchdog members".to_owned(),
     };
-    ActionResult { message, status: "success" }
+    ActionResult { message, status: "success", warning: None }
 }
 
 /// Result of a command that continues in the background.
@@ -380,7 +383,7 @@ pub(crate) fn accepted_result(command: &Command) -> ActionResult {
         Command::Move(_) => "Started: GET /api/v1/cluster/move shows the progress".to_owned(),
         _ => "Node recovery initiated".to_owned(),
     };
-    ActionResult { message, status: "accepted" }
+    ActionResult { message, status: "accepted", warning: None }
 }
 
 #[cfg(test)]

@@ -85,6 +85,7 @@ impl From<AdminError> for ApiError {
             | AdminError::NotPaused
             | AdminError::InvalidRule(_)
             | AdminError::Draining
+            | AdminError::NotSaved(_)
             | AdminError::PauseInTransaction
             | AdminError::Refused(_) => 409,
             AdminError::NoReply(_) => 503,

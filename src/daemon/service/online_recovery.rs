@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use super::background_tasks::{BackgroundTasks, TaskSender};
 use super::check_login;
 use admin::ipc::message::{Request, ToSupervisor};
+use admin::ipc::pending_commands::CommandResult;
 use admin::{Actor, AdminError, Command};
 use cluster::recovery::{self, RealServers, RecoveryError};
 use state::config::Config;
@@ -202,5 +203,15 @@ impl recovery::Supervisor for SupervisorHandle {
 
     fn is_attached(&mut self, node: NodeId) -> bool {
         self.segment.nodes.get(node).status.is_used()
+    }
+}
+
+/// Converts the result of the command for [`RecoveryEvent::Attach`].
+///
+/// A node whose state was not saved is still attached, so its recovery has succeeded. The log and the incident report the write.
+pub(crate) fn attach_result(result: CommandResult) -> Result<(), String> {
+    match result {
+        Ok(_) | Err(AdminError::NotSaved(_)) => Ok(()),
+        Err(error) => Err(error.to_string()),
     }
 }

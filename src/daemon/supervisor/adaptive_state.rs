@@ -141,7 +141,7 @@ impl Supervisor {
         let text = model.export(&settings, clock::monotonic_micros());
         self.file_writer.replace(FileUpdate {
             path: path.clone(),
-            text,
+            content: text.into_bytes(),
             mode: 0o600,
             label: "ai_state_file",
         });

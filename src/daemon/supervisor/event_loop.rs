@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -27,11 +28,12 @@ use super::settings::SettingsState;
 use super::shutdown::Stopping;
 use super::spare_workers::SpareChildren;
 use super::start::{Launch, count_panics};
+use super::unsaved_state::{self, UnsavedState};
 use super::upgrade::{Predecessor, ServiceOwner, SharedMemory, Successor, UPGRADE_IN_PROGRESS};
 use admin::ipc::child_context::{AccessConfig, ChildContext, Files, Listener, ListenerPurpose, TokenSeed};
 use admin::ipc::message::{
-    Answer, Envelope, FromSupervisor, Received, Request, StopMode, ToSupervisor, WorkerCommand, receive,
-    send_to_child,
+    Answer, Envelope, FromSupervisor, Received, Request, RequestId, StopMode, ToSupervisor, WorkerCommand,
+    receive, send_to_child,
 };
 use admin::ipc::service_command::{
     CatalogCommand, CheckCommand, HealthCommand, ServiceCommand, WatchdogCommand,
@@ -47,7 +49,7 @@ use base::types::{NodeId, exit};
 use cluster::failover::Input;
 use routing::catalog::request::CatalogSocket;
 use state::config::Config;
-use state::shm::{EventKind, LifeSign, Segment};
+use state::shm::{EventKind, IncidentNote, LifeSign, Segment};
 
 /// Requests of one child that are handled before the other children get their turn.
 const MAX_REQUESTS_PER_TURN: usize = 32;
@@ -63,6 +65,8 @@ pub(super) struct Supervisor {
     /// Memory of `segment` and of former programs that still have sessions.
     pub(super) shared_memory: Vec<SharedMemory>,
     pub(super) listeners: Vec<Listener>,
+    /// An incident for each listen address that did not exist at the start.
+    pub(super) skipped_addresses: Vec<IncidentNote>,
     pub(super) pid_file: PidFile,
     pub(super) processes: ProcessTable,
     pub(super) roll_call: RollCall,
@@ -81,12 +85,15 @@ pub(super) struct Supervisor {
     pub(super) failover: Failover,
     pub(super) lease: LeaseState,
     pub(super) file_writer: FileWriter,
+    pub(super) unsaved: UnsavedState,
     pub(super) client_trial: TrialProgress,
     /// When systemd gets the next `WATCHDOG=1`.
     next_watchdog_ping: Option<Instant>,
     pub(super) settings: SettingsState,
     pub(super) pause: PauseState,
     pub(super) deferred: Vec<DeferredRequest>,
+    /// The files that must be written before a running command of an operator is confirmed.
+    pub(super) files_of_commands: HashMap<RequestId, Vec<PathBuf>>,
     /// File in memory in which the REST process keeps the history of the dashboard.
     pub(super) history: Option<File>,
     /// Saves and reports what adaptive routing has learned.
@@ -155,6 +162,7 @@ impl Supervisor {
             segment,
             shared_memory: Vec::new(),
             listeners,
+            skipped_addresses: Vec::new(),
             pid_file,
             processes,
             roll_call: RollCall::new(Instant::now()),
@@ -162,6 +170,7 @@ impl Supervisor {
             stopping: None,
             lease: LeaseState::default(),
             file_writer: FileWriter::default(),
+            unsaved: UnsavedState::default(),
             client_trial: TrialProgress::default(),
             collector: None,
             service_owner: ServiceOwner::Current,
@@ -173,6 +182,7 @@ impl Supervisor {
             pause: PauseState::default(),
             settings: SettingsState::default(),
             deferred: Vec::new(),
+            files_of_commands: HashMap::new(),
             history: None,
             last_primary: None,
             announced_primary: None,
@@ -205,6 +215,7 @@ impl Supervisor {
         loop {
             self.follow_move();
             self.maintain_settings();
+            self.watch_unsaved_state();
             self.update_derived_files();
             self.check_replies();
             self.adjust_spare_workers(Instant::now());
@@ -214,6 +225,9 @@ impl Supervisor {
             self.log_started();
             if let Some(code) = self.continue_shutdown() {
                 self.save_adaptive_state();
+                if self.service_owner == ServiceOwner::Current {
+                    self.file_writer.retry_failed();
+                }
                 self.file_writer.finish();
                 self.log_events();
                 self.clean_up();
@@ -521,6 +535,9 @@ impl Supervisor {
             let pid = child.pid;
             match receive::<Envelope>(socket) {
                 Received::Message((id, request)) => {
+                    if let (Some(id), Request::Operator(command)) = (id, &request) {
+                        self.files_of_commands.insert(id, unsaved_state::files_of(command, &self.config));
+                    }
                     let (outcome, for_members) = match slot.role.listener_purpose {
                         Some(_) => self.handle_for_client(request, pid),
                         None => (self.handle(request, pid), None),
@@ -573,6 +590,7 @@ impl Supervisor {
             Request::Shared(id, answer) => self.end_wait(&Wait::Members(id), &answer),
             Request::NoteEvent(note) => self.segment.events.note_reported(&note),
             Request::NoteIncident(note) => self.note_incident(&note),
+            Request::NoteWrite { path, error } => self.unsaved.note_write(path, error),
             Request::NoteRecord(record) => self.failover.record = *record,
             Request::NoteRound { begun_at } => self.failover.checked_at = begun_at,
             // Both are repeated each second.

@@ -51,10 +51,18 @@ impl Supervisor {
         self.next_incident_check.get_or_insert(Instant::now() + INCIDENT_CHECK_INTERVAL);
     }
 
+    /// Begins or renews the incidents of the skipped listen addresses, which last as long as this program.
+    pub(super) fn note_skipped_addresses(&mut self) {
+        for note in self.skipped_addresses.clone() {
+            self.note_incident(&note);
+        }
+    }
+
     /// Ends the incidents that get no notes any more, for example because their process has crashed.
     pub(super) fn expire_incidents(&mut self) {
         let is_due = self.next_incident_check.take_if(|due| *due <= Instant::now()).is_some();
         if is_due && self.service_owner != ServiceOwner::New {
+            self.note_skipped_addresses();
             let events = self.segment.events;
             let now = clock::unix_millis();
             events.expire_incidents(now.saturating_sub(INCIDENT_LIFETIME), now);

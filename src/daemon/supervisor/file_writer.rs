@@ -2,12 +2,13 @@
 //!
 //! A thread is no option, because the supervisor forks. The supervisor waits a moment for each write, so on a sound disk a file
 //! is current when a command returns. While a write is overdue, nothing waits: later contents are queued, one for each file.
+//! The content of a failed write is kept for a retry; `unsaved_state.rs` decides when, and reports the failure.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, PipeReader, Read, Write};
 use std::os::fd::AsFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use base::sys::process::{self, ProcessId};
@@ -18,15 +19,21 @@ use base::sys::{file, poll};
 const OVERDUE_TIME: Duration = Duration::from_millis(500);
 
 /// Time limit if the result is needed, and for the last writes before the exit.
-const RESULT_LIMIT: Duration = Duration::from_secs(3);
+pub(super) const RESULT_LIMIT: Duration = Duration::from_secs(3);
+
+/// Time after which a write that is still running counts as failed.
+const STALL_TIME: Duration = Duration::from_secs(30);
+
+const STALLED: &str = "the disk does not complete writes";
 
 /// The answer of a process that has written its file. Any other one is an error message.
 const DONE: &str = "done";
 
 /// The next content of a file.
+#[derive(Clone)]
 pub(super) struct FileUpdate {
     pub(super) path: PathBuf,
-    pub(super) text: String,
+    pub(super) content: Vec<u8>,
     pub(super) mode: u32,
     /// Name of the file in the log.
     pub(super) label: &'static str,
@@ -37,10 +44,12 @@ pub(super) struct FileUpdate {
 pub(super) struct FileWriter {
     running: RefCell<Option<Job>>,
     queue: RefCell<VecDeque<FileUpdate>>,
+    /// The files whose last write has failed, with the content and the error.
+    failed: RefCell<BTreeMap<PathBuf, (FileUpdate, String)>>,
 }
 
 impl FileWriter {
-    /// Replaces a file, now or when the disk works again. Errors are only logged, because only the next start needs it.
+    /// Replaces a file, now or when the disk works again.
     pub(super) fn replace(&self, update: FileUpdate) {
         let is_idle = self.advance(Duration::ZERO);
         let path = update.path.clone();
@@ -51,13 +60,42 @@ impl FileWriter {
         }
     }
 
+    /// Starts the failed writes again, without waiting for them. A file with a newer content on its way is left out.
+    pub(super) fn retry_failed(&self) {
+        for (update, _) in self.failed.borrow().values() {
+            if !self.is_writing(&update.path) {
+                self.queue.borrow_mut().push_back(update.clone());
+            }
+        }
+        self.poll();
+    }
+
+    /// True if a write of this file is running or queued.
+    pub(super) fn is_writing(&self, path: &Path) -> bool {
+        let running = self.running.borrow();
+        let queue = self.queue.borrow();
+        running.iter().flat_map(|job| &job.update).chain(queue.iter()).any(|update| update.path == path)
+    }
+
+    /// Returns the error for each file whose last write has failed or is stalled.
+    pub(super) fn failures(&self) -> BTreeMap<PathBuf, String> {
+        let mut failures: BTreeMap<_, _> =
+            self.failed.borrow().iter().map(|(path, (_, error))| (path.clone(), error.clone())).collect();
+        if let Some(Job { update: Some(update), started_at, .. }) = &*self.running.borrow()
+            && started_at.elapsed() >= STALL_TIME
+        {
+            failures.insert(update.path.clone(), STALLED.to_owned());
+        }
+        failures
+    }
+
     /// Runs a write whose result is needed. It fails at once while another one is overdue.
     pub(super) fn run(&self, write: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let stalled = || io::Error::other("the disk does not complete writes");
+        let stalled = || io::Error::other(STALLED);
         if !self.advance(Duration::ZERO) {
             return Err(stalled());
         }
-        let job = Job::start("to work_dir".to_owned(), write)?;
+        let job = Job::start(write)?;
         job.wait(RESULT_LIMIT).unwrap_or_else(|| {
             job.kill();
             self.running.replace(Some(job));
@@ -77,10 +115,7 @@ impl FileWriter {
             if let Some(job) = self.running.take() {
                 job.kill();
             }
-            base::log!(
-                Warning,
-                "could not write the last state to work_dir: the disk does not complete writes"
-            );
+            base::log!(Warning, "could not write the last state to work_dir: {STALLED}");
         }
     }
 
@@ -89,27 +124,38 @@ impl FileWriter {
         let end = Instant::now() + limit;
         let mut running = self.running.borrow_mut();
         loop {
-            if let Some(job) = &*running {
+            if let Some(job) = &mut *running {
                 let Some(result) = job.wait(end.saturating_duration_since(Instant::now())) else {
                     return false;
                 };
-                if let Err(error) = result {
-                    base::log!(Warning, "could not write {}: {error}", job.name);
+                if let Some(update) = job.update.take() {
+                    self.record_result(update, result);
                 }
             }
             *running = None;
             let mut queue = self.queue.borrow_mut();
-            let Some(FileUpdate { path, text, mode, label }) = queue.front() else { return true };
-            let write = || file::replace_durably(path, text.as_bytes(), *mode);
-            match Job::start(format!("{label} {}", path.display()), write) {
-                Ok(job) => *running = Some(job),
+            let Some(FileUpdate { path, content, mode, .. }) = queue.front() else { return true };
+            let write = || file::replace_durably(path, content, *mode);
+            match Job::start(write) {
+                Ok(job) => *running = Some(Job { update: queue.pop_front(), ..job }),
                 // The update stays in the queue for the next loop.
                 Err(error) => {
                     base::log!(Debug1, "could not fork: {error}");
                     return false;
                 }
             }
-            queue.pop_front();
+        }
+    }
+
+    /// Logs only the first failure of a file, because the retries would fill the log.
+    fn record_result(&self, update: FileUpdate, result: io::Result<()>) {
+        let mut failed = self.failed.borrow_mut();
+        let had_failed = failed.remove(&update.path).is_some();
+        if let Err(error) = result {
+            if !had_failed {
+                base::log!(Warning, "could not write {} {}: {error}", update.label, update.path.display());
+            }
+            failed.insert(update.path.clone(), (update, error.to_string()));
         }
     }
 
@@ -123,7 +169,7 @@ impl FileWriter {
 
 /// True if a process completes these reads in time. The files are then in the page cache, so the supervisor can read them, too.
 pub(super) fn completes_in_time(read: impl FnOnce()) -> io::Result<bool> {
-    let job = Job::start(String::new(), || {
+    let job = Job::start(|| {
         read();
         Ok(())
     })?;
@@ -136,13 +182,15 @@ pub(super) fn completes_in_time(read: impl FnOnce()) -> io::Result<bool> {
 
 /// A process that uses the disk.
 struct Job {
-    name: String,
+    /// What it writes, unless its caller waits for the result.
+    update: Option<FileUpdate>,
+    started_at: Instant,
     pid: Option<ProcessId>,
     answer: PipeReader,
 }
 
 impl Job {
-    fn start(name: String, write: impl FnOnce() -> io::Result<()>) -> io::Result<Job> {
+    fn start(write: impl FnOnce() -> io::Result<()>) -> io::Result<Job> {
         let (answer, pipe) = io::pipe()?;
         let parent = process::own_id();
         // A process that hangs in the kernel cannot be killed, and must not keep the ports.
@@ -153,7 +201,7 @@ impl Job {
             let text = write().map_or_else(|error| error.to_string(), |()| DONE.to_owned());
             (&pipe).write_all(text.as_bytes()).is_err().into()
         })?;
-        Ok(Job { name, pid: Some(pid), answer })
+        Ok(Job { update: None, started_at: Instant::now(), pid: Some(pid), answer })
     }
 
     /// Returns `None` if the process still writes after the limit.

@@ -1,6 +1,10 @@
 //! Opens the listening sockets for clients, PCP and REST before the first fork.
 //!
 //! All processes of a role share their sockets.
+//!
+//! An address that this host does not have yet, such as a virtual IP, is skipped if its port has another address, as in
+//! pgpool-II and pgbouncer. Those two also skip an address that another program is using. Here that is an error, because the clients
+//! of that address would reach the other program without anyone noticing.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -10,9 +14,13 @@ use std::path::{Path, PathBuf};
 use nix::unistd::Gid;
 
 use admin::ipc::child_context::{Listener, ListenerKind, ListenerPurpose};
+use base::log::{Level, Line};
 use base::net::inbox::{self, ClusterFile, Inboxes};
+use base::net::join_port;
+use base::sys::clock;
 use base::sys::socket::{find_group, listen_tcp, listen_tcp_beside, listen_unix, set_backlog};
 use state::config::Config;
+use state::shm::{EventKind, IncidentNote};
 
 /// Error while opening a listening socket.
 #[derive(Debug, thiserror::Error)]
@@ -27,17 +35,21 @@ pub(super) enum ListenError {
     Nothing,
 }
 
-/// Opens all configured sockets, or none if one fails.
+/// The result of [`open`].
+pub(super) struct Sockets {
+    pub(super) listeners: Vec<Listener>,
+    /// An incident for each configured address that was skipped.
+    pub(super) skipped: Vec<IncidentNote>,
+}
+
+/// Opens the configured sockets, or none if one fails for another reason than a missing address.
 ///
 /// Sockets passed by the old program of an upgrade are taken from `inherited`.
-pub(super) fn open(
-    config: &Config,
-    inherited: Option<&mut Vec<Inherited>>,
-) -> Result<Vec<Listener>, ListenError> {
+pub(super) fn open(config: &Config, inherited: Option<&mut Vec<Inherited>>) -> Result<Sockets, ListenError> {
     let mut nothing = Vec::new();
     let inherited = inherited.unwrap_or(&mut nothing);
     let foreign: Vec<ListenerKind> = inherited.iter().map(|listener| listener.kind.clone()).collect();
-    let mut opening = Opening { inherited, listeners: Vec::new() };
+    let mut opening = Opening { inherited, listeners: Vec::new(), skipped: Vec::new() };
     let result = opening.open_all(config);
     let mut listeners = opening.listeners;
     if let Err(error) = result {
@@ -46,7 +58,7 @@ pub(super) fn open(
         remove_files(&listeners);
         return Err(error);
     }
-    Ok(listeners)
+    Ok(Sockets { listeners, skipped: opening.skipped })
 }
 
 /// A listening socket passed by the old program of an upgrade.
@@ -72,6 +84,14 @@ struct ListenerConfig<'a> {
 struct Opening<'a> {
     inherited: &'a mut Vec<Inherited>,
     listeners: Vec<Listener>,
+    skipped: Vec<IncidentNote>,
+}
+
+/// What became of an entry in a list of listen addresses.
+enum NameState {
+    Served,
+    /// The name cannot be resolved, or this host has none of its addresses.
+    Missing(io::Error),
 }
 
 impl Opening<'_> {
@@ -159,19 +179,52 @@ impl Opening<'_> {
                 .map_err(|error| ListenError::File(path.clone(), error))?;
         }
         let names = config.addresses.iter().filter(|name| !name.is_empty());
+        let mut is_served = false;
+        let mut missing = Vec::new();
         for (number, name) in names.enumerate() {
             base::log!(Log, "{what}listen address[{number}]: {name}");
-            self.open_name(config, name)?;
+            match self.open_name(config, name)? {
+                NameState::Served => is_served = true,
+                NameState::Missing(error) => missing.push((name, error)),
+            }
+        }
+        // In an upgrade, a socket that no name has claimed may belong to a name whose lookup fails just now. The old
+        // program must then stay, or the clients of that address would be refused from now on.
+        let drops_socket = self.inherited.iter().any(
+            |listener| matches!(listener.kind, ListenerKind::Tcp(address) if i64::from(address.port()) == config.port),
+        );
+        for (name, error) in missing {
+            if !is_served || (drops_socket && !is_absent_address(&error)) {
+                return Err(ListenError::Address(name.clone(), config.port, error));
+            }
+            self.skip(join_port(name, config.port), &error);
         }
         Ok(())
     }
 
-    fn open_name(&mut self, config: &ListenerConfig<'_>, name: &str) -> Result<(), ListenError> {
+    fn skip(&mut self, address: String, error: &io::Error) {
+        const ADVICE: &str = "Restart or upgrade pgbalancer when this host has the address, or remove it from the configuration.";
+        Line::new(Level::Warning, format!("could not listen on {address}: {error}")).hint(ADVICE).emit();
+        self.skipped.push(IncidentNote {
+            kind: EventKind::NotListening,
+            summary: format!("not listening on {address}"),
+            cause: format!("The address was not available at the start: {error}. {ADVICE}"),
+            subject: address,
+            started_at_millis: clock::unix_millis(),
+            ..IncidentNote::default()
+        });
+    }
+
+    fn open_name(&mut self, config: &ListenerConfig<'_>, name: &str) -> Result<NameState, ListenError> {
         let failed = |error| ListenError::Address(name.to_owned(), config.port, error);
         let number = u16::try_from(config.port).map_err(|_| failed(io::ErrorKind::InvalidInput.into()))?;
         let mut last = io::Error::from(io::ErrorKind::NotFound);
         let mut opened = false;
-        for address in addresses(name, number).map_err(failed)? {
+        let resolved = match addresses(name, number) {
+            Ok(resolved) => resolved,
+            Err(error) => return Ok(NameState::Missing(error)),
+        };
+        for address in resolved {
             let kind = ListenerKind::Tcp(address);
             if self
                 .listeners
@@ -184,11 +237,11 @@ impl Opening<'_> {
             base::log!(Log, "Setting up socket for {}:{}", address.ip(), config.port);
             match self.add_address(config, address) {
                 Ok(()) => opened = true,
-                Err(error) if is_absent_family(&error) => last = error,
+                Err(error) if is_absent_address(&error) => last = error,
                 Err(error) => return Err(failed(error)),
             }
         }
-        if opened { Ok(()) } else { Err(failed(last)) }
+        Ok(if opened { NameState::Served } else { NameState::Missing(last) })
     }
 
     /// Takes or opens the socket for an address.
@@ -278,8 +331,8 @@ fn addresses(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     Ok((name, port).to_socket_addrs()?.collect())
 }
 
-/// True if the host lacks the address family. `localhost` may resolve to `::1` even without IPv6.
-fn is_absent_family(error: &io::Error) -> bool {
+/// True if the host lacks the address or its family. `localhost` may resolve to `::1` even without IPv6.
+fn is_absent_address(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error().map(nix::errno::Errno::from_raw),
         Some(nix::errno::Errno::EAFNOSUPPORT | nix::errno::Errno::EADDRNOTAVAIL)
@@ -313,6 +366,13 @@ pub(super) fn remove_files(listeners: &[Listener]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// An address from a range for documentation (RFC 5737), which no host has.
+    const ABSENT: &str = "203.0.113.77";
+
+    fn open(config: &Config, inherited: Option<&mut Vec<Inherited>>) -> Result<Vec<Listener>, ListenError> {
+        super::open(config, inherited).map(|sockets| sockets.listeners)
+    }
 
     #[test]
     fn listen_addresses_are_resolved() {
@@ -371,6 +431,28 @@ mod tests {
         let both = free();
         assert_eq!(failure(both, both), io::ErrorKind::AddrInUse, "clients and PCP cannot share a port");
         assert_eq!(files(dir.path()), 0);
+    }
+
+    #[test]
+    fn missing_address_hides_no_other_failure() {
+        let dir = tempfile::tempdir().unwrap();
+        let port = free();
+        let pcp_port = free();
+        let with = |names: &[&str]| Config {
+            listen_addresses: names.iter().map(ToString::to_string).collect(),
+            ..config(port, pcp_port, dir.path())
+        };
+        let failure = |config, inherited| open(&config, inherited).err().unwrap().to_string();
+        assert!(failure(with(&[ABSENT]), None).contains(ABSENT), "no address is left");
+
+        let taken = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
+        assert!(failure(with(&[ABSENT, "127.0.0.1", "::1"]), None).contains("already in use"));
+
+        // The old program of an upgrade has a socket that may be that of the unresolved name.
+        let kind = ListenerKind::Tcp(([127, 0, 0, 2], port).into());
+        let mut inherited = vec![Inherited { fd: listen_tcp(([127, 0, 0, 1], 0).into(), 1).unwrap(), kind }];
+        drop(taken);
+        assert!(failure(with(&["127.0.0.1", "no such host"]), Some(&mut inherited)).contains("no such host"));
     }
 
     #[test]

@@ -34,6 +34,7 @@ mod shutdown;
 mod spare_workers;
 mod start;
 mod status_file;
+mod unsaved_state;
 mod upgrade;
 mod watchdog_requests;
 

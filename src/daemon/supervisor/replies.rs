@@ -1,9 +1,11 @@
 //! Answers the requests of children, at once or when the awaited result arrives.
 
 use std::io;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
+use super::file_writer::RESULT_LIMIT;
 use super::process_table::{Child, Slot, State};
 use super::watchdog_requests::is_executed;
 use admin::Command;
@@ -51,6 +53,8 @@ pub(super) enum Wait {
     Members(RequestId),
     /// A setting changes after this revision.
     Settings(u64),
+    /// The command is executed, and the writes of these files end.
+    Saved(Vec<PathBuf>),
 }
 
 /// A request without an answer.
@@ -89,7 +93,10 @@ impl Supervisor {
                 self.reply(id, outcome, None);
             }
             (Outcome::Answered(answer), _) => {
-                if let Some(child) = self.children().find(|child| child.pid == id.pid) {
+                let files = self.files_of_commands.remove(&id).unwrap_or_default();
+                if answer == Answer::Done && !files.is_empty() {
+                    self.reply(id, Outcome::Deferred(Wait::Saved(files), Some(RESULT_LIMIT)), None);
+                } else if let Some(child) = self.children().find(|child| child.pid == id.pid) {
                     child.replies.push_back(FromSupervisor::Answer(id, answer));
                     send_replies(child);
                 }
@@ -138,6 +145,7 @@ impl Supervisor {
                 (is_late || answer != Answer::Draining).then_some(answer)
             }
             Wait::Members(_) => is_late.then(|| Answer::Refused(NO_CHANNEL.to_owned())),
+            Wait::Saved(ref files) => self.confirm_save(files, is_late),
             Wait::Settings(mut revision) => {
                 let entries = self.settings().versions().take_since(&mut revision, SETTINGS_PER_ANSWER);
                 (!entries.is_empty()).then_some(Answer::Settings(entries, revision))

@@ -109,7 +109,7 @@ impl Supervisor {
                 let path = inboxes.path(MAIN_CLUSTER, ClusterFile::Silence);
                 self.file_writer.replace(FileUpdate {
                     path,
-                    text,
+                    content: text.into_bytes(),
                     mode: 0o600,
                     label: "report on the gateway",
                 });

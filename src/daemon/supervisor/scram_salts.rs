@@ -5,14 +5,16 @@
 use std::io::{self};
 use std::path::Path;
 
+use super::file_writer::FileUpdate;
 use base::sys::{file, random, state_file};
 
 const LENGTH: usize = 32;
 
-/// Reads the secret, or creates one that the next start will read.
-pub(super) fn secret(path: &Path) -> [u8; LENGTH] {
+/// Reads the secret, or creates one that the next start will read. If that cannot be saved now, the write to repeat is
+/// returned, too.
+pub(super) fn secret(path: &Path) -> ([u8; LENGTH], Option<FileUpdate>) {
     match read(path) {
-        Ok(secret) => return secret,
+        Ok(secret) => return (secret, None),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => {
             base::log!(Warning, "could not use {}, creating a new one: {error}", path.display());
@@ -20,14 +22,10 @@ pub(super) fn secret(path: &Path) -> [u8; LENGTH] {
     }
     let mut secret = [0; LENGTH];
     random::fill(&mut secret);
-    if let Err(error) = file::replace_durably(path, &secret, 0o600) {
-        base::log!(
-            Warning,
-            "could not write {}: {error}; the next restart reveals which users do not exist",
-            path.display()
-        );
-    }
-    secret
+    let label = "the secret for the salts of unknown users to";
+    let update = FileUpdate { path: path.to_owned(), content: secret.to_vec(), mode: 0o600, label };
+    let has_failed = file::replace_durably(path, &secret, update.mode).is_err();
+    (secret, has_failed.then_some(update))
 }
 
 /// Rejects a file that other users could have written or read, because `work_dir` may be open to all.
@@ -44,6 +42,7 @@ mod tests {
 
     #[test]
     fn secret_is_replaced_if_other_users_may_know_it() {
+        let secret = |path: &Path| super::secret(path).0;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("salts");
         let first = secret(&path);
@@ -64,6 +63,8 @@ mod tests {
         assert_ne!(secret(&path), third);
         assert_eq!(fs::read(&known).unwrap(), third);
         // Without a directory for the file there is still a secret.
-        assert_ne!(secret(&dir.path().join("no/salts")), [0; LENGTH]);
+        let (unsaved, update) = super::secret(&dir.path().join("no/salts"));
+        assert_ne!(unsaved, [0; LENGTH]);
+        assert_eq!(update.unwrap().content, unsaved);
     }
 }

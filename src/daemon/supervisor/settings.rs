@@ -274,7 +274,7 @@ impl Supervisor {
             let path = self.config.work_file(WorkFile::Settings);
             self.file_writer.replace(FileUpdate {
                 path,
-                text,
+                content: text.into_bytes(),
                 mode: 0o600,
                 label: "the settings of operators to",
             });

@@ -165,7 +165,9 @@ fn prepare(
         load_access_config(&files, &config).map_err(|text| Failure { text, exit: exit::FATAL })?;
     // Before the fork: all workers must send the same mock salt for a user, or it shows which users do not
     // exist.
-    scram::set_mock_secret(scram_salts::secret(&launch.working_path(config.work_file(WorkFile::Salts))));
+    let (secret, unsaved_secret) =
+        scram_salts::secret(&launch.working_path(config.work_file(WorkFile::Salts)));
+    scram::set_mock_secret(secret);
     // After a crash in a move, the file may describe the old cluster.
     let discard = launch.discard_status || config.cluster_move.stage == MoveStage::Switched;
     let saved = status_file::load(&launch.working_path(config.work_file(WorkFile::Status)), discard, &config);
@@ -183,8 +185,9 @@ fn prepare(
     if config.has_channel() || config.cluster.is_some() {
         segment.sessions.randomize_numbers();
     }
-    let listeners = listen::open(&config, inheritance.as_mut().map(|inheritance| &mut inheritance.listeners))
-        .map_err(|error| Failure { text: error.to_string(), exit: exit::FATAL })?;
+    let listen::Sockets { listeners, skipped } =
+        listen::open(&config, inheritance.as_mut().map(|inheritance| &mut inheritance.listeners))
+            .map_err(|error| Failure { text: error.to_string(), exit: exit::FATAL })?;
     // In an upgrade the new program is detached already, and writes the pid file when it serves clients.
     if inheritance.is_none() {
         detach(launch, &pid_file).inspect_err(|_| listen::remove_files(&listeners))?;
@@ -209,9 +212,14 @@ fn prepare(
     supervisor.restore_state(inheritance).map_err(|error| fatal("could not restore the state", error))?;
     supervisor.clusters.membership = membership;
     supervisor.shared_memory = memory;
+    supervisor.skipped_addresses = skipped;
     supervisor.collector = collector;
     supervisor.ticket_keys = ticket_keys;
     supervisor.access_config = access_config;
+    if let Some(update) = unsaved_secret {
+        supervisor.file_writer.replace(update);
+    }
+    supervisor.note_skipped_addresses();
     supervisor.publish_certificates(&[]);
     supervisor.publish_files_state(false, 0);
     Ok(supervisor)

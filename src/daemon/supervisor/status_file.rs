@@ -79,10 +79,13 @@ pub(super) fn updates(
     let saved = StatusAddresses { status: status_file::write(nodes), addresses: config.node_addresses() };
     let addresses = FileUpdate {
         path: config.work_file(WorkFile::StatusAddresses),
-        text: serde_json::to_string(&saved).unwrap_or_default(),
+        content: serde_json::to_vec(&saved).unwrap_or_default(),
         mode: 0o600,
         label: "the addresses of the nodes to",
     };
     let path = config.work_file(WorkFile::Status);
-    [FileUpdate { path, text: saved.status, mode: 0o644, label: "backend status file" }, addresses]
+    [
+        FileUpdate { path, content: saved.status.into_bytes(), mode: 0o644, label: "backend status file" },
+        addresses,
+    ]
 }

@@ -474,6 +474,10 @@ code! {
         ProcessSilent = 32,
         /// `only_instance` has no effect, because it is not the identity of this host.
         OnlyInstanceOff = 33,
+        /// A file with state for the next start could not be written.
+        StateUnsaved = 34,
+        /// A configured listen address did not exist at the start.
+        NotListening = 35,
     }
 }
 
@@ -493,7 +497,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 34] = [
+    pub const ALL: [EventKind; 36] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -528,18 +532,22 @@ impl EventKind {
         EventKind::NodeSlow,
         EventKind::ProcessSilent,
         EventKind::OnlyInstanceOff,
+        EventKind::StateUnsaved,
+        EventKind::NotListening,
     ];
 
     /// The kinds that have a start and an end, the worst first.
-    pub const INCIDENTS: [EventKind; 10] = [
+    pub const INCIDENTS: [EventKind; 12] = [
         EventKind::ProcessSilent,
         EventKind::SecondPrimary,
+        EventKind::NotListening,
         EventKind::BlockedPool,
         EventKind::RefusedLogins,
         EventKind::Lag,
         EventKind::RecoveryConflict,
         EventKind::NodeSlow,
         EventKind::SlowStatement,
+        EventKind::StateUnsaved,
         EventKind::OnlyInstanceOff,
         EventKind::Migration,
     ];
@@ -567,6 +575,8 @@ impl EventKind {
             EventKind::ProcessCrash => "process_crash",
             EventKind::ProcessSilent => "process_silent",
             EventKind::OnlyInstanceOff => "only_instance_off",
+            EventKind::StateUnsaved => "state_unsaved",
+            EventKind::NotListening => "not_listening",
             EventKind::Recovery => "recovery",
             EventKind::Rewind => "rewind",
             EventKind::ProcessStart => "process_start",

@@ -395,6 +395,9 @@ pub(crate) fn listen_for_members(address: &str, own_host: &str, port: u16) -> io
     for address in addresses {
         match listen_tcp(address, BACKLOG) {
             Ok(socket) => listeners.push(socket),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                return Err(described(&address.to_string(), &error));
+            }
             Err(error) => {
                 failure = Some(described(&address.to_string(), &error));
             }
@@ -402,7 +405,7 @@ pub(crate) fn listen_for_members(address: &str, own_host: &str, port: u16) -> io
     }
     // Other errors are ignored if one address works: the host may lack IPv6.
     match failure {
-        Some(error) if listeners.is_empty() || error.kind() == io::ErrorKind::AddrInUse => Err(error),
+        Some(error) if listeners.is_empty() => Err(error),
         _ => Ok(listeners),
     }
 }

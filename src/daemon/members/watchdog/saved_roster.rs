@@ -7,40 +7,50 @@ use std::io::{self, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
+use admin::ipc::message::ToSupervisor;
 use base::sys::state_file;
 use cluster::watchdog::lease::Roster;
 use state::config::{Config, WorkFile};
 
-/// Path of the copy.
-pub(super) struct SavedRoster(PathBuf);
+/// The file with the copy.
+pub(super) struct SavedRoster {
+    path: PathBuf,
+    /// True if the last write has failed, so that the next answer of the store must be saved even if it is unchanged.
+    pub(super) has_failed: bool,
+}
 
 impl SavedRoster {
     pub(super) fn configured(config: &Config) -> SavedRoster {
-        SavedRoster(config.work_file(WorkFile::Members(config.port)))
+        SavedRoster { path: config.work_file(WorkFile::Members(config.port)), has_failed: false }
     }
 
     /// Ignores a file that another user can write, and one that could not have been replaced.
     pub(super) fn load(&self) -> Option<Roster> {
-        let file = state_file::open(&self.0, File::options().read(true)).ok()?;
+        let file = state_file::open(&self.path, File::options().read(true)).ok()?;
         let roster = serde_json::from_reader(BufReader::new(file)).ok()?;
         self.write(&roster).ok().map(|()| roster)
     }
 
-    /// Errors are only logged, because only the next start needs the file.
-    pub(super) fn save(&self, roster: &Roster) {
-        if let Err(error) = self.write(roster) {
-            base::log!(Warning, "could not write {}: {error}", self.0.display());
+    /// Errors are only reported, because only the next start needs the file.
+    pub(super) fn save(&mut self, roster: &Roster, supervisor: &ToSupervisor) {
+        let error = self.write(roster).err().map(|error| error.to_string());
+        if let Some(error) = &error
+            && !self.has_failed
+        {
+            base::log!(Warning, "could not write {}: {error}", self.path.display());
         }
+        self.has_failed = error.is_some();
+        supervisor.report_write(&self.path, error);
     }
 
     fn write(&self, roster: &Roster) -> io::Result<()> {
         self.remove();
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&self.0)?;
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&self.path)?;
         file.write_all(&serde_json::to_vec(roster)?)
     }
 
     pub(super) fn remove(&self) {
         // `load` ignores a file that cannot be removed.
-        let _ = fs::remove_file(&self.0);
+        let _ = fs::remove_file(&self.path);
     }
 }

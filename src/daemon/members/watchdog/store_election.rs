@@ -153,7 +153,9 @@ impl Election {
 
     fn on_store_answer(&mut self, answer: Result<Roster, String>) {
         match &answer {
-            Ok(roster) if !roster.is_equivalent(self.participant.known()) => self.saved.save(roster),
+            Ok(roster) if self.saved.has_failed || !roster.is_equivalent(self.participant.known()) => {
+                self.saved.save(roster, &self.context.supervisor);
+            }
             Err(_) if self.failures == 0 => {
                 if let Some(roster) = self.saved.load() {
                     self.participant.recall(roster);

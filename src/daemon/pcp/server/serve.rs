@@ -5,10 +5,10 @@ use std::time::Instant;
 
 use super::PcpServer;
 use crate::pcp::{self, NextStep, PcpError, Request, RequestKind};
-use crate::service::online_recovery::RecoveryEvent;
+use crate::service::online_recovery::{RecoveryEvent, attach_result};
 use crate::service::role_check::{self, RoleCheck};
 use admin::ipc::pending_commands::CommandResult;
-use admin::{AccessLevel, Command, Context};
+use admin::{AccessLevel, AdminError, Command, Context};
 use base::log::{Level, Line};
 use base::net::{ConnId, HIGH_WATER, Transport};
 use base::sys::{clock, process, random};
@@ -126,7 +126,7 @@ impl PcpServer {
             Requester::Client { slot, conn, request } => (slot, conn, request),
             Requester::Recovery(thread) => {
                 // The thread waits for this result only.
-                let _ = thread.send(result.map(drop).map_err(|error| error.to_string()));
+                let _ = thread.send(attach_result(result));
                 return;
             }
         };
@@ -139,6 +139,13 @@ impl PcpServer {
                 if let Some(report) = report.filter(|report| !report.is_empty()) {
                     pcp::put_notice(&report.to_string(), &mut out);
                 }
+                pcp::put_command_complete(&request, &mut out);
+                self.net.send(conn, &out);
+            }
+            // An error would stop scripts such as follow_primary_command, although the command has worked.
+            Err(warning @ AdminError::NotSaved(_)) => {
+                let mut out = Vec::new();
+                pcp::put_warning(&warning.to_string(), &mut out);
                 pcp::put_command_complete(&request, &mut out);
                 self.net.send(conn, &out);
             }

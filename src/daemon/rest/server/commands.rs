@@ -7,13 +7,15 @@ use tokio::sync::oneshot;
 
 use super::RestServer;
 use crate::rest::ApiError;
-use crate::service::online_recovery::RecoveryEvent;
+use crate::service::online_recovery::{RecoveryEvent, attach_result};
 use admin::ipc::pending_commands::CommandResult;
 use admin::{AccessLevel, Actor, AdminError, Command, ReloadReport};
 
 /// What became of a command.
 pub(super) enum Performed {
     Completed,
+    /// Completed, with this warning.
+    NotSaved(String),
     Accepted,
     Reloaded(ReloadReport),
 }
@@ -33,7 +35,7 @@ impl Requester {
                 let _ = client.send(result);
             }
             Requester::Recovery(thread) => {
-                drop(thread.send(result.map(drop).map_err(|error| error.to_string())));
+                drop(thread.send(attach_result(result)));
             }
         }
     }
@@ -56,6 +58,7 @@ impl RestServer {
         match receiver.await.unwrap_or_else(|_| Err(ended())) {
             Ok(None) => Ok(Performed::Completed),
             Ok(Some(report)) => Ok(Performed::Reloaded(report)),
+            Err(warning @ AdminError::NotSaved(_)) => Ok(Performed::NotSaved(warning.to_string())),
             Err(AdminError::Draining) => Ok(Performed::Accepted),
             Err(error) => Err(error.into()),
         }

@@ -20,6 +20,7 @@ use super::connection_limit::{ClientWait, MAX_SHORT_BODY};
 use super::login_check::LoginCheck;
 use super::reply::{self, JSON, ResponseBody};
 use crate::doctor;
+use crate::rest::action::ActionResult;
 use crate::rest::{
     ApiError, Asset, Content, EventQuery, FilesInUse, Handler, Identity, IdentityResult, MatchedEndpoint,
     Peer, PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError, ServerActivity,
@@ -247,6 +248,9 @@ impl RestServer {
     ) -> Result<Response<ResponseBody>, ApiError> {
         let body = match self.perform(command.clone(), actor).await? {
             Performed::Completed => json::text(&success_result(&command)),
+            Performed::NotSaved(warning) => {
+                json::text(&ActionResult { warning: Some(warning), ..success_result(&command) })
+            }
             Performed::Accepted => json::text(&accepted_result(&command)),
             Performed::Reloaded(report) => json::text(&ReloadResult::from(report)),
         };

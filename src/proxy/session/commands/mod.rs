@@ -104,15 +104,14 @@ impl Commands {
 /// Warns the client if a report lacks the sessions or connections of the program before an upgrade.
 pub(super) fn warn_of_unreadable_program(ctx: &mut Ctx<'_>) {
     if let Some(message) = &ctx.shared.segment.upgrade.unreadable() {
-        let notice = backend::Notice {
-            severity: "WARNING",
-            code: sqlstate::WARNING,
-            message,
-            detail: None,
-            hint: None,
-        };
-        ctx.send_to_client(|out| backend::put_notice(out, &notice));
+        send_warning(ctx, message);
     }
+}
+
+fn send_warning(ctx: &mut Ctx<'_>, message: &str) {
+    let notice =
+        backend::Notice { severity: "WARNING", code: sqlstate::WARNING, message, detail: None, hint: None };
+    ctx.send_to_client(|out| backend::put_notice(out, &notice));
 }
 
 impl Caller {

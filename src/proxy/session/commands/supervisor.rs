@@ -2,7 +2,7 @@
 //!
 //! The message with the command stays at the head of the input until the supervisor has answered.
 
-use super::{Caller, Commands};
+use super::{Caller, Commands, send_warning};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
 use crate::session::message_state::PendingCommand;
@@ -27,6 +27,10 @@ impl Commands {
         command: &Command,
     ) -> Result<ConsoleResult, WaitFor> {
         match take_command_progress(ctx) {
+            CommandProgress::Finished(Err(warning @ AdminError::NotSaved(_))) => {
+                send_warning(ctx, &warning.to_string());
+                Ok(ConsoleResult::CommandComplete(command.tag()))
+            }
             CommandProgress::Finished(result) => {
                 if *command == Command::Pause {
                     self.own_pause = ctx.shared.segment.pause.number();
