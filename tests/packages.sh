@@ -126,7 +126,14 @@ serves() {
     check 'bctl works for the user of the service' inside runuser -u postgres -- bctl -p "$REST" reload
     check 'bctl changes nothing for other users' no inside runuser -u nobody -- bctl -p "$REST" reload
     upgrades_under_load "$2"
+    # The container shares the network of this machine, so systemd-nspawn withholds CAP_NET_ADMIN from it.
+    check 'the supervisor keeps CAP_NET_RAW in the upgrade' diff <(permitted "$(main_process)") <(echo 0000000000002000)
+    check 'its children have none' wait_for 30 'the children' children_have_no_capabilities
 }
+
+# Prints the distinct masks of the capabilities that these processes may use: permitted PID...
+permitted() { inside awk '$1 == "CapPrm:" { print $2 }' $(printf '/proc/%s/status ' "$@") | sort -u; }
+children_have_no_capabilities() { [ "$(permitted $(inside pgrep -P "$(main_process)"))" = 0000000000000000 ]; }
 
 # A crashed primary returns as a standby when systemd starts it, and a sound server starts unchanged.
 rejoins() {

@@ -73,6 +73,9 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
     Role {
         indexes: |config| (0..usize::from(config.use_watchdog)).collect(),
         outlives_supervisor: true,
+        // Also without a virtual IP or trusted servers: a reload may add an escalation command, and nobody would notice
+        // its lack of privileges before the next change of the leader.
+        keeps_network_capabilities: |_| true,
         clear: |segment, _| segment.watchdog.repair(),
         watches: |segment| segment.lease.upgrade_stage() as u64,
         ..role(WatchdogCommand::PROCESS, "watchdog", watchdog::run)
@@ -109,6 +112,7 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
     Role {
         title: "worker process",
         indexes: |config| (0..usize::from(!config.is_only_gateway())).collect(),
+        keeps_network_capabilities: |config| !config.replication_delay_source_cmd.is_empty(),
         clear: |segment, _| segment.nodes.repair_probes(),
         watches: |segment| segment.generation.get(),
         ..role(CheckCommand::PROCESS, "worker child", replication_check::run)
@@ -133,6 +137,7 @@ const fn role(process: &'static str, label: &'static str, run: fn(ChildContext) 
         is_logger: false,
         saves_events: false,
         outlives_supervisor: false,
+        keeps_network_capabilities: |_| false,
         clear: |_, _| {},
         watches: |_| 0,
         run,

@@ -618,9 +618,81 @@ mod interop {
 
 mod hosts {
     use super::*;
-    use crate::harness::Cluster;
     use crate::harness::replay::Replay;
+    use crate::harness::{Cluster, ports, tier};
     use crate::hosts::strict_reads::{READ, WRITE, reads_on_standbys};
+
+    /// `CAP_NET_ADMIN` and `CAP_NET_RAW` in the masks of /proc/PID/status.
+    const NETWORK: u64 = 0x3000;
+
+    /// Returns the network capabilities in the inheritable, permitted, effective and ambient set.
+    fn network_capabilities(status: &str) -> [u64; 4] {
+        ["CapInh:", "CapPrm:", "CapEff:", "CapAmb:"].map(|set| {
+            let mask = status.lines().find_map(|line| line.strip_prefix(set)).unwrap();
+            u64::from_str_radix(mask.trim(), 16).unwrap() & NETWORK
+        })
+    }
+
+    /// Returns the titles of the processes below `pid` in which a thread has a network capability.
+    fn capable_descendants(pid: i32) -> Vec<String> {
+        let read = |pid: i32, file: &str| -> Vec<String> {
+            let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+            threads.filter_map(|thread| std::fs::read_to_string(thread.path().join(file)).ok()).collect()
+        };
+        let mut titles = Vec::new();
+        for child in read(pid, "children").concat().split_whitespace().map(|it| it.parse().unwrap()) {
+            if read(child, "status").iter().any(|status| network_capabilities(status) != [0; 4]) {
+                titles.push(process::title(child));
+            }
+            titles.extend(capable_descendants(child));
+        }
+        titles
+    }
+
+    #[test]
+    fn only_watchdog_and_scripts_get_the_network_capabilities() {
+        tier::require_root();
+        let conf = Conf::of(shared())
+            .set("rest_api_enabled", "on")
+            .set("use_watchdog", "on")
+            .set("wd_hostname", "'localhost'")
+            .set("wd_port", &ports::free().to_string());
+        // As with the systemd unit: the capabilities are ambient, and the user is not root.
+        let balancer = Balancer::start_with_launcher(conf, |dir| {
+            process::write(&dir.join(pcp::CONF.0), pcp::CONF.1);
+            let capabilities = "+net_admin,+net_raw";
+            [
+                "setpriv",
+                "--securebits=+no_setuid_fixup",
+                "--inh-caps",
+                capabilities,
+                "--ambient-caps",
+                capabilities,
+            ]
+            .map(str::to_owned)
+            .into()
+        });
+        let mut service = UpgradeFixture { balancer };
+        let check_children = |service: &UpgradeFixture| {
+            // A text of this length starts a parser process.
+            let mut client = service.connect_to_new(|| Client::connect(&service.target()));
+            assert_eq!(client.query_value(&format!("SELECT length('{}')", "x".repeat(5000))), "5000");
+            wait::until_equal(vec!["pgbalancer: watchdog".to_owned()], || capable_descendants(service.pid()));
+        };
+        check_children(&service);
+        let supervisor = service.upgrade();
+        check_children(&service);
+
+        // The script comes with a reload, after the upgrade.
+        let status = service.balancer.dir.path().join("status");
+        let script = format!("'cat /proc/self/status >{0}.new; mv {0}.new {0}'", status.display());
+        service.balancer.rewrite(|conf| conf.set("failover_command", &script));
+        kill(Pid::from_raw(supervisor), Signal::SIGHUP).unwrap();
+        service.balancer.wait_log("reload config files");
+        wait::until_true("the detach", || pcp::tool(&service.balancer, "pcp_detach_node 2").ok);
+        let status = wait::until("the script", wait::LIMIT, || std::fs::read_to_string(&status).ok());
+        assert_eq!(network_capabilities(&status), [NETWORK; 4]);
+    }
 
     #[test]
     fn reads_see_the_writes_through_the_other_program() {

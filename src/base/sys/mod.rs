@@ -13,6 +13,7 @@ mod backend;
 mod macos;
 
 pub mod async_fd;
+pub mod capabilities;
 pub mod clock;
 pub mod command;
 pub mod command_user;

@@ -73,6 +73,7 @@ pub fn fork(child: impl FnOnce() -> i32) -> io::Result<ProcessId> {
 }
 
 /// As [`fork`], but the child has no descriptor except `kept`. It must use no other one of the parent, not even the log.
+/// It also drops the network capabilities.
 ///
 /// # Errors
 /// As for [`fork`].
@@ -84,6 +85,8 @@ pub fn fork_with_only(kept: BorrowedFd, child: impl FnOnce() -> i32) -> io::Resu
             // SAFETY: the owners of the descriptors are in the frames of the parent, to which the child never returns.
             unsafe { libc::close(fd) };
         }
+        // This child has no log. If the kernel refuses the call, the other children report that.
+        let _ = super::capabilities::drop_network();
         child()
     })
 }

@@ -43,7 +43,7 @@ use base::net::Mailboxes;
 use base::sys::notify::Notifier;
 use base::sys::process::{self, Ending, Reaped};
 use base::sys::signals::{Signal, Signals};
-use base::sys::{random, signals, socket, title};
+use base::sys::{capabilities, random, signals, socket, title};
 use base::tls::TicketKeys;
 use base::types::{NodeId, exit};
 use cluster::failover::Input;
@@ -449,6 +449,11 @@ impl Supervisor {
         base::log::set_process(role.process);
         title::set(role.title);
         let log_source = self.log_source(role);
+        if !(role.keeps_network_capabilities)(&self.config)
+            && let Err(error) = capabilities::drop_network()
+        {
+            base::log!(Warning, "could not drop the capabilities CAP_NET_ADMIN and CAP_NET_RAW: {error}");
+        }
         // With `outlives_supervisor`, the collector writes the rest of the pipe and the watchdog releases its
         // address.
         let bound = if role.outlives_supervisor { Ok(true) } else { process::kill_with_parent(parent) };

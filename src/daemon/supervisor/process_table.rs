@@ -34,6 +34,12 @@ pub struct Role {
     pub saves_events: bool,
     /// True if it finishes its work when the supervisor dies; other children are killed.
     pub outlives_supervisor: bool,
+    /// True if the child keeps `CAP_NET_ADMIN` and `CAP_NET_RAW`, because it runs commands of the site that may need them.
+    /// All other children drop them right after the fork, and a reload cannot bring them back.
+    ///
+    /// The supervisor always keeps them. A reload may add a failover script or a cluster with a virtual IP, and the new
+    /// program of an upgrade inherits its capabilities from the old supervisor, not from systemd.
+    pub keeps_network_capabilities: fn(&Config) -> bool,
     /// Clears what a dead child with this index left in the segment.
     pub clear: fn(&Segment, usize),
     /// Reads a value in shared memory. The supervisor wakes the child when that value has changed.
@@ -296,6 +302,7 @@ mod tests {
         is_logger: false,
         saves_events: false,
         outlives_supervisor: false,
+        keeps_network_capabilities: |_| false,
         clear: |_, _| {},
         watches: |_| 0,
         run: |_| base::sys::process::exit_now(0),
