@@ -28,6 +28,25 @@ metadata:
     app.kubernetes.io/version: "1.3.0"
     app.kubernetes.io/managed-by: Helm
 ---
+# Source: pgbalancer/templates/configmap.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: pgbalancer
+  labels:
+    app.kubernetes.io/name: pgbalancer
+    app.kubernetes.io/instance: pgbalancer
+    app.kubernetes.io/version: "1.3.0"
+    app.kubernetes.io/managed-by: Helm
+data:
+  pool_hba.conf: |
+    # The first matching line applies.
+    local all @/config/login-role reject
+    host all @/config/login-role all reject
+    local all all trust
+    host all all all scram-sha-256
+
+---
 # Source: pgbalancer/templates/role.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -129,6 +148,8 @@ spec:
       labels:
         app.kubernetes.io/name: pgbalancer
         app.kubernetes.io/instance: pgbalancer
+      annotations:
+        checksum/pool-hba: cd571e55321effcaa8f995cfc7ec68f0059a68dcb7a5b4818737b683bc8658f6
     spec:
       serviceAccountName: pgbalancer
       securityContext:
@@ -181,6 +202,8 @@ spec:
                   fieldPath: status.podIP
             - name: PGPOOL_PARAMS_DRAIN_TIMEOUT
               value: "30"
+            - name: PGPOOL_PARAMS_ENABLE_POOL_HBA
+              value: "on"
             - name: PGPOOL_PARAMS_FAILOVER_ON_BACKEND_ERROR
               value: "off"
             - name: PGPOOL_PARAMS_NUM_INIT_CHILDREN
@@ -240,6 +263,15 @@ spec:
             - name: login
               mountPath: /config/login
               readOnly: true
+            # With a subPath, the name stays as it was at the start of the container, like the variables.
+            - name: login
+              mountPath: /config/login-role
+              subPath: username
+              readOnly: true
+            - name: pool-hba
+              mountPath: /config/pool_hba.conf
+              subPath: pool_hba.conf
+              readOnly: true
       volumes:
         - name: run
           emptyDir:
@@ -250,7 +282,11 @@ spec:
             secretName: pgbalancer-login
             defaultMode: 0440
             items:
+              - {key: username, path: username}
               - {key: password, path: password}
+        - name: pool-hba
+          configMap:
+            name: pgbalancer
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname

@@ -31,13 +31,15 @@ check_chart() {
     [ -z "${UPDATE_MANIFEST:-}" ] || cp "$WORK/default.yaml" "$ROOT/packaging/kubernetes.yaml"
     check 'packaging/kubernetes.yaml is up to date' diff "$ROOT/packaging/kubernetes.yaml" "$WORK/default.yaml"
     check 'one replica needs no strict reads' no grep '"strict"' <(render --set replicas=1)
+    check 'the access rules cannot be switched off' no render --set parameters.enable_pool_hba=false
     check 'large numbers keep their digits' grep '"10000000"' <(render -f - <<<'parameters: {delay_threshold: 10000000}')
     render --set tlsSecret=tls,adminSecret=admin,service.type=LoadBalancer,nodeSelector.disk=fast \
         --set 'serverCA.secret=ca,poolHba=host all all all md5' >"$WORK/more.yaml"
     render --set serverCA.configMap=ca,poolHbaSecret=rules >>"$WORK/more.yaml"
     render -f "$CHART/examples/cloudnative-pg.yaml" -f "$ROOT/tests/data/chart-extras.yaml" --set election=false >>"$WORK/more.yaml"
     check 'all annotations and labels arrive' [ "$(grep -c 'example.org/of' "$WORK/more.yaml")" = 4 ]
-    check 'new rules restart the pods' grep checksum/pool-hba "$WORK/more.yaml"
+    check 'new rules restart the pods' \
+        no grep -F "$(grep checksum/pool-hba "$WORK/default.yaml")" "$WORK/more.yaml"
     check 'the Service for clients has no management port' \
         no grep 'targetPort: http' <(sed -n '/type: LoadBalancer/,/^---/p' "$WORK/more.yaml")
     check 'Kubernetes accepts the manifests' "$TARGET/venv/bin/kubernetes-validate" --strict "$WORK/default.yaml" "$WORK/more.yaml"
@@ -134,6 +136,7 @@ check_database_url() {
     local address
     read -r address _ < <(hostname -I)
     check 'this machine has a network address' [ -n "$address" ]
+    rm -rf "$SYSTEM"/config/*
     remote_sql() { "$PSQL" -X -w "host=$address port=$PORT user=app dbname=postgres $1" -c 'SHOW POOL_NODES'; }
     printf '%s\n' "DATABASE_URL=postgres://app:app@127.0.0.1:$PRIMARY/postgres postgres://127.0.0.1:$STANDBY" \
         "PGPOOL_PARAMS_PORT=$PORT" "PGPOOL_PARAMS_REST_API_PORT=$REST" >"$WORK/variables"
@@ -181,6 +184,7 @@ check 'changes need a credential' needs_credential
 check 'bctl works in the container' in_image_once bctl -p "$REST" reload
 check 'the user of adminSecret logs in' curl --silent --fail -H 'Host: pgbalancer-management' \
     -d '{"username": "pgbalancer", "password": "secret"}' "http://127.0.0.1:$REST/api/v1/auth/login"
+check 'the role of the checks is no client' prints 'pool_hba.conf' in_image_once psql -h "$STATE" -p "$PORT" -U pgbalancer -d postgres
 check 'psql connects over the socket' in_image_once psql -h "$STATE" -p "$PORT" -U postgres -d postgres -c 'SELECT 1'
 
 PGPASSWORD=app "$PSQL" -X -h 127.0.0.1 -p "$PORT" -U app -d postgres -c 'SELECT pg_sleep(60)' >/dev/null 2>&1 &

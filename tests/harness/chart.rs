@@ -87,6 +87,10 @@ impl Release {
             .args([root, self.objects.path()]);
         let output = kubelet.stdin(File::open(root.join("manifests")).unwrap()).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        // The rules name other mounted files, which are below `root` here.
+        let rules = root.join("config/pool_hba.conf");
+        let text = fs::read_to_string(&rules).unwrap();
+        fs::write(rules, text.replace("/config/", &format!("{}/config/", root.display()))).unwrap();
         String::from_utf8(output.stdout).unwrap()
     }
 }

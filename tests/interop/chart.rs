@@ -1,11 +1,11 @@
-//! The example of the Helm chart, with Services, Secrets and certificates like those of CloudNativePG.
+//! Pods of the Helm chart: its example for CloudNativePG, its access rules, and its checks of the servers.
 
 use std::fs;
 
 use crate::harness::certs::Authority;
 use crate::harness::chart::{Release, Service};
 use crate::harness::namespace::{self, HostsFile};
-use crate::harness::{Cluster, chart, tools, wait};
+use crate::harness::{Cluster, chart, shared, tools, wait};
 
 #[test]
 fn example_for_cloudnative_pg_balances_and_follows_a_failover() {
@@ -83,4 +83,49 @@ fn example_for_cloudnative_pg_balances_and_follows_a_failover() {
     // Without a write, the promoted server has all that a read needs.
     check_reads(&ports[2..]);
     check_routes(ports[1], &ports[2..]);
+}
+
+/// Returns a release for the primary of the shared cluster, with `scram_user` as the role of `loginSecret`.
+fn release_with(values: &str) -> Release {
+    let release = Release::new(&[
+        &format!("--set=servers[0].host=127.0.0.1,servers[0].port={}", shared().nodes[0].port),
+        "--set=election=false,replicas=1,parameters.auth_query=",
+        &format!("--set={values}"),
+    ]);
+    release.put("Secret/pgbalancer-login/username", "scram_user");
+    release.put("Secret/pgbalancer-login/password", "scram_user_secret");
+    release
+}
+
+fn run_as(pod: &chart::Pod, user: &str, sql: &str) -> tools::CommandOutput {
+    let mut psql = tools::psql(&chart::target(pod.port, user));
+    tools::run(psql.args(["-c", sql]).env("PGPASSWORD", format!("{user}_secret")))
+}
+
+#[test]
+fn role_of_the_checks_is_no_client_with_any_rules() {
+    for (values, is_admitted) in [
+        ("poolHba=", false),
+        ("poolHba=host all all all trust", false),
+        ("poolHbaSecret=rules", false),
+        ("rejectLoginRole=false", true),
+    ] {
+        let release = release_with(values);
+        release.put("Secret/rules/pool_hba.conf", "host all all all trust");
+        let pod = release.start_pod();
+        let ran = run_as(&pod, "scram_user", "SELECT 1");
+        assert_eq!(ran.ok, is_admitted, "{values}: {}", ran.err);
+        let has_own_rules = values.contains("trust") || values.contains("Secret");
+        assert_eq!(run_as(&pod, "postgres", "SELECT 1").ok, has_own_rules, "{values}");
+    }
+}
+
+#[test]
+fn pod_without_the_recommended_profile_checks_its_servers() {
+    let release = release_with("parameters.profile=null,poolHba=host all postgres all trust");
+    let pod = release.start_pod();
+    let show = |name: &str| run_as(&pod, "postgres", &format!("PGPOOL SHOW {name}")).succeeded().out;
+    assert_eq!(show("sr_check_period").trim(), "10s");
+    assert!(show("health_check_period").contains("health_check_period0|1|"));
+    assert!(show("health_check_user").contains("health_check_user0|scram_user|"));
 }

@@ -7,6 +7,10 @@ servers:
 # hashes of the clients' users. doc/install.md has its privileges. A new password needs no restart.
 loginSecret: pgbalancer-login
 
+# Refuses clients that log in as the role of loginSecret, before any other access rule, because that role can read all
+# password hashes. Set this to false only if applications or administrators must use the same role.
+rejectLoginRole: true
+
 # Secret with the keys username and password of an operator of the dashboard and the REST API. Without it, only bctl in
 # a pod may change things.
 adminSecret: ""

@@ -16,8 +16,7 @@ loginSecret: pgbalancer-login
 
 # The servers check the passwords, so the role needs no access to hashes. Clients use the Secret shop-app.
 poolHba: |
-  hostssl all pgbalancer all reject
-  hostssl all all        all password
+  hostssl all all all password
 parameters:
   auth_query: ""
   failover_wait_timeout: 60

@@ -22,10 +22,32 @@ labels:
 
 {{/* Not empty if pgbalancer promotes standbys. */}}
 {{- define "pgbalancer.promotes" -}}
-{{- $bySql := has (.Values.parameters.failover_by_sql | toString | lower) (list "on" "true" "yes" "1") }}
+{{- $bySql := include "pgbalancer.isOn" (.Values.parameters.failover_by_sql | toString) }}
 {{- if or $bySql .Values.parameters.failover_command }}true{{ end }}
 {{- end }}
 
 {{- define "pgbalancer.replicas" -}}
 {{ kindIs "invalid" .Values.replicas | ternary (include "pgbalancer.promotes" . | empty | ternary 2 3) .Values.replicas }}
+{{- end }}
+
+{{/* The text of pool_hba.conf. Helm cannot read the name of the role from its Secret, so the rules take it from a file. */}}
+{{- define "pgbalancer.rules" -}}
+# The first matching line applies.
+{{- if .Values.rejectLoginRole }}
+local all @/config/login-role reject
+host all @/config/login-role all reject
+{{- end }}
+{{- if .Values.poolHbaSecret }}
+include /config/site_hba.conf
+{{- else if .Values.poolHba }}
+{{ .Values.poolHba }}
+{{- else }}
+local all all trust
+host all all all scram-sha-256
+{{- end }}
+{{- end }}
+
+{{/* Not empty if the value means "on". YAML turns an unquoted on into true. */}}
+{{- define "pgbalancer.isOn" -}}
+{{- if has (toString . | lower) (list "on" "true" "yes" "1") }}true{{ end }}
 {{- end }}

@@ -3,6 +3,9 @@
 {{- $sslmode := .Values.sslmode | default (empty $hasCA | ternary "" "verify-full") }}
 {{- if and .Values.serverCA.secret .Values.serverCA.configMap }}{{ fail "set only one of serverCA.secret and serverCA.configMap" }}{{ end }}
 {{- if and .Values.poolHba .Values.poolHbaSecret }}{{ fail "set only one of poolHba and poolHbaSecret" }}{{ end }}
+{{- if not (include "pgbalancer.isOn" (dig "enable_pool_hba" "on" .Values.parameters | toString)) }}
+{{- fail "parameters.enable_pool_hba must stay on, or no access rule would apply; use poolHba to admit clients" }}
+{{- end }}
 {{- if and (eq $sslmode "verify-ca") (not $hasCA) }}{{ fail "sslmode verify-ca needs serverCA; for a public CA, use verify-full" }}{{ end }}
 {{- /* Certificates with their keys. Their mounts have no subPath, which would hide a renewal. */}}
 {{- $pairs := dict }}
@@ -35,13 +38,8 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       {{- $annotations := deepCopy (.Values.podAnnotations | default dict) }}
-      {{- with .Values.poolHba }}
-      {{- $annotations = set $annotations "checksum/pool-hba" (sha256sum .) }}
-      {{- end }}
-      {{- with $annotations }}
       annotations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- include "pgbalancer.rules" . | sha256sum | set $annotations "checksum/pool-hba" | toYaml | nindent 8 }}
     spec:
       {{- if or .Values.election .Values.serviceAccountAnnotations }}
       serviceAccountName: {{ .Release.Name }}
@@ -106,10 +104,21 @@ spec:
             {{- $qualified := printf "%s.%s" $management .Release.Namespace }}
             {{- $defaults := dict
               "port" 5432
+              "enable_pool_hba" "on"
               "drain_timeout" .Values.drainSeconds
               "read_after_write" (gt $replicas 1 | ternary "strict" "global")
               "rest_api_allowed_hosts" (printf "%s,%s,%s.svc,%s.svc.cluster.local" $management $qualified $qualified $qualified)
               "rest_api_listen_addresses" "*" }}
+            {{- /* With another profile, the image would check no server, and the probes would find no REST API. */}}
+            {{- if ne (.Values.parameters.profile | toString | lower) "recommended" }}
+            {{- range $name, $value := dict "health_check_period" 1 "sr_check_period" 10 "rest_api_enabled" "on" }}
+            {{- if not (hasKey $.Values.parameters $name) }}{{ $defaults = set $defaults $name $value }}{{ end }}
+            {{- end }}
+            {{- if not .Values.parameters.health_check_user }}
+            - name: PGPOOL_PARAMS_HEALTH_CHECK_USER
+              valueFrom: *username
+            {{- end }}
+            {{- end }}
             {{- with $sslmode }}
             {{- $file := empty $hasCA | ternary "/etc/ssl/certs/ca-certificates.crt" "/config/server-ca/ca.crt" }}
             {{- $defaults = merge $defaults (dict "backend_sslmode" . "backend_sslrootcert" $file) }}
@@ -170,6 +179,11 @@ spec:
             - name: login
               mountPath: /config/login
               readOnly: true
+            # With a subPath, the name stays as it was at the start of the container, like the variables.
+            - name: login
+              mountPath: /config/login-role
+              subPath: username
+              readOnly: true
             {{- range $name, $_ := $pairs }}
             - name: {{ $name }}
               mountPath: /config/{{ $name }}
@@ -180,9 +194,13 @@ spec:
               mountPath: /config/server-ca
               readOnly: true
             {{- end }}
-            {{- if or .Values.poolHba .Values.poolHbaSecret }}
             - name: pool-hba
               mountPath: /config/pool_hba.conf
+              subPath: pool_hba.conf
+              readOnly: true
+            {{- if .Values.poolHbaSecret }}
+            - name: site-hba
+              mountPath: /config/site_hba.conf
               subPath: pool_hba.conf
               readOnly: true
             {{- end }}
@@ -199,6 +217,7 @@ spec:
             secretName: {{ .Values.loginSecret }}
             defaultMode: 0440
             items:
+              - {key: username, path: username}
               - {key: password, path: password}
         {{- range $name, $secret := $pairs }}
         - name: {{ $name }}
@@ -219,12 +238,11 @@ spec:
             items:
               - {key: {{ .Values.serverCA.key | quote }}, path: ca.crt}
         {{- end }}
-        {{- if .Values.poolHba }}
         - name: pool-hba
           configMap:
             name: {{ .Release.Name }}
-        {{- else if .Values.poolHbaSecret }}
-        - name: pool-hba
+        {{- if .Values.poolHbaSecret }}
+        - name: site-hba
           secret:
             secretName: {{ .Values.poolHbaSecret }}
             defaultMode: 0440
