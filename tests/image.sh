@@ -158,6 +158,25 @@ check_database_url() {
     stop_container
 }
 
+# A busy container must not be restarted, but a hanging one must.
+check_health() {
+    local client
+    prepare_pod --set election=false,parameters.num_init_children=1,parameters.sessions_per_child=1,parameters.reserved_connections=0
+    start_container
+    check 'a pod with one client slot gets ready' wait_for 30 'readiness' ready readyz
+    PGPASSWORD=app "$PSQL" -X -h 127.0.0.1 -p "$PORT" -U app -d postgres -c 'SELECT pg_sleep(60)' >/dev/null 2>&1 &
+    client=$!
+    check 'a client takes the slot' wait_for 30 'the client' prints 'all client slots' curl --silent "http://127.0.0.1:$REST/readyz"
+    check 'the liveness probe needs no slot' ready healthz
+    check 'the health check of the image needs none' in_image_once timeout 20 "$SCRIPTS/healthcheck.sh"
+    kill -STOP "$CONTAINER"
+    check 'it fails if the supervisor hangs' prints 'has not responded' in_image_once "$SCRIPTS/healthcheck.sh"
+    kill -CONT "$CONTAINER"
+    kill "$client"
+    stop_container
+    check 'it fails after the stop' no in_image_once "$SCRIPTS/healthcheck.sh"
+}
+
 select_program
 REST=$(free_port)
 check_chart
@@ -192,6 +211,7 @@ sleep 1
 kill "$CONTAINER"
 check 'the container stops within 5 s of SIGTERM, with a busy client' wait_for 5 'the end' no kill -0 "$CONTAINER"
 
+check_health
 secure_servers
 check_mounted_files
 check_database_url

@@ -3,7 +3,7 @@
 ARG BASE=debian:12-slim
 FROM $BASE
 
-# psql is used by the health check and by the probes of Helm charts.
+# psql is used by the readiness probe of Bitnami's Helm chart.
 RUN --mount=type=bind,target=/source \
     apt-get update \
     && apt-get install --yes --no-install-recommends /source/target/packages/pgbalancer_*.deb postgresql-client-15 ca-certificates \

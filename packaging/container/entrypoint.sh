@@ -6,5 +6,7 @@ set -e
 case ${1:-} in
 */run.sh | */start.sh) shift ;;
 esac
+# healthcheck.sh finds the supervisor by this file, wherever the configuration puts the pid file.
+echo $$ >/opt/bitnami/pgpool/tmp/container.pid
 # shellcheck disable=SC2086 # The variable holds several options.
 exec pgbalancer --container=/opt/bitnami/pgpool/tmp ${PGPOOL_EXTRA_FLAGS:-} "$@"
