@@ -26,6 +26,7 @@ check 'the Debian package has the version' [ "pgbalancer-$(dpkg-deb --field ./*.
 check 'the RPM has the version' [ "$(rpm -qp --queryformat '%{name}-%{version}' ./*.rpm)" = "$NAME" ]
 check 'the chart selects that image' grep -F "pgbalancer:$(source_version)" <("$TARGET/helm/bin/helm" template "$NAME-chart.tgz")
 check 'the image is an OCI archive' tar -tf "$NAME"-image-*.tar index.json
+for file in "$NAME.cdx.json" "$NAME"-image-*.cdx.json; do check "$file is an SBOM" is_complete_sbom "$file"; done
 check 'the source has the dashboard' tar -tf "$NAME-source.tar.gz" "$NAME/Cargo.lock" "$NAME/web/dist/app.js"
 
 mount --mkdir -t tmpfs -o mode=755 tmpfs "$SYSTEM"
@@ -34,7 +35,7 @@ check "Debian is installed with $libraries" mmdebstrap --quiet --variant=minbase
 mount -t proc proc "$SYSTEM/proc"
 echo '127.0.0.1 localhost' >"$SYSTEM/etc/hosts"
 tar -xf "$NAME"-linux-*.tar.gz -C "$SYSTEM/opt" --strip-components=1
-check 'the archive has the licences' ls "$SYSTEM"/opt/share/pgbalancer/{COPYING,third-party-notices.txt}
+check 'the archive has the licences and the SBOM' ls "$SYSTEM"/opt/share/pgbalancer/{COPYING,third-party-notices.txt,pgbalancer.cdx.json}
 
 start_servers
 REST=$(free_port)

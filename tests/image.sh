@@ -7,7 +7,7 @@
 set -euo pipefail
 . "$(dirname "$0")/packages_common"
 
-"$ROOT/scripts/need" packages image image-check
+"$ROOT/scripts/need" packages image image-check sbom
 HELM=$TARGET/helm/bin/helm
 CHART=$ROOT/packaging/helm/pgbalancer
 STATE=/opt/bitnami/pgpool/tmp
@@ -192,6 +192,8 @@ done
 prepare_pod
 check 'the image has the public CAs' grep -q 'BEGIN CERTIFICATE' "$SYSTEM/etc/ssl/certs/ca-certificates.crt"
 check 'the image has the licences of the libraries' has_notices
+check 'its SBOM has the libraries of the program' is_complete_sbom "$PACKAGES/pgbalancer-image.cdx.json"
+check 'and the packages of Debian' grep -q 'pkg:deb/debian/libssl3@' "$PACKAGES/pgbalancer-image.cdx.json"
 start_container "$SCRIPTS/run.sh"
 check 'the first query succeeds' wait_for 30 'the first query' sql app 'SELECT 1'
 ready() { curl --silent --fail "http://127.0.0.1:$REST/$1"; }

@@ -15,7 +15,7 @@ set -euo pipefail
 . "$ROOT/tests/packages_reboots"
 . "$ROOT/tests/packages_upgrade"
 
-"$ROOT/scripts/need" packages packages-check
+"$ROOT/scripts/need" packages packages-check sbom
 SYSTEM=$WORK/system
 CONF=$SYSTEM/etc/pgbalancer/pgbalancer.conf
 ON_HOST=()
@@ -116,6 +116,7 @@ edit_configuration() {
 serves() {
     check 'the package is installed' inside sh -c "$1"
     check 'it has the licences of the libraries' has_notices
+    check 'it has an SBOM' is_complete_sbom "$SYSTEM/usr/share/pgbalancer/pgbalancer.cdx.json"
     check 'it has the files for Prometheus and Grafana' ls "$SYSTEM"/usr/share/pgbalancer/{alert-rules.yml,grafana-dashboard.json}
     edit_configuration
     check 'the installation alone starts nothing at the next boot' no starts_at_boot
