@@ -111,13 +111,13 @@ class Programs(Targets):
                           for name in ("batched_reads_total", 'queries_total{type="select"'))
         return batched / max(total, 1)
 
-    def report(self, path):
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.api_ports['pgbalancer']}/api/v1/{path}") as response:
+    def report(self, path, program="pgbalancer"):
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.api_ports[program]}/api/v1/{path}") as response:
             return json.load(response)
 
-    def calls(self):
+    def calls(self, program="pgbalancer"):
         """Returns the numbers of prepared calls and of all calls of pgbalancer."""
-        rows = self.report("statements")["statements"]
+        rows = self.report("statements", program)["statements"]
         return [sum(row[name] for row in rows) for name in ("prepared", "calls")]
 
     def read_counts(self, port):

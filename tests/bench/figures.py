@@ -74,6 +74,13 @@ def stacks_table(requests):
                    *(joined(row[figure], ".2f") for figure in ("server", "with_checks", "wait"))] for title, row in requests.items()])
 
 
+def slow_cases_table(figures):
+    def cell(figure, name):
+        return f"{figure[name]:,.{figure['places']}f}" if name in figure else "–"
+
+    return table(["", *POOLERS], [[title, *(cell(figure, name) for name in POOLERS)] for title, figure in figures.items()])
+
+
 def peers_table(columns):
     return table(["", *columns], [[title, *(column[title] for column in columns.values())] for title in columns["pgbalancer"]])
 
@@ -183,7 +190,7 @@ def latency_chart(scene):
 
 
 BLOCKS = {"sites": sites_table, "waits": waits_table, "pages": pages_table, "peers": peers_table, "strict-reads": strict_reads_table,
-          "migrations": migrations_sentence, "own-work": own_work_table, "stacks": stacks_table, "strangers": strangers_table}
+          "migrations": migrations_sentence, "own-work": own_work_table, "stacks": stacks_table, "slow-cases": slow_cases_table, "strangers": strangers_table}
 
 
 def generated():

@@ -19,6 +19,7 @@ import own_work
 import pages
 import peers
 import replays
+import slow_cases
 import slow_standby
 import stacks
 import strangers
@@ -97,7 +98,7 @@ def waits_beside_strangers(options, targets):
 
 
 PARTS = {"sites": sites, "waits": waiting_times, "pages": loads, "peers": failures, "strict-reads": strict_reads, "migrations": migrations,
-         "own-work": own_work.measure, "slow-standby": slow_standby.measure, "stacks": driver_stacks,
+         "own-work": own_work.measure, "slow-standby": slow_standby.measure, "stacks": driver_stacks, "slow-cases": slow_cases.measure,
          "strangers": waits_beside_strangers}
 
 
