@@ -1,2 +1,3 @@
--- 5,000 rows of about 170 bytes, such as an export.
-SELECT id, repeat('x', 150) FROM customers WHERE id <= 5000;
+-- 5,000 rows, such as an export. With wider rows, `auto_prepare` often gives up, which would hide the cost of its attempts.
+\set c random(1, 50000)
+SELECT repeat('x', 120) FROM customers, generate_series(1, 5000) WHERE id = :c;
