@@ -3,7 +3,9 @@
 //! The walk keeps its own list of nodes instead of recursion, so no text can exhaust the stack. Statements
 //! that are too deep or name too many objects are refused, and then count as writes.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
+
+use foldhash::HashSet;
 
 use super::classify::constant;
 use super::code::{Access, Events};

@@ -2,6 +2,11 @@
 //!
 //! Each worker has one cache. Texts share a result if they are equal or differ only in literals and comments
 //! (`normalize`).
+//!
+//! Some clients generate texts that never repeat, for example with unique aliases. Each would keep several kilobytes here and in
+//! the caches that depend on its parse result, and would displace a useful text. So a new text is on *probation* in a short
+//! queue, as in the 2Q algorithm. It enters the main cache if it is used often while it is there, or if it returns after it has
+//! left the queue. A text that repeats only rarely is therefore parsed twice instead of once.
 
 use std::hash::BuildHasher;
 use std::rc::Rc;
@@ -12,7 +17,7 @@ use lru::LruCache;
 
 use super::normalize::{Key, MAX_KEY, normalize_literals};
 use super::template::{Template, head};
-use super::{ParseOutcome, ParsedQuery, parse_bytes};
+use super::{EvictedKeys, ParseOutcome, ParsedQuery, parse_bytes};
 
 /// Approximate limit for the memory of all texts and results.
 const MAX_BYTES: usize = 16 << 20;
@@ -20,9 +25,21 @@ const MAX_BYTES: usize = 16 << 20;
 const MAX_TEMPLATE_BYTES: usize = 4 << 20;
 /// Templates with the same start that are tried for a text.
 const MAX_SIMILAR: usize = 8;
+/// Places for texts on probation in a worker with few sessions, and their average memory at most.
+const MIN_PROBATION_PLACES: usize = 128;
+const BYTES_PER_PLACE: usize = 8 << 10;
+/// Hits that end the probation of a text. One hit proves nothing: a request looks its text up again after each wait, for example
+/// for a connection, and some drivers send two Parse messages for one execution.
+const HITS_FOR_ADMISSION: u8 = 4;
 
 /// Templates with their results, the newest one first.
 type SimilarTexts = Vec<(Template, Rc<ParsedQuery>)>;
+
+/// A text that is not yet known to repeat.
+struct Candidate {
+    query: Rc<ParsedQuery>,
+    hits: u8,
+}
 
 /// LRU cache, limited by number of entries and by bytes.
 pub struct ParseCache {
@@ -30,6 +47,11 @@ pub struct ParseCache {
     entries: LruCache<Box<[u8]>, Rc<ParsedQuery>, RandomState>,
     capacity: usize,
     bytes: usize,
+    probation: LruCache<Box<[u8]>, Candidate, RandomState>,
+    probation_bytes: usize,
+    probation_places: usize,
+    /// Keys that have left the probation without entering the main cache.
+    evicted: EvictedKeys,
     /// Key of the current lookup.
     key: Key,
     /// Texts that have been repeated, by the hash of their `head`. They are found without making a key.
@@ -38,7 +60,7 @@ pub struct ParseCache {
 }
 
 impl ParseCache {
-    /// Creates a cache for at most `capacity` texts.
+    /// Creates a cache for at most `capacity` texts, besides those on probation.
     pub fn new(capacity: usize) -> ParseCache {
         // The map itself is unbounded, since a bounded one allocates its memory in advance.
         let entries = LruCache::unbounded_with_hasher(RandomState::default());
@@ -46,6 +68,10 @@ impl ParseCache {
             entries,
             capacity: capacity.max(1),
             bytes: 0,
+            probation: LruCache::unbounded_with_hasher(RandomState::default()),
+            probation_bytes: 0,
+            probation_places: MIN_PROBATION_PLACES,
+            evicted: EvictedKeys::new(capacity),
             key: Key::default(),
             templates: HashMap::default(),
             template_bytes: 0,
@@ -57,9 +83,17 @@ impl ParseCache {
         self.lookup(text).unwrap_or_else(|has_key| self.store(text, parse_bytes(text), has_key))
     }
 
+    /// Adapts the length of the probation to the number of sessions that use the cache.
+    ///
+    /// All of them may be waiting for a connection with a new text. If such a text left the probation during that wait, it would be
+    /// parsed again, and be taken for one that repeats.
+    pub fn set_session_count(&mut self, sessions: usize) {
+        self.probation_places = (2 * sessions).min(self.capacity).max(MIN_PROBATION_PLACES);
+    }
+
     /// Estimates the memory of all entries in bytes.
     pub fn memory(&self) -> usize {
-        self.bytes + self.template_bytes
+        self.bytes + self.probation_bytes + self.template_bytes
     }
 
     /// Returns the cached result of a text.
@@ -93,9 +127,26 @@ impl ParseCache {
         }
 
         // The properties of some texts depend on their literals.
-        let known = self.entries.get(text).cloned().ok_or(has_key)?;
-        self.add_template(place, Template::new(text, std::iter::empty()), &known);
-        Ok(known)
+        if let Some(known) = self.entries.get(text).cloned() {
+            self.add_template(place, Template::new(text, std::iter::empty()), &known);
+            return Ok(known);
+        }
+        self.find_on_probation(text, has_key).ok_or(has_key)
+    }
+
+    /// Returns the result of a text on probation, and moves it to the main cache after enough hits.
+    fn find_on_probation(&mut self, text: &[u8], has_key: bool) -> Option<Rc<ParsedQuery>> {
+        let key = if has_key && self.probation.contains(&*self.key.bytes) { &*self.key.bytes } else { text };
+        let candidate = self.probation.get_mut(key)?;
+        candidate.hits += 1;
+        let query = Rc::clone(&candidate.query);
+        if candidate.hits >= HITS_FOR_ADMISSION
+            && let Some((key, _)) = self.probation.pop_entry(key)
+        {
+            self.probation_bytes -= cost(&key, &query);
+            self.admit(key, Rc::clone(&query));
+        }
+        Some(query)
     }
 
     fn add_template(&mut self, place: u64, template: Template, query: &Rc<ParsedQuery>) {
@@ -136,7 +187,24 @@ impl ParseCache {
         found
     }
 
-    fn insert(&mut self, key: Box<[u8]>, found: Rc<ParsedQuery>) {
+    fn insert(&mut self, key: Box<[u8]>, query: Rc<ParsedQuery>) {
+        if self.evicted.contains(&*key) {
+            return self.admit(key, query);
+        }
+        self.probation_bytes += cost(&key, &query);
+        if let Some((key, replaced)) = self.probation.push(key, Candidate { query, hits: 0 }) {
+            self.probation_bytes -= cost(&key, &replaced.query);
+        }
+        let max_bytes = (self.probation_places * BYTES_PER_PLACE).min(MAX_BYTES / 2);
+        while self.probation.len() > self.probation_places || self.probation_bytes > max_bytes {
+            let Some((old, candidate)) = self.probation.pop_lru() else { break };
+            self.probation_bytes -= cost(&old, &candidate.query);
+            self.evicted.add(&*old);
+        }
+    }
+
+    /// Adds a result to the main cache.
+    fn admit(&mut self, key: Box<[u8]>, found: Rc<ParsedQuery>) {
         self.bytes += cost(&key, &found);
         self.entries.push(key, found);
         while self.entries.len() > self.capacity || self.bytes > MAX_BYTES {
@@ -172,7 +240,7 @@ mod tests {
         let texts = ["a = 1", "a = 1 + 5", "b = 1", "a = 'now'", "a = 1 FOR UPDATE"]
             .map(|end| format!("{start} {end}"));
         let mut found: Vec<Rc<ParsedQuery>> = texts.iter().map(|text| cache.get(text.as_bytes())).collect();
-        for _ in 0..2 {
+        for _ in 0..HITS_FOR_ADMISSION + 2 {
             let again = texts.iter().map(|text| cache.get(text.as_bytes()));
             assert!(again.zip(&found).all(|(again, first)| Rc::ptr_eq(&again, first)));
         }
@@ -184,7 +252,7 @@ mod tests {
     #[test]
     fn process_ids_are_not_shared_between_numbers() {
         let mut cache = ParseCache::new(10);
-        for pid in [7, 8, 7] {
+        for pid in [7, 8, 7, 7, 7, 8] {
             for call in [
                 "SELECT pg_cancel_backend",
                 "SELECT 1 FROM t WHERE pg_terminate_backend",
@@ -198,11 +266,59 @@ mod tests {
         }
     }
 
+    /// Looks a text up until it is in the main cache.
+    fn repeat(cache: &mut ParseCache, text: &str) -> Rc<ParsedQuery> {
+        for _ in 0..HITS_FOR_ADMISSION {
+            cache.get(text.as_bytes());
+        }
+        cache.get(text.as_bytes())
+    }
+
+    #[test]
+    fn texts_that_never_repeat_stay_out_of_the_main_cache() {
+        let mut cache = ParseCache::new(10);
+        let frequent = repeat(&mut cache, "SELECT frequent");
+        for n in 0..1000 {
+            // The request waits for a connection, and looks its text up again.
+            let text = format!("SELECT a{n}");
+            assert!(Rc::ptr_eq(&cache.get(text.as_bytes()), &cache.get(text.as_bytes())));
+        }
+        assert_eq!((cache.entries.len(), cache.probation.len()), (1, MIN_PROBATION_PLACES));
+        assert!(cache.templates.is_empty());
+        assert!(Rc::ptr_eq(&frequent, &cache.get(b"SELECT frequent")));
+        let costs = cache.probation.iter().map(|(text, candidate)| cost(text, &candidate.query));
+        assert_eq!(cache.probation_bytes, costs.sum::<usize>());
+    }
+
+    #[test]
+    fn texts_of_all_waiting_sessions_stay_on_probation() {
+        let mut cache = ParseCache::new(1000);
+        cache.set_session_count(300);
+        let texts: Vec<_> = (0..300).map(|n| format!("SELECT a{n}")).collect();
+        for text in &texts {
+            cache.get(text.as_bytes());
+        }
+        assert!(texts.iter().all(|text| cache.find(text.as_bytes()).is_some()));
+        assert!(cache.entries.is_empty());
+    }
+
+    #[test]
+    fn rarely_repeated_texts_are_parsed_at_most_twice() {
+        let mut cache = ParseCache::new(1000);
+        let text = |n: usize, value: usize| format!("SELECT a{n} + {value}");
+        for value in 0..2 {
+            for n in 0..1000 {
+                cache.get(text(n, value).as_bytes());
+            }
+        }
+        assert!((0..1000).all(|n| cache.find(text(n, 2).as_bytes()).is_some()));
+    }
+
     #[test]
     fn bounded_by_entries_and_bytes() {
         let mut cache = ParseCache::new(3);
         for n in 0..10 {
-            cache.get(format!("SELECT a{n}").as_bytes());
+            repeat(&mut cache, &format!("SELECT a{n}"));
         }
         assert_eq!(cache.entries.len(), 3);
         assert_eq!(cache.bytes, cache.entries.iter().map(|(text, query)| cost(text, query)).sum::<usize>());
@@ -210,8 +326,12 @@ mod tests {
         crate::allow_long_texts();
         let mut cache = ParseCache::new(1_000_000);
         for n in 0..200 {
-            cache.get(format!("SELECT a{n} /*+ {} */", "x".repeat(MAX_KEY - 100)).as_bytes());
-            assert!(cache.bytes <= MAX_BYTES);
+            let hint = "x".repeat(MAX_KEY - 100);
+            repeat(&mut cache, &format!("SELECT a{n} /*+ {hint} */"));
+            cache.get(format!("SELECT b{n} /*+ {hint} */").as_bytes());
+            assert!(
+                cache.bytes <= MAX_BYTES && cache.probation_bytes <= MIN_PROBATION_PLACES * BYTES_PER_PLACE
+            );
         }
         assert!(cache.entries.len() < 200);
         cache.get(format!("SELECT 1 -- {}", "x".repeat(MAX_KEY)).as_bytes());

@@ -112,13 +112,19 @@ fn without_setting_values(text: &str) -> String {
 /// Returns a text without literals in one line of at most `max` bytes.
 pub fn summary(text: &[u8], parse: ParseOutcome, max: usize) -> String {
     let text = without_literals(&String::from_utf8_lossy(text));
-    let command = text.split(|letter: char| !letter.is_ascii_alphabetic()).next().unwrap_or_default();
-    let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
     if parse == ParseOutcome::Failed {
         // Literals may have wrong quotes.
-        words = vec![command, "... (not parsed)"];
+        let command = text.split(|letter: char| !letter.is_ascii_alphabetic()).next().unwrap_or_default();
+        return shorten(&format!("{command} ... (not parsed)"), max);
     }
-    shorten(&words.join(" "), max)
+    let mut line = String::with_capacity(text.len());
+    for word in text.split_ascii_whitespace() {
+        if !line.is_empty() {
+            line.push(' ');
+        }
+        line.push_str(word);
+    }
+    shorten(&line, max)
 }
 
 /// Returns what rules and statistics need of a text that is too long to keep: its comments, and then its summary.

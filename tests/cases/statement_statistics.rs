@@ -235,6 +235,21 @@ fn frequent_statement_survives_rare_ones_and_its_worker() {
 }
 
 #[test]
+fn statements_that_never_repeat_take_few_rows() {
+    let (balancer, target) = start(|conf| conf.set("num_init_children", "1"));
+    let mut client = Client::connect(&target);
+    for number in 0..600 {
+        client.query(&format!("SELECT 1 AS once{number}")).succeeded();
+    }
+    let rows = all(&balancer);
+    // A loaded machine makes some calls so slow that they keep their rows.
+    let fast = rows.iter().filter(|row| row["calls"] == 1 && row["total_ms"].as_f64() < Some(100.0)).count();
+    assert!(fast <= 100, "{fast} rows");
+    assert!(rows.iter().filter_map(|row| row["calls"].as_u64()).sum::<u64>() >= 600);
+    assert_eq!(counts(&balancer, "SELECT ? AS once599"), [1, 0, 1]);
+}
+
+#[test]
 fn statistics_can_be_turned_off() {
     let (balancer, target) = start(|conf| conf.set("max_tracked_statements", "0"));
     Client::connect(&target).query("SELECT f()").succeeded();
@@ -315,8 +330,8 @@ mod long {
             }
             data_memory_kib(worker)
         };
-        // The parse cache is full after some thousand texts. Within about 40,000, each hash table doubles once more,
-        // because removed entries leave tombstones in it.
+        // The caches reach their sizes after some thousand texts. Later, each hash table may double once more, because
+        // removed entries leave tombstones in it.
         let (before, after) = (memory_after(0..1000), memory_after(1000..10_000));
         eprintln!("{before} KiB became {after} KiB");
         assert!(after <= before + 512 && all(&balancer).len() <= 1000);

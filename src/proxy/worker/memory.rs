@@ -51,6 +51,9 @@ const INTERVAL_PER_SOCKET: Duration = Duration::from_micros(100);
 const BULK_PER_SOCKET: u64 = 4096;
 const MIN_SOCKETS: u32 = 100;
 
+/// Growth in bytes after which an idle worker returns its free memory to the kernel.
+const GROWTH_FOR_RELEASE: u64 = 256 << 10;
+
 /// The measurements of a worker.
 pub(super) struct MemoryWatch {
     /// Time of the next measurement; never after the next tick.
@@ -61,13 +64,35 @@ pub(super) struct MemoryWatch {
     credit: u64,
     at_start: u64,
     growth: u64,
+    /// Value of `growth` after the last call of `release_after_growth` that has released memory.
+    released_to: u64,
     freed_at: Instant,
 }
 
 impl MemoryWatch {
     pub(super) fn new(now: Instant) -> MemoryWatch {
         let at_start = memory::of_process().unwrap_or(0);
-        MemoryWatch { next_check: now, is_exhausted: false, credit: 0, at_start, growth: 0, freed_at: now }
+        MemoryWatch {
+            next_check: now,
+            is_exhausted: false,
+            credit: 0,
+            at_start,
+            growth: 0,
+            released_to: 0,
+            freed_at: now,
+        }
+    }
+
+    /// Returns free memory to the kernel if the worker has grown since the last time.
+    ///
+    /// By itself, malloc returns only the end of the heap, so one surviving allocation keeps all that a burst has used. Searching the
+    /// heap can take milliseconds, and a busy worker would need the pages again at once. So only an idle worker calls this.
+    pub(super) fn release_after_growth(&mut self) {
+        if self.growth > self.released_to + GROWTH_FOR_RELEASE {
+            memory::release_freed();
+            self.released_to =
+                memory::of_process().map_or(self.growth, |size| size.saturating_sub(self.at_start));
+        }
     }
 }
 

@@ -360,6 +360,8 @@ impl Worker {
         }
         self.auth_queries.tick(now);
         self.sessions.tick(&mut self.net, now);
+        let session_count = self.sessions.count();
+        self.sessions.shared.parsed_queries.set_session_count(session_count);
         self.end_stalled_login();
         self.maintain_connections(now);
         self.maintain_relays();

@@ -1,4 +1,4 @@
-//! Notices that a worker uses nearly a whole processor. `bctl doctor` reports it.
+//! Notices that a worker uses nearly a whole processor. `bctl doctor` reports it. Also notices that it has become idle.
 
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,9 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// Part of a processor above which statements wait noticeably for their worker.
 const SATURATED: f64 = 0.8;
 
+/// Part of a processor below which a worker has time to return its free memory.
+const IDLE: f64 = 0.01;
+
 /// The CPU time that this process has used until a moment.
 pub(super) struct CpuSample {
     at: Instant,
@@ -20,6 +23,10 @@ pub(super) struct CpuSample {
 impl CpuSample {
     pub(super) fn take(now: Instant) -> CpuSample {
         CpuSample { at: now, seconds: host::own_cpu_seconds() }
+    }
+
+    fn is_idle_since(&self, earlier: &CpuSample) -> bool {
+        self.seconds - earlier.seconds < IDLE * self.at.duration_since(earlier.at).as_secs_f64()
     }
 
     fn is_saturated_since(&self, earlier: &CpuSample) -> bool {
@@ -34,6 +41,9 @@ impl Worker {
             return;
         }
         let earlier = std::mem::replace(&mut self.cpu_sample, CpuSample::take(now));
+        if self.cpu_sample.is_idle_since(&earlier) {
+            self.memory.release_after_growth();
+        }
         // Further workers cannot share the work of one client.
         if self.cpu_sample.is_saturated_since(&earlier) && self.sessions.client_count() > 1 {
             self.context

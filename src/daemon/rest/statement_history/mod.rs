@@ -2,7 +2,8 @@
 //!
 //! The key is fingerprint, user and database. The source is the growth of the workers' statistics between two samples of the
 //! history, so a call costs nothing. A past ends with the REST process. At most `max_tracked_statements` are kept: when a
-//! further statement is called, the statement with the least recent load loses its past, unless it is slow.
+//! further statement is called, the statement with the least recent load loses its past, unless it is slow. A statement with a
+//! single call loses its past together with its row in the statistics, so that statements that never repeat leave nothing here.
 
 mod detector;
 mod series;
@@ -11,7 +12,7 @@ mod slowdowns;
 mod tests;
 
 use std::cell::LazyCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -51,6 +52,8 @@ struct Past {
     detector: Detector,
     /// Recent calls. 10 ms count as one more call, as in the statistics of a worker.
     load: f64,
+    /// All calls.
+    calls: u64,
 }
 
 /// The totals of a row of a worker at the last sample.
@@ -102,6 +105,7 @@ impl StatementPasts {
         };
         let notes =
             self.add_sample((context.now.saturating_sub(seconds), context.now), &activities, find_ddl);
+        self.drop_single_calls();
         self.shrink_to(context.segment.sizes().statements);
         notes
     }
@@ -156,6 +160,7 @@ impl StatementPasts {
             let past = self.pasts.entry(*key).or_default();
             past.series.add(now, activity.calls, activity.seconds, activity.timed);
             past.load += activity.calls as f64 + activity.seconds * 100.0;
+            past.calls += activity.calls;
             past.detector.is_read |= activity.is_read;
             durations.extend(past.detector.usual_ms().zip(activity.timed.typical_ms()));
         }
@@ -172,6 +177,14 @@ impl StatementPasts {
             }
         }
         self.slowdowns.take_notes()
+    }
+
+    /// Drops the pasts of the statements that had at most one call, and have no row any more.
+    fn drop_single_calls(&mut self) {
+        let with_row: HashSet<u64> = self.rows.values().map(|row| row.key_hash).collect();
+        self.pasts.retain(|key, past| {
+            past.calls > 1 || past.detector.slowdown().is_some() || with_row.contains(&stable_hash(key))
+        });
     }
 
     fn shrink_to(&mut self, limit: usize) {

@@ -131,3 +131,13 @@ fn flood_of_single_calls_displaces_no_regular_statement() {
     }
     assert_eq!((pasts.pasts.len(), pasts.pasts[&key(0)].series.report(495, 900).at.len()), (10, 99));
 }
+
+#[test]
+fn past_of_a_single_call_ends_with_its_row() {
+    let mut pasts = StatementPasts::default();
+    let activities = [(0, 2), (1, 1), (2, 1)].map(|(number, calls)| (key(number), activity(calls, 1.0)));
+    pasts.rows.insert((0, 1), RowTotals { key_hash: stable_hash(&key(1)), ..RowTotals::default() });
+    pasts.add_sample((0, 5), &activities.into(), |_, _| None);
+    pasts.drop_single_calls();
+    assert_eq!([0, 1, 2].map(|number| pasts.pasts.contains_key(&key(number))), [true, true, false]);
+}

@@ -1,8 +1,13 @@
 //! Decides which statements have a row in the statistics of a worker.
 //!
 //! A full table frees the tenth of its rows with the lowest recent load. So rare statements only displace each other.
+//!
+//! A row takes 3 kB, and the system never takes a used page of the shared memory back. Statements that never repeat must therefore
+//! not fill the table. Each new statement gets a row at once, but is on *probation*: if it has had only one unremarkable call when
+//! [`MAX_PROBATION`] newer statements have arrived, its row is used again. If the statement returns later, it keeps its next row.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::rc::Rc;
 use std::time::Instant;
@@ -10,10 +15,19 @@ use std::time::Instant;
 use foldhash::HashMap;
 
 use routing::route::Reason;
-use state::shm::{OTHERS, Segment, StatementCount, StatementDetails, StatementLabel, StatementSlot};
+use sql::EvictedKeys;
+use state::shm::{
+    OTHERS, PinCause, Segment, StatementCount, StatementDetails, StatementLabel, StatementSlot,
+};
 
 /// Seconds after which load counts only 1/e.
 const DECAY_SECONDS: f64 = 600.0;
+
+/// Number of statements on probation.
+const MAX_PROBATION: usize = 100;
+
+/// Microseconds on servers from which on a single call is worth a row.
+const SLOW_CALL_MICROS: u64 = 100_000;
 
 /// Returns the number that identifies a user and database.
 pub(crate) fn statement_owner(user: &str, database: &str) -> u64 {
@@ -49,6 +63,14 @@ impl TrackedStatement {
         }
     }
 
+    /// True if an operator may look for the statement: it repeats, was slow, has failed, or has pinned a session.
+    fn is_worth_a_row(&self) -> bool {
+        self.slot.get(StatementCount::Calls) > 1
+            || self.slot.get(StatementCount::Micros) >= SLOW_CALL_MICROS
+            || self.slot.get(StatementCount::Errors) > 0
+            || self.slot.details().pin != PinCause::None
+    }
+
     /// Returns the recent load, with these weights for the earlier and the new one. 10 ms count as one more call.
     fn update_load(&self, earlier: f64, new: f64) -> f64 {
         let total = self.slot.get(StatementCount::Calls) + self.slot.get(StatementCount::Micros) / 10_000;
@@ -67,6 +89,10 @@ pub struct TrackedStatements {
     /// The last one is used next.
     free: Vec<StatementSlot>,
     freed_at: Instant,
+    /// Keys of the statements on probation, the oldest one first. A full table may have freed some of their rows already.
+    probation: VecDeque<(u64, u64)>,
+    /// Keys of the statements that have lost their rows at the end of the probation.
+    evicted: EvictedKeys,
 }
 
 impl TrackedStatements {
@@ -91,7 +117,14 @@ impl TrackedStatements {
                 known.insert((owner, fingerprint), TrackedStatement::new(slot));
             }
         }
-        Some(TrackedStatements { known, others: TrackedStatement::new(others), free, freed_at: now })
+        Some(TrackedStatements {
+            known,
+            others: TrackedStatement::new(others),
+            free,
+            freed_at: now,
+            probation: VecDeque::new(),
+            evicted: EvictedKeys::new(segment.sizes().statements),
+        })
     }
 
     #[inline(always)]
@@ -107,14 +140,53 @@ impl TrackedStatements {
         text: &str,
         now: Instant,
     ) -> Rc<TrackedStatement> {
+        let key = (owner, label.fingerprint);
+        if !self.evicted.contains(key) {
+            self.end_oldest_probations();
+            self.probation.push_back(key);
+        }
         if self.free.is_empty() {
             self.free_rows(now);
         }
         let Some(slot) = self.free.pop() else { return Rc::clone(&self.others) };
         slot.assign(label, text);
         let statement = TrackedStatement::new(slot);
-        self.known.insert((owner, label.fingerprint), Rc::clone(&statement));
+        self.known.insert(key, Rc::clone(&statement));
         statement
+    }
+
+    /// Makes room for one more statement on probation.
+    ///
+    /// A statement that is still running cannot be judged, so it goes to the end of the queue, which then exceeds its limit. Judging
+    /// up to two statements for each new one lets the queue shrink again, without a search through all running statements.
+    fn end_oldest_probations(&mut self) {
+        for _ in 0..2 {
+            if self.probation.len() < MAX_PROBATION {
+                return;
+            }
+            let Some(key) = self.probation.pop_front() else { return };
+            let Some(statement) = self.known.get(&key) else { continue };
+            if statement.is_worth_a_row() {
+                continue;
+            }
+            if Rc::strong_count(statement) > 1 {
+                self.probation.push_back(key);
+            } else {
+                // Without a call, the statement is still waiting for a connection. It will come back, but not as a repetition.
+                if statement.slot.get(StatementCount::Calls) > 0 {
+                    self.evicted.add(key);
+                }
+                self.free_row(key);
+            }
+        }
+    }
+
+    /// Moves the counts of a statement to the row for all others.
+    fn free_row(&mut self, key: (u64, u64)) {
+        if let Some(statement) = self.known.remove(&key) {
+            statement.slot.move_to(&self.others.slot);
+            self.free.push(statement.slot);
+        }
     }
 
     fn free_rows(&mut self, now: Instant) {
@@ -129,9 +201,8 @@ impl TrackedStatements {
         // Many running statements must not push out the upper half.
         let idle = loads.iter().take(loads.len() / 2).filter(|(_, _, it)| Rc::strong_count(it) == 1);
         let keys: Vec<_> = idle.take(loads.len().div_ceil(10)).map(|(_, key, _)| *key).collect();
-        for statement in keys.iter().filter_map(|key| self.known.remove(key)) {
-            statement.slot.move_to(&self.others.slot);
-            self.free.push(statement.slot);
+        for key in keys {
+            self.free_row(key);
         }
     }
 }
@@ -155,6 +226,29 @@ mod tests {
             table.find(owner, fingerprint).cloned().unwrap_or_else(|| table.add(owner, &label, "", now));
         found.slot.add(StatementCount::Calls, calls);
         found
+    }
+
+    #[test]
+    fn single_calls_reuse_the_rows_of_the_probation() {
+        let segment = Segment::create(Sizes { workers: 1, statements: 1000, ..Sizes::default() }).unwrap();
+        let now = Instant::now();
+        let mut table = TrackedStatements::load(&segment, 0, now).unwrap();
+        call(&mut table, 1, 2, now);
+        call(&mut table, 2, 1, now).slot.add(StatementCount::Micros, SLOW_CALL_MICROS);
+        call(&mut table, 3, 1, now).slot.add(StatementCount::Errors, 1);
+        let pinning = StatementDetails { pin: PinCause::TemporaryObject, ..StatementDetails::default() };
+        call(&mut table, 4, 1, now).slot.set_details(&pinning);
+        let _running = call(&mut table, 5, 0, now);
+        for single in 1000..3000 {
+            // Statement 6 is so rare that it loses its first row.
+            call(&mut table, if single % 500 == 0 { 6 } else { single }, 1, now);
+        }
+        let calls = |fingerprint| {
+            table.find(statement_owner("", ""), fingerprint).map(|it| it.slot.get(StatementCount::Calls))
+        };
+        assert_eq!([1, 2, 3, 4, 5, 6].map(calls), [2, 1, 1, 1, 0, 3].map(Some));
+        assert!(segment.statements.slots(0).count() <= MAX_PROBATION + 7);
+        assert_eq!(segment.statements.slots(0).map(|it| it.get(StatementCount::Calls)).sum::<u64>(), 2005);
     }
 
     #[test]
