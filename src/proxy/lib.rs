@@ -32,6 +32,7 @@
 //! | Which copy of a prepared statement does a Bind use? | `proxy/session/statements/shared.rs` |
 //! | Which node runs a statement? | `proxy/session/node_choice/placement.rs`, which applies `routing/route/rules.rs` |
 //! | Has a standby replayed the writes that a read must see? | `proxy/session/node_choice/positions.rs` |
+//! | When are WAL positions queried in the background? | `proxy/pool/position_refresh.rs` |
 //! | When does BEGIN reach a server? | `proxy/session/balanced/deferred_begin.rs`, `proxy/session/balanced/transaction_time.rs` |
 //! | Which messages of a server reach the client? | `proxy/pool/outstanding.rs`, `proxy/session/balanced/responses.rs` |
 //! | What happens at the start and the end of each request? | `proxy/session/balanced/request.rs` |

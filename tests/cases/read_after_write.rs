@@ -196,6 +196,101 @@ fn dml_adaptive_global_reads_on_primary_after_start() {
     fixture.expect(&[("SELECT n FROM t", PRIMARY)]);
 }
 
+/// A client that writes and reads one table. Nearly all reads are drawn for node 1, but the primary is not ruled out.
+struct LoneClient {
+    fixture: Fixture,
+    client: Client,
+    written: String,
+    reads: usize,
+}
+
+impl LoneClient {
+    /// The replication check cannot log in, so all positions come from the connections of the client.
+    fn start(topic: &str, mode: &str, pool_size: &str) -> LoneClient {
+        let fixture = Fixture::new(&format!("{topic}_{mode}_{pool_size}"), |conf| {
+            conf.weights([1, 10_000, 0])
+                .with_weighted_reads()
+                .with_statement_log()
+                .set("read_after_write", mode)
+                .set("default_pool_size", pool_size)
+                .set("auto_prepare", "off")
+                .set("backend_flag0", "'ALWAYS_PRIMARY'")
+                .set("sr_check_user", "'nobody'")
+                .set("delay_threshold_by_time", "0")
+                .set("num_init_children", "1")
+        });
+        LoneClient { client: fixture.client(), fixture, written: String::new(), reads: 0 }
+    }
+
+    fn write(&mut self) {
+        self.written = self.client.query_value("UPDATE t SET n = n + 1 RETURNING n");
+    }
+
+    /// Checks that a read sees the last write, and returns the text of that read.
+    fn read(&mut self) -> String {
+        self.reads += 1;
+        let read = format!("SELECT n FROM t WHERE n > -{}", self.reads);
+        assert_eq!(self.client.query_value(&read), self.written);
+        read
+    }
+
+    fn reads_on_standby(&mut self) -> bool {
+        let since = self.fixture.log_positions();
+        let read = self.read();
+        self.fixture.nodes_that_ran(&read, &since) == STANDBY
+    }
+
+    /// Returns how many position queries the client has waited for.
+    fn waits(&mut self) -> usize {
+        // The log is written in the background, so a last statement shows when it is complete.
+        self.reads += 1;
+        let marker = format!("SET application_name = 'marker {}'", self.reads);
+        self.client.query(&marker).succeeded();
+        self.fixture.balancer.wait_log(&marker);
+        self.fixture.balancer.log().matches("_lsn()").count()
+    }
+
+    /// Repeats a scene until it has succeeded without a wait. A busy machine can make any refresh come too late.
+    fn succeeds_without_waiting(&mut self, what: &str, scene: impl Fn(&mut LoneClient) -> bool) {
+        wait::until_true(what, || {
+            let before = self.waits();
+            scene(self) && self.waits() == before
+        });
+    }
+}
+
+#[test]
+fn reads_reach_the_standby_without_waiting_for_positions() {
+    for mode in ["global", "session"] {
+        let mut lone = LoneClient::start("refresh", mode, "5");
+        lone.succeeds_without_waiting("a return to the standby", |lone| {
+            lone.write();
+            wait::until_true("a read on the standby", || lone.reads_on_standby());
+            true
+        });
+        lone.succeeds_without_waiting("the first read after a write and a pause on the standby", |lone| {
+            lone.write();
+            wait::hold(Duration::from_millis(100));
+            lone.reads_on_standby()
+        });
+    }
+}
+
+#[test]
+fn busy_session_returns_to_the_standby_also_in_a_full_pool() {
+    for pool_size in ["5", "1"] {
+        let mut lone = LoneClient::start("busy", "global", pool_size);
+        for _ in 0..2 {
+            wait::until_true("a read on the standby in a series without pauses", || {
+                lone.write();
+                let since = lone.fixture.log_positions();
+                let last = (0..300).map(|_| lone.read()).reduce(|_, read| read).unwrap();
+                lone.fixture.nodes_that_ran(&last, &since) == STANDBY
+            });
+        }
+    }
+}
+
 mod hosts {
     use super::*;
 

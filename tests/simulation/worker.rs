@@ -67,7 +67,7 @@ impl Worker {
     pub(super) fn orphans(&self) -> usize {
         let is_gone = |holder| match holder {
             Holder::Session(slot) => self.sessions.owner(Owner::Client(slot)).is_none(),
-            Holder::Listener(_) => false,
+            Holder::Listener(_) | Holder::PositionQuery => false,
             Holder::Batch | Holder::CatalogCheck => true,
         };
         let is_leased = |backend: &ServerConn| matches!(backend.phase, Phase::CheckedOut);

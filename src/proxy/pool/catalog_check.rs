@@ -1,8 +1,8 @@
 //! Runs the query of `routing/catalog/confirmation.rs` on an idle shared connection.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use super::{Holder, InternalQuery, Phase, Pool, Report, ServerConn, defaults, own_statement_name};
+use super::{Holder, InternalQuery, Pool, Report, ServerConn, defaults, own_statement_name};
 use base::net::Transport;
 use base::types::PoolSlot;
 use base::wire::{backend, frame};
@@ -14,9 +14,6 @@ use state::shm::Purpose;
 const OWN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY; SET LOCAL statement_timeout = 1000; \
      SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL jit = off; \
      SET LOCAL max_parallel_workers_per_gather = 0";
-
-/// Time after which the connection is closed.
-const TIME_LIMIT: Duration = Duration::from_secs(5);
 
 /// Longest message that is read. The text of the statement is the longest expected one.
 const MAX_MESSAGE: usize = 64 * 1024;
@@ -32,25 +29,11 @@ pub(super) struct CatalogCheck {
 impl Pool {
     /// Begins a check. [`Report::Catalog`] follows, unless the connection is lost.
     pub(crate) fn check_catalog(&mut self, wire: &mut dyn Transport, question: PoolQuestion, now: Instant) {
-        let is_usable = |it: &ServerConn| {
-            matches!(it.phase, Phase::Idle)
-                && it.node == question.node
-                && it.key.dbname() == question.dbname
-                && it.shared_pool.is_some()
-                && it.pending_cancels == 0
-                && it.is_for_all_sessions()
-        };
-        // The others must be able to expire.
-        let last_used =
-            self.slots().filter(|(_, it)| is_usable(it)).max_by_key(|(_, it)| it.usage.idle_since);
-        let Some((slot, _)) = last_used else {
+        let found = self.find_connection_to_borrow(question.node, |it| it.key.dbname() == question.dbname);
+        let Some(slot) = found else {
             return self.reports.push(Report::Catalog(PoolAnswer { question, result: PoolResult::Busy }));
         };
-        let connection = self.held(slot);
-        connection.holder = Some(Holder::CatalogCheck);
-        connection.set_phase(Phase::CheckedOut);
-        connection.is_clean = false;
-        connection.attempt.deadline = Some(now + TIME_LIMIT);
+        let connection = self.borrow_connection(slot, Holder::CatalogCheck, now);
         wire.send(connection.conn, &connection.put_catalog_check(&question.snapshot));
         connection.results.catalog_check =
             Some(Box::new(CatalogCheck { question, is_genuine: false, result: PoolResult::Failed }));
@@ -71,18 +54,12 @@ impl Pool {
             connection.results.catalog_check = Some(check);
             return;
         }
-        connection.attempt.deadline = None;
         if matches!(check.result, PoolResult::Failed) {
             connection.remove_own_statement(&SQL);
         }
-        let is_reusable = is_valid && connection.can_release_shared();
         self.reports.push(Report::Catalog(PoolAnswer { question: check.question, result: check.result }));
         self.count_own_queries(Purpose::Catalog, 1);
-        if is_reusable {
-            self.release_unchanged(wire, slot, now);
-        } else {
-            self.close_connection(wire, slot);
-        }
+        self.return_connection(wire, slot, is_valid, now);
     }
 }
 

@@ -17,6 +17,8 @@ pub enum Holder {
     Batch,
     /// A question of the catalog process.
     CatalogCheck,
+    /// A query for the WAL position of the server, which no session waits for.
+    PositionQuery,
 }
 
 impl Holder {
@@ -24,7 +26,7 @@ impl Holder {
     pub fn session(self) -> Option<SessionSlot> {
         match self {
             Holder::Session(slot) => Some(slot),
-            Holder::Listener(_) | Holder::Batch | Holder::CatalogCheck => None,
+            Holder::Listener(_) | Holder::Batch | Holder::CatalogCheck | Holder::PositionQuery => None,
         }
     }
 }

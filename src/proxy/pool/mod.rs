@@ -26,6 +26,7 @@
 //!   place.
 //! * The *class* of a connection is a hash of its key, by which other workers recognise it (`class.rs`).
 
+mod borrowed;
 mod budget;
 mod catalog_check;
 mod claims;
@@ -50,6 +51,7 @@ mod outstanding;
 mod own_connections;
 mod parameters;
 mod plan_origins;
+mod position_refresh;
 #[cfg(test)]
 mod queue_simulation;
 mod record;
@@ -398,6 +400,7 @@ pub struct Pool {
     connections: Vec<Option<ServerConn>>,
     free: Vec<PoolSlot>,
     catalog_changes: CatalogChanges,
+    pub(crate) position_refresh: position_refresh::PositionRefresh,
     resolver: Resolver,
     /// Salted SCRAM keys, for client logins and server logins.
     pub salted_keys: SaltedKeys,
@@ -463,6 +466,7 @@ impl Pool {
             connections: Vec::new(),
             free: Vec::new(),
             catalog_changes: CatalogChanges::new(),
+            position_refresh: Default::default(),
             resolver,
             salted_keys: SaltedKeys::new(),
             roles: UserRoles::default(),
@@ -672,7 +676,9 @@ impl Pool {
                     Phase::RequestingTls | Phase::TlsHandshake | Phase::Login(_) => {
                         self.fail_connection(wire, slot, Failure::login_timeout());
                     }
-                    Phase::CheckedOut if backend.holder == Some(Holder::CatalogCheck) => {
+                    Phase::CheckedOut
+                        if matches!(backend.holder, Some(Holder::CatalogCheck | Holder::PositionQuery)) =>
+                    {
                         self.close_connection(wire, slot)
                     }
                     Phase::AwaitingPassword | Phase::CheckedOut | Phase::Idle => {}

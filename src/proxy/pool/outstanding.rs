@@ -20,7 +20,7 @@ use std::rc::Rc;
 use super::{InternalQuery, Leftover, ServerConn};
 use base::net::Transport;
 use base::wire::backend::{self, TxStatus};
-use base::wire::frontend;
+use base::wire::{frontend, write};
 
 /// Name of the statement and the portal of `put_hidden_execution`.
 const HIDDEN_NAME: &[u8] = b"pgbalancer_prepare";
@@ -51,9 +51,6 @@ pub enum OutstandingRequest {
     Begin,
     /// A statement that gives the connection a setting of the session, sent in the same way.
     Prelude,
-    /// A statement of an internal wait for this WAL position, in the same transaction as the client's request after
-    /// it: if it fails, the server skips the request.
-    WaitForLsn(u64),
     /// A statement that pgbalancer has added behind a statement of the client.
     FollowUp,
     /// All messages that the server has received in the place of the client's. The entries of the client's messages follow.
@@ -140,7 +137,6 @@ impl OutstandingRequest {
             Self::Internal(_)
             | Self::Begin
             | Self::Prelude
-            | Self::WaitForLsn(_)
             | Self::FollowUp
             | Self::Prepare { .. }
             | Self::CopyCheck(_) => Reply::Hide,
@@ -245,6 +241,16 @@ impl ServerConn {
         frontend::put_query(out, text);
         self.outstanding.0.push_back(OutstandingRequest::Internal(purpose));
         self.statements.remove(b"");
+    }
+
+    /// Appends an internal call of the function with this OID. It has no arguments, and its result is in text format.
+    pub(super) fn put_function_call(&mut self, out: &mut Vec<u8>, function: i32) {
+        write::frame(out, frontend::FUNCTION_CALL, |out| {
+            write::i32(out, function);
+            // The number of argument formats, the number of arguments, and the format of the result.
+            out.extend_from_slice(&[0; 6]);
+        });
+        self.outstanding.0.push_back(OutstandingRequest::Internal(InternalQuery::CatalogQuery));
     }
 
     /// Appends a Sync that makes the internal messages before it an internal query.
@@ -423,13 +429,6 @@ impl ServerConn {
         })
     }
 
-    /// Handles the CommandComplete of a wait; returns the WAL position that the server has replayed.
-    pub(crate) fn on_lsn_replayed(&mut self) -> Option<u64> {
-        let &OutstandingRequest::WaitForLsn(lsn) = self.outstanding.front()? else { return None };
-        self.outstanding.0.pop_front();
-        Some(lsn)
-    }
-
     /// Handles the last reply to an attempt.
     pub(crate) fn on_attempt_complete(&mut self) {
         let ended = self.outstanding.0.pop_front();
@@ -516,11 +515,10 @@ impl ServerConn {
     /// query belong to it, too.
     #[inline]
     pub(crate) fn internal_query(&self) -> Option<InternalQuery> {
-        use OutstandingRequest::{Internal, Query, Sync, WaitForLsn};
+        use OutstandingRequest::{Internal, Query, Sync};
 
         match self.outstanding.front()? {
             Query | Sync { .. } => None,
-            WaitForLsn(_) => Some(InternalQuery::WaitForLsn),
             _ => {
                 match self.outstanding.iter().find(|it| it.ends_with_ready() || it.reply() != Reply::Hide)? {
                     Internal(purpose) => Some(*purpose),
@@ -539,11 +537,6 @@ impl ServerConn {
     #[inline]
     pub(crate) fn hides_rows(&self) -> bool {
         matches!(self.outstanding.front(), Some(OutstandingRequest::Prepare { .. }))
-    }
-
-    /// True if it waits until the standby has replayed a WAL position.
-    pub(crate) fn is_waiting_for_lsn(&self) -> bool {
-        self.outstanding.iter().any(|request| matches!(request, OutstandingRequest::WaitForLsn(_)))
     }
 
     /// True if the next Bind must wait for the types of a statement.

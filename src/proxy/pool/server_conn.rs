@@ -14,6 +14,7 @@ use super::login::Login;
 use super::moved_servers::FailedAttempt;
 use super::outstanding::Outstanding;
 use super::plan_origins::PlanOrigins;
+use super::position_refresh::PositionQuery;
 use super::record::Arrival;
 use super::{Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
 use auth::pool_passwd::Secret;
@@ -26,9 +27,6 @@ use base::wire::backend::TxStatus;
 use routing::catalog::scope::SessionPath;
 use sql::Isolation;
 use state::shm::{LoginId, PoolRow, ServerStart, SessionWord};
-
-/// First major version with WAIT FOR LSN.
-const MIN_VERSION_WITH_WAIT: u32 = 19;
 
 /// First major version in which AND CHAIN keeps the options of a failed transaction.
 const MIN_VERSION_WITH_CHAINED_OPTIONS: u32 = 19;
@@ -57,8 +55,6 @@ pub enum InternalQuery {
     Prepare,
     /// Runs a statement of `reset_query_list`.
     Reset,
-    /// Waits for a WAL position ahead of a request of the client.
-    WaitForLsn,
 }
 
 /// What a session can leave on a shared connection for the next one.
@@ -174,6 +170,7 @@ pub struct Results {
     /// Result of a catalog query.
     pub catalog_result: Option<Vec<u8>>,
     pub(super) catalog_check: Option<Box<CatalogCheck>>,
+    pub(super) position_query: Option<Box<PositionQuery>>,
     /// Names of the settings in `InternalQuery::ShowSettings`, with the values that have arrived.
     pub shown_settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// FATAL error of the server, kept until the socket is closed.
@@ -406,11 +403,6 @@ impl ServerConn {
     /// Records that it has the `application_name` of its login again.
     pub(crate) fn reset_application_name(&mut self) {
         self.application_name = Some(self.login.application_name.as_deref().unwrap_or_default().into());
-    }
-
-    /// True if the server has the command WAIT FOR LSN.
-    pub(crate) fn can_wait_for_lsn(&self) -> bool {
-        self.login.parameters.major_version() >= Some(MIN_VERSION_WITH_WAIT)
     }
 
     /// True if AND CHAIN keeps the options of a transaction that has failed. Older servers reset them, unless a

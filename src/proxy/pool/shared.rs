@@ -600,9 +600,10 @@ impl Pool {
         }
     }
 
-    /// Returns the interval for calling `serve_queue`, or `None` if no session waits.
+    /// Returns the interval for calling `serve_queue`, or `None` if neither a session nor a refresh of positions waits.
     pub fn queue_interval(&self) -> Option<Duration> {
-        (self.has_waiters() || self.logins.is_waiting()).then_some(SHORT_STATEMENT)
+        let is_waiting = self.has_waiters() || self.logins.is_waiting() || self.position_refresh.is_pending();
+        is_waiting.then_some(SHORT_STATEMENT)
     }
 
     #[inline]

@@ -52,6 +52,11 @@ impl Pool {
         self.servers.iter().filter(move |server| server.node == node).map(|server| server.start)
     }
 
+    /// True if the worker has connections to the node, and nothing suggests that its address leads to several servers.
+    pub(super) fn reaches_one_server(&self, log: &CommitLog, node: NodeId) -> bool {
+        self.servers_of(node).count() == 1 && !log.has_several_servers(node)
+    }
+
     /// Returns the LSN and the commit that any connection to the node is known to show.
     #[inline]
     pub fn replayed(&self, log: &CommitLog, node: NodeId) -> (u64, u64) {

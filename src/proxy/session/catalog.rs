@@ -20,8 +20,6 @@ const SAVEPOINT: &str = "pgbalancer_catalog";
 /// Precedes queries of catalog tables. With planner settings such as `enable_seqscan = off` their estimated cost is so
 /// high that the server would compile each of them for a second.
 const WITHOUT_JIT: &str = "SET LOCAL jit = off; ";
-/// Options of a WAIT FOR LSN in a message of its own, which returns `timeout` instead of an error.
-pub(crate) const SEPARATE_WAIT_OPTIONS: &str = "TIMEOUT '50ms', NO_THROW";
 
 /// An answer that another part of the session has asked for.
 pub(crate) enum CatalogAnswer {
@@ -97,7 +95,7 @@ pub(crate) fn query_catalog(ctx: &mut Ctx<'_>, core: &mut Core, question: Questi
         }
     };
     let in_transaction = is_transaction_open_on(ctx, core, node);
-    send_catalog_query(ctx, &mut core.servers, node, slot, question, in_transaction);
+    send_catalog_query(ctx, &mut core.servers, slot, question, in_transaction);
     WaitFor::InternalQuery.into()
 }
 
@@ -105,19 +103,12 @@ pub(crate) fn query_catalog(ctx: &mut Ctx<'_>, core: &mut Core, question: Questi
 pub(crate) fn send_catalog_query(
     ctx: &mut Ctx<'_>,
     servers: &mut Servers,
-    node: NodeId,
     slot: PoolSlot,
     question: Question,
     in_transaction: bool,
 ) {
-    let (sql, description) = match &question {
-        Question::ReplayLsn(_, lsn) if servers.can_wait_for_lsn(ctx, node) => {
-            let sql = question::wait_for_lsn_sql(*lsn, SEPARATE_WAIT_OPTIONS);
-            (sql.clone(), sql)
-        }
-
-        _ => (question::question_sql(&question), question::describe_question(&question)),
-    };
+    let sql = question::question_sql(&question);
+    let description = question::describe_question(&question);
     let sql =
         if reads_tables(&question) && !question.is_kept() { format!("{WITHOUT_JIT}{sql}") } else { sql };
     let sql = match &question {

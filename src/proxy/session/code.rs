@@ -321,20 +321,13 @@ fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
             .find(|it| it.node() == node)
             .map(|link| state_question(ctx, core, link))
         {
-            send_catalog_query(
-                ctx,
-                &mut core.servers,
-                node,
-                slot,
-                Question::SessionState(node, question),
-                false,
-            );
+            send_catalog_query(ctx, &mut core.servers, slot, Question::SessionState(node, question), false);
         }
         return true;
     }
     if link.cleanup().must_check_locks() && core.state.pinned_mut().lock_proof().needs_question() {
         let question = StateQuestion { with_only_locks: true, ..StateQuestion::default() };
-        send_catalog_query(ctx, &mut core.servers, node, slot, Question::SessionState(node, question), false);
+        send_catalog_query(ctx, &mut core.servers, slot, Question::SessionState(node, question), false);
         return true;
     }
     link.note_changed_locks(false);
@@ -426,6 +419,6 @@ fn offer_temporary_tables(ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
     // After an error, `clean_up` asks again without the DROP.
     ask_server_later(core, node, "");
     let question = StateQuestion { with_objects: true, drops_empty_tables: true, ..StateQuestion::default() };
-    send_catalog_query(ctx, &mut core.servers, node, slot, Question::SessionState(node, question), false);
+    send_catalog_query(ctx, &mut core.servers, slot, Question::SessionState(node, question), false);
     true
 }

@@ -325,7 +325,7 @@ impl Worker {
         if has_changed {
             self.run_session_tasks();
         }
-        if self.sessions.pool.serve_queue(now) {
+        if self.sessions.pool.serve_queue(now) || self.sessions.pool.position_refresh.is_due(now) {
             self.run_session_tasks();
         }
         if self.sessions.abandon_overdue_batches(&mut self.net, now) {

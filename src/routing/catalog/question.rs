@@ -119,13 +119,6 @@ pub fn describe_question(question: &Question) -> String {
     format!("/* pgbalancer */ pg_catalog.{source}{about}")
 }
 
-/// Returns the statement that waits until a standby of PostgreSQL 19 has replayed `lsn`.
-pub fn wait_for_lsn_sql(lsn: u64, options: &str) -> String {
-    let high = lsn >> 32;
-    let low = lsn & u64::from(u32::MAX);
-    format!("WAIT FOR LSN '{high:X}/{low:X}' WITH ({options})")
-}
-
 /// Names of temporary relations, types and functions.
 /// They are in hexadecimal because they may contain any character. A table that a temporary table inherits
 /// from counts as temporary too.

@@ -163,7 +163,7 @@ pub enum Reason {
     /// The load balance node lags; another standby has the lowest delay.
     #[strum(to_string = "node {0} lags, a standby with lower delay is used")]
     LowerDelay(NodeId),
-    /// The load balance node has not replayed the writes that the read must see (`read_after_write`).
+    /// The load balance node is not known to have replayed the writes that the read must see (`read_after_write`).
     #[strum(to_string = "the standby has not replayed earlier writes")]
     NotReplayed,
     /// A standby has cancelled this execution, or an earlier one that could not be repeated.

@@ -36,8 +36,9 @@
 //!
 //! 1. A standby has all commits up to 6. Commit 7 writes `orders` in the database `shop`, and commit 8 is DDL in `blog`.
 //! 2. A read of `items` in `shop` needs neither commit, and runs on the standby.
-//! 3. A read of `orders` needs commit 7. Its session takes number 9, and the primary answers with position 500.
-//! 4. If the standby has replayed position 500, it has all commits up to 9. Otherwise the primary serves the read.
+//! 3. A read of `orders` needs commit 7, so it runs on the primary. In the background, its worker takes number 9, and the
+//!    primary answers with position 500 (`proxy/pool/position_refresh.rs`).
+//! 4. Once the standby reports position 500, it has all commits up to 9, and serves the reads of `orders` again.
 //!
 //! # Why it is safe
 //!
@@ -475,10 +476,6 @@ impl CommitLog {
     /// True if the LSN of a server can be compared with the primary's. Always true for the first primary, since
     /// only one WAL history is known then; later the server must have been seen to stream from the current
     /// primary.
-    pub fn follows_primary(&self, node: NodeId, server: Option<ServerStart>) -> bool {
-        self.is_comparable(self.key_of(node, server).and_then(|key| self.find(node, key)))
-    }
-
     fn is_comparable(&self, standby: Option<&Standby>) -> bool {
         let primaries = self.primary_changes.get();
         primaries <= 1 || standby.is_some_and(|standby| standby.followed_primary.get() == primaries)

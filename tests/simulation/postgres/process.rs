@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use base::wire::backend::{self, Column, Notice, TxStatus};
-use base::wire::{frame, frontend};
+use base::wire::{frame, frontend, write};
 
 use super::super::features::DATABASE;
 use super::super::rng::Rng;
@@ -211,6 +211,16 @@ impl Process {
             _ if self.skips_until_sync => {}
             b'H' => self.flush(),
             b'd' | b'c' | b'f' => {}
+            // Only the refresh of WAL positions calls functions in this way.
+            b'F' => {
+                let position =
+                    self.backend.answer_internal_query("pg_last_wal_replay_lsn()", storage).unwrap();
+                write::frame(&mut self.output, backend::FUNCTION_CALL_RESPONSE, |out| {
+                    write::i32(out, position.len() as i32);
+                    out.extend_from_slice(position.as_bytes());
+                });
+                self.ready();
+            }
             b'Q' => {
                 self.backend.prepared.remove("");
                 self.portals.remove("");

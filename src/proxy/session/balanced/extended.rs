@@ -66,7 +66,6 @@ impl Balanced {
         } else {
             ctx.parse(parse.text, self.core.state.encoding_of_next_text(&self.core.requests))?
         };
-        self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, rest);
         self.begin_repetition(ctx, &query, parse.text, rest)?;
         let (node, write) = self.route_in_sync_group(ctx, &query, parse.text)?;
         if read_description(rest).is_none() {
@@ -183,7 +182,6 @@ impl Balanced {
         if self.core.state.prepared().is_closing(&self.core.requests, statement) {
             return Err(WaitFor::Responses.into());
         }
-        self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, rest);
         if let Some(prepared) = &prepared
             && self.core.may_repeat_settings(prepared.query())
             && matches!(prepared.source(), PrepareSource::Message(_))
@@ -638,7 +636,6 @@ impl Balanced {
     }
 
     fn begin_sync_group(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
-        self.chooser.send_sync_group_wait(ctx, &self.core.servers, node);
         self.begin_request(ctx, Some(node));
         self.core.requests.continue_on(node);
     }

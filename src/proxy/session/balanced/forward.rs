@@ -104,7 +104,7 @@ impl Balanced {
                 [OutstandingRequest::Query],
             );
         } else {
-            self.chooser.send_query(ctx, &mut self.core, plan.node, request.messages);
+            self.core.forward(ctx, plan.node, request.messages, OutstandingRequest::Query);
         }
         self.close_request(&OutstandingRequest::Query);
         Ok(request.messages.len())
@@ -120,8 +120,7 @@ impl Balanced {
         prepared: &Prepared,
         routed: Routed,
     ) -> Option<StatementCopy> {
-        // Only `begin_sync_group` sends a WAIT FOR LSN.
-        if !routed.plan.is_plain || !self.core.requests.is_all_answered() || self.chooser.has_planned_wait() {
+        if !routed.plan.is_plain || !self.core.requests.is_all_answered() {
             return None;
         }
         if execution.parse.is_some() {

@@ -104,11 +104,6 @@ impl Balanced {
         cached: Option<CachedRoute>,
     ) -> Result<Planned, Halt> {
         self.admit_statement(ctx, query, text, cached.is_some())?;
-        // A read may carry a WAIT FOR LSN only outside a transaction, since a timeout would fail the transaction. An empty
-        // query may not: behind the wait in the same text, it would get no EmptyQueryResponse.
-        let may_wait = self.chooser.begin_lsn_wait()
-            && self.core.state.transaction().is_none()
-            && !query.statements.is_empty();
         // Each iteration excludes one unreachable node.
         for _ in 0..ctx.view.nodes.len() + 1 {
             let placement = match cached {
@@ -117,13 +112,6 @@ impl Balanced {
             };
             let (node, write) = match placement {
                 Placement::Node { node, write } => (node, write),
-                // The standby may lack commits that the read must see. The cheapest remedy comes first: WAIT FOR LSN travels
-                // with the read, and needs no round trip of its own.
-                Placement::QueryCatalog(Question::ReplayLsn(node, lsn))
-                    if may_wait && self.chooser.plan_lsn_wait(ctx, &self.core, node, lsn) =>
-                {
-                    (node, WriteKind::No)
-                }
                 // Another session is already querying the position of that node, so wait for its result.
                 Placement::QueryCatalog(question)
                     if self.chooser.join_position_query(ctx, &self.core, &question) =>

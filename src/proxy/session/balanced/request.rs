@@ -221,7 +221,7 @@ impl Balanced {
     /// result.
     pub(super) fn finish_request(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>, status: TxStatus) {
         let Some(mut request) = self.core.requests.finish(ctx) else { return };
-        self.chooser.end_reads(ctx, &self.core.requests);
+        self.chooser.on_request_finished(ctx, &self.core.requests);
         ctx.shared.rules.release(ctx.client.slot());
         if let Some(writes) = request.take_writes() {
             self.core.state.writes_mut().keep_for_next_transaction(&writes);
@@ -271,6 +271,7 @@ impl Balanced {
             if self.core.state.writes().has_unannounced_writes() {
                 // A read that has arrived in the same packet as this write needs a WAL position from after the commit.
                 self.chooser.note_input();
+                ctx.pool.position_refresh.on_commit(&ctx.shared.segment.commit_log, ctx.shared.now);
             }
             // Without a COMMIT, the commit happens right before ReadyForQuery, not at CommandComplete.
             self.cache.announce_writes(ctx, &self.core.state, true);

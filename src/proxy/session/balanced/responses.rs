@@ -14,7 +14,6 @@ use crate::session::core::servers::{
     begin_copy_in, end_internal_query, on_internal_message, on_shown_setting,
 };
 use crate::session::failover::{is_recovery_conflict, on_recovery_conflict};
-use crate::session::node_choice::is_failed_wait;
 use crate::session::statements::{CHANGED_TYPES, on_statement_closed};
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::{self, ErrorFields, TxStatus};
@@ -139,10 +138,6 @@ impl Balanced {
                 if let Some(action) = self.on_description(ctx, node, header.kind, body, is_internal) {
                     return action;
                 }
-            }
-            backend::COMMAND_COMPLETE if internal_query == Some(InternalQuery::WaitForLsn) => {
-                self.core.servers.on_lsn_replayed(ctx, node);
-                return ResponseAction::Drop;
             }
             backend::PARAMETER_STATUS => {
                 let is_hidden =
@@ -346,14 +341,7 @@ impl Balanced {
             }
             None => ResponseAction::Drop,
             // `on_error` has withheld the error of a request that will run again, so its ReadyForQuery is withheld, too.
-            Some(_)
-                if self.failover.replay_after_read_only_error(
-                    ctx,
-                    &mut self.core,
-                    &mut self.chooser,
-                    node,
-                ) =>
-            {
+            Some(_) if self.failover.replay_after_read_only_error(ctx, &mut self.core, node) => {
                 ResponseAction::Drop
             }
             Some(_) => {
@@ -425,9 +413,8 @@ impl Balanced {
             // The server would skip everything up to a Sync, which a simple query does not have.
             return ResponseAction::DropNode(fields.to_string());
         }
-        let is_wait = internal_query == Some(InternalQuery::WaitForLsn);
-        // An internal query is judged at its ReadyForQuery. WAIT FOR LSN has none: it is part of the client's request.
-        if internal_query.is_some() && !is_wait {
+        // An internal query is judged at its ReadyForQuery.
+        if internal_query.is_some() {
             backend.results.fatal_error = fields.is_fatal().then(|| FatalError::new(body));
             backend.results.internal_error = Some(body.into());
             if fields.is_changed_result_type() {
@@ -445,17 +432,8 @@ impl Balanced {
         {
             return ResponseAction::RepeatOnPrimary;
         }
-        let has_failed_to_wait = is_wait && is_failed_wait(&fields);
-        let will_be_retried = if has_failed_to_wait {
-            self.failover.retry_after_lsn_wait(ctx, &self.core.requests, node)
-        } else {
-            let body = own_error.as_deref().unwrap_or(body);
-            self.failover.retry_read_only_error(ctx, &mut self.core, node, body)
-                || self.failover.retry_with_position(&self.core.requests, &self.chooser, node, &fields)
-        };
-        if has_failed_to_wait && !will_be_retried {
-            return ResponseAction::DropNode(fields.to_string());
-        }
+        let reported = own_error.as_deref().unwrap_or(body);
+        let will_be_retried = self.failover.retry_read_only_error(ctx, &mut self.core, node, reported);
         if !will_be_retried {
             ctx.client.log_error(node, pid, &fields, simple);
             self.count_failed_message(ctx, slot);

@@ -168,7 +168,7 @@ impl Balanced {
         }
         hold.is_saving = true;
         if let Some(question) = self.sequences.question(false) {
-            send_catalog_query(ctx, &mut core.servers, node, slot, question, false);
+            send_catalog_query(ctx, &mut core.servers, slot, question, false);
         }
     }
 

@@ -98,7 +98,6 @@ impl Balanced {
             Some(Messages::PartOfSyncGroup) => self.plan_in_sync_group(ctx, request, cached.is_some())?,
             Some(messages) => {
                 self.define_unnamed(ctx, request);
-                self.chooser.allow_query_to_wait(request.messages.len());
                 match self.plan_with(ctx, &request.query, request.text(), messages, cached)? {
                     Planned::Ready(plan) => plan,
                     Planned::Queued => return Ok(Way::Batch),
@@ -184,7 +183,6 @@ impl Balanced {
         is_plain: bool,
     ) -> Result<Plan, Halt> {
         self.expect_sequence_read(request.input);
-        self.chooser.allow_sync_group_to_wait(ctx, &self.core.requests, request.input);
         let (node, write) = match &request.protocol {
             Protocol::Known(execution, prepared) if execution.parse.is_none() => {
                 self.node_for_statement(ctx, Some(prepared))?
@@ -215,7 +213,7 @@ impl Balanced {
         } else if has_later_request || ends_sync_group {
             // Later requests would have to wait for the answer, which costs them a round trip.
             Some(Unprepared::Pipeline)
-        } else if self.core.requests.is_replaying() || self.chooser.has_planned_wait() {
+        } else if self.core.requests.is_replaying() {
             Some(Unprepared::Connection)
         } else {
             None

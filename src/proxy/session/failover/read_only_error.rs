@@ -16,12 +16,11 @@ use crate::session::core::Core;
 use crate::session::core::requests::Requests;
 use crate::session::core::servers::{Servers, wait_for};
 use crate::session::halt::{ClusterChange, ErrorReply, Halt};
-use crate::session::node_choice::NodeChooser;
 use crate::session::prepared::Prepared;
 use crate::session::transaction::note_standby_rollback;
 use crate::session::worker::WorkerTask;
 use base::types::NodeId;
-use base::wire::backend::{self, ErrorFields, TxStatus};
+use base::wire::backend::{self, TxStatus};
 use base::wire::{frame, frontend, sqlstate};
 use routing::route::Question;
 use sql::ParsedQuery;
@@ -34,8 +33,6 @@ const ROLE_QUERY_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum ReadOnlyError {
     /// From a standby: the messages are replayed after its ReadyForQuery.
     FromStandby(NodeId),
-    /// Any error after which the same messages are sent again, without a wait for a WAL position.
-    Repeat(NodeId),
     /// From the primary, with its error: replayed as well, after a check of its role.
     FromPrimary(Rejection),
     /// The messages are replayed; they wait for the role of the node, or for a new primary.
@@ -169,9 +166,9 @@ impl Failover {
     /// Drops a hidden error of a lost node.
     pub(crate) fn forget_read_only_error(&mut self, requests: &mut Requests, node: NodeId) {
         let is_from_node = |refused: &mut Box<ReadOnlyError>| match &**refused {
-            ReadOnlyError::FromStandby(of)
-            | ReadOnlyError::Repeat(of)
-            | ReadOnlyError::FromPrimary(Rejection { node: of, .. }) => *of == node,
+            ReadOnlyError::FromStandby(of) | ReadOnlyError::FromPrimary(Rejection { node: of, .. }) => {
+                *of == node
+            }
             ReadOnlyError::CheckingRole(..) => false,
         };
         if self.read_only_error.take_if(is_from_node).is_some() {
@@ -184,14 +181,12 @@ impl Failover {
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &mut Core,
-        chooser: &mut NodeChooser,
         node: NodeId,
     ) -> bool {
         match self.read_only_error.take().map(|error| *error) {
             Some(ReadOnlyError::FromStandby(of)) if of == node => {
                 base::log!(Log, "backend {} rejected a read as a standby, retrying on the primary", node);
             }
-            Some(ReadOnlyError::Repeat(of)) if of == node => chooser.stop_position_queries(),
             Some(ReadOnlyError::FromPrimary(rejection)) if rejection.node == node => {
                 self.read_only_error =
                     Some(Box::new(ReadOnlyError::CheckingRole(rejection, RoleCheck::Unanswered)));
@@ -251,37 +246,6 @@ impl Failover {
             Some(ReadOnlyError::CheckingRole(rejection, _)) => ErrorReply::FromServer(rejection.error).into(),
             _ => halt,
         })
-    }
-
-    /// Prepares a retry after a failed wait; returns false if it is not possible.
-    pub(crate) fn retry_after_lsn_wait(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        requests: &Requests,
-        node: NodeId,
-    ) -> bool {
-        let now = ctx.shared.now;
-        ctx.shared.observed.lagging_standbys_mut().add_timed_out(node, now);
-        self.repeat_request(requests, node)
-    }
-
-    /// Repeats a query without the wait if the error has a position, which counts from the start of the text.
-    pub(crate) fn retry_with_position(
-        &mut self,
-        requests: &Requests,
-        chooser: &NodeChooser,
-        node: NodeId,
-        fields: &ErrorFields<'_>,
-    ) -> bool {
-        fields.position.is_some() && chooser.has_wait_prefix(requests) && self.repeat_request(requests, node)
-    }
-
-    fn repeat_request(&mut self, requests: &Requests, node: NodeId) -> bool {
-        let can_retry = requests.can_retry_request();
-        if can_retry {
-            self.read_only_error = Some(Box::new(ReadOnlyError::Repeat(node)));
-        }
-        can_retry
     }
 }
 

@@ -5,7 +5,7 @@
 //! 1. `routing::route::decide` tells whether a standby may run it. `placement` calls these rules; `cached_plan` reuses their
 //!    result.
 //! 2. `read_node` draws the load balance node.
-//! 3. `positions` falls back on the primary if that node lacks commits that the read must see.
+//! 3. `positions` falls back on the primary unless that node is known to have the commits that the read must see.
 //!
 //! A *move* is a change of the session's standby under `monotonic_reads`. Sessions take *turns* to query WAL positions for
 //! moves.
@@ -13,7 +13,6 @@
 mod cached_plan;
 mod conflicting_reads;
 mod explain;
-mod lsn_wait;
 mod monotonic_reads;
 mod obstacles;
 mod placement;
@@ -31,7 +30,6 @@ use crate::session::worker::WorkerState;
 use admin::RuleRoute;
 use base::log;
 use base::types::NodeId;
-use lsn_wait::LsnWait;
 use monotonic_reads::ReadHistory;
 use positions::PositionProgress;
 use routing::route::adaptive::StatementClass;
@@ -41,7 +39,6 @@ use strict_reads::Arrival;
 
 pub(super) use cached_plan::{cached_route, shares_routes};
 pub(super) use conflicting_reads::MarkedRead;
-pub(super) use lsn_wait::is_failed_wait;
 pub(super) use obstacles::{
     obstacle_of_preparation, obstacle_of_session, obstacle_of_statement, prefers_deferred_begin,
 };
@@ -68,7 +65,6 @@ pub(crate) struct NodeChooser {
     demanded_route: Option<RuleRoute>,
     arrival: OnDemand<Option<Arrival>>,
     reads: OnDemand<ReadHistory>,
-    lsn_wait: LsnWait,
     /// Match in the redirect preference lists.
     redirect_preference: Option<Box<Preference>>,
 }
@@ -188,7 +184,7 @@ impl NodeChooser {
         Some(node)
     }
 
-    /// Returns the node for WAIT FOR LSN. Later reads go there, too, unless they go to the primary.
+    /// Returns the node for a client's WAIT FOR LSN. Later reads go there, too, unless they go to the primary.
     fn standby_node(&mut self, ctx: &mut Ctx<'_>, core: &Core, class: StatementClass) -> Option<NodeId> {
         let read_node = self.read_node(ctx, core, class);
         let nodes = read_node.into_iter().chain(ctx.view.nodes.iter().map(|node| node.id));
@@ -282,11 +278,6 @@ impl NodeChooser {
     /// Ends the queries for a move, since a node is unreachable: a read does not wait only to move.
     pub(crate) fn give_up_move(&mut self) {
         self.positions.is_done |= self.positions.has_turn;
-    }
-
-    /// Lets the waiting statement decide by the WAL positions that are known.
-    pub(crate) fn stop_position_queries(&mut self) {
-        self.positions.is_done = true;
     }
 }
 

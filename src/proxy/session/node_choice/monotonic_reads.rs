@@ -4,10 +4,12 @@
 //! primary had after that read. The first commit number after the read stands for this position, so the bookkeeping of
 //! `read_after_write` applies, also to writes that bypass pgbalancer.
 //!
-//! A session that pauses between its reads profits from the positions that others have queried. A busy one stays on its
-//! node at no cost, and queries positions for a move only when it has the turn in its worker.
+//! A session that pauses between its reads finds such a position in the commit log, because its last read has requested a
+//! refresh in the background. That cannot help a busy session: it has read again before the answers arrive. So a busy session
+//! stays on its node at no cost. Only when it has wanted to move for a long time does it wait once for the positions.
 
 use std::cell::LazyCell;
+use std::time::{Duration, Instant};
 
 use super::NodeChooser;
 use crate::session::client::Ctx;
@@ -22,6 +24,12 @@ use sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 /// Stands for the commit number after a read that has not ended.
 pub(super) const RUNNING: u64 = u64::MAX;
 
+/// A session waits for positions when its reads have run for this long on another node than they should.
+const MOVE_OVERDUE_AFTER: Duration = Duration::from_secs(1);
+/// Each of these reads counts for at least this time, so 125 short reads are enough. The two round trips of the wait then add
+/// less than 2 % to theirs.
+const MIN_READ_TIME: Duration = Duration::from_millis(8);
+
 /// What a session has read.
 #[derive(Debug, Default)]
 pub(crate) struct ReadHistory {
@@ -31,6 +39,20 @@ pub(crate) struct ReadHistory {
     last_node: Option<(NodeId, u64)>,
     /// Node that the session keeps for balanced reads until it can move.
     home: Option<NodeId>,
+    /// True if the current request should leave that node even at the cost of a wait.
+    is_leaving_home: bool,
+    /// Set if the current request could not use the node that was drawn for it.
+    postponed_move: Option<PostponedMove>,
+    /// Running time of all such requests since the session was last able to move.
+    postponed_time: Duration,
+}
+
+/// A move that a request has not made, because the positions for it were unknown.
+#[derive(Debug)]
+struct PostponedMove {
+    since: Instant,
+    /// True if the end of the request must request a refresh of the positions.
+    wants_refresh: bool,
 }
 
 share_default!(ReadHistory);
@@ -55,6 +77,23 @@ impl ReadHistory {
     /// Lets the next read take the node that is drawn for it.
     pub(super) fn leave_home(&mut self) {
         self.home = None;
+        self.is_leaving_home = true;
+    }
+
+    /// True if a move is worth a wait for positions.
+    pub(super) fn is_move_overdue(&self) -> bool {
+        self.is_leaving_home || self.postponed_time >= MOVE_OVERDUE_AFTER
+    }
+
+    /// Records that the current request does without a move instead of waiting for positions.
+    pub(super) fn postpone_move(&mut self, now: Instant, wants_refresh: bool) {
+        self.postponed_move.get_or_insert(PostponedMove { since: now, wants_refresh }).wants_refresh |=
+            wants_refresh;
+    }
+
+    /// Records that the session could move, or has had its chance to wait for that.
+    pub(super) fn forget_postponed_moves(&mut self) {
+        self.postponed_time = Duration::ZERO;
     }
 }
 
@@ -78,9 +117,25 @@ impl NodeChooser {
         }
     }
 
+    /// Called at the end of each request.
+    #[inline]
+    pub(crate) fn on_request_finished(&mut self, ctx: &mut Ctx<'_>, requests: &Requests) {
+        self.end_reads(ctx, requests);
+        let Some(reads) = self.reads.used_mut() else { return };
+        reads.is_leaving_home = false;
+        if let Some(postponed) = reads.postponed_move.take() {
+            let now = ctx.shared.now;
+            reads.postponed_time += now.saturating_duration_since(postponed.since).max(MIN_READ_TIME);
+            // Only a position from after the end of this read can let the next one move, so an earlier refresh is of no use.
+            if postponed.wants_refresh {
+                ctx.pool.position_refresh.request_for_move(&ctx.shared.segment.commit_log, now);
+            }
+        }
+    }
+
     /// Records that the reads have ended, unless a request is outstanding. A later call only makes a move harder.
     #[inline]
-    pub(crate) fn end_reads(&mut self, ctx: &Ctx<'_>, requests: &Requests) {
+    pub(super) fn end_reads(&mut self, ctx: &Ctx<'_>, requests: &Requests) {
         if let Some(reads) = self.reads.used_mut()
             && reads.commit == RUNNING
             && requests.is_all_answered()

@@ -1,11 +1,14 @@
 //! Keeps reads away from standbys that lack commits which the reads must see (`read_after_write`).
 //!
-//! The WAL position of these commits is queried from the primary when a read needs it, not at each commit. The position of
-//! the standby comes from the replication check or from other sessions, or is queried.
+//! The commit log (`state/shm/commit_log.rs`) tells which commits a standby is known to have. If those are not enough, the read
+//! runs on the primary at once, and the WAL positions are refreshed in the background (`pool/position_refresh.rs`), so that
+//! later reads find the proof. Waiting would cost the read two round trips, and would save the primary no work.
 //!
-//! For example, a SELECT follows an UPDATE. The first check returns `Err(Question::InsertLsn)`, and the SELECT waits for the
-//! primary's position. Its retry may return `Err(Question::ReplayLsn)` for the standby. The next retry decides: the standby
-//! if it has replayed that position, or else the primary. So `Err` in this file means "query this first", not a failure.
+//! Some reads have no such choice, and query the positions themselves; `must_wait_for_positions` lists them. For example, a
+//! SELECT follows an UPDATE, and the primary has the weight 0. The first check returns `Err(Question::InsertLsn)`, and the
+//! SELECT waits for the primary's position. Its retry may return `Err(Question::ReplayLsn)` for the standby. The next retry
+//! decides: the standby if it has replayed that position, or else the primary. So `Err` in this file means "query this first",
+//! not a failure.
 
 use super::NodeChooser;
 use super::monotonic_reads::RUNNING;
@@ -26,6 +29,8 @@ use sql::ParsedQuery;
 pub(super) struct PositionProgress {
     /// No more positions are queried.
     pub(super) is_done: bool,
+    /// The request has begun to wait for positions. It continues to, or the wait so far would be wasted.
+    is_waiting: bool,
     /// The primary's position was queried. Once is the limit: other sessions may commit faster than it answers.
     has_asked_primary: bool,
     /// The request has the turn to query positions for a move.
@@ -72,12 +77,7 @@ impl NodeChooser {
         answer: &[u8],
         commits: u64,
     ) {
-        // WAIT FOR LSN answers `success` or `timeout`; the other queries answer with a position.
-        let has_waited = answer == b"success";
-        let lsn = match question {
-            Question::ReplayLsn(_, needed) if has_waited => Some(*needed),
-            _ => std::str::from_utf8(answer).ok().and_then(state::position::parse_last_record_end),
-        };
+        let lsn = std::str::from_utf8(answer).ok().and_then(state::position::parse_last_record_end);
         let is_strict = self.is_strict(ctx);
         let shared = &mut *ctx.shared;
         match (question, lsn) {
@@ -95,13 +95,9 @@ impl NodeChooser {
                 }
                 // `lagging_standbys` suspends queries to a node for a while. Strict reads share their queries, so they need
                 // that limit only if the standby really lags.
-                if lsn < *needed || (!has_waited && !is_strict) {
+                if lsn < *needed || !is_strict {
                     shared.observed.lagging_standbys_mut().add(*node, shared.now);
                 }
-                self.positions.is_done = true;
-            }
-            (Question::ReplayLsn(node, _), None) if answer == b"timeout" => {
-                shared.observed.lagging_standbys_mut().add_timed_out(*node, shared.now);
                 self.positions.is_done = true;
             }
             // Without a usable answer, the retry decides by the known positions instead of asking again.
@@ -111,9 +107,9 @@ impl NodeChooser {
 
     /// Returns a node that has the commits that a load-balanced read must see.
     ///
-    /// The first choice is the node of an operator's statement rule, of the sync group, or of load balancing. If that
-    /// node lags, the write node serves the read. Without a write node, the result is a standby that is known to have
-    /// the commits, or `None`.
+    /// The first choice is the node of an operator's statement rule, of the sync group, or of load balancing. Unless that
+    /// node is known to have the commits, the write node serves the read. Without a write node, the result is another standby
+    /// that is known to have them, or `None`.
     ///
     /// # Errors
     /// The decision needs a WAL position, or the answers of the other members.
@@ -248,9 +244,23 @@ impl NodeChooser {
 
     /// True if the standby is known to have the commits that the session has made, and those that have notified it.
     #[inline]
-    fn has_commits_of_session(&self, ctx: &Ctx<'_>, core: &Core, standby: NodeId) -> Result<bool, Question> {
-        let segment = &ctx.shared.segment;
+    fn has_commits_of_session(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        standby: NodeId,
+    ) -> Result<bool, Question> {
         let notified = ctx.client.notified_commit();
+        // A refresh in the background knows only commit numbers, so the number of the session's last commit decides.
+        if let Some(own) = core.state.writes().required_commit()
+            && (own.max(notified) == 0 || !self.must_wait_for_positions(ctx, core, standby))
+        {
+            return self.has_commit(ctx, core, standby, own.max(notified), None);
+        }
+
+        // A session that waits keeps the position that it has queried after its commit. A standby reaches that position
+        // sooner than the newest one of all sessions.
+        let segment = &ctx.shared.segment;
         let lacks_notified = notified > 0 && notified > core.servers.replayed(ctx, standby).1;
         let mut needed = match core.state.writes().last_commit() {
             LastCommit::None if !lacks_notified => return Ok(true),
@@ -260,14 +270,22 @@ impl NodeChooser {
             LastCommit::UpTo(..) | LastCommit::Unknown => None,
         };
         if lacks_notified {
-            // One position must cover both: a read with WAIT FOR LSN is not checked again.
+            // The standby is asked only once, so one position must cover both.
             let (known, lsn) = segment.commit_log.known_position();
             needed = if notified <= known { needed.map(|own| own.max(lsn)) } else { None };
         }
-        self.has_position(ctx, core, standby, needed)
+        let result = self.has_position(ctx, core, standby, needed);
+        self.positions.is_waiting |= result.is_err();
+        result
     }
 
-    /// True if the standby is known to have a commit. A query for a move must wait for its turn.
+    /// True if the standby is known to have a commit.
+    ///
+    /// `purpose` is `None` if the commit is a write that the read must see. Otherwise the commit stands for the data that the
+    /// session has read on another node, and the session wants to move to this standby (`monotonic_reads`).
+    ///
+    /// # Errors
+    /// The read must wait for the answer to this question.
     pub(super) fn has_commit(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -276,25 +294,112 @@ impl NodeChooser {
         commit: u64,
         purpose: Option<Move>,
     ) -> Result<bool, Question> {
-        let segment = &ctx.shared.segment;
-        // `RUNNING`: an earlier read has not ended, so no position can prove that the standby has all that it sees.
-        if commit <= core.servers.replayed(ctx, standby).1 || commit == RUNNING {
-            return Ok(commit != RUNNING);
+        // An earlier read has not ended, so no position can prove that the standby has all that it sees.
+        if commit == RUNNING {
+            return Ok(false);
         }
-        let (known, lsn) = segment.commit_log.known_position();
-        // The last known position of the primary covers the commits up to `known`. A later commit needs a new position.
-        let result = self.has_position(ctx, core, standby, (commit <= known).then_some(lsn));
-        let Err(question) = &result else { return result };
-        let Some(purpose) = purpose else { return result };
-        // A move is optional, so the read must not wait for a connection only to query a position.
+        // This is the first read after a write. The next write will probably be followed by a read, too.
+        if purpose.is_none()
+            && ctx.pool.position_refresh.note_needed(commit)
+            && !self.must_wait_for_positions(ctx, core, standby)
+        {
+            ctx.pool.position_refresh.follow_next_commit();
+        }
+
+        if commit > core.servers.replayed(ctx, standby).1 {
+            // The last known position of the primary covers the commits up to `known`. A later commit needs a new position.
+            let (known, lsn) = ctx.shared.segment.commit_log.known_position();
+            match self.has_position(ctx, core, standby, (commit <= known).then_some(lsn)) {
+                Ok(true) => {}
+                Ok(false) => return Ok(false),
+                Err(question) => {
+                    let waits = match purpose {
+                        None => self.wait_or_refresh(ctx, core, standby, commit),
+                        Some(purpose) => self.wait_or_postpone_move(ctx, core, standby, &question, purpose),
+                    };
+                    self.positions.is_waiting |= waits;
+                    return if waits { Err(question) } else { Ok(false) };
+                }
+            }
+        }
+        if purpose.is_some()
+            && let Some(reads) = self.reads.used_mut()
+        {
+            reads.forget_postponed_moves();
+        }
+        Ok(true)
+    }
+
+    /// True if a read must query missing positions itself, instead of running on the primary at once.
+    fn must_wait_for_positions(&self, ctx: &Ctx<'_>, core: &Core, standby: NodeId) -> bool {
+        // These modes wait for news from after the arrival of each read anyway.
+        let is_strict = ctx.routes.read_after_write.sees_other_instances() || self.is_strict(ctx);
+        // With session pooling, there are no shared connections on which a refresh could run.
+        if self.positions.is_waiting || is_strict || !ctx.config.shares_connections() {
+            return true;
+        }
+        // The operator or the client wants this read on a standby, so the primary is only the last resort.
+        if self.has_directed_reads(ctx) {
+            return true;
+        }
+        // A primary that is missing or does not respond would delay the read much longer than a query to the standby.
+        let Some(primary) = self.primary_for_reads(ctx, core) else { return true };
+        // Without refreshes, the reads would stay on the primary for good.
+        !ctx.pool.can_refresh_positions(&ctx.shared.segment.commit_log, primary, standby, ctx.shared.now)
+    }
+
+    /// Handles a read whose standby may lack a write. Returns true if the read waits, and requests a refresh otherwise.
+    #[inline(never)]
+    fn wait_or_refresh(&mut self, ctx: &mut Ctx<'_>, core: &Core, standby: NodeId, commit: u64) -> bool {
+        if self.must_wait_for_positions(ctx, core, standby) {
+            return true;
+        }
+        ctx.pool.position_refresh.request_now(commit, ctx.shared.now);
+        if ctx.routes.monotonic_reads {
+            // After this read on the primary, the session needs a still later position to return to the standby.
+            self.reads.postpone_move(ctx.shared.now, true);
+        }
+        false
+    }
+
+    /// Handles a move for which the positions are unknown. Returns true if the read waits for the answer to `question`.
+    #[inline(never)]
+    fn wait_or_postpone_move(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        standby: NodeId,
+        question: &Question,
+        purpose: Move,
+    ) -> bool {
+        if self.positions.has_turn {
+            return true;
+        }
+        let now = ctx.shared.now;
+        if !self.reads.is_move_overdue() && !self.must_wait_for_positions(ctx, core, standby) {
+            let wants_refresh = match purpose {
+                Move::Return => {
+                    ctx.pool.position_refresh.follow_next_commit();
+                    true
+                }
+                // Most reads are drawn for another node than the last one. A refresh for each would cost more than it gains.
+                Move::Balance => ctx.shared.observed.move_turns_mut().take(purpose, now),
+            };
+            self.reads.postpone_move(now, wants_refresh);
+            return false;
+        }
+
+        // A move is optional, so the read must not wait for a connection only to query a position. The turns keep a crowd of
+        // sessions from querying all at once.
         let asked =
             if *question == Question::InsertLsn { ctx.view.primary.unwrap_or(standby) } else { standby };
-
         let is_available =
             core.servers.is_node_responsive(ctx, asked) && !core.servers.is_exhausted(ctx, asked);
-        self.positions.has_turn = self.positions.has_turn
-            || (is_available && ctx.shared.observed.move_turns_mut().take(purpose, ctx.shared.now));
-        if self.positions.has_turn { result } else { Ok(false) }
+        self.positions.has_turn = is_available && ctx.shared.observed.move_turns_mut().take(purpose, now);
+        if self.positions.has_turn {
+            self.reads.forget_postponed_moves();
+        }
+        self.positions.has_turn
     }
 
     /// True if the standby is known to have replayed `needed`. `None`: the position must first be queried from the primary.
@@ -331,7 +436,8 @@ impl NodeChooser {
     }
 
     /// Returns the position query that tells whether the standby for the next read has the last writes to these tables.
-    /// Without that proof, the query cache could not reuse the result.
+    /// Without that proof, the query cache cannot reuse the result. A read that need not wait for positions does without the
+    /// proof, and requests a refresh so that a later result can be reused.
     pub(crate) fn standby_position_question(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -351,12 +457,17 @@ impl NodeChooser {
             return None;
         }
         let (known, lsn) = segment.commit_log.known_position();
-        if known < required {
-            return Some(Question::InsertLsn);
-        }
-        if replayed >= lsn {
+        if required <= known && replayed >= lsn {
             segment.commit_log.update_commits(standby);
             return None;
+        }
+        if !self.must_wait_for_positions(ctx, core, standby) {
+            ctx.pool.position_refresh.request_now(required, ctx.shared.now);
+            return None;
+        }
+        self.positions.is_waiting = true;
+        if known < required {
+            return Some(Question::InsertLsn);
         }
         if has_joined(core, standby) { None } else { Some(Question::ReplayLsn(standby, lsn)) }
     }

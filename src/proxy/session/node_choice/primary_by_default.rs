@@ -54,7 +54,7 @@ impl NodeChooser {
     }
 
     /// True if an endpoint, a rule, a redirect list or the weight of the primary says where the read belongs.
-    fn has_directed_reads(&self, ctx: &Ctx<'_>) -> bool {
+    pub(super) fn has_directed_reads(&self, ctx: &Ctx<'_>) -> bool {
         ctx.client.is_read_only()
             || self.demanded_route.is_some()
             || route::are_reads_directed(&ctx.view, self.redirect_preference.as_deref().copied())

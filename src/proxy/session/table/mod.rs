@@ -510,6 +510,10 @@ impl SessionTable {
                     Holder::CatalogCheck => {
                         return self.pool.on_catalog_check_data(wire, slot, bytes, self.shared.now);
                     }
+                    Holder::PositionQuery => {
+                        let WorkerState { segment, cluster, now, .. } = &self.shared;
+                        return self.pool.on_position_data(wire, (segment, &**cluster), slot, bytes, *now);
+                    }
                     Holder::Batch => return self.on_read_batch_data(wire, slot, bytes),
                 },
                 Some(ServerConn { phase: Phase::Idle | Phase::Resetting(_), node, .. }) => {
@@ -576,7 +580,7 @@ impl SessionTable {
                     }
                     Some((Holder::Listener(id), _)) => self.on_listener_closed(wire, id, reason),
                     Some((Holder::Batch, _)) => self.on_read_batch_lost(wire, slot),
-                    Some((Holder::CatalogCheck, _)) | None => {}
+                    Some((Holder::CatalogCheck | Holder::PositionQuery, _)) | None => {}
                 }
             }
             Owner::Cancel => self.on_cancel_closed(wire, id),
@@ -592,6 +596,7 @@ impl SessionTable {
             && self.shared.snapshot_lock.is_unused()
             && !self.shared.rules.must_check()
             && !self.shared.position_queries.has_ended()
+            && !self.pool.position_refresh.is_due(self.shared.now)
     }
 
     /// Handles what an event has caused in the pool and the snapshot lock; returns the worker's tasks.
@@ -623,8 +628,14 @@ impl SessionTable {
                         self.on_listener_failed(wire, id, &failure)
                     }
                     // These get only connections that are open.
-                    Outcome::Ready { holder: Holder::Batch | Holder::CatalogCheck, .. }
-                    | Outcome::Failed { holder: Holder::Batch | Holder::CatalogCheck, .. } => {}
+                    Outcome::Ready {
+                        holder: Holder::Batch | Holder::CatalogCheck | Holder::PositionQuery,
+                        ..
+                    }
+                    | Outcome::Failed {
+                        holder: Holder::Batch | Holder::CatalogCheck | Holder::PositionQuery,
+                        ..
+                    } => {}
                     Outcome::Ready { holder: Holder::Session(session), pool_slot: backend } => {
                         self.run_step(wire, session, |session, ctx| session.on_backend_ready(ctx, backend));
                     }
@@ -653,6 +664,12 @@ impl SessionTable {
             }
         }
         self.pool.close_idle_again(wire, self.shared.now);
+        self.pool.refresh_positions(
+            wire,
+            &self.shared.segment.commit_log,
+            &self.shared.cluster,
+            self.shared.now,
+        );
         // The other workers see the result only now, when the sessions of this worker have taken their connections.
         self.pool.publish_rows(&self.shared.segment, self.shared.worker);
         self.pool.renew_claims(wire, self.shared.now);

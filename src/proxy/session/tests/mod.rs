@@ -10,7 +10,6 @@ mod fast_path;
 mod fixture;
 mod forced_waits;
 mod known_types;
-mod lsn_wait;
 mod memcached_fetch;
 mod pause;
 mod primary_search;

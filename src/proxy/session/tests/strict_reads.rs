@@ -1,9 +1,17 @@
 //! `read_after_write = strict`.
 
 use super::NO_MESSAGES;
-use super::fixture::{PRIMARY, STANDBY, SessionFixture, query};
-use super::lsn_wait::value;
+use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use base::types::NodeId;
+use base::wire::backend::{TxStatus, put_data_row};
+
+/// Response to a query with one value.
+fn value(text: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_data_row(&mut out, &[Some(text)]);
+    out.extend(complete("SELECT 1", TxStatus::Idle));
+    out
+}
 
 fn answer(fixture: &mut SessionFixture, node: NodeId, position: &str) {
     assert!(fixture.sent_to(node)[0].contains("_lsn()"));

@@ -6,8 +6,6 @@ use base::types::NodeId;
 
 /// Minimum time between two position queries of a worker to a lagging standby.
 const POSITION_QUERY_INTERVAL: Duration = Duration::from_millis(2);
-/// Time for which a worker no longer waits for a standby that has not caught up in time.
-const WAIT_PAUSE: Duration = Duration::from_millis(200);
 /// Of this many reads that want a turn for [`Move::Balance`], one gets it. A limit by time alone would delay most reads of a
 /// light load, which gains the least from a move.
 const READS_PER_TURN: u32 = 16;
@@ -49,8 +47,6 @@ impl ObservedNodes {
 #[derive(Debug, Default)]
 pub(crate) struct LaggingStandbys {
     queried: Vec<(NodeId, Instant)>,
-    /// Standbys that have not caught up within the limit of a WAIT FOR LSN.
-    timed_out: Vec<(NodeId, Instant)>,
 }
 
 /// Why a session wants to query positions.
@@ -75,17 +71,6 @@ impl LaggingStandbys {
     pub(crate) fn add(&mut self, node: NodeId, now: Instant) {
         self.queried.retain(|(other, _)| *other != node);
         self.queried.push((node, now));
-    }
-
-    pub(crate) fn add_timed_out(&mut self, node: NodeId, now: Instant) {
-        self.timed_out.retain(|(other, _)| *other != node);
-        self.timed_out.push((node, now));
-    }
-
-    pub(crate) fn has_timed_out(&self, node: NodeId, now: Instant) -> bool {
-        self.timed_out
-            .iter()
-            .any(|(other, at)| *other == node && now.saturating_duration_since(*at) < WAIT_PAUSE)
     }
 
     pub(crate) fn has(&self, node: NodeId, now: Instant) -> bool {

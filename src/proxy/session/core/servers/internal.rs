@@ -5,36 +5,11 @@ use std::rc::Rc;
 use super::{CatalogQuery, Servers};
 use crate::pool::{InternalQuery, Leftover, ServerConn};
 use crate::session::client::Ctx;
-use base::types::{NodeId, PoolSlot};
+use base::types::PoolSlot;
 use base::wire::{backend, sqlstate};
 use state::shm::Purpose;
 
-/// Replication delay in microseconds from which on reads go to the primary without waiting.
-const MAX_DELAY: u64 = 10_000;
-
 impl Servers {
-    /// Records that the standby has replayed the position of the wait.
-    pub(crate) fn on_lsn_replayed(&self, ctx: &mut Ctx<'_>, node: NodeId) {
-        ctx.pool.count_own_queries(Purpose::WalPositions, 1);
-        let backend = self.connection(ctx.pool, node);
-        if let Some(lsn) = backend.on_lsn_replayed() {
-            ctx.shared.segment.commit_log.note_replayed_on(node, backend.login.server_start, lsn);
-        }
-    }
-
-    /// True if the standby supports WAIT FOR LSN and has not been far behind recently.
-    pub(crate) fn can_wait_for_lsn(&self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
-        let shared = &*ctx.shared;
-        let mut nodes = ctx.view.nodes.iter();
-        let delay = nodes.find(|known| known.id == node).and_then(|known| known.lag_micros);
-        delay.is_none_or(|delay| delay < MAX_DELAY)
-            && !shared.observed.lagging_standbys().has_timed_out(node, shared.now)
-            && self.backend(ctx.pool, node).is_some_and(|backend| {
-                backend.can_wait_for_lsn()
-                    && shared.segment.commit_log.follows_primary(node, backend.login.server_start)
-            })
-    }
-
     /// Records the catalog query that the session waits for.
     pub(crate) fn begin_catalog_query(&mut self, query: CatalogQuery) {
         self.catalog_query = Some(Box::new(query));
@@ -76,7 +51,6 @@ pub(crate) fn end_internal_query(
     match purpose {
         // `on_catalog_result` knows the question.
         InternalQuery::CatalogQuery => {}
-        InternalQuery::WaitForLsn => ctx.pool.count_own_queries(Purpose::WalPositions, 1),
         Discard(Leftover::Sequences) => ctx.pool.count_own_queries(Purpose::Sequences, 1),
         _ => ctx.pool.count_own_queries(Purpose::Restoring, 1),
     }

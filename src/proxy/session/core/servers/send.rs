@@ -185,7 +185,8 @@ impl Core {
 
     /// Waits for what must finish before a statement goes to `node`, or to none.
     /// That is a sync group on another node, which is ended here, or responses of other nodes, which would
-    /// otherwise get out of order. Nothing is pipelined after a simple query, since it may be a COPY.
+    /// otherwise get out of order. Nothing is pipelined after a simple query, since it may be a COPY, or after a
+    /// failed request, since it may be retried on another node.
     pub(crate) fn drain(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>) -> Result<(), Halt> {
         let must_wait = match self.requests.sync_group_node() {
             Some(group_node) if Some(group_node) == node => false,
@@ -196,17 +197,11 @@ impl Core {
             None => {
                 self.requests.outstanding() > 0
                     && (self.requests.last_was_simple()
-                        || self.is_waiting_for_lsn(ctx)
+                        || self.requests.query_failed()
                         || node.is_none_or(|node| !self.servers.is_only_busy_node(ctx, node)))
             }
         };
         if must_wait { Err(WaitFor::Responses.into()) } else { Ok(()) }
-    }
-
-    /// True if a request waits, or must be retried after its wait: no other one can follow yet.
-    fn is_waiting_for_lsn(&self, ctx: &Ctx<'_>) -> bool {
-        let is_waiting = |slot| ctx.pool.peek(slot).is_some_and(|backend| backend.is_waiting_for_lsn());
-        self.requests.query_failed() || self.servers.links.iter().any(|link| is_waiting(link.pool_slot))
     }
 
     /// True if all messages of the sync group are answered without an error; otherwise requests the responses.

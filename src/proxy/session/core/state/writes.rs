@@ -201,9 +201,11 @@ impl WriteTracker {
 
     /// Gives the last commit a number, unless it has one. No write may be outstanding.
     #[inline(never)]
-    pub(crate) fn number_last_commit(&mut self, ctx: &Ctx<'_>) {
+    pub(crate) fn number_last_commit(&mut self, ctx: &mut Ctx<'_>) {
         if self.last_commit != LastCommit::None && self.commit_number.is_none() {
-            self.commit_number = NonZeroU64::new(ctx.shared.segment.commit_log.commits() + 1);
+            let log = &ctx.shared.segment.commit_log;
+            self.commit_number = NonZeroU64::new(log.commits() + 1);
+            ctx.pool.position_refresh.on_commit(log, ctx.shared.now);
         }
     }
 
