@@ -554,6 +554,19 @@ fn bad_generic_plan_is_given_up() {
 }
 
 #[test]
+fn read_is_streamed_while_its_results_are_large() {
+    let mut pair = Pair::on(shared(), "off");
+    // Each row has about 7 kB.
+    let read = |rows: u32| format!("SELECT repeat(s, 1000) FROM u WHERE n <= {rows}");
+    wait::until_true("the obstacle", || {
+        pair.compare(&read(50));
+        pair.obstacle(&read(50)) == "long"
+    });
+    assert_eq!(pair.count_prepared(|pair| (50..54).for_each(|rows| pair.compare(&read(rows)))), 0);
+    wait::until_true("prepared calls", || pair.count_prepared(|pair| pair.compare(&read(1))) > 0);
+}
+
+#[test]
 fn plans_of_a_connection_are_bounded() {
     let mut pair = Pair::forced();
     for number in 0..410 {

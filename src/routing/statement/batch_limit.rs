@@ -74,7 +74,19 @@ impl BatchLimit {
 
     /// As `note`, for an execution that returned `length` bytes.
     pub fn note_answer(&self, length: usize, size: u32, total: Duration) {
-        if length >= LONG_ANSWER { self.exclude() } else { self.note(size, total) }
+        if length >= LONG_ANSWER { self.note_length(length) } else { self.note(size, total) }
+    }
+
+    /// Prevents batches for a while after a long answer, whether or not that execution has run in a batch.
+    ///
+    /// A batch holds each answer back until it is complete, and must run a read again if its answer does not fit. So the longer
+    /// the answer, the more executions run alone: one for each KiB.
+    #[inline]
+    pub fn note_length(&self, length: usize) {
+        if length >= LONG_ANSWER {
+            let executions = i16::try_from(length / 1024).unwrap_or(i16::MAX).max(PROBATION);
+            self.limit.update(|limit| limit.min(1 - executions));
+        }
     }
 
     /// Prevents batches for a while.
@@ -139,6 +151,21 @@ mod tests {
         let rows = [(40, 128), (200, 128), (600, 16), (900, 8), (1500, 2), (3000, 1), (20_000, 1)];
         for (each, expected) in rows {
             assert_eq!(limit_after(20, micros(each)), expected, "{each} µs");
+        }
+    }
+
+    #[test]
+    fn longer_answer_prevents_batches_for_longer() {
+        for (length, expected) in [(16_000, 0), (20_000, 101), (2 << 20, 2049), (usize::MAX, 32_768)] {
+            let limit = BatchLimit::default();
+            limit.allow(64);
+            limit.note_length(length);
+            let mut executions = 0;
+            while limit.get() == 1 {
+                limit.note(1, Duration::ZERO);
+                executions += 1;
+            }
+            assert_eq!(executions, expected, "{length}");
         }
     }
 

@@ -18,6 +18,8 @@
 //! On a busy host, any execution can be delayed by 50 ms. So a delay of values that have just been fast counts only if their next
 //! execution is slow, too. A bad plan is slow each time.
 //!
+//! A read with large answers is not prepared either, however fast it is ([`Preparation::note_answer_length`]).
+//!
 //! Time is counted in rounds: the reads of a batch have only one time together, so each is a fraction of a round.
 //! All this belongs to one [plan](super::plans::CachedPlan) of one worker, and ends with it. Only the first measurement is shared
 //! (`state/shm/original_times.rs`): with 8 workers and 300 tenants, a text would otherwise run 20,000 times before all its plans gain.
@@ -53,6 +55,13 @@ const MAX_DOUBLINGS: u8 = 10;
 /// Seconds from which on a read is left alone. Planning is a small part of that, and a batch would soon give it up.
 pub const LONG_READ: f32 = 0.1;
 
+/// Mean length of the answers, in bytes, above which a read is left alone.
+const LARGE_ANSWER: f32 = 65_536.0;
+
+/// Weight of the newest answer in that mean. A single answer of more than 1 MiB, which no attempt can hold, exceeds the limit.
+const ANSWER_WEIGHT: f32 = 1.0 / 16.0;
+
+/// The credit is at most this many times the excess that ends a period.
 const MAX_CREDIT: f32 = 5.0;
 
 /// Values that take this many times as long as the original use that for the next [`AVOIDED_USES`].
@@ -98,6 +107,8 @@ pub struct Preparation {
     phase: Phase,
     /// Mean seconds of the original text; 0: unknown.
     original: f32,
+    /// Moving average of the bytes in an answer, in either form.
+    answer_length: f32,
     /// The prepared executions since the excess was last zero.
     streak: Times,
     /// Seconds of loss that cause no pause.
@@ -126,6 +137,7 @@ impl Default for Preparation {
         Preparation {
             phase: Phase::WarmUp(WARM_UP),
             original: 0.0,
+            answer_length: 0.0,
             streak: Times::default(),
             // The first executions on each connection take longer.
             credit: NOISE,
@@ -220,6 +232,23 @@ impl Preparation {
                     self.decide(mean);
                 }
             }
+        }
+    }
+
+    /// Records the bytes of an answer in either form. Call it after the time of that execution has been recorded.
+    ///
+    /// The answer of the prepared form is held back until it is complete, so that the original can still run if something goes
+    /// wrong. For a large answer, that doubles our CPU time and delays the first row, and an answer that does not fit must be
+    /// computed a second time. The answer of the original is simply streamed.
+    ///
+    /// The mean decides, so a read with an occasional large answer stays prepared. The original keeps the mean up to date, and a
+    /// new measurement begins as soon as the answers are small again.
+    #[inline]
+    pub fn note_answer_length(&mut self, bytes: usize) {
+        self.answer_length += (bytes as f32 - self.answer_length) * ANSWER_WEIGHT;
+        if self.answer_length > LARGE_ANSWER && !matches!(self.phase, Phase::Paused(..)) {
+            // This pause ends with the next execution, unless the length of that answer renews it.
+            self.phase = Phase::Paused(Unprepared::Long, 0.0);
         }
     }
 
@@ -399,6 +428,46 @@ mod tests {
         assert_eq!(obstacle_after(&[1, 90, 1, 90, 1]), None);
         assert_eq!(obstacle_after(&[1, 15, 15]), Some(Unprepared::Measuring));
         assert_eq!(obstacle_after(&[90]), Some(Unprepared::Measuring));
+    }
+
+    /// Returns how many of 10,000 executions are prepared, and how many of those run twice because their answer exceeds 1 MiB.
+    fn prepared_and_repeated(bytes: impl Fn(u64) -> usize) -> (u32, u32) {
+        let mut preparation = Preparation::default();
+        let mut prepared = 0;
+        let mut repeated = 0;
+        for number in 0..10_000 {
+            if preparation.obstacle().is_some() {
+                preparation.note_original(Duration::from_millis(1), 1);
+            } else if bytes(number) > 1 << 20 {
+                preparation.note_failure(Unprepared::Long, Duration::from_millis(1));
+                repeated += 1;
+            } else {
+                preparation.note_prepared(Duration::from_micros(500), 1, number);
+                prepared += 1;
+            }
+            preparation.note_answer_length(bytes(number));
+        }
+        (prepared, repeated)
+    }
+
+    #[test]
+    fn read_is_not_prepared_while_its_answers_are_large() {
+        assert_eq!(prepared_and_repeated(|_| 2_000_000), (0, 0));
+        assert_eq!(prepared_and_repeated(|_| 500_000), (0, 0));
+        assert!(prepared_and_repeated(|_| 75_000).0 < 30);
+        assert!(prepared_and_repeated(|_| 50_000).0 > 9800);
+        assert!(prepared_and_repeated(|number| if number < 1000 { 2_000_000 } else { 100 }).0 > 8700);
+    }
+
+    #[test]
+    fn occasional_large_answers_rarely_run_twice() {
+        let every = |interval, bytes| {
+            prepared_and_repeated(|number| if number % interval == interval - 1 { bytes } else { 100 })
+        };
+        assert!(matches!(every(100, 900_000), (9800.., 0)));
+        for interval in [2, 10, 50, 200] {
+            assert!(every(interval, 2_000_000).1 <= 5, "{interval}");
+        }
     }
 
     #[test]

@@ -375,6 +375,7 @@ impl Balanced {
         }
         self.core.requests.time_batched(ctx, node, kind, duration, call);
         self.core.requests.count_rows(Some(backend::response_rows(answer)));
+        self.core.requests.count_answer_bytes(answer.len());
         self.close_request(&OutstandingRequest::Query);
         self.finish_request(ctx, Some(node), TxStatus::Idle);
         ctx.client.put_back(input, member.length);

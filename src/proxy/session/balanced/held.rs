@@ -20,7 +20,10 @@ use base::wire::{Piece, ResponseReader, backend};
 use routing::statement::plans::CachedPlan;
 use state::shm::Unprepared;
 
-/// Bytes of answers that are kept. The client gets longer ones from the original.
+/// Bytes of answers that are kept. The client gets longer ones from the original, so such a read runs twice.
+///
+/// Reads whose answers are usually large do not come here (`Preparation::note_answer_length`, `BatchLimit::note_length`). This
+/// limit is much higher than theirs, so that an occasional large answer need not be computed again.
 pub(super) const MAX_HELD: usize = 1 << 20;
 
 /// Response to a Parse message.

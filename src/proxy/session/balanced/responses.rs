@@ -76,6 +76,7 @@ impl Balanced {
         };
 
         self.core.requests.count_rows(rows);
+        self.core.requests.count_answer_bytes(response.len());
         // Commits are recorded before the client learns of them, so that its next read finds them (`read_after_write`).
         self.finish_request(ctx, Some(node), status);
         self.cache.forward_to_client(ctx, response);
@@ -179,6 +180,7 @@ impl Balanced {
 
         if !is_internal {
             self.core.requests.note_sync_group_answer(node, header.kind);
+            self.core.requests.count_answer_bytes(header.length);
         }
         // After a replay, `note_answer` drops the messages that the client has already got from the lost node.
         if is_internal || self.core.requests.note_answer(header.kind) {

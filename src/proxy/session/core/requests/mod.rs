@@ -87,6 +87,8 @@ struct Request {
 #[derive(Default)]
 struct Response {
     has_failed: bool,
+    /// Bytes of the answer to the running statement.
+    answer_length: u32,
 
     completed_statements: usize,
     /// One entry per COMMIT (true) or ROLLBACK tag.

@@ -203,6 +203,13 @@ impl Requests {
         }
     }
 
+    /// Counts bytes of the answer to the running statement.
+    #[inline(always)]
+    pub(crate) fn count_answer_bytes(&mut self, bytes: usize) {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        self.response.answer_length = self.response.answer_length.saturating_add(bytes);
+    }
+
     /// Records that an attempt has measured the running statement at `index`. `result` says whether its prepared form has
     /// answered or why it has failed, and is `None` if the statement has run as its original text.
     pub(crate) fn note_attempt(&mut self, index: usize, result: Option<Result<(), Unprepared>>) {
@@ -364,11 +371,12 @@ impl Requests {
         if failed.is_none() && !running.is_batched && !duration.is_zero() {
             ctx.pool.round_trips.note(running.node, end.saturating_duration_since(running.sent));
         }
+        let answer_length = std::mem::take(&mut self.response.answer_length) as usize;
         if let Some(query) = running.kind.query()
-            && !running.is_batched
             && let Some(plan) = ctx.client.plan_of(query)
         {
-            if ctx.config.auto_prepare && plan.is_repeatable && failed.is_none() {
+            let learns_preparation = ctx.config.auto_prepare && plan.is_repeatable && failed.is_none();
+            if learns_preparation && !running.is_batched {
                 let mut preparation = plan.preparation.borrow_mut();
                 let times = &ctx.shared.segment.original_times;
                 let text = if preparation.is_new() { query.known_fingerprint() } else { None };
@@ -379,9 +387,15 @@ impl Requests {
                     times.add(text.key, seconds);
                 }
             }
-            if plan.awaits_batches() {
+            if !running.is_batched && plan.awaits_batches() {
                 plan.batch_limit.note(1, ctx.pool.round_trips.server_time(running.node, duration));
             }
+
+            // Attempts and batches hold their answers back. A read with large answers stays out of both, and is streamed.
+            if learns_preparation {
+                plan.preparation.borrow_mut().note_answer_length(answer_length);
+            }
+            plan.batch_limit.note_length(answer_length);
         }
         if ctx.config.log_min_duration_statement.is_some_and(|limit| duration >= limit) {
             log_slow(running, ctx.client.last_statement(), micros);
