@@ -24,6 +24,7 @@
 //! | May a statement run again after its node is lost? | `routing/route/replay_safety.rs` |
 //! | Which statements may share a batch, and how many? | `routing/route/batch_group.rs`, `routing/statement/batch_limit.rs` |
 //! | Is a read faster when prepared? | `routing/statement/preparation.rs` |
+//! | Was a prepared read slow because of its plan, or has the server stalled? | `routing/statement/stalls.rs` |
 //! | Which results are cached, under which key, and until when? | `routing/cache/policy.rs`, `routing/cache/key.rs`, `routing/cache/mod.rs` |
 //! | Where are long texts parsed? | `routing/parser/mod.rs` |
 //! | Which statements are traced with OpenTelemetry? | `routing/trace/mod.rs` |

@@ -554,6 +554,30 @@ fn bad_generic_plan_is_given_up() {
 }
 
 #[test]
+fn read_by_key_stays_prepared_after_a_stall() {
+    let mut pair = Pair::on(shared(), "off").with_skewed_data();
+    let mut round = 0;
+    // A busy machine can cause further delays, and those may pause the preparation. So each round has a new statement.
+    wait::until_true("prepared calls after a stall", || {
+        round += 1;
+        let read = |id: u32| format!("SELECT day AS day{round} FROM p WHERE id = {id}");
+        let run = |pair: &mut Pair, ids: std::ops::Range<u32>| {
+            pair.count_prepared(|pair| ids.for_each(|id| pair.crowd.clients[0].run(&[&read(id)])))
+        };
+        if run(&mut pair, 0..150) < 110 {
+            return false;
+        }
+
+        // The lock is released before pgbalancer would ask the server why the read takes so long.
+        pair.direct.run(&["BEGIN", "LOCK p"]);
+        pair.crowd.clients[0].simple(&read(150)).send();
+        pair.direct.run(&["SELECT pg_sleep(0.17)", "COMMIT"]);
+        pair.crowd.clients[0].read_until_ready().succeeded();
+        run(&mut pair, 151..191) > 30
+    });
+}
+
+#[test]
 fn read_is_streamed_while_its_results_are_large() {
     let mut pair = Pair::on(shared(), "off");
     // Each row has about 7 kB.

@@ -4,3 +4,4 @@ mod batch_limit;
 pub mod plans;
 pub mod preparation;
 pub mod prepared_form;
+pub mod stalls;

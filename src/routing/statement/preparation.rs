@@ -5,9 +5,9 @@
 //!
 //! 1. **Measuring.** The original text runs a few times. That gives its mean time.
 //! 2. **Prepared.** The time above that mean is added up, and the time below it is taken off again, but not below zero
-//!    (Page's CUSUM test). The phase ends when this excess is too
-//!    large, and otherwise after a period that doubles each time.
-//! 3. **Measuring** again, since the whole server may have become slower. What is left of the excess then is a loss. A small
+//!    (Page's CUSUM test). The phase ends when this *excess* is too large, and otherwise after a period that doubles each time.
+//! 3. **Measuring** again, since the whole server may have become slower. What is left of the excess then is a *loss*. A small
+//!    loss is paid from a *credit*, which the prepared form earns while it is faster, and the next period begins.
 //! 4. **Paused** after a loss, until the original has run for 30 times as long. Failed attempts thus cost about 3%, and less
 //!    with each one. The next attempt prepares a new statement, because the server never reconsiders an old one.
 //!
@@ -16,7 +16,8 @@
 //! that value do.
 //!
 //! On a busy host, any execution can be delayed by 50 ms. So a delay of values that have just been fast counts only if their next
-//! execution is slow, too. A bad plan is slow each time.
+//! execution is slow, too. A bad plan is slow each time. And if the whole server has probably stalled, the statement is only
+//! replaced by a new one, without a pause ([`Preparation::excuse_delay`]).
 //!
 //! A read with large answers is not prepared either, however fast it is ([`Preparation::note_answer_length`]).
 //!
@@ -24,7 +25,7 @@
 //! All this belongs to one [plan](super::plans::CachedPlan) of one worker, and ends with it. Only the first measurement is shared
 //! (`state/shm/original_times.rs`): with 8 workers and 300 tenants, a text would otherwise run 20,000 times before all its plans gain.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use state::shm::{MeanTime, Unprepared};
 
@@ -46,7 +47,7 @@ const TOLERANCE: f32 = 1.05;
 const MAX_EXCESS: f32 = 20.0;
 
 /// Seconds for which a busy machine, or a new server process, can delay any statement.
-const NOISE: f32 = 0.02;
+pub(super) const NOISE: f32 = 0.02;
 
 /// Ratio of the first pause to its loss. It doubles with each further loss, this many times.
 const PAUSE_PER_LOSS: f32 = 30.0;
@@ -67,6 +68,13 @@ const MAX_CREDIT: f32 = 5.0;
 /// Values that take this many times as long as the original use that for the next [`AVOIDED_USES`].
 const SLOW_VALUES: f32 = 10.0;
 const AVOIDED_USES: u8 = 100;
+
+/// Executions that a prepared statement must have behind it before a delay is blamed on the server.
+const PROVEN_EXECUTIONS: u32 = 100;
+
+/// Share of the wall-clock time for which the server is believed to stall, and the seconds by which that may be overdrawn.
+const STALL_SHARE: f32 = 0.05;
+const STALL_BURST: f32 = 0.25;
 
 /// Number of recent variants of a text, and of slow and fast values, that are remembered.
 const VARIANTS: usize = 32;
@@ -101,6 +109,25 @@ impl Times {
     }
 }
 
+/// How long a read has waited for its answer.
+#[derive(Clone, Copy, Debug)]
+pub struct Wait {
+    /// When the answer has arrived.
+    pub end: Instant,
+    /// The whole wait. Reads that the server answers together have the same one.
+    pub total: Duration,
+    /// The number of those reads; at least 1.
+    pub reads: u32,
+}
+
+impl Wait {
+    /// Returns the time that counts for each of the reads.
+    #[inline]
+    pub fn share(self) -> Duration {
+        self.total / self.reads
+    }
+}
+
 /// What is known about both forms of a read.
 #[derive(Clone, Debug)]
 pub struct Preparation {
@@ -123,6 +150,12 @@ pub struct Preparation {
     /// Pauses since the last period without a loss.
     losses: u8,
     attempt: u32,
+    /// Prepared executions since `attempt` has changed.
+    executions: u32,
+    /// End of the last delay that was blamed on the server.
+    last_stall: Option<Instant>,
+    /// Seconds of such delays that [`STALL_SHARE`] did not cover at that moment.
+    stall_debt: f32,
     /// Hash of the first value of each literal; `None` once it has had another one.
     first_values: Vec<Option<u64>>,
     /// IDs of the last statements that the text has become, and how many in a row were new.
@@ -147,6 +180,9 @@ impl Default for Preparation {
             period: FIRST_PERIOD,
             losses: 0,
             attempt: 0,
+            executions: 0,
+            last_stall: None,
+            stall_debt: 0.0,
             first_values: Vec::new(),
             variants: Vec::new(),
             new_variants: 0,
@@ -273,34 +309,49 @@ impl Preparation {
         (!is_first).then_some(time)
     }
 
-    /// Ends a measurement with this result.
+    /// Ends a measurement in which the original took `mean` seconds. Begins a prepared period, or a pause if the last period
+    /// has lost too much time.
     fn decide(&mut self, mean: f32) {
         // A mean of few executions is often too low, so it falls slowly.
         self.original = mean.max(self.original.midpoint(mean));
+
+        // The slow executions are compared with the new mean. If the whole server has become slower, no loss remains.
+        let is_costly = self.has_costly_streak();
         let loss = std::mem::take(&mut self.streak).excess_over(self.original);
-        let unpaid = loss - self.credit;
-        self.credit = (-unpaid).clamp(0.0, self.credit);
-        if unpaid > self.max_excess() / 2.0 {
+        self.credit = (self.credit - loss).clamp(0.0, self.credit);
+        if is_costly {
             return self.note_loss(Unprepared::Slower, loss);
         }
         self.phase = Phase::Prepared(self.period);
     }
 
+    /// True if the recent prepared executions have lost so much more than the credit that the statement must be given up.
+    fn has_costly_streak(&self) -> bool {
+        self.streak.excess_over(self.original) - self.credit > self.max_excess() / 2.0
+    }
+
+    /// Returns the seconds of excess that end a prepared period.
     fn max_excess(&self) -> f32 {
         NOISE.max(MAX_EXCESS * self.original)
     }
 
-    /// Records the time of the prepared form with the hash of its values.
+    /// Records the time of the prepared form, which is its share if it has run in a batch. `values`: the hash of its parameters.
     pub fn note_prepared(&mut self, time: Duration, batch_size: u32, values: u64) {
-        let time = time.as_secs_f32();
-        let Some(time) = self.time_that_counts(time, values) else { return };
+        self.executions = self.executions.saturating_add(1);
+        let Some(time) = self.time_that_counts(time.as_secs_f32(), values) else { return };
         self.new_variants = 0;
+
+        // Once the prepared form has made up for its slow executions, they are forgotten, and half of each further gain becomes
+        // credit. The credit is limited, or a plan that has been good for hours could be bad for a long time.
         self.streak.add(time, batch_size);
         let excess = self.streak.excess_over(self.original);
         if excess <= 0.0 {
             self.credit = (self.credit - excess / 2.0).min(MAX_CREDIT * self.max_excess());
             self.streak = Times::default();
         }
+
+        // Too much excess ends the period at once. A period that runs to its end was a success, so the next one is longer, and
+        // the next pause shorter.
         if let Phase::Prepared(left) = self.phase {
             self.phase = Phase::Prepared(left - 1.0 / batch_size as f32);
             if excess > self.max_excess() {
@@ -313,9 +364,10 @@ impl Preparation {
         }
     }
 
-    /// Remembers whether these values were slow. Returns their seconds, with those of an earlier delay that this one confirms;
-    /// `None` for a delay that may have another cause than the plan. Only one such delay is open at a time.
+    /// Returns the seconds that a prepared execution adds to the streak, and remembers whether its values were fast or slow.
+    /// `None`: the execution was slow, but it is not yet known whether the plan is to blame.
     fn time_that_counts(&mut self, time: f32, values: u64) -> Option<f32> {
+        // A fast execution shows that the plan suits these values, so their earlier delay had another cause.
         let fast_at = self.fast_values.iter().position(|it| *it == values);
         if time <= SLOW_VALUES * self.original {
             self.doubtful_delay.take_if(|(delayed, _)| *delayed == values);
@@ -325,14 +377,61 @@ impl Preparation {
             }
             return Some(time);
         }
+
+        // The same values were fast last time, so the host may just have been busy. Only one delay at a time gets this benefit
+        // of the doubt, because a plan that has turned bad is slow for many values that used to be fast.
         let earlier = self.doubtful_delay.take();
         if fast_at.map(|at| self.fast_values.remove(at)).is_some() && earlier.is_none() {
             self.doubtful_delay = Some((values, time));
             return None;
         }
+
+        // The delay counts, and so does the doubtful one before it. These values use the original for a while.
         self.slow_values.truncate(VARIANTS - 1);
         self.slow_values.insert(0, (values, AVOIDED_USES));
         Some(time + earlier.map_or(0.0, |(_, seconds)| seconds))
+    }
+
+    /// Takes back the loss of an execution that `note_prepared` has recorded, because the server has probably stalled.
+    /// [`Stalls`](super::stalls::Stalls) decides which executions may have that excuse.
+    ///
+    /// Without it, a stall of 200 ms would pause the preparation for six seconds. The excuse can be wrong, though: a plan from the
+    /// time when a table was tiny may scan all of it, even for a unique key. So the statement is given up at the same moment as
+    /// without the excuse. Only the pause is left out, and the next execution prepares a new statement with a new plan.
+    pub(super) fn excuse_delay(&mut self, wait: Wait) {
+        // Only a read that is far slower than its measured original is delayed. A large batch takes long without that.
+        if self.is_new() || wait.share().as_secs_f32() <= SLOW_VALUES * self.original {
+            return;
+        }
+
+        // One stall delays all executions that are running. The first of them replaces the statement, and the others are ignored.
+        let seconds = wait.total.as_secs_f32();
+        let since_stall = self
+            .last_stall
+            .map_or(f32::INFINITY, |end| wait.end.saturating_duration_since(end).as_secs_f32());
+        if seconds <= since_stall {
+            if !self.has_costly_streak() {
+                return;
+            }
+
+            // If the new plan is bad, too, it must not be excused again and again. Usually it is slow from its first executions on.
+            // But each connection plans the first five for their values, so with a large pool, it can look good for a while.
+            // That is why the excused time is limited as well.
+            let debt = (self.stall_debt - STALL_SHARE * since_stall).max(0.0);
+            if self.executions < PROVEN_EXECUTIONS || debt > STALL_BURST {
+                return;
+            }
+            self.last_stall = Some(wait.end);
+            self.stall_debt = debt + seconds;
+            self.attempt = self.attempt.wrapping_add(1);
+        }
+
+        self.executions = 0;
+        self.streak = Times::default();
+        self.doubtful_delay = None;
+        if matches!(self.phase, Phase::Measuring(_)) {
+            self.phase = Phase::Prepared(self.period);
+        }
     }
 
     /// Records that the prepared form was given up after this time.
@@ -342,6 +441,7 @@ impl Preparation {
 
     fn note_loss(&mut self, reason: Unprepared, loss: f32) {
         self.attempt = self.attempt.wrapping_add(1);
+        self.executions = 0;
         self.pause(reason, loss);
     }
 

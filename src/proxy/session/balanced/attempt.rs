@@ -60,6 +60,7 @@ use base::wire::frame::{self, Header};
 use base::wire::single_execution::SingleExecution;
 use base::wire::{frontend, sqlstate};
 use routing::statement::plans::CachedPlan;
+use routing::statement::preparation::Wait;
 use state::shm::{GainTime, Purpose, Unprepared};
 
 const SAVEPOINT: &str = "SAVEPOINT pgbalancer_attempt";
@@ -702,19 +703,20 @@ impl Balanced {
     /// Records the times of the reads. The server sends their answers together, so each gets an equal share.
     fn note_success(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt) {
         let total = ctx.shared.now - attempt.sent;
-        let time = total / attempt.reads.len() as u32;
+        let wait = Wait { end: ctx.shared.now, total, reads: attempt.reads.len() as u32 };
+        ctx.shared.stalls.note_answer(attempt.node, wait, attempt.reads[0].values());
         // A description runs no statement.
         for (index, read) in attempt.reads.iter().enumerate().filter(|_| !attempt.is_description) {
             self.core.requests.note_attempt(index, read.substitute.map(|_| Ok(())));
             // After a wait for a lock, the time says nothing about the plan.
             if !attempt.watch.has_waited_for_lock() {
-                read.note_time(time, 1);
+                read.note_time(&mut ctx.shared.stalls, attempt.node, wait, 1);
                 if read.plan.awaits_batches() {
                     let length = attempt.answers.get(attempt.first_answer() + index).len();
                     read.plan.batch_limit.note_answer(
                         length,
                         1,
-                        ctx.pool.round_trips.server_time(attempt.node, time),
+                        ctx.pool.round_trips.server_time(attempt.node, wait.share()),
                     );
                 }
             }

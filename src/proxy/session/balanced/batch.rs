@@ -31,6 +31,8 @@ use base::wire::{frame, frontend};
 use routing::route::WriteKind;
 use routing::route::adaptive::RunningStatement;
 use routing::statement::plans::CachedPlan;
+use routing::statement::preparation::Wait;
+use routing::statement::stalls::Stalls;
 use sql::ParsedQuery;
 use state::config::LogBackendMessages;
 use state::shm::{BatchObstacle, SessionCount, SessionStatus, StatementCount, Unprepared};
@@ -60,9 +62,14 @@ impl BatchedStatement {
         self.read.give_up(connection, cause);
     }
 
-    /// Records the time of a read in a batch of this size.
-    pub(crate) fn note_time(&self, time: Duration, size: u32) {
-        self.read.note_time(time, size);
+    /// See `HeldRead::values`.
+    pub(crate) fn values(&self) -> Option<u64> {
+        self.read.values()
+    }
+
+    /// See `HeldRead::note_time`.
+    pub(crate) fn note_time(&self, stalls: &mut Stalls, node: NodeId, wait: Wait, size: u32) {
+        self.read.note_time(stalls, node, wait, size);
     }
 
     pub(crate) fn number(&self) -> u64 {

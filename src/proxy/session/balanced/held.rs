@@ -15,9 +15,12 @@ use crate::pool::ServerConn;
 use crate::session::client::Ctx;
 use crate::session::prepared::Prepared;
 use crate::session::statements::has_known_columns;
+use base::types::NodeId;
 use base::wire::frame::{self, Header};
 use base::wire::{Piece, ResponseReader, backend};
 use routing::statement::plans::CachedPlan;
+use routing::statement::preparation::Wait;
+use routing::statement::stalls::Stalls;
 use state::shm::Unprepared;
 
 /// Bytes of answers that are kept. The client gets longer ones from the original, so such a read runs twice.
@@ -180,13 +183,18 @@ impl HeldRead {
         self.form.response(ctx, self.prepared.as_deref(), answer).ok_or(Unprepared::Failed)
     }
 
-    /// Records its time in a batch of this size.
-    pub(super) fn note_time(&self, time: Duration, batch_size: u32) {
-        let mut preparation = self.plan.preparation.borrow_mut();
-        if let Some(substitute) = self.substitute {
-            preparation.note_prepared(time, batch_size, substitute.values);
+    /// Returns the hash of its statement and parameters, if it runs in the prepared form.
+    pub(super) fn values(&self) -> Option<u64> {
+        self.substitute.map(|it| it.values)
+    }
+
+    /// Records its time in a batch of this size. `stalls` must know the answer of its request already.
+    pub(super) fn note_time(&self, stalls: &mut Stalls, node: NodeId, wait: Wait, batch_size: u32) {
+        if let Some(values) = self.values() {
+            self.plan.preparation.borrow_mut().note_prepared(wait.share(), batch_size, values);
+            stalls.note_prepared_read(node, wait, &self.plan);
         } else if self.form != Form::Named {
-            preparation.note_original(time, batch_size);
+            self.plan.preparation.borrow_mut().note_original(wait.share(), batch_size);
         }
     }
 

@@ -40,6 +40,7 @@ use routing::catalog::freshness::{Moment, PendingChecks};
 use routing::route;
 use routing::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
 use routing::statement::plans::PlanCache;
+use routing::statement::stalls::Stalls;
 use routing::trace::Tracer;
 use rule_queues::RuleQueues;
 use spare_slots::SpareSlots;
@@ -98,6 +99,7 @@ pub struct WorkerState {
     pub position_queries: PositionQueries,
     pub member_waits: MemberWaits,
     pub lock_waits: LockWaits,
+    pub stalls: Stalls,
     pinned_sessions: PinnedSessions,
     pub spare_slots: SpareSlots,
     /// Connections that listen for several sessions.
@@ -213,6 +215,7 @@ impl WorkerState {
             position_queries: PositionQueries::default(),
             member_waits: MemberWaits::default(),
             lock_waits: LockWaits::default(),
+            stalls: Stalls::default(),
             pinned_sessions: PinnedSessions::default(),
             listeners: Listeners::default(),
 

@@ -14,6 +14,7 @@ use crate::session::worker::{WorkerState, discard_measurement, end_measurement};
 use base::sys::clock;
 use base::types::NodeId;
 use routing::route::adaptive::{Outcome, RunningStatement};
+use routing::statement::preparation::Wait;
 use routing::trace::Span;
 use sql::{Kind, ParsedQuery};
 use state::shm::{GainTime, SessionCount, Unprepared};
@@ -370,6 +371,9 @@ impl Requests {
         }
         if failed.is_none() && !running.is_batched && !duration.is_zero() {
             ctx.pool.round_trips.note(running.node, end.saturating_duration_since(running.sent));
+            if ctx.config.auto_prepare {
+                ctx.shared.stalls.note_answer(running.node, Wait { end, total: duration, reads: 1 }, None);
+            }
         }
         let answer_length = std::mem::take(&mut self.response.answer_length) as usize;
         if let Some(query) = running.kind.query()

@@ -18,6 +18,7 @@ use base::net::Transport;
 use base::sys::clock;
 use base::types::{NodeId, PoolSlot};
 use routing::route::adaptive::Outcome;
+use routing::statement::preparation::Wait;
 use state::shm::{GainTime, Purpose, Unprepared};
 
 /// Time without an answer after which the reads of a batch are sent again, one by one: the server may wait for a lock.
@@ -125,10 +126,16 @@ impl SessionTable {
                 self.pool.round_trips.get(batch.node),
                 self.shared.now,
             );
+            let wait = Wait { end: self.shared.now, total: pace.total, reads: pace.count.max(1) };
+            if pace.count > 0
+                && let Some(first) = batch.members.front()
+            {
+                self.shared.stalls.note_answer(batch.node, wait, first.values());
+            }
             for index in 0..batch.answers.count() {
                 match batch.members.pop_front() {
                     Some(member) => {
-                        member.note_time(pace.total / pace.count, batch.size);
+                        member.note_time(&mut self.shared.stalls, batch.node, wait, batch.size);
                         if batch.members.is_empty() {
                             member.plan().batch_limit.note_outcome(true);
                         }
