@@ -193,10 +193,23 @@ fn wait_for_successor(file: &PidFile, old: ProcessId, before: Option<u64>) -> u8
     exit::FATAL
 }
 
-/// Stops the running pgbalancer and waits for its end.
+/// Stops the running pgbalancer and waits for its end. A misspelt parameter in the file does not prevent that.
 pub(super) fn stop(path: &Path, mode: StopMode) -> u8 {
-    let Ok(Loaded { config, .. }) = load(path) else { return exit::FATAL };
-    let file = PidFile::new(&config.pid_file_name, path);
+    let pid_file_name = match config::load(path) {
+        Err(InvalidConfig { errors, pid_file_name: Some(name), .. }) => {
+            for error in errors {
+                Line::new(Level::Warning, error.to_string())
+                    .hint("Correct this before the next start.")
+                    .emit();
+            }
+            name
+        }
+        result => match log_result(result) {
+            Ok(loaded) => loaded.config.pid_file_name.clone(),
+            Err(()) => return exit::FATAL,
+        },
+    };
+    let file = PidFile::new(&pid_file_name, path);
     let Some(pid) = signal_supervisor(&file, mode.signal(), "could not stop process with pid") else {
         return exit::FATAL;
     };
@@ -253,7 +266,12 @@ fn print_progress(text: &str) {
 }
 
 fn load(path: &Path) -> Result<Loaded, ()> {
-    match config::load(path) {
+    log_result(config::load(path))
+}
+
+/// Sets up the log of a command, and writes the problems of the configuration to it.
+fn log_result(result: Result<Loaded, InvalidConfig>) -> Result<Loaded, ()> {
+    match result {
         Ok(loaded) => {
             // Messages of a command go to standard error, wherever the server logs.
             base::log::configure(Settings {

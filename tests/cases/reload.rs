@@ -56,6 +56,20 @@ fn misspelt_parameter_is_rejected_with_the_profile() {
 }
 
 #[test]
+fn misspelt_parameter_does_not_prevent_a_stop() {
+    let mut balancer = Balancer::start(Conf::of(shared()));
+    balancer.rewrite(|_| Conf::of(shared()).set("pid_filename", "other.pid"));
+    let refused = tools::run(&mut balancer.command(&["-m", "fast", "stop"]));
+    assert!(!refused.ok && refused.err.contains("did you mean pid_file_name?"), "{}", refused.err);
+
+    balancer.rewrite(|_| Conf::of(shared()).set("default_poolsize", "5"));
+    let (output, status) = balancer.stop_by_command("fast");
+    let told = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && status.success(), "{told}");
+    assert!(told.contains("did you mean default_pool_size?"), "{told}");
+}
+
+#[test]
 fn reload_returns_the_warnings_about_a_pgpool_conf() {
     const WARNING: &str = "unknown parameter default_poolsize is ignored: did you mean default_pool_size?";
     let conf = Conf::drop_in(shared()).set("rest_api_enabled", "on");

@@ -79,19 +79,25 @@ pub(super) fn read_file(path: &Path) -> io::Result<String> {
 }
 
 fn parse(text: &str, path: &Path, main: Option<&MainSettings>) -> Result<Loaded, InvalidConfig> {
-    let mut loaded = build(text, path, &read_file, main)?;
-    // Packages create the directory of the default pid file. Without it, the file is next to the
-    // configuration.
-    let pid_file = &mut loaded.config.pid_file_name;
-    if *pid_file == Config::default().pid_file_name && !Path::new(pid_file).parent().is_some_and(Path::exists)
-    {
-        *pid_file = "pgpool.pid".to_owned();
-    }
+    let mut loaded = build(text, path, &read_file, main).map_err(|mut invalid| {
+        if let Some(name) = &mut invalid.pid_file_name {
+            relocate_default_pid_file(name);
+        }
+        invalid
+    })?;
+    relocate_default_pid_file(&mut loaded.config.pid_file_name);
     // Daemons change their working directory.
     if let Ok(base) = std::path::absolute(&loaded.config.base_dir) {
         loaded.config.base_dir = base;
     }
     Ok(loaded)
+}
+
+/// Packages create the directory of the default pid file. Without it, the file is next to the configuration.
+fn relocate_default_pid_file(name: &mut String) {
+    if *name == Config::default().pid_file_name && !Path::new(name).parent().is_some_and(Path::exists) {
+        *name = "pgpool.pid".to_owned();
+    }
 }
 
 /// Parses the configuration `text` of `file`. Other files are read only through `read`: included ones, and
@@ -143,6 +149,13 @@ fn build(
     } else if !builder.config.further_clusters().is_empty() {
         builder.config.cluster = Some(MAIN_CLUSTER.to_owned());
     }
+    // If the name of the pid file is misspelt, its default may belong to another instance.
+    let harmless_errors = match builder.config.profile {
+        Profile::Recommended => {
+            builder.unknown_names.iter().filter(|(name, _)| !name.resembles("pid_file_name")).count()
+        }
+        _ => 0,
+    };
     builder.report_unknown_names();
     builder.apply_profile();
     builder.config.borrow_health_check_login(builder.place("sr_check_database").is_some());
@@ -162,7 +175,8 @@ fn build(
     if errors.is_empty() {
         Ok(Loaded { config, notes, names_pool_passwd, naming, old_mode, needs_node_id, old_defaults })
     } else {
-        Err(InvalidConfig { notes, errors })
+        let pid_file_name = (errors.len() == harmless_errors).then(|| config.pid_file_name.clone());
+        Err(InvalidConfig { notes, errors, pid_file_name })
     }
 }
 

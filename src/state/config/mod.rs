@@ -138,6 +138,8 @@ impl std::error::Error for ConfigError {}
 pub struct InvalidConfig {
     pub errors: Vec<ConfigError>,
     pub notes: Vec<Note>,
+    /// The value of this parameter, if the only errors are unknown names that cannot be meant to set it.
+    pub pid_file_name: Option<String>,
 }
 
 impl InvalidConfig {
@@ -160,7 +162,7 @@ impl InvalidConfig {
 
 impl From<ConfigError> for InvalidConfig {
     fn from(error: ConfigError) -> Self {
-        InvalidConfig { errors: vec![error], notes: Vec::new() }
+        InvalidConfig { errors: vec![error], notes: Vec::new(), pid_file_name: None }
     }
 }
 

@@ -254,6 +254,11 @@ impl UnknownName {
         UnknownName { name: name.to_owned(), suggestion: nearest(base).map(suggest).unwrap_or_default() }
     }
 
+    /// True if this is probably a misspelling of `parameter`.
+    pub(super) fn resembles(&self, parameter: &str) -> bool {
+        nearest(split_number(&self.name).0).is_some_and(|param| param.name == parameter)
+    }
+
     /// Returns the message for a file that is used nevertheless.
     pub(super) fn warning(&self) -> String {
         format!("unknown parameter {} is ignored{}", self.name, self.suggestion)
