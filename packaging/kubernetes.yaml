@@ -41,8 +41,6 @@ metadata:
 data:
   pool_hba.conf: |
     # The first matching line applies.
-    local all @/config/login-role reject
-    host all @/config/login-role all reject
     local all all trust
     host all all all scram-sha-256
 
@@ -149,7 +147,7 @@ spec:
         app.kubernetes.io/name: pgbalancer
         app.kubernetes.io/instance: pgbalancer
       annotations:
-        checksum/pool-hba: cd571e55321effcaa8f995cfc7ec68f0059a68dcb7a5b4818737b683bc8658f6
+        checksum/pool-hba: a4c41541a51148d8c648d8afd5acdef9cb76e4efd4bca549d98a0fe170c1fdaa
     spec:
       serviceAccountName: pgbalancer
       securityContext:
@@ -183,6 +181,8 @@ spec:
                   name: pgbalancer-login
                   key: password
             - name: PGPOOL_PARAMS_SR_CHECK_USER
+              valueFrom: *username
+            - name: PGPOOL_REJECTED_USER
               valueFrom: *username
             - name: PGPOOL_PARAMS_BACKEND_HOSTNAME0
               value: "postgres-0.postgres"
@@ -263,11 +263,6 @@ spec:
             - name: login
               mountPath: /config/login
               readOnly: true
-            # With a subPath, the name stays as it was at the start of the container, like the variables.
-            - name: login
-              mountPath: /config/login-role
-              subPath: username
-              readOnly: true
             - name: pool-hba
               mountPath: /config/pool_hba.conf
               subPath: pool_hba.conf
@@ -282,7 +277,6 @@ spec:
             secretName: pgbalancer-login
             defaultMode: 0440
             items:
-              - {key: username, path: username}
               - {key: password, path: password}
         - name: pool-hba
           configMap:

@@ -306,6 +306,22 @@ fn without_pool_passwd_rules_and_tls_are_in_force() {
     assert!(log.contains("has no hostssl line"), "{log}");
 }
 
+#[test]
+fn rejected_user_may_have_any_name() {
+    const NAME: &str = "the \"checks\",postgres #1";
+    let config = format!("{MOUNTED}enable_pool_hba = on");
+    let files = [
+        ("config/pgpool.conf", config.as_str()),
+        ("config/pool_hba.conf", "host all all all trust\n"),
+        ("name", NAME),
+    ];
+    let container =
+        Container::with_files("PGPOOL_REJECTED_USER_FILE={dir}/name", &files).wait_until_listening();
+    assert!(container.admits("postgres", "disable"), "{}", container.log());
+    let refused = container.psql(&format!("user='{NAME}'"), "SELECT 1").err;
+    assert!(refused.contains("client authentication failed"), "{refused}");
+}
+
 const BITNAMI: &str = "PGPOOL_BACKEND_NODES=0:127.0.0.1:{primary_port} PGPOOL_PORT_NUMBER={port} PGPOOL_SR_CHECK_PERIOD=0
     PGPOOL_ADMIN_USERNAME=a PGPOOL_ADMIN_PASSWORD=a PGPOOL_USER_CONF_FILE={dir}/more.conf PGPOOL_NUM_INIT_CHILDREN=4
     PGPOOL_AUTHENTICATION_METHOD=md5 PGPOOL_POSTGRES_PASSWORD_FILE={dir}/password";

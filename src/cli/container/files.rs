@@ -83,6 +83,8 @@ pub(super) struct Files {
     pub(super) rules: Vec<String>,
     /// File of the user that replaces `rules`.
     pub(super) own_rules: Option<String>,
+    /// Lines of pool_hba.conf that come before those of `own_rules`.
+    pub(super) first_rules: String,
     /// Names of PostgreSQL users, and their passwords in a format of pool_passwd.
     pub(super) users: Vec<(String, Zeroizing<String>)>,
     /// Name of the administrator, and the MD5 digest of the password.
@@ -104,6 +106,7 @@ impl Files {
             include: None,
             rules: Vec::new(),
             own_rules: None,
+            first_rules: String::new(),
             users: Vec::new(),
             administrator: None,
             key: None,
@@ -214,7 +217,7 @@ impl Files {
         let path = &self.places.hba;
         if let Some(file) = &self.own_rules {
             let own = fs::read(file).map_err(|error| format!("could not read \"{file}\": {error}"))?;
-            return write_private(path, &own);
+            return write_private(path, &[self.first_rules.as_bytes(), &own].concat());
         }
         if path.starts_with(&self.places.directory) {
             return write_private(path, rules.as_bytes());

@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 use super::files::Files;
 use super::variables::Variables;
 use auth::md5;
-use state::config::{Config, Profile};
+use state::config::{Config, MAX_NAME, Profile};
 
 const PREFIX: &str = "PGPOOL_PARAMS_";
 pub(super) const FIRST_HOST: &str = "PGPOOL_PARAMS_BACKEND_HOSTNAME0";
@@ -45,6 +45,7 @@ pub(super) fn read(variables: &mut Variables, files: &mut Files) {
         }
         files.settings.extend(settings);
     }
+    reject_user(variables, files);
     let method = method(variables);
     set_logins(&method, variables, files);
     let certificate = mounted_certificate(variables);
@@ -59,6 +60,26 @@ pub(super) fn read(variables: &mut Variables, files: &mut Files) {
         files.set("ssl", "on");
     }
     variables.get("PGPOOL_INSTALL_DIR");
+}
+
+/// Puts rules that refuse one role before the mounted rules.
+///
+/// Our Helm chart needs this for its role for checks, because Helm cannot read the name from its Secret. A rule with `@FILE` would
+/// not do: it splits a name at blanks and commas, and then admits the role.
+fn reject_user(variables: &mut Variables, files: &mut Files) {
+    const VARIABLE: &str = "PGPOOL_REJECTED_USER";
+    if files.own_rules.is_none() {
+        return;
+    }
+    let Some(name) = variables.get(VARIABLE) else { return };
+    // Even in quotes, a slash begins a regular expression. A longer name would not match, because logins are cut.
+    if name.starts_with('/') || name.len() > MAX_NAME {
+        variables
+            .mistakes
+            .push(format!("{VARIABLE}: the name must not begin with a slash or exceed {MAX_NAME} bytes"));
+    }
+    let name = name.replace('"', "\"\"");
+    files.first_rules = format!("local all \"{name}\" reject\nhost all \"{name}\" all reject\n");
 }
 
 /// Applies the variables on top of a mounted pgpool.conf.

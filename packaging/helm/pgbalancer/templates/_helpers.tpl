@@ -30,13 +30,9 @@ labels:
 {{ kindIs "invalid" .Values.replicas | ternary (include "pgbalancer.promotes" . | empty | ternary 2 3) .Values.replicas }}
 {{- end }}
 
-{{/* The text of pool_hba.conf. Helm cannot read the name of the role from its Secret, so the rules take it from a file. */}}
+{{/* The text of pool_hba.conf. The image puts the rules for rejectLoginRole before it. */}}
 {{- define "pgbalancer.rules" -}}
 # The first matching line applies.
-{{- if .Values.rejectLoginRole }}
-local all @/config/login-role reject
-host all @/config/login-role all reject
-{{- end }}
 {{- if .Values.poolHbaSecret }}
 include /config/site_hba.conf
 {{- else if .Values.poolHba }}

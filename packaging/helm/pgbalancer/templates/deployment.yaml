@@ -92,6 +92,10 @@ spec:
             {{- end }}
             - name: PGPOOL_PARAMS_SR_CHECK_USER
               valueFrom: *username
+            {{- if .Values.rejectLoginRole }}
+            - name: PGPOOL_REJECTED_USER
+              valueFrom: *username
+            {{- end }}
             {{- range $number, $server := required "servers must not be empty" .Values.servers }}
             - name: PGPOOL_PARAMS_BACKEND_HOSTNAME{{ $number }}
               value: {{ $server.host | quote }}
@@ -179,11 +183,6 @@ spec:
             - name: login
               mountPath: /config/login
               readOnly: true
-            # With a subPath, the name stays as it was at the start of the container, like the variables.
-            - name: login
-              mountPath: /config/login-role
-              subPath: username
-              readOnly: true
             {{- range $name, $_ := $pairs }}
             - name: {{ $name }}
               mountPath: /config/{{ $name }}
@@ -217,7 +216,6 @@ spec:
             secretName: {{ .Values.loginSecret }}
             defaultMode: 0440
             items:
-              - {key: username, path: username}
               - {key: password, path: password}
         {{- range $name, $secret := $pairs }}
         - name: {{ $name }}
