@@ -339,6 +339,52 @@ fn single_node_is_not_measured() {
     assert_eq!(client.query("SHOW POOL_AI").column("total_queries"), ["0"]);
 }
 
+mod hosts {
+    use super::*;
+    use crate::harness::Cluster;
+
+    #[test]
+    fn restart_without_a_detach_begins_a_slow_start() {
+        let cluster = Cluster::private_with_standbys(None, 1);
+        let standby = &cluster.nodes[1];
+        cluster.prepare(
+            "postgres",
+            "CREATE FUNCTION cold() RETURNS bool STABLE LANGUAGE plpgsql AS $$ BEGIN
+             IF pg_is_in_recovery() THEN PERFORM pg_sleep(0.1); END IF; RETURN pg_is_in_recovery(); END $$",
+        );
+        // Nothing detaches the standby, and its measurements outlast the test.
+        let conf = Conf::drop_in(&cluster)
+            .set("load_balance_algorithm", "adaptive")
+            .set("ai_learning_rate", "0.001")
+            .set("ai_exploration_rate", "0.5")
+            .set("failover_on_backend_error", "off");
+        let balancer = Balancer::start(conf);
+        balancer.wait_roles();
+        let target = balancer.target("postgres");
+        let mut client = Client::connect(&target);
+        let is_on_standby =
+            |client: &mut Client| client.query("SELECT cold()").value().as_deref() == Some("t");
+        wait::until_true("a read on the standby", || is_on_standby(&mut client));
+        wait::until_true("the reads to avoid it", || (0..300).all(|_| !is_on_standby(&mut client)));
+        drop(client);
+
+        standby.stop();
+        standby.start();
+        // An exploration opens the connection that reveals the restart. Explorations do not count as a share.
+        let mut client = Client::connect(&target);
+        let regular_reads = |client: &mut Client| {
+            let shown = client.query("SHOW POOL_AI");
+            let count = |column| shown.column(column)[1].parse::<i64>().unwrap();
+            count("chosen_queries") - count("exploration_queries")
+        };
+        let before = regular_reads(&mut client);
+        wait::until_true("reads on the slow standby", || {
+            (0..100).for_each(|_| _ = is_on_standby(&mut client));
+            regular_reads(&mut client) >= before + 10
+        });
+    }
+}
+
 mod long {
     use serde_json::Value;
 

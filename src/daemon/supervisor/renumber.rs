@@ -74,6 +74,7 @@ impl Supervisor {
         // Adaptive routing measures the nodes again within seconds.
         if let Some(model) = route::adaptive_model(&self.segment) {
             model.reset();
+            model.forget_server_starts();
         }
         if self.config.use_watchdog && !self.config.has_external_manager() && !self.config.members_need_tls()
         {

@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 
 use super::Pool;
 use base::net::Transport;
+use base::sys::clock;
 use base::types::NodeId;
+use routing::route;
 use state::shm::{CommitLog, PgRole, Probe, ServerStart};
 
 /// Time for which each answer of a server must have been too low before its connections are replaced.
@@ -28,8 +30,14 @@ pub(super) struct ConnectedServer {
 }
 
 impl Pool {
-    /// Counts a connection that has completed its login.
+    /// Counts a connection that has completed its login. Its server may turn out to have restarted.
     pub(super) fn add_connected(&mut self, node: NodeId, start: Option<ServerStart>) {
+        if let Some(start) = start
+            && let Some((segment, _)) = &self.shared_rows
+            && let Some(model) = route::adaptive_model(segment)
+        {
+            model.note_server_start(node, start, clock::monotonic_micros());
+        }
         match self.connected_server(node, start) {
             Some(server) => server.connections += 1,
             None => self.servers.push(ConnectedServer { node, start, connections: 1, behind_since: None }),

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::measure::{Figures, Interval, interval};
 use super::scenario::{Scenario, Target};
-use super::{OURS, POLICIES, WEIGHTED_RANDOM, run};
+use super::{LEAST_IN_FLIGHT, OURS, POLICIES, WEIGHTED_RANDOM, run};
 
 /// Tolerance for "no slower": where nothing can be gained, two good algorithms differ at random.
 const TOLERANCE: f64 = 1.005;
@@ -93,10 +93,15 @@ impl Compared {
                 at_most("the error rate", self.mean(judged, |figures| figures.errors), 0.02);
             }
             Target::Mixed => at_most("p99", self.mean(judged, p99), best(p99) * 0.8),
-            Target::None => {}
+            Target::MeanOfLeastInFlight => {
+                let mean = |policy| self.mean(policy, |figures| figures.mean);
+                at_most("the mean", mean(judged), mean(LEAST_IN_FLIGHT) * 1.05);
+            }
+            Target::HalfShare | Target::None => {}
         }
         if self.scenario.recovers.is_some() && self.scenario.target != Target::None {
-            at_most("missing share of the node", MIN_SHARE - self.mean(judged, |figures| figures.share), 0.0);
+            let least = if self.scenario.target == Target::HalfShare { 0.5 } else { MIN_SHARE };
+            at_most("missing share of the node", least - self.mean(judged, |figures| figures.share), 0.0);
         }
         missed
     }

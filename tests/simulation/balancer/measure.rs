@@ -15,13 +15,14 @@ pub(super) struct Figures {
     pub(super) last_p99: f64,
     /// Fraction of the statements that failed.
     pub(super) errors: f64,
-    /// Statements sent to a recovered node from 5 to 8 s after its recovery, relative to its fair share.
+    /// Statements sent to a recovered node at `Scenario::share_after`, relative to its fair share.
     pub(super) share: f64,
 }
 
 pub(super) fn figures(scenario: &Scenario, mut seen: Measurements) -> Figures {
     let share = scenario.recovers.map_or(1.0, |(node, at)| {
-        let seconds = ((at / SECOND) as usize + 5)..((at / SECOND) as usize + 8);
+        let first = ((at + scenario.share_after) / SECOND) as usize;
+        let seconds = first..first + 3;
         let sent =
             |node: usize| seconds.clone().map(|second| f64::from(seen.sent[node][second])).sum::<f64>();
         let all: f64 = (0..seen.sent.len()).map(sent).sum();

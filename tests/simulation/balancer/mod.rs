@@ -22,7 +22,7 @@ use compare::{Compared, compare};
 use measure::{Figures, figures};
 use policy::{LeastInFlight, PeakEwma, Policy, Prequal, RoundRobin, RunningCounts, WeightedRandom};
 use routing::route::adaptive::Algorithm;
-use scenario::Scenario;
+use scenario::{Change, SECOND, Scenario};
 use world::{Measurements, WORKERS, World};
 
 /// Names of the compared algorithms.
@@ -37,6 +37,7 @@ const POLICIES: [&str; 7] = [
 ];
 const OURS: usize = 0;
 const WEIGHTED_RANDOM: usize = 1;
+const LEAST_IN_FLIGHT: usize = 3;
 
 /// Seeds used without `BALANCER_SEEDS`. They differ from those used to tune the adaptive algorithm (1 to 22).
 const DEFAULT_SEEDS: std::ops::Range<u64> = 1000..1002;
@@ -47,7 +48,7 @@ fn create_policy(policy: usize, nodes: usize) -> Box<dyn Policy> {
         OURS => Box::new(ours::Adaptive::new(WORKERS, nodes, Algorithm::Adaptive)),
         WEIGHTED_RANDOM => Box::new(WeightedRandom),
         2 => Box::new(RoundRobin(vec![0.0; nodes])),
-        3 => Box::new(LeastInFlight { flights: flights() }),
+        LEAST_IN_FLIGHT => Box::new(LeastInFlight { flights: flights() }),
         4 => Box::new(PeakEwma { flights: flights(), costs: vec![(0.0, 0); nodes] }),
         5 => Box::new(Prequal::new(nodes)),
         _ => Box::new(original::Original::new(nodes)),
@@ -106,6 +107,30 @@ fn slow_node_loses_reads_in_the_first_second() {
         let sent = measure_run(&scenario::one_slow("slow"), policy, 7).sent;
         let [fast, slow] = [sent[0][0], sent[1][0]];
         assert!(2 * slow < fast, "{}: {slow} against {fast}", POLICIES[policy]);
+    }
+}
+
+#[test]
+fn restarted_node_gets_reads_until_its_slow_start_ends() {
+    let scenario =
+        Scenario { until: 240 * SECOND, ..scenario::restarted("stays slow", Change::Slowness(10.0)) };
+    let measurements = measure_run(&scenario, OURS, 7);
+    let sent = |node: usize, from: usize| measurements.sent[node][from..from + 10].iter().sum::<u32>();
+    let percent = |from| 100 * sent(2, from) / (sent(0, from) + sent(1, from) + sent(2, from));
+    // The node returns at 20 s, and its share by weight is 33 %.
+    let shares = [20, 100, 190, 225].map(percent);
+    assert!(
+        shares[0] < shares[1] && shares[1] < shares[2] && shares[2] >= 17 && shares[3] == 0,
+        "{shares:?}"
+    );
+}
+
+#[test]
+fn cost_by_values_is_as_fast_as_least_in_flight() {
+    for load in [0.3, 0.6] {
+        let scenario = scenario::cost_by_values("by values", load);
+        let [ours, least] = [OURS, LEAST_IN_FLIGHT].map(|policy| run(&scenario, policy, 7).mean);
+        assert!(ours <= 1.05 * least, "{ours} against {least} ms at load {load}");
     }
 }
 

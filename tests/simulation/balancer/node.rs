@@ -57,7 +57,7 @@ impl Node {
         match change {
             Change::Slowness(slowness) => self.slowness = slowness,
             Change::Fails(fails) => self.is_failing = fails,
-            Change::Unavailable | Change::Recovered | Change::CaughtUp => {}
+            Change::Unavailable | Change::Recovered | Change::CaughtUp | Change::EmptyCaches(_) => {}
         }
     }
 

@@ -16,6 +16,8 @@ pub(super) enum Change {
     Recovered,
     /// It may be chosen again after it has caught up with the primary.
     CaughtUp,
+    /// Its caches are empty, so that run times are longer by this factor. Only statements fill them: see [`CACHE_FILL`].
+    EmptyCaches(f64),
 }
 
 /// A kind of statement.
@@ -23,6 +25,15 @@ pub(super) enum Change {
 pub(super) struct Kind {
     /// Mean run time in microseconds, exponentially distributed.
     pub(super) mean: u64,
+    /// Fraction of all statements.
+    pub(super) fraction: f64,
+}
+
+/// Statements that look like all others of their kind, but take much longer because of their values.
+#[derive(Clone, Copy)]
+pub(super) struct ExpensiveValues {
+    /// Run time in microseconds.
+    pub(super) time: u64,
     /// Fraction of all statements.
     pub(super) fraction: f64,
 }
@@ -49,6 +60,10 @@ pub(super) enum Target {
     Failing,
     /// p99 of the first kind of statement is 20 % lower.
     Mixed,
+    /// The node that has recovered has half of its fair share.
+    HalfShare,
+    /// The mean latency is at most 5 % above that of least in flight.
+    MeanOfLeastInFlight,
     /// No target; the figures are only reported.
     None,
 }
@@ -62,6 +77,8 @@ pub(super) struct Scenario {
     /// The slots are processors shared by all statements of a node.
     pub(super) is_shared: bool,
     pub(super) kinds: Vec<Kind>,
+    /// With these, all run times vary by only 20 %, instead of being exponentially distributed.
+    pub(super) expensive_values: Option<ExpensiveValues>,
     /// Microseconds that a statement takes longer on a node that had none for [`COOLING_TIME`].
     pub(super) cold_time: u64,
     /// Arriving work, as a fraction of the capacity of all nodes without slowdown.
@@ -76,6 +93,8 @@ pub(super) struct Scenario {
     pub(super) from: u64,
     /// A node and the time of its recovery, after which it must receive its fair share again.
     pub(super) recovers: Option<(usize, u64)>,
+    /// Time after the recovery at which that share is measured, for 3 s.
+    pub(super) share_after: u64,
     pub(super) target: Target,
 }
 
@@ -84,6 +103,9 @@ pub(super) const THINK_TIME: u64 = 10_000;
 
 /// Time without statements after which the caches of a node are cold.
 pub(super) const COOLING_TIME: u64 = 20_000;
+
+/// Number of statements in which a node with empty caches loses 63 % of its additional run time.
+pub(super) const CACHE_FILL: f64 = 1_500.0;
 
 fn equal(name: &'static str, load: f64) -> Scenario {
     Scenario {
@@ -94,6 +116,7 @@ fn equal(name: &'static str, load: f64) -> Scenario {
         is_shared: false,
         cold_time: 0,
         kinds: vec![Kind { mean: 10_000, fraction: 1.0 }],
+        expensive_values: None,
         load,
         clients: Clients::Statements,
         own_models: false,
@@ -101,6 +124,7 @@ fn equal(name: &'static str, load: f64) -> Scenario {
         until: 30 * SECOND,
         from: 3 * SECOND,
         recovers: None,
+        share_after: 5 * SECOND,
         target: Target::Equal,
     }
 }
@@ -118,6 +142,31 @@ fn mixed(name: &'static str, load: f64) -> Scenario {
 
 const BEGIN: u64 = 10 * SECOND;
 const END: u64 = 20 * SECOND;
+
+/// Node 2 returns after 20 s with this change. The load is so low that the other nodes do not need its help.
+pub(super) fn restarted(name: &'static str, change: Change) -> Scenario {
+    Scenario {
+        kinds: vec![Kind { mean: 5_000, fraction: 1.0 }],
+        changes: vec![(BEGIN, 2, Change::Unavailable), (END, 2, Change::Recovered), (END, 2, change)],
+        until: END + 180 * SECOND,
+        recovers: Some((2, END)),
+        share_after: 177 * SECOND,
+        target: Target::HalfShare,
+        ..equal(name, 0.04)
+    }
+}
+
+/// One statement takes 10 ms for 93 % of its values, and 400 ms for the others. Each node has two processors.
+pub(super) fn cost_by_values(name: &'static str, load: f64) -> Scenario {
+    Scenario {
+        expensive_values: Some(ExpensiveValues { time: 400_000, fraction: 0.07 }),
+        slots: 2,
+        is_shared: true,
+        until: 120 * SECOND,
+        target: Target::MeanOfLeastInFlight,
+        ..equal(name, load)
+    }
+}
 
 /// Scenarios with targets.
 pub(super) fn judged() -> Vec<Scenario> {
@@ -161,6 +210,8 @@ pub(super) fn judged() -> Vec<Scenario> {
             recovers: Some((2, END)),
             ..equal("11 a node comes back cold", 0.55)
         },
+        restarted("12 only reads warm a node up", Change::EmptyCaches(20.0)),
+        cost_by_values("13 the cost depends on the values", 0.6),
     ]
 }
 

@@ -35,7 +35,7 @@ pub(super) fn render(judged: &[Compared], others: &[Compared]) -> String {
     let failing: Vec<&Compared> =
         judged.iter().filter(|one| one.mean(1, |figures| figures.errors) > 0.0).collect();
     plain(&mut text, &failing, ("errors", |figures| figures.errors * 100.0));
-    text.push_str("### Share of a recovered node after 5 to 8 s, relative to its fair share\n\n");
+    text.push_str("### Share of a recovered node, relative to its fair share\n\n");
     let recovering: Vec<&Compared> =
         judged.iter().chain(others).filter(|one| one.scenario.recovers.is_some()).collect();
     plain(&mut text, &recovering, ("share", |figures| figures.share));

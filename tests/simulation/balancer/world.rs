@@ -8,7 +8,7 @@ use routing::route::adaptive::Candidate;
 
 use super::node::{Arrival, Node};
 use super::policy::{Policy, Token, random_unit};
-use super::scenario::{COOLING_TIME, Change, Clients, SECOND, Scenario, THINK_TIME};
+use super::scenario::{CACHE_FILL, COOLING_TIME, Change, Clients, SECOND, Scenario, THINK_TIME};
 use crate::simulation::rng::Rng;
 
 /// Number of workers; statements and sessions are given to them in turn.
@@ -65,6 +65,8 @@ pub(super) struct World<'a> {
     is_away: Vec<bool>,
     /// Time of the last statement for each node.
     last_sent: Vec<u64>,
+    /// Time that each node loses to cache misses, as a multiple of the run time.
+    cache_misses: Vec<f64>,
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
     number: u64,
     now: u64,
@@ -93,6 +95,7 @@ impl<'a> World<'a> {
                 .collect(),
             is_away: vec![false; nodes],
             last_sent: vec![0; nodes],
+            cache_misses: vec![0.0; nodes],
             events: BinaryHeap::new(),
             number: 0,
             now: 0,
@@ -145,6 +148,7 @@ impl<'a> World<'a> {
                 match change {
                     Change::Unavailable => self.is_away[node] = true,
                     Change::Recovered | Change::CaughtUp => self.is_away[node] = false,
+                    Change::EmptyCaches(factor) => self.cache_misses[node] = factor - 1.0,
                     _ => {}
                 }
                 if change == Change::Recovered {
@@ -177,7 +181,10 @@ impl<'a> World<'a> {
         if self.now >= self.scenario.until {
             return;
         }
-        let each: f64 = self.scenario.kinds.iter().map(|kind| kind.mean as f64 * kind.fraction).sum();
+        let mut each: f64 = self.scenario.kinds.iter().map(|kind| kind.mean as f64 * kind.fraction).sum();
+        if let Some(expensive) = self.scenario.expensive_values {
+            each += (expensive.time as f64 - each) * expensive.fraction;
+        }
         let slots = (self.scenario.slots * self.nodes.len()) as f64;
         let mut gap = each / (slots * self.scenario.load);
         if let Clients::Sessions(statements) = self.scenario.clients {
@@ -240,7 +247,14 @@ impl<'a> World<'a> {
             left < 0.0
         });
         let kind = kind.unwrap_or(0);
-        let time = exponential(dice, kinds[kind].mean as f64);
+        let time = match self.scenario.expensive_values {
+            Some(expensive) => {
+                let mean =
+                    if random_unit(dice) < expensive.fraction { expensive.time } else { kinds[kind].mean };
+                dice.between(mean * 8 / 10, mean * 12 / 10)
+            }
+            None => exponential(dice, kinds[kind].mean as f64),
+        };
         let fixed = session.and_then(|session| self.sessions[session].node);
         let node = fixed.unwrap_or_else(|| self.choose(worker, Some(kind)));
         let now = self.now;
@@ -256,6 +270,8 @@ impl<'a> World<'a> {
         }
         let idle = now - std::mem::replace(&mut self.last_sent[node], now);
         let time = time + self.scenario.cold_time * idle.min(COOLING_TIME) / COOLING_TIME;
+        let time = time + (time as f64 * self.cache_misses[node]) as u64;
+        self.cache_misses[node] *= 1.0 - 1.0 / CACHE_FILL;
         match self.nodes[node].arrive(number, time, now) {
             Arrival::Runs(time) => self.schedule(now + time, Event::Done(number)),
             Arrival::Fails(time) => self.schedule(now + time, Event::Failed(number)),

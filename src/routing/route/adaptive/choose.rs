@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 use super::estimate::{ClassView, Concurrency, Estimate, NEGLIGIBLE_MICROS};
 use super::layout::{EXPLORE_AGAIN, Model};
 use super::settings::{AdaptiveSettings, Algorithm};
-use super::{Score, StatementClass};
+use super::{Score, StatementClass, slow_start};
 use base::types::NodeId;
 
 /// A node that may serve the statement.
@@ -66,15 +66,11 @@ const MAX_CANDIDATES: usize = 8;
 struct Evaluation {
     is_known: bool,
     estimate: Estimate,
+    weight: f32,
     relative_delay: f32,
     cost: f32,
-}
-
-impl Evaluation {
-    /// Returns the part of its weight with which the node is drawn; `least`: the lowest cost of all.
-    fn part_of_weight(&self, least: f32) -> f32 {
-        self.estimate.warm * power_24(least / self.cost)
-    }
+    /// Part of all statements that the node gets at least, because of its slow start.
+    minimum_share: f32,
 }
 
 impl Default for Evaluation {
@@ -82,14 +78,18 @@ impl Default for Evaluation {
         Evaluation {
             is_known: false,
             estimate: Estimate::default(),
+            weight: 0.0,
             relative_delay: 0.0,
             cost: f32::INFINITY,
+            minimum_share: 0.0,
         }
     }
 }
 
 /// Penalty of a node at full capacity, relative to an idle node of the same speed.
 const LOAD_PENALTY: f32 = 0.2;
+/// Penalty of each running statement, relative to an idle node, when a node is chosen for a skewed class.
+const SKEWED_LOAD_PENALTY: f32 = 4.0;
 /// Penalty of a standby close to the delay threshold, relative to one that is up to date.
 ///
 /// It leaves the standby a tenth of its reads, so that it can catch up before it gets none.
@@ -195,16 +195,15 @@ impl Model<'_> {
         let window = || behind.iter().chain(before).take(MAX_CANDIDATES);
         let evaluations = self.evaluate(settings, window(), &class, now);
         let least = evaluations.iter().map(|one| one.cost).fold(f32::INFINITY, f32::min);
-        let share = |(one, evaluation): (&Candidate, &Evaluation)| {
-            (one.node, one.weight as f32 * evaluation.part_of_weight(least))
-        };
-        let mut shares = [(0, 0.0); MAX_CANDIDATES];
-        shares.iter_mut().zip(window().zip(&evaluations).map(share)).for_each(|(to, share)| *to = share);
+        let shares = shares(&evaluations, least);
         let far_worse = window()
             .zip(&evaluations)
-            .filter(|(_, evaluation)| evaluation.cost > FAR_WORSE_RATIO * least)
+            .filter(|(_, evaluation)| {
+                evaluation.cost > FAR_WORSE_RATIO * least && evaluation.minimum_share == 0.0
+            })
             .fold(0, |bits, (one, _)| bits | node_bit(one.node));
-        draw(shares.into_iter(), random).map(|node| Choice { far_worse, ..Choice::of(node) })
+        draw(window().map(|one| one.node).zip(shares), random)
+            .map(|node| Choice { far_worse, ..Choice::of(node) })
     }
 
     /// Returns a node without recent measurements to explore, drawn by weight.
@@ -250,27 +249,45 @@ impl Model<'_> {
         let mut evaluations = [Evaluation::default(); MAX_CANDIDATES];
         let mut number = 0.0_f32;
         let mut inverse_capacities = 0.0;
+        let mut total_weight = 0.0;
+        let mut has_long_statements = class.is_long;
         let mut fastest = f32::INFINITY;
         for (to, one) in evaluations.iter_mut().zip(candidates) {
             to.is_known = self.estimate(settings, class, one.node, now, &mut to.estimate);
+            to.weight = one.weight as f32;
             to.relative_delay = one.relative_delay;
             if to.is_known {
                 number += 1.0;
+                total_weight += to.weight;
+                has_long_statements |= to.estimate.concurrency.long > 0.0;
                 inverse_capacities += 1.0 / to.estimate.capacity;
                 fastest = fastest.min(to.estimate.service * to.estimate.slowdown);
             }
         }
         let usual_capacity = number / inverse_capacities.max(1e-6);
         let are_similar = are_similar(&evaluations);
-        for Evaluation { estimate, .. } in evaluations.iter_mut().filter(|one| one.is_known) {
+        for one in evaluations.iter_mut().filter(|one| one.is_known) {
+            let share_by_weight = one.weight / total_weight.max(f32::MIN_POSITIVE);
+            let estimate = &mut one.estimate;
             // A node on which no statement has waited yet has at least the usual capacity.
             if estimate.capacity < usual_capacity * estimate.warm
                 && !estimate.is_saturated(now, settings.time_constant)
             {
                 estimate.set_capacity(usual_capacity * estimate.warm);
             }
-            estimate.usual_capacity = usual_capacity;
             estimate.comparable_time = comparable_time(estimate, fastest);
+            one.minimum_share =
+                share_by_weight * slow_start::minimum_part(estimate, fastest, one.relative_delay);
+            // Among statements of a skewed class, those that are still running are mostly the expensive ones. Their
+            // number then says more than a waiting time that is derived from means, so it counts as in least connections.
+            // Long statements of other classes can be recognised, and the waiting time is needed to avoid them.
+            if class.is_skewed && !has_long_statements {
+                estimate.wait = 0.0;
+                estimate.load_penalty =
+                    SKEWED_LOAD_PENALTY * estimate.concurrency.count() / (share_by_weight * number).max(1e-6);
+                continue;
+            }
+            let mut load = estimate.concurrency.count();
             // Otherwise a node could not grow into its weight: its known capacity reflects the share that it had so far.
             if are_similar
                 && !class.is_long
@@ -278,8 +295,9 @@ impl Model<'_> {
                 && !estimate.is_clearly_saturated(now, settings.time_constant)
             {
                 estimate.set_capacity(estimate.capacity + HEADROOM * estimate.warm);
-                estimate.free_load = HEADROOM;
+                load = (load - HEADROOM).max(0.0);
             }
+            estimate.load_penalty = LOAD_PENALTY * load / (usual_capacity * estimate.warm);
         }
         if class.is_long
             && let Some(estimate) = least_loaded(&mut evaluations)
@@ -306,13 +324,10 @@ impl Model<'_> {
         let class = self.class_view(class, now, settings.time_constant);
         let evaluations = self.evaluate(settings, candidates.iter(), &class, now);
         let least = evaluations.iter().map(|one| one.cost).fold(f32::INFINITY, f32::min);
-        let share = |one: &Candidate, evaluation: &Evaluation| {
-            one.weight * f64::from(evaluation.part_of_weight(least))
-        };
-        let known = || candidates.iter().zip(&evaluations).filter(|(_, judged)| judged.is_known);
-        let all: f64 = known().map(|(one, evaluation)| share(one, evaluation)).sum();
+        let shares = shares(&evaluations, least).map(f64::from);
+        let all: f64 = shares.iter().sum();
         let score =
-            |(one, evaluation @ Evaluation { estimate, cost, .. }): (&Candidate, &Evaluation)| Score {
+            |((one, Evaluation { estimate, cost, .. }), share): ((&Candidate, &Evaluation), f64)| Score {
                 node: one.node,
                 score: f64::from(*cost),
                 latency_micros: f64::from(estimate.latency()),
@@ -321,10 +336,40 @@ impl Model<'_> {
                 health: f64::from(estimate.health),
                 error_rate: self.error_rate(settings, one.node, now),
                 warm: f64::from(estimate.warm),
-                share: share(one, evaluation) / all.max(f64::MIN_POSITIVE),
+                share: share / all.max(f64::MIN_POSITIVE),
             };
-        known().map(score).collect()
+        let evaluated = candidates.iter().zip(&evaluations).zip(shares);
+        evaluated.filter(|((_, evaluation), _)| evaluation.is_known).map(score).collect()
     }
+}
+
+/// Returns the shares with which the candidates are drawn, in any unit; `least`: the lowest cost of all.
+fn shares(evaluations: &[Evaluation; MAX_CANDIDATES], least: f32) -> [f32; MAX_CANDIDATES] {
+    let mut shares = [0.0; MAX_CANDIDATES];
+    for (share, one) in shares.iter_mut().zip(evaluations).filter(|(_, one)| one.is_known) {
+        *share = one.weight * one.estimate.warm * power_24(least / one.cost);
+    }
+    if evaluations.iter().all(|one| one.minimum_share == 0.0) {
+        return shares;
+    }
+    // The nodes below their minimum get exactly that minimum, and the others divide the rest.
+    let total: f32 = shares.iter().sum();
+    let is_too_low = |share: f32, one: &Evaluation| share < one.minimum_share * total;
+    let mut rest = 1.0;
+    let mut total_of_others = 0.0;
+    for (share, one) in shares.iter().zip(evaluations) {
+        if is_too_low(*share, one) {
+            rest -= one.minimum_share;
+        } else {
+            total_of_others += share;
+        }
+    }
+    for (share, one) in shares.iter_mut().zip(evaluations) {
+        if is_too_low(*share, one) {
+            *share = one.minimum_share * total_of_others / rest;
+        }
+    }
+    shares
 }
 
 /// Returns the candidate with the most capacity free of long statements.
@@ -363,9 +408,7 @@ fn loaded_time(settings: &AdaptiveSettings, estimate: &Estimate) -> f32 {
 
 /// Returns the penalty for running statements; 1 for an idle node.
 fn load_factor(settings: &AdaptiveSettings, estimate: &Estimate) -> f32 {
-    let load = (estimate.concurrency.count() - estimate.free_load).max(0.0)
-        / (estimate.usual_capacity * estimate.warm);
-    power(1.0 + LOAD_PENALTY * load, settings.powers.load)
+    power(1.0 + estimate.load_penalty, settings.powers.load)
 }
 
 /// Returns the cost of a node; `shortest`: the lowest [`loaded_time`] of all candidates.

@@ -57,7 +57,10 @@ impl<'a> Model<'a> {
             return None;
         }
         // A worker that reads before this is done uses the figures of the replaced class, once.
-        [slot.overall].into_iter().chain(slot.on).for_each(|word| word.store(0, Ordering::Relaxed));
+        [slot.overall, slot.outliers]
+            .into_iter()
+            .chain(slot.on)
+            .for_each(|word| word.store(0, Ordering::Relaxed));
         Some(slot)
     }
 }

@@ -6,6 +6,7 @@ use super::StatementClass;
 use super::decaying_mean::Mean;
 use super::layout::{ClassSlot, Model, NodeMeasurements, Running, count, counts};
 use super::settings::AdaptiveSettings;
+use super::slow_start;
 use base::types::NodeId;
 
 /// Difference in latency that caches, batches and the scheduler cause between equal nodes, in microseconds.
@@ -24,6 +25,14 @@ const SATURATION_THRESHOLD: f32 = 0.3;
 const OVERDUE_FACTOR: f32 = 3.0;
 /// A class is long if its cost is this multiple of the typical cost.
 const LONG_COST_RATIO: f32 = 8.0;
+/// A class is skewed if more than this part of its statements are outliers.
+///
+/// With exponentially distributed times, that part is below 0.01.
+const SKEWED_PART: f32 = 0.02;
+/// Weight in samples of the assumption that a class has no outliers. A single one must not make it skewed.
+const OUTLIER_PRIOR_WEIGHT: f32 = 40.0;
+/// Number of samples of a skewed class that say as much about a node as one sample of another class.
+const SKEWED_NOISE: f32 = 16.0;
 /// Time until a node that came back has its full capacity, in microseconds.
 const WARM_UP: f32 = 3_000_000.0;
 /// Part of its capacity with which such a node begins.
@@ -39,8 +48,21 @@ pub(super) struct ClassView<'a> {
     pub(super) is_known: bool,
     /// True if the class takes much longer than typical statements.
     pub(super) is_long: bool,
+    /// True if a few statements of the class take most of its time, as when the cost depends on the values.
+    ///
+    /// If 93 % take 10 ms and 7 % take 400 ms, the mean of 37 ms describes none of them. A node that happens to get a few
+    /// expensive ones would seem slow, and the mean would not tell how long a running statement still needs.
+    pub(super) is_skewed: bool,
     /// True for a whole session instead of a statement: it lasts longer than the current load of the nodes.
     pub(super) is_session: bool,
+}
+
+impl ClassView<'_> {
+    /// Returns how many samples of this class count as one when nodes are compared.
+    #[inline(always)]
+    pub(super) fn noise(&self) -> f32 {
+        if self.is_skewed { SKEWED_NOISE } else { 1.0 }
+    }
 }
 
 /// Current estimate for a class on a node.
@@ -62,10 +84,10 @@ pub(super) struct Estimate {
     excess: u64,
     /// Current service time, equal for nodes with insignificant differences; set by comparison.
     pub(super) comparable_time: f32,
-    /// Usual capacity of the candidates; set by comparison.
-    pub(super) usual_capacity: f32,
-    /// Number of running statements that do not count as load; set by comparison.
-    pub(super) free_load: f32,
+    /// Penalty for the running statements, 0 for an idle node; set by comparison.
+    pub(super) load_penalty: f32,
+    /// Part of its share by weight that the slow start offers the node; 0 outside of a slow start.
+    pub(super) slow_start: f32,
     /// Available part of the capacity of a node that came back recently, 0 to 1.
     pub(super) warm: f32,
     /// 1 without errors, towards 0 with errors only.
@@ -167,8 +189,14 @@ impl<'a> Model<'a> {
         let usual =
             if typical.weight_at(now, time_constant) > 0.0 { typical.mean.exp2() } else { UNKNOWN_COST };
         let cost = known.map_or(usual, |mean| mean.mean).clamp(1.0, 1e10);
+        let is_skewed = slot.as_ref().is_some_and(|place| {
+            let part = Mean::load(place.outliers);
+            part.mean > SKEWED_PART
+                && part.with_prior(0.0, OUTLIER_PRIOR_WEIGHT, now, time_constant) > SKEWED_PART
+        });
         ClassView {
             slot,
+            is_skewed,
             cost,
             is_known: known.is_some(),
             is_long: cost > LONG_COST_RATIO * usual,
@@ -193,7 +221,9 @@ impl<'a> Model<'a> {
         to.service = self.service(class, node, &measurements, now, time_constant);
         to.slowdown = significant_factor(Mean::load(measurements.recent_slowdown), now, short_time_constant);
         to.samples = Mean::load(measurements.relative_latency).weight_at(now, time_constant);
-        to.warm = warm(measurements.returned_at.load(Ordering::Relaxed), now);
+        let returned_at = measurements.returned_at.load(Ordering::Relaxed);
+        to.warm = warm(returned_at, now);
+        to.slow_start = slow_start::offered_part(returned_at, now);
         to.concurrency = Concurrency::of(&running);
         if class.is_session {
             let usual = Mean::load(measurements.mean_concurrency);
@@ -205,13 +235,13 @@ impl<'a> Model<'a> {
             let last_activity =
                 running.last_end.load(Ordering::Relaxed).max(running.busy_since.load(Ordering::Relaxed));
             let silent = now.saturating_sub(last_activity) as f32;
-            to.overdue_time = (silent - OVERDUE_FACTOR * to.concurrency.longest().max(to.service)).max(0.0);
+            let normal = OVERDUE_FACTOR * class.noise() * to.concurrency.longest().max(to.service);
+            to.overdue_time = (silent - normal).max(0.0);
         }
         to.health = self.health(&measurements, now, time_constant);
         to.excess = measurements.excess.load(Ordering::Relaxed);
         to.set_capacity(capacity(&measurements) * to.warm);
         to.comparable_time = to.service * to.slowdown;
-        to.usual_capacity = to.capacity;
         true
     }
 
@@ -247,7 +277,7 @@ impl<'a> Model<'a> {
             Mean::load(measurements.relative_latency).with_prior(1.0, PRIOR_WEIGHT, now, time_constant);
         let seen =
             class.slot.as_ref().and_then(|place| place.on.get(node)).map(Mean::load).unwrap_or_default();
-        let weight = seen.weight_at(now, time_constant);
+        let weight = seen.weight_at(now, time_constant) / class.noise();
         let known =
             (seen.mean * weight + class.cost * relative_latency * PRIOR_WEIGHT) / (weight + PRIOR_WEIGHT);
         known.max(1.0)

@@ -46,6 +46,8 @@ pub(super) struct Running<'a> {
     pub(super) busy_since: &'a AtomicU64,
     /// Time when the node was last explored, or [`EXPLORE_AGAIN`].
     pub(super) last_exploration: &'a AtomicU64,
+    /// Latest start time of a server of this node; 0 if unknown. It is here so that it outlasts [`Model::reset`].
+    pub(super) server_start: &'a AtomicU64,
 }
 
 /// Measurements of a node: written at each end of a statement.
@@ -107,6 +109,8 @@ pub(super) struct ClassSlot<'a> {
     pub(super) key: &'a AtomicU64,
     /// Mean latency on all nodes, without waiting.
     pub(super) overall: &'a AtomicU64,
+    /// Part of the statements that took several times the mean latency on their node.
+    pub(super) outliers: &'a AtomicU64,
     /// Mean latency on each node, without waiting.
     pub(super) on: &'a [AtomicU64],
 }
@@ -135,10 +139,11 @@ impl<'a> Model<'a> {
     #[inline(always)]
     pub(super) fn running(&self, node: NodeId) -> Option<Running<'a>> {
         let words = self.node_line(node, 0)?;
-        let [counts, short_work, long_work, last_end, busy_since, last_exploration, ..] = words else {
+        let [counts, short_work, long_work, last_end, busy_since, last_exploration, server_start, ..] = words
+        else {
             return None;
         };
-        Some(Running { counts, short_work, long_work, last_end, busy_since, last_exploration })
+        Some(Running { counts, short_work, long_work, last_end, busy_since, last_exploration, server_start })
     }
 
     #[inline(always)]
@@ -198,8 +203,8 @@ impl<'a> Model<'a> {
         let begin = LINE * (1 + self.nodes * (NODE_LINES + self.workers));
         let width = slot_words(self.nodes);
         let words = self.words.get(begin + number * width..)?.get(..width)?;
-        let [key, overall, _spare, on @ ..] = words else { return None };
-        Some(ClassSlot { key, overall, on: on.get(..self.nodes)? })
+        let [key, overall, outliers, on @ ..] = words else { return None };
+        Some(ClassSlot { key, overall, outliers, on: on.get(..self.nodes)? })
     }
 
     /// Resets all measurements; running statements and counters are kept.
@@ -214,7 +219,7 @@ impl<'a> Model<'a> {
             }
         }
         for slot in (0..TOTAL_SLOTS).filter_map(|number| self.slot(number)) {
-            [slot.key, slot.overall]
+            [slot.key, slot.overall, slot.outliers]
                 .into_iter()
                 .chain(slot.on)
                 .for_each(|word| word.store(0, Ordering::Relaxed));

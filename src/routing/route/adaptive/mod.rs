@@ -18,6 +18,7 @@ mod layout;
 mod outcome;
 mod report;
 mod settings;
+mod slow_start;
 mod speed;
 mod state;
 #[cfg(test)]

@@ -338,6 +338,46 @@ fn returning_node_is_warmed_up() {
 }
 
 #[test]
+fn only_a_later_server_start_begins_a_slow_start() {
+    let words = words(1, 2);
+    let model = Model::new(&words, 1, 2).unwrap();
+    let settings = AdaptiveSettings::default();
+    let now = teach(&model, &settings, CLASS, &[2000, 50_000], 500, SECOND);
+    let later = now + 10 * SECOND;
+    let share = || model.scores(&settings, &candidates(&[1.0; 2]), CLASS, later)[1].share;
+    for server_start in [700, 700, 600, 700] {
+        model.note_server_start(1, server_start, now);
+    }
+    model.forget_server_starts();
+    model.note_server_start(1, 800, now);
+    assert!(share() < 1e-6, "{}", share());
+    model.note_server_start(1, 900, now);
+    assert!((0.04..0.05).contains(&share()), "{}", share());
+    let choice = model.choose(&settings, &candidates(&[1.0; 2]), CLASS, later, &mut bits(1)).unwrap();
+    assert!(!choice.is_far_worse(1), "sessions would leave the node at once");
+}
+
+#[test]
+fn slow_start_pauses_for_a_queue_and_for_errors() {
+    for has_errors in [false, true] {
+        let words = words(1, 2);
+        let model = Model::new(&words, 1, 2).unwrap();
+        let settings = AdaptiveSettings::default();
+        model.start_warm_up(1, SECOND);
+        let now = teach(&model, &settings, CLASS, &[2000, 50_000], 50, 100 * SECOND);
+        let share = || model.scores(&settings, &candidates(&[1.0; 2]), CLASS, now)[1].share;
+        assert!(share() > 0.2, "{}", share());
+        if has_errors {
+            let ticket = model.begin(&settings, 0, 1, CLASS, ChoiceReason::Chosen, now);
+            model.end(&settings, 0, ticket, 10, Outcome::Error, now);
+        } else {
+            occupy(&model, &settings, 1, CLASS, 4, now);
+        }
+        assert!(share() < 1e-6, "{}", share());
+    }
+}
+
+#[test]
 fn slow_node_is_explored_only_rarely() {
     let words = words(1, 3);
     let model = Model::new(&words, 1, 3).unwrap();

@@ -9,7 +9,7 @@ use super::decaying_mean::{Mean, add_sample};
 use super::estimate::{Concurrency, NEGLIGIBLE_MICROS, capacity, significant_factor};
 use super::layout::{ClassSlot, EXPLORE_AGAIN, Model, NodeMeasurements, ONE_LONG, Row, add, count};
 use super::settings::AdaptiveSettings;
-use super::{Outcome, StatementClass};
+use super::{Outcome, StatementClass, slow_start};
 use base::types::NodeId;
 
 /// Maximum ratio of measured to expected latency that a single statement can report.
@@ -24,6 +24,9 @@ const EXPLORE_AGAIN_RATIO: f32 = 0.25;
 /// Recent statements of a node above which it learns from only one in `BUSY_STRIDE` of the usual ones.
 const BUSY_SAMPLES: f32 = 256.0;
 const BUSY_STRIDE: u8 = 4;
+
+/// A statement is an outlier if it takes this multiple of the mean latency of its class on its node.
+const OUTLIER_RATIO: f32 = 5.0;
 
 /// How the node of a statement was chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +90,15 @@ impl Model<'_> {
         now: u64,
     ) -> RunningStatement {
         let known = self.class_view(class, now, settings.time_constant);
-        let cost = known.cost.min(4e9) as u32;
+        let cost = match self.measurements(node) {
+            // The capacity is derived from these costs, and decides whether the node has a queue. With the cost that the
+            // class has on warm nodes, the normal variation of a cold node's times would look like a long queue.
+            Some(it) if slow_start::offered_part(it.returned_at.load(Ordering::Relaxed), now) > 0.0 => {
+                self.service(&known, node, &it, now, settings.time_constant)
+            }
+            _ => known.cost,
+        };
+        let cost = cost.min(4e9) as u32;
         let is_long = known.is_long;
         let explored = why == ChoiceReason::Explored;
         let on_node = known.slot.as_ref().and_then(|slot| slot.on.get(node));
@@ -220,7 +231,8 @@ impl Model<'_> {
         let waited = statement.concurrency.wait(capacity);
         // Without measurements of the class there is no expected latency to compare with.
         let latency_ratio = if class.is_known { ratio(latency, service + waited) } else { 1.0 };
-        add_sample(measurements.recent_slowdown, latency_ratio, count, 1.0, now, short_time_constant);
+        let node_weight = count / class.noise();
+        add_sample(measurements.recent_slowdown, latency_ratio, node_weight, 1.0, now, short_time_constant);
         if concurrency >= capacity {
             self.learn_capacity(measurements, &statement.concurrency, sample, service, now, time_constant);
         }
@@ -233,18 +245,24 @@ impl Model<'_> {
         let keep = 1.0 - count * FORGET_CHANGED * (slowdown.max(1.0 / slowdown) - 1.0).min(1.0);
         // Latency that includes waiting is used only if there are hardly any other samples.
         let is_clear = concurrency <= capacity;
-        let learn = |word: &AtomicU64, sample: f32, keep: f32| {
+        let learn = |word: &AtomicU64, sample: f32, weight: f32, keep: f32| {
             if is_clear || Mean::load(word).weight_at(now, time_constant) < MIN_SAMPLES {
-                add_sample(word, sample, count, keep, now, time_constant);
+                add_sample(word, sample, weight, keep, now, time_constant);
             }
         };
         if class.is_known {
-            learn(measurements.relative_latency, ratio(latency, class.cost), keep);
+            learn(measurements.relative_latency, ratio(latency, class.cost), node_weight, keep);
         }
         let learn_class = |slot: &ClassSlot| {
-            learn(slot.overall, latency, 1.0);
+            learn(slot.overall, latency, count, 1.0);
             if let Some(on) = slot.on.get(statement.node) {
-                learn(on, latency, keep);
+                // The mean of this node is the measure, so that a slow node does not make the class look skewed.
+                let on_node = Mean::load(on);
+                if on_node.weight > 0.0 {
+                    let is_outlier = ratio(latency, on_node.mean + waited) > OUTLIER_RATIO;
+                    add_sample(slot.outliers, f32::from(is_outlier), count, 1.0, now, time_constant);
+                }
+                learn(on, latency, count, keep);
             }
         };
         let own = self.claim_slot(statement.class, now, time_constant);
@@ -325,19 +343,6 @@ impl Model<'_> {
             sum(running.short_work, |row| count(row.short_work));
             sum(running.long_work, |row| count(row.long_work));
         }
-    }
-
-    /// Starts the warm-up of a node that came back, and resets its errors.
-    ///
-    /// A node comes back when it is attached, promoted, recovered or restarted.
-    pub fn start_warm_up(&self, node: NodeId, now: u64) {
-        let Some(measurements) = self.measurements(node) else { return };
-        let Some(running) = self.running(node) else { return };
-        for word in [measurements.recent_slowdown, measurements.errors, measurements.consecutive_errors] {
-            word.store(0, Ordering::Relaxed);
-        }
-        running.last_end.store(now, Ordering::Relaxed);
-        measurements.returned_at.store(now.max(1), Ordering::Relaxed);
     }
 }
 
