@@ -4,4 +4,5 @@ set -e
     sleep 1
 done
 chmod 700 "$PGDATA"
-exec postgres
+# By default, a standby would return to a restarted primary only after 5 s, and writes would wait for it.
+exec postgres -c wal_retrieve_retry_interval=500ms

@@ -68,6 +68,21 @@ fn unknown_extensions_and_closed_databases_are_named() {
 }
 
 #[test]
+fn short_retry_interval_is_recommended_with_standbys() {
+    let cluster = crate::harness::shared();
+    let report = |conf| {
+        let balancer = Balancer::prepare(Program::under_test(), conf);
+        let mut doctor = Command::new(own_tool("bctl"));
+        let output = doctor.args(["doctor", "--file"]).arg(balancer.conf_path()).output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    };
+    let text = report(Conf::drop_in(cluster));
+    assert!(text.contains("note: Set wal_retrieve_retry_interval = '500ms' on nodes 0, 1, 2,"), "{text}");
+    let text = report(Conf::drop_in(cluster).set("backend_clustering_mode", "raw"));
+    assert!(!text.contains("wal_retrieve_retry_interval"), "{text}");
+}
+
+#[test]
 fn immutable_functions_that_read_settings_are_named() {
     let cluster = crate::harness::shared();
     let database = cluster.database("doctor_immutable");

@@ -216,6 +216,7 @@ fn init_writes_a_configuration_that_works() {
         "{}",
         ran.err
     );
+    assert!(ran.err.contains("Set wal_retrieve_retry_interval = '500ms' on "), "{}", ran.err);
     for name in FILES {
         let mode = std::fs::metadata(site.path(name)).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode, 0o600, "{name}");

@@ -255,6 +255,12 @@ fn recipe_allows_a_switchover_and_may_be_repeated() {
     let secrets = |recipe: &Recipe| {
         ["pool_passwd", "rejoin.json"].map(|name| std::fs::read_to_string(recipe.path(name)).unwrap())
     };
+    for node in 0..2 {
+        assert_eq!(
+            recipe.site.cluster.on_node(node, "postgres", "SHOW wal_retrieve_retry_interval"),
+            "500ms"
+        );
+    }
     let before = secrets(&recipe);
     recipe.under_load(|recipe, _| eprintln!("{}", recipe.bctl("nodes promote 1 --yes"))).assert_durable();
     assert_eq!(recipe.settle(), 1);

@@ -385,6 +385,7 @@ mod interop {
         cluster.on_primary("postgres", "INSERT INTO t VALUES ('while it was away')");
         assert_eq!(recover(&conf, None), Ok(vec![1]));
         assert_recovered(&cluster);
+        assert_eq!(cluster.on_node(1, "postgres", "SHOW wal_retrieve_retry_interval"), "500ms");
 
         // A crashed standby is copied: pg_rewind would first shut it down cleanly, which writes a WAL record at a
         // position where the primary has written another one.

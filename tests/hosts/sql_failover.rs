@@ -38,6 +38,25 @@ fn switchover_without_scripts_rebuilds_no_server() {
     }
 }
 
+#[test]
+fn switchover_keeps_the_retry_interval_of_the_standby() {
+    let cluster = Cluster::private();
+    cluster.prepare("postgres", "CREATE TABLE t (n int)");
+    for (node, interval) in [(1, "300ms"), (2, "700ms")] {
+        let set = format!("ALTER SYSTEM SET wal_retrieve_retry_interval = '{interval}'");
+        cluster.on_node(node, "postgres", &set);
+        cluster.on_node(node, "postgres", "SELECT pg_reload_conf()");
+    }
+    let balancer = start(without_scripts(&cluster));
+    for node in [1, 2] {
+        tool(&balancer, &format!("pcp_promote_node {node}")).succeeded();
+        assert_one_cluster(&balancer, &cluster, node);
+    }
+    let intervals =
+        [0, 1, 2].map(|node| cluster.on_node(node, "postgres", "SHOW wal_retrieve_retry_interval"));
+    assert_eq!(intervals, ["300ms", "300ms", "700ms"]);
+}
+
 /// Each standby has inactive copies of the slots of the other nodes.
 #[test]
 fn replication_slots_move_to_the_new_primary() {

@@ -10,6 +10,7 @@ use super::servers::{Absent, FoundServer, numbered};
 use admin::incident::FEEDBACK_ADVICE;
 use admin::watch_report::install_command;
 use base::sys::host::is_own_address;
+use cluster::server_control::retry_interval;
 use state::config::{BackendSslmode, Config};
 
 /// Returns a line for each server.
@@ -66,6 +67,22 @@ pub(super) fn warnings(servers: &[FoundServer], absent: &[Absent], login: &Login
         );
     }
     text
+}
+
+/// Returns a notice about the servers that would be slow to return to a restarted primary.
+pub(super) fn slow_retries(servers: &mut [FoundServer], config: &Config) -> String {
+    // With a token, the next step is `rejoin --install`, which sets the interval.
+    let query = retry_interval::is_too_long_sql(config).filter(|_| config.rest_api_server_token.is_empty());
+    let Some(query) = query else { return String::new() };
+    let slow: Vec<String> =
+        servers.iter_mut().filter_map(|it| it.value(&query).map(|_| it.address.to_string())).collect();
+    if slow.is_empty() {
+        return String::new();
+    }
+    format!(
+        "NOTICE: standbys would be slow to reconnect to a restarted primary\nHINT: {}\n",
+        retry_interval::advise(&slow.join(", "))
+    )
 }
 
 /// Returns the steps after which failures and reboots need no person. `path`: the configuration file.

@@ -238,8 +238,9 @@ fn prepare(options: &Options, launch: &Launch) -> Result<(Plan, Option<Superuser
         files::check_absent(replaced.map(|(path, _)| path))?;
     }
     eprint!(
-        "{}{}",
+        "{}{}{}",
         advice::warnings(&found, &[], &login, &plan),
+        advice::slow_retries(&mut found, &plan.config),
         advice::privileges(&found[0], &login, &plan)
     );
     if options.has_urls() && !plan.rejects_own_role && plan.service.is_none() {

@@ -23,6 +23,7 @@ use super::{Options, Result, failed, hold, own_command, saved, say};
 use super::{others, primary::Primary};
 use crate::bctl::Instance;
 use base::sys::{file, other_process};
+use cluster::server_control::retry_interval;
 
 const MAX_SETUP_BYTES: u64 = 64 << 10;
 const NO_ANSWER: &str = "could not ask pgbalancer, which must be running";
@@ -197,11 +198,18 @@ fn prepare_server(options: &Options, server: &LocalServer, setup: &Setup) -> Res
     Ok(())
 }
 
-/// A rewind needs the WAL since the last common checkpoint on both servers.
+/// Sets the parameters for a rewind, which needs the WAL since the last common checkpoint on both servers, and lets the server
+/// return quickly to a primary that has restarted.
 fn set_parameters(server: &LocalServer) -> Result<()> {
     let mut lines = Vec::new();
     if server.setting("wal_log_hints")? != "on" {
         lines.push("wal_log_hints = 'on'".to_owned());
+    }
+    // `retry_interval` explains why a server with an archive keeps its interval.
+    if server.setting("wal_retrieve_retry_interval")? == retry_interval::DEFAULT
+        && server.setting("restore_command")?.is_empty()
+    {
+        lines.push(retry_interval::SETTING.to_owned());
     }
     if server.setting("wal_keep_size")? == "0" {
         let wanted: u64 = server

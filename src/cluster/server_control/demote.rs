@@ -47,6 +47,8 @@ impl ServerControl {
         let written = value(&mut primary, "SELECT pg_catalog.pg_current_wal_insert_lsn()");
         let written = written.map_err(|error| format!("node {old}: {error}"))?;
         self.clear_recovery_targets(&mut primary, old).map_err(|failure| failure.text)?;
+        super::retry_interval::inherit(&mut primary, &mut standby)
+            .map_err(|error| format!("could not copy wal_retrieve_retry_interval to node {old}: {error}"))?;
         self.point_old_primary(&mut primary, old, new, None).map_err(|failure| failure.text)?;
         let senders = Senders::drain(self.connect(old)?, &mut standby);
         let senders =

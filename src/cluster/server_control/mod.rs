@@ -14,6 +14,7 @@ mod reconcile;
 mod recovery_targets;
 mod replace;
 mod restart;
+pub mod retry_interval;
 mod senders;
 mod servers;
 mod slots;

@@ -204,6 +204,7 @@ fn diagnose_loaded(
     notes.extend(ties::notes(&instance.statements));
     notes.extend(instance.saturation.clone());
     notes.extend(replication::feedback_notes(config, &facts));
+    notes.extend(replication::retry_note(&facts));
     notes.extend(replication::receiver_notes(&facts, &instance));
     if checks_hardening {
         notes.extend(files::short_lived_certificates(config));

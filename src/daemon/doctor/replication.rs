@@ -9,6 +9,7 @@ use admin::incident::FEEDBACK_ADVICE;
 use base::sys::{clock, host};
 use base::types::NodeId;
 use cluster::probe::{Answer, CheckedNode, Reply, Rules, Tracker};
+use cluster::server_control::retry_interval;
 use cluster::succession::{Advice, Election, Obstacle, Policy, Refusal, Sides, Successor, rebuild_commands};
 use state::config::{Backend, ClusteringMode, Config, LogStandbyDelay};
 use state::shm::{EventKind, Leadership, NodeStatus, PgRole, Probe, Standing};
@@ -141,6 +142,14 @@ pub(super) fn feedback_notes(config: &Config, facts: &[ServerFacts]) -> Vec<Stri
         )
     };
     standbys.map(note).collect()
+}
+
+/// Returns a note about the servers that would be slow to return to a restarted primary.
+pub(super) fn retry_note(facts: &[ServerFacts]) -> Option<String> {
+    let slow: Vec<String> =
+        facts.iter().filter(|server| server.retries_slowly).map(|server| server.node.to_string()).collect();
+    let noun = if slow.len() == 1 { "node" } else { "nodes" };
+    (!slow.is_empty()).then(|| retry_interval::advise(&format!("{noun} {}", slow.join(", "))))
 }
 
 /// Returns a note for each slot of a receiver on the primary. pgbalancer cannot tell whether the receiver would create it again.

@@ -12,7 +12,7 @@ use base::tls::Validity;
 use base::types::NodeId;
 use cluster::probe::Answer;
 use cluster::probe::query::query_node_with_history;
-use cluster::server_control::recovery_targets_sql;
+use cluster::server_control::{recovery_targets_sql, retry_interval};
 use sql::quote_literal;
 use state::config::{Backend, Config, PoolMode};
 
@@ -85,6 +85,8 @@ pub(super) struct ServerFacts {
     pub(super) recovery_targets: Vec<(String, bool)>,
     /// True for a standby with `hot_standby_feedback = off`.
     pub(super) lacks_feedback: bool,
+    /// True if the server should have a shorter `wal_retrieve_retry_interval`.
+    pub(super) retries_slowly: bool,
     /// WAL files that `pgbalancer rejoin` has saved beside the data directory, and could not archive.
     pub(super) unarchived: Vec<String>,
     pub(super) data_directory: Option<String>,
@@ -131,6 +133,9 @@ pub(super) fn examine(config: &Config, backend: &Backend, accounts: &Accounts) -
                     let names: Vec<&str> =
                         accounts.of_node(backend.id).map(|account| account.user.as_str()).collect();
                     facts.read(&mut client, &names);
+                    facts.retries_slowly = retry_interval::is_too_long_sql(config).is_some_and(|sql| {
+                        client.rows(&sql, STEP_TIMEOUT).is_ok_and(|rows| !rows.is_empty())
+                    });
                     facts.databases = other_databases(&mut client);
                     databases.extend_from_slice(&facts.databases);
                 }
