@@ -36,10 +36,6 @@ TURN = 2
 CONNECTIONS, REQUESTS, THINKING = 8, 96, 0.005
 STATEMENTS = {b"read": b"SELECT abalance FROM pgbench_accounts WHERE aid = $1",
               b"write": b"UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = $1"}
-# The replication check asks for the same position, but in a longer query that also reads pg_db_role_setting.
-POSITION_QUERIES = """SELECT coalesce(sum(calls), 0), coalesce(sum(total_plan_time + total_exec_time), 0) FROM pg_stat_statements
-    WHERE query ~ 'pg_current_wal_insert_lsn' AND query !~ 'pg_db_role_setting'"""
-STATISTICS = ["shared_preload_libraries = pg_stat_statements"]
 # Inserts per second beside the busy readers. They go directly to the primary.
 INSERT_RATE = 1000
 # Seconds: the length of a stall, the time from one stall to the next, and the time in which a pooler may give memory back.
@@ -73,9 +69,9 @@ class Poolers(Programs):
             cells[name].append(turn(name))
         return cells
 
-    def position_queries(self):
-        """Returns the number of queries for the primary's WAL position, and the milliseconds of their planning and execution."""
-        return [float(value) for value in self.servers.value(POSITION_QUERIES).split("|")]
+    def position_queries(self, name):
+        """Returns the number of queries for WAL positions that one of our programs has sent to any server."""
+        return sum(row["queries"] for row in self.report("gain", name)["own_work"] if row["purpose"] == "wal_positions")
 
     def shop_clients(self, stack, name, script, count, protocol="simple"):
         port, roots = self.launch(stack, name)
@@ -123,20 +119,20 @@ def play_requests(poolers, sessions, keys):
 
 
 def measure_requests(poolers, names, parameters):
-    """Returns the round trips, the percentage of reads on the standby, the position queries of a request with their microseconds,
+    """Returns the round trips, the percentage of reads on the standby, the position queries of a request,
     and the microseconds of CPU time that a request costs the primary."""
     ports, sessions, keys = {}, {}, itertools.count(1, 7)
     primary, poolers.more = poolers.servers.pids()[:1], parameters
 
     def turn(name):
         def counters():
-            return [*(poolers.read_counts(ports[name]) if name != PEER else (0, 0)), *poolers.position_queries()]
+            return [*poolers.read_counts(ports[name]), poolers.position_queries(name)] if name != PEER else [0, 0, 0]
 
         before, cpu_before = counters(), cpu(primary)
         trips = play_requests(poolers, sessions[name], keys)
         used = cpu(primary) - cpu_before
-        on_primary, on_standby, queries, ms = growth(counters(), before)
-        return trips, 100 * on_standby / max(on_primary + on_standby, 1), queries / REQUESTS, ms * 1e3 / REQUESTS, used * 1e6 / REQUESTS
+        on_primary, on_standby, queries = growth(counters(), before)
+        return trips, 100 * on_standby / max(on_primary + on_standby, 1), queries / REQUESTS, used * 1e6 / REQUESTS
 
     with contextlib.ExitStack() as stack:
         relays = [poolers.launch(stack, "delay", [node])[0] for node in poolers.nodes[:2]]
@@ -155,20 +151,19 @@ def round_trips(poolers):
     unchecked = measure_requests(poolers, poolers.ours, ["read_after_write = off", "monotonic_reads = off"])
     yield "the same without `read_after_write` and `monotonic_reads`", 3, column(unchecked, 0)
     yield "requests with a standby: reads on the standby, %", 0, column(cells, 1, poolers.ours)
-    yield "requests with a standby: position queries on the primary per request", 2, column(cells, 2, poolers.ours)
-    yield "requests with a standby: their planning and execution per request, µs", 1, column(cells, 3, poolers.ours)
-    yield "requests with a standby: all CPU time of the primary per request, µs", 0, column(cells, 4)
+    yield "requests with a standby: position queries per request", 2, column(cells, 2, poolers.ours)
+    yield "requests with a standby: all CPU time of the primary per request, µs", 0, column(cells, 3)
 
 
 def busy_readers(poolers):
     ports, crowds, poolers.more = {}, {}, ["read_after_write = global"]
 
     def turn(name):
-        before, begin = [*poolers.position_queries(), *poolers.read_counts(ports[name])], time.monotonic()
+        before, begin = [poolers.position_queries(name), *poolers.read_counts(ports[name])], time.monotonic()
         crowds[name].turn(poolers.seconds)
         seconds = time.monotonic() - begin
-        queries, ms, *reads = growth([*poolers.position_queries(), *poolers.read_counts(ports[name])], before)
-        return 100 * sum(reads[1:]) / sum(reads), queries / seconds, ms / seconds
+        queries, *reads = growth([poolers.position_queries(name), *poolers.read_counts(ports[name])], before)
+        return 100 * sum(reads[1:]) / sum(reads), queries / seconds
 
     with contextlib.ExitStack() as stack:
         inserts = [f"{poolers.servers.bin}/pgbench", *poolers.servers.at(poolers.nodes[0]), "-n", "-c", "8", "-R", str(INSERT_RATE),
@@ -179,8 +174,7 @@ def busy_readers(poolers):
             crowds[name] = poolers.clients(stack, READS, ports[name])
         cells = poolers.measure_turns(poolers.ours, turn)
     yield "200 busy readers: reads on two standbys, %", 0, column(cells, 0)
-    yield "200 busy readers: position queries on the primary per second", 0, column(cells, 1)
-    yield "200 busy readers: their planning and execution per second, ms", 2, column(cells, 2)
+    yield "200 busy readers: position queries per second", 0, column(cells, 1)
 
 
 @contextlib.contextmanager
@@ -305,10 +299,7 @@ def restarts(poolers):
 
 @contextlib.contextmanager
 def three_servers(options):
-    with Servers(options.bin, options.cluster, 5, 2, [*applications.SETTINGS, *STATISTICS]) as servers:
-        for statement in ("CREATE EXTENSION pg_stat_statements", "ALTER SYSTEM SET pg_stat_statements.track_planning = on",
-                          "SELECT pg_reload_conf()"):
-            servers.sql(servers.ports[0], statement)
+    with Servers(options.bin, options.cluster, 5, 2, applications.SETTINGS) as servers:
         for statement in (EVENTS, "CHECKPOINT"):
             servers.sql(servers.ports[0], statement, "bench")
         servers.catch_up()
