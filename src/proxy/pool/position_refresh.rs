@@ -87,6 +87,7 @@ enum RefreshReason {
 }
 
 /// The query that a connection runs.
+#[derive(Default)]
 pub(super) struct PositionQuery {
     /// `None` on a standby.
     primary: Option<PrimaryState>,
@@ -340,7 +341,7 @@ impl Pool {
 
 impl PositionQuery {
     /// Reads messages; `None` if the connection cannot be used any more.
-    fn read(&mut self, connection: &mut ServerConn, mut bytes: &[u8]) -> Option<()> {
+    pub(super) fn read(&mut self, connection: &mut ServerConn, mut bytes: &[u8]) -> Option<()> {
         while let Some((header, message)) = connection.stream.next_whole(&mut bytes, MAX_MESSAGE).ok()? {
             let body = frame::body(&message);
             // A FunctionCallResponse has the length of the value before it, and a DataRow also the number of columns.
@@ -349,6 +350,9 @@ impl PositionQuery {
                     self.answer = String::from_utf8_lossy(body.get(4..)?).into()
                 }
                 backend::DATA_ROW => self.answer = String::from_utf8_lossy(body.get(6..)?).into(),
+                // After a reload, the server reports a changed setting only once, with its next answer. The shared statements of
+                // this connection may contain literals that were read with the old value, for example in the old time zone.
+                backend::PARAMETER_STATUS => connection.close_shared(0),
                 backend::READY_FOR_QUERY => {
                     connection.on_ready(backend::ready(body).ok()?);
                 }

@@ -274,11 +274,11 @@ impl Pool {
                         && self.slots().filter(|(_, connection)| is_opening(connection)).count()
                             >= concurrency
                 };
-                // A check of the catalog ends sooner than a login.
+                // A check of the catalog or a query for the WAL position ends sooner than a login.
                 let is_checked = |since| {
                     now < since + SLOW_LOGIN
                         && self.slots().any(|(_, it)| {
-                            it.holder == Some(Holder::CatalogCheck)
+                            matches!(it.holder, Some(Holder::CatalogCheck | Holder::PositionQuery))
                                 && it.node == node
                                 && it.key == *shared_pool.key()
                         })

@@ -192,6 +192,20 @@ impl PoolFixture {
 }
 
 #[test]
+fn changed_setting_in_the_answer_to_a_position_query_closes_shared_statements() {
+    let mut fixture = PoolFixture::new("127.0.0.1");
+    let slot = fixture.start_opening(1);
+    fixture.log_in(slot);
+    let connection = fixture.pool.held(slot);
+    connection.add_shared(7, 100);
+
+    let mut answer = Vec::new();
+    backend::put_parameter_status(&mut answer, b"TimeZone", b"America/Lima");
+    assert!(position_refresh::PositionQuery::default().read(connection, &answer).is_some());
+    assert!(connection.shared_statements.is_empty());
+}
+
+#[test]
 fn connection_is_reused_only_for_the_same_user() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     let slot = fixture.open_idle(0);
