@@ -175,12 +175,17 @@ impl Primary {
             constant(slot)
         );
         let create = format!("CREATE_REPLICATION_SLOT \"{slot}\" PHYSICAL RESERVE_WAL");
-        match self.login.query(server, &sql)?.as_str() {
+        let created = match self.login.query(server, &sql)?.as_str() {
             "ready" => return Ok(false),
             "used" => return Err(format!("replication slot \"{slot}\" is in use on {}", self.address)),
-            "empty" => login.run(server, &[&format!("DROP_REPLICATION_SLOT \"{slot}\""), &create])?,
-            _ => login.run(server, &[&create])?,
+            "empty" => login.run(server, &[&format!("DROP_REPLICATION_SLOT \"{slot}\""), &create]),
+            _ => login.run(server, &[&create]),
         };
+        // Shortly after a failover, pgbalancer creates the same slot on the new primary. If it was faster, we use its slot.
+        if created.is_err() && self.login.query(server, &sql).is_ok_and(|state| state == "ready") {
+            return Ok(false);
+        }
+        created?;
         say(&format!("created replication slot \"{slot}\" on {}", self.address));
         Ok(true)
     }
