@@ -44,7 +44,7 @@ fn write_without_the_channel(real: &[usize]) {
     start(&mut all);
     all.iter().for_each(|member| _ = connect(member).query(WRITE).succeeded());
     for line in ["pcp_detach_node 2", "pcp_attach_node 2"] {
-        pcp::debian_tool(&all[0], line).succeeded();
+        pcp::after_failover(&all[0], || pcp::debian_tool(&all[0], line)).succeeded();
         wait::until_true("the status", || (pcp::node(&all[0], 2)[2] == "3") == line.contains("detach"));
     }
     all[1..].iter_mut().for_each(Balancer::stop);

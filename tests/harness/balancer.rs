@@ -228,6 +228,11 @@ impl Balancer {
         balancer
     }
 
+    /// True if this instance runs pgpool-II.
+    pub(crate) fn is_pgpool(&self) -> bool {
+        matches!(self.program, Program::Pgpool(_))
+    }
+
     /// Starts the program and waits only until it reports that it has started.
     pub(crate) fn start_unready(conf: Conf) -> Balancer {
         Balancer::start_program(Program::under_test(), conf, &[])

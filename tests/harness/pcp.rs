@@ -31,8 +31,7 @@ pub(crate) const PASSWORD: &str = "operator_secret";
 /// pcp.conf with the user; the digits are the MD5 hash of the password.
 pub(crate) const CONF: (&str, &str) = ("pcp.conf", "# users\noperator:e627748cbde4b7f6884323adf5981000\n");
 
-/// Runs a tool with these arguments; the password is in a file.
-/// Runs a tool of pgbalancer.
+/// Runs a tool of pgbalancer with these arguments; the password is in a file.
 pub(crate) fn tool(balancer: &Balancer, line: &str) -> CommandOutput {
     run(&mut logged_in(&own_tools(), balancer, line))
 }
@@ -78,9 +77,21 @@ pub(crate) fn tool_from(tools: &Path, balancer: &Balancer, line: &str, password:
     command
 }
 
+/// Sends a request that may follow a failover, a detach or an attach.
+///
+/// pgpool-II restarts its PCP process about a second after each of these, which breaks the connections that are open just then.
+/// Such a request is sent again. pgbalancer must never break a connection, so it gets no second chance.
+pub(crate) fn after_failover(balancer: &Balancer, request: impl Fn() -> CommandOutput) -> CommandOutput {
+    wait::until("the PCP process", wait::LIMIT, || {
+        let output = request();
+        let is_broken = balancer.is_pgpool() && output.err.contains("unable to read data from socket");
+        (!is_broken).then_some(output)
+    })
+}
+
 /// Returns the fields that `pcp_node_info` prints for a node.
 pub(crate) fn node(balancer: &Balancer, id: usize) -> Vec<String> {
-    let line = tool(balancer, &format!("pcp_node_info {id}")).succeeded().out;
+    let line = after_failover(balancer, || tool(balancer, &format!("pcp_node_info {id}"))).succeeded().out;
     line.split_whitespace().map(str::to_owned).collect()
 }
 
