@@ -1,6 +1,7 @@
 //! Effects of EXECUTE on the session are those of the statement that it runs.
 
 use super::fixture::{Fixture, reads_on_node_1};
+use crate::harness::Client;
 
 #[test]
 fn execute_among_other_statements_keeps_its_effects() {
@@ -319,5 +320,59 @@ fn name_is_known_even_if_its_statement_cannot_be_prepared_again() {
             }
             client.query("ROLLBACK").succeeded();
         }
+    }
+}
+
+/// Returns a client with the statement `s`, which reads `t`. Only node 1 has that statement.
+fn client_with_statement(fixture: &Fixture) -> Client {
+    let mut client = fixture.client();
+    client.parse("s", "SELECT n FROM t").describe('S', "s").sync().send().read_until_ready().succeeded();
+    client
+}
+
+#[test]
+fn execute_uses_the_search_path_that_its_query_has_set() {
+    let fixture = Fixture::new("path_of_execute", reads_on_node_1);
+    let mut clients: Vec<_> = (0..5).map(|_| client_with_statement(&fixture)).collect();
+    fixture.cluster.prepare(
+        &fixture.database,
+        "CREATE SCHEMA alice; CREATE TABLE alice.t AS SELECT 7 AS n; ALTER TABLE t ALTER n TYPE bigint;
+         GRANT USAGE ON SCHEMA alice TO alice; GRANT SELECT ON alice.t TO alice",
+    );
+    for (before, sql) in [
+        ("SELECT 1", "SET search_path = alice"),
+        ("SELECT 1", "SET ROLE alice"),
+        ("BEGIN; UPDATE t SET n = n", "SET LOCAL search_path = alice"),
+        ("SET search_path = alice; COMMIT; BEGIN; SET search_path = nowhere", "ROLLBACK"),
+        ("SET search_path = alice; COMMIT; BEGIN; SET LOCAL search_path = public", "COMMIT"),
+    ] {
+        let mut client = clients.pop().unwrap();
+        client.run(&[before]);
+        let reply = client.query(&format!("/*NO LOAD BALANCE*/ {sql}; EXECUTE s")).succeeded();
+        assert_eq!(reply.value().as_deref(), Some("7"), "{sql}");
+        client.run(&["ROLLBACK"]);
+    }
+}
+
+#[test]
+fn statements_before_an_execute_run_even_if_its_statement_cannot_be_prepared() {
+    let fixture = Fixture::new("before_failed_copy", reads_on_node_1);
+    let mut client = client_with_statement(&fixture);
+    client.run(&["SET search_path = nowhere", "BEGIN", "INSERT INTO public.t VALUES (2)"]);
+    let reply = client.query("INSERT INTO public.t VALUES (3); COMMIT; EXECUTE s");
+    assert_eq!(reply.error_code(), "42P01");
+    assert_eq!(reply.tags(), ["INSERT 0 1", "COMMIT"]);
+    assert_eq!(client.query_value("/*NO LOAD BALANCE*/ SELECT sum(n) FROM public.t"), "6");
+}
+
+#[test]
+fn outdated_statement_keeps_its_name_until_its_query_replaces_it() {
+    let fixture = Fixture::new("replaced_in_query", reads_on_node_1);
+    let clients = ["DEALLOCATE s", "DEALLOCATE ALL"].map(|sql| (client_with_statement(&fixture), sql));
+    fixture.cluster.prepare(&fixture.database, "ALTER TABLE t ALTER n TYPE bigint");
+    for (mut client, deallocate) in clients {
+        let replace = "PREPARE s AS SELECT 5; EXECUTE s";
+        assert_eq!(client.query(replace).error_code(), "42P05");
+        assert_eq!(client.query_value(&format!("{deallocate}; {replace}")), "5");
     }
 }

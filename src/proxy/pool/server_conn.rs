@@ -47,7 +47,7 @@ pub enum InternalQuery {
     ApplicationName,
     /// Reads the catalog; the first column of the first row is kept.
     CatalogQuery,
-    /// Begins or ends the savepoint around a catalog query.
+    /// Begins or ends the savepoint around a catalog query, or around the copy of a prepared statement.
     Savepoint,
     /// Removes what other sessions have left.
     Discard(Leftover),

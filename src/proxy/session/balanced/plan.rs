@@ -6,6 +6,7 @@
 //! A *plain* statement changes no session state, and leaves none on its connection. Only plain statements have a cached
 //! route, which replaces the routing rules and lets the statement skip most other steps.
 
+use std::collections::HashSet;
 use std::rc::Rc;
 
 use super::Balanced;
@@ -363,9 +364,16 @@ impl Balanced {
         } else if copies.prepare_listed_statements(ctx, core, node, query) {
             return true;
         }
-        let executed = executed_statements(&core.state, query);
-        for statement in query.statements.iter().chain(executed.iter().flat_map(|inner| &inner.statements)) {
-            let Some(name) = statement.prepared_name() else { continue };
+        let executed: Vec<_> = query.statements.iter().map(|it| executed_by(&core.state, it)).collect();
+        let statements = in_order_of_execution(query, &executed);
+        let mut named = HashSet::new();
+        for (at, statement) in statements.iter().enumerate() {
+            if matches!(statement.kind, Kind::Deallocate(None)) {
+                break;
+            }
+            // Only the first use of a name needs the session's statement. After PREPARE or DEALLOCATE, the name has another
+            // meaning, or the query has failed.
+            let Some(name) = statement.prepared_name().filter(|name| named.insert(*name)) else { continue };
             let name = &*core.state.gucs().encoding().name(name);
             let replaced = with_values.iter().find(|it| it.name() == name);
             let prepared = replaced.or(core.state.prepared().statements().get(name)).cloned();
@@ -434,7 +442,10 @@ impl Balanced {
             if let Some(recovery) = &recovery {
                 core.run_on(ctx, node, recovery, InternalQuery::FailTransaction);
             }
-            copies.prepare_separately(ctx, core, node, prepared, is_executed);
+            // The server accepts several statements only in a simple query.
+            let is_script = !may_describe && query.single().is_none();
+            let earlier = if is_script { &statements[..at] } else { &[] };
+            copies.prepare_separately(ctx, core, node, prepared, is_executed, earlier);
             if recovery.is_some() {
                 core.servers.fail_on(ctx, node);
             }
@@ -444,13 +455,24 @@ impl Balanced {
     }
 }
 
-/// Returns the prepared statements that a query executes. They may be a PREPARE or DEALLOCATE themselves.
-fn executed_statements(state: &ServerState, query: &ParsedQuery) -> Vec<Rc<ParsedQuery>> {
-    let executed = query.statements.iter().filter_map(|statement| match &statement.kind {
-        Kind::Execute(name) => state.prepared().statements().get(&state.gucs().encoding().name(name)),
-        _ => None,
-    });
-    executed.map(|prepared| Rc::clone(prepared.query())).collect()
+/// Returns the prepared statement that an EXECUTE runs. It may be a PREPARE or DEALLOCATE itself.
+fn executed_by(state: &ServerState, statement: &Statement) -> Option<Rc<ParsedQuery>> {
+    let Kind::Execute(name) = &statement.kind else { return None };
+    let prepared = state.prepared().statements().get(&state.gucs().encoding().name(name))?;
+    Some(Rc::clone(prepared.query()))
+}
+
+/// Returns the statements of a query, each followed by its entry in `executed`.
+fn in_order_of_execution<'a>(
+    query: &'a ParsedQuery,
+    executed: &'a [Option<Rc<ParsedQuery>>],
+) -> Vec<&'a Statement> {
+    let mut statements = Vec::new();
+    for (statement, inner) in query.statements.iter().zip(executed) {
+        statements.push(statement);
+        statements.extend(inner.iter().flat_map(|inner| &inner.statements));
+    }
+    statements
 }
 
 /// Returns the SQL that lets a server prepare statements in a failed transaction. The caller must then fail the transaction

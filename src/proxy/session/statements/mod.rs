@@ -22,7 +22,7 @@ use crate::session::core::state::ServerState;
 use crate::session::on_demand::OnDemand;
 use crate::session::prepared::{PrepareSource, Prepared, may_have_literals};
 use base::types::NodeId;
-use base::wire::backend;
+use base::wire::backend::{self, TxStatus};
 use known_types::{Descriptions, query_types};
 use messages::put_prepare;
 use routing::route::WriteKind;
@@ -74,20 +74,40 @@ pub(crate) struct JustParsed {
 
 impl StatementCopies {
     /// Prepares a statement on a node without outstanding requests. Unless it `is_executed`, only its name is taken.
+    ///
+    /// `earlier` has the statements of the client's query that will run before the one that needs the copy.
     pub(crate) fn prepare_separately(
         &mut self,
         ctx: &mut Ctx<'_>,
-        core: &Core,
+        core: &mut Core,
         node: NodeId,
         prepared: Rc<Prepared>,
         is_executed: bool,
+        earlier: &[&Statement],
     ) {
         if !is_executed {
             reserve_name(ctx, &core.servers, node, &prepared);
         }
+        let is_preceded = is_executed && !earlier.is_empty();
+        let path_sql = if is_preceded { core.state.path_sql_after(ctx, earlier) } else { None };
         let backend = core.servers.connection(ctx.pool, node);
+        // A copy that fails must not abort the transaction yet, because the earlier statements still have to run, and one of
+        // them may be COMMIT. The savepoint also undoes `path_sql`. If the transaction has failed on this node, the caller
+        // aborts it again after the copy, which has the same effect.
+        let has_savepoint = is_preceded
+            && backend.tx != TxStatus::Failed
+            && core.state.transaction().is_some_and(|tx| {
+                tx.failed_on() != Some(node)
+                    && core.servers.attached_server(node).is_some_and(|link| link.has_transaction(tx))
+            });
         let name = prepared.name();
         let mut out = Vec::new();
+        if has_savepoint {
+            backend.put_hidden_execution(&mut out, b"SAVEPOINT pgbalancer_copy", None);
+        }
+        if let Some(sql) = path_sql {
+            backend.put_hidden_execution(&mut out, sql.as_bytes(), None);
+        }
         if is_executed {
             put_prepare(
                 backend,
@@ -103,6 +123,11 @@ impl StatementCopies {
             }
         }
         backend.put_hidden_sync(&mut out, InternalQuery::Prepare);
+        if has_savepoint {
+            // Prepared statements survive a rollback.
+            let sql = b"ROLLBACK TO pgbalancer_copy; RELEASE pgbalancer_copy";
+            backend.put_query(&mut out, sql, InternalQuery::Savepoint);
+        }
         ctx.wire.send(backend.conn, &out);
         self.preparing = Some(prepared);
     }

@@ -86,7 +86,7 @@ impl GucVersion {
 }
 
 /// The settings of a session, oldest first.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct GucTracker {
     /// `client_encoding`, as the server has reported it.
     pub(super) encoding: ClientEncoding,
@@ -519,7 +519,7 @@ fn rebuild(kind: &Kind, encoding: ClientEncoding) -> String {
     }
 }
 
-fn set_config(name: &str, value: &str, local: bool, encoding: ClientEncoding) -> String {
+pub(super) fn set_config(name: &str, value: &str, local: bool, encoding: ClientEncoding) -> String {
     let quoted =
         |text: &str| if text.is_ascii() { quote_literal(text) } else { encoding.sql_expression(text) };
     format!("SELECT pg_catalog.set_config({}, {}, {local})", quoted(name), quoted(value))

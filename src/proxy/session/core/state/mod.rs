@@ -7,6 +7,7 @@ mod application_name;
 mod code;
 mod database_rights;
 mod executed_statements;
+mod expected_path;
 mod guc;
 mod lock_proof;
 mod name_set;
@@ -86,6 +87,7 @@ pub(crate) struct ServerState {
 }
 
 /// State that a rollback restores.
+#[derive(Clone)]
 struct Savepoint {
     /// Empty for BEGIN.
     name: Box<str>,
