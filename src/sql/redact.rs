@@ -1,28 +1,54 @@
 //! Comments of a text, and the text without its literals, for traces and statistics.
 
+use std::borrow::Cow;
+
 use super::ParseOutcome;
 use super::fingerprint::{is_before_value, is_value_word};
-use super::tokens::token_end;
+use super::tokens::{Mark, any_of, first_byte, is_letter, is_name_byte, token_end};
 
-/// Returns the tokens of a text. If a quote or comment is not closed, the last one is the rest of the text.
-fn tokens(text: &str) -> impl Iterator<Item = &str> {
-    // So high that closing parentheses without an opening one are no error.
-    let mut at = 0;
-    let mut depth = text.len();
+/// Splits the first token off a text. If a quote or comment is not closed, the token is the whole text.
+///
+/// `marks` is only a buffer for `token_end`.
+fn split_token<'a>(text: &'a str, marks: &mut Vec<Mark>) -> Option<(&'a str, &'a str)> {
+    marks.clear();
+    let length = match text.as_bytes().first()? {
+        // A closing parenthesis without an opening one is no error here.
+        b' ' | b',' | b'.' | b'=' | b')' => 1,
+        _ => token_end(text, 0, &mut 0, marks).unwrap_or(text.len()),
+    };
+    text.split_at_checked(length)
+}
+
+/// Returns the tokens of a text.
+fn tokens(mut text: &str) -> impl Iterator<Item = &str> {
     let mut marks = Vec::new();
     std::iter::from_fn(move || {
-        let rest = text.get(at..).filter(|rest| !rest.is_empty())?;
-        if matches!(rest.as_bytes()[0], b' ' | b',' | b'.' | b'=') {
-            at += 1;
-            return rest.get(..1);
-        }
-        // Marks of the tokens are not needed.
-        marks.clear();
-        let end = token_end(text, at, &mut depth, &mut marks).unwrap_or(text.len());
-        let token = rest.get(..end - at)?;
-        at = end;
+        let (token, rest) = split_token(text, &mut marks)?;
+        text = rest;
         Some(token)
     })
+}
+
+/// Splits a text before the first token that may be a literal, a comment or the word SET.
+///
+/// Most of a statement consists of other words and signs. Copying them in one piece is much faster than judging each of them.
+fn split_plain_start(text: &str) -> (&str, &str) {
+    let mut rest = text.as_bytes();
+    loop {
+        rest = match rest {
+            [] | [b'0'..=b'9' | b'\'' | b'"' | b'$' | b'-' | b'/', ..] | [b'e' | b'E', b'\'', ..] => break,
+            [first, ..] if is_letter(*first) => {
+                let (word, behind) =
+                    rest.split_at(rest.iter().take_while(|byte| is_name_byte(**byte)).count());
+                if is_value_word(word) || word.eq_ignore_ascii_case(b"set") {
+                    break;
+                }
+                behind
+            }
+            [_, behind @ ..] => behind,
+        };
+    }
+    text.split_at_checked(text.len() - rest.len()).unwrap_or(("", text))
 }
 
 fn is_comment(token: &str) -> bool {
@@ -39,7 +65,9 @@ pub fn without_literals(text: &str) -> String {
     let mut result = String::with_capacity(text.len());
     let mut is_number = false;
     let mut has_set = false;
-    for token in tokens(text) {
+    let mut rest = text;
+    let mut marks = Vec::new();
+    while let Some((token, behind)) = split_token(rest, &mut marks) {
         has_set |= token.eq_ignore_ascii_case("set");
         let is_digit = token.as_bytes().first().is_some_and(u8::is_ascii_digit);
         // Exponents, fractions and other bases belong to a number. Parameters such as `$1` stay.
@@ -64,6 +92,9 @@ pub fn without_literals(text: &str) -> String {
         if is_string(token) && !token.starts_with('$') && token.contains("\\'") {
             break;
         }
+        let plain;
+        (plain, rest) = if is_number { ("", behind) } else { split_plain_start(behind) };
+        result.push_str(plain);
     }
     if has_set { without_setting_values(result.trim()) } else { result.trim().to_owned() }
 }
@@ -111,11 +142,17 @@ fn without_setting_values(text: &str) -> String {
 
 /// Returns a text without literals in one line of at most `max` bytes.
 pub fn summary(text: &[u8], parse: ParseOutcome, max: usize) -> String {
-    let text = without_literals(&String::from_utf8_lossy(text));
+    // The strict check of UTF-8 is several times faster than the lossy conversion.
+    let text = str::from_utf8(text).map_or_else(|_| String::from_utf8_lossy(text), Cow::Borrowed);
+    let text = without_literals(&text);
     if parse == ParseOutcome::Failed {
         // Literals may have wrong quotes.
         let command = text.split(|letter: char| !letter.is_ascii_alphabetic()).next().unwrap_or_default();
         return shorten(&format!("{command} ... (not parsed)"), max);
+    }
+    let is_one_line = first_byte(text.as_bytes(), |block| any_of(block, b"\t\n\x0c\r")).is_none();
+    if is_one_line && text.len() <= max && !text.contains("  ") {
+        return text;
     }
     let mut line = String::with_capacity(text.len());
     for word in text.split_ascii_whitespace() {

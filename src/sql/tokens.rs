@@ -101,13 +101,25 @@ pub(super) fn token_end(text: &str, at: usize, depth: &mut usize, found: &mut Ve
     Some(at + length)
 }
 
-fn is_letter(byte: u8) -> bool {
+#[inline]
+pub(super) fn is_letter(byte: u8) -> bool {
     byte.is_ascii_alphabetic() || byte == b'_' || byte >= 0x80
 }
 
 #[inline]
 pub(super) fn is_name_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$') || !byte.is_ascii()
+    // Several scans ask this for nearly each byte of a new text, and a table needs no branches.
+    static NAME_BYTES: [bool; 256] = {
+        let mut table = [false; 256];
+        let mut byte = 0;
+        while byte < table.len() {
+            table[byte] =
+                matches!(byte as u8, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b'$' | 0x80..);
+            byte += 1;
+        }
+        table
+    };
+    NAME_BYTES[usize::from(byte)]
 }
 
 /// Returns the position of the first matching byte. `matches` sets all bits of the matching bytes of a block, and matches no zero.
