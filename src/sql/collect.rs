@@ -3,8 +3,6 @@
 //! The walk keeps its own list of nodes instead of recursion, so no text can exhaust the stack. Statements
 //! that are too deep or name too many objects are refused, and then count as writes.
 
-use std::collections::BTreeSet;
-
 use foldhash::HashSet;
 
 use super::classify::constant;
@@ -21,6 +19,8 @@ const MAX_DEPTH: usize = 1000;
 const MAX_NAMES: usize = 1000;
 /// Number of scans, or of choices of rows, above which they are not examined.
 const MAX_CHOICES: usize = 8;
+/// Number of nodes or names that a usual statement does not exceed in one list.
+const SHORT_LIST: usize = 16;
 
 /// Error: the statement is too deep or names too many objects.
 #[derive(Debug)]
@@ -153,12 +153,9 @@ fn is_advisory_lock_function(function: &str) -> bool {
 
 /// Returns a name given as a list of its parts.
 pub(super) fn qualified_name(parts: &NodeList) -> Option<Name> {
-    let parts: Vec<&str> = parts.iter().filter_map(Node::as_str).collect();
-    match parts.as_slice() {
-        [.., schema, name] => Some(Name::new(Some(schema), name)),
-        [name] => Some(Name::new(None, name)),
-        [] => None,
-    }
+    let mut parts = parts.iter().filter_map(Node::as_str);
+    let name = parts.next_back()?;
+    Some(Name::new(parts.next_back(), name))
 }
 
 /// True if a relation created with this name is temporary.
@@ -183,8 +180,8 @@ struct Walk<'a, 's> {
     /// CTEs found so far, each with the index of the one that was visible before it.
     ctes: Vec<(Option<usize>, &'a str)>,
     seen: Seen,
-    /// Operators, types and columns, with their schemas.
-    mentions: BTreeSet<(Access, Option<&'a str>, &'a str)>,
+    /// Operators, types and columns, with their schemas. Duplicates are removed at the end of the walk.
+    mentions: Vec<(Access, Option<&'a str>, &'a str)>,
     /// Number of SELECTs found so far, and true if one may return another number of rows than one.
     selects: usize,
     rows_unknown: bool,
@@ -193,25 +190,36 @@ struct Walk<'a, 's> {
     signals_pid: bool,
 }
 
-/// Names already in the statement, to list each once without searching the lists.
+/// Copies of the statement's lists of names, for [`add_once`].
 #[derive(Default)]
 struct Seen {
     relations: HashSet<Name>,
     functions: HashSet<Name>,
 }
 
+/// Adds a name to a list that lacks it. Only a long list is copied to `seen`, since a short one is faster to search.
+fn add_once(name: Name, list: &mut Vec<Name>, seen: &mut HashSet<Name>) {
+    let is_new = if list.len() < SHORT_LIST {
+        !list.contains(&name)
+    } else {
+        if seen.is_empty() {
+            seen.extend(list.iter().cloned());
+        }
+        seen.insert(name.clone())
+    };
+    if is_new {
+        list.push(name);
+    }
+}
+
 impl<'a, 's> Walk<'a, 's> {
     fn new(found: &'s mut Statement) -> Self {
-        let seen = Seen {
-            relations: found.relations.iter().cloned().collect(),
-            functions: found.functions.iter().cloned().collect(),
-        };
         Walk {
             found,
-            todo: Vec::new(),
+            todo: Vec::with_capacity(SHORT_LIST),
             ctes: Vec::new(),
-            seen,
-            mentions: BTreeSet::new(),
+            seen: Seen::default(),
+            mentions: Vec::with_capacity(SHORT_LIST),
             selects: 0,
             rows_unknown: false,
             pid: Node::None,
@@ -231,6 +239,8 @@ impl<'a, 's> Walk<'a, 's> {
             self.note_mentions(node);
             self.visit(node, place);
         }
+        self.mentions.sort_unstable();
+        self.mentions.dedup();
         self.found
             .mentions
             .extend(self.mentions.iter().map(|(access, schema, name)| (*access, Name::new(*schema, name))));
@@ -247,7 +257,7 @@ impl<'a, 's> Walk<'a, 's> {
     }
 
     fn names(&self) -> usize {
-        self.seen.relations.len() + self.seen.functions.len() + self.ctes.len()
+        self.found.relations.len() + self.found.functions.len() + self.ctes.len()
     }
 
     fn visit(&mut self, node: Node<'a>, place: Place<'a>) {
@@ -320,7 +330,7 @@ impl<'a, 's> Walk<'a, 's> {
 
     fn mention(&mut self, access: Access, mut parts: impl DoubleEndedIterator<Item = &'a str>) {
         if let Some(name) = parts.next_back() {
-            self.mentions.insert((access, parts.next_back(), name));
+            self.mentions.push((access, parts.next_back(), name));
         }
     }
 
@@ -457,9 +467,7 @@ impl<'a, 's> Walk<'a, 's> {
     }
 
     fn relation(&mut self, name: Name) {
-        if self.seen.relations.insert(name.clone()) {
-            self.found.relations.push(name);
-        }
+        add_once(name, &mut self.found.relations, &mut self.seen.relations);
     }
 
     fn function(&mut self, call: &'a nodes::FuncCall) {
@@ -481,9 +489,7 @@ impl<'a, 's> Walk<'a, 's> {
                 name => count_advisory_lock(name, &mut self.found.advisory),
             }
         }
-        if self.seen.functions.insert(name.clone()) {
-            self.found.functions.push(name);
-        }
+        add_once(name, &mut self.found.functions, &mut self.seen.functions);
     }
 
     /// Records constants or a parameter as the IDs of processes that the statement signals.
@@ -516,4 +522,15 @@ fn constant_pids(node: Node<'_>) -> Vec<i32> {
 /// True for a column `pid`, as in `pg_stat_activity`.
 fn is_pid(node: Node<'_>) -> bool {
     matches!(node, Node::ColumnRef(column) if column.fields().iter().next_back().and_then(Node::as_str) == Some("pid"))
+}
+
+#[test]
+fn names_are_listed_once_in_short_and_long_lists() {
+    for count in [1, SHORT_LIST - 1, SHORT_LIST, SHORT_LIST + 1, 3 * SHORT_LIST] {
+        let names: Vec<_> = (0..count).map(|number| Name::new(None, &format!("n{number}"))).collect();
+        let items: Vec<_> = names.iter().chain(&names).map(|name| format!("{name}, {name}()")).collect();
+        let query = crate::parse_query(&format!("SELECT 1 FROM {}", items.join(", ")));
+        let statement = query.single().unwrap();
+        assert_eq!((&statement.relations, &statement.functions), (&names, &names));
+    }
 }

@@ -150,6 +150,10 @@ pub(crate) fn with_statements<T>(text: &str, read: impl FnOnce(&[Node<'_>]) -> T
 /// `node` must be an expression, a list or one of SELECT, INSERT, UPDATE, DELETE, MERGE: the library's
 /// walker supports no others.
 pub(crate) fn children<'a>(node: Node<'a>, mut each: impl FnMut(Node<'a>)) {
+    // About half of all nodes are such leaves, and each call of the walker sets up PostgreSQL's error handling.
+    if matches!(node, Node::ColumnRef(_) | Node::A_Const(_) | Node::ParamRef(_)) {
+        return;
+    }
     let _: Option<()> = walk_manual(node, |child| match child {
         // Lists of lists (VALUES) are never deeper than the grammar builds them, so descending is safe.
         Node::NodeList(_) => Recurse::yes(),
