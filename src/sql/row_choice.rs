@@ -279,14 +279,16 @@ impl<'a> FromClause<'a> {
                     if it.kind == A_Expr_Kind::AEXPR_OP
                         && it.name().iter().filter_map(Node::as_str).eq(["="]) =>
                 {
-                    for (side, other) in [(it.lexpr(), it.rexpr()), (it.rexpr(), it.lexpr())] {
-                        let other =
-                            if is_exact_value(other) { Some(None) } else { self.column(other).map(Some) };
-                        if let Some(column) = self.column(side)
-                            && let Some(other) = other
-                        {
-                            equalities.push(Equality { column, other, tables: tables.clone() });
+                    let mut add =
+                        |column, other| equalities.push(Equality { column, other, tables: tables.clone() });
+                    match (self.column(it.lexpr()), self.column(it.rexpr())) {
+                        (Some(left), Some(right)) => {
+                            add(left.clone(), Some(right.clone()));
+                            add(right, Some(left));
                         }
+                        (Some(column), None) if is_exact_value(it.rexpr()) => add(column, None),
+                        (None, Some(column)) if is_exact_value(it.lexpr()) => add(column, None),
+                        _ => {}
                     }
                 }
                 _ => {}
@@ -298,16 +300,25 @@ impl<'a> FromClause<'a> {
     /// Returns the column that an expression names; `None` also for a table of an outer query.
     fn column(&self, node: Node<'_>) -> Option<Column> {
         let Node::ColumnRef(column) = node else { return None };
-        let parts: Vec<&str> = column.fields().iter().map(Node::as_str).collect::<Option<_>>()?;
-        let (name, qualifier) = parts.split_last()?;
-        let is_meant = |range: &&nodes::RangeVar| match (qualifier, range.alias()) {
-            ([table], Some(alias)) => alias.aliasname() == Some(*table),
-            ([table], None) => range.relname() == Some(*table),
-            ([schema, table], None) => range.schemaname() == Some(*schema) && range.relname() == Some(*table),
-            _ => false,
+        let mut parts = column.fields().iter();
+        let name = parts.next_back()?.as_str()?;
+        let table = match (parts.next_back(), parts.next_back(), parts.next_back()) {
+            (None, ..) => None,
+            (Some(table), None, _) => Some(self.table_position(None, table.as_str()?)?),
+            (Some(table), Some(schema), None) => {
+                Some(self.table_position(Some(schema.as_str()?), table.as_str()?)?)
+            }
+            _ => return None,
         };
-        let table = if qualifier.is_empty() { None } else { Some(self.ranges.iter().position(is_meant)?) };
-        Some(Column { table, name: Box::from(*name) })
+        Some(Column { table, name: Box::from(name) })
+    }
+
+    /// Returns the index of the table that the qualifier of a column names.
+    fn table_position(&self, schema: Option<&str>, table: &str) -> Option<usize> {
+        self.ranges.iter().position(|range| match range.alias() {
+            Some(alias) => schema.is_none() && alias.aliasname() == Some(table),
+            None => range.relname() == Some(table) && (schema.is_none() || range.schemaname() == schema),
+        })
     }
 
     /// Like `column`, for ORDER BY. There the name of a result column comes first, as in `SELECT day AS id`.
