@@ -39,6 +39,8 @@ type SimilarTexts = Vec<(Template, Rc<ParsedQuery>)>;
 struct Candidate {
     query: Rc<ParsedQuery>,
     hits: u8,
+    /// Its [`cost`], kept so that the eviction need not read the whole result again.
+    bytes: usize,
 }
 
 /// LRU cache, limited by number of entries and by bytes.
@@ -141,9 +143,9 @@ impl ParseCache {
         candidate.hits += 1;
         let query = Rc::clone(&candidate.query);
         if candidate.hits >= HITS_FOR_ADMISSION
-            && let Some((key, _)) = self.probation.pop_entry(key)
+            && let Some((key, candidate)) = self.probation.pop_entry(key)
         {
-            self.probation_bytes -= cost(&key, &query);
+            self.probation_bytes -= candidate.bytes;
             self.admit(key, Rc::clone(&query));
         }
         Some(query)
@@ -191,14 +193,15 @@ impl ParseCache {
         if self.evicted.contains(&*key) {
             return self.admit(key, query);
         }
-        self.probation_bytes += cost(&key, &query);
-        if let Some((key, replaced)) = self.probation.push(key, Candidate { query, hits: 0 }) {
-            self.probation_bytes -= cost(&key, &replaced.query);
+        let bytes = cost(&key, &query);
+        self.probation_bytes += bytes;
+        if let Some(replaced) = self.probation.put(key, Candidate { query, hits: 0, bytes }) {
+            self.probation_bytes -= replaced.bytes;
         }
         let max_bytes = (self.probation_places * BYTES_PER_PLACE).min(MAX_BYTES / 2);
         while self.probation.len() > self.probation_places || self.probation_bytes > max_bytes {
             let Some((old, candidate)) = self.probation.pop_lru() else { break };
-            self.probation_bytes -= cost(&old, &candidate.query);
+            self.probation_bytes -= candidate.bytes;
             self.evicted.add(&*old);
         }
     }
