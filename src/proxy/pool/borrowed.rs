@@ -6,9 +6,42 @@ use std::time::{Duration, Instant};
 use super::{Holder, Phase, Pool, ServerConn};
 use base::net::Transport;
 use base::types::{NodeId, PoolSlot};
+use base::wire::{backend, frame};
 
 /// Time after which a borrowed connection is closed, because its server does not answer.
 const TIME_LIMIT: Duration = Duration::from_secs(5);
+
+/// Longest message that is read. Apart from errors and notices, the longest expected one has the text of the catalog check.
+const MAX_MESSAGE: usize = 64 * 1024;
+
+impl ServerConn {
+    /// Reads a part of the response on a borrowed connection. Messages that concern the connection itself are handled here, and
+    /// `on_message` gets the type and the body of all others.
+    ///
+    /// Returns `None` if the connection cannot be used any more, because a message is invalid or `on_message` has refused it.
+    pub(super) fn read_borrowed(
+        &mut self,
+        mut bytes: &[u8],
+        mut on_message: impl FnMut(u8, &[u8]) -> Option<()>,
+    ) -> Option<()> {
+        while let Some((header, message)) = self.stream.next_whole(&mut bytes, MAX_MESSAGE).ok()? {
+            let body = frame::body(&message);
+            match header.kind {
+                // The catalog check sets the search path for itself, and PostgreSQL 18 reports that. It does no harm, because the
+                // server plans a statement again whenever the path differs (`RevalidateCachedQuery`).
+                backend::PARAMETER_STATUS if body.starts_with(b"search_path\0") => {}
+                // After a reload, the server reports a changed setting only once, with its next answer. The shared statements of
+                // this connection may contain literals that were read with the old value, for example in the old time zone.
+                backend::PARAMETER_STATUS => self.close_shared(0),
+                backend::READY_FOR_QUERY => {
+                    self.on_ready(backend::ready(body).ok()?);
+                }
+                kind => on_message(kind, body)?,
+            }
+        }
+        Some(())
+    }
+}
 
 impl Pool {
     /// Returns an idle shared connection to the node that the caller accepts.

@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::{Holder, InternalQuery, Pool, Report, ServerConn, defaults, own_statement_name};
 use base::net::Transport;
 use base::types::PoolSlot;
-use base::wire::{backend, frame};
+use base::wire::backend;
 use routing::catalog::confirmation::{PoolAnswer, PoolQuestion, PoolResult, SQL};
 use sql::quote_literal;
 use state::shm::Purpose;
@@ -14,9 +14,6 @@ use state::shm::Purpose;
 const OWN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY; SET LOCAL statement_timeout = 1000; \
      SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL jit = off; \
      SET LOCAL max_parallel_workers_per_gather = 0";
-
-/// Longest message that is read. The text of the statement is the longest expected one.
-const MAX_MESSAGE: usize = 64 * 1024;
 
 /// A check that a connection runs.
 pub(super) struct CatalogCheck {
@@ -49,7 +46,7 @@ impl Pool {
     ) {
         let connection = self.held(slot);
         let mut check = connection.results.catalog_check.take().expect("the connection runs a check");
-        let is_valid = check.read(connection, bytes).is_some();
+        let is_valid = connection.read_borrowed(bytes, |kind, body| check.on_message(kind, body)).is_some();
         if is_valid && !connection.outstanding.is_empty() {
             connection.results.catalog_check = Some(check);
             return;
@@ -86,28 +83,19 @@ impl ServerConn {
 }
 
 impl CatalogCheck {
-    /// Reads messages; `None` if the connection cannot be used any more.
-    fn read(&mut self, connection: &mut ServerConn, mut bytes: &[u8]) -> Option<()> {
-        while let Some((header, message)) = connection.stream.next_whole(&mut bytes, MAX_MESSAGE).ok()? {
-            let body = frame::body(&message);
-            match header.kind {
-                backend::DATA_ROW => {
-                    let row: Vec<String> =
-                        backend::data_row(body).ok()?.into_iter().map(defaults::text).collect();
-                    if self.is_genuine {
-                        self.result = PoolResult::Row(row);
-                    } else if row == [SQL.as_str()] {
-                        self.is_genuine = true;
-                    } else if row != [""] {
-                        // The statement of a client is running, and may leave any state.
-                        return None;
-                    }
-                }
-                backend::READY_FOR_QUERY => {
-                    connection.on_ready(backend::ready(body).ok()?);
-                }
-                _ => {}
-            }
+    /// Handles a message of the response. Returns `None` if the connection cannot be used any more.
+    fn on_message(&mut self, kind: u8, body: &[u8]) -> Option<()> {
+        if kind != backend::DATA_ROW {
+            return Some(());
+        }
+        let row: Vec<String> = backend::data_row(body).ok()?.into_iter().map(defaults::text).collect();
+        if self.is_genuine {
+            self.result = PoolResult::Row(row);
+        } else if row == [SQL.as_str()] {
+            self.is_genuine = true;
+        } else if row != [""] {
+            // The statement of a client is running, and may leave any state.
+            return None;
         }
         Some(())
     }

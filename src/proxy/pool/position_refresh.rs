@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use super::{Holder, InternalQuery, Pool, ServerConn};
 use base::net::Transport;
 use base::types::{NodeId, PoolSlot};
-use base::wire::{backend, frame};
+use base::wire::backend;
 use routing::catalog::question::{Question, question_sql};
 use state::position::{parse_last_record_end, parse_lsn};
 use state::shm::{CommitLog, Purpose, Segment};
@@ -46,9 +46,6 @@ const MOVE_DELAY: Duration = Duration::from_millis(20);
 const CONNECTION_WAIT: Duration = Duration::from_millis(50);
 /// Time for which the refreshes of a node pause after one has failed.
 const PAUSE: Duration = Duration::from_secs(1);
-
-/// Longest message that is read. Only errors and notices can be long.
-const MAX_MESSAGE: usize = 64 * 1024;
 
 /// The refreshes that the sessions of a worker have requested.
 #[derive(Default)]
@@ -87,7 +84,6 @@ enum RefreshReason {
 }
 
 /// The query that a connection runs.
-#[derive(Default)]
 pub(super) struct PositionQuery {
     /// `None` on a standby.
     primary: Option<PrimaryState>,
@@ -306,7 +302,7 @@ impl Pool {
     ) {
         let connection = self.held(slot);
         let mut query = connection.results.position_query.take().expect("the connection runs a query");
-        let is_valid = query.read(connection, bytes).is_some();
+        let is_valid = connection.read_borrowed(bytes, |kind, body| query.on_message(kind, body)).is_some();
         if is_valid && connection.outstanding.is_empty() && query.needs_wal_sizes() {
             query.answer.clear();
             let mut out = Vec::new();
@@ -340,25 +336,15 @@ impl Pool {
 }
 
 impl PositionQuery {
-    /// Reads messages; `None` if the connection cannot be used any more.
-    pub(super) fn read(&mut self, connection: &mut ServerConn, mut bytes: &[u8]) -> Option<()> {
-        while let Some((header, message)) = connection.stream.next_whole(&mut bytes, MAX_MESSAGE).ok()? {
-            let body = frame::body(&message);
-            // A FunctionCallResponse has the length of the value before it, and a DataRow also the number of columns.
-            match header.kind {
-                backend::FUNCTION_CALL_RESPONSE => {
-                    self.answer = String::from_utf8_lossy(body.get(4..)?).into()
-                }
-                backend::DATA_ROW => self.answer = String::from_utf8_lossy(body.get(6..)?).into(),
-                // After a reload, the server reports a changed setting only once, with its next answer. The shared statements of
-                // this connection may contain literals that were read with the old value, for example in the old time zone.
-                backend::PARAMETER_STATUS => connection.close_shared(0),
-                backend::READY_FOR_QUERY => {
-                    connection.on_ready(backend::ready(body).ok()?);
-                }
-                _ => {}
-            }
-        }
+    /// Keeps the value if the message has one. Returns `None` if the message is too short.
+    fn on_message(&mut self, kind: u8, body: &[u8]) -> Option<()> {
+        // A FunctionCallResponse has the length of the value before it, and a DataRow also the number of columns.
+        let value = match kind {
+            backend::FUNCTION_CALL_RESPONSE => body.get(4..)?,
+            backend::DATA_ROW => body.get(6..)?,
+            _ => return Some(()),
+        };
+        self.answer = String::from_utf8_lossy(value).into();
         Some(())
     }
 

@@ -192,7 +192,7 @@ impl PoolFixture {
 }
 
 #[test]
-fn changed_setting_in_the_answer_to_a_position_query_closes_shared_statements() {
+fn reload_seen_by_a_background_query_closes_shared_statements() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     let slot = fixture.start_opening(1);
     fixture.log_in(slot);
@@ -200,8 +200,12 @@ fn changed_setting_in_the_answer_to_a_position_query_closes_shared_statements() 
     connection.add_shared(7, 100);
 
     let mut answer = Vec::new();
+    backend::put_parameter_status(&mut answer, b"search_path", b"pg_catalog, pg_temp");
+    assert!(connection.read_borrowed(&answer, |_, _| None).is_some());
+    assert_eq!(connection.shared_statements.len(), 1);
+
     backend::put_parameter_status(&mut answer, b"TimeZone", b"America/Lima");
-    assert!(position_refresh::PositionQuery::default().read(connection, &answer).is_some());
+    assert!(connection.read_borrowed(&answer, |_, _| None).is_some());
     assert!(connection.shared_statements.is_empty());
 }
 
