@@ -274,11 +274,13 @@ impl Pool {
                         && self.slots().filter(|(_, connection)| is_opening(connection)).count()
                             >= concurrency
                 };
-                // A check of the catalog or a query for the WAL position ends sooner than a login.
+                // A catalog check is rare, and ends sooner than a login, so the session waits for that connection. It does not
+                // wait for a position query: one follows nearly every write, and would delay a client each time. A single
+                // login gives the pool the second connection that avoids this.
                 let is_checked = |since| {
                     now < since + SLOW_LOGIN
                         && self.slots().any(|(_, it)| {
-                            matches!(it.holder, Some(Holder::CatalogCheck | Holder::PositionQuery))
+                            it.holder == Some(Holder::CatalogCheck)
                                 && it.node == node
                                 && it.key == *shared_pool.key()
                         })

@@ -546,6 +546,23 @@ fn shared_pool_does_not_take_a_connection_to_another_node_for_a_lost_one() {
 }
 
 #[test]
+fn session_waits_for_a_catalog_check_but_not_for_a_position_query() {
+    for (holder, expected) in
+        [(Holder::CatalogCheck, SharedCheckout::Wait), (Holder::PositionQuery, SharedCheckout::None)]
+    {
+        let mut fixture = PoolFixture::new("127.0.0.1");
+        let member = fixture.pool.join(pool_key(&[]));
+        let slot = fixture.open(0);
+        fixture.pool.release_shared(&mut fixture.wire, &member, slot, fixture.now);
+        fixture.pool.borrow_connection(slot, holder, fixture.now);
+
+        let found =
+            fixture.pool.checkout_shared(&member, 0, SessionSlot(1), false, Some(fixture.now), fixture.now);
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
 fn shared_pool_prefers_last_released_and_queues_short_work() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     let member = fixture.pool.join(pool_key(&[]));
