@@ -18,7 +18,7 @@ from targets import ABOUT
 TARGETS = [name for name in ABOUT if name.startswith(("drop-in", "sample"))]
 # Seconds.
 TURN = 0.02
-# Transactions of each mode that take about a second.
+# Transactions of each mode that take about a second. The mode "cache" is left out, because these targets have no query cache.
 TRANSACTIONS = {"simple": 6000, "extended": 5000, "prepared": 8000, "tpcb": 600, "connect": 600, "connect-scram": 100,
                 "tls": 5000, "connect-tls": 60}
 
@@ -76,7 +76,8 @@ def measure(options, servers, targets, names, found):
     # Suspended transactions keep their locks, so each build needs a database of its own.
     with servers.copy("bench_0") as first, servers.copy("bench_1") as second:
         for number, name, clients, tls in cells:
-            loads = [*options.modes.split(","), *(BULK if clients == 1 and options.megabytes else [])]
+            modes = [mode for mode in options.modes.split(",") if mode in TRANSACTIONS]
+            loads = [*modes, *(BULK if clients == 1 and options.megabytes else [])]
             loads = [load for load in loads if ("tls" in load) == tls]
             if not loads:
                 continue
