@@ -44,7 +44,6 @@ mod activity;
 mod adaptive;
 mod cache;
 mod client_urls;
-mod cluster_move;
 mod columns;
 pub mod console;
 mod errors;
@@ -87,7 +86,6 @@ pub use activity::{
 pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
 pub use cache::{CacheReport, cache};
 pub use client_urls::{ClientLogin, ClientUrl, ClientUrls, client_url_forms, client_urls};
-pub use cluster_move::{ClientTrial, Difference, MoveOptions, MoveReport, TrialResult};
 pub use errors::{ErrorList, ErrorReport, errors};
 pub use gain::{GainReport, gain, own_work};
 pub use health::{HealthReport, health};

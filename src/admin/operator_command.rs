@@ -7,8 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AdminError, Context, MoveOptions, RuleDefinition, SessionId, StatementFingerprint, describe_rule,
-    find_session,
+    AdminError, Context, RuleDefinition, SessionId, StatementFingerprint, describe_rule, find_session,
 };
 use base::sys::signals::Signal;
 use base::types::NodeId;
@@ -68,10 +67,6 @@ pub enum Command {
     SetWeight { node: NodeId, weight: Weight },
     /// Reset adaptive load balancing.
     ResetAdaptive,
-    /// Start a move to another cluster, or its check.
-    Move(MoveOptions),
-    /// Undo the running move, unless it has switched.
-    CancelMove,
     /// Join (true) or leave the watchdog cluster, until the next start.
     SetWatchdog(bool),
     /// Run by all members of the watchdog cluster, including this one.
@@ -168,7 +163,6 @@ impl Command {
             Command::DropRule(_) => "DROP RULE",
             Command::SetWeight { .. } => "WEIGHT",
             Command::ResetAdaptive => "AI",
-            Command::Move(_) | Command::CancelMove => "MOVE",
             Command::SetWatchdog(_) | Command::OnAllMembers(_) => "WATCHDOG",
         }
     }
@@ -267,10 +261,6 @@ impl fmt::Display for Command {
             Command::DropRule(name) => write!(f, "drop rule {name:?}"),
             Command::SetWeight { node, weight } => write!(f, "weight of node {node} {}", weight.value()),
             Command::ResetAdaptive => f.write_str("reset adaptive load balancing"),
-            Command::Move(options) if options.prepare => f.write_str("prepare a move"),
-            Command::Move(options) if options.abandon => f.write_str("abandon a prepared move"),
-            Command::Move(options) => write!(f, "start a move{}", with(options.check, " (check only)")),
-            Command::CancelMove => f.write_str("cancel the move"),
             Command::SetWatchdog(true) => f.write_str("start the watchdog"),
             Command::SetWatchdog(false) => f.write_str("stop the watchdog"),
             Command::OnAllMembers(ClusterCommand::Reload) => {
@@ -416,8 +406,6 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
         | Command::UnblockStatement { .. }
         | Command::DropRule(_)
         | Command::ResetAdaptive
-        | Command::Move(_)
-        | Command::CancelMove
         | Command::InvalidateCache => Ok(()),
         Command::SetWatchdog(_) | Command::OnAllMembers(_) if !context.config.use_watchdog => {
             Err(AdminError::NoWatchdog)

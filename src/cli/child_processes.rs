@@ -2,15 +2,13 @@
 
 use admin::ipc::child_context::{ChildContext, ListenerPurpose};
 use admin::ipc::service_command::{
-    CatalogCommand, ChannelCommand, CheckCommand, HealthCommand, MoveCommand, ServiceCommand, WatchdogCommand,
+    CatalogCommand, ChannelCommand, CheckCommand, HealthCommand, ServiceCommand, WatchdogCommand,
 };
 use base::log::{Level, Line};
 use daemon::checks::{health_check, replication_check};
 use daemon::members::{channel, watchdog};
 use daemon::supervisor::Role;
-use daemon::{
-    catalog, certificate_watch, cluster_move, discovery, gateway, incident_watch, logger, pcp, rest,
-};
+use daemon::{catalog, certificate_watch, discovery, gateway, incident_watch, logger, pcp, rest};
 use proxy::worker;
 use routing::route;
 use state::shm::{RecoveryOwner, Ring, Segment};
@@ -83,16 +81,6 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
     Role {
         indexes: |config| (0..usize::from(config.has_channel())).collect(),
         ..role(ChannelCommand::PROCESS, "member channel", channel::run)
-    },
-    Role {
-        indexes: |config| {
-            // The slots of a failed copy must be removed, even if the operator has given the move up.
-            let has_work = config.cluster_move.is_open()
-                || config.work_file(state::config::WorkFile::MoveAttempt).exists();
-            (0..usize::from(!config.cluster_move_target.is_empty() || has_work)).collect()
-        },
-        clear: |segment, _| segment.cluster_move.set_command(false),
-        ..role(MoveCommand::PROCESS, "cluster move", cluster_move::run)
     },
     Role {
         indexes: |config| (0..usize::from(discovery::is_needed(config))).collect(),

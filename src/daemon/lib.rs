@@ -38,7 +38,6 @@
 //! | How are new nodes and new addresses noticed? | `daemon/discovery/mod.rs`, `daemon/discovery/addresses.rs` |
 //! | When is the model of a catalog loaded? | `daemon/catalog/mod.rs`, `daemon/catalog/pooled.rs` |
 //! | Where are incidents detected, and their causes found? | `daemon/incident_watch/mod.rs`, `daemon/incident_watch/causes.rs` |
-//! | What are the steps of a move to another cluster? | `daemon/cluster_move/mod.rs` |
 //! | When is a log file rotated? | `daemon/logger/rotation.rs` |
 //!
 //! # Management interfaces
@@ -71,7 +70,6 @@
 pub mod catalog;
 pub mod certificate_watch;
 pub mod checks;
-pub mod cluster_move;
 pub mod discovery;
 pub mod doctor;
 pub mod gateway;

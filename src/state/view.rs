@@ -34,8 +34,6 @@ pub struct ClusterView {
     pub lacks_lease: bool,
     /// An operator has paused all new transactions.
     pub paused: bool,
-    /// The pause belongs to a move to another cluster. It lasts until this process has the new nodes.
-    pub is_moving: bool,
     /// The other program of an upgrade may confirm writes, so `read_after_write = global` works as `strict`.
     pub has_other_program: bool,
     /// Databases that operators have paused or closed for new clients.
@@ -107,9 +105,7 @@ impl ClusterView {
         // Without the hold, writes would go to the main node, which may be an old primary.
         let holds_writes = lacks_lease || segment.nodes.awaits_first_primary();
         let hold = if holds_writes { QueryHold::Writes } else { segment.pause.hold().0 };
-        let is_moving = segment.cluster_move.is_moving()
-            || config.cluster_move.last_switch() < segment.cluster_move.last_switch();
-        let paused = is_moving || segment.pause.number().is_some();
+        let paused = segment.pause.number().is_some();
         let is_leased = needs_lease && primary.is_some();
         let held_databases = segment.database_holds.all().collect();
         let suspects = find_suspects(segment, &nodes);
@@ -123,7 +119,6 @@ impl ClusterView {
             is_leased,
             lacks_lease,
             paused,
-            is_moving,
             has_other_program: segment.upgrade.has_other_program(),
             held_databases,
         }
@@ -132,7 +127,6 @@ impl ClusterView {
     /// Continues the pauses that have ended since the view `earlier`.
     pub fn keep_pauses_of(&mut self, earlier: &ClusterView) {
         self.paused |= earlier.paused;
-        self.is_moving |= earlier.is_moving;
         for paused in earlier.held_databases.iter().filter(|hold| hold.is_paused) {
             match self.held_databases.iter_mut().find(|hold| hold.database == paused.database) {
                 Some(hold) => hold.is_paused = true,

@@ -90,11 +90,6 @@ mod long {
             ("MQTT", "MQTT", mqtt),
             ("watchdog", "watchdog", members::with_lease(conf())),
             ("member channel", "member channel", members::with_lease(conf())),
-            (
-                "cluster move",
-                "cluster move",
-                conf().set("cluster_move_target", &format!("'127.0.0.1:{port}'")),
-            ),
             ("discovery", "discovery", conf().set("backend_hostname2", "'standby.invalid'")),
             ("certificate watch", "certificate watch", tls),
             ("incident watch", "incident watch", conf()),

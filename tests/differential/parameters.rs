@@ -222,8 +222,6 @@ const NEW: &[(&str, &[&str])] = &[
             "failover_session_policy",
             "failover_wait_timeout",
             "max_pause_duration",
-            "cluster_move_target",
-            "cluster_move_source",
             "pause_timeout",
             "max_user_connections*",
             "max_user_client_connections*",

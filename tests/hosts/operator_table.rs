@@ -61,7 +61,7 @@ fn operator_commands_affect_clients_as_documented() {
     let balancer = Balancer::start_silent(conf);
     balancer.wait_roles();
     let is_tested = |row: &&Row| {
-        let needs_more = ["bctl stop", "bctl watchdog", "bctl nodes recovery", "bctl cluster"];
+        let needs_more = ["bctl stop", "bctl watchdog", "bctl nodes recovery"];
         let is_possible = !needs_more.iter().any(|begin| row.command.starts_with(begin));
         !row.command.is_empty() && is_possible && !row.command.ends_with("--no-switchover")
     };

@@ -282,7 +282,7 @@ mod long {
     use crate::harness::ports;
 
     /// Label in the metrics, and end of the title.
-    const CHILDREN: [(&str, &str); 15] = [
+    const CHILDREN: [(&str, &str); 14] = [
         ("worker", "pgbalancer: wait for connection request"),
         ("gateway", "gateway"),
         ("logger", "PgpoolLogger"),
@@ -290,7 +290,6 @@ mod long {
         ("mqtt", "MQTT"),
         ("watchdog", "watchdog"),
         ("member_channel", "member channel"),
-        ("cluster_move", "cluster move"),
         ("discovery", "discovery"),
         ("certificate_watch", "certificate watch"),
         ("incident_watch", "incident watch"),
@@ -311,7 +310,6 @@ mod long {
                 .set("mqtt_broker", "'localhost'")
                 .set("mqtt_port", &ports::free().to_string()),
             "watchdog" | "member_channel" => members::with_lease(conf),
-            "cluster_move" => conf.set("cluster_move_target", &format!("'127.0.0.1:{}'", ports::free())),
             "discovery" => conf.set("backend_hostname2", "'standby.invalid'"),
             "certificate_watch" => {
                 let pair = authority.sign("server", "localhost", "DNS:localhost");

@@ -3,7 +3,6 @@
 mod alerts;
 mod auth_matrix;
 mod chart;
-mod cluster_move;
 mod dashboard;
 mod driver_table;
 mod etcd_access;

@@ -556,11 +556,6 @@ export interface Responses {
       status: string
     }>
   }
-  'cluster/move': {
-    lines: Array<string>
-    running: boolean
-    succeeded: boolean
-  }
   'watchdog/info': {
     escalated: boolean
     health: string

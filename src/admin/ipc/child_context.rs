@@ -153,7 +153,6 @@ impl ChildContext {
     /// The supervisor reads the same file and reports its errors.
     pub fn reload(&mut self) {
         base::log!(Debug1, "reloading config file");
-        self.config.load_move();
         self.config.follow_main_table();
         if let Ok(reloaded) = config::reload(&self.config, &self.config_path) {
             self.config = reloaded.config;

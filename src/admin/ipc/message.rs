@@ -13,7 +13,7 @@ use super::service_command::ServiceCommand;
 pub use crate::StopMode;
 use crate::ipc::idle_filter::IdleFilter;
 use crate::operator::Entry;
-use crate::{ClientTrial, Command, ReloadReport, SessionId, TrialResult};
+use crate::{Command, ReloadReport, SessionId};
 use base::sys::process::{self, ProcessId};
 use base::sys::signals::WAKE;
 use base::sys::socket::{receive_packet, send_packet};
@@ -23,7 +23,6 @@ use cluster::failover;
 use cluster::succession::{Record, SharedRecord};
 use cluster::watchdog::ClusterCommand;
 use routing::catalog::confirmation::PoolQuestion;
-use state::config::ClusterMove;
 use state::shm::{Cause, EventNote, IncidentNote};
 
 /// Identifies a request that needs an answer. Answers may come in any order.
@@ -79,8 +78,6 @@ pub enum Request {
     CancelOnOtherNodes(i32),
     /// Execute the command of an operator.
     Operator(Command),
-    /// A step of a move to another cluster.
-    Move(MoveRequest),
     /// Put a setting of another member in force, unless a later change is known.
     Adopt(Entry),
     /// Answer with [`Answer::Settings`] as soon as there are changes after this revision.
@@ -123,30 +120,12 @@ impl Request {
     }
 }
 
-/// Requests about a move to another cluster.
+/// A command of an operator that this member has executed, and that the other members must follow.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MoveRequest {
-    /// Put a stage in force here. The answer is `Draining` until this member is ready for the next one.
-    Adopt(Box<ClusterMove>),
-    /// Put a stage in force on all other members.
-    Share(Box<ClusterMove>),
-    /// Try the clients of this member on the new servers. The answer is `Draining` until it is `Tried`.
-    TryClients(ClientTrial),
-    /// Send `TryClients` to all other members, and merge their answers.
-    ShareTrial(ClientTrial),
-    /// A worker has ended its part of the trial with this ID.
-    Tried { id: u64, worker: usize, result: Box<TrialResult> },
-}
-
-/// A step of this member that the other members must follow.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SharedStep {
-    /// The command of an operator, with the setting that it has changed.
-    Command(Command, Option<Entry>),
-    /// A stage of a move to another cluster.
-    Move(Box<ClusterMove>),
-    /// The trial of the clients before a move.
-    Trial(ClientTrial),
+pub struct SharedCommand {
+    pub command: Command,
+    /// The setting that the command has changed, if any.
+    pub entry: Option<Entry>,
 }
 
 /// The reply to a request.
@@ -168,8 +147,6 @@ pub enum Answer {
     AlreadyPrimary(base::types::NodeId),
     /// Changed settings, and the revision of the last one.
     Settings(Vec<Entry>, u64),
-    /// The clients were tried on the new servers of a move.
-    Tried(Box<TrialResult>),
 }
 
 impl From<failover::Reply> for Answer {
@@ -224,8 +201,6 @@ pub enum WorkerCommand {
     },
     /// Replace the server connections to this database, or all, as soon as sessions do not need them.
     ReplaceServers(Option<String>),
-    /// Try the clients on the new servers of a move. The first worker also tries the users of pgbalancer itself.
-    TryClients { trial: ClientTrial, is_first: bool },
     /// Terminate all sessions in this database.
     EndDatabaseSessions(String),
     /// Terminate all sessions of this user, and close its server connections.

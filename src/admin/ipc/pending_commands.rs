@@ -87,7 +87,7 @@ impl<T> PendingCommands<T> {
     pub fn on_answer(&mut self, id: RequestId, answer: Answer) -> Option<(T, CommandResult)> {
         let waiting = self.waiting.remove(&id)?;
         let result = match answer {
-            Answer::Done | Answer::Settings(..) | Answer::Tried(_) => Ok(None),
+            Answer::Done | Answer::Settings(..) => Ok(None),
             Answer::Reloaded(report) => Ok(Some(report)),
             Answer::Refused(why) => Err(AdminError::Refused(why)),
             Answer::UnknownSession(id) => Err(AdminError::UnknownSession(id)),

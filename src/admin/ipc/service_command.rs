@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::message::{RequestId, SharedStep, Ticket};
-use crate::MoveOptions;
+use super::message::{RequestId, SharedCommand, Ticket};
 use crate::ipc::idle_filter::IdleFilter;
 use base::types::NodeId;
 use cluster::succession::SharedRecord;
@@ -31,7 +30,7 @@ impl ServiceCommand for CatalogCommand {
 #[derive(Serialize, Deserialize)]
 pub enum ChannelCommand {
     /// Have the other members follow this command.
-    Share(RequestId, Box<SharedStep>),
+    Share(RequestId, Box<SharedCommand>),
     /// Pass a cancel request to the other members.
     Cancel {
         /// Process number of the cancel request.
@@ -60,19 +59,6 @@ pub enum HealthCommand {
 
 impl ServiceCommand for HealthCommand {
     const PROCESS: &str = "health_check";
-}
-
-/// Commands for the move process.
-#[derive(Serialize, Deserialize)]
-pub enum MoveCommand {
-    /// Begin a check or a move.
-    Start(MoveOptions),
-    /// Undo the move, unless it has switched.
-    Cancel,
-}
-
-impl ServiceCommand for MoveCommand {
-    const PROCESS: &str = "cluster_move";
 }
 
 /// Commands for the replication check.

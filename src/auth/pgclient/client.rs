@@ -226,45 +226,26 @@ impl Client {
         secret: Option<&Secret>,
         limits: impl Into<Limits>,
     ) -> Result<Client, ClientError> {
-        // The server reads the literals of a query before it runs the preamble. Poolers keep this setting for each client.
-        let options = [("standard_conforming_strings".to_owned(), "on".to_owned())];
-        Self::connect_with_options(target, secret, &options, limits.into())
-    }
-
-    /// Connects as [`Client::connect`] does, with further options in the startup packet.
-    ///
-    /// # Errors
-    /// The login fails, or the server rejects an option.
-    pub fn connect_with_options(
-        target: &Target,
-        secret: Option<&Secret>,
-        options: &[(String, String)],
-        limits: Limits,
-    ) -> Result<Client, ClientError> {
+        let limits = limits.into();
         let command = target.password_command.as_ref();
         let request =
             command.and_then(|from| PasswordRequest::new(from, &target.host, target.port, &target.user));
-        let Some(request) = request else { return Self::connect_with(target, secret, options, limits) };
+        let Some(request) = request else { return Self::connect_with(target, secret, limits) };
         if target.tls.as_ref().is_none_or(|tls| tls.mode < SslMode::VerifyCa) {
             return Err(LoginError::Command(server_password::UNVERIFIED.to_owned()).into());
         }
         let secret = request.get().map_err(LoginError::Command)?;
-        match Self::connect_with(target, Some(&secret), options, limits) {
+        match Self::connect_with(target, Some(&secret), limits) {
             // The password may have expired early.
             Err(ClientError::Server { code, .. }) if matches!(code.as_str(), "28P01" | "28000") => {
                 let secret = request.fetch(Some(&secret)).map_err(LoginError::Command)?;
-                Self::connect_with(target, Some(&secret), options, limits)
+                Self::connect_with(target, Some(&secret), limits)
             }
             result => result,
         }
     }
 
-    fn connect_with(
-        target: &Target,
-        secret: Option<&Secret>,
-        options: &[(String, String)],
-        limits: Limits,
-    ) -> Result<Client, ClientError> {
+    fn connect_with(target: &Target, secret: Option<&Secret>, limits: Limits) -> Result<Client, ClientError> {
         let deadline = Instant::now() + limits.whole;
         let attempt = |again| -> Result<(Client, Result<(), ClientError>), ClientError> {
             let stream = Stream::open(&target.host, target.port, limits.connect, deadline)?;
@@ -284,7 +265,7 @@ impl Client {
                 is_terminated: false,
                 meter,
             };
-            let logged_in = client.log_in(target, secret, options, deadline);
+            let logged_in = client.log_in(target, secret, deadline);
             Ok((client, logged_in))
         };
         let (client, logged_in) = match attempt(false) {
@@ -417,7 +398,6 @@ impl Client {
         &mut self,
         target: &Target,
         secret: Option<&Secret>,
-        further_options: &[(String, String)],
         deadline: Instant,
     ) -> Result<(), ClientError> {
         let mut out = Vec::new();
@@ -427,7 +407,9 @@ impl Client {
             ("application_name", target.application_name),
             ("client_encoding", "UTF8"),
         ];
-        let further_options = with_options(further_options.to_vec(), &target.options);
+        // The server reads the literals of a query before it runs the preamble. Poolers keep this setting for each client.
+        let conforming_strings = ("standard_conforming_strings".to_owned(), "on".to_owned());
+        let further_options = with_options(vec![conforming_strings], &target.options);
         options.extend(further_options.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         frontend::put_startup(&mut out, PROTOCOL_3_0, &options);
         self.send(&out, deadline)?;

@@ -20,7 +20,7 @@ const ITERATIONS: usize = 100_000;
 const CIPHER_SUITES: &str = "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256";
 
 thread_local! {
-    /// The last secret and its key. Each reload asks for the key, also the one for which clients wait in a cluster move.
+    /// The last secret and its key. Each reload asks for the key again, and would otherwise repeat the slow derivation.
     static LAST_KEY: RefCell<Option<(Zeroizing<String>, SharedKey)>> = const { RefCell::new(None) };
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde_json::Number;
 
-use admin::{Difference, MAX_WEIGHT, Weight};
+use admin::{MAX_WEIGHT, Weight};
 
 /// Version text after the program name.
 pub(super) const VERSION: &str = concat!("(pgbalancer) ", env!("CARGO_PKG_VERSION"));
@@ -154,11 +154,6 @@ pub(super) enum Command {
     },
     /// Show the instances that act as one
     Members,
-    /// Move all clients to another cluster, for example for a major upgrade
-    Cluster {
-        #[command(subcommand)]
-        command: Cluster,
-    },
     /// Show, start or stop the watchdog
     Watchdog {
         #[command(subcommand)]
@@ -234,30 +229,6 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<Mqtt>,
     },
-}
-
-#[derive(Debug, Subcommand)]
-pub(super) enum Cluster {
-    /// Switch to the servers in cluster_move_target, after --prepare has copied the data
-    Move {
-        /// Only copy roles, schemas and rows to the empty cluster, and keep the copy current
-        #[arg(long, conflicts_with_all = ["check", "abandon"])]
-        prepare: bool,
-        /// Only remove the slots, publications and subscriptions of --prepare
-        #[arg(long, conflicts_with = "check")]
-        abandon: bool,
-        /// Only compare the clusters, and name what would be lost
-        #[arg(long)]
-        check: bool,
-        /// Move despite these kinds of differences
-        #[arg(long, value_name = "KINDS", value_delimiter = ',')]
-        accept: Vec<Difference>,
-        /// Undo the move if clients have waited for this long [default: 10]
-        #[arg(long, value_name = "SECONDS")]
-        timeout: Option<u16>,
-    },
-    /// Show the last move, and wait for its end
-    Status,
 }
 
 #[derive(Debug, Subcommand)]

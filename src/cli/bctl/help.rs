@@ -10,7 +10,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Start here", &["status", "doctor", "gain", "top"]),
     ("Find a problem", &["health", "events", "errors", "sessions", "locks", "pools", "traffic"]),
     ("Tune statements", &["statements", "rules", "route", "cache", "ai"]),
-    ("Manage servers", &["nodes", "pause", "resume", "clusters", "cluster"]),
+    ("Manage servers", &["nodes", "pause", "resume", "clusters"]),
     (
         "Manage pgbalancer",
         &["config", "reload", "logrotate", "stop", "processes", "members", "watchdog", "mqtt"],

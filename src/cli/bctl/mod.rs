@@ -8,7 +8,6 @@ mod aliases;
 mod api;
 mod args;
 mod client;
-mod cluster;
 mod confirm;
 mod doctor;
 mod events;
@@ -122,7 +121,6 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
         Command::Sessions { command, backend_pid } => sessions(command, backend_pid, &mut api()?, out)?,
         Command::Rules { command } => action::rules(&mut api()?, out, command)?,
         Command::Statements { command } => statements(command, &mut api()?, out)?,
-        Command::Cluster { command } => return cluster::run(&mut api()?, out, command),
         Command::Errors => report::list(&mut api()?, out, &lists::ERRORS)?,
         Command::Members => report::list(&mut api()?, out, &lists::INSTANCES)?,
         Command::Locks => report::locks(&mut api()?, out)?,

@@ -228,9 +228,10 @@ impl Check {
         self.tracker.unseen = (0..segment.sizes().nodes).filter(is_unseen).collect();
     }
 
-    /// Follows a reload that may have renumbered the nodes (`supervisor/renumber.rs`). The record identifies servers by their
-    /// addresses, so it stays valid. What the rounds have collected by node number is dropped, as at a start of this process.
-    fn follow_node_numbers(&mut self) {
+    /// Follows a reload that may have renumbered the nodes (`supervisor/renumber.rs`), or changed their addresses. The record
+    /// identifies servers by their addresses, so it stays valid. What the rounds have collected by node number is dropped after a
+    /// renumbering, as at a start of this process.
+    fn follow_node_list(&mut self) {
         let segment = self.context.segment;
         let before = std::mem::replace(&mut self.addresses, self.context.config.node_addresses());
         let renumbering = Renumbering::between(&before, &self.addresses);
@@ -243,25 +244,24 @@ impl Check {
             self.primary_run = None;
             service::wake_workers(&segment);
         }
+        // If the primary has a new address, it may be a server of another cluster, as after a major upgrade with logical
+        // replication. Its standbys might never reach the old WAL positions and would get no reads, and its tables have other OIDs.
+        let primary_address = segment.nodes.primary().and_then(|id| self.addresses.get(&id));
+        if primary_address.is_some_and(|address| !before.values().any(|old| old == address)) {
+            segment.nodes.forget_wal_positions();
+            segment.peers.apply_unknown_changes();
+        }
     }
 
     /// Applies the current configuration, and starts a round at once.
     fn prepare(&mut self) {
-        self.follow_node_numbers();
+        self.follow_node_list();
         self.passwords = self.context.load_passwords();
         self.node_queries.forget();
         self.delays.forget();
         self.round = None;
         self.is_round_requested = true;
         let config = &self.context.config;
-        // After a move, the nodes belong to another cluster. The old record and WAL positions do not apply
-        // there.
-        if self.context.segment.cluster_move.is_switch_unchecked() {
-            self.tracker = Tracker::default();
-            self.positions = CommitPositions::default();
-            self.primary_run = None;
-            self.context.segment.nodes.forget_cluster(&self.context.segment.peers);
-        }
         if has_roles(config) && config.sr_check_user.is_empty() {
             log::Line::new(
                 log::Level::Warning,
@@ -500,9 +500,8 @@ impl Check {
                 self.tracker.forget_departed(&address);
             }
         }
-        self.context.segment.cluster_move.set_checked_switch(self.context.config.cluster_move.last_switch());
         // Sent after the findings, so that a command that waits for this round sees its results. It also wakes the supervisor:
-        // a switchover waits for the positions, and the pause of a move for a round with the new nodes.
+        // a switchover waits for the positions.
         self.request(&Request::NoteRound { begun_at: self.commits.1 });
 
         if self.context.config.checks_roles_on_demand() {

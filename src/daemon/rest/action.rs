@@ -366,8 +366,6 @@ pub(crate) fn success_result(command: &Command) -> ActionResult {
         Command::SetRule(rule) => rule.confirmation(),
         Command::DropRule(name) => format!("Rule {name} dropped"),
         Command::SetWeight { weight, .. } => format!("Node weight set to {}", weight.value()),
-        Command::Move(_) => return accepted_result(command),
-        Command::CancelMove => "The move is undone unless it has switched".to_owned(),
         Command::ResetAdaptive => "Adaptive load balancing data reset".to_owned(),
         Command::SetWatchdog(true) => "Watchdog started successfully".to_owned(),
         Command::SetWatchdog(false) => "Watchdog stopped successfully".to_owned(),
@@ -380,7 +378,6 @@ pub(crate) fn success_result(command: &Command) -> ActionResult {
 pub(crate) fn accepted_result(command: &Command) -> ActionResult {
     let message = match command {
         Command::Pause => AdminError::Draining.to_string(),
-        Command::Move(_) => "Started: GET /api/v1/cluster/move shows the progress".to_owned(),
         _ => "Node recovery initiated".to_owned(),
     };
     ActionResult { message, status: "accepted", warning: None }

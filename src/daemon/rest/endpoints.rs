@@ -11,12 +11,11 @@ use super::error::ApiError;
 use super::event::EventList;
 use super::request::{MatchedEndpoint, Method};
 use super::{
-    ReportContext, body, cluster_move, history, members, metrics, report, statement_history, statement_rules,
-    statements,
+    ReportContext, body, history, members, metrics, report, statement_history, statement_rules, statements,
 };
 use crate::service::json::{self, request_schema, schema};
 use admin::AccessLevel::{self, Metrics, Operator, Public, Viewer};
-use admin::{Command, MoveOptions, MoveReport, RouteReport, TrafficReport};
+use admin::{Command, RouteReport, TrafficReport};
 use state::config::ParamDescription;
 
 /// Format of a successful response.
@@ -416,7 +415,6 @@ pub(crate) static ENDPOINTS: &[Endpoint] = &[
     report!(Viewer, "/api/v1/ai-stats", "State of adaptive load balancing.", admin::adaptive_report => admin::AdaptiveReport)
         .with_aliases(&["/api/ai-stats", "/api/v1/ai/stats"]),
     report!(Viewer, "/api/v1/members", "Instances that act as one.", members::members, members::Members),
-    report!(Viewer, "/api/v1/cluster/move", "Progress of the last move to another cluster.", cluster_move::report, MoveReport),
     report!(Viewer, "/api/v1/watchdog/info", "Watchdog cluster and its members.", report::watchdog_info, body::WatchdogInfo),
     report!(Viewer, "/api/v1/watchdog/status", "Watchdog status.", report::watchdog_status, body::WatchdogStatus),
     report!(Viewer, "/api/v1/mqtt", "State of the MQTT client, and its topics.", report::mqtt, body::Mqtt)
@@ -595,12 +593,6 @@ pub(crate) static ENDPOINTS: &[Endpoint] = &[
             action::reload,
         )
     },
-    Endpoint {
-        status: 202,
-        ..Endpoint::post("/api/v1/cluster/move", "Starts a move to `cluster_move_target`.", cluster_move::start)
-    }
-    .with_body(request_schema::<MoveOptions>),
-    Endpoint::post("/api/v1/cluster/move/cancel", "Undoes the running move, unless it has switched.", cluster_move::cancel),
     Endpoint::post("/api/v1/control/logrotate", "Rotates the log file.", action::rotate_log),
     Endpoint::post("/api/v1/control/stop", "Stops pgbalancer.", action::stop).with_body(request_schema::<StopBody>),
     Endpoint::post("/api/v1/cache/invalidate", "Clears the query cache.", action::invalidate_cache),

@@ -9,7 +9,6 @@ mod activity;
 mod alert_metrics;
 pub(crate) mod authorization;
 pub mod body;
-mod cluster_move;
 mod clusters;
 mod dashboard;
 pub(crate) mod endpoints;

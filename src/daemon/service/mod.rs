@@ -187,8 +187,8 @@ async fn serve_async(service: &mut impl Service) -> Flow<Infallible> {
     }
 }
 
-/// Sleeps at most for `limit`, and delivers the input. A long procedure inside `advance` calls this for its pauses.
-pub(super) fn wait(service: &mut impl Service, limit: Option<Duration>) -> Flow {
+/// Sleeps at most for `limit`, and delivers the input.
+fn wait(service: &mut impl Service, limit: Option<Duration>) -> Flow {
     let pulse = service.context().pulse;
     // A short sleep is no rest: the gateway works in it.
     if limit.is_none_or(|limit| limit > SLOW_CHECK) {

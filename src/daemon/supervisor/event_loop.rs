@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::adaptive_state::AdaptiveStateFile;
-use super::cluster_move::TrialProgress;
 use super::clusters::Clusters;
 use super::failover::Failover;
 use super::file_writer::FileWriter;
@@ -86,7 +85,6 @@ pub(super) struct Supervisor {
     pub(super) lease: LeaseState,
     pub(super) file_writer: FileWriter,
     pub(super) unsaved: UnsavedState,
-    pub(super) client_trial: TrialProgress,
     /// When systemd gets the next `WATCHDOG=1`.
     next_watchdog_ping: Option<Instant>,
     pub(super) settings: SettingsState,
@@ -171,7 +169,6 @@ impl Supervisor {
             lease: LeaseState::default(),
             file_writer: FileWriter::default(),
             unsaved: UnsavedState::default(),
-            client_trial: TrialProgress::default(),
             collector: None,
             service_owner: ServiceOwner::Current,
             predecessor: None,
@@ -213,7 +210,6 @@ impl Supervisor {
         self.step_manager(Input::Time);
         self.configure_clusters();
         loop {
-            self.follow_move();
             self.maintain_settings();
             self.watch_unsaved_state();
             self.update_derived_files();
@@ -563,7 +559,6 @@ impl Supervisor {
         match request {
             Request::Operator(command) => return self.execute(command, pid),
             Request::Failover(request) => return self.handle_failover_request(request, pid),
-            Request::Move(request) => return self.handle_move_request(request),
             Request::WatchSettings(revision) => return Outcome::Deferred(Wait::Settings(revision), None),
             // The other members may have other IDs for the nodes.
             Request::NodeStates(_) if self.config.has_external_manager() => {}

@@ -42,7 +42,7 @@ pub(super) struct FileUpdate {
 /// Runs one write at a time, so that an old content never replaces a newer one.
 #[derive(Default)]
 pub(super) struct FileWriter {
-    running: RefCell<Option<Job>>,
+    running: RefCell<Option<(Job, FileUpdate)>>,
     queue: RefCell<VecDeque<FileUpdate>>,
     /// The files whose last write has failed, with the content and the error.
     failed: RefCell<BTreeMap<PathBuf, (FileUpdate, String)>>,
@@ -74,33 +74,19 @@ impl FileWriter {
     pub(super) fn is_writing(&self, path: &Path) -> bool {
         let running = self.running.borrow();
         let queue = self.queue.borrow();
-        running.iter().flat_map(|job| &job.update).chain(queue.iter()).any(|update| update.path == path)
+        running.iter().map(|(_, update)| update).chain(queue.iter()).any(|update| update.path == path)
     }
 
     /// Returns the error for each file whose last write has failed or is stalled.
     pub(super) fn failures(&self) -> BTreeMap<PathBuf, String> {
         let mut failures: BTreeMap<_, _> =
             self.failed.borrow().iter().map(|(path, (_, error))| (path.clone(), error.clone())).collect();
-        if let Some(Job { update: Some(update), started_at, .. }) = &*self.running.borrow()
-            && started_at.elapsed() >= STALL_TIME
+        if let Some((job, update)) = &*self.running.borrow()
+            && job.started_at.elapsed() >= STALL_TIME
         {
             failures.insert(update.path.clone(), STALLED.to_owned());
         }
         failures
-    }
-
-    /// Runs a write whose result is needed. It fails at once while another one is overdue.
-    pub(super) fn run(&self, write: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let stalled = || io::Error::other(STALLED);
-        if !self.advance(Duration::ZERO) {
-            return Err(stalled());
-        }
-        let job = Job::start(write)?;
-        job.wait(RESULT_LIMIT).unwrap_or_else(|| {
-            job.kill();
-            self.running.replace(Some(job));
-            Err(stalled())
-        })
     }
 
     /// Continues with the queue; called once per loop. The end of a process wakes the loop by SIGCHLD.
@@ -112,7 +98,7 @@ impl FileWriter {
     pub(super) fn finish(&self) {
         if !self.advance(RESULT_LIMIT) {
             self.queue.take();
-            if let Some(job) = self.running.take() {
+            if let Some((job, _)) = self.running.take() {
                 job.kill();
             }
             base::log!(Warning, "could not write the last state to work_dir: {STALLED}");
@@ -124,20 +110,18 @@ impl FileWriter {
         let end = Instant::now() + limit;
         let mut running = self.running.borrow_mut();
         loop {
-            if let Some(job) = &mut *running {
+            if let Some((job, update)) = running.take() {
                 let Some(result) = job.wait(end.saturating_duration_since(Instant::now())) else {
+                    *running = Some((job, update));
                     return false;
                 };
-                if let Some(update) = job.update.take() {
-                    self.record_result(update, result);
-                }
+                self.record_result(update, result);
             }
-            *running = None;
             let mut queue = self.queue.borrow_mut();
             let Some(FileUpdate { path, content, mode, .. }) = queue.front() else { return true };
             let write = || file::replace_durably(path, content, *mode);
             match Job::start(write) {
-                Ok(job) => *running = Some(Job { update: queue.pop_front(), ..job }),
+                Ok(job) => *running = queue.pop_front().map(|update| (job, update)),
                 // The update stays in the queue for the next loop.
                 Err(error) => {
                     base::log!(Debug1, "could not fork: {error}");
@@ -161,7 +145,7 @@ impl FileWriter {
 
     /// Notes the end of a child, whose ID may be used again from now on.
     pub(super) fn reaped(&self, pid: ProcessId) {
-        if let Some(job) = &mut *self.running.borrow_mut() {
+        if let Some((job, _)) = &mut *self.running.borrow_mut() {
             job.pid.take_if(|own| *own == pid);
         }
     }
@@ -182,8 +166,6 @@ pub(super) fn completes_in_time(read: impl FnOnce()) -> io::Result<bool> {
 
 /// A process that uses the disk.
 struct Job {
-    /// What it writes, unless its caller waits for the result.
-    update: Option<FileUpdate>,
     started_at: Instant,
     pid: Option<ProcessId>,
     answer: PipeReader,
@@ -201,7 +183,7 @@ impl Job {
             let text = write().map_or_else(|error| error.to_string(), |()| DONE.to_owned());
             (&pipe).write_all(text.as_bytes()).is_err().into()
         })?;
-        Ok(Job { update: None, started_at: Instant::now(), pid: Some(pid), answer })
+        Ok(Job { started_at: Instant::now(), pid: Some(pid), answer })
     }
 
     /// Returns `None` if the process still writes after the limit.

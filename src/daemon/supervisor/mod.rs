@@ -5,7 +5,6 @@
 
 mod adaptive_state;
 mod attendance;
-mod cluster_move;
 mod clusters;
 mod config_files;
 mod event_loop;

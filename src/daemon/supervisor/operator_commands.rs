@@ -4,7 +4,7 @@ use super::event_loop::Supervisor;
 use super::replies::Outcome;
 use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
 use admin::ipc::message::{Answer, Request, WorkerCommand};
-use admin::ipc::service_command::{ChannelCommand, MoveCommand, WatchdogCommand};
+use admin::ipc::service_command::{ChannelCommand, WatchdogCommand};
 use admin::operator::{Change, Setting};
 use admin::{Command, DatabaseChange, SessionId, Signal, StopMode};
 use base::sys::clock;
@@ -86,10 +86,6 @@ impl Supervisor {
                 }
             }
             Command::ResetAdaptive => answer = self.reset_adaptive_state(),
-            Command::Move(options) => answer = self.start_move(options).unwrap_or_else(Answer::Refused),
-            Command::CancelMove => {
-                answer = self.send_to_move_process(MoveCommand::Cancel).unwrap_or_else(Answer::Refused)
-            }
             Command::SetWatchdog(on) => {
                 if !self.send_to_watchdog(WatchdogCommand::SetMembership(on)) {
                     answer = Answer::Refused("the watchdog process does not answer: try again".to_owned());

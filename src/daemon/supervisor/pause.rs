@@ -46,9 +46,6 @@ impl Supervisor {
         if self.segment.pause.number().is_none() {
             return Answer::Refused("nothing is paused".to_owned());
         }
-        if !self.is_set(&Setting::Pause) {
-            return Answer::Refused("the pause belongs to a move: see bctl cluster status".to_owned());
-        }
         self.execute_change(&Command::Resume)
     }
 
@@ -69,16 +66,6 @@ impl Supervisor {
         if matches!(request, failover::Request::Report(_)) && self.segment.pause.number().is_some() {
             return Some(Answer::Refused("no server is changed during a pause".to_owned()));
         }
-        let changes_roles = matches!(
-            request,
-            failover::Request::Promote { .. }
-                | failover::Request::PromoteBySql(_)
-                | failover::Request::Detach { .. }
-                | failover::Request::ForceDetach { .. }
-        );
-        if changes_roles && self.segment.cluster_move.is_moving() {
-            return Some(Answer::Refused("a move to another cluster is in progress".to_owned()));
-        }
         let (failover::Request::Failed { node, reason, cause }
         | failover::Request::FailureConfirmed { node, reason, cause }) = request
         else {
@@ -96,9 +83,8 @@ impl Supervisor {
         Some(Answer::Refused("no node is taken out during a pause".to_owned()))
     }
 
-    /// Holds the sessions as long as an operator or a move needs that.
-    pub(super) fn update_pause(&mut self, by_operator: bool, reason: &str) {
-        let paused = by_operator || self.segment.cluster_move.is_moving();
+    /// Holds or releases the sessions, and records the change as an event.
+    fn update_pause(&mut self, paused: bool, reason: &str) {
         let mut last_generation = self.segment.generation.get();
         if self.segment.pause.number().is_some() != paused {
             self.segment.pause.set_paused(paused);

@@ -9,7 +9,7 @@ use super::file_writer::RESULT_LIMIT;
 use super::process_table::{Child, Slot, State};
 use super::watchdog_requests::is_executed;
 use admin::Command;
-use admin::ipc::message::{Answer, FromSupervisor, RequestId, SharedStep, send_to_child};
+use admin::ipc::message::{Answer, FromSupervisor, RequestId, SharedCommand, send_to_child};
 use admin::ipc::service_command::ChannelCommand;
 use cluster::failover::{self, Ticket};
 
@@ -31,8 +31,6 @@ pub(super) enum Outcome {
     Answered(Answer),
     /// The answer follows after this wait, which may have a time limit.
     Deferred(Wait, Option<Duration>),
-    /// The step is sent to the other members, and their reply becomes the answer.
-    Shared(Box<SharedStep>),
 }
 
 /// The event that gives a request its answer.
@@ -82,10 +80,8 @@ impl Supervisor {
             }
             (Outcome::Answered(Answer::Done | Answer::Draining), Some(command)) => {
                 let entry = self.renew_setting(&command);
-                self.reply(id, Outcome::Shared(Box::new(SharedStep::Command(command, entry))), None);
-            }
-            (Outcome::Shared(step), _) => {
-                let outcome = if self.send_to_process(ChannelCommand::Share(id, step)) {
+                let shared = Box::new(SharedCommand { command, entry });
+                let outcome = if self.send_to_process(ChannelCommand::Share(id, shared)) {
                     Outcome::Deferred(Wait::Members(id), Some(CHANNEL_TIMEOUT))
                 } else {
                     Outcome::Answered(Answer::Refused(NO_CHANNEL.to_owned()))

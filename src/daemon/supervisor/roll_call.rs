@@ -17,17 +17,16 @@
 //! * **A starved child is never killed.** A wait for a processor or a disk makes an incident, but does not count for the minute.
 //! * **Slow work is no silence.** Workers and gateways also leave a sign for each event: a turn may have a thousand, each of
 //!   which waits for a slow reader of the log.
-//! * **Other services are only reported.** They serve no client, and may be in the middle of a recovery or a move.
+//! * **Other services are only reported.** They serve no client, and may be in the middle of a recovery.
 
 use std::time::{Duration, Instant};
 
-use super::attendance::Attendance;
 use super::event_loop::Supervisor;
 use super::file_writer::FileUpdate;
 use super::process_table::{Child, Role, State};
 use super::upgrade::ServiceOwner;
 use admin::incident::{Now, SilentGroup, SilentProcessDetector};
-use admin::ipc::service_command::{CheckCommand, MoveCommand, ServiceCommand};
+use admin::ipc::service_command::{CheckCommand, ServiceCommand};
 use base::net::inbox::{ClusterFile, Inboxes};
 use base::sys::process::send_signal;
 use base::sys::run_state::{self, RunState};
@@ -121,11 +120,6 @@ impl Supervisor {
 /// Finds out why a child owes an answer, and kills it if that is due.
 fn examine(role: &Role, child: &mut Child) {
     let state = RunState::of(child.pid);
-    // A move waits for its servers in its main thread, perhaps for hours.
-    if role.process == MoveCommand::PROCESS && state != RunState::Stopped {
-        child.attendance = Attendance::default();
-        return;
-    }
     child.attendance.note_state(state, host::load());
     if role.has_clients() && child.attendance.is_lost() {
         base::log!(

@@ -29,7 +29,7 @@ use base::types::{NodeId, exit};
 use cluster::failover::UNSEEN;
 use routing::catalog::store;
 use routing::route::adaptive::Model;
-use state::config::{self, Config, MemqcacheMethod, MoveStage, WorkFile};
+use state::config::{self, Config, MemqcacheMethod, WorkFile};
 use state::shm::{NodeStatus, ProcessKind, ProcessRegion, Sizes};
 
 /// Configuration files that the program has written from other files, which may change.
@@ -168,9 +168,11 @@ fn prepare(
     let (secret, unsaved_secret) =
         scram_salts::secret(&launch.working_path(config.work_file(WorkFile::Salts)));
     scram::set_mock_secret(secret);
-    // After a crash in a move, the file may describe the old cluster.
-    let discard = launch.discard_status || config.cluster_move.stage == MoveStage::Switched;
-    let saved = status_file::load(&launch.working_path(config.work_file(WorkFile::Status)), discard, &config);
+    let saved = status_file::load(
+        &launch.working_path(config.work_file(WorkFile::Status)),
+        launch.discard_status,
+        &config,
+    );
     let (segment, memory) = SharedMemory::create(sizes(&config))
         .map_err(|error| fatal("could not create the shared memory segment", error))?;
     server_password::share_results(segment);

@@ -20,7 +20,7 @@
 //! ends: it must not continue as another role or tenant.
 //!
 //! The key also has the OID of the role, so that a new role with the name of a dropped one has a pool of its own. A session may
-//! still log in to a server on which the role has another OID, as after a cluster move, but only with its own password.
+//! still log in to a server on which the role has another OID, as after a major upgrade, but only with its own password.
 //!
 //! All else that a login finds goes into a fingerprint: the OID of the database, other attributes, and the settings of
 //! the server. These differ between servers, or reach open connections, too. So they do not divide the pool: connections

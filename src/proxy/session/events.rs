@@ -157,21 +157,6 @@ impl Session {
         }
     }
 
-    /// Ends the session if its client knows something that is wrong for the new cluster of a move.
-    pub(super) fn on_cluster_moved(&mut self, ctx: &mut Ctx<'_>, changed_types: &[String]) {
-        let has_changed = changed_types.iter().any(|name| name == ctx.client.key().dbname());
-        let detail = match &mut self.kind {
-            SessionKind::Balanced(session) if has_changed || session.has_user_type_parameters() => {
-                "Types have other OIDs there, and the client may have cached the old ones."
-            }
-            SessionKind::Balanced(session) => return session.forget_commit_position(),
-            SessionKind::Walsender(_) => "WAL positions and replication slots are not valid there.",
-            _ => return,
-        };
-        let text = "terminating connection because the database has moved to another cluster";
-        ctx.fatal_with(sqlstate::ADMIN_SHUTDOWN, text, Some(detail), Some("Connect again."));
-    }
-
     /// True if a read-only session loses nothing if it continues on another node.
     pub(super) fn can_move(&self) -> bool {
         match &self.kind {

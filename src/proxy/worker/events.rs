@@ -159,9 +159,6 @@ impl Worker {
                 Some(FromSupervisor::Command(WorkerCommand::TerminateSession { place, number })) => {
                     self.terminate_session(SessionSlot(place), number);
                 }
-                Some(FromSupervisor::Command(WorkerCommand::TryClients { trial, is_first })) => {
-                    self.try_clients(&trial, is_first)
-                }
                 Some(FromSupervisor::Command(WorkerCommand::ReplaceServers(database))) => {
                     if database.is_none() {
                         self.auth_queries.close_all();

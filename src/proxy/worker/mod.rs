@@ -8,7 +8,6 @@
 
 mod auth_query;
 mod cancel;
-mod client_trial;
 mod command;
 mod delayed_auth_errors;
 mod descriptors;
@@ -97,7 +96,6 @@ struct Worker {
     /// Clients that have sent a cancel request, and wait for its end.
     cancelling_clients: Vec<(Ticket, SessionSlot)>,
     cancel_inbox: cancel::CancelInbox,
-    client_trial: Option<client_trial::RunningTrial>,
     last_ticket: u64,
     started_at: Instant,
     /// When the watchdog began to look for other members, but not before `started_at`.

@@ -98,7 +98,6 @@ impl Worker {
             cancelling_clients: Vec::new(),
             cancel_inbox,
             last_ticket: 0,
-            client_trial: None,
             stopping: false,
             exit_when_idle: false,
             accepting: Accepting::default(),
@@ -118,13 +117,8 @@ impl Worker {
     pub(super) fn reload(&mut self) {
         // Read before the files: a further reload may begin while this one reads them.
         self.sessions.shared.applied_reloads = self.context.segment.program.reloads();
-        let known_switch = self.context.config.cluster_move.last_switch();
         self.context.reload();
         self.load_certificates();
-        let record = &self.context.config.cluster_move;
-        if known_switch < self.context.segment.cluster_move.last_switch().min(record.last_switch()) {
-            self.sessions.on_cluster_moved(&mut self.net, &record.changed_types);
-        }
         self.commands.reload(&self.context.config);
         let context = &self.context;
         let shared = &mut self.sessions.shared;

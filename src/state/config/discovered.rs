@@ -14,7 +14,7 @@ use base::sys::{file, state_file};
 use base::types::{MAX_NODES, NodeId};
 
 /// Maximum size of the file in bytes.
-pub(super) const MAX_FILE_SIZE: u64 = 1 << 20;
+const MAX_FILE_SIZE: u64 = 1 << 20;
 
 /// A node that `backend_discovery` has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +59,7 @@ impl Config {
     }
 }
 
-pub(super) fn set<T: Field>(field: &mut PerNode<T>, id: NodeId, value: Option<T>) {
+fn set<T: Field>(field: &mut PerNode<T>, id: NodeId, value: Option<T>) {
     ConfigField::set(field, Some(id), value.map(|value| value.to_value()));
 }
 

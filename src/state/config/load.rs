@@ -52,7 +52,7 @@ pub(super) fn load_with(path: &Path, main: Option<&MainSettings>) -> Result<Load
     match read_file(path) {
         Ok(text) => {
             let mut loaded = parse(&text, path, main)?;
-            let note = discovered::apply(&mut loaded.config).or(loaded.config.load_move());
+            let note = discovered::apply(&mut loaded.config);
             loaded.notes.extend(note);
             Ok(loaded)
         }

@@ -1,10 +1,9 @@
 //! Configuration parameters, all defined in one table. Loads, checks, reloads and shows them, and renders the
-//! sample file and the reference page. Only `load`, `reload`, `migrate`, `discovered`, `clusters` and `cluster_move` read files. Callers log the notes.
+//! sample file and the reference page. Only `load`, `reload`, `migrate`, `discovered` and `clusters` read files. Callers log the notes.
 
 mod additions;
 mod budget;
 mod check;
-mod cluster_move;
 mod clusters;
 mod databases;
 mod discovered;
@@ -54,7 +53,6 @@ use base::types::NodeId;
 
 pub use budget::{Budget, PoolSizes, usage_keys};
 pub use check::MIN_JWT_SECRET_LENGTH;
-pub use cluster_move::{ClusterMove, MoveNode, MoveStage, read_move_file, write_move};
 pub use clusters::{MAIN_CLUSTER, MainSettings, find_main_file, is_passed_to_clusters, load_with_main_file};
 pub use databases::{DatabaseTarget, MAX_DATABASES, MAX_NAME, OTHER_DATABASES, is_template};
 pub use discovered::{DiscoveredNode, read_nodes, write_nodes};

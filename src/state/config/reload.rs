@@ -54,15 +54,9 @@ pub fn reload(running: &Config, path: &Path) -> Result<Reloaded, InvalidConfig> 
     Ok(reloaded)
 }
 
-fn merge(running: &Config, mut loaded: Loaded) -> Reloaded {
-    // The file of the move may be gone.
-    loaded.config.apply_move(&running.cluster_move);
+fn merge(running: &Config, loaded: Loaded) -> Reloaded {
     let mut result = Reloaded {
-        config: Config {
-            cluster_move: loaded.config.cluster_move.clone(),
-            names_clear_text_auth: loaded.config.names_clear_text_auth,
-            ..running.clone()
-        },
+        config: Config { names_clear_text_auth: loaded.config.names_clear_text_auth, ..running.clone() },
         notes: loaded.notes,
         changed: Vec::new(),
         needs_restart: Vec::new(),

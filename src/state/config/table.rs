@@ -40,8 +40,6 @@ macro_rules! parameters {
             pub database_row: Option<usize>,
             /// Other members, or the sessions of some row, must see the commits of all sessions (`read_after_write`).
             pub has_commit_readers: bool,
-            /// The last move to another cluster.
-            pub cluster_move: Box<super::ClusterMove>,
             $($( #[doc = $about] pub $name: $type, )*)*
         }
 
@@ -65,7 +63,6 @@ macro_rules! parameters {
                     names_clear_text_auth: false,
                     database_row: None,
                     has_commit_readers: false,
-                    cluster_move: Box::default(),
                     $($( $name: start(&$spec), )*)*
                 }
             }
@@ -630,10 +627,6 @@ parameters! {
             "Maximum time that a statement waits during a pause; 0 means no limit (pgbalancer only).";
         max_pause_duration: Option<Duration> = seconds(600, 0, INT_MAX), Reload,
             "Time after which a forgotten pause ends by itself; 0 means never (pgbalancer only).";
-        cluster_move_target: Vec<String> = list("", ','), Reload,
-            "Servers for bctl cluster move as host:port, the primary first (pgbalancer only).";
-        cluster_move_source: String = text(""), Reload,
-            "Settings of libpq for the login of the new primary to the old one (pgbalancer only).";
     }
     Recovery {
         recovery_user: String = text(""), Reload,

@@ -24,10 +24,6 @@ pub enum WorkFile {
     /// Failures that a test of the health check simulates.
     DownRequest,
     DiscoveredNodes,
-    Move,
-    MoveReport,
-    /// A run of `bctl cluster move --prepare` that has not succeeded yet.
-    MoveAttempt,
     /// Replay cache of Kerberos.
     ReplayCache,
     /// Last report of `rejoin --watch` for this node.
@@ -48,9 +44,6 @@ impl WorkFile {
             WorkFile::WatchReport(node) => format!("pgbalancer_watch.{node}"),
             WorkFile::DownRequest => "backend_down_request".into(),
             WorkFile::DiscoveredNodes => "pgbalancer_nodes.json".into(),
-            WorkFile::Move => "pgbalancer_move.json".into(),
-            WorkFile::MoveAttempt => "pgbalancer_move_attempt.json".into(),
-            WorkFile::MoveReport => "pgbalancer_move_report.json".into(),
             WorkFile::ReplayCache => format!("pgbalancer_{}.rcache2", nix::unistd::Uid::effective()),
         }
     }
@@ -63,11 +56,9 @@ impl Config {
     /// detached, `Launch::working_path` must complete the result. For files that belong to the configuration, it begins
     /// at the configuration file, because tools load them from any directory.
     pub fn work_file(&self, file: WorkFile) -> PathBuf {
-        use WorkFile::{DiscoveredNodes, Move, MoveAttempt, MoveReport, ReplayCache};
+        use WorkFile::{DiscoveredNodes, ReplayCache};
         match file {
-            DiscoveredNodes | Move | MoveAttempt | MoveReport | ReplayCache => {
-                self.path(&self.work_dir).join(file.name())
-            }
+            DiscoveredNodes | ReplayCache => self.path(&self.work_dir).join(file.name()),
             _ => Path::new(&self.work_dir).join(file.name()),
         }
     }

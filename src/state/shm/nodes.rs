@@ -6,7 +6,7 @@ use super::encoding::row;
 use super::fixed_str::FixedStr;
 use super::region::{Entries, Row, Table, Word, record, region};
 use super::rows::{HealthRow, NodeRow, NodeState, NodeStatus, PgRole, Probe};
-use super::{CacheRegion, CommitLog, Generation, PeerRegion, Renumbering, StartPermit, seqlock};
+use super::{CacheRegion, CommitLog, Generation, Renumbering, StartPermit, seqlock};
 use base::sys::clock;
 use base::types::NodeId;
 
@@ -427,12 +427,11 @@ impl NodeRegion {
         }
     }
 
-    /// Forgets probes, positions, catalogs and cached results. Only for the replication check, in a pause.
-    pub fn forget_cluster(&self, peers: &PeerRegion) {
-        (0..self.nodes.len()).for_each(|node| self.set_probe(node, Probe::default()));
+    /// Forgets all WAL positions, as a change of the primary does. Only for the replication check, after a reload has given the
+    /// primary another address.
+    pub fn forget_wal_positions(&self) {
+        self.commit_log.note_new_primary();
         self.commit_log.forget_position();
-        peers.apply_unknown_changes();
-        self.cache.invalidate();
     }
 }
 

@@ -21,10 +21,10 @@ use super::region::Allocator;
 use super::{
     AskedTexts, AuthThrottle, CacheRegion, CatalogRegion, CommitLog, ConnectionRegion, Counters,
     DatabaseHolds, EventRings, FailureCounts, Generation, LeaseRegion, MemberWrites, MemoryRegion,
-    MoveRegion, MqttRegion, NodeRegion, OriginalTimes, PauseRegion, PeerRegion, PoolBoard, Program,
-    RecentLogins, RecoveryConflicts, RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion,
-    ScramKeyCache, SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns, StatementStats,
-    TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
+    MqttRegion, NodeRegion, OriginalTimes, PauseRegion, PeerRegion, PoolBoard, Program, RecentLogins,
+    RecoveryConflicts, RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion, ScramKeyCache,
+    SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns, StatementStats, TrafficStats,
+    UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
 };
 use base::sys::clock;
 
@@ -90,7 +90,6 @@ pub struct Regions {
     pub pause: PauseRegion,
     pub lease: LeaseRegion,
     pub life_signs: LifeSigns,
-    pub cluster_move: MoveRegion,
     pub recovery: RecoveryRegion,
     pub snapshot_turns: SnapshotTurns,
     pub failures: FailureCounts,
@@ -158,7 +157,6 @@ impl Regions {
             pause: PauseRegion::declare(memory, generation),
             lease: LeaseRegion::declare(memory, generation),
             life_signs: LifeSigns::declare(memory),
-            cluster_move: MoveRegion::declare(memory, generation),
             recovery: RecoveryRegion::declare(memory, generation),
             snapshot_turns: SnapshotTurns::declare(memory, generation),
             failures: FailureCounts::declare(memory),

@@ -10,13 +10,10 @@ use admin::operator::{Entry, OperatorSettings};
 use cluster::watchdog::lease::{LeaseVote, Observation, Primary, ReceivedVote, Voter};
 use cluster::watchdog::member_writes::Changes;
 use daemon::members::channel::{Call, SessionList, Status, receive};
-use state::config::{ClusterMove, Config, parse_text};
+use state::config::{Config, parse_text};
 use state::shm::{Segment, Sizes};
 
 const LIMIT: usize = 64 << 10;
-
-const MOVE: &str = r#"{"id":5,"stage":"Switched","timeout":30,"primary":0,"old":[{"id":0,"host":"a","port":5432}],
-    "new":[{"id":0,"host":"b","port":5432}],"earlier_switch":0,"earlier_nodes":[],"subscriptions":[],"changed_types":[]}"#;
 
 static CONFIG: LazyLock<Config> = LazyLock::new(|| {
     let text = "backend_hostname0 = 'a'\nbackend_port0 = 5432\n";
@@ -34,7 +31,6 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let messages = [
         r#"{"Adopt":[{"Weight":"a"},{"time":7,"value":"2"}]}"#,
         r#"{"Cancel":{"pid":7,"key":[1,2,3,4]}}"#,
-        &format!(r#"{{"Move":{MOVE}}}"#),
         r#"{"view":[4294967297,7,4294967297,7,1,1,0,0],"sessions":2,"settings":[["Pause",{"time":7,"value":""}]]}"#,
         r#"{"format":1,"markers":[0,300,5000]}"#,
         r#"{"nodes":[[1,"a"]],"sessions":[]}"#,
@@ -51,12 +47,10 @@ fn apply(stream: &[u8]) -> bool {
     let call = finish(receive(&mut &*stream, LIMIT)).map(|call| match call {
         Call::Adopt(setting, version) => adopt(vec![(setting, version)]),
         Call::Cancel { pid, key } => assert!(SEGMENT.sessions.find_by_cancel_key(pid, &key).is_none()),
-        Call::Move(record) => follow(&record),
         _ => {}
     });
     let status = finish(receive(&mut &*stream, LIMIT)).map(|status: Status| {
         adopt(status.settings);
-        status.cluster_move.inspect(|record| follow(record));
         vote(LeaseVote::from_words(status.view));
     });
     let changes =
@@ -80,12 +74,6 @@ fn adopt(entries: Vec<Entry>) {
     for (setting, version) in settings.pending() {
         assert!(settings.renew(setting, 0).1 > version);
     }
-}
-
-fn follow(record: &ClusterMove) {
-    let mut config = CONFIG.clone();
-    config.apply_move(record);
-    record.new.iter().for_each(|node| drop(config.backend_at(node)));
 }
 
 fn vote(vote: LeaseVote) {

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::link::{CALL_TIMEOUT, Call, call_once};
 use super::peers::Peer;
 use super::{Channel, INTERVAL};
-use admin::ipc::message::{Answer, Request, SharedStep};
+use admin::ipc::message::{Answer, Request, SharedCommand};
 use admin::{Command, DatabaseChange, Instance, SessionId, Signal};
 
 /// Longest time that a pause waits for the transactions of other members.
@@ -18,12 +18,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Channel {
     /// Has the other members follow a command of an operator.
-    pub(super) async fn share(self: &Rc<Self>, step: SharedStep) -> Answer {
-        let (command, entry) = match step {
-            SharedStep::Command(command, entry) => (command, entry),
-            SharedStep::Trial(trial) => return self.share_trial(trial).await,
-            SharedStep::Move(record) => return self.share_move(record).await,
-        };
+    pub(super) async fn share(self: &Rc<Self>, shared: SharedCommand) -> Answer {
+        let SharedCommand { command, entry } = shared;
         let action = match command.clone() {
             Command::CancelSession { session } => {
                 return self.command_session(session, Call::CancelSession(session)).await;
@@ -62,7 +58,7 @@ impl Channel {
     }
 
     /// Makes a call that each member must confirm. The error names those that have not.
-    pub(super) async fn call_all(&self, call: &Call, is_asked: fn(&Peer) -> bool) -> Result<Answer, String> {
+    async fn call_all(&self, call: &Call, is_asked: fn(&Peer) -> bool) -> Result<Answer, String> {
         let mut answer = Answer::Done;
         let mut failures = Vec::new();
         for (member, reply) in self.call_members(call, is_asked).join_all().await {
@@ -71,11 +67,6 @@ impl Channel {
                     failures.push(format!("member {:?} refuses it: {}", member.name, why.escape_debug()))
                 }
                 Ok(Answer::Draining) => answer = Answer::Draining,
-                Ok(Answer::Tried(result)) => match &mut answer {
-                    Answer::Tried(all) => all.merge(*result),
-                    Answer::Draining => {}
-                    _ => answer = Answer::Tried(result),
-                },
                 Ok(_) => {}
                 // It does not run, and asks for the settings at its start.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && !member.is_live => {}
@@ -86,7 +77,7 @@ impl Channel {
     }
 
     /// True if the members that a command skips as lost may have a leader of their own.
-    pub(super) fn is_isolated(&self) -> bool {
+    fn is_isolated(&self) -> bool {
         let peers = self.peers.borrow();
         let skipped = peers.values().filter(|peer| peer.is_silent() && !peer.is_expected());
         self.own.get().is_none() || 2 * skipped.count() > peers.len()

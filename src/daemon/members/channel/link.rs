@@ -15,7 +15,6 @@ use tokio_openssl::SslStream;
 use admin::operator::{Setting, Version};
 use admin::{Instance, SessionId};
 use base::tls::SharedKey;
-use state::config::ClusterMove;
 use state::shm::{AddressHashes, Renumbering};
 
 /// Time limit for a handshake, and for a call.
@@ -48,9 +47,7 @@ pub enum Call {
     KillDatabase(String),
     ReconnectDatabase(String),
     InvalidateCache,
-    Move(Box<ClusterMove>),
     Signal(admin::Signal),
-    TryClients(admin::ClientTrial),
     /// A call that names a node, with the sender's list of nodes.
     WithNodeList(AddressHashes, Box<Call>),
 }

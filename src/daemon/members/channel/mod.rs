@@ -4,7 +4,6 @@
 //! The election supplies the list of members. Each member asks each other one for its status; only reads with
 //! `read_after_write = members` wait for answers.
 
-mod cluster_move;
 mod commands;
 mod link;
 mod peers;
@@ -39,7 +38,6 @@ use peers::Peer;
 pub use peers::Status;
 pub use sessions::SessionList;
 pub(crate) use sessions::sessions_of_members;
-use state::config::ClusterMove;
 use state::shm::{Renumbering, Segment, UsageKey};
 
 const NAME: &str = "member channel";
@@ -73,8 +71,6 @@ struct Channel {
     settings: RefCell<Versions>,
     /// The node numbers in `settings`, and in all that this process sends.
     numbering: RefCell<Numbering>,
-    /// The latest move that another member has reported.
-    latest_move: RefCell<Box<ClusterMove>>,
     /// Receivers of the supervisor's answers.
     answers: RefCell<BTreeMap<RequestId, oneshot::Sender<Answer>>>,
     /// Cancel requests that workers execute, by ticket number.
@@ -160,7 +156,6 @@ impl Channel {
             new_reads: Notify::new(),
             settings: RefCell::default(),
             numbering: RefCell::new(Numbering::of(&context)),
-            latest_move: RefCell::default(),
             answers: RefCell::default(),
             cancels: RefCell::default(),
             last_ticket: Cell::default(),
@@ -186,9 +181,8 @@ impl Channel {
             self.publish();
             self.release_reads();
             let has_met_all = self.has_met_all();
-            let has_followed = self.synchronize_move().await;
             self.offer_settings(&mut offered).await;
-            if has_met_all && has_followed {
+            if has_met_all {
                 self.segment.peers.end_joining();
             }
             tokio::time::sleep(INTERVAL).await;

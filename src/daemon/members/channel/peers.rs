@@ -18,7 +18,7 @@ use admin::operator::{Entry, known_items};
 use base::log::{Level, Line};
 use base::sys::{clock, process, signals};
 use cluster::watchdog::lease::LeaseVote;
-use state::config::{Budget, ClusterMove};
+use state::config::Budget;
 use state::shm::{
     AddressHashes, Admission, LimitShare, MAX_MEMBERS, PeerView, Renumbering, SessionStatus, UsageKey,
     counted_keys,
@@ -59,8 +59,6 @@ pub struct Status {
     /// Changes since the last call on this connection.
     #[serde(deserialize_with = "known_items")]
     pub settings: Vec<Entry>,
-    /// State of the cluster move; sent only after a change.
-    pub cluster_move: Option<Box<ClusterMove>>,
 }
 
 /// Another member.
@@ -241,25 +239,16 @@ impl Channel {
             self.ask_for_changes(name, &mut link).await?;
             self.on_status(member, link.call(&Call::Status).await?, asked_at);
             for _ in 1..calls {
-                if self.segment.cluster_move.is_moving() {
-                    break;
-                }
                 self.serve_reads(name, &mut link, INTERVAL / calls).await?;
                 self.ask_for_changes(name, &mut link).await?;
             }
-            self.serve_reads(name, &mut link, self.segment.cluster_move.lease_interval(INTERVAL / calls))
-                .await?;
+            self.serve_reads(name, &mut link, INTERVAL / calls).await?;
         }
     }
 
     fn on_status(&self, member: &Instance, mut status: Status, asked_at: u64) {
         status.renumber(&self.numbering.borrow().nodes);
         self.settings.borrow_mut().merge_all(std::mem::take(&mut status.settings));
-        if let Some(record) =
-            status.cluster_move.take().filter(|it| it.version() > self.latest_move.borrow().version())
-        {
-            self.latest_move.replace(record);
-        }
         let mut peers = self.peers.borrow_mut();
         let Some(peer) = peers.get_mut(member.name.as_str()) else { return };
         if peer.failure.take().is_some() || peer.row.is_none() {
@@ -324,7 +313,6 @@ impl Channel {
             lost: peers.iter().filter(|(_, peer)| peer.is_lost()).map(|(name, _)| name.clone()).collect(),
             usage,
             settings: Vec::new(),
-            cluster_move: None,
         }
     }
 

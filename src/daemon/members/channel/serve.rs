@@ -14,7 +14,7 @@ use super::link::{CALL_TIMEOUT, Call, Link};
 use super::sessions::SessionList;
 use super::{Channel, INTERVAL};
 use crate::members::watchdog::listen_for_members;
-use admin::ipc::message::{Answer, MoveRequest, Request, Ticket};
+use admin::ipc::message::{Answer, Request, Ticket};
 use admin::{Command, DatabaseChange, Instance};
 use base::sys::clock;
 use cluster::failover;
@@ -82,15 +82,11 @@ impl Channel {
     async fn serve(&self, mut link: Link) -> io::Result<()> {
         let mut markers = Vec::new();
         let mut revision = 0;
-        let mut sent_move = Default::default();
         loop {
             match link.next_call().await? {
                 Call::Status => {
                     let mut status = self.status();
                     status.settings = self.settings.borrow().take_since(&mut revision, SETTINGS_PER_STATUS);
-                    status.cluster_move = Some(&self.context.borrow().config.cluster_move)
-                        .filter(|it| std::mem::replace(&mut sent_move, it.version()) != it.version())
-                        .cloned();
                     link.send(&status).await?;
                 }
                 Call::Changes => {
@@ -144,8 +140,6 @@ impl Channel {
             Call::ReconnectDatabase(database) => {
                 Request::Operator(Command::ChangeDatabase { database, change: DatabaseChange::Reconnect })
             }
-            Call::TryClients(trial) => Request::Move(MoveRequest::TryClients(trial)),
-            Call::Move(record) => Request::Move(MoveRequest::Adopt(record)),
             Call::Signal(signal) => Request::Operator(Command::Signal(signal)),
             Call::InvalidateCache => Request::Operator(Command::InvalidateCache),
             Call::Status | Call::Changes | Call::Sessions | Call::WithNodeList(..) => {

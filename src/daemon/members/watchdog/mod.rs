@@ -146,7 +146,7 @@ impl Service for WatchdogProcess {
         self.links.dial(&mut self.net, &mut self.resolver, &self.members, now);
         self.publish();
         self.leases.advance(&self.context);
-        Ok(Some(self.context.segment.cluster_move.lease_interval(TICK)))
+        Ok(Some(TICK))
     }
 
     fn on_reload(&mut self) -> Flow {

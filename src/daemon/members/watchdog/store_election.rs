@@ -93,7 +93,7 @@ impl Service for Election {
                 self.row.escalated = escalated;
             }
         }
-        Ok(Some(segment.cluster_move.lease_interval(TICK)))
+        Ok(Some(TICK))
     }
 
     fn on_reload(&mut self) -> Flow {

@@ -223,10 +223,6 @@ impl Supervisor {
         if self.failover.manager.is_busy() {
             return Some("a failover or failback is in progress");
         }
-        // The end of the move process would undo its work, which may be a copy of days.
-        if self.segment.cluster_move.has_command() {
-            return Some("a move to another cluster is in progress");
-        }
         // The new program could not tell when the transactions of this one have ended.
         self.segment.pause.number().map(|_| "the program is paused")
     }

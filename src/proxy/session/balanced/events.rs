@@ -13,11 +13,10 @@ use crate::session::code::{has_tables_to_offer, on_found_state, watch_temporary_
 use crate::session::commands::on_command_done;
 use crate::session::core::Core;
 use crate::session::core::servers::LostConnection;
-use crate::session::core::state::{Aborted, LastCommit};
+use crate::session::core::state::Aborted;
 use crate::session::handler::{Handler, SessionEvent};
 use crate::session::limits::{IGNORED_CANCEL, Overdue};
 use crate::session::listeners::Notification;
-use crate::session::statements::has_user_type_parameters;
 use crate::session::transaction::{roll_back_aborted, savepoint_loss_error};
 use crate::session::worker::{WorkerState, WorkerTask};
 use base::types::{NodeId, PoolSlot};
@@ -79,24 +78,6 @@ impl Balanced {
     /// True if the session has a WAL position of a former primary, or tests whether a server shuts down.
     pub(crate) fn is_outdated(&self, view: &ClusterView) -> bool {
         self.core.state.writes().has_outdated_position(view) || self.termination.is_some()
-    }
-
-    /// True if a prepared statement has the OID of a user-defined type among its parameters.
-    pub(crate) fn has_user_type_parameters(&self) -> bool {
-        let statements = self.core.state.prepared().statements();
-        statements.names().filter_map(|name| statements.get(name)).any(|it| has_user_type_parameters(it))
-    }
-
-    /// Returns the settings that a new server connection would get.
-    pub(crate) fn restored_settings(&self) -> Vec<crate::pool::Setting> {
-        self.core.state.gucs().all(0)
-    }
-
-    /// Forgets a WAL position of the old cluster.
-    pub(crate) fn forget_commit_position(&mut self) {
-        if self.core.state.writes().last_commit() != LastCommit::None {
-            self.core.state.writes_mut().note_unknown_commit();
-        }
     }
 
     pub(crate) fn on_event(&mut self, ctx: &mut Ctx<'_>, event: SessionEvent) {

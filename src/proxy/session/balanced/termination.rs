@@ -104,12 +104,11 @@ impl Balanced {
     }
 }
 
-/// False during a failover, a switchover or a move, which terminate the sessions of a running server.
+/// False during a failover or a switchover, which terminate the sessions of a running server.
 fn is_undisturbed(ctx: &Ctx<'_>, link: &AttachedServer) -> bool {
     let view = &ctx.view;
     view.is_usable(link.node())
         && !view.is_suspect(link.node())
         && !matches!(view.hold, QueryHold::Writes | QueryHold::Transactions)
-        && !view.is_moving
         && !link.has_lost_primary_role(view)
 }

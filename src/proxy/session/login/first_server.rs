@@ -83,8 +83,7 @@ impl Login {
                 &format!("no such database: {}", ctx.client.key().database),
             );
         }
-        // In a move, the old primary would report that it is read-only.
-        if ctx.view.is_moving || ctx.view.is_database_paused(&ctx.client.key().database) {
+        if ctx.view.is_database_paused(&ctx.client.key().database) {
             ctx.client.begin_wait(WaitFor::Resume);
             return;
         }

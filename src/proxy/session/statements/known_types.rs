@@ -411,11 +411,6 @@ pub(crate) fn described_types(answer: &[u8]) -> Option<KnownTypes> {
     ))
 }
 
-/// True if the client has sent or received a user-defined OID for a parameter.
-pub(crate) fn has_user_type_parameters(prepared: &Prepared) -> bool {
-    prepared.parameter_types().is_some_and(has_user_types)
-}
-
 /// True if a ParameterDescription has a type with a user-defined OID.
 fn has_user_types(body: &[u8]) -> bool {
     let (types, _) = body.get(2..).unwrap_or_default().as_chunks::<4>();

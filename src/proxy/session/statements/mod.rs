@@ -31,7 +31,7 @@ use sql::{Kind, ParsedQuery, Statement};
 pub(super) use imitation::{Imitation, define_statement, new_statement};
 pub(super) use known_types::{
     CHANGED_TYPES, changed_types_error, describe_entry, described_types, has_equal_oids, has_known_columns,
-    has_user_type_parameters, query_parameter_types,
+    query_parameter_types,
 };
 pub(super) use messages::{
     can_describe_empty, close_unnamed_statement, prepare_empty, reject_parameter_count,

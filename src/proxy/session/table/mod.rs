@@ -13,21 +13,19 @@ mod listeners;
 mod memory;
 mod unfinished_logins;
 
-use super::SessionKind;
 use base::wire::sqlstate;
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use crate::pool::{Holder, Key, Outcome, Phase, Pool, ServerConn, Setting};
+use crate::pool::{Holder, Key, Outcome, Phase, Pool, ServerConn};
 use crate::session::Session;
 use crate::session::client::{Client, Ctx};
 use crate::session::core::servers::{LostConnection, Servers};
 use crate::session::halt::WaitFor;
 use crate::session::handler::SessionEvent;
 use crate::session::worker::{WorkerState, WorkerTask};
-use auth::pool_passwd::Secret;
 use base::log;
 use base::net::{ConnId, Owner, Transport};
 use base::tls::TlsInfo;
@@ -177,21 +175,6 @@ impl SessionTable {
         self.run_steps(wire, |_, _| true, |session, ctx| session.on_event(ctx, SessionEvent::Reload));
         self.leave_outdated_servers(wire);
         self.update_cluster_view(wire);
-    }
-
-    /// Returns key, secret and settings of each session that would continue on the new cluster of a move.
-    pub fn server_logins(&self) -> impl Iterator<Item = (&Key, Option<&Secret>, Vec<Setting>)> {
-        self.sessions().filter_map(|Occupant { client, session }| {
-            let SessionKind::Balanced(balanced) = &session.kind else { return None };
-            let key: &Key = client.key();
-            Some((key, client.secret().map(|it| &**it), balanced.restored_settings()))
-        })
-    }
-
-    /// Forgets the old cluster of a move. `changed_types`: databases in which types have other OIDs.
-    pub(crate) fn on_cluster_moved(&mut self, wire: &mut dyn Transport, changed_types: &[String]) {
-        self.pool.forget_logins();
-        self.run_steps(wire, |_, _| true, |session, ctx| session.on_cluster_moved(ctx, changed_types));
     }
 
     /// Updates time and cluster state before events are handled; returns whether the state has changed.
