@@ -3,7 +3,7 @@
 //! | Figure | Meaning | Measured in |
 //! |---|---|---|
 //! | plans | executions of statements that `auto_prepare` has prepared | `proxy/session/client/statistics.rs` |
-//! | attempts | time of prepared forms that were given up | `proxy/session/balanced/attempt.rs`, read batches |
+//! | attempts | time of prepared forms that were given up | `proxy/session/balanced/speculation.rs`, read batches |
 //! | logins | client logins minus server logins | `proxy/pool/open.rs` |
 //! | round trips | requests that were answered without a server | `proxy/session/balanced/local.rs` |
 //! | own work | logins and queries of pgbalancer itself | `auth/pgclient/cost.rs`, `Pool::count_own_queries` |
@@ -123,7 +123,7 @@ pub fn gain(context: &Context<'_>) -> GainReport {
     GainReport {
         summary: summary(is_tracked.then_some(plans), saved_logins, saved_round_trips),
         saved_plans: is_tracked.then_some(plans),
-        failed_attempts_ms: time(GainTime::Attempts),
+        failed_attempts_ms: time(GainTime::FailedSpeculations),
         saved_logins,
         saved_round_trips,
         client_statements,
@@ -236,8 +236,8 @@ fn candidate(statement: StatementReport, server_ms: f64, config: &Config) -> Opt
 }
 
 /// Returns an obstacle in the words of users, and its remedy. `None`: its removal would gain nothing.
-fn advice(obstacle: Unprepared, config: &Config) -> Option<(&'static str, &'static str)> {
-    Some(match obstacle {
+fn advice(reason: Unprepared, config: &Config) -> Option<(&'static str, &'static str)> {
+    Some(match reason {
         Unprepared::Measuring | Unprepared::Long | Unprepared::Slower | Unprepared::Connection => {
             return None;
         }

@@ -7,7 +7,7 @@ use base::report::report;
 use base::sys::clock;
 use base::types::NodeId;
 use routing::route::{
-    self, ClusterView, Effects, Question, RouteConfig, SessionView, SharedWrites, Target,
+    self, ClusterView, Effects, InfoQuery, RouteConfig, SessionView, SharedWrites, Target,
     choose_balance_node, node_for_read,
 };
 use sql::ParsedQuery;
@@ -62,14 +62,14 @@ pub struct ServerAnswers {
 impl ServerAnswers {
     /// Adds the answer to a question. `commits`: the last commit number before it was sent. An empty answer stands for a
     /// failed query; it selects the primary.
-    pub fn add(&mut self, segment: &Segment, question: &Question, answer: &str, commits: u64) {
-        match (question, parse_last_record_end(answer)) {
-            (Question::InsertLsn, Some(lsn)) => {
+    pub fn add(&mut self, segment: &Segment, info_query: &InfoQuery, answer: &str, commits: u64) {
+        match (info_query, parse_last_record_end(answer)) {
+            (InfoQuery::InsertLsn, Some(lsn)) => {
                 segment.commit_log.record_primary_position(commits, lsn);
                 return;
             }
             // It is unknown which server behind the address has answered.
-            (Question::ReplayLsn(node, _), Some(lsn)) => {
+            (InfoQuery::ReplayLsn(node, _), Some(lsn)) => {
                 segment.commit_log.note_replayed_on(*node, None, lsn)
             }
             _ => {}
@@ -89,7 +89,7 @@ pub fn route(
     effects: &Effects,
     draw: f64,
     answers: &ServerAnswers,
-) -> Result<RouteReport, Question> {
+) -> Result<RouteReport, InfoQuery> {
     let config = RouteConfig::from(&context.config.for_database(&request.database));
     let dbname = context.config.real_database(&request.database);
     let cluster = ClusterView::snapshot(context.segment, context.config);
@@ -171,7 +171,7 @@ fn up_to_date_node(
     standby: NodeId,
     commit: u64,
     has_positions: bool,
-) -> Result<Option<NodeId>, Question> {
+) -> Result<Option<NodeId>, InfoQuery> {
     let (replayed_lsn, replayed_commit) = segment.commit_log.replayed(standby);
     let (known_commit, known_lsn) = segment.commit_log.known_position();
     if commit <= replayed_commit || (commit <= known_commit && replayed_lsn >= known_lsn) {
@@ -179,9 +179,9 @@ fn up_to_date_node(
     } else if has_positions {
         Ok(cluster.default_node())
     } else if commit > known_commit {
-        Err(Question::InsertLsn)
+        Err(InfoQuery::InsertLsn)
     } else {
-        Err(Question::ReplayLsn(standby, known_lsn))
+        Err(InfoQuery::ReplayLsn(standby, known_lsn))
     }
 }
 

@@ -12,7 +12,7 @@ use base::report::report;
 use base::types::NodeId;
 use routing::route;
 use state::shm::{
-    BatchObstacle, FixedStr, PinCause, StatementCount, StatementDetails, StatementLabel, StatementTotals,
+    FixedStr, PinCause, StatementCount, StatementDetails, StatementLabel, StatementTotals, Unbatched,
     Unprepared,
 };
 
@@ -199,7 +199,7 @@ impl Sum {
             let detail = details.iter().find(|it| it.pin == pin).map_or("", |it| it.of_pin.as_str());
             (<&str>::from(pin).to_owned(), detail, pin.explain(detail).unwrap_or_default())
         });
-        let obstacles = BatchObstacle::iter().map(|it| (it, totals.get(StatementCount::Obstacle(it))));
+        let unbatched = Unbatched::iter().map(|it| (it, totals.get(StatementCount::Unbatched(it))));
         let unprepared = Unprepared::iter().map(|it| (it, totals.get(StatementCount::Unprepared(it))));
         let nodes = (0..nodes).map(|node| NodeCalls { node, calls: totals.get(StatementCount::Node(node)) });
         StatementReport {
@@ -226,7 +226,7 @@ impl Sum {
             route,
             pins,
             pin,
-            obstacle: main_cause(obstacles, with_message).1,
+            obstacle: main_cause(unbatched, with_message).1,
             not_prepared: if label.is_read { main_cause(unprepared, with_message).1 } else { None },
         }
     }

@@ -94,7 +94,7 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
     Role {
         title: "catalog process",
         indexes: |config| (0..usize::from(!config.is_only_gateway())).collect(),
-        clear: |segment, _| segment.catalog.clear_models(),
+        clear: |segment, _| segment.catalog.clear_schema_caches(),
         ..role(CatalogCommand::PROCESS, "catalog", catalog::run)
     },
     Role {

@@ -15,7 +15,7 @@
 //! | Which child processes exist? | `cli/child_processes.rs` |
 //! | How do `stop` and `reload` find the running program? | `cli/control.rs` |
 //! | What does `pgbalancer URL` do, and where does it print the login link? | `cli/init/serve.rs`, `cli/init/greeting.rs` |
-//! | Which servers does `init` find, and which files does it write? | `cli/init/servers.rs`, `cli/init/plan.rs` |
+//! | Which servers does `init` find, and which files does it write? | `cli/init/servers.rs`, `cli/init/draft.rs` |
 //! | How do I add a command to `bctl`? | `cli/bctl/args.rs`, `cli/bctl/help.rs`, and `cli/bctl/report.rs` or `cli/bctl/action.rs` |
 //! | How does `--migrate` convert the files of another pooler? | `cli/migrate/mod.rs` |
 //! | How do the variables of a container become a configuration? | `cli/container/mod.rs` |

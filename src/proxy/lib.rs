@@ -7,7 +7,7 @@
 //!   `Balanced`, and its `NodeChooser` picks the nodes. `Pool` owns each `ServerConn`.
 //! * **Must not know:** `cluster` and `daemon`. A worker reads node states from shared memory, and reports failures to the
 //!   supervisor (`admin/ipc`). It never detaches or promotes a node itself.
-//! * **Read first:** `proxy/session/balanced/way.rs`. The rules and invariants are in
+//! * **Read first:** `proxy/session/balanced/execution_path.rs`. The rules and invariants are in
 //!   `proxy/session/README.md` and `proxy/pool/README.md`.
 //!
 //! # Clients
@@ -26,7 +26,7 @@
 //! | Question | File |
 //! |---|---|
 //! | Which function handles a message of the client? | `dispatch_message` in `proxy/session/balanced/mod.rs` |
-//! | Which way does a request take? | `proxy/session/balanced/way.rs` |
+//! | Which way does a request take? | `proxy/session/balanced/execution_path.rs` |
 //! | Where do I add an answer that needs no server? | `proxy/session/balanced/local.rs` |
 //! | How are Parse, Bind and Execute forwarded? | `proxy/session/balanced/forward.rs`, `proxy/session/balanced/extended.rs` |
 //! | Which copy of a prepared statement does a Bind use? | `proxy/session/statements/shared.rs` |
@@ -36,10 +36,10 @@
 //! | When does BEGIN reach a server? | `proxy/session/balanced/deferred_begin.rs`, `proxy/session/balanced/transaction_time.rs` |
 //! | Which messages of a server reach the client? | `proxy/pool/outstanding.rs`, `proxy/session/balanced/responses.rs` |
 //! | What happens at the start and the end of each request? | `proxy/session/balanced/request.rs` |
-//! | Why does a statement wait? | `proxy/session/halt.rs`; `admit_statement` in `proxy/session/balanced/plan.rs` |
+//! | Why does a statement wait? | `proxy/session/halt.rs`; `admit_statement` in `proxy/session/balanced/route.rs` |
 //! | How do I add a reason to wait? | return a new `WaitFor` of `proxy/session/halt.rs`; poll it, or call `Client::wake`; list it in `proxy/session/README.md` |
 //! | Where does a rule of an operator block or limit a statement? | `proxy/session/balanced/statement_rules.rs` |
-//! | Is a statement batched, or prepared automatically? | `proxy/session/node_choice/obstacles.rs`, `proxy/session/table/batching/mod.rs` |
+//! | Is a statement batched, or prepared automatically? | `proxy/session/node_choice/eligibility.rs`, `proxy/session/table/batching/mod.rs` |
 //! | How do LISTEN and `lastval()` work on shared connections? | `proxy/session/listeners/mod.rs`, `proxy/session/balanced/sequences.rs` |
 //! | How does native replication write to all nodes? | `proxy/session/replicated/mod.rs` |
 //!

@@ -4,7 +4,7 @@
 //! if the view `v` calls a function that writes. The session then picks the node (`proxy/session/node_choice`).
 //!
 //! * **Main types:** `Effects` tells what a text reads, writes and leaves. `route::decide` returns a `Decision`, usually a
-//!   `Route` with its `Target` and `Reason`. `CachedPlan` keeps the results for the next execution.
+//!   `Route` with its `Target` and `Reason`. `RouteEntry` keeps the results for the next execution.
 //! * **Must not know:** `cluster`, the pool and the sessions themselves. The rules see a `ClusterView` and a `SessionView`.
 //! * **Read first:** `routing/route/rules.rs`, then `routing/route/read_rules.rs`.
 //!
@@ -34,14 +34,14 @@
 //!
 //! `doc/ref/routing.md` lists the rules; its rows are tests.
 //!
-//! * **The fast path is a cached plan** (`routing/statement/plans.rs`). It has the route of a statement that changes no
+//! * **The fast path is a cached plan** (`routing/statement/route_cache.rs`). It has the route of a statement that changes no
 //!   session state, for one database, search path and endpoint. With such a plan, a session skips the rules and the tracking
 //!   of effects.
 //! * Rules for all reads of a session are in `routing/route/session_history.rs`; they apply to cached plans, too. Rules for
 //!   single reads are in `routing/route/read_rules.rs`. A decision that depends on the session is not cached, so a rule
 //!   should examine the statement before the session.
 //! * All rules start from the `Effects` of a text. `routing/catalog/mod.rs` explains how they are found, and when they hold.
-//!   A statement waits for its effects before it is routed (`proxy/session/core/state/plans.rs`). The session's connection
+//!   A statement waits for its effects before it is routed (`proxy/session/core/state/route_lookup.rs`). The session's connection
 //!   runs only catalog queries about that session.
 //! * If a standby rejects a statement (25006, 0A000) before its first row, the primary runs it.
 //! * A session gets its endpoint at login and at each reload (`proxy/session/worker/endpoint.rs`). `Ctx::view` is the cluster

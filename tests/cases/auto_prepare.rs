@@ -1,10 +1,10 @@
 //! Reads that pgbalancer prepares by itself (`auto_prepare`) get the answers of a direct connection, byte by byte.
 
+mod execution_paths;
 mod guards;
 mod local_answers;
 mod places;
 mod ties;
-mod ways;
 
 use std::time::Duration;
 

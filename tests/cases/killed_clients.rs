@@ -9,12 +9,12 @@ fn start(topic: &str, change: impl FnOnce(Conf) -> Conf) -> Fixture {
     let fixture = Fixture::new(topic, |conf| {
         change(conf.with_weighted_reads().weights([1, 0, 0]).set("default_pool_size", "3"))
     });
-    await_model(&fixture);
+    await_schema_cache(&fixture);
     fixture
 }
 
 /// Waits until the catalog can prove that a statement only reads.
-fn await_model(fixture: &Fixture) {
+fn await_schema_cache(fixture: &Fixture) {
     let mut client = fixture.client();
     wait::until_true("the model of the catalog", || {
         let route = client.query("PGPOOL EXPLAIN ROUTE SELECT pg_sleep(0) FROM t").succeeded();

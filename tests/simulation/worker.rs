@@ -229,7 +229,7 @@ impl Worker {
         // The network is too slow for statements to be short.
         let shared = &mut self.sessions.shared;
         let query = shared.parsed_queries.get(BATCHED_READ);
-        shared.plans.plans_of(&query).for_each(|plan| plan.batch_limit.allow(64));
+        shared.route_cache.entries_of(&query).for_each(|entry| entry.batch_limit.allow(64));
         let sockets = &mut Sockets { network, worker: self.number };
         let mut tasks = self.sessions.process_pending(sockets);
         while let Some(at) = tasks.iter().position(|task| matches!(task, WorkerTask::CheckCatalog(_)))

@@ -22,7 +22,7 @@ pub use base::types::Ticket;
 use cluster::failover;
 use cluster::succession::{Record, SharedRecord};
 use cluster::watchdog::ClusterCommand;
-use routing::catalog::confirmation::PoolQuestion;
+use routing::catalog::confirmation::PoolQuery;
 use state::shm::{Cause, EventNote, IncidentNote};
 
 /// Identifies a request that needs an answer. Answers may come in any order.
@@ -67,7 +67,7 @@ pub enum Request {
     /// A login for a client has failed on this node, or is slow.
     CheckLogins(NodeId),
     /// Pass a question of the catalog process to this worker.
-    AskPool(usize, PoolQuestion),
+    QueryPool(usize, PoolQuery),
     /// DNS has a new address for the host name of this node.
     AddressChanged(NodeId),
     /// Close these idle connections in all workers.
@@ -173,7 +173,7 @@ impl From<ClusterCommand> for Request {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerCommand {
     /// Look for changes of a catalog on an idle connection.
-    AskPool(PoolQuestion),
+    QueryPool(PoolQuery),
     /// Send a cancel request to the servers of the session with this key.
     Cancel {
         /// Process number of the cancel request.

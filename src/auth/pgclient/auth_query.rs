@@ -10,7 +10,7 @@ use super::client::{Client, ClientError, Row, Target};
 use super::lookup_objects::LookupObjects;
 pub use super::lookup_objects::OWNER_RULE;
 use super::postmaster::ADMITS_LOGINS_SQL;
-use super::user_record::{Question, Role, Subject, UserRecord};
+use super::user_record::{LookupKind, Role, Subject, UserRecord};
 use crate::pool_passwd::Secret;
 use base::sys::host_addresses;
 use sql::{quote_ident, quote_literal};
@@ -93,10 +93,10 @@ pub enum LookupFailure {
 
 impl LookupFailure {
     /// Returns the text for the client.
-    pub fn describe(self, question: Question) -> String {
-        let (query, user) = match question {
-            Question::Password => ("auth_query", "auth_user"),
-            Question::Role => ("the query of pg_roles", "sr_check_user"),
+    pub fn describe(self, kind: LookupKind) -> String {
+        let (query, user) = match kind {
+            LookupKind::Password => ("auth_query", "auth_user"),
+            LookupKind::Role => ("the query of pg_roles", "sr_check_user"),
         };
         match self {
             Self::Unavailable => format!("no server is available for {query}"),
@@ -202,15 +202,17 @@ impl UserQuery {
         if let Some(connection) = self.take(&database) {
             if connection.renewed_at.elapsed() >= RENEWAL_INTERVAL {
                 self.connections.push(connection);
-            } else if let Ok(record) = self.ask(connection, subject) {
+            } else if let Ok(record) = self.run_query(connection, subject) {
                 return Ok(record);
             }
         }
         let login = self.connect(subject);
         match (login, self.take(&database)) {
-            (Ok(client), _) => self.ask(Connection { client, database, renewed_at: Instant::now() }, subject),
+            (Ok(client), _) => {
+                self.run_query(Connection { client, database, renewed_at: Instant::now() }, subject)
+            }
             (Err(refusal), Some(old)) if refusal.cause == LookupFailure::TooManyConnections => {
-                match self.ask(Connection { renewed_at: Instant::now(), ..old }, subject) {
+                match self.run_query(Connection { renewed_at: Instant::now(), ..old }, subject) {
                     // The server has closed the connection, but is available.
                     Err(error) if error.cause == LookupFailure::Unavailable => Err(refusal),
                     answer => answer,
@@ -225,7 +227,11 @@ impl UserQuery {
     }
 
     /// Runs the query, and keeps the connection unless it is lost.
-    fn ask(&mut self, mut connection: Connection, subject: &Subject) -> Result<UserRecord, LookupError> {
+    fn run_query(
+        &mut self,
+        mut connection: Connection,
+        subject: &Subject,
+    ) -> Result<UserRecord, LookupError> {
         let answer = query_record(&mut connection.client, subject, &self.settings.query);
         if answer.as_ref().err().is_none_or(|error| error.cause == LookupFailure::Query) {
             if self.connections.len() >= MAX_CONNECTIONS {
@@ -249,15 +255,15 @@ impl UserQuery {
 }
 
 fn query_record(client: &mut Client, subject: &Subject, auth_query: &str) -> Result<UserRecord, LookupError> {
-    match subject.question {
-        Question::Password => {
+    match subject.kind {
+        LookupKind::Password => {
             let record = query_password(client, auth_query, &subject.user, subject.database.is_some())?;
             let Some(database) = &subject.access_to else { return Ok(record) };
             let rows = query_rows(client, &Access::query(&subject.user, database))?;
             let access = Access::from_rows(&rows, record.into_secret());
             Ok(access.map_or(UserRecord::Missing, |access| UserRecord::Access(access.into())))
         }
-        Question::Role => {
+        LookupKind::Role => {
             let rows = query_rows(client, &Role::query(&subject.user))?;
             Ok(Role::from_rows(&rows).map_or(UserRecord::Missing, |role| UserRecord::Role(role.into())))
         }

@@ -26,13 +26,13 @@ const MARK_LIFETIME: Duration = Duration::from_secs(5);
 /// A message between two workers. The number belongs to the worker that asks.
 #[derive(Serialize, Deserialize)]
 pub enum LookupMail {
-    Question(u64, ForeignQuestion),
+    Request(u64, ForeignLookup),
     Answer(u64, Result<UserRecord, LookupError>),
 }
 
 /// A lookup for another worker.
 #[derive(Serialize, Deserialize)]
-pub struct ForeignQuestion {
+pub struct ForeignLookup {
     pub subject: Subject,
     pub source: Source,
     /// `UserQuery::settings_hash` of the worker that asks. During a reload, the other one may have other settings.
@@ -46,7 +46,7 @@ pub struct Keepers {
 }
 
 impl Keepers {
-    /// `login`: the result of `Question::login`. `database`: that of the [`Subject`].
+    /// `login`: the result of `Request::login`. `database`: that of the [`Subject`].
     pub fn of(segment: Segment, node: NodeId, login: [&str; 3], database: Option<&str>) -> Keepers {
         let [user, password, usual_database] = login;
         let id = segment.logins.id(("lookups", node, user, password, database.unwrap_or(usual_database)));

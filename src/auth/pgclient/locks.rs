@@ -38,11 +38,11 @@ pub struct LockCheck {
 impl LockCheck {
     /// Blocks until it has stored the answer.
     pub fn run(&self) {
-        let waiting = self.target.as_ref().and_then(|target| self.ask(target).ok());
+        let waiting = self.target.as_ref().and_then(|target| self.run_query(target).ok());
         self.waiting.get_or_init(|| waiting);
     }
 
-    fn ask(&self, target: &Target) -> Result<BTreeMap<i32, LockWait>, ClientError> {
+    fn run_query(&self, target: &Target) -> Result<BTreeMap<i32, LockWait>, ClientError> {
         let mut client = Client::connect(target, self.secret.as_ref(), TIME_LIMIT)?;
         let rows = client.rows(WAITS_SQL, TIME_LIMIT)?;
         Ok(rows.iter().filter_map(|row| parse_wait(row)).collect())

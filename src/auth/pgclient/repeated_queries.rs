@@ -36,7 +36,7 @@ pub struct QueryRound<'a> {
     /// Queries that have run already, with their rows.
     results: VecDeque<(String, Vec<Row>)>,
     /// `None` after a failed query.
-    asked: Option<&'a mut Vec<String>>,
+    sent: Option<&'a mut Vec<String>>,
 }
 
 impl RepeatedQueries {
@@ -75,7 +75,7 @@ impl RepeatedQueries {
                 Err(error) => return Err(error),
             }
         }
-        Ok(QueryRound { client, deadline, results, asked: Some(&mut self.last) })
+        Ok(QueryRound { client, deadline, results, sent: Some(&mut self.last) })
     }
 
     fn execute(
@@ -113,9 +113,9 @@ impl QueryRound<'_> {
                 (query.to_owned(), self.client.rows(query, left))
             }
         };
-        match &mut self.asked {
-            Some(asked) if rows.is_ok() => asked.push(text),
-            asked => *asked = None,
+        match &mut self.sent {
+            Some(sent) if rows.is_ok() => sent.push(text),
+            sent => *sent = None,
         }
         rows
     }

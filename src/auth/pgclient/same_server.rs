@@ -42,11 +42,11 @@ impl Processes {
 /// # Errors
 /// A query fails, or the time is over.
 pub fn is_same_server(one: &mut Client, other: &mut Client, limit: Duration) -> Result<bool, ClientError> {
-    let ask = |client: &mut Client| {
+    let run_query = |client: &mut Client| {
         let rows = client.rows(&format!("SELECT {PROCESSES_SQL} FROM pg_stat_activity"), limit)?;
         rows.into_iter().flatten().flatten().next().map(Processes).ok_or(ClientError::Answer(PROCESSES_SQL))
     };
-    Ok(ask(one)?.share_server(&ask(other)?))
+    Ok(run_query(one)?.share_server(&run_query(other)?))
 }
 
 /// Says of an address what [`shares_processes`] has proven.

@@ -48,9 +48,9 @@ impl SuperuserCheck {
         let began = Instant::now();
         'attempts: loop {
             for target in &self.targets {
-                let asked = self.ask(target);
-                let is_final = asked.as_ref().err().is_none_or(ClientError::is_refusal);
-                answer = asked.map_err(|error| error.to_string());
+                let result = self.run_query(target);
+                let is_final = result.as_ref().err().is_none_or(ClientError::is_refusal);
+                answer = result.map_err(|error| error.to_string());
                 if is_final {
                     break 'attempts;
                 }
@@ -64,7 +64,7 @@ impl SuperuserCheck {
         self.answer.get_or_init(|| answer);
     }
 
-    fn ask(&self, target: &Target) -> Result<Rights, ClientError> {
+    fn run_query(&self, target: &Target) -> Result<Rights, ClientError> {
         let mut client = Client::connect(target, self.secret.as_ref(), TIME_LIMIT)?;
         if self.is_operator {
             return Ok(Rights { is_superuser: true, may_call: true });

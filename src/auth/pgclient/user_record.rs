@@ -23,24 +23,24 @@ const MAX_CACHED: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// Kind of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Question {
+pub enum LookupKind {
     /// The result of `auth_query`.
     Password,
     /// The [`Role`], which needs no privileges.
     Role,
 }
 
-impl Question {
+impl LookupKind {
     /// Returns user, password parameter and database of the login that asks, if one is configured.
     ///
     /// Roles are read by the user of the checks: `auth_user` may be unusable if all clients are in pool_passwd.
     pub fn login(self, config: &Config) -> Option<[&str; 3]> {
         let login: [&str; 3] = match self {
-            Question::Role if !config.sr_check_user.is_empty() => {
+            LookupKind::Role if !config.sr_check_user.is_empty() => {
                 [&config.sr_check_user, &config.sr_check_password, &config.sr_check_database]
             }
-            Question::Role => [&config.auth_user, "", config.auth_user_database()],
-            Question::Password => [&config.auth_user, "", &config.auth_dbname],
+            LookupKind::Role => [&config.auth_user, "", config.auth_user_database()],
+            LookupKind::Password => [&config.auth_user, "", &config.auth_dbname],
         };
         let [user, ..] = &login;
         (!user.is_empty()).then_some(login)
@@ -50,30 +50,30 @@ impl Question {
 /// A question about one user.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Subject {
-    pub question: Question,
+    pub kind: LookupKind,
     pub user: String,
     /// The database of the client, if the question is asked there. The answer counts for no other one.
     pub database: Option<String>,
     /// The `database_auth_user` that asks. Its answer counts for no other one, because its privileges may differ.
     pub auth_user: Option<String>,
-    /// Extends [`Question::Password`] to the [`Access`] to this database.
+    /// Extends [`LookupKind::Password`] to the [`Access`] to this database.
     pub access_to: Option<String>,
 }
 
 impl Subject {
-    /// Returns a question for the database of [`Question::login`].
-    pub fn new(question: Question, user: &str) -> Subject {
-        Subject { question, user: user.to_owned(), database: None, auth_user: None, access_to: None }
+    /// Returns a question for the database of [`LookupKind::login`].
+    pub fn new(kind: LookupKind, user: &str) -> Subject {
+        Subject { kind, user: user.to_owned(), database: None, auth_user: None, access_to: None }
     }
 
-    /// Returns the login that asks, as [`Question::login`] does.
+    /// Returns the login that asks, as [`LookupKind::login`] does.
     pub fn login<'a>(&'a self, config: &'a Config) -> Option<[&'a str; 3]> {
-        let [user, password, database] = self.question.login(config)?;
+        let [user, password, database] = self.kind.login(config)?;
         Some([self.auth_user.as_deref().unwrap_or(user), password, database])
     }
 }
 
-/// Answer to a [`Question`].
+/// Answer to a [`LookupKind`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum UserRecord {
     /// The role does not exist, or `auth_query` does not return it.
@@ -177,7 +177,7 @@ impl UserCache {
 
 #[cfg(test)]
 mod tests {
-    use super::Question::Password;
+    use super::LookupKind::Password;
     use super::*;
 
     const PRIMARY: Source = Source { node: 0, is_primary: true };

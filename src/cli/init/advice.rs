@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use super::draft::Draft;
 use super::login::Login;
-use super::plan::Plan;
 use super::server_trust::verifies;
 use super::servers::{Absent, FoundServer, numbered};
 use admin::incident::FEEDBACK_ADVICE;
@@ -24,7 +24,7 @@ pub(super) fn list_nodes(servers: &[FoundServer], absent: &[Absent]) -> String {
 }
 
 /// Returns warnings about the servers.
-pub(super) fn warnings(servers: &[FoundServer], absent: &[Absent], login: &Login, plan: &Plan) -> String {
+pub(super) fn warnings(servers: &[FoundServer], absent: &[Absent], login: &Login, draft: &Draft) -> String {
     let mut text = String::new();
     let answering = servers.iter().map(|it| (&it.address, it.sslmode, true));
     let mut exposed = BTreeMap::<_, Vec<String>>::new();
@@ -41,14 +41,14 @@ pub(super) fn warnings(servers: &[FoundServer], absent: &[Absent], login: &Login
             addresses.join(", ")
         );
     }
-    if login.needs_binding && plan.config.auth_query.is_empty() {
+    if login.needs_binding && draft.config.auth_query.is_empty() {
         text += &format!(
             "WARNING: clients cannot use channel binding with pgbalancer\nHINT: {}\n",
             auth::client_login::NO_CHANNEL_BINDING
         );
     }
-    if plan.config.auth_query.is_empty()
-        && !plan.config.allow_server_trust
+    if draft.config.auth_query.is_empty()
+        && !draft.config.allow_server_trust
         && servers.first().is_some_and(|it| login.is_trusted_by(&it.address))
     {
         text += &format!(
@@ -128,7 +128,7 @@ fn tls_hint(mode: BackendSslmode, has_answered: bool) -> &'static str {
 }
 
 /// Returns the features that the role lacks privileges for, or a warning that it has too many.
-pub(super) fn privileges(primary: &FoundServer, login: &Login, plan: &Plan) -> String {
+pub(super) fn privileges(primary: &FoundServer, login: &Login, draft: &Draft) -> String {
     let Login { user, database, .. } = login;
     if primary.is_superuser {
         return format!(
@@ -144,7 +144,7 @@ pub(super) fn privileges(primary: &FoundServer, login: &Login, plan: &Plan) -> S
              own in the database {database}: pgbalancer init --print-sql\n"
         );
     }
-    if plan.rejects_own_role {
+    if draft.rejects_own_role {
         text += &format!(
             "NOTICE: \"{user}\" has special privileges for pgbalancer, so pool_hba.conf rejects it as a client\nHINT: Give \
              applications other roles.\n"
@@ -156,7 +156,7 @@ pub(super) fn privileges(primary: &FoundServer, login: &Login, plan: &Plan) -> S
              statements of other users\nHINT: GRANT pg_monitor TO \"{user}\";\n"
         );
     }
-    if plan.config.operator_users.is_empty() {
+    if draft.config.operator_users.is_empty() {
         text += "NOTICE: commands such as PGPOOL PAUSE need a superuser, or bctl\nHINT: Name other roles with --operator.\n";
     }
     text

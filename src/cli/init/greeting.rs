@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
+use super::draft::{Draft, OPERATOR};
 use super::login::Login;
-use super::plan::{OPERATOR, Plan};
 use super::servers::{Absent, FoundServer};
 use super::{Options, advice};
 use auth::login_link::{LIFETIME, LoginLink};
@@ -16,7 +16,7 @@ use daemon::supervisor::Launch;
 pub(super) struct Greeting<'a> {
     pub(super) options: &'a Options,
     pub(super) launch: &'a Launch,
-    pub(super) plan: &'a Plan,
+    pub(super) draft: &'a Draft,
     pub(super) login: &'a Login,
     pub(super) servers: &'a [FoundServer],
     pub(super) absent: &'a [Absent],
@@ -25,7 +25,7 @@ pub(super) struct Greeting<'a> {
 impl Greeting<'_> {
     /// Returns the text, and the login link if the text has one. At a terminal, also moves the log to a file.
     pub(super) fn prepare(&self) -> io::Result<(String, Option<LoginLink>)> {
-        let warnings = advice::warnings(self.servers, self.absent, self.login, self.plan);
+        let warnings = advice::warnings(self.servers, self.absent, self.login, self.draft);
         if !self.is_for_person() {
             return Ok((self.for_log(&warnings), None));
         }
@@ -37,14 +37,14 @@ impl Greeting<'_> {
     /// True if the text reaches a terminal and no log.
     fn is_for_person(&self) -> bool {
         // The log collector takes over standard output. The manager of a container also records its terminal.
-        io::stdout().is_terminal() && !self.plan.config.logging_collector && !self.launch.is_container
+        io::stdout().is_terminal() && !self.draft.config.logging_collector && !self.launch.is_container
     }
 
     fn can_use_link(&self) -> bool {
-        let config = &self.plan.config;
+        let config = &self.draft.config;
         config.rest_api_enabled
             && config.rest_api_auth_file.is_empty()
-            && is_own_address(self.plan.dashboard_host())
+            && is_own_address(self.draft.dashboard_host())
     }
 
     /// Moves the log to a file and returns its path, unless the user has redirected or configured the log.
@@ -64,7 +64,7 @@ impl Greeting<'_> {
         let servers: Vec<_> =
             servers.chain(self.absent.iter().map(|it| format!("{} (no answer)", it.address))).collect();
         let mut text = format!("pgbalancer serves {}. Ctrl-C stops it.\n", servers.join(", "));
-        if let Some(form) = self.plan.client_urls(self.login).first() {
+        if let Some(form) = self.draft.client_urls(self.login).first() {
             text += &format!("Clients:   {}  ({})\n", form.url, form.drivers);
         }
         text += &self.describe_dashboard(link);
@@ -76,14 +76,14 @@ impl Greeting<'_> {
         format!(
             "\n{}{warnings}\n{}           Each client logs in with its own user and password.\n{}\nCtrl-C stops pgbalancer.\n",
             advice::list_nodes(self.servers, self.absent),
-            self.plan.describe_clients(self.login),
+            self.draft.describe_clients(self.login),
             self.describe_dashboard(None),
         )
     }
 
     fn describe_dashboard(&self, link: Option<&LoginLink>) -> String {
-        let config = &self.plan.config;
-        let url = self.plan.dashboard_url();
+        let config = &self.draft.config;
+        let url = self.draft.dashboard_url();
         let account = match &self.options.administrator {
             _ if !config.rest_api_auth_file.is_empty() => format!("a user of {}", config.rest_api_auth_file),
             Some((name, _)) => format!("{name}, with PGPOOL_PCP_PASSWORD"),

@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use super::super::passfile;
 use super::address::Address;
-use super::plan::is_plain;
+use super::draft::is_plain;
 use super::server_trust::{ServerTrust, needs_binding};
 use super::url::Connection;
 use auth::pgclient::client::{Client, ClientError, Limits, Target};

@@ -3,12 +3,12 @@
 
 mod address;
 mod advice;
+mod draft;
 mod files;
 mod greeting;
 mod login;
 mod names;
 mod password_files;
-mod plan;
 mod promotion;
 mod roles;
 pub(super) mod serve;
@@ -27,10 +27,10 @@ use base::types::exit;
 use cluster::server_control::privileges::promotion_grants;
 use daemon::doctor::{self, LiveReports, Problem, Unverified};
 use daemon::supervisor::Launch;
+pub(super) use draft::random_password;
+use draft::{Draft, Purpose};
 pub(super) use files::write_files;
 use login::Login;
-pub(super) use plan::random_password;
-use plan::{Plan, Purpose};
 use promotion::Promoter;
 use roles::Superuser;
 use state::config;
@@ -132,7 +132,7 @@ impl Options {
 
 /// Returns the start with this configuration file and the files beside it, instead of those that a search has found.
 pub(super) fn with_own_files(launch: &Launch, config_path: PathBuf) -> Launch {
-    let [_, hba_path, pcp_path, ..] = plan::paths(&config_path);
+    let [_, hba_path, pcp_path, ..] = draft::paths(&config_path);
     Launch { config_path, hba_path, pcp_path, ..launch.clone() }
 }
 
@@ -155,14 +155,14 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
         }
         return exit::OK;
     }
-    let (plan, superuser) = match prepare(options, launch) {
+    let (draft, superuser) = match prepare(options, launch) {
         Ok(prepared) => prepared,
         Err(text) => {
             eprintln!("{text}\nnothing was written");
             return exit::FATAL;
         }
     };
-    let texts = plan.files.iter().map(|(path, text)| (path.clone(), text.as_str()));
+    let texts = draft.files.iter().map(|(path, text)| (path.clone(), text.as_str()));
     if let Err(text) = files::write_all(&launch.config_path, texts) {
         eprintln!("{text}");
         return exit::FATAL;
@@ -173,8 +173,8 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
     let code = super::control::test(launch);
     if code == exit::OK {
         print_rehearsal(launch);
-        plan.print_next_step(&launch.config_path);
-        eprint!("{}", advice::still_missing(&plan.config, &launch.config_path));
+        draft.print_next_step(&launch.config_path);
+        eprint!("{}", advice::still_missing(&draft.config, &launch.config_path));
     }
     code
 }
@@ -205,11 +205,11 @@ fn print_rehearsal(launch: &Launch) {
     }
 }
 
-fn prepare(options: &Options, launch: &Launch) -> Result<(Plan, Option<Superuser>), String> {
+fn prepare(options: &Options, launch: &Launch) -> Result<(Draft, Option<Superuser>), String> {
     let connection = options.connection()?;
     let path = &launch.config_path;
     if !options.replaces_files {
-        files::check_absent(plan::paths(path).iter())?;
+        files::check_absent(draft::paths(path).iter())?;
     }
     // A role that is created must not get the name of an application's role from the URL.
     let user = match options.user.as_deref() {
@@ -231,20 +231,20 @@ fn prepare(options: &Options, launch: &Launch) -> Result<(Plan, Option<Superuser
     if let (Some(superuser), Promoter::Pgbalancer) = (&mut superuser, promotion.promoter) {
         promotion.grant(roles::FailoverAccess::create(superuser, &login.user, path)?);
     }
-    let plan = Plan::new(Purpose::Init, path, options, &found, &login, &promotion)?;
-    servers::refuse_poolers(&mut found, &mut login, &plan.config)?;
+    let draft = Draft::new(Purpose::Init, path, options, &found, &login, &promotion)?;
+    servers::refuse_poolers(&mut found, &mut login, &draft.config)?;
     if !options.replaces_files {
-        let replaced = plan.files.iter().filter(|(path, text)| files::is_replaced_by(path, text));
+        let replaced = draft.files.iter().filter(|(path, text)| files::is_replaced_by(path, text));
         files::check_absent(replaced.map(|(path, _)| path))?;
     }
     eprint!(
         "{}{}{}",
-        advice::warnings(&found, &[], &login, &plan),
-        advice::slow_retries(&mut found, &plan.config),
-        advice::privileges(&found[0], &login, &plan)
+        advice::warnings(&found, &[], &login, &draft),
+        advice::slow_retries(&mut found, &draft.config),
+        advice::privileges(&found[0], &login, &draft)
     );
-    if options.has_urls() && !plan.rejects_own_role && plan.service.is_none() {
-        eprint!("{}", plan.describe_clients(&login));
+    if options.has_urls() && !draft.rejects_own_role && draft.service.is_none() {
+        eprint!("{}", draft.describe_clients(&login));
     }
-    Ok((plan, superuser))
+    Ok((draft, superuser))
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use zeroize::Zeroizing;
 
 use super::login::Login;
-use super::{Address, Options, Url, files, plan};
+use super::{Address, Options, Url, draft, files};
 use auth::pool_passwd::stored_text;
 use base::sys::file::WatchedFiles;
 use daemon::supervisor::DerivedFiles;
@@ -82,7 +82,7 @@ impl PasswordFiles {
         let Some(new) = self.read()?.map(|it| stored_text(&it)).filter(|new| new != old) else {
             return Ok(false);
         };
-        let [pool_passwd, ..] = plan::paths(&self.config_path);
+        let [pool_passwd, ..] = draft::paths(&self.config_path);
         for (path, before, after) in [(&self.config_path, "_password = '", "'"), (&pool_passwd, ":", "\n")] {
             let [from, to] = [&*old, &new].map(|it| Zeroizing::new([before, it.as_str(), after].concat()));
             files::write_private(path, &Zeroizing::new(read_text(path)?.replace(from.as_str(), &to)))?;

@@ -196,7 +196,7 @@ fn patroni_lines(options: &Options, primary: &mut FoundServer) -> Result<String,
     let has_primary =
         cluster.topology().members.iter().any(|member| ports.contains(&Some(member.port.to_string())));
     let addresses = cluster.api_urls().join(", ");
-    if !has_primary || addresses.is_empty() || !super::plan::is_plain(&addresses) {
+    if !has_primary || addresses.is_empty() || !super::draft::is_plain(&addresses) {
         return Err(failed(format!("{url} does not describe the cluster of {}", primary.address)));
     }
     Ok(format!(

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use zeroize::Zeroizing;
 
+use super::draft::{self, random_password};
 use super::login::Login;
-use super::plan::{self, random_password};
 use super::servers::FoundServer;
 use crate::rejoin::Setup;
 use auth::pgclient::auth_query::setup_sql;
@@ -152,7 +152,7 @@ impl Account {
 
 /// Returns the password of a role in the `pool_passwd` of an earlier run.
 fn stored_password(config: &Path, name: &str) -> Option<String> {
-    let [pool_passwd, ..] = plan::paths(config);
+    let [pool_passwd, ..] = draft::paths(config);
     let text = Zeroizing::new(std::fs::read_to_string(pool_passwd).ok()?);
     text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(":TEXT")?.to_owned()))
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use nix::unistd::{Uid, mkdtemp};
 
+use super::draft::{Draft, Purpose};
 use super::greeting::Greeting;
 use super::login::Login;
 use super::password_files::PasswordFiles;
-use super::plan::{Plan, Purpose};
 use super::promotion::Promotion;
 use super::{Options, files, servers, with_own_files};
 use base::sys::process::{is_alive, own_id};
@@ -58,7 +58,7 @@ fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch,
     })?;
     servers::prepare_binding(&mut found, &login);
     let launch = with_own_files(launch, directory.path.join(CONFIG_FILE));
-    let plan = Plan::new(
+    let draft = Draft::new(
         Purpose::Serve(&absent),
         &launch.config_path,
         options,
@@ -66,12 +66,12 @@ fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch,
         &login,
         &Promotion::by_other(),
     )?;
-    servers::refuse_poolers(&mut found, &mut login, &plan.config)?;
-    for (path, text) in &plan.files {
+    servers::refuse_poolers(&mut found, &mut login, &draft.config)?;
+    for (path, text) in &draft.files {
         files::write_private(path, text)?;
     }
     let greeting =
-        Greeting { options, launch: &launch, plan: &plan, login: &login, servers: &found, absent: &absent };
+        Greeting { options, launch: &launch, draft: &draft, login: &login, servers: &found, absent: &absent };
     let (greeting, login_link) = greeting
         .prepare()
         .map_err(|error| format!("could not create the log file or the login link: {error}"))?;

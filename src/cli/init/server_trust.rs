@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 use super::super::passfile;
-use super::plan::{Purpose, is_plain, path_beside};
+use super::draft::{Purpose, is_plain, path_beside};
 use super::url::Connection;
 use base::tls::{SYSTEM_FILES, ServerTlsConfig};
 use state::config::BackendSslmode::{self, Allow, Auto, Disable, Prefer, Require, VerifyCa, VerifyFull};

@@ -70,7 +70,7 @@ pub struct Manager {
     /// The switchover in progress, until its result is known.
     pub(super) switchover: Option<Switchover>,
     /// Ticket of the last planned change.
-    pub(super) last_plan: Ticket,
+    pub(super) last_route_entry: Ticket,
     pub(super) scripts: Scripts,
     /// Nodes to attach as soon as no script is running.
     pub(super) attaches: VecDeque<NodeId>,
@@ -151,7 +151,7 @@ impl Manager {
             search: None,
             planned: None,
             switchover: None,
-            last_plan: 0,
+            last_route_entry: 0,
             scripts: Scripts::default(),
             attaches: VecDeque::new(),
             failback_from: BTreeMap::new(),
@@ -265,10 +265,10 @@ impl Manager {
 
     /// Returns the reply, or if a planned change was started, the ticket of the later reply.
     fn handle_request(&mut self, request: Request, by: ProcessId) -> Result<Reply, Ticket> {
-        // A handler defers its reply by taking a ticket (`next_ticket`), which changes `last_plan`.
-        let last_plan = self.last_plan;
+        // A handler defers its reply by taking a ticket (`next_ticket`), which changes `last_route_entry`.
+        let last_route_entry = self.last_route_entry;
         let reply = self.reply(request, by);
-        if self.last_plan == last_plan { Ok(reply) } else { Err(self.last_plan) }
+        if self.last_route_entry == last_route_entry { Ok(reply) } else { Err(self.last_route_entry) }
     }
 
     fn reply(&mut self, request: Request, by: ProcessId) -> Reply {

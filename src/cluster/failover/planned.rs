@@ -221,8 +221,8 @@ impl Manager {
 
     /// Returns a ticket, which defers the answer to the current request.
     pub(super) fn next_ticket(&mut self) -> Ticket {
-        self.last_plan += 1;
-        self.last_plan
+        self.last_route_entry += 1;
+        self.last_route_entry
     }
 
     fn plan(&mut self, goal: Goal, gracefully: bool) {

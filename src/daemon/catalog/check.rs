@@ -7,7 +7,7 @@ use auth::pgclient::client::{ClientError, Target};
 use auth::pool_passwd::Secret;
 use base::types::NodeId;
 use routing::catalog::loader::{Connection, Loader};
-use routing::catalog::model::Image;
+use routing::catalog::schema_cache::Image;
 use routing::catalog::table_changes::NewTables;
 use state::config::Backend;
 use state::shm::NameMask;
@@ -46,7 +46,7 @@ pub(super) struct Checked {
     pub(super) major_version: u32,
     pub(super) builtins: Option<Image>,
     /// `None`: nothing has changed.
-    pub(super) model: Option<Arc<Image>>,
+    pub(super) schema_cache: Option<Arc<Image>>,
     /// The tables of that model.
     pub(super) tables: Option<NewTables>,
     /// Only the marked objects were read.
@@ -115,16 +115,16 @@ impl Check {
             _ => None,
         };
         let is_partial = partial.is_some();
-        let mut model = if is_partial {
+        let mut schema_cache = if is_partial {
             partial
         } else {
             state.loader.check(&mut connection, self.expects_change, needs_builtins)?
         };
         let is_limited = connection.is_limited()?;
         state.connection = (!is_limited).then_some((connection, opened_at));
-        let builtins = model.as_mut().and_then(|it| it.builtins.take());
-        let (model, tables) = model.map(|it| (it.image, it.tables)).unzip();
-        Ok(Checked { node, major_version, builtins, model, tables, is_partial })
+        let builtins = schema_cache.as_mut().and_then(|it| it.builtins.take());
+        let (schema_cache, tables) = schema_cache.map(|it| (it.image, it.tables)).unzip();
+        Ok(Checked { node, major_version, builtins, schema_cache, tables, is_partial })
     }
 }
 

@@ -27,10 +27,10 @@ use check::{Check, CheckState, Checked};
 use pooled::PooledCheck;
 use routing::catalog::freshness::{CHECK_INTERVAL, Moment};
 use routing::catalog::request::{CatalogMessage, CheckRequest};
-use routing::catalog::store::{MAX_DATABASES, ModelWriter, TooLarge, find_row};
+use routing::catalog::store::{MAX_DATABASES, SchemaCacheWriter, TooLarge, find_row};
 use routing::catalog::table_changes::{NewTables, Tables};
 use state::config::{Backend, is_template};
-use state::shm::{ModelRow, NameMask, Segment, Written, catalog_place, database_id};
+use state::shm::{NameMask, SchemaCacheRow, Segment, Written, catalog_place, database_id};
 use state::view::ClusterView;
 
 /// Checks that run at once, and databases that keep their connection and their rows between checks. This limits the
@@ -108,7 +108,7 @@ impl Database {
     }
 
     /// Counts a check if DDL has preceded it. Returns whether it belongs to a burst.
-    fn count_ddl_check(&mut self, start: Moment, former: &ModelRow) -> bool {
+    fn count_ddl_check(&mut self, start: Moment, former: &SchemaCacheRow) -> bool {
         if start.epoch == former.epoch {
             return false;
         }
@@ -139,7 +139,7 @@ struct Catalog {
     context: ChildContext,
     passwords: PoolPasswd,
     tasks: BackgroundTasks<Finished>,
-    writer: ModelWriter,
+    writer: SchemaCacheWriter,
     databases: BTreeMap<String, Database>,
     /// The usable servers, the best one first.
     servers: Vec<Backend>,
@@ -174,17 +174,18 @@ impl Service for Catalog {
         }
         while let Some(finished) = self.tasks.next_result() {
             let is_assembled = matches!(finished.result, Ok(Checked { tables: Some(NewTables::All(_)), .. }));
-            let has_model = finished.result.as_ref().is_ok_and(|checked| checked.model.is_some());
+            let has_schema_cache =
+                finished.result.as_ref().is_ok_and(|checked| checked.schema_cache.is_some());
             self.on_finished(finished);
             if is_assembled {
                 // An assembly needs several times the memory of its result.
                 memory::release_freed();
             }
-            if has_model {
+            if has_schema_cache {
                 self.limit_memory();
             }
         }
-        self.ask_pools(now);
+        self.query_pools(now);
         self.start_checks()?;
         if self.woken_at.elapsed() >= WAKE_INTERVAL {
             self.woken_at = now;
@@ -229,7 +230,7 @@ impl Catalog {
             passwords: context.load_passwords(),
             tasks: BackgroundTasks::new(),
             // No writer makes more than one version in a microsecond.
-            writer: ModelWriter::new(context.segment, clock::monotonic_micros()),
+            writer: SchemaCacheWriter::new(context.segment, clock::monotonic_micros()),
             databases: BTreeMap::new(),
             servers: Vec::new(),
             default_node: None,
@@ -350,7 +351,7 @@ impl Catalog {
             };
             let mut state = std::mem::take(&mut database.state);
             if row.version == 0 || (row.is_from_standby && !is_for_standbys) {
-                state.loader.forget_model();
+                state.loader.forget_schema_cache();
             }
             if database.tables.is_none() {
                 state.loader.forget_tables();
@@ -394,13 +395,13 @@ impl Catalog {
                 if is_burst && database.state.connection.is_some() {
                     // `check_after_ddl` follows then.
                     let burst_until = clock::monotonic_micros() + clock::micros(CLEANUP_INTERVAL);
-                    self.writer.put_row(&ModelRow { burst_until, ..row });
+                    self.writer.put_row(&SchemaCacheRow { burst_until, ..row });
                 }
                 database.failures = 0;
                 database.request.take_if(|request| request.moment.is_covered_by(&row));
             }
             Err(reason) => {
-                self.writer.put_row(&ModelRow {
+                self.writer.put_row(&SchemaCacheRow {
                     failed_at: clock::monotonic_micros().max(running.start.time),
                     ..row
                 });
@@ -409,7 +410,7 @@ impl Catalog {
                 }
                 database.failures = database.failures.saturating_add(1);
                 database.request = None;
-                database.state.loader.forget_model();
+                database.state.loader.forget_schema_cache();
             }
         }
         // A worker that needs a later check asks again.
@@ -480,7 +481,7 @@ impl Catalog {
 
     /// Frees rows, first those of the database that was checked longest ago, while they take more memory than the models may.
     fn limit_memory(&mut self) {
-        let limit = self.memory_at_start + self.context.config.memory_for_models();
+        let limit = self.memory_at_start + self.context.config.memory_for_schema_caches();
         let mut residents: Vec<_> = self.databases.iter_mut().filter(|(_, it)| it.is_resident).collect();
         residents.sort_by_key(|(_, database)| database.finished_at);
         for (dbname, database) in residents {
@@ -513,7 +514,8 @@ impl Catalog {
         }
         let segment = self.context.segment;
         let old = find_row(&segment, dbname);
-        let has_changed = checked.model.as_ref().is_some_and(|model| model.digest != old.digest);
+        let has_changed =
+            checked.schema_cache.as_ref().is_some_and(|schema_cache| schema_cache.digest != old.digest);
         debug_assert!(start.epoch >= old.epoch, "the epoch of a model never goes back");
         let is_announced = start.epoch != old.epoch;
         // A standby can confirm a model of the primary, but it may lack DDL that has passed through pgbalancer.
@@ -526,8 +528,14 @@ impl Catalog {
         } else {
             (start.time, interval.max(duration))
         };
-        let mut row =
-            ModelRow { epoch: start.epoch, checked_at, interval, is_from_standby, is_for_standbys, ..old };
+        let mut row = SchemaCacheRow {
+            epoch: start.epoch,
+            checked_at,
+            interval,
+            is_from_standby,
+            is_for_standbys,
+            ..old
+        };
         if has_changed && old.version != 0 {
             // Statements on the connections are renewed. Writes since unannounced DDL may have reached other tables.
             let names = if is_announced { NameMask::NONE } else { NameMask::ALL };
@@ -538,15 +546,15 @@ impl Catalog {
                 row.epoch += 1;
             }
         }
-        match &checked.model {
-            Some(model) => {
-                let size = model.words.len() / 128;
+        match &checked.schema_cache {
+            Some(schema_cache) => {
+                let size = schema_cache.words.len() / 128;
                 base::log!(
                     Debug1,
                     "loaded the catalog of database \"{dbname}\" from backend {}: {size} kB",
                     checked.node
                 );
-                self.writer.put_model(row, checked.major_version, model)?;
+                self.writer.put_schema_cache(row, checked.major_version, schema_cache)?;
             }
             None => self.writer.put_row(&row),
         }

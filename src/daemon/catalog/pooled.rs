@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use super::{Catalog, Database, start_of};
 use admin::ipc::message::Request;
 use base::types::NodeId;
-use routing::catalog::confirmation::{PoolAnswer, PoolQuestion, PoolResult};
+use routing::catalog::confirmation::{PoolAnswer, PoolQuery, PoolResult};
 use routing::catalog::freshness::{CHECK_INTERVAL, CHECK_TIME, Moment};
 use routing::catalog::store::find_row;
-use state::shm::{ModelRow, Segment, database_id};
+use state::shm::{SchemaCacheRow, Segment, database_id};
 
 /// Time for the answer of a worker. The rest of `CHECK_TIME` is left for a login.
 const ANSWER_TIME: Duration = Duration::from_micros(CHECK_TIME / 2);
@@ -28,7 +28,7 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct PooledCheck {
     /// The start of the question that has no answer yet.
-    asked: Option<Moment>,
+    queried: Option<Moment>,
     /// The end of the wait for that answer, or of a pause.
     pub(super) waits_until: Option<Instant>,
     /// The last pause.
@@ -47,24 +47,24 @@ impl PooledCheck {
 
 impl Catalog {
     /// Sends the questions that are due. A check that is still due afterwards needs the loader.
-    pub(super) fn ask_pools(&mut self, now: Instant) {
+    pub(super) fn query_pools(&mut self, now: Instant) {
         let mut due = Vec::new();
         for (dbname, database) in &mut self.databases {
             let pooled = &mut database.pooled;
             if pooled.waits_until.take_if(|until| *until <= now).is_some() {
-                pooled.is_given_up = pooled.asked.take().is_some();
+                pooled.is_given_up = pooled.queried.take().is_some();
             }
-            if database.is_due() && database.may_ask_pool() {
+            if database.is_due() && database.may_query_pool() {
                 due.push(dbname.clone());
             }
         }
         for dbname in due {
-            self.ask_pool(dbname, now);
+            self.query_pool(dbname, now);
         }
     }
 
     /// Returns `None` if the pool cannot help.
-    fn ask_pool(&mut self, dbname: String, now: Instant) -> Option<()> {
+    fn query_pool(&mut self, dbname: String, now: Instant) -> Option<()> {
         let segment = self.context.segment;
         let node = self.first_choice().filter(|node| Some(*node) == self.default_node)?;
         let database = self.databases.get_mut(&dbname)?;
@@ -92,16 +92,16 @@ impl Catalog {
         }
         self.context
             .supervisor
-            .send(&Request::AskPool(worker, PoolQuestion { dbname, node, start, snapshot }))
+            .send(&Request::QueryPool(worker, PoolQuery { dbname, node, start, snapshot }))
             .ok()?;
-        database.pooled.asked = Some(start);
+        database.pooled.queried = Some(start);
         database.pooled.waits_until = Some(now + ANSWER_TIME);
         Some(())
     }
 
-    pub(super) fn on_pool_answer(&mut self, PoolAnswer { question, result }: PoolAnswer, now: Instant) {
-        let Some(Database { pooled, state, .. }) = self.databases.get_mut(&question.dbname) else { return };
-        if pooled.asked.take_if(|start| *start == question.start).is_none() {
+    pub(super) fn on_pool_answer(&mut self, PoolAnswer { query, result }: PoolAnswer, now: Instant) {
+        let Some(Database { pooled, state, .. }) = self.databases.get_mut(&query.dbname) else { return };
+        if pooled.queried.take_if(|start| *start == query.start).is_none() {
             return;
         }
         pooled.waits_until = None;
@@ -111,7 +111,7 @@ impl Catalog {
                 pooled.waits_until = Some(now + pooled.pause);
             }
             PoolResult::Row(row) if state.loader.confirm(&row) => {
-                _ = self.confirm(&question.dbname, question.start)
+                _ = self.confirm(&query.dbname, query.start)
             }
             PoolResult::Row(_) => pooled.is_given_up = true,
             PoolResult::Failed => pooled.failed_at = Some(now),
@@ -123,7 +123,7 @@ impl Catalog {
         let shared_interval = self.shared_interval();
         let database = self.databases.get_mut(dbname)?;
         let interval = if database.is_resident { CHECK_INTERVAL } else { shared_interval };
-        let row = ModelRow {
+        let row = SchemaCacheRow {
             epoch: start.epoch,
             checked_at: start.time,
             interval,
@@ -143,7 +143,7 @@ impl Catalog {
 }
 
 impl Database {
-    fn may_ask_pool(&self) -> bool {
+    fn may_query_pool(&self) -> bool {
         self.state.connection.is_none()
             && !self.pooled.is_given_up
             && self.pooled.failed_at.is_none_or(|at| at.elapsed() >= FAILURE_PAUSE)

@@ -111,7 +111,7 @@ impl KeptConnection {
         Some(KeptConnection { client, queries, target, address, admission_query })
     }
 
-    fn ask(&mut self, limit: Duration) -> Result<Admission, ClientError> {
+    fn run_query(&mut self, limit: Duration) -> Result<Admission, ClientError> {
         let query = self.admission_query.unwrap_or("SELECT");
         let rows = match self.queries.begin(&mut self.client, limit)?.rows(query) {
             Err(error) if error.is_connection_usable() => Vec::new(),
@@ -171,7 +171,7 @@ impl HealthConnection {
         let begun = Instant::now();
         let Limits { connect, whole } = login.limits;
         let answer = if kept.target == login.target {
-            kept.ask((connect.min(whole) / 3).clamp(MIN_ANSWER_WAIT, MAX_ANSWER_WAIT))
+            kept.run_query((connect.min(whole) / 3).clamp(MIN_ANSWER_WAIT, MAX_ANSWER_WAIT))
         } else {
             Ok(Admission::Closed)
         };

@@ -441,7 +441,7 @@ impl Connection {
     }
 
     /// Runs a query that needs privileges; if it returns nothing, again with the other login.
-    fn ask<T>(
+    fn run_query<T>(
         &mut self,
         job: &Job,
         query: impl Fn(&mut Client) -> Result<Option<T>, ClientError>,
@@ -482,15 +482,16 @@ impl Connection {
         answer.default_isolation.clone_from(&self.isolation.1);
         if job.keeps_quorum && QuorumKeeper::needs_origin(&answer) {
             if self.origin.as_ref().is_none_or(|(read_after, _)| *read_after != answer.reloaded_at) {
-                let origin =
-                    self.ask(job, |client| query_origin(client, QuorumChange::PARAMETER, job.limits.whole))?;
+                let origin = self.run_query(job, |client| {
+                    query_origin(client, QuorumChange::PARAMETER, job.limits.whole)
+                })?;
                 self.origin = Some((answer.reloaded_at.clone(), origin));
             }
             answer.standby_names_origin = self.origin.as_ref().and_then(|(_, origin)| origin.clone());
         }
         let Some(Branch { timeline, .. }) = answer.branch() else { return Ok(answer) };
         if self.branch.as_ref().is_none_or(|known| known.timeline != timeline) {
-            let history = self.ask(job, |client| query_history(client, timeline, job.limits.whole))?;
+            let history = self.run_query(job, |client| query_history(client, timeline, job.limits.whole))?;
             self.branch = Some(Branch { timeline, history });
         }
         Ok(Answer { history: self.branch.as_ref().and_then(|branch| branch.history.clone()), ..answer })

@@ -463,7 +463,7 @@ impl Check {
                 findings.dead_standbys.retain(|(id, _)| *id != node.id());
             }
         }
-        self.plan_next_round(&nodes, &findings, now);
+        self.schedule_next_round(&nodes, &findings, now);
         self.save_record();
         // `synchronous_standby_names` may change only after the record is stored. Otherwise a failover after
         // a restart could overlook a standby that has confirmed commits (see `succession::membership`).
@@ -511,7 +511,7 @@ impl Check {
         }
     }
 
-    fn plan_next_round(&mut self, nodes: &[CheckedNode], findings: &Findings, now: Instant) {
+    fn schedule_next_round(&mut self, nodes: &[CheckedNode], findings: &Findings, now: Instant) {
         self.check_interval.note_round(findings.primary_uncertain, now);
         self.has_fault = findings.has_fault;
         if !self.context.config.needs_current_roles()

@@ -113,11 +113,11 @@ impl Source {
             memory: Memory { has_answered: true, ..Memory::default() },
         };
         match self {
-            Source::Patroni { http, urls, memory } => ask_patroni(&http, &urls, memory),
-            Source::Etcd { client, urls } => ask_etcd(&client, &urls).map(report),
-            Source::Dns(names) => ask_dns(&names).map(report),
+            Source::Patroni { http, urls, memory } => query_patroni(&http, &urls, memory),
+            Source::Etcd { client, urls } => query_etcd(&client, &urls).map(report),
+            Source::Dns(names) => query_dns(&names).map(report),
             Source::Aurora { targets, secret, pattern } => {
-                ask_aurora(&targets, secret.as_ref(), &pattern).map(report)
+                query_aurora(&targets, secret.as_ref(), &pattern).map(report)
             }
         }
     }
@@ -136,7 +136,7 @@ fn first_answer<'a, A, T>(addresses: &'a [A], ask: impl Fn(&'a A) -> Result<T, S
 }
 
 /// Asks the leader first: its answer also shows that it can renew its lock.
-fn ask_patroni(http: &HttpClient, urls: &[String], memory: Memory) -> Result<Report, String> {
+fn query_patroni(http: &HttpClient, urls: &[String], memory: Memory) -> Result<Report, String> {
     let (url, asked_at, cluster) = first_answer(urls, |url| {
         let asked_at = Instant::now();
         let cluster: patroni::Cluster = http.get(&format!("{url}/cluster"))?;
@@ -152,7 +152,7 @@ fn ask_patroni(http: &HttpClient, urls: &[String], memory: Memory) -> Result<Rep
     Ok(Report { is_confirmed: cluster.is_of_leader(url), topology: cluster.topology(), asked_at, memory })
 }
 
-fn ask_etcd(client: &EtcdClient, urls: &[Url]) -> Result<Topology, String> {
+fn query_etcd(client: &EtcdClient, urls: &[Url]) -> Result<Topology, String> {
     let path = urls.iter().map(|url| url.path.as_str()).find(|path| !path.is_empty());
     let path = path.ok_or("the address needs the path of the cluster, such as /service/demo")?;
     let prefix = key_prefix(path);
@@ -171,7 +171,7 @@ fn ask_etcd(client: &EtcdClient, urls: &[Url]) -> Result<Topology, String> {
 
 /// Looks up all names. A name with an underscore at its beginning is that of a service with SRV records. If a lookup fails,
 /// the whole answer is unusable, because it would lack nodes.
-fn ask_dns(names: &[String]) -> Result<Topology, String> {
+fn query_dns(names: &[String]) -> Result<Topology, String> {
     let mut members = Vec::new();
     for name in names {
         let failed = |error: std::io::Error| format!("{name}: {error}");
@@ -223,7 +223,7 @@ fn aurora_source(config: &Config, passwords: &PoolPasswd) -> Result<Source, Stri
     Ok(Source::Aurora { targets, secret, pattern })
 }
 
-fn ask_aurora(targets: &[Target], secret: Option<&Secret>, pattern: &str) -> Result<Topology, String> {
+fn query_aurora(targets: &[Target], secret: Option<&Secret>, pattern: &str) -> Result<Topology, String> {
     first_answer(targets, |target| {
         let rows = Client::connect(target, secret, REQUEST_TIMEOUT)
             .and_then(|mut client| client.rows(aurora::STATUS_SQL, REQUEST_TIMEOUT));

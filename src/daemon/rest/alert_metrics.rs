@@ -87,8 +87,8 @@ pub(super) fn alert_metrics(page: &mut Page, data: &MetricsData<'_>, history: &M
     }
     let about = "Statements that waited for a server and then ran alone.";
     page.family("unbatched_statements_total", "counter", about);
-    for (obstacle, count) in data.context.segment.routing.obstacle_counts() {
-        page.sample("unbatched_statements_total", &[("reason", &obstacle.to_string())], count);
+    for (reason, count) in data.context.segment.routing.unbatched_counts() {
+        page.sample("unbatched_statements_total", &[("reason", &reason.to_string())], count);
     }
     traffic(page, data, history);
     traces(page, data);

@@ -573,8 +573,8 @@ impl Supervisor {
             Request::ClientWaits => answer = self.wake_idle_worker(pid),
             Request::CheckRoles => self.request_replication_check(),
             Request::CheckLogins(node) => _ = self.send_to_process(HealthCommand::CheckLogins(node)),
-            Request::AskPool(worker, question) => {
-                answer = self.send_to_worker(worker, WorkerCommand::AskPool(question))
+            Request::QueryPool(worker, question) => {
+                answer = self.send_to_worker(worker, WorkerCommand::QueryPool(question))
             }
             Request::RenewCertificates => self.renew_certificates(),
             Request::NodeMoved(node) => answer = self.on_node_moved(node, false),

@@ -401,8 +401,8 @@ fn sizes(config: &Config) -> Sizes {
         tables: count(config.track_table_mutation_table_size),
         statements: usize::try_from(config.max_tracked_statements).unwrap_or(0),
         catalog_entries: store::MAX_DATABASES,
-        catalog_words: store::MODEL_WORDS
-            .min(usize::try_from(config.memory_for_models() / 8).unwrap_or(usize::MAX)),
+        catalog_words: store::SCHEMA_CACHE_WORDS
+            .min(usize::try_from(config.memory_for_schema_caches() / 8).unwrap_or(usize::MAX)),
         adaptive_words: Model::words_needed(workers, nodes),
         result_slots: if keeps_results { count(config.memqcache_max_num_cache) } else { 0 },
         result_words: if keeps_results { count(config.memqcache_total_size / 8) } else { 0 },

@@ -6,7 +6,7 @@ use super::{Holder, InternalQuery, Pool, Report, ServerConn, defaults, own_state
 use base::net::Transport;
 use base::types::PoolSlot;
 use base::wire::backend;
-use routing::catalog::confirmation::{PoolAnswer, PoolQuestion, PoolResult, SQL};
+use routing::catalog::confirmation::{PoolAnswer, PoolQuery, PoolResult, SQL};
 use sql::quote_literal;
 use state::shm::Purpose;
 
@@ -17,7 +17,7 @@ const OWN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ
 
 /// A check that a connection runs.
 pub(super) struct CatalogCheck {
-    question: PoolQuestion,
+    query: PoolQuery,
     /// The statement has the text that pgbalancer has prepared. A client could replace it.
     is_genuine: bool,
     result: PoolResult,
@@ -25,15 +25,15 @@ pub(super) struct CatalogCheck {
 
 impl Pool {
     /// Begins a check. [`Report::Catalog`] follows, unless the connection is lost.
-    pub(crate) fn check_catalog(&mut self, wire: &mut dyn Transport, question: PoolQuestion, now: Instant) {
-        let found = self.find_connection_to_borrow(question.node, |it| it.key.dbname() == question.dbname);
+    pub(crate) fn check_catalog(&mut self, wire: &mut dyn Transport, query: PoolQuery, now: Instant) {
+        let found = self.find_connection_to_borrow(query.node, |it| it.key.dbname() == query.dbname);
         let Some(slot) = found else {
-            return self.reports.push(Report::Catalog(PoolAnswer { question, result: PoolResult::Busy }));
+            return self.reports.push(Report::Catalog(PoolAnswer { query, result: PoolResult::Busy }));
         };
         let connection = self.borrow_connection(slot, Holder::CatalogCheck, now);
-        wire.send(connection.conn, &connection.put_catalog_check(&question.snapshot));
+        wire.send(connection.conn, &connection.put_catalog_check(&query.snapshot));
         connection.results.catalog_check =
-            Some(Box::new(CatalogCheck { question, is_genuine: false, result: PoolResult::Failed }));
+            Some(Box::new(CatalogCheck { query, is_genuine: false, result: PoolResult::Failed }));
     }
 
     /// Handles a part of the response, and releases the connection after the last one.
@@ -54,7 +54,7 @@ impl Pool {
         if matches!(check.result, PoolResult::Failed) {
             connection.remove_own_statement(&SQL);
         }
-        self.reports.push(Report::Catalog(PoolAnswer { question: check.question, result: check.result }));
+        self.reports.push(Report::Catalog(PoolAnswer { query: check.query, result: check.result }));
         self.count_own_queries(Purpose::Catalog, 1);
         self.return_connection(wire, slot, is_valid, now);
     }

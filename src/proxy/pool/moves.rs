@@ -728,7 +728,7 @@ impl Pool {
             let node = connection.node;
             let key = Rc::clone(&connection.key);
             self.retire(wire, slot);
-            self.plan_own_connection(node, &key);
+            self.schedule_own_connection(node, &key);
             is_idle.then_some((node, key))
         };
         due.into_iter().filter_map(replace).collect()

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::concurrency::{AdaptiveLimit, CYCLE, Sample};
 use base::types::{NodeId, PoolSlot, SessionSlot};
-use routing::statement::plans::CachedPlan;
+use routing::statement::route_cache::RouteEntry;
 
 /// Time after which a checkout no longer counts as a short statement.
 pub(super) const SHORT_STATEMENT: Duration = Duration::from_millis(10);
@@ -84,7 +84,7 @@ pub(super) struct Waiter {
 /// A read that may be sent together with others.
 #[derive(Debug)]
 pub(crate) struct BatchOffer {
-    pub plan: Rc<CachedPlan>,
+    pub entry: Rc<RouteEntry>,
     /// The read uses the simple query protocol.
     pub is_simple: bool,
     /// `application_name` in the startup message of the session.
@@ -126,16 +126,16 @@ impl Successor {
 
 impl BatchOffer {
     fn may_join(&self, first: &BatchOffer) -> bool {
-        self.plan.batch_limit.get() > 1
+        self.entry.batch_limit.get() > 1
             && self.is_simple == first.is_simple
             && self.application_name == first.application_name
-            && self.plan.batch_group() == first.plan.batch_group()
+            && self.entry.batch_group() == first.entry.batch_group()
     }
 }
 
 impl Waiter {
     fn has_short_read(&self) -> bool {
-        self.read.as_ref().is_some_and(|read| read.plan.is_short_read())
+        self.read.as_ref().is_some_and(|read| read.entry.is_short_read())
     }
 }
 
@@ -293,7 +293,7 @@ impl NodeQueue {
         let first = self.waiting.remove(at)?;
         let mut others = Vec::new();
         if let Some(read) = &first.read {
-            let limit = limits.batch_size.min(read.plan.batch_limit.get());
+            let limit = limits.batch_size.min(read.entry.batch_limit.get());
             self.waiting.retain(|waiter| {
                 let joins = others.len() + 1 < limit
                     && waiter.read.as_ref().is_some_and(|other| other.may_join(read));
@@ -321,12 +321,12 @@ mod tests {
     };
 
     /// Returns a queue in which session n waits with the n-th read; `None`: with another statement.
-    fn queue(reads: &[Option<(&Rc<CachedPlan>, bool)>], now: Instant) -> NodeQueue {
+    fn queue(reads: &[Option<(&Rc<RouteEntry>, bool)>], now: Instant) -> NodeQueue {
         let mut queue = NodeQueue::new(0);
         for (session, read) in (0..).zip(reads) {
             queue.add_waiter(SessionSlot(session), now);
             queue.waiting[session as usize].read = read.map(|(query, is_simple)| BatchOffer {
-                plan: Rc::clone(query),
+                entry: Rc::clone(query),
                 is_simple,
                 application_name: None,
             });
@@ -345,9 +345,9 @@ mod tests {
     #[test]
     fn reads_of_the_same_relations_and_protocol_run_together() {
         let now = Instant::now();
-        let read = CachedPlan::batched_read(1, 64);
-        let other = CachedPlan::batched_read(2, 64);
-        let new = CachedPlan::batched_read(1, 1);
+        let read = RouteEntry::batched_read(1, 64);
+        let other = RouteEntry::batched_read(2, 64);
+        let new = RouteEntry::batched_read(1, 1);
         let mut queue = queue(
             &[
                 Some((&read, true)),
@@ -389,7 +389,7 @@ mod tests {
     #[test]
     fn short_reads_wait_while_others_use_the_processors() {
         let now = Instant::now();
-        let read = CachedPlan::batched_read(1, 64);
+        let read = RouteEntry::batched_read(1, 64);
         let mut queue = queue(&[Some((&read, true)), None, Some((&read, true))], now);
         queue.add_busy(PoolSlot(7), now, Work { statements: 1, runs_reads: true, is_exempt: false });
         assert_eq!(queue.free_places(LIMITS, true, now), 0);

@@ -54,7 +54,7 @@ pub enum OutstandingRequest {
     /// A statement that pgbalancer has added behind a statement of the client.
     FollowUp,
     /// All messages that the server has received in the place of the client's. The entries of the client's messages follow.
-    Attempt,
+    Speculation,
     Parse {
         name: Box<[u8]>,
         id: u64,
@@ -140,7 +140,7 @@ impl OutstandingRequest {
             | Self::FollowUp
             | Self::Prepare { .. }
             | Self::CopyCheck(_) => Reply::Hide,
-            Self::Attempt => Reply::Hold,
+            Self::Speculation => Reply::Hold,
         }
     }
 
@@ -189,7 +189,7 @@ impl Outstanding {
     /// True if the next reply is held back.
     #[inline]
     pub(crate) fn is_holding(&self) -> bool {
-        matches!(self.front(), Some(OutstandingRequest::Attempt))
+        matches!(self.front(), Some(OutstandingRequest::Speculation))
     }
 
     /// Returns its memory in bytes.
@@ -430,9 +430,9 @@ impl ServerConn {
     }
 
     /// Handles the last reply to an attempt.
-    pub(crate) fn on_attempt_complete(&mut self) {
+    pub(crate) fn on_speculation_complete(&mut self) {
         let ended = self.outstanding.0.pop_front();
-        debug_assert_eq!(ended, Some(OutstandingRequest::Attempt));
+        debug_assert_eq!(ended, Some(OutstandingRequest::Speculation));
     }
 
     /// Handles a CopyInResponse. Also returns the number of Syncs that the server ignores, since they precede the end of the data.

@@ -36,7 +36,7 @@ impl Pool {
     }
 
     /// Lets this worker open its next connection itself, and keep it.
-    pub(super) fn plan_own_connection(&mut self, node: NodeId, key: &Rc<Key>) {
+    pub(super) fn schedule_own_connection(&mut self, node: NodeId, key: &Rc<Key>) {
         self.moves.costs.insert((node, Rc::clone(key)), MAX_COST);
     }
 

@@ -26,7 +26,7 @@ use super::{Holder, InternalQuery, Pool, ServerConn};
 use base::net::Transport;
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend;
-use routing::catalog::question::{Question, question_sql};
+use routing::catalog::info_query::{InfoQuery, info_query_sql};
 use state::position::{parse_last_record_end, parse_lsn};
 use state::shm::{CommitLog, Purpose, Segment};
 use state::view::ClusterView;
@@ -229,7 +229,7 @@ impl Pool {
         self.position_refresh.not_before = Some(now + MIN_INTERVAL);
         // Another worker may have asked the primary meanwhile, or only the standby was behind.
         if request.commit <= log.known_position().0 {
-            return self.plan_standby_queries(log, cluster, now);
+            return self.schedule_standby_queries(log, cluster, now);
         }
         match self.start_position_query(wire, primary, Some(log), now) {
             Start::Sent => {}
@@ -248,10 +248,10 @@ impl Pool {
         }
     }
 
-    fn plan_standby_queries(&mut self, log: &CommitLog, cluster: &ClusterView, now: Instant) {
+    fn schedule_standby_queries(&mut self, log: &CommitLog, cluster: &ClusterView, now: Instant) {
         for node in cluster.nodes.iter().filter(|node| !node.is_primary && node.shares_reads()) {
-            let is_planned = self.position_refresh.standbys.iter().any(|(other, _)| *other == node.id);
-            if !is_planned && self.reaches_one_server(log, node.id) {
+            let is_scheduled = self.position_refresh.standbys.iter().any(|(other, _)| *other == node.id);
+            if !is_scheduled && self.reaches_one_server(log, node.id) {
                 self.position_refresh.standbys.push((node.id, now));
             }
         }
@@ -306,7 +306,7 @@ impl Pool {
         if is_valid && connection.outstanding.is_empty() && query.needs_wal_sizes() {
             query.answer.clear();
             let mut out = Vec::new();
-            let sql = question_sql(&Question::InsertLsn);
+            let sql = info_query_sql(&InfoQuery::InsertLsn);
             connection.put_query(&mut out, sql.as_bytes(), InternalQuery::CatalogQuery);
             wire.send(connection.conn, &out);
         }
@@ -326,7 +326,7 @@ impl Pool {
                 // After a failover, the answer is a position in the WAL of the former primary, and proves nothing.
                 if segment.nodes.primary() == Some(node) && log.primary_changes() == before.primary_changes {
                     log.record_primary_position(before.commit, lsn);
-                    self.plan_standby_queries(log, cluster, now);
+                    self.schedule_standby_queries(log, cluster, now);
                 }
             }
         }

@@ -12,7 +12,7 @@ use super::concurrency::MIN_CONCURRENCY;
 use super::node_queue::{BatchOffer, Limits, NodeQueue, Work};
 use super::round_trips::RoundTrips;
 use base::types::{PoolSlot, SessionSlot};
-use routing::statement::plans::CachedPlan;
+use routing::statement::route_cache::RouteEntry;
 
 /// Processor time for each request, which the statements of a batch share.
 const WAKE_UP: u64 = 100;
@@ -63,7 +63,7 @@ enum Event {
 
 struct Worker {
     queue: NodeQueue,
-    plans: Vec<Rc<CachedPlan>>,
+    entries: Vec<Rc<RouteEntry>>,
     round_trips: RoundTrips,
     logins: usize,
 }
@@ -101,7 +101,7 @@ impl Simulation {
     fn new(setup: Setup, fixed_limit: Option<usize>) -> Simulation {
         let worker = |_| Worker {
             queue: NodeQueue::new(0),
-            plans: (1..=PAGE.reads).map(|group| CachedPlan::batched_read(group, 1)).collect(),
+            entries: (1..=PAGE.reads).map(|group| RouteEntry::batched_read(group, 1)).collect(),
             round_trips: RoundTrips::default(),
             logins: 0,
         };
@@ -147,9 +147,9 @@ impl Simulation {
         (worker, limits, self.origin + Duration::from_micros(self.now))
     }
 
-    fn plan(&mut self, session: u32) -> Option<Rc<CachedPlan>> {
+    fn entry(&mut self, session: u32) -> Option<Rc<RouteEntry>> {
         let read = self.counts[session as usize].checked_rem(self.setup.load.reads)?;
-        Some(Rc::clone(&self.worker(session).0.plans[read as usize]))
+        Some(Rc::clone(&self.worker(session).0.entries[read as usize]))
     }
 
     fn send(&mut self, sessions: Vec<u32>, slot: u32) {
@@ -159,8 +159,8 @@ impl Simulation {
 
     /// Does what `Pool::checkout_shared` does.
     fn check_out(&mut self, session: u32) {
-        let plan = self.plan(session);
-        let runs_reads = plan.as_ref().is_some_and(|plan| plan.is_short_read());
+        let entry = self.entry(session);
+        let runs_reads = entry.as_ref().is_some_and(|entry| entry.is_short_read());
         let (worker, limits, now) = self.worker(session);
         if worker.queue.free_places(limits, runs_reads, now) > 0 {
             if let Some(slot) = worker.queue.idle.pop() {
@@ -175,18 +175,18 @@ impl Simulation {
         }
         worker.queue.add_waiter(SessionSlot(session), now);
         worker.queue.waiting.back_mut().unwrap().read =
-            plan.map(|plan| BatchOffer { plan, is_simple: true, application_name: None });
+            entry.map(|entry| BatchOffer { entry, is_simple: true, application_name: None });
     }
 
     fn release(&mut self, request: Request) {
         let first = request.sessions[0];
         let size = request.sessions.len() as u32;
-        let plan = self.plan(first);
+        let entry = self.entry(first);
         let time = Duration::from_micros(self.now - request.sent);
         let (worker, limits, now) = self.worker(first);
         worker.round_trips.note(0, time);
-        if let Some(plan) = plan.filter(|plan| size > 1 || !plan.is_short_read()) {
-            plan.batch_limit.note(size, worker.round_trips.server_time(0, time));
+        if let Some(entry) = entry.filter(|entry| size > 1 || !entry.is_short_read()) {
+            entry.batch_limit.note(size, worker.round_trips.server_time(0, time));
         }
         if size > 1 {
             worker.queue.note_read_time(time / size);

@@ -496,14 +496,14 @@ fn short_reads_on_local_servers_share_the_processors() {
     for slot in slots {
         fixture.pool.release_shared(&mut fixture.wire, member, slot, fixture.now);
     }
-    let plan = routing::statement::plans::CachedPlan::batched_read(1, 64);
+    let entry = routing::statement::route_cache::RouteEntry::batched_read(1, 64);
     let read = |fixture: &mut PoolFixture, node, session| {
         fixture.now += Duration::from_micros(1);
         let found = fixture.pool.checkout_shared(member, node, session, true, Some(fixture.now), fixture.now);
         if found == SharedCheckout::Wait {
             member.offer_for_batch(
                 session,
-                BatchOffer { plan: Rc::clone(&plan), is_simple: true, application_name: None },
+                BatchOffer { entry: Rc::clone(&entry), is_simple: true, application_name: None },
             );
         }
         found

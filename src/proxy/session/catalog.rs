@@ -10,8 +10,8 @@ use base::log;
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::{self, TxStatus};
 use routing::catalog::found_state::SAVE_JIT;
-use routing::catalog::question;
-use routing::route::Question;
+use routing::catalog::info_query;
+use routing::route::InfoQuery;
 use sql::Name;
 use state::shm::PinCause;
 
@@ -26,47 +26,48 @@ pub(crate) enum CatalogAnswer {
     /// The columns of a table, in this catalog epoch.
     Columns(Name, String, u64),
     /// With the catalog epoch, or the number of commits, before the question. Empty if the query has failed.
-    Value(Question, Vec<u8>, u64),
+    Value(InfoQuery, Vec<u8>, u64),
 }
 
 /// True if the result depends on the settings or the role of the session.
-fn depends_on_session_state(question: &Question) -> bool {
+fn depends_on_session_state(info_query: &InfoQuery) -> bool {
     matches!(
-        question,
-        Question::Settings(_)
-            | Question::Columns(_)
-            | Question::OwnSequences(_)
-            | Question::SequenceValues(_)
-            | Question::DatabaseRights(_)
-            | Question::SignalRights { .. }
+        info_query,
+        InfoQuery::Settings(_)
+            | InfoQuery::Columns(_)
+            | InfoQuery::OwnSequences(_)
+            | InfoQuery::SequenceValues(_)
+            | InfoQuery::DatabaseRights(_)
+            | InfoQuery::SignalRights { .. }
     )
 }
 
 /// True if the query reads tables, and so locks them until the end of the transaction.
-fn reads_tables(question: &Question) -> bool {
-    match question {
-        Question::Temporary
-        | Question::Columns(_)
-        | Question::OwnSequences(_)
-        | Question::SequenceValues(_)
-        | Question::DatabaseRights(_)
-        | Question::SignalRights { .. } => true,
-        Question::SessionState(_, asked) => asked.with_objects || asked.with_settings,
-        Question::InsertLsn | Question::ReplayLsn(..) | Question::InRecovery(_) | Question::Settings(_) => {
-            false
-        }
+fn reads_tables(info_query: &InfoQuery) -> bool {
+    match info_query {
+        InfoQuery::Temporary
+        | InfoQuery::Columns(_)
+        | InfoQuery::OwnSequences(_)
+        | InfoQuery::SequenceValues(_)
+        | InfoQuery::DatabaseRights(_)
+        | InfoQuery::SignalRights { .. } => true,
+        InfoQuery::SessionState(_, requested) => requested.with_objects || requested.with_settings,
+        InfoQuery::InsertLsn
+        | InfoQuery::ReplayLsn(..)
+        | InfoQuery::InRecovery(_)
+        | InfoQuery::Settings(_) => false,
     }
 }
 
 /// Sends a catalog query and lets the message wait; rejects it if no node can answer.
-pub(crate) fn query_catalog(ctx: &mut Ctx<'_>, core: &mut Core, question: Question) -> Halt {
+pub(crate) fn query_catalog(ctx: &mut Ctx<'_>, core: &mut Core, info_query: InfoQuery) -> Halt {
     if core.servers.catalog_query().is_some() {
         return WaitFor::InternalQuery.into();
     }
     if core.requests.outstanding() > 0 {
         return WaitFor::Responses.into();
     }
-    let Some(node) = catalog_node(ctx, core, &question) else {
+    let Some(node) = catalog_node(ctx, core, &info_query) else {
         return core.wait_for_any_node(ctx);
     };
     if let Some(group_node) = core.requests.sync_group_node() {
@@ -74,7 +75,7 @@ pub(crate) fn query_catalog(ctx: &mut Ctx<'_>, core: &mut Core, question: Questi
         core.end_sync_group(ctx, group_node);
         return WaitFor::Responses.into();
     }
-    let attached = if depends_on_session_state(&question) {
+    let attached = if depends_on_session_state(&info_query) {
         core.attach_node(ctx, node)
     } else {
         core.attach_for_catalog(ctx, node)
@@ -87,15 +88,15 @@ pub(crate) fn query_catalog(ctx: &mut Ctx<'_>, core: &mut Core, question: Questi
         }
         Attach::Failed => {
             core.servers.avoid_node(ctx, node);
-            if let Question::ReplayLsn(..) | Question::InRecovery(_) = question {
+            if let InfoQuery::ReplayLsn(..) | InfoQuery::InRecovery(_) = info_query {
                 // No other node can answer: route the statement again.
                 return core.wait_for_node(ctx, node);
             }
-            return query_catalog(ctx, core, question);
+            return query_catalog(ctx, core, info_query);
         }
     };
     let in_transaction = is_transaction_open_on(ctx, core, node);
-    send_catalog_query(ctx, &mut core.servers, slot, question, in_transaction);
+    send_catalog_query(ctx, &mut core.servers, slot, info_query, in_transaction);
     WaitFor::InternalQuery.into()
 }
 
@@ -104,25 +105,25 @@ pub(crate) fn send_catalog_query(
     ctx: &mut Ctx<'_>,
     servers: &mut Servers,
     slot: PoolSlot,
-    question: Question,
+    info_query: InfoQuery,
     in_transaction: bool,
 ) {
-    let sql = question::question_sql(&question);
-    let description = question::describe_question(&question);
+    let sql = info_query::info_query_sql(&info_query);
+    let description = info_query::describe_info_query(&info_query);
     let sql =
-        if reads_tables(&question) && !question.is_kept() { format!("{WITHOUT_JIT}{sql}") } else { sql };
-    let sql = match &question {
-        Question::SessionState(_, asked) if asked.with_settings => format!("{SAVE_JIT}{sql}"),
+        if reads_tables(&info_query) && !info_query.is_kept() { format!("{WITHOUT_JIT}{sql}") } else { sql };
+    let sql = match &info_query {
+        InfoQuery::SessionState(_, requested) if requested.with_settings => format!("{SAVE_JIT}{sql}"),
         _ => sql,
     };
     // Read before the query is sent: the answer may lack later changes.
-    let state = match question {
-        Question::InsertLsn => ctx.shared.segment.commit_log.next_commit_number(),
+    let state = match info_query {
+        InfoQuery::InsertLsn => ctx.shared.segment.commit_log.next_commit_number(),
         _ => ctx.catalog_epoch(),
     };
     // A savepoint releases the locks on catalog tables, which the client's transaction would keep until its end.
-    let has_savepoint = reads_tables(&question) && in_transaction;
-    if question.is_kept() {
+    let has_savepoint = reads_tables(&info_query) && in_transaction;
+    if info_query.is_kept() {
         if has_savepoint {
             ctx.run_internal_query(slot, &format!("SAVEPOINT {SAVEPOINT}"), InternalQuery::Savepoint);
         }
@@ -136,7 +137,7 @@ pub(crate) fn send_catalog_query(
         let end = format!("ROLLBACK TO {SAVEPOINT}; RELEASE {SAVEPOINT}");
         ctx.run_internal_query(slot, &end, InternalQuery::Savepoint);
     }
-    servers.begin_catalog_query((question, state));
+    servers.begin_catalog_query((info_query, state));
 }
 
 /// True if the node runs a transaction of the session.
@@ -155,8 +156,8 @@ fn is_transaction_open_on(ctx: &Ctx<'_>, core: &Core, node: NodeId) -> bool {
 }
 
 /// Returns the node to query. Objects that the session has just created exist on the write node only.
-fn catalog_node(ctx: &Ctx<'_>, core: &Core, question: &Question) -> Option<NodeId> {
-    if let Question::ReplayLsn(node, _) | Question::InRecovery(node) = question {
+fn catalog_node(ctx: &Ctx<'_>, core: &Core, info_query: &InfoQuery) -> Option<NodeId> {
+    if let InfoQuery::ReplayLsn(node, _) | InfoQuery::InRecovery(node) = info_query {
         return Some(*node);
     }
 
@@ -176,11 +177,11 @@ pub(crate) fn on_catalog_result(
     error: Option<&[u8]>,
 ) -> Option<CatalogAnswer> {
     let answer = ctx.pool.held(slot).results.catalog_result.take();
-    let (question, epoch) = core.servers.end_catalog_query()?;
-    ctx.pool.count_own_queries(question.purpose(), 1);
-    if error.is_some() && question.is_kept() {
+    let (info_query, epoch) = core.servers.end_catalog_query()?;
+    ctx.pool.count_own_queries(info_query.purpose(), 1);
+    if error.is_some() && info_query.is_kept() {
         // The question is repeated.
-        ctx.pool.held(slot).remove_own_statement(&question::question_sql(&question));
+        ctx.pool.held(slot).remove_own_statement(&info_query::info_query_sql(&info_query));
     } else if let Some(error) = error {
         let error = backend::error(error).unwrap_or_default();
         let text = format!("could not query the catalog, sending the statement to the primary: {error}");
@@ -188,7 +189,7 @@ pub(crate) fn on_catalog_result(
         log::Line::new(log::Level::Log, text).context(during).emit();
     }
     let value = answer.as_deref().unwrap_or_default();
-    if value.is_empty() && question == Question::Temporary {
+    if value.is_empty() && info_query == InfoQuery::Temporary {
         // Reads must not miss a temporary table.
         core.state.add_pin(
             core.state
@@ -197,17 +198,17 @@ pub(crate) fn on_catalog_result(
         );
     }
 
-    match &question {
-        Question::Temporary => {
-            core.state.temp_tables_mut().set(question::temporary(value).unwrap_or_default())
+    match &info_query {
+        InfoQuery::Temporary => {
+            core.state.temp_tables_mut().set(info_query::temporary(value).unwrap_or_default())
         }
-        Question::DatabaseRights(actions) => core.state.set_database_rights(actions.clone(), value),
-        Question::Columns(name) => {
+        InfoQuery::DatabaseRights(actions) => core.state.set_database_rights(actions.clone(), value),
+        InfoQuery::Columns(name) => {
             let text = core.state.gucs().encoding().of_text(value).decode(value).unwrap_or("invalid".into());
             return Some(CatalogAnswer::Columns(name.clone(), text.into_owned(), epoch));
         }
 
-        _ => return Some(CatalogAnswer::Value(question, value.to_vec(), epoch)),
+        _ => return Some(CatalogAnswer::Value(info_query, value.to_vec(), epoch)),
     }
     None
 }

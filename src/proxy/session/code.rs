@@ -20,13 +20,13 @@ use crate::session::core::Core;
 use crate::session::core::servers::{Attach, Cleanup, reason_not_to_share};
 use crate::session::core::state::{Pin, is_stateless, is_stateless_ddl, is_stateless_migration, left_states};
 use crate::session::halt::WaitFor;
-use crate::session::settings::{on_found_settings, pin_for, state_question};
+use crate::session::settings::{on_found_settings, pin_for, state_query};
 use base::types::NodeId;
 use routing::catalog::Effects;
 use routing::catalog::effects::LeftState;
-use routing::catalog::found_state::{FoundState, StateQuestion};
-use routing::catalog::model::Volatility;
-use routing::route::{Question, WriteKind};
+use routing::catalog::found_state::{FoundState, StateQuery};
+use routing::catalog::schema_cache::Volatility;
+use routing::route::{InfoQuery, WriteKind};
 use sql::{Advisory, ParsedQuery, StateChange, is_path_setting};
 use state::shm::{CountedFailure, PinCause};
 
@@ -45,7 +45,7 @@ pub(crate) fn note_code(
     query: &Rc<ParsedQuery>,
     write: WriteKind,
 ) -> bool {
-    let effects = &core.state.plan(ctx, query).effects;
+    let effects = &core.state.route_entry(ctx, query).effects;
     let unresolved = (effects.lacks_facts && query.uses_objects()).then(|| core.state.name_scope(ctx, query));
     core.state.note_own_changes(ctx, query, effects, core.state.write_node(ctx) == Some(node));
     if !ctx.routes.follows_state {
@@ -92,7 +92,7 @@ fn note_lock_calls(core: &mut Core, node: NodeId, query: &ParsedQuery, effects: 
             core.state.pinned_mut().lock_proof().note_sent(count);
             core.state.check_mut().note_source("");
         }
-        _ => ask_server_later(core, node, ""),
+        _ => query_server_later(core, node, ""),
     }
 }
 
@@ -102,12 +102,12 @@ pub(crate) fn note_suspended_portal(ctx: &Ctx<'_>, core: &mut Core, node: NodeId
         && ctx.config.shares_connections()
         && query.statements.iter().any(|it| it.is_lone_lock_call)
     {
-        ask_server_later(core, node, "");
+        query_server_later(core, node, "");
     }
 }
 
 /// Has the server asked for its state after the transaction.
-pub(crate) fn ask_server_later(core: &mut Core, node: NodeId, source: &str) {
+pub(crate) fn query_server_later(core: &mut Core, node: NodeId, source: &str) {
     if let Some(link) = core.servers.attached_server(node) {
         link.note_state_unknown(true);
         core.state.check_mut().note_source(source);
@@ -127,7 +127,7 @@ fn note_left_state(
         // Code may be resolved after its connection has gone, and its state with it.
         let Some(link) = core.servers.attached_server(node) else { return };
         let has_found_state = core.state.pinned().has_found_state(node);
-        let must_ask = match change {
+        let must_query = match change {
             StateChange::Removal => {
                 let is_tracked = source.is_empty()
                     && link.was_primary()
@@ -147,8 +147,8 @@ fn note_left_state(
             }
             _ => matches!(change, StateChange::Objects | StateChange::Lock),
         };
-        if must_ask {
-            ask_server_later(core, node, if *change == StateChange::Removal { "" } else { source });
+        if must_query {
+            query_server_later(core, node, if *change == StateChange::Removal { "" } else { source });
         }
         if *change == StateChange::Objects
             || (*change == StateChange::Unknown && write == WriteKind::AnyTable)
@@ -171,12 +171,12 @@ fn note_left_state(
 /// Applies what the catalog knows by now about code that the session has run without facts.
 fn resolve_earlier_code(ctx: &mut Ctx<'_>, core: &mut Core) -> Result<(), WaitFor> {
     while let Some((query, scope, (node, request))) = core.state.check_mut().unresolved().last() {
-        let plan = core.state.await_plan_in(ctx, &query, Some(&scope))?;
+        let entry = core.state.await_route_entry_in(ctx, &query, Some(&scope))?;
         core.state.check_mut().unresolved().remove_last();
-        if plan.effects.has_login_command {
+        if entry.effects.has_login_command {
             ctx.outdate_logins();
         }
-        note_left_state(ctx, core, node, request, &plan.effects.states, WriteKind::AnyTable);
+        note_left_state(ctx, core, node, request, &entry.effects.states, WriteKind::AnyTable);
     }
     Ok(())
 }
@@ -186,7 +186,7 @@ pub(crate) fn on_found_state(
     ctx: &mut Ctx<'_>,
     core: &mut Core,
     node: NodeId,
-    asked: &StateQuestion,
+    requested: &StateQuery,
     answer: &[u8],
 ) {
     let found = FoundState::parse(answer);
@@ -196,7 +196,7 @@ pub(crate) fn on_found_state(
     let link = core.servers.attached_server(node).expect("the node has just answered");
     link.note_state_unknown(false);
     link.note_settings_unknown(false);
-    if asked.with_only_locks || found.is_none() {
+    if requested.with_only_locks || found.is_none() {
         link.note_changed_locks(false);
     }
     let Some(found) = found else {
@@ -206,18 +206,18 @@ pub(crate) fn on_found_state(
             "failed query for the state",
         )));
     };
-    if let Some(asked_at) = asked.event_triggers
+    if let Some(asked_at) = requested.event_triggers
         && found.lacks_event_triggers
     {
         ctx.shared.event_triggers.note_none(ctx.client.key().dbname(), asked_at);
     }
-    if asked.with_only_locks {
+    if requested.with_only_locks {
         core.state.pinned_mut().note_found_locks(found.has_locks);
         if found.has_locks && core.state.pinned().locks().is_none() {
             core.state.add_pin(Some(Pin::new(PinCause::AdvisoryLock, node, "")));
         }
     }
-    if asked.drops_empty_tables && !found.has_temporary_objects {
+    if requested.drops_empty_tables && !found.has_temporary_objects {
         core.state.pinned_mut().set_kept_tables(None);
         ctx.shared.segment.failures.count(CountedFailure::DroppedTempTables);
         base::log!(
@@ -225,10 +225,10 @@ pub(crate) fn on_found_state(
             "dropped the empty temporary tables of the session, since others wait for a connection"
         );
     }
-    if asked.with_objects {
+    if requested.with_objects {
         on_found_objects(ctx, core, node, &found);
     }
-    if !asked.names.is_empty() {
+    if !requested.names.is_empty() {
         on_found_settings(ctx, core, node, &found);
     } else if core.state.check().setting_names().is_none() {
         core.state.add_pin(Some(Pin::new(PinCause::UnknownState, node, "too many settings")));
@@ -313,21 +313,23 @@ fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
         return true;
     }
     link.note_unresolved_code(false);
-    if link.cleanup().must_ask() || link.cleanup().must_read() {
-        if let Some(question) = core
-            .servers
-            .links()
-            .iter()
-            .find(|it| it.node() == node)
-            .map(|link| state_question(ctx, core, link))
+    if link.cleanup().must_query() || link.cleanup().must_read() {
+        if let Some(info_query) =
+            core.servers.links().iter().find(|it| it.node() == node).map(|link| state_query(ctx, core, link))
         {
-            send_catalog_query(ctx, &mut core.servers, slot, Question::SessionState(node, question), false);
+            send_catalog_query(
+                ctx,
+                &mut core.servers,
+                slot,
+                InfoQuery::SessionState(node, info_query),
+                false,
+            );
         }
         return true;
     }
-    if link.cleanup().must_check_locks() && core.state.pinned_mut().lock_proof().needs_question() {
-        let question = StateQuestion { with_only_locks: true, ..StateQuestion::default() };
-        send_catalog_query(ctx, &mut core.servers, slot, Question::SessionState(node, question), false);
+    if link.cleanup().must_check_locks() && core.state.pinned_mut().lock_proof().needs_query() {
+        let info_query = StateQuery { with_only_locks: true, ..StateQuery::default() };
+        send_catalog_query(ctx, &mut core.servers, slot, InfoQuery::SessionState(node, info_query), false);
         return true;
     }
     link.note_changed_locks(false);
@@ -417,8 +419,8 @@ fn offer_temporary_tables(ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
 
     core.state.pinned_mut().set_kept_tables(Some((core.requests.request_number(), now)));
     // After an error, `clean_up` asks again without the DROP.
-    ask_server_later(core, node, "");
-    let question = StateQuestion { with_objects: true, drops_empty_tables: true, ..StateQuestion::default() };
-    send_catalog_query(ctx, &mut core.servers, slot, Question::SessionState(node, question), false);
+    query_server_later(core, node, "");
+    let info_query = StateQuery { with_objects: true, drops_empty_tables: true, ..StateQuery::default() };
+    send_catalog_query(ctx, &mut core.servers, slot, InfoQuery::SessionState(node, info_query), false);
     true
 }

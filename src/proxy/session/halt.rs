@@ -5,7 +5,7 @@ use base::types::NodeId;
 use base::wire::backend::{self, Notice};
 use base::wire::frame::FrameError;
 use base::wire::{ParseError, sqlstate};
-use routing::route::Question;
+use routing::route::InfoQuery;
 use state::shm::SessionStatus;
 
 /// Error if no node can run the statement.
@@ -26,7 +26,7 @@ pub(crate) enum Halt {
     Wait(WaitFor),
     /// An internal query must run first, for example for a WAL position. The session sends that query, and the message
     /// waits.
-    Ask(Box<Question>),
+    QueryFirst(Box<InfoQuery>),
     /// The client gets this error instead of a result.
     Reject(Box<ErrorReply>),
     /// The session ends with this SQLSTATE, message and hint.
@@ -212,8 +212,8 @@ impl From<FrameError> for Halt {
     }
 }
 
-impl From<Question> for Halt {
-    fn from(question: Question) -> Halt {
-        Halt::Ask(Box::new(question))
+impl From<InfoQuery> for Halt {
+    fn from(info_query: InfoQuery) -> Halt {
+        Halt::QueryFirst(Box::new(info_query))
     }
 }

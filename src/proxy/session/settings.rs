@@ -11,9 +11,9 @@ use crate::session::core::Core;
 use crate::session::core::servers::AttachedServer;
 use crate::session::core::state::{GucTracker, Pin};
 use base::types::NodeId;
-use routing::catalog::found_state::{Finding, FoundState, StateQuestion};
+use routing::catalog::found_state::{Finding, FoundState, StateQuery};
 use routing::catalog::freshness::Moment;
-use routing::statement::plans::custom_settings;
+use routing::statement::route_cache::custom_settings;
 use sql::{Isolation, READ_ONLY_SETTING, StateChange, is_path_setting, is_placeholder};
 
 /// The settings that decide about privileges, in the order in which they must be set.
@@ -63,7 +63,7 @@ fn can_read(name: &str) -> bool {
 }
 
 /// Returns what the server must tell after the transaction.
-pub(crate) fn state_question(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) -> StateQuestion {
+pub(crate) fn state_query(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) -> StateQuery {
     let state = &core.state;
     let cleanup = link.cleanup();
     // Otherwise the answer would undo a later SET on another node, or the rollback of a transaction without a server.
@@ -71,10 +71,10 @@ pub(crate) fn state_question(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) 
         !state.gucs().has_newer_than(link.guc_version(), link.was_primary()) && state.transaction().is_none();
     let in_texts = match state.check().setting_names() {
         Some(names) if is_current => names,
-        _ => return StateQuestion { with_objects: true, ..StateQuestion::default() },
+        _ => return StateQuery { with_objects: true, ..StateQuery::default() },
     };
     let mut names: BTreeSet<Box<str>> = state.pinned().unread_settings(link.node()).map(Box::from).collect();
-    let is_unknown = (cleanup.must_reset() && cleanup.must_ask()) || names.contains("");
+    let is_unknown = (cleanup.must_reset() && cleanup.must_query()) || names.contains("");
     let with_settings = is_unknown
         || names.iter().any(|name| {
             !is_placeholder(name) && (!is_path_setting(name) || !state.gucs().startup_settings().is_empty())
@@ -89,8 +89,8 @@ pub(crate) fn state_question(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) 
     if is_unknown || cleanup.must_read() {
         names.extend(ROLES.map(Box::from));
     }
-    StateQuestion {
-        with_objects: cleanup.must_ask(),
+    StateQuery {
+        with_objects: cleanup.must_query(),
         with_only_locks: false,
         drops_empty_tables: false,
         with_settings,
@@ -101,7 +101,7 @@ pub(crate) fn state_question(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) 
     }
 }
 
-/// Tracks the values in the answer to `state_question`, and ends their pins.
+/// Tracks the values in the answer to `state_query`, and ends their pins.
 pub(crate) fn on_found_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, found: &FoundState) {
     let expected: Vec<Box<str>> = core.state.pinned().unread_settings(node).map(Box::from).collect();
     if !expected.is_empty() {

@@ -16,9 +16,9 @@ use admin::ipc::child_context::ChildContext;
 use admin::ipc::idle_filter::IdleFilter;
 use auth::pgclient::auth_query::{LookupError, LookupFailure, LookupSettings, UserQuery};
 use auth::pgclient::client::Target;
-use auth::pgclient::kept_lookups::{ForeignQuestion, LookupMail};
+use auth::pgclient::kept_lookups::{ForeignLookup, LookupMail};
 use auth::pgclient::superuser::SuperuserCheck;
-use auth::pgclient::user_record::Question;
+use auth::pgclient::user_record::LookupKind;
 use base::net::Waker;
 use base::sys::clock;
 use base::types::NodeId;
@@ -64,7 +64,7 @@ impl AuthQueries {
     /// Lets the threads with changed settings end after their lookups. The others keep their connections.
     pub(super) fn reload(&mut self, shared: &WorkerState) {
         let config = &shared.common.config;
-        let mut logins = vec![Question::Password.login(config), Question::Role.login(config)];
+        let mut logins = vec![LookupKind::Password.login(config), LookupKind::Role.login(config)];
         logins.extend(
             config.further_auth_users().into_iter().map(|user| Some([user, "", config.auth_dbname.as_str()])),
         );
@@ -174,9 +174,9 @@ impl Worker {
     /// Sends questions and answers to other workers, and retries the waiting sessions. One lookup can answer several of them.
     pub(super) fn process_auth_query_results(&mut self) {
         let queries = &mut self.auth_queries;
-        for Forwarded { keeper, question, reply } in queries.forwarded.try_iter() {
+        for Forwarded { keeper, request, reply } in queries.forwarded.try_iter() {
             queries.last_number += 1;
-            let mail = LookupMail::Question(queries.last_number, question);
+            let mail = LookupMail::Request(queries.last_number, request);
             self.sessions.pool.post_lookup_mail(&mut self.net, keeper, mail);
             queries.sent.insert(queries.last_number, (reply, self.sessions.shared.now + ANSWER_TIMEOUT));
         }
@@ -199,7 +199,7 @@ impl Worker {
         let queries = &mut self.auth_queries;
         for (worker, mail) in self.sessions.pool.take_lookup_mail() {
             match mail {
-                LookupMail::Question(number, ForeignQuestion { subject, source, settings_hash }) => {
+                LookupMail::Request(number, ForeignLookup { subject, source, settings_hash }) => {
                     let lookup = Arc::new(UserLookup::new(subject, source, self.sessions.shared.micros()));
                     let job = Job::Foreign(Arc::downgrade(&lookup), settings_hash);
                     queries.start_job(&self.sessions.shared, &lookup, job);

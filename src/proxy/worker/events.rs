@@ -147,8 +147,8 @@ impl Worker {
                 Some(FromSupervisor::Command(WorkerCommand::RefreshAddress(node))) => {
                     self.sessions.pool.refresh_address(node, self.sessions.shared.now);
                 }
-                Some(FromSupervisor::Command(WorkerCommand::AskPool(question))) => {
-                    self.sessions.pool.check_catalog(&mut self.net, question, self.sessions.shared.now);
+                Some(FromSupervisor::Command(WorkerCommand::QueryPool(query))) => {
+                    self.sessions.pool.check_catalog(&mut self.net, query, self.sessions.shared.now);
                 }
                 Some(FromSupervisor::Command(WorkerCommand::AcceptClients)) => self.net.check_listeners(),
                 // No action: waking up is enough, as each turn checks the cluster state.

@@ -13,7 +13,7 @@ use crate::pool::DATABASE_IN_USE_TIMEOUT;
 use crate::session::UserLookup;
 use admin::ipc::idle_filter::IdleFilter;
 use auth::pgclient::auth_query::{LookupError, LookupFailure, UserQuery};
-use auth::pgclient::kept_lookups::{ForeignQuestion, Keepers};
+use auth::pgclient::kept_lookups::{ForeignLookup, Keepers};
 use auth::pgclient::user_record::{Subject, UserRecord};
 use base::net::Waker;
 use base::sys::clock;
@@ -51,7 +51,7 @@ pub(super) enum Job {
 /// A question that the worker of a thread must send to the worker with the connection.
 pub(super) struct Forwarded {
     pub(super) keeper: usize,
-    pub(super) question: ForeignQuestion,
+    pub(super) request: ForeignLookup,
     pub(super) reply: Sender<Answer>,
 }
 
@@ -162,13 +162,13 @@ impl LookupThread {
         let keeper = keepers
             .workers()
             .find(|&other| other != self.home.worker && self.home.segment.workers.get(other).pid != 0)?;
-        let question = ForeignQuestion {
+        let request = ForeignLookup {
             subject: lookup.subject.clone(),
             source: lookup.source,
             settings_hash: self.query.settings_hash(),
         };
         let (reply, answers) = channel::<Answer>();
-        forwarded.send(Forwarded { keeper, question, reply }).ok()?;
+        forwarded.send(Forwarded { keeper, request, reply }).ok()?;
         self.home.waker.wake();
         let deadline = Instant::now() + limit;
         loop {

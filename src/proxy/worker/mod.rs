@@ -457,8 +457,8 @@ impl Worker {
             WorkerTask::SendErrorLater { client, from, bytes } => {
                 self.refuse_later(DelayedError { client, bytes }, from)
             }
-            WorkerTask::RunExternalCheck { client, session, request: question } => {
-                if let Err(text) = self.external_auth.submit((client.0, session), question) {
+            WorkerTask::RunExternalCheck { client, session, request } => {
+                if let Err(text) = self.external_auth.submit((client.0, session), request) {
                     self.with_session(client, |session, ctx| {
                         session.on_external_result(ctx, LookupResult::Failed(text))
                     });

@@ -3,7 +3,7 @@
 
 use crate::catalog::Effects;
 use crate::catalog::effects::{Call, UsedRelation, Via};
-use crate::catalog::model::{RelationKind, Volatility};
+use crate::catalog::schema_cache::{RelationKind, Volatility};
 use sql::{AffectedResults, Kind, Name, ParsedQuery, Statement};
 use state::config::{Config, PatternList};
 use state::shm::TableId;
@@ -98,7 +98,7 @@ pub fn check_cacheable(
         return Cacheability::NotCacheable("it depends on the time, on random values or on the session");
     }
     let mut reasons =
-        effects.relations.iter().filter_map(|relation| relation_obstacle(relation, lists, forced));
+        effects.relations.iter().filter_map(|relation| uncacheable_reason(relation, lists, forced));
     Cacheability::NotCacheable(match reasons.next() {
         _ if effects.lacks_facts => "its tables and functions are not known now",
         Some(reason) => reason,
@@ -111,7 +111,7 @@ pub fn check_cacheable(
 }
 
 /// Returns why a result from this relation must not be cached.
-fn relation_obstacle(relation: &UsedRelation, lists: &TableLists, forced: bool) -> Option<&'static str> {
+fn uncacheable_reason(relation: &UsedRelation, lists: &TableLists, forced: bool) -> Option<&'static str> {
     let is_safe = forced || is_listed(&lists.safe_tables, &relation.name);
     Some(match relation.kind {
         _ if is_listed(&lists.unsafe_tables, &relation.name) => {

@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language, RelationRow};
-use super::model::{
+use super::row_choice::{ANY_OPERATOR, Comparisons, TableKeys};
+use super::schema_cache::{
     Body, Class, FIRST_USER_OID, Function, Image, ImageBuilder, Key, Oid, Relation, RelationKind, Summary,
     Type, Volatility,
 };
-use super::row_choice::{ANY_OPERATOR, Comparisons, TableKeys};
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, is_system_schema};
 use super::{built_in_settings, known_functions, table_code};
 use sql::{Access, Events, Name, SettingGroups, StateChange, is_transaction_time_function};

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::assemble::{Graph, reachable};
 use super::definition::{Definition, FunctionRow, Language};
-use super::model::{FIRST_USER_OID, Oid};
+use super::schema_cache::{FIRST_USER_OID, Oid};
 use sql::{Access, SettingGroups, StateChange};
 
 /// The catalogs with the rows that this module needs.

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::definition::{Definition, RelationRow};
 use super::loader::{FEW_ROWS, Rows};
-use super::model::{FIRST_USER_OID, Oid};
 use super::patch::families;
+use super::schema_cache::{FIRST_USER_OID, Oid};
 use sql::Access;
 use state::shm::NameMask;
 
@@ -105,7 +105,7 @@ impl ChangedRelations {
 
 #[test]
 fn dropped_table_selects_the_table_that_it_referred_to() {
-    use super::{definition::Attachment, model::Body};
+    use super::{definition::Attachment, schema_cache::Body};
     use sql::Events;
     let table = || (1, Definition::Relation(RelationRow::default()));
     let body = Box::new(Body { objects: [(Access::Write(Events::DELETE), 30)].into(), ..Body::default() });

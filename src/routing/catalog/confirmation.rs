@@ -43,7 +43,7 @@ pub(super) fn server_sql() -> String {
 
 /// Asks a worker to run [`SQL`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PoolQuestion {
+pub struct PoolQuery {
     pub dbname: String,
     pub node: NodeId,
     /// Read before the question was sent.
@@ -55,7 +55,7 @@ pub struct PoolQuestion {
 /// The answer of the worker.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PoolAnswer {
-    pub question: PoolQuestion,
+    pub query: PoolQuery,
     pub result: PoolResult,
 }
 

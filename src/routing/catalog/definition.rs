@@ -1,7 +1,7 @@
 //! Rows of the system catalogs, reduced to what the model needs. Sources and stored trees are scanned already.
 
 use super::known_functions::is_known_library;
-use super::model::{Body, Oid};
+use super::schema_cache::{Body, Oid};
 use sql::{Events, SettingGroups};
 
 /// A row of a catalog. Its key is its OID, unless a variant names another one.
@@ -40,7 +40,7 @@ pub(crate) enum Definition {
         columns: Vec<Oid>,
         /// The sets of columns that are unique at all times, by the comparison that ORDER BY uses.
         unique: Vec<Vec<Oid>>,
-        /// See [`super::model::Relation::inexact_operators`].
+        /// See [`super::schema_cache::Relation::inexact_operators`].
         inexact_operators: Vec<Box<str>>,
     },
     /// Key: the partition or child.

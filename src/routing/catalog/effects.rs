@@ -3,8 +3,8 @@
 use regex::Regex;
 
 use super::known_functions;
-use super::model::{Model, Oid, RelationKind, Volatility};
 use super::row_choice::{Comparisons, RowChoice};
+use super::schema_cache::{Oid, RelationKind, SchemaCache, Volatility};
 use super::scope::{NameScope, SearchPath};
 use super::walk::Walk;
 use sql::{
@@ -152,14 +152,19 @@ pub struct Effects {
 
 impl Effects {
     /// Returns the effects of a text. Pure.
-    pub fn of(query: &ParsedQuery, scope: &NameScope, model: Model<'_>, declared: &Declarations) -> Effects {
-        let effects = Walk::new(model, scope, declared).run(query);
+    pub fn of(
+        query: &ParsedQuery,
+        scope: &NameScope,
+        schema_cache: SchemaCache<'_>,
+        declared: &Declarations,
+    ) -> Effects {
+        let effects = Walk::new(schema_cache, scope, declared).run(query);
         if !effects.changes_path || scope.path.schemas().is_none() {
             return effects;
         }
         // It is unknown which of the names are resolved after the change.
         let anywhere = NameScope { path: SearchPath::default(), ..scope.clone() };
-        Walk::new(model, &anywhere, declared).run(query)
+        Walk::new(schema_cache, &anywhere, declared).run(query)
     }
 
     /// Returns the effects of unknown code, together with these.

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use super::freshness::{CHECK_INTERVAL, CHECK_TIME, Freshness, Moment};
-use super::model::{Key, Summary};
-use super::store::read_model;
+use super::schema_cache::{Key, Summary};
+use super::store::read_schema_cache;
 use state::shm::{NameMask, Segment, catalog_place};
 
 /// The databases for which the primary has lately told this worker of no event trigger, with the moment of the question.
@@ -29,7 +29,8 @@ impl EventTriggers {
     pub fn may_exist(&self, segment: &Segment, dbname: &str, now: u64) -> bool {
         let names = NameMask::EVENT_TRIGGERS;
         let is_marked = |epoch| segment.catalog.has_changed_since(catalog_place(dbname), epoch, names);
-        let (summary, row) = read_model(segment, dbname, |model| model.get::<Summary>(Key::Summary));
+        let (summary, row) =
+            read_schema_cache(segment, dbname, |schema_cache| schema_cache.get::<Summary>(Key::Summary));
         match summary {
             Some(summary) if Freshness::holds_now(segment, dbname, &row, names, now) => {
                 summary.has_event_triggers

@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::effects::Declarations;
 use super::freshness::Moment;
 use super::scope::NameScope;
-use crate::statement::plans::Lookup;
+use crate::statement::route_cache::Lookup;
 use base::types::RoutingScope;
 use sql::ParsedQuery;
 

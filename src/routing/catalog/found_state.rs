@@ -64,7 +64,7 @@ const VALUES: &str = "SELECT 'named', pg_catalog.concat(name, '=', value) FROM p
 
 /// What a server is asked about its connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct StateQuestion {
+pub struct StateQuery {
     /// Locks, temporary objects, cursors, channels and statements.
     pub with_objects: bool,
     /// The server first drops the temporary tables if all are empty (`drop_empty_temp_tables`).
@@ -79,7 +79,7 @@ pub struct StateQuestion {
     pub event_triggers: Option<Moment>,
 }
 
-impl StateQuestion {
+impl StateQuery {
     pub(super) fn sql(&self) -> String {
         let parts = [
             (LOCKS, self.with_objects || self.with_only_locks),

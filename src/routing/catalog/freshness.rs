@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::effects::Effects;
-use state::shm::{ModelRow, NameMask, Segment, catalog_place};
+use state::shm::{NameMask, SchemaCacheRow, Segment, catalog_place};
 
 /// Age at which a model is checked in the background, unless very many databases are in use.
 pub const CHECK_INTERVAL: u64 = 1_000_000;
@@ -38,7 +38,7 @@ pub struct Moment {
 
 impl Moment {
     /// True if the model has all changes before this moment.
-    pub fn is_covered_by(self, row: &ModelRow) -> bool {
+    pub fn is_covered_by(self, row: &SchemaCacheRow) -> bool {
         row.version != 0 && row.epoch >= self.epoch && row.checked_at >= self.time
     }
 }
@@ -57,7 +57,13 @@ pub enum Freshness {
 
 impl Freshness {
     /// Judges the model from which the effects are. `is_marked`: newer DDL has marked one of their names.
-    pub fn of(row: &ModelRow, effects: &Effects, is_marked: bool, arrival: Moment, now: u64) -> Freshness {
+    pub fn of(
+        row: &SchemaCacheRow,
+        effects: &Effects,
+        is_marked: bool,
+        arrival: Moment,
+        now: u64,
+    ) -> Freshness {
         let due_at = row.checked_at.saturating_add(row.interval);
         let next = Moment { epoch: 0, time: row.checked_at.saturating_add(1) };
         if effects.depends_on == NameMask::NONE {
@@ -83,7 +89,7 @@ impl Freshness {
     pub(super) fn holds_now(
         segment: &Segment,
         dbname: &str,
-        row: &ModelRow,
+        row: &SchemaCacheRow,
         names: NameMask,
         now: u64,
     ) -> bool {
@@ -94,7 +100,7 @@ impl Freshness {
     }
 
     /// Returns what a check must cover, and how long a statement waits for it.
-    pub fn demand(self, row: &ModelRow) -> Option<(Moment, u64)> {
+    pub fn demand(self, row: &SchemaCacheRow) -> Option<(Moment, u64)> {
         match self {
             Freshness::Current => None,
             Freshness::Due(moment) => Some((moment, 0)),
@@ -106,7 +112,7 @@ impl Freshness {
     }
 }
 
-/// The checks that one process has asked for, by `ModelRow::database`.
+/// The checks that one process has asked for, by `SchemaCacheRow::database`.
 #[derive(Default)]
 pub struct PendingChecks(BTreeMap<u64, PendingCheck>);
 
@@ -129,7 +135,7 @@ pub struct CheckStatus {
 
 impl PendingChecks {
     /// Records that a check must cover this moment.
-    pub fn demand(&mut self, row: &ModelRow, moment: Moment, now: u64) -> CheckStatus {
+    pub fn demand(&mut self, row: &SchemaCacheRow, moment: Moment, now: u64) -> CheckStatus {
         let last_success = Moment { epoch: row.epoch, time: row.checked_at };
         let new = || PendingCheck { since: now, last_success, sent: None };
         let check = self.0.entry(row.database).or_insert_with(new);

@@ -25,8 +25,8 @@ use super::changed_relations::{self, ChangedRelations};
 use super::confirmation::{self, Baseline};
 use super::default_paths::{self, DefaultPaths, Defaults};
 use super::definition::Definition;
-use super::model::{Image, Oid};
-use super::patch::{self, Changes, KeptModel};
+use super::patch::{self, Changes, KeptSchemaCache};
+use super::schema_cache::{Image, Oid};
 use super::sources::{
     BUILTINS, Fields, Keys, LITERAL_CATALOGS_SQL, MAX_TREE, Partial, RANGE, ROLE_CATALOGS, SOURCES, Source,
     row_count,
@@ -469,7 +469,7 @@ pub struct Loader {
     origin: (String, u16),
     last_scan: Option<Scan>,
     /// The last model, while its rows are kept, and what has happened to these since.
-    last_model: Option<KeptModel>,
+    last_schema_cache: Option<KeptSchemaCache>,
     changes: Changes,
     default_paths: DefaultPaths,
 }
@@ -498,7 +498,7 @@ impl Scan {
 }
 
 /// The result of a check that has found changes.
-pub struct NewModel {
+pub struct NewSchemaCache {
     pub image: Arc<Image>,
     pub tables: NewTables,
     /// The model of PostgreSQL's own objects, if the check was asked for it.
@@ -515,9 +515,9 @@ impl Loader {
         connection: &mut Connection,
         is_expected: bool,
         needs_builtins: bool,
-    ) -> Result<Option<NewModel>, ClientError> {
+    ) -> Result<Option<NewSchemaCache>, ClientError> {
         if needs_builtins {
-            self.forget_model();
+            self.forget_schema_cache();
         }
         let mut server_state = None;
         if let Some(last) = self.last_scan.as_ref().filter(|last| !last.pause().is_zero()) {
@@ -534,7 +534,7 @@ impl Loader {
         let has_other_input =
             self.last_scan.as_ref().is_some_and(|last| last.literal_input != scan.literal_input);
         if self.default_paths.update(defaults) || has_other_input {
-            self.forget_model();
+            self.forget_schema_cache();
         }
         let has_changed = self.last_scan.as_ref().is_none_or(|last| last.fingerprints != scan.fingerprints);
         let builtins = if has_changed {
@@ -546,7 +546,7 @@ impl Loader {
         };
         connection.note_check(has_changed);
         self.last_scan = Some(scan);
-        Ok(has_changed.then(|| self.model(builtins)))
+        Ok(has_changed.then(|| self.schema_cache(builtins)))
     }
 
     /// Returns the model after DDL that has marked only these names; `None` if a complete check is needed.
@@ -557,7 +557,7 @@ impl Loader {
         &mut self,
         connection: &mut Connection,
         names: NameMask,
-    ) -> Result<Option<NewModel>, ClientError> {
+    ) -> Result<Option<NewSchemaCache>, ClientError> {
         let has_rows = self.has_rows_of(connection);
         let Some(last) = &mut self.last_scan else { return Ok(None) };
         // An event trigger may run any other DDL.
@@ -576,7 +576,7 @@ impl Loader {
         for (fingerprint, rows) in last.fingerprints.iter_mut().zip(&self.rows) {
             *fingerprint = sum_of_versions(rows);
         }
-        Ok(Some(self.model(None)))
+        Ok(Some(self.schema_cache(None)))
     }
 
     /// True if the rows are those of the last model, and from this server. They may be forgotten, or a failed check may have
@@ -611,35 +611,39 @@ impl Loader {
         self.last_scan.as_ref().is_some_and(|last| last.at.elapsed() < last.pause())
     }
 
-    fn model(&mut self, builtins: Option<Image>) -> NewModel {
+    fn schema_cache(&mut self, builtins: Option<Image>) -> NewSchemaCache {
         let mut settings = self.default_paths.rows();
         settings.push(Definition::LiteralInput(self.last_scan.as_ref().map_or(0, |scan| scan.literal_input)));
-        let (model, tables) = self.patch_model(&settings).unwrap_or_else(|| {
-            (KeptModel::assemble(&self.rows, &settings), NewTables::All(Tables::of(&self.rows)))
+        let (schema_cache, tables) = self.patch_schema_cache(&settings).unwrap_or_else(|| {
+            (KeptSchemaCache::assemble(&self.rows, &settings), NewTables::All(Tables::of(&self.rows)))
         });
-        NewModel { image: Arc::clone(&self.last_model.insert(model).image), tables, builtins }
+        NewSchemaCache {
+            image: Arc::clone(&self.last_schema_cache.insert(schema_cache).image),
+            tables,
+            builtins,
+        }
     }
 
-    fn patch_model(&mut self, settings: &[Definition]) -> Option<(KeptModel, NewTables)> {
+    fn patch_schema_cache(&mut self, settings: &[Definition]) -> Option<(KeptSchemaCache, NewTables)> {
         let mut changes = std::mem::take(&mut self.changes);
-        let last = self.last_model.take()?;
+        let last = self.last_schema_cache.take()?;
         changes.relations = patch::families(&self.rows, changes.relations);
         if changes.has_renamed_schema || changes.relations.len() > MAX_KEYS {
             return None;
         }
         let changed = patch::rows_of(&self.rows, &changes.relations);
-        let model = last.patch(&self.rows, settings, &changes, &changed)?;
+        let schema_cache = last.patch(&self.rows, settings, &changes, &changed)?;
         debug_assert_eq!(
-            model.image.digest,
+            schema_cache.image.digest,
             assemble(definitions(&self.rows, settings)).digest,
             "a patch gives the same model as an assembly"
         );
-        Some((model, NewTables::Changed(changes.relations, Tables::of(&changed))))
+        Some((schema_cache, NewTables::Changed(changes.relations, Tables::of(&changed))))
     }
 
     /// Lets the next model come with all its tables.
     pub fn forget_tables(&mut self) {
-        self.last_model = None;
+        self.last_schema_cache = None;
     }
 
     /// Updates the catalogs of which rows are known.
@@ -665,7 +669,7 @@ impl Loader {
         Ok(())
     }
 
-    /// Reads the catalogs that `update` has left out, and ends the transaction. Returns [`NewModel::builtins`].
+    /// Reads the catalogs that `update` has left out, and ends the transaction. Returns [`NewSchemaCache::builtins`].
     fn complete(
         &mut self,
         connection: &mut Connection,
@@ -696,13 +700,13 @@ impl Loader {
     /// Frees the memory of the rows. Checks stay cheap, but the next change needs all rows again.
     pub fn forget_rows(&mut self) {
         self.rows.clear();
-        self.last_model = None;
+        self.last_schema_cache = None;
     }
 
     /// Lets the next check return a model in any case.
-    pub fn forget_model(&mut self) {
+    pub fn forget_schema_cache(&mut self) {
         self.last_scan = None;
-        self.last_model = None;
+        self.last_schema_cache = None;
     }
 }
 

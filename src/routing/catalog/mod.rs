@@ -11,12 +11,12 @@
 //! | Module | Runs in | Task |
 //! |---|---|---|
 //! | [`loader`] | catalog process | reads the rows of the catalogs that have changed, as [`definition`]s |
-//! | [`assemble`] | catalog process | joins them to a [`model`] of one database, by OID; `patch` replaces single relations |
+//! | [`assemble`] | catalog process | joins them to a [`schema_cache`] of one database, by OID; `patch` replaces single relations |
 //! | [`confirmation`] | both | finds on a pooled connection that nothing has changed |
 //! | [`store`] | all | keeps the models in shared memory |
 //! | [`effects`] | worker | a pure function: statement × [`scope`] × model → [`Effects`] |
 //! | [`freshness`] | worker | decides whether a model may be used, and asks for checks |
-//! | [`plans`](super::statement::plans) | worker | keeps effects and route for each text and scope |
+//! | [`route_cache`](super::statement::route_cache) | worker | keeps effects and route for each text and scope |
 //!
 //! # When a model may be used
 //!
@@ -108,15 +108,15 @@ pub mod extensions;
 pub(crate) mod fixtures;
 pub mod found_state;
 pub mod freshness;
+pub mod info_query;
 pub(crate) mod known_functions;
 pub mod loader;
-pub mod model;
 mod node_tree;
 mod patch;
-pub mod question;
 pub mod request;
 pub mod row_choice;
 pub mod saved_sequences;
+pub mod schema_cache;
 pub mod scope;
 pub mod sketch;
 mod sources;

@@ -4,7 +4,7 @@
 //! but the fields used here are the same from version 12 to 19. It is the only source that needs no lock on the table
 //! and also names the built-in functions, which `pg_depend` omits.
 
-use super::model::{Body, Oid};
+use super::schema_cache::{Body, Oid};
 use sql::{Access, Events, StateChange, is_role_setting};
 
 /// OID of `set_config`.

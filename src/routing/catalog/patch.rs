@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::assemble::{Graph, OtherObjects, Parts, reachable, undirected};
 use super::definition::Definition;
 use super::loader::{Rows, definitions};
-use super::model::{Class, Image, ImagePatch, Key, Oid, Relation, Type};
+use super::schema_cache::{Class, Image, ImagePatch, Key, Oid, Relation, Type};
 use super::table_code::builtin_calls;
 
 /// The objects that have changed since the last model.
@@ -92,16 +92,16 @@ pub(super) fn rows_of(all: &[Rows], oids: &BTreeSet<Oid>) -> Vec<Rows> {
 }
 
 /// A model that later changes can patch.
-pub(super) struct KeptModel {
+pub(super) struct KeptSchemaCache {
     pub(super) image: Arc<Image>,
     others: OtherObjects,
 }
 
-impl KeptModel {
+impl KeptSchemaCache {
     /// Assembles all rows. `settings`: the definitions that come from no catalog.
-    pub(super) fn assemble(all: &[Rows], settings: &[Definition]) -> KeptModel {
+    pub(super) fn assemble(all: &[Rows], settings: &[Definition]) -> KeptSchemaCache {
         let (image, others) = Parts::assemble(definitions(all, settings), None).encode();
-        KeptModel { image: Arc::new(image), others }
+        KeptSchemaCache { image: Arc::new(image), others }
     }
 
     /// Returns the model after the changes; `None` if it must be assembled. `changed`: [`rows_of`] their relations.
@@ -111,7 +111,7 @@ impl KeptModel {
         settings: &[Definition],
         changes: &Changes,
         changed: &[Rows],
-    ) -> Option<KeptModel> {
+    ) -> Option<KeptSchemaCache> {
         let oids = &changes.relations;
         let old: BTreeMap<Oid, Relation> = oids
             .iter()
@@ -146,7 +146,7 @@ impl KeptModel {
         for (hash, keys) in &new.table_keys {
             patch.put(Key::TableKeys(*hash), keys);
         }
-        Some(KeptModel { image: Arc::new(patch.finish()), others: new.others })
+        Some(KeptSchemaCache { image: Arc::new(patch.finish()), others: new.others })
     }
 
     /// True if the parts of the changed relations may matter to a type, or to the list of settings.
@@ -164,7 +164,7 @@ impl KeptModel {
 #[cfg(test)]
 mod tests {
     use super::super::definition::{FunctionRow, Language, RelationRow};
-    use super::super::model::Body;
+    use super::super::schema_cache::Body;
     use super::*;
     use sql::Access;
 
@@ -186,7 +186,7 @@ mod tests {
         };
         let mut all: [Rows; 4] = Default::default();
         all[0] = [(1, schema("a")), (2, schema("b"))].into();
-        let mut model = KeptModel::assemble(&all, &[]);
+        let mut schema_cache = KeptSchemaCache::assemble(&all, &[]);
         for (catalog, key, row, assembled_relations) in [
             (1, 10, Some(Relation(table(1, "old"))), 1),
             (1, 11, Some(Relation(table(2, "t"))), 1),
@@ -210,9 +210,14 @@ mod tests {
             );
             changes.relations = families(&all, changes.relations);
             assert_eq!(changes.relations.len(), assembled_relations, "{step}");
-            model = model.patch(&all, &[], &changes, &rows_of(&all, &changes.relations)).unwrap();
-            let whole = KeptModel::assemble(&all, &[]).image;
-            assert_eq!((&model.image.words, model.image.digest), (&whole.words, whole.digest), "{step}");
+            schema_cache =
+                schema_cache.patch(&all, &[], &changes, &rows_of(&all, &changes.relations)).unwrap();
+            let whole = KeptSchemaCache::assemble(&all, &[]).image;
+            assert_eq!(
+                (&schema_cache.image.words, schema_cache.image.digest),
+                (&whole.words, whole.digest),
+                "{step}"
+            );
         }
     }
 }

@@ -36,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::definition::Attribute;
-use super::model::{FIRST_USER_OID, Oid};
+use super::schema_cache::{FIRST_USER_OID, Oid};
 use sql::{Column, OrderedJoin, has_distinct_positions};
 use state::shm::stable_hash;
 

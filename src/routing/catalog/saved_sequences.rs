@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::effects::Effects;
 use super::found_state::qualified;
-use super::model::Oid;
+use super::schema_cache::Oid;
 use sql::SequenceCall;
 
 /// Sequences of a session with a saved value. The oldest one is dropped.

@@ -5,11 +5,11 @@ use std::sync::atomic::AtomicU64;
 use super::assemble::assemble;
 use super::definition::{Attachment, Definition, FunctionRow, Language, RelationRow};
 use super::effects::{Declarations, Effects};
-use super::model::{Body, FIRST_USER_OID, Image, Model, Oid};
+use super::schema_cache::{Body, FIRST_USER_OID, Image, Oid, SchemaCache};
 use super::scope::{NameScope, SearchPath};
-use super::store::{ModelWriter, find_row};
+use super::store::{SchemaCacheWriter, find_row};
 use sql::{Code, Events, Name, ParsedQuery};
-use state::shm::{ModelRow, Segment};
+use state::shm::{SchemaCacheRow, Segment};
 
 /// A list of definitions. `names` are separated by blanks; one without a schema is in `public`.
 #[derive(Clone, Default)]
@@ -127,13 +127,13 @@ impl Sketch {
         let own: Vec<AtomicU64> = self.image().words.into_iter().map(AtomicU64::new).collect();
         let path = SearchPath { setting: Some(search_path.into()), role: Some("ann".into()) };
         let scope = NameScope { path, temporary: vec![Name::new(None, "temp")], has_temporary_code: false };
-        Effects::of(query, &scope, Model { own: &own, builtins: &[] }, declared)
+        Effects::of(query, &scope, SchemaCache { own: &own, builtins: &[] }, declared)
     }
 
     /// Makes this the only model in a segment. It has all DDL up to `epoch`, and never needs a check otherwise.
     pub fn install(&self, segment: Segment, dbname: &str, epoch: u64) {
-        let row = ModelRow { epoch, checked_at: u64::MAX, ..find_row(&segment, dbname) };
-        let result = ModelWriter::new(segment, row.version).put_model(row, 0, &self.image());
+        let row = SchemaCacheRow { epoch, checked_at: u64::MAX, ..find_row(&segment, dbname) };
+        let result = SchemaCacheWriter::new(segment, row.version).put_schema_cache(row, 0, &self.image());
         debug_assert!(result.is_ok(), "the segment needs more catalog_words");
     }
 

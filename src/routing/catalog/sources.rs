@@ -4,7 +4,7 @@
 //! Their connection has `search_path = pg_catalog`.
 
 use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language, RelationRow};
-use super::model::{Body, FIRST_USER_OID, Oid};
+use super::schema_cache::{Body, FIRST_USER_OID, Oid};
 use super::{known_functions, node_tree};
 use sql::{
     Access, Code, Events, SettingGroups, has_login_command, may_change_shared_objects, may_choose_rows,

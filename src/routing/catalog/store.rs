@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{Ordering, fence};
 
-use super::model::{Image, Model};
-use state::shm::{ModelRow, Segment, stable_hash};
+use super::schema_cache::{Image, SchemaCache};
+use state::shm::{SchemaCacheRow, Segment, stable_hash};
 
 /// Rows of the directory.
 pub const MAX_DATABASES: usize = 4096;
 
 /// Words for all models: 256 MiB, enough for about a million tables.
-pub const MODEL_WORDS: usize = 32 << 20;
+pub const SCHEMA_CACHE_WORDS: usize = 32 << 20;
 
 /// Rows that a database may take.
 const WAYS: usize = 16;
@@ -22,27 +22,31 @@ const WAYS: usize = 16;
 const ATTEMPTS: usize = 3;
 
 /// Returns the rows that a database may take, with their indexes.
-fn ways(segment: &Segment, database: u64) -> impl Iterator<Item = (usize, ModelRow)> {
+fn ways(segment: &Segment, database: u64) -> impl Iterator<Item = (usize, SchemaCacheRow)> {
     let count = segment.sizes().catalog_entries;
     let indexes = (0..WAYS.min(count)).map(move |way| (database as usize % count + way) % count);
-    indexes.map(|index| (index, segment.catalog.model_row(index)))
+    indexes.map(|index| (index, segment.catalog.schema_cache_row(index)))
 }
 
 /// Returns the row of a database. Its version is 0 if there is no model.
-pub fn find_row(segment: &Segment, dbname: &str) -> ModelRow {
+pub fn find_row(segment: &Segment, dbname: &str) -> SchemaCacheRow {
     let database = stable_hash(&dbname);
     let found = ways(segment, database).map(|(_, row)| row).find(|row| row.database == database);
-    found.unwrap_or(ModelRow { database, ..ModelRow::default() })
+    found.unwrap_or(SchemaCacheRow { database, ..SchemaCacheRow::default() })
 }
 
 /// Returns the result of `read` for the model of a database, which is empty if there is none, and the row of that model.
-pub fn read_model<T>(segment: &Segment, dbname: &str, read: impl Fn(Model<'_>) -> T) -> (T, ModelRow) {
+pub fn read_schema_cache<T>(
+    segment: &Segment,
+    dbname: &str,
+    read: impl Fn(SchemaCache<'_>) -> T,
+) -> (T, SchemaCacheRow) {
     let words = |start: u32, end: u32| {
-        segment.catalog.model_words().get(start as usize..end as usize).unwrap_or_default()
+        segment.catalog.schema_cache_words().get(start as usize..end as usize).unwrap_or_default()
     };
     for _ in 0..ATTEMPTS {
         let row = find_row(segment, dbname);
-        let result = read(Model {
+        let result = read(SchemaCache {
             own: words(row.start, row.end),
             builtins: words(row.builtins_start, row.builtins_end),
         });
@@ -51,7 +55,7 @@ pub fn read_model<T>(segment: &Segment, dbname: &str, read: impl Fn(Model<'_>) -
             return (result, row);
         }
     }
-    (read(Model::default()), ModelRow::default())
+    (read(SchemaCache::default()), SchemaCacheRow::default())
 }
 
 /// Error: a model is larger than the room for all.
@@ -60,7 +64,7 @@ pub fn read_model<T>(segment: &Segment, dbname: &str, read: impl Fn(Model<'_>) -
 pub struct TooLarge(usize);
 
 /// The only writer of the models.
-pub struct ModelWriter {
+pub struct SchemaCacheWriter {
     segment: Segment,
     /// Start and end of the used words.
     used: BTreeMap<u32, u32>,
@@ -69,10 +73,15 @@ pub struct ModelWriter {
     last_version: u64,
 }
 
-impl ModelWriter {
+impl SchemaCacheWriter {
     /// Takes over an empty directory. `first_version` must be above the versions of all earlier writers.
-    pub fn new(segment: Segment, first_version: u64) -> ModelWriter {
-        ModelWriter { segment, used: BTreeMap::new(), builtins: BTreeMap::new(), last_version: first_version }
+    pub fn new(segment: Segment, first_version: u64) -> SchemaCacheWriter {
+        SchemaCacheWriter {
+            segment,
+            used: BTreeMap::new(),
+            builtins: BTreeMap::new(),
+            last_version: first_version,
+        }
     }
 
     /// Returns the major versions with stored built-in objects.
@@ -96,12 +105,17 @@ impl ModelWriter {
     ///
     /// # Errors
     /// There is no room.
-    pub fn put_model(&mut self, row: ModelRow, major_version: u32, image: &Image) -> Result<(), TooLarge> {
+    pub fn put_schema_cache(
+        &mut self,
+        row: SchemaCacheRow,
+        major_version: u32,
+        image: &Image,
+    ) -> Result<(), TooLarge> {
         let (start, end) = self.write(image)?;
         let (builtins_start, builtins_end) = self.builtins.get(&major_version).copied().unwrap_or_default();
         self.last_version += 1;
         let version = self.last_version;
-        self.put_row(&ModelRow {
+        self.put_row(&SchemaCacheRow {
             version,
             digest: image.digest,
             start,
@@ -114,8 +128,8 @@ impl ModelWriter {
     }
 
     /// Writes the row of a database, if necessary in the place of the one that was checked longest ago.
-    pub fn put_row(&mut self, row: &ModelRow) {
-        let worth = |(_, old): &(usize, ModelRow)| {
+    pub fn put_row(&mut self, row: &SchemaCacheRow) {
+        let worth = |(_, old): &(usize, SchemaCacheRow)| {
             (old.database != row.database, old.version != 0, old.checked_at.max(old.failed_at))
         };
         if let Some((index, old)) = ways(&self.segment, row.database).min_by_key(worth) {
@@ -123,8 +137,8 @@ impl ModelWriter {
         }
     }
 
-    fn replace_row(&mut self, index: usize, old: &ModelRow, new: &ModelRow) {
-        self.segment.catalog.set_model_row(index, new);
+    fn replace_row(&mut self, index: usize, old: &SchemaCacheRow, new: &SchemaCacheRow) {
+        self.segment.catalog.set_schema_cache_row(index, new);
         if old.version != 0 && old.version != new.version {
             self.used.remove(&old.start);
         }
@@ -132,7 +146,7 @@ impl ModelWriter {
 
     /// Copies an image into the first gap that is large enough, and drops old models until there is one.
     fn write(&mut self, image: &Image) -> Result<(u32, u32), TooLarge> {
-        let words = self.segment.catalog.model_words();
+        let words = self.segment.catalog.schema_cache_words();
         let length = image.words.len();
         let too_large = || TooLarge(length / 128);
         // A larger one would push out all others, and could not be replaced.
@@ -143,7 +157,7 @@ impl ModelWriter {
             let gap_starts = [0].into_iter().chain(self.used.values().map(|end| *end as usize));
             let gap_ends = self.used.keys().map(|start| *start as usize).chain([words.len()]);
             if let Some((start, _)) = gap_starts.zip(gap_ends).find(|(start, end)| end - start >= length) {
-                // Pairs with the fence of `read_model`: a reader that sees these words also sees the changed rows.
+                // Pairs with the fence of `read_schema_cache`: a reader that sees these words also sees the changed rows.
                 fence(Ordering::Release);
                 for (word, value) in words.iter().skip(start).zip(&image.words) {
                     word.store(*value, Ordering::Relaxed);
@@ -153,10 +167,10 @@ impl ModelWriter {
                 return Ok(place);
             }
             let rows = (0..self.segment.sizes().catalog_entries)
-                .map(|index| (index, self.segment.catalog.model_row(index)));
+                .map(|index| (index, self.segment.catalog.schema_cache_row(index)));
             let oldest = rows.filter(|(_, row)| row.version != 0).min_by_key(|(_, row)| row.checked_at);
             let (index, old) = oldest.ok_or_else(too_large)?;
-            self.replace_row(index, &old, &ModelRow::default());
+            self.replace_row(index, &old, &SchemaCacheRow::default());
         }
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::definition::Definition;
 use super::loader::Rows;
-use super::model::Oid;
+use super::schema_cache::Oid;
 use super::sources::row_count;
 use state::shm::stable_hash;
 

@@ -12,15 +12,15 @@ use std::collections::BTreeSet;
 
 use super::effects::{Declarations, Effects};
 use super::freshness::Freshness;
-use super::model::{Body, Class, FIRST_USER_OID, Function, Key, Model, Oid, Relation};
+use super::schema_cache::{Body, Class, FIRST_USER_OID, Function, Key, Oid, Relation, SchemaCache};
 use super::scope::NameScope;
-use super::store::read_model;
+use super::store::read_schema_cache;
 use sql::{Access, DdlCode, ParsedQuery, Statement};
 use state::config::FunctionState;
 use state::shm::{NameMask, Segment};
 
 /// A text, and the session that sends it.
-pub struct Question<'a> {
+pub struct Input<'a> {
     pub query: &'a ParsedQuery,
     pub dbname: &'a str,
     pub scope: &'a NameScope,
@@ -54,31 +54,32 @@ pub(super) fn builtin_calls<'a>(relations: impl Iterator<Item = &'a Relation>) -
 }
 
 /// True if the objects of a text leave no state. `own_ddl`: the names that its transaction has changed, with this text.
-pub fn leaves_no_state(segment: &Segment, question: &Question<'_>, own_ddl: NameMask) -> bool {
+pub fn leaves_no_state(segment: &Segment, input: &Input<'_>, own_ddl: NameMask) -> bool {
     let basis = NameMask::TABLE_CODE | NameMask::OTHER_OBJECTS;
     if own_ddl.intersects(basis) {
         return false;
     }
-    let (is_proved, row) = read_model(segment, question.dbname, |model| is_stateless_by(model, question));
-    is_proved && Freshness::holds_now(segment, question.dbname, &row, basis, question.micros)
+    let (is_proved, row) =
+        read_schema_cache(segment, input.dbname, |schema_cache| is_stateless_by(schema_cache, input));
+    is_proved && Freshness::holds_now(segment, input.dbname, &row, basis, input.micros)
 }
 
-fn is_stateless_by(model: Model<'_>, question: &Question<'_>) -> bool {
+fn is_stateless_by(schema_cache: SchemaCache<'_>, input: &Input<'_>) -> bool {
     let is_stateless = |oid: &Oid| {
-        model.object(Class::Function, *oid).is_some_and(|it: Function| {
-            it.body.code.changes.is_empty() && !question.declared.has_state(&it.name, FunctionState::Stateful)
+        schema_cache.object(Class::Function, *oid).is_some_and(|it: Function| {
+            it.body.code.changes.is_empty() && !input.declared.has_state(&it.name, FunctionState::Stateful)
         })
     };
     // A table that the model lacks may have been created over another connection, with any code.
     let knows_table = |it: &Statement| {
         it.ddl_code != DdlCode::Any
-            || it.written.iter().all(|name| !model.named(Class::Relation, None, &name.name).is_empty())
+            || it.written.iter().all(|name| !schema_cache.named(Class::Relation, None, &name.name).is_empty())
     };
     let has_plain_names = |query: &ParsedQuery| {
-        let effects = Effects::of(query, question.scope, model, question.declared);
+        let effects = Effects::of(query, input.scope, schema_cache, input.declared);
         effects.states.is_empty() && !effects.has_missing_name && !effects.has_ddl
     };
-    model.get(Key::TableCalls).is_some_and(|calls: BTreeSet<Oid>| calls.iter().all(is_stateless))
-        && question.query.statements.iter().all(knows_table)
-        && has_plain_names(question.query)
+    schema_cache.get(Key::TableCalls).is_some_and(|calls: BTreeSet<Oid>| calls.iter().all(is_stateless))
+        && input.query.statements.iter().all(knows_table)
+        && has_plain_names(input.query)
 }

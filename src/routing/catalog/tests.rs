@@ -1,4 +1,4 @@
-//! Tests of the parts that need no server. `tests/cases/catalog_model` has those with real catalogs.
+//! Tests of the parts that need no server. `tests/cases/schema_cache` has those with real catalogs.
 
 use std::rc::Rc;
 
@@ -6,14 +6,14 @@ use super::effects::Declarations;
 use super::event_triggers::EventTriggers;
 use super::fixtures::lookup;
 use super::freshness::{CHECK_INTERVAL, Freshness, Moment, PendingChecks};
-use super::model::{Class, Image};
+use super::schema_cache::{Class, Image};
 use super::scope::{NameScope, SearchPath};
 use super::sketch::Sketch;
-use super::store::{ModelWriter, find_row, read_model};
+use super::store::{SchemaCacheWriter, find_row, read_schema_cache};
 use super::{Effects, NameMask, node_tree};
-use crate::statement::plans::PlanCache;
+use crate::statement::route_cache::RouteCache;
 use sql::{Access, Events, SettingGroups, StateChange, parse_query};
-use state::shm::{ModelRow, Segment, Sizes, TableId};
+use state::shm::{SchemaCacheRow, Segment, Sizes, TableId};
 
 const SECOND: u64 = 1_000_000;
 
@@ -166,20 +166,25 @@ fn stored_tree_names_objects_and_settings() {
 #[test]
 fn thousand_databases_stay_within_the_memory() {
     let segment = segment(64, 1000);
-    let mut writer = ModelWriter::new(segment, 0);
+    let mut writer = SchemaCacheWriter::new(segment, 0);
     let has_table = |number: u64| {
         let name = number.to_string();
-        read_model(&segment, &name, |model| model.named(Class::Relation, None, &name).len() == 1).0
+        read_schema_cache(&segment, &name, |schema_cache| {
+            schema_cache.named(Class::Relation, None, &name).len() == 1
+        })
+        .0
     };
     for number in 1..=1000 {
         let name = number.to_string();
-        let row = ModelRow { checked_at: number, ..find_row(&segment, &name) };
-        writer.put_model(row, 0, &Sketch::default().tables(&name).image()).unwrap();
+        let row = SchemaCacheRow { checked_at: number, ..find_row(&segment, &name) };
+        writer.put_schema_cache(row, 0, &Sketch::default().tables(&name).image()).unwrap();
         assert!((number.saturating_sub(5).max(1)..=number).all(has_table), "{number}");
     }
     assert!(!has_table(1));
     assert!(
-        writer.put_model(find_row(&segment, "huge"), 0, &Image { words: vec![0; 501], digest: 0 }).is_err()
+        writer
+            .put_schema_cache(find_row(&segment, "huge"), 0, &Image { words: vec![0; 501], digest: 0 })
+            .is_err()
     );
     assert!(has_table(1000));
 }
@@ -188,8 +193,8 @@ fn thousand_databases_stay_within_the_memory() {
 fn model_that_is_replaced_during_a_read_is_read_again() {
     let segment = segment(1, 1000);
     Sketch::default().tables("old").install(segment, "d", 0);
-    let (is_old, _) = read_model(&segment, "d", |model| {
-        let is_old = !model.named(Class::Relation, None, "old").is_empty();
+    let (is_old, _) = read_schema_cache(&segment, "d", |schema_cache| {
+        let is_old = !schema_cache.named(Class::Relation, None, "old").is_empty();
         if is_old {
             Sketch::default().tables("new").install(segment, "d", 0);
         }
@@ -201,12 +206,12 @@ fn model_that_is_replaced_during_a_read_is_read_again() {
 #[test]
 fn ddl_drops_only_the_plans_that_it_changes() {
     let segment = segment(1, 1000);
-    let mut plans = PlanCache::default();
+    let mut route_cache = RouteCache::default();
     let query = parse_query("TABLE t");
     let declared = Declarations::default();
     let scopes = ["a", "b"].map(|schema| NameScope { path: path(schema), ..NameScope::default() });
     let mut look_up =
-        || scopes.each_ref().map(|scope| plans.look_up(&segment, &lookup(&query, scope, &declared)));
+        || scopes.each_ref().map(|scope| route_cache.look_up(&segment, &lookup(&query, scope, &declared)));
     Sketch::default().tables("a.t b.t").install(segment, "d", 0);
     let [a, b] = look_up().map(|it| it.0);
     segment.catalog.invalidate("d", NameMask::of_relation("a", "t"));
@@ -218,7 +223,12 @@ fn ddl_drops_only_the_plans_that_it_changes() {
 
 #[test]
 fn model_ages_from_current_to_outdated() {
-    let row = ModelRow { version: 1, checked_at: SECOND, interval: CHECK_INTERVAL, ..ModelRow::default() };
+    let row = SchemaCacheRow {
+        version: 1,
+        checked_at: SECOND,
+        interval: CHECK_INTERVAL,
+        ..SchemaCacheRow::default()
+    };
     let effects = Effects { depends_on: NameMask::ALL, ..Effects::default() };
     let at_age = |age: u64| {
         Freshness::of(&row, &effects, false, Moment { epoch: 0, time: SECOND + age }, SECOND + age)
@@ -245,21 +255,21 @@ fn answer_on_event_triggers_ends_with_time_or_ddl() {
 #[test]
 fn wait_after_a_partial_check_starts_anew() {
     let mut checks = PendingChecks::default();
-    let row = ModelRow::default();
+    let row = SchemaCacheRow::default();
     let moment = Moment::default();
     checks.demand(&row, moment, 10);
-    assert_eq!(checks.demand(&ModelRow { epoch: 1, ..row }, moment, 20).since, Some(20));
+    assert_eq!(checks.demand(&SchemaCacheRow { epoch: 1, ..row }, moment, 20).since, Some(20));
 }
 
 #[test]
 fn one_request_serves_all_statements_until_it_fails() {
     let mut checks = PendingChecks::default();
-    let row = ModelRow::default();
+    let row = SchemaCacheRow::default();
     let moment = Moment::default();
     assert!(checks.demand(&row, moment, 10).must_send);
     let second = checks.demand(&row, moment, 20);
     assert_eq!((second.must_send, second.since), (false, Some(10)));
-    assert_eq!(checks.demand(&ModelRow { failed_at: 25, ..row }, moment, 30).since, None);
+    assert_eq!(checks.demand(&SchemaCacheRow { failed_at: 25, ..row }, moment, 30).since, None);
 }
 
 #[test]

@@ -8,10 +8,11 @@ use foldhash::HashSet;
 use super::default_paths::MAX_PATH;
 use super::effects::{Call, Declarations, Effects, UsedRelation, Via};
 use super::known_functions;
-use super::model::{
-    Body, Class, FIRST_USER_OID, Function, Key, Model, Oid, Relation, RelationKind, Summary, Type, Volatility,
-};
 use super::row_choice::{ANY_OPERATOR, RowChoice, TableKeys, has_no_ties};
+use super::schema_cache::{
+    Body, Class, FIRST_USER_OID, Function, Key, Oid, Relation, RelationKind, SchemaCache, Summary, Type,
+    Volatility,
+};
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, NameScope, SearchPath, is_system_schema};
 use sql::{
     Access, Choice, Code, DdlCode, Events, Kind, Name, OrderedJoin, ParsedQuery, SettingGroups, StateChange,
@@ -76,7 +77,7 @@ struct Step {
 type Visit = (Class, Access, Oid, Rc<Path>, [bool; 5]);
 
 pub(super) struct Walk<'a> {
-    model: Model<'a>,
+    schema_cache: SchemaCache<'a>,
     scope: &'a NameScope,
     declared: &'a Declarations,
     effects: Effects,
@@ -121,10 +122,14 @@ impl InexactScans {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn new(model: Model<'a>, scope: &'a NameScope, declared: &'a Declarations) -> Walk<'a> {
+    pub(super) fn new(
+        schema_cache: SchemaCache<'a>,
+        scope: &'a NameScope,
+        declared: &'a Declarations,
+    ) -> Walk<'a> {
         let (todo, seen) = Default::default();
         Walk {
-            model,
+            schema_cache,
             scope,
             declared,
             effects: Effects::default(),
@@ -159,7 +164,7 @@ impl<'a> Walk<'a> {
         }
 
         // Find out whether another plan could return other rows.
-        let summary: Option<Summary> = self.model.get(Key::Summary);
+        let summary: Option<Summary> = self.schema_cache.get(Key::Summary);
         self.effects.comparisons = summary.unwrap_or_default().comparisons;
         for choice in query.statements.iter().flat_map(|it| &it.choices) {
             let found = self.examine_choice(choice, &origin.path);
@@ -210,14 +215,14 @@ impl<'a> Walk<'a> {
         let may_be_former = settings
             .setting
             .as_ref()
-            .is_some_and(|it| it.len() > MAX_PATH || self.model.is_former_path(role, it));
+            .is_some_and(|it| it.len() > MAX_PATH || self.schema_cache.is_former_path(role, it));
         if may_be_former {
             return Rc::new(Path { settings, schemas: None });
         }
         let schemas = settings.schemas().and_then(|listed| {
             let mut schemas = Vec::new();
             for schema in listed.into_iter().chain([GLOBAL_TEMPORARY_SCHEMA.to_owned()]) {
-                if self.take_step() && self.model.may_use(role, &schema)? {
+                if self.take_step() && self.schema_cache.may_use(role, &schema)? {
                     schemas.push(schema);
                 }
             }
@@ -251,7 +256,7 @@ impl<'a> Walk<'a> {
                 self.effects.depends_on |=
                     schema.map_or(NameMask::ALL, |it| NameMask::of_relation(it, &name.name));
             }
-            found.extend(self.model.named(class, schema, &name.name));
+            found.extend(self.schema_cache.named(class, schema, &name.name));
         }
         found
     }
@@ -322,7 +327,7 @@ impl<'a> Walk<'a> {
             // `date(x)` is a cast. An older server lacks the function that the grammar puts in the place of EXTRACT.
             let exists = self.push_name(Access::Call, name, origin)
                 || self.push_name(Access::Type, name, origin)
-                || (name.schema.as_deref() == Some("pg_catalog") && !self.model.own.is_empty());
+                || (name.schema.as_deref() == Some("pg_catalog") && !self.schema_cache.own.is_empty());
             if !exists {
                 self.effects.has_missing_name |= !name.in_temp_schema();
                 self.add_call(name.clone(), Via::Text, Volatility::Volatile);
@@ -386,12 +391,12 @@ impl<'a> Walk<'a> {
     /// Returns the keys of the one permanent table that a name in the text means.
     fn keys_of(&mut self, name: &Name, path: &Path) -> Option<TableKeys> {
         let [oid] = self.resolve(Class::Relation, name, path)[..] else { return None };
-        let relation: Relation = self.model.object(Class::Relation, oid)?;
+        let relation: Relation = self.schema_cache.object(Class::Relation, oid)?;
         let is_hidden = self.scope.temporary.binary_search(name).is_ok();
         if is_hidden {
             return None;
         }
-        self.model.get(Key::TableKeys(relation.keys?))
+        self.schema_cache.get(Key::TableKeys(relation.keys?))
     }
 
     /// Queues a relation that the text names.
@@ -410,7 +415,10 @@ impl<'a> Walk<'a> {
                 origin.path.settings.schemas().is_none_or(|all| all.iter().skip(1).any(|it| it == "pg_temp"));
             for oid in self.resolve(Class::Relation, name, &origin.path) {
                 if may_be_hidden
-                    || self.model.object(Class::Relation, oid).is_some_and(|it: Relation| it.has_children)
+                    || self
+                        .schema_cache
+                        .object(Class::Relation, oid)
+                        .is_some_and(|it: Relation| it.has_children)
                 {
                     self.push(Class::Relation, access, oid, origin, Some(name));
                 }
@@ -442,13 +450,13 @@ impl<'a> Walk<'a> {
             if self.take_step() {
                 self.effects
                     .written
-                    .extend(self.model.object(Class::Relation, oid).map(|it: Relation| it.table));
+                    .extend(self.schema_cache.object(Class::Relation, oid).map(|it: Relation| it.table));
             }
         }
     }
 
     fn visit_relation(&mut self, Step { access, oid, origin, written_as, .. }: Step) -> Option<()> {
-        let relation: Relation = self.model.object(Class::Relation, oid)?;
+        let relation: Relation = self.schema_cache.object(Class::Relation, oid)?;
         let Relation { kind, table, is_unlogged, has_row_security, .. } = relation;
         let name = written_as.unwrap_or_else(|| origin.shorten(&relation.name));
 
@@ -537,7 +545,7 @@ impl<'a> Walk<'a> {
     }
 
     fn visit_function(&mut self, Step { access, oid, origin, written_as, .. }: Step) -> Option<()> {
-        let function: Function = self.model.object(Class::Function, oid)?;
+        let function: Function = self.schema_cache.object(Class::Function, oid)?;
         if access == Access::Field && !function.takes_row {
             return Some(());
         }
@@ -615,7 +623,7 @@ impl<'a> Walk<'a> {
 
     /// Visits a type; `None` if it has no code. Values that are only read are not checked.
     fn visit_type(&mut self, step: &Step) -> Option<()> {
-        let found: Type = self.model.object(Class::Type, step.oid)?;
+        let found: Type = self.schema_cache.object(Class::Type, step.oid)?;
         let origin = step.origin.in_code();
         if step.access != Access::Read {
             self.visit_body(
@@ -718,7 +726,7 @@ impl<'a> Walk<'a> {
                 sequences.reads = true;
                 sequences.is_opaque |= *via != Via::Text;
             }
-            // They lock a sequence without taking a value, which would mislead `Question::OwnSequences`.
+            // They lock a sequence without taking a value, which would mislead `InfoQuery::OwnSequences`.
             "setval" => {
                 sequences.may_advance = true;
                 sequences.is_opaque = true;

@@ -10,7 +10,7 @@
 //! For example, after an INSERT the snapshot differs, but the time and the fingerprints are equal: nothing has changed. After
 //! `ALTER TABLE … RENAME COLUMN`, ANALYZE or a reload of the server, the times differ, and the loader compares all catalogs.
 
-use super::model::Oid;
+use super::schema_cache::Oid;
 use super::sources::Fields;
 use auth::pgclient::client::Row;
 

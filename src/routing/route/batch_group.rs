@@ -6,9 +6,9 @@ use std::num::NonZeroU64;
 use super::input::RoutingInput;
 use super::{ClusterView, Effects, RouteConfig, SessionView};
 use crate::catalog::effects::{Call, UsedRelation};
-use crate::catalog::model::{RelationKind, Volatility};
+use crate::catalog::schema_cache::{RelationKind, Volatility};
 use sql::{Kind, ParsedQuery, Statement};
-use state::shm::BatchObstacle;
+use state::shm::Unbatched;
 
 /// Returns a number that is equal for reads of the same relations.
 ///
@@ -25,14 +25,14 @@ pub fn batch_group(
     cluster: &ClusterView,
     config: &RouteConfig,
     effects: &Effects,
-) -> Result<NonZeroU64, BatchObstacle> {
-    let statement = query.single().ok_or(BatchObstacle::Command)?;
+) -> Result<NonZeroU64, Unbatched> {
+    let statement = query.single().ok_or(Unbatched::Command)?;
     let input = RoutingInput::new(text, session, cluster, config, effects);
     match statement.kind {
         Kind::Select if config.batches_reads || config.defers_begin => input.check_shared_read(statement)?,
-        Kind::Select => return Err(BatchObstacle::Configuration),
-        _ if statement.modifies => return Err(BatchObstacle::Write),
-        _ => return Err(BatchObstacle::Command),
+        Kind::Select => return Err(Unbatched::Configuration),
+        _ if statement.modifies => return Err(Unbatched::Write),
+        _ => return Err(Unbatched::Command),
     }
 
     let mut names: Vec<_> = statement.relations.iter().collect();
@@ -42,27 +42,27 @@ pub fn batch_group(
     Ok(NonZeroU64::MIN | hasher.finish() << 1)
 }
 
-fn require(condition: bool, otherwise: BatchObstacle) -> Result<(), BatchObstacle> {
+fn require(condition: bool, otherwise: Unbatched) -> Result<(), Unbatched> {
     if condition { Ok(()) } else { Err(otherwise) }
 }
 
 impl RoutingInput<'_> {
-    fn check_shared_read(&self, statement: &Statement) -> Result<(), BatchObstacle> {
+    fn check_shared_read(&self, statement: &Statement) -> Result<(), Unbatched> {
         let effects = self.effects;
-        require(!statement.modifies && !statement.row_locks, BatchObstacle::Write)?;
-        require(!statement.reads_transaction_time, BatchObstacle::TransactionTime)?;
-        require(statement.set_config.is_empty() && statement.signaled.is_none(), BatchObstacle::Function)?;
-        require(!statement.relations.is_empty(), BatchObstacle::NoTable)?;
-        require(self.writing_function().is_none(), BatchObstacle::Function)?;
+        require(!statement.modifies && !statement.row_locks, Unbatched::Write)?;
+        require(!statement.reads_transaction_time, Unbatched::TransactionTime)?;
+        require(statement.set_config.is_empty() && statement.signaled.is_none(), Unbatched::Function)?;
+        require(!statement.relations.is_empty(), Unbatched::NoTable)?;
+        require(self.writing_function().is_none(), Unbatched::Function)?;
         require(
-            self.read_obstacle(statement) == Ok(None) && effects.relations.iter().all(is_plain),
-            BatchObstacle::Table,
+            self.primary_reason_of_read(statement) == Ok(None) && effects.relations.iter().all(is_plain),
+            Unbatched::Table,
         )?;
         let is_builtin = |call: &Call| {
             call.volatility <= Volatility::StableBuiltin && &*call.name.name != "statement_timestamp"
         };
-        require(effects.calls.iter().all(is_builtin), BatchObstacle::Function)?;
-        require(effects.time_reader.is_none(), BatchObstacle::TransactionTime)
+        require(effects.calls.iter().all(is_builtin), Unbatched::Function)?;
+        require(effects.time_reader.is_none(), Unbatched::TransactionTime)
     }
 }
 

@@ -1,10 +1,10 @@
 //! Explains routing decisions, for `PGPOOL EXPLAIN ROUTE` and the rule table in the documentation.
 
 use super::{
-    ClusterView, Decision, Effects, Question, Route, RouteConfig, SessionView, Target, WriteKind, decide,
+    ClusterView, Decision, Effects, InfoQuery, Route, RouteConfig, SessionView, Target, WriteKind, decide,
 };
 use crate::catalog::effects::Via;
-use crate::catalog::model::Volatility;
+use crate::catalog::schema_cache::Volatility;
 use base::types::NodeId;
 use sql::{Name, ParsedQuery};
 
@@ -32,10 +32,10 @@ pub fn explain(
     cluster: &ClusterView,
     config: &RouteConfig,
     effects: &Effects,
-) -> Result<Explanation, Question> {
+) -> Result<Explanation, InfoQuery> {
     let route = match decide(query, text, session, cluster, config, effects) {
         Decision::Route(route) => route,
-        Decision::QueryCatalog(question) => return Err(question),
+        Decision::QueryCatalog(info_query) => return Err(info_query),
     };
     let candidates = cluster.nodes.iter().filter(|node| node.shares_reads());
     let mut explanation = Explanation {

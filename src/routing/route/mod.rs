@@ -45,7 +45,7 @@ pub(crate) use shared_writes::NoRecentWrites;
 pub use shared_writes::{RecentWrites, SharedWrites};
 
 pub use crate::catalog::Effects;
-pub use crate::catalog::question::Question;
+pub use crate::catalog::info_query::InfoQuery;
 pub use sql::WriteKind;
 pub use state::config::{PatternError, PatternList};
 pub use state::view::{ClusterView, NodeView};
@@ -108,7 +108,7 @@ pub enum Decision {
     /// Send the statement to this target.
     Route(Route),
     /// Run this catalog query on the session's server, then decide again.
-    QueryCatalog(Question),
+    QueryCatalog(InfoQuery),
 }
 
 /// Target of a statement, and the reason for it.

@@ -33,11 +33,12 @@ impl RoutingInput<'_> {
             Some(function) if !self.is_unchecked(statement) => Some(function),
             _ => None,
         };
-        let obstacle = if self.effects.lacks_facts { Ok(None) } else { self.read_obstacle(statement) };
+        let by_objects =
+            if self.effects.lacks_facts { Ok(None) } else { self.primary_reason_of_read(statement) };
         let reads_time = statement.reads_transaction_time && self.needs_time_from_write_node();
 
         // Each of these reasons leads to the primary. Their order only decides which reason is reported.
-        let reason = obstacle
+        let reason = by_objects
             .clone()
             .unwrap_or_default()
             .or_else(|| self.hint_reason())
@@ -46,13 +47,13 @@ impl RoutingInput<'_> {
             .or_else(|| Some(function?.0.clone()))
             .or_else(|| self.state_reason());
 
-        match (reason, obstacle) {
+        match (reason, by_objects) {
             (Some(reason), _) => {
                 // A writing function counts as a write even if another reason came first.
                 route_to(Target::Primary, reason, function.map_or(WriteKind::No, |(_, write)| *write))
             }
             // The catalog query costs a round trip, so it is sent only if no other rule has decided.
-            (None, Err(question)) => Decision::QueryCatalog(question),
+            (None, Err(info_query)) => Decision::QueryCatalog(info_query),
             // A standby may serve the read, once it has replayed `required_commit`.
             (None, Ok(_)) => Decision::Route(Route {
                 required_commit: self.required_commit(statement),

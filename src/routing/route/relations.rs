@@ -2,9 +2,9 @@
 
 use super::config::CheckTemp;
 use super::input::RoutingInput;
-use super::{OnWrite, Question, Reason, SessionRule, WriteKind};
+use super::{InfoQuery, OnWrite, Reason, SessionRule, WriteKind};
 use crate::catalog::effects::{Call, UsedRelation, Via};
-use crate::catalog::model::RelationKind;
+use crate::catalog::schema_cache::RelationKind;
 use sql::{Kind, Name, Statement};
 
 /// Functions that fail on a standby although they are not volatile. Volatile functions need no list.
@@ -23,7 +23,7 @@ impl RoutingInput<'_> {
     /// # Errors
     /// Returns the catalog query to run if no other reason applies and the session's temporary relations are
     /// unknown.
-    pub(super) fn read_obstacle(&self, statement: &Statement) -> Result<Option<Reason>, Question> {
+    pub(super) fn primary_reason_of_read(&self, statement: &Statement) -> Result<Option<Reason>, InfoQuery> {
         let quirks = self.config.quirks;
         if self.is_unchecked(statement) {
             return Ok(None);
@@ -42,7 +42,7 @@ impl RoutingInput<'_> {
         // A temporary table can hide a permanent table of the same name, or be named in a literal such as
         // `'t'::regclass`.
         match self.mentions_temp() {
-            None if !quirks || !statement.relations.is_empty() => Err(Question::Temporary),
+            None if !quirks || !statement.relations.is_empty() => Err(InfoQuery::Temporary),
             Some(true) if !quirks => Ok(Some(Reason::MentionsTemp)),
             _ => Ok(None),
         }

@@ -138,7 +138,7 @@ fn wrote<'a>() -> SessionView<'a> {
 fn show(decision: Decision) -> String {
     let route = match decision {
         Decision::Route(route) => route,
-        Decision::QueryCatalog(question) => return format!("ask {question:?}").to_lowercase(),
+        Decision::QueryCatalog(info_query) => return format!("ask {info_query:?}").to_lowercase(),
     };
     let target = match route.target {
         Target::Primary => "P".to_owned(),

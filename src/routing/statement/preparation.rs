@@ -22,7 +22,7 @@
 //! A read with large answers is not prepared either, however fast it is ([`Preparation::note_answer_length`]).
 //!
 //! Time is counted in rounds: the reads of a batch have only one time together, so each is a fraction of a round.
-//! All this belongs to one [plan](super::plans::CachedPlan) of one worker, and ends with it. Only the first measurement is shared
+//! All this belongs to one [plan](super::route_cache::RouteEntry) of one worker, and ends with it. Only the first measurement is shared
 //! (`state/shm/original_times.rs`): with 8 workers and 300 tenants, a text would otherwise run 20,000 times before all its plans gain.
 
 use std::time::{Duration, Instant};
@@ -149,8 +149,8 @@ pub struct Preparation {
     period: f32,
     /// Pauses since the last period without a loss.
     losses: u8,
-    attempt: u32,
-    /// Prepared executions since `attempt` has changed.
+    plan_generation: u32,
+    /// Prepared executions since `plan_generation` has changed.
     executions: u32,
     /// End of the last delay that was blamed on the server.
     last_stall: Option<Instant>,
@@ -179,7 +179,7 @@ impl Default for Preparation {
             doubtful_delay: None,
             period: FIRST_PERIOD,
             losses: 0,
-            attempt: 0,
+            plan_generation: 0,
             executions: 0,
             last_stall: None,
             stall_debt: 0.0,
@@ -194,7 +194,7 @@ impl Default for Preparation {
 impl Preparation {
     /// Returns why the next execution should use the original text.
     #[inline]
-    pub fn obstacle(&self) -> Option<Unprepared> {
+    pub fn unprepared_reason(&self) -> Option<Unprepared> {
         match self.phase {
             Phase::Prepared(_) => None,
             Phase::Paused(reason, _) => Some(reason),
@@ -210,8 +210,8 @@ impl Preparation {
     }
 
     /// Returns a number that changes when the servers should plan anew.
-    pub fn attempt(&self) -> u32 {
-        self.attempt
+    pub fn plan_generation(&self) -> u32 {
+        self.plan_generation
     }
 
     /// Records the hash of a literal, in the order of the text. Returns whether it has had several values. A constant one is of
@@ -423,7 +423,7 @@ impl Preparation {
             }
             self.last_stall = Some(wait.end);
             self.stall_debt = debt + seconds;
-            self.attempt = self.attempt.wrapping_add(1);
+            self.plan_generation = self.plan_generation.wrapping_add(1);
         }
 
         self.executions = 0;
@@ -440,7 +440,7 @@ impl Preparation {
     }
 
     fn note_loss(&mut self, reason: Unprepared, loss: f32) {
-        self.attempt = self.attempt.wrapping_add(1);
+        self.plan_generation = self.plan_generation.wrapping_add(1);
         self.executions = 0;
         self.pause(reason, loss);
     }
@@ -470,9 +470,9 @@ mod tests {
         let mut spent = 0;
         let mut without = 0;
         for number in 0..20_000 {
-            let (original, prepared) = micros(number, preparation.attempt());
+            let (original, prepared) = micros(number, preparation.plan_generation());
             without += original;
-            if preparation.obstacle().is_some() {
+            if preparation.unprepared_reason().is_some() {
                 preparation.note_original(Duration::from_micros(original), 1);
                 spent += original;
             } else {
@@ -519,15 +519,15 @@ mod tests {
 
     #[test]
     fn delay_of_fast_values_counts_only_if_it_repeats() {
-        let obstacle_after = |millis: &[u64]| {
+        let reason_after = |millis: &[u64]| {
             let mut preparation = Preparation::default();
             preparation.decide(0.001);
             millis.iter().for_each(|it| preparation.note_prepared(Duration::from_millis(*it), 1, 7));
-            preparation.obstacle()
+            preparation.unprepared_reason()
         };
-        assert_eq!(obstacle_after(&[1, 90, 1, 90, 1]), None);
-        assert_eq!(obstacle_after(&[1, 15, 15]), Some(Unprepared::Measuring));
-        assert_eq!(obstacle_after(&[90]), Some(Unprepared::Measuring));
+        assert_eq!(reason_after(&[1, 90, 1, 90, 1]), None);
+        assert_eq!(reason_after(&[1, 15, 15]), Some(Unprepared::Measuring));
+        assert_eq!(reason_after(&[90]), Some(Unprepared::Measuring));
     }
 
     /// Returns how many of 10,000 executions are prepared, and how many of those run twice because their answer exceeds 1 MiB.
@@ -536,7 +536,7 @@ mod tests {
         let mut prepared = 0;
         let mut repeated = 0;
         for number in 0..10_000 {
-            if preparation.obstacle().is_some() {
+            if preparation.unprepared_reason().is_some() {
                 preparation.note_original(Duration::from_millis(1), 1);
             } else if bytes(number) > 1 << 20 {
                 preparation.note_failure(Unprepared::Long, Duration::from_millis(1));
@@ -572,7 +572,10 @@ mod tests {
 
     #[test]
     fn plan_of_a_table_that_has_grown_is_replaced() {
-        assert!(ratio(|number, attempt| (1000, if attempt == 0 { 300 + number } else { 300 })) < 0.4);
+        assert!(
+            ratio(|number, plan_generation| (1000, if plan_generation == 0 { 300 + number } else { 300 }))
+                < 0.4
+        );
     }
 
     #[test]
@@ -582,7 +585,10 @@ mod tests {
             let time = Duration::from_millis(2);
             preparation.note_original(time, 1);
             assert_eq!(preparation.share_measurement(time, MeanTime { count, seconds }), None);
-            assert_eq!((preparation.original, preparation.obstacle().is_none()), (expected, count == 6));
+            assert_eq!(
+                (preparation.original, preparation.unprepared_reason().is_none()),
+                (expected, count == 6)
+            );
         }
     }
 
@@ -592,6 +598,6 @@ mod tests {
         assert_eq!([1, 1, 2, 1].map(|value| preparation.note_value(0, value)), [false, false, true, true]);
         assert_eq!([1, 2, 1].map(|id| preparation.note_variant(id)), [false, false, true]);
         assert!(!(3..40).any(|id| preparation.note_variant(id)));
-        assert_eq!(preparation.obstacle(), Some(Unprepared::Varying));
+        assert_eq!(preparation.unprepared_reason(), Some(Unprepared::Varying));
     }
 }

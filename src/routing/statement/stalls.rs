@@ -19,8 +19,8 @@
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
-use super::plans::CachedPlan;
 use super::preparation::{NOISE, Wait};
+use super::route_cache::RouteEntry;
 use base::types::NodeId;
 
 /// What a worker knows about the recent answers of each node.
@@ -42,7 +42,7 @@ struct Silence {
     /// Two different requests have waited for it.
     is_stall: bool,
     /// Reads that are excused if it turns out to be a stall.
-    delayed: Vec<(Weak<CachedPlan>, Wait)>,
+    delayed: Vec<(Weak<RouteEntry>, Wait)>,
 }
 
 impl Silence {
@@ -86,9 +86,9 @@ impl Stalls {
             silence.longest = silence.longest.max(Some((part, values)));
             if is_confirmed {
                 silence.is_stall = true;
-                for (plan, wait) in silence.delayed.drain(..) {
-                    if let Some(plan) = plan.upgrade() {
-                        plan.preparation.borrow_mut().excuse_delay(wait);
+                for (entry, wait) in silence.delayed.drain(..) {
+                    if let Some(entry) = entry.upgrade() {
+                        entry.preparation.borrow_mut().excuse_delay(wait);
                     }
                 }
             }
@@ -98,20 +98,20 @@ impl Stalls {
     /// Excuses a prepared execution if a stall explains its wait, now or when that becomes known. Call it after `note_answer` for
     /// its request, and after `Preparation::note_prepared`.
     #[inline]
-    pub fn note_prepared_read(&mut self, node: NodeId, wait: Wait, plan: &Rc<CachedPlan>) {
+    pub fn note_prepared_read(&mut self, node: NodeId, wait: Wait, entry: &Rc<RouteEntry>) {
         if !is_long(wait.total) {
             return;
         }
-        if plan.effects.is_bounded_by_keys {
-            return plan.preparation.borrow_mut().excuse_delay(wait);
+        if entry.effects.is_bounded_by_keys {
+            return entry.preparation.borrow_mut().excuse_delay(wait);
         }
         if let Some(Answers { silence: Some(silence), .. }) = self.0.iter_mut().find(|it| it.node == node)
             && silence.part_of(wait).is_some()
         {
             if silence.is_stall {
-                plan.preparation.borrow_mut().excuse_delay(wait);
+                entry.preparation.borrow_mut().excuse_delay(wait);
             } else {
-                silence.delayed.push((Rc::downgrade(plan), wait));
+                silence.delayed.push((Rc::downgrade(entry), wait));
             }
         }
     }
@@ -132,7 +132,7 @@ mod tests {
 
     /// A read that takes 1 ms as its original text and 0.5 ms when it is prepared, in virtual time.
     struct Scene {
-        plan: Rc<CachedPlan>,
+        entry: Rc<RouteEntry>,
         stalls: Stalls,
         now: Instant,
         last_values: u64,
@@ -141,9 +141,9 @@ mod tests {
     impl Scene {
         /// Returns the scene after this many executions.
         fn after(executions: u32, is_bounded_by_keys: bool) -> Scene {
-            let mut plan = CachedPlan::batched_read(1, 1);
-            Rc::get_mut(&mut plan).unwrap().effects.is_bounded_by_keys = is_bounded_by_keys;
-            let mut scene = Scene { plan, stalls: Stalls::default(), now: Instant::now(), last_values: 0 };
+            let mut entry = RouteEntry::batched_read(1, 1);
+            Rc::get_mut(&mut entry).unwrap().effects.is_bounded_by_keys = is_bounded_by_keys;
+            let mut scene = Scene { entry, stalls: Stalls::default(), now: Instant::now(), last_values: 0 };
             scene.run(executions);
             scene
         }
@@ -152,9 +152,9 @@ mod tests {
         fn run(&mut self, executions: u32) -> u32 {
             let mut prepared = 0;
             for _ in 0..executions {
-                if self.plan.preparation.borrow().obstacle().is_some() {
+                if self.entry.preparation.borrow().unprepared_reason().is_some() {
                     self.now += Duration::from_millis(1);
-                    self.plan.preparation.borrow_mut().note_original(Duration::from_millis(1), 1);
+                    self.entry.preparation.borrow_mut().note_original(Duration::from_millis(1), 1);
                 } else {
                     self.delay(Duration::from_micros(500), 1, 1);
                     prepared += 1;
@@ -176,8 +176,8 @@ mod tests {
             let wait = Wait { end: self.now, total, reads };
             self.stalls.note_answer(0, wait, Some(values));
             for _ in 0..reads {
-                self.plan.preparation.borrow_mut().note_prepared(wait.share(), reads, values);
-                self.stalls.note_prepared_read(0, wait, &self.plan);
+                self.entry.preparation.borrow_mut().note_prepared(wait.share(), reads, values);
+                self.stalls.note_prepared_read(0, wait, &self.entry);
             }
         }
 
@@ -189,7 +189,8 @@ mod tests {
 
         /// True if the next executions are not prepared, and lead to a pause.
         fn is_given_up(&mut self) -> bool {
-            self.run(20) == 0 && self.plan.preparation.borrow().obstacle() == Some(Unprepared::Slower)
+            self.run(20) == 0
+                && self.entry.preparation.borrow().unprepared_reason() == Some(Unprepared::Slower)
         }
     }
 
@@ -210,13 +211,13 @@ mod tests {
     fn excused_statement_is_replaced_once() {
         let mut scene = Scene::after(1000, true);
         scene.delay(STALL, 16, 1);
-        assert_eq!(scene.plan.preparation.borrow().attempt(), 1);
+        assert_eq!(scene.entry.preparation.borrow().plan_generation(), 1);
         assert_eq!(scene.run(100), 100);
         // The credit pays for a short delay.
         scene.run(1000);
         scene.delay(Duration::from_millis(30), 1, 1);
         assert!(!scene.is_given_up());
-        assert_eq!(scene.plan.preparation.borrow().attempt(), 1);
+        assert_eq!(scene.entry.preparation.borrow().plan_generation(), 1);
     }
 
     #[test]

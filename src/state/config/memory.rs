@@ -31,7 +31,7 @@ impl Config {
     }
 
     /// Returns the bytes for the models of all catalogs.
-    pub fn memory_for_models(&self) -> u64 {
+    pub fn memory_for_schema_caches(&self) -> u64 {
         self.total_memory() / 8
     }
 }

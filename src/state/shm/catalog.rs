@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::peers::{Change, ChangeMarkers};
 use super::region::{Entries, Grid, Row, Table, Word, region};
-use super::rows::{ModelRow, database_id};
+use super::rows::{SchemaCacheRow, database_id};
 
 /// Words with marks for each epoch: one for each bit of a [`NameMask`].
 const MARKS: usize = u64::BITS as usize;
@@ -95,9 +95,9 @@ region! {
         epochs: Table<Word> = [EPOCHS],
         /// Epoch of the last DDL for the names with each bit.
         name_marks: Grid<Word> = [EPOCHS, MARKS],
-        directory: Table<Row<ModelRow>> = [sizes.catalog_entries],
-        /// Images of `catalog::model`.
-        models: Table<AtomicU64> = [sizes.catalog_words],
+        directory: Table<Row<SchemaCacheRow>> = [sizes.catalog_entries],
+        /// Images of `catalog::schema_cache`.
+        schema_caches: Table<AtomicU64> = [sizes.catalog_words],
     }
 }
 
@@ -157,22 +157,22 @@ impl CatalogRegion {
     }
 
     /// Returns a row of the directory of models; an empty one if it cannot be read.
-    pub fn model_row(&self, index: usize) -> ModelRow {
+    pub fn schema_cache_row(&self, index: usize) -> SchemaCacheRow {
         self.directory.with(index, Row::get)
     }
 
     /// Writes a row of the directory. Only for the catalog process.
-    pub fn set_model_row(&self, index: usize, row: &ModelRow) {
+    pub fn set_schema_cache_row(&self, index: usize, row: &SchemaCacheRow) {
         self.directory.with(index, |entry| entry.set(row));
     }
 
     /// Empties the directory, after the catalog process has ended.
-    pub fn clear_models(&self) {
-        self.directory.iter().for_each(|entry| entry.set(&ModelRow::default()));
+    pub fn clear_schema_caches(&self) {
+        self.directory.iter().for_each(|entry| entry.set(&SchemaCacheRow::default()));
     }
 
     /// Returns the words for the models. Only those that were written take memory.
-    pub fn model_words(&self) -> &'static [AtomicU64] {
-        self.models
+    pub fn schema_cache_words(&self) -> &'static [AtomicU64] {
+        self.schema_caches
     }
 }

@@ -13,7 +13,7 @@ use base::sys::clock;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount)]
 pub enum GainTime {
     /// Lost by prepared forms that have failed or were given up.
-    Attempts,
+    FailedSpeculations,
     /// Used for separate Parse requests that `describe_from_memory` can save.
     AvoidableDescriptions,
 }

@@ -7,9 +7,7 @@
 //! Each feature declares its region in its own file, from the parts in `region`. [`Regions`] lists them, and `former`
 //! explains how some of them are read across an upgrade.
 
-mod asked_texts;
 mod auth_throttle;
-mod batch_obstacle;
 mod catalog;
 mod commit_log;
 mod connections;
@@ -48,6 +46,7 @@ mod rows;
 mod scram_keys;
 mod segment;
 mod seqlock;
+mod sequence_marks;
 mod sessions;
 mod shared_results;
 mod snapshot_lock;
@@ -55,13 +54,12 @@ mod start_permit;
 mod statement_rules;
 mod statement_stats;
 mod statement_table;
+mod unbatched;
 mod unprepared;
 mod watchdog;
 mod workers;
 
-pub use asked_texts::{Asked, AskedTexts};
 pub use auth_throttle::{AuthThrottle, throttled_address};
-pub use batch_obstacle::BatchObstacle;
 pub use catalog::{CatalogRegion, NameMask, TableId, catalog_place, stable_hash};
 pub use commit_log::{CommitLog, ServerStart, Written};
 pub use connections::{ConnectionRegion, SessionWord};
@@ -95,12 +93,13 @@ pub use renumbering::{AddressHashes, NodeAddresses, Renumbering};
 pub use result_store::{CacheRegion, ResultCounter, ResultStore, ResultsUsage};
 pub use routing_stats::{RULES, RoutingStats};
 pub use rows::{
-    Admission, CancelKey, EventKind, EventNote, EventRow, FailoverReason, HealthRow, ModelRow, MqttRow,
-    NodeRow, NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring,
+    Admission, CancelKey, EventKind, EventNote, EventRow, FailoverReason, HealthRow, MqttRow, NodeRow,
+    NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring, SchemaCacheRow,
     ServerChange, SessionRow, SessionStatus, Standing, WaitRow, WorkerRow, database_id,
 };
 pub use scram_keys::ScramKeyCache;
 pub use segment::{Regions, Segment, Sizes};
+pub use sequence_marks::{SequenceMark, SequenceMarks};
 pub use sessions::SessionRegion;
 pub use shared_results::{ResultSlot, SharedResults};
 pub use snapshot_lock::{LockMode, SnapshotLock, SnapshotTurns};
@@ -114,6 +113,7 @@ pub use statement_table::{
     MAX_STATEMENT_TEXT, StatementCount, StatementDetails, StatementLabel, StatementSlot, StatementStats,
     StatementTotals,
 };
+pub use unbatched::Unbatched;
 pub use unprepared::Unprepared;
 pub use watchdog::{MAX_MEMBERS, MemberRow, MemberState, Membership, WatchdogRegion, WatchdogRow};
 pub use workers::WorkerRegion;

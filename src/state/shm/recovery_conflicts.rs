@@ -35,7 +35,7 @@ const MICROS_PER_SECOND: u64 = 1_000_000;
 const BLOCKED_MICROS: u64 = 2_500_000;
 
 /// Least time between two questions of all workers to a node that is not known to be blocked.
-const QUESTION_MICROS: u64 = 700_000;
+const QUERY_INTERVAL_MICROS: u64 = 700_000;
 
 /// What became of a cancelled read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount)]
@@ -51,7 +51,7 @@ region! {
         last_end: &'static Word,
         marks: Table<Word> = [CELLS],
         blocked_until: Table<Word> = [sizes.nodes],
-        next_question: Table<Word> = [sizes.nodes],
+        next_query: Table<Word> = [sizes.nodes],
         counts: Grid<Word> = [sizes.nodes, ConflictOutcome::COUNT],
     }
 }
@@ -91,12 +91,12 @@ impl RecoveryConflicts {
 
     /// Records that a worker has found no read that the replay of a node blocks.
     pub fn note_free_reads(&self, node: NodeId, now: u64) {
-        self.next_question.with(node, |next| next.set(now + QUESTION_MICROS));
+        self.next_query.with(node, |next| next.set(now + QUERY_INTERVAL_MICROS));
     }
 
     /// True unless a worker has just found that.
     pub fn may_have_blocked_reads(&self, node: NodeId, now: u64) -> bool {
-        now >= self.next_question.with(node, Word::get)
+        now >= self.next_query.with(node, Word::get)
     }
 
     /// Counts a conflict on a node.

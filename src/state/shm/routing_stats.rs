@@ -2,8 +2,8 @@
 
 use strum::{EnumCount, IntoEnumIterator};
 
-use super::batch_obstacle::BatchObstacle;
 use super::region::{Entries, Table, Word, record, region};
+use super::unbatched::Unbatched;
 
 /// Maximum number of routing rules.
 pub const RULES: usize = 72;
@@ -11,7 +11,7 @@ pub const RULES: usize = 72;
 record! {
     /// Counts of one worker.
     struct Counts {
-        obstacles: [Word; BatchObstacle::COUNT],
+        unbatched: [Word; Unbatched::COUNT],
         primary_reads: [Word; RULES],
     }
 }
@@ -36,15 +36,15 @@ impl RoutingStats {
     }
 
     /// Counts a statement that has waited for a connection, and then ran alone. Only for that worker.
-    pub fn count_obstacle(&self, worker: usize, obstacle: BatchObstacle) {
-        self.workers.with(worker, |it| it.obstacles[obstacle as usize].add_unlocked(1));
+    pub fn count_unbatched(&self, worker: usize, reason: Unbatched) {
+        self.workers.with(worker, |it| it.unbatched[reason as usize].add_unlocked(1));
     }
 
     /// How often each obstacle has kept a statement out of a batch, over all workers.
-    pub fn obstacle_counts(&self) -> impl Iterator<Item = (BatchObstacle, u64)> {
-        BatchObstacle::iter().map(move |obstacle| {
-            let counts = self.workers.iter().map(|it| it.obstacles[obstacle as usize].get());
-            (obstacle, counts.sum())
+    pub fn unbatched_counts(&self) -> impl Iterator<Item = (Unbatched, u64)> {
+        Unbatched::iter().map(move |reason| {
+            let counts = self.workers.iter().map(|it| it.unbatched[reason as usize].get());
+            (reason, counts.sum())
         })
     }
 }

@@ -13,7 +13,7 @@ const WAITING_STATEMENT: usize = 200;
 
 row! {
     /// Place and age of the model of one database. Times are microseconds of CLOCK_MONOTONIC.
-    pub struct ModelRow {
+    pub struct SchemaCacheRow {
         /// Hash of the name of the database.
         pub database: u64,
         /// Differs between any two models; 0: there is none.

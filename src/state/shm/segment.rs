@@ -19,10 +19,10 @@ use super::peers::ChangeMarkers;
 use super::processes::ProcessRegion;
 use super::region::Allocator;
 use super::{
-    AskedTexts, AuthThrottle, CacheRegion, CatalogRegion, CommitLog, ConnectionRegion, Counters,
-    DatabaseHolds, EventRings, FailureCounts, Generation, LeaseRegion, MemberWrites, MemoryRegion,
-    MqttRegion, NodeRegion, OriginalTimes, PauseRegion, PeerRegion, PoolBoard, Program, RecentLogins,
-    RecoveryConflicts, RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion, ScramKeyCache,
+    AuthThrottle, CacheRegion, CatalogRegion, CommitLog, ConnectionRegion, Counters, DatabaseHolds,
+    EventRings, FailureCounts, Generation, LeaseRegion, MemberWrites, MemoryRegion, MqttRegion, NodeRegion,
+    OriginalTimes, PauseRegion, PeerRegion, PoolBoard, Program, RecentLogins, RecoveryConflicts,
+    RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion, ScramKeyCache, SequenceMarks,
     SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns, StatementStats, TrafficStats,
     UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
 };
@@ -113,7 +113,7 @@ pub struct Regions {
     pub host_names: HostNames,
     pub traffic: TrafficStats,
     pub statements: StatementStats,
-    pub asked_texts: AskedTexts,
+    pub sequence_marks: SequenceMarks,
     pub original_times: OriginalTimes,
     pub recovery_conflicts: RecoveryConflicts,
     /// Statistics of adaptive load balancing, aligned to a CPU cache line; see `route::adaptive::layout`.
@@ -180,7 +180,7 @@ impl Regions {
             host_names: HostNames::declare(memory),
             traffic: TrafficStats::declare(memory),
             statements: StatementStats::declare(memory),
-            asked_texts: AskedTexts::declare(memory),
+            sequence_marks: SequenceMarks::declare(memory),
             original_times: OriginalTimes::declare(memory),
             recovery_conflicts: RecoveryConflicts::declare(memory),
             adaptive: memory.take(&[sizes.adaptive_words]),

@@ -9,7 +9,7 @@ use strum::EnumCount;
 
 use super::encoding::row;
 use super::region::{Cube, Grid, Row, Table, Word, record, region};
-use super::{BatchObstacle, FixedStr, PinCause, RULES, Unprepared, seqlock};
+use super::{FixedStr, PinCause, RULES, Unbatched, Unprepared, seqlock};
 use base::types::NodeId;
 
 /// Maximum length of a statement's text in bytes.
@@ -23,8 +23,8 @@ const RESOLUTION: u64 = 16;
 const CLASSES_AT: usize = 8;
 const RULES_AT: usize = CLASSES_AT + CLASSES;
 const PINS_AT: usize = RULES_AT + RULES;
-const OBSTACLES_AT: usize = PINS_AT + PinCause::COUNT;
-const UNPREPARED_AT: usize = OBSTACLES_AT + BatchObstacle::COUNT;
+const UNBATCHED_AT: usize = PINS_AT + PinCause::COUNT;
+const UNPREPARED_AT: usize = UNBATCHED_AT + Unbatched::COUNT;
 const NODES_AT: usize = UNPREPARED_AT + Unprepared::COUNT;
 
 row! {
@@ -87,7 +87,7 @@ pub enum StatementCount {
     /// Calls that the rule with this number has sent to the primary.
     Rule(usize),
     Pin(PinCause),
-    Obstacle(BatchObstacle),
+    Unbatched(Unbatched),
     /// Calls that `auto_prepare` has left alone for this reason.
     Unprepared(Unprepared),
     /// Calls on this node.
@@ -113,7 +113,7 @@ impl StatementCount {
             }
             StatementCount::Rule(rule) => RULES_AT + rule,
             StatementCount::Pin(cause) => PINS_AT + cause.position(),
-            StatementCount::Obstacle(obstacle) => OBSTACLES_AT + obstacle as usize,
+            StatementCount::Unbatched(reason) => UNBATCHED_AT + reason as usize,
             StatementCount::Unprepared(reason) => UNPREPARED_AT + reason as usize,
             StatementCount::Node(node) => NODES_AT + node,
         }

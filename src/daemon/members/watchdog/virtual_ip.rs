@@ -305,17 +305,17 @@ mod tests {
 
     #[test]
     fn commands_contain_address_and_directory() {
-        let plan = EscalationCommands::new(
+        let commands = EscalationCommands::new(
             &config(
                 "delegate_ip = '192.0.2.7'\nif_cmd_path = '/sbin/'\nif_up_cmd = 'ip addr add $_IP_$/24 dev eth0'\n\
              arping_cmd = '/usr/bin/arping -U $_IP_$'",
             ),
             Segment::create(Sizes::default()).unwrap(),
         );
-        assert_eq!(plan.up, "/sbin/ip addr add 192.0.2.7/24 dev eth0");
-        assert_eq!(plan.announce, "/usr/bin/arping -U 192.0.2.7");
-        assert!(!plan.is_held());
-        assert!(EscalationCommands { address: "127.0.0.1".to_owned(), ..plan }.is_held());
+        assert_eq!(commands.up, "/sbin/ip addr add 192.0.2.7/24 dev eth0");
+        assert_eq!(commands.announce, "/usr/bin/arping -U 192.0.2.7");
+        assert!(!commands.is_held());
+        assert!(EscalationCommands { address: "127.0.0.1".to_owned(), ..commands }.is_held());
     }
 
     #[test]

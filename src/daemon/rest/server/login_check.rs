@@ -18,7 +18,7 @@ use admin::ipc::child_context::ChildContext;
 use auth::hba::{self, Hba, Method};
 use auth::pgclient::auth_query::query_secret;
 use auth::pgclient::client::{Client, ClientError, Target};
-use auth::pgclient::user_record::Question;
+use auth::pgclient::user_record::LookupKind;
 use auth::pool_passwd::PoolPasswd;
 use base::log::{Level, Line};
 use base::types::NodeId;
@@ -153,8 +153,8 @@ impl Access {
         if needs_secret && !has_lookup && self.passwords.users().next().is_none() {
             return Err((NO_PASSWORD, None));
         }
-        let question = if has_lookup { Question::Password } else { Question::Role };
-        let Some([user, password, database]) = question.login(config) else {
+        let kind = if has_lookup { LookupKind::Password } else { LookupKind::Role };
+        let Some([user, password, database]) = kind.login(config) else {
             return Ok(());
         };
         if !may_log_in {

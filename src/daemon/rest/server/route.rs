@@ -22,12 +22,12 @@ use base::sys::{clock, random};
 use base::types::NodeId;
 use routing::catalog::effects::{Declarations, Effects};
 use routing::catalog::freshness::{Freshness, Moment, PendingChecks};
-use routing::catalog::question::question_sql;
+use routing::catalog::info_query::info_query_sql;
 use routing::catalog::request::{CatalogMessage, CheckRequest};
 use routing::catalog::scope::NameScope;
-use routing::catalog::store::read_model;
+use routing::catalog::store::read_schema_cache;
 use routing::parser::{Answer, Job, Requester, Task};
-use routing::route::{Question, Reason};
+use routing::route::{InfoQuery, Reason};
 use sql::{ParsedQuery, can_parse};
 use state::shm::catalog_place;
 use state::view::ClusterView;
@@ -39,7 +39,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Interval for checking whether the catalog process has stored a model.
-const MODEL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const SCHEMA_CACHE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const NO_CATALOG: &str = "could not query the catalog: the log has the reason; set sr_check_user to a user that may connect to this database";
 
@@ -64,24 +64,24 @@ impl RestServer {
                 draw,
                 &answers,
             );
-            let question = match report {
+            let info_query = match report {
                 // A session might have a login that this request lacks.
                 Ok(report) if report.rule == Reason::NoFacts.rule() && !effects.has_unread_code => {
                     return Err(ApiError::new(503, NO_CATALOG));
                 }
                 Ok(report) => return Ok(reply::uncached(200, JSON, json::text(&report))),
-                Err(question) => question,
+                Err(info_query) => info_query,
             };
             if Instant::now() > deadline {
                 return Err(ApiError::new(503, "the servers did not answer in time"));
             }
             let segment = self.context.borrow().segment;
-            let sql = question_sql(&question);
+            let sql = info_query_sql(&info_query);
             let commits = segment.commit_log.commits();
-            let logins = self.logins(&request.user, &dbname, &question);
+            let logins = self.logins(&request.user, &dbname, &info_query);
             let (next, answer) = self.query_server(connection.take(), logins, sql).await?;
             connection = Some(next);
-            answers.add(&segment, &question, &answer, commits);
+            answers.add(&segment, &info_query, &answer, commits);
         }
     }
 
@@ -93,8 +93,8 @@ impl RestServer {
             Moment { epoch: segment.catalog.epoch(catalog_place(dbname)), time: clock::monotonic_micros() };
         let mut checks = PendingChecks::default();
         loop {
-            let (effects, row) = read_model(&segment, dbname, |model| {
-                Effects::of(query, &NameScope::default(), model, &declared)
+            let (effects, row) = read_schema_cache(&segment, dbname, |schema_cache| {
+                Effects::of(query, &NameScope::default(), schema_cache, &declared)
             });
             let now = clock::monotonic_micros();
             let (Freshness::Doubtful(moment) | Freshness::Outdated(moment)) =
@@ -122,7 +122,7 @@ impl RestServer {
                     .send(&CatalogMessage::Check(request))
                     .map_err(|error| ApiError::new(503, format!("could not ask for the catalog: {error}")))?;
             }
-            sleep(MODEL_POLL_INTERVAL).await;
+            sleep(SCHEMA_CACHE_POLL_INTERVAL).await;
         }
     }
 
@@ -142,9 +142,9 @@ impl RestServer {
     }
 
     /// Returns the ways to log in to the database, the best one first.
-    fn logins(&self, user: &str, database: &str, question: &Question) -> Vec<Login> {
+    fn logins(&self, user: &str, database: &str, info_query: &InfoQuery) -> Vec<Login> {
         let context = self.context.borrow();
-        let nodes = nodes(&context, question);
+        let nodes = nodes(&context, info_query);
         let users = users(&context, user);
         let backends = context.config.backends();
         let of_node = |node: NodeId| backends.iter().find(move |backend| backend.id == node);
@@ -176,8 +176,8 @@ impl RestServer {
 }
 
 /// Returns the nodes that can answer a question, the write node first.
-fn nodes(context: &ChildContext, question: &Question) -> Vec<NodeId> {
-    if let Question::ReplayLsn(node, _) = question {
+fn nodes(context: &ChildContext, info_query: &InfoQuery) -> Vec<NodeId> {
+    if let InfoQuery::ReplayLsn(node, _) = info_query {
         return vec![*node];
     }
     let cluster = ClusterView::snapshot(&context.segment, &context.config);

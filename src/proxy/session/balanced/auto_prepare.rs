@@ -6,7 +6,7 @@
 //!
 //! The client gets nothing until the whole result is there. After an error, a notice or a changed setting, the result is
 //! dropped, and the server gets the original text. Only reads without side effects are prepared, so the first run leaves no
-//! trace. A read runs as an `attempt`, unless it has joined a batch while it waited for a connection.
+//! trace. A read runs as an `plan_generation`, unless it has joined a batch while it waited for a connection.
 //!
 //! The original also runs if the plan may have chosen the rows of the answer (`catalog::row_choice`).
 //!
@@ -23,22 +23,22 @@ use std::rc::Rc;
 use foldhash::fast::FixedState;
 
 use super::Balanced;
-use super::attempt::begins_now;
 use super::decode::Decoded;
 use super::held::Form;
-use super::slow_attempt::MIN_LIMIT;
+use super::slow_speculation::MIN_LIMIT;
+use super::speculation::begins_now;
 use crate::pool::{ServerConn, shared_name};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
-use crate::session::node_choice::obstacle_of_preparation;
+use crate::session::node_choice::unprepared_reason;
 use crate::session::prepared::Prepared;
 use base::types::PoolSlot;
 use base::wire::single_execution::SingleExecution;
 use base::wire::{backend, frontend};
 use routing::catalog::Effects;
 use routing::catalog::effects::Via;
-use routing::statement::plans::{CachedPlan, PlanCache};
 use routing::statement::prepared_form::PreparedForm;
+use routing::statement::route_cache::{RouteCache, RouteEntry};
 use sql::{FinalLimit, Kind, ParsedQuery, has_time_keyword};
 use state::shm::Unprepared;
 
@@ -117,14 +117,14 @@ fn put_kept_statement(
 impl Balanced {
     /// Returns why the next execution of a text that was just routed is not prepared, whichever messages bring it.
     #[inline(always)]
-    pub(super) fn obstacle_of_text(
+    pub(super) fn unprepared_reason_of_text(
         &self,
         ctx: &Ctx<'_>,
         query: &ParsedQuery,
         text: &[u8],
     ) -> Option<Unprepared> {
-        match ctx.client.plan_of(query) {
-            Some(plan) => obstacle_of_preparation(ctx, &self.core, plan, (query, text)),
+        match ctx.client.route_entry_of(query) {
+            Some(entry) => unprepared_reason(ctx, &self.core, entry, (query, text)),
             None if ctx.config.auto_prepare => Some(Unprepared::Statement),
             None => Some(Unprepared::Configuration),
         }
@@ -136,9 +136,9 @@ impl Balanced {
         if !ctx.config.auto_prepare || request.query.single().is_none_or(|it| it.kind != Kind::Select) {
             return false;
         }
-        let plan = self.core.state.plan(ctx, &request.query);
+        let entry = self.core.state.route_entry(ctx, &request.query);
         matches!(
-            obstacle_of_preparation(ctx, &self.core, &plan, (&request.query, request.text())),
+            unprepared_reason(ctx, &self.core, &entry, (&request.query, request.text())),
             None | Some(Unprepared::Measuring)
         )
     }
@@ -148,7 +148,7 @@ impl Balanced {
         &self,
         ctx: &mut Ctx<'_>,
         slot: PoolSlot,
-        plan: &CachedPlan,
+        entry: &RouteEntry,
         query: &ParsedQuery,
         read: Read<'_>,
         out: &mut Vec<u8>,
@@ -166,16 +166,16 @@ impl Balanced {
             return Err(Unprepared::Unbounded);
         }
         let is_forced = ctx.config.debug_batches;
-        // The RELEASE behind a read that may have to be cancelled needs a round trip of its own (`slow_attempt.rs`).
+        // The RELEASE behind a read that may have to be cancelled needs a round trip of its own (`slow_speculation.rs`).
         let needs_round_trip = self.core.state.transaction().is_some()
-            && !plan.effects.is_bounded_by_keys
+            && !entry.effects.is_bounded_by_keys
             && !begins_now(connection);
-        if needs_round_trip && !is_forced && !plan.preparation.borrow().may_repay(round_trip) {
+        if needs_round_trip && !is_forced && !entry.preparation.borrow().may_repay(round_trip) {
             return Err(Unprepared::Unbounded);
         }
         let literals = ctx.shared.scratch.messages_mut();
-        let form = read.form(&mut ctx.shared.plans, plan, is_forced, literals);
-        let mut preparation = plan.preparation.borrow_mut();
+        let form = read.form(&mut ctx.shared.route_cache, entry, is_forced, literals);
+        let mut preparation = entry.preparation.borrow_mut();
         let Some(form) = form else { return Err(preparation.note_unfit(Unprepared::Text)) };
         let limit = if allows_ties { Some(u64::MAX) } else { read.limit(&form) };
         let Some(limit) = limit else {
@@ -185,7 +185,8 @@ impl Balanced {
         let has_guard = read.request.is_some_and(needs_guard);
         // A guard covers only a statement that was parsed together with it, so that one has an ID of its own.
         let settings = if has_guard { !settings } else { settings };
-        let id = statement_id(&form, settings, Some(preparation.attempt()), ctx.shared.clock.unix_now);
+        let id =
+            statement_id(&form, settings, Some(preparation.plan_generation()), ctx.shared.clock.unix_now);
         let parameters = read.request.map_or(&**literals, |it| it.bind_parameters());
         let values = FixedState::with_seed(id).hash_one(parameters);
         if !is_forced && preparation.avoids(values) {
@@ -203,16 +204,16 @@ impl Balanced {
             }
             if has_guard {
                 // The guard covers tables, but no functions of users.
-                let guard = guard_of(&plan.effects).filter(|_| plan.effects.user_function().is_none());
+                let guard = guard_of(&entry.effects).filter(|_| entry.effects.user_function().is_none());
                 let Some(guard) = guard else { return Err(Unprepared::Protocol) };
-                let bytes = plan_bytes(&plan.effects, &form.text) / 4;
+                let bytes = plan_bytes(&entry.effects, &form.text) / 4;
                 put_kept_statement(connection, !id, (guard.as_bytes(), &[]), bytes, out);
             }
             put_kept_statement(
                 connection,
                 id,
                 (&form.text, &form.types),
-                plan_bytes(&plan.effects, &form.text),
+                plan_bytes(&entry.effects, &form.text),
                 out,
             );
         }
@@ -235,20 +236,20 @@ impl Balanced {
         &self,
         ctx: &mut Ctx<'_>,
         slot: PoolSlot,
-        plan: &CachedPlan,
+        entry: &RouteEntry,
         parse: &frontend::Parse<'_>,
         out: &mut Vec<u8>,
     ) -> Result<Substitute, Unprepared> {
         let settings = self.core.settings_id().ok_or(Unprepared::Session)?;
         let read = Read { text: parse.text, types: parse.types_raw, request: None };
-        let form = read.parsed_form(&mut ctx.shared.plans, plan).ok_or(Unprepared::Text)?;
+        let form = read.parsed_form(&mut ctx.shared.route_cache, entry).ok_or(Unprepared::Text)?;
         let id = statement_id(&form, settings, None, ctx.shared.clock.unix_now);
         let connection = ctx.pool.held(slot);
         let ids = [!id, id];
         let is_new = ids.iter().any(|id| connection.shared_statements.get(id).is_none());
         if is_new {
-            let guard = guard_of(&plan.effects).ok_or(Unprepared::Text)?;
-            let bytes = plan_bytes(&plan.effects, read.text);
+            let guard = guard_of(&entry.effects).ok_or(Unprepared::Text)?;
+            let bytes = plan_bytes(&entry.effects, read.text);
             put_kept_statement(connection, !id, (guard.as_bytes(), &[]), bytes / 4, out);
             put_kept_statement(connection, id, (read.text, read.types), bytes / 2, out);
         }
@@ -300,7 +301,7 @@ impl Balanced {
             && self.cached_route(ctx, query).is_none()
         {
             self.core.state.await_facts(ctx, &self.core.requests, query)?;
-            // Called only to fill the cache of routes; `plan` chooses the node later.
+            // Called only to fill the cache of routes; `entry` chooses the node later.
             self.chooser.route_statement(ctx, &mut self.core, query, text);
         }
         Ok(())
@@ -312,24 +313,27 @@ impl Read<'_> {
     #[inline(always)]
     fn form(
         &self,
-        plans: &mut PlanCache,
-        plan: &CachedPlan,
+        route_cache: &mut RouteCache,
+        entry: &RouteEntry,
         is_forced: bool,
         parameters: &mut Vec<u8>,
     ) -> Option<Rc<PreparedForm>> {
         if self.request.is_some() {
-            return self.parsed_form(plans, plan);
+            return self.parsed_form(route_cache, entry);
         }
-        plan.find_form(|form| form.fits_query(self.text, parameters)).or_else(|| {
-            let varies = |index, value| plan.preparation.borrow_mut().note_value(index, value) || is_forced;
-            Some(plans.add_form(plan, PreparedForm::of_query(self.text, &plan.effects, varies, parameters)?))
+        entry.find_form(|form| form.fits_query(self.text, parameters)).or_else(|| {
+            let varies = |index, value| entry.preparation.borrow_mut().note_value(index, value) || is_forced;
+            Some(
+                route_cache
+                    .add_form(entry, PreparedForm::of_query(self.text, &entry.effects, varies, parameters)?),
+            )
         })
     }
 
     /// Returns the prepared form of a Parse message.
-    fn parsed_form(&self, plans: &mut PlanCache, plan: &CachedPlan) -> Option<Rc<PreparedForm>> {
-        plan.find_form(|form| form.fits_parse(self.text, self.types)).or_else(|| {
-            Some(plans.add_form(plan, PreparedForm::of_parse(self.text, self.types, &plan.effects)?))
+    fn parsed_form(&self, route_cache: &mut RouteCache, entry: &RouteEntry) -> Option<Rc<PreparedForm>> {
+        entry.find_form(|form| form.fits_parse(self.text, self.types)).or_else(|| {
+            Some(route_cache.add_form(entry, PreparedForm::of_parse(self.text, self.types, &entry.effects)?))
         })
     }
 
@@ -348,11 +352,11 @@ impl Read<'_> {
     }
 }
 
-/// Returns the ID of a kept statement. `attempt`: its number, or `None` for a description.
+/// Returns the ID of a kept statement. `plan_generation`: its number, or `None` for a description.
 ///
 /// A new attempt or the next period of `MAX_AGE` changes the ID, so the statement is prepared again without any timer.
 #[inline(always)]
-fn statement_id(form: &PreparedForm, settings: u64, attempt: Option<u32>, unix_now: u64) -> u64 {
+fn statement_id(form: &PreparedForm, settings: u64, plan_generation: Option<u32>, unix_now: u64) -> u64 {
     // The first two parts are secret hashes already, so no client can aim at a collision.
-    FixedState::default().hash_one((form.hash, settings, attempt, unix_now / MAX_AGE))
+    FixedState::default().hash_one((form.hash, settings, plan_generation, unix_now / MAX_AGE))
 }

@@ -14,13 +14,13 @@ use super::Balanced;
 use super::auto_prepare::{Read, Substitute};
 use super::decode::{Decoded, Protocol};
 use super::held::{Form, HeldRead};
-use super::plan::{Messages, Plan};
-use super::slow_attempt::MIN_LIMIT_IN_BATCH;
+use super::route::{Messages, ResolvedRoute};
+use super::slow_speculation::MIN_LIMIT_IN_BATCH;
 use crate::pool::{BatchOffer, OutstandingRequest, ServerConn, is_shared_name};
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::session::core::requests::StatementKind;
 use crate::session::core::state::ServerState;
-use crate::session::node_choice::{obstacle_of_session, obstacle_of_statement};
+use crate::session::node_choice::{unbatched_reason_of_session, unbatched_reason_of_statement};
 use crate::session::prepared::{CUSTOM_PLANS, Prepared};
 use crate::session::statements::{PlanScope, StatementCopy, find_copy, put_with_shared_name, scope_of_bind};
 use crate::session::worker::discard_measurement;
@@ -30,12 +30,12 @@ use base::wire::single_execution::SingleExecution;
 use base::wire::{frame, frontend};
 use routing::route::WriteKind;
 use routing::route::adaptive::RunningStatement;
-use routing::statement::plans::CachedPlan;
 use routing::statement::preparation::Wait;
+use routing::statement::route_cache::RouteEntry;
 use routing::statement::stalls::Stalls;
 use sql::ParsedQuery;
 use state::config::LogBackendMessages;
-use state::shm::{BatchObstacle, SessionCount, SessionStatus, StatementCount, Unprepared};
+use state::shm::{SessionCount, SessionStatus, StatementCount, Unbatched, Unprepared};
 
 /// A statement in a batch.
 pub(crate) struct BatchedStatement {
@@ -84,8 +84,8 @@ impl BatchedStatement {
         self.measurement
     }
 
-    pub(crate) fn plan(&self) -> &CachedPlan {
-        &self.read.plan
+    pub(crate) fn route_entry(&self) -> &RouteEntry {
+        &self.read.entry
     }
 }
 
@@ -107,36 +107,37 @@ pub(crate) struct BatchBuilder {
 
 impl Balanced {
     /// Returns why the session must run its statements alone now, whatever their tables and functions are.
-    fn obstacle_of_session(&self, ctx: &Ctx<'_>) -> Option<BatchObstacle> {
+    fn unbatched_reason_of_session(&self, ctx: &Ctx<'_>) -> Option<Unbatched> {
         let is_special = self.channels.used().is_some()
             || self.core.requests.is_replaying()
             || ctx.shared.rules.is_limited(ctx.client.slot());
-        obstacle_of_session(ctx, &self.core.state).or(is_special.then_some(BatchObstacle::Session))
+        unbatched_reason_of_session(ctx, &self.core.state).or(is_special.then_some(Unbatched::Session))
     }
 
     /// Counts why a statement that has waited for a connection runs alone.
     #[inline(never)]
     pub(super) fn count_unbatched(&mut self, ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8]) {
-        let obstacle =
-            self.obstacle_of_session(ctx).or_else(|| obstacle_of_statement(ctx, &self.core, query, text));
-        let otherwise = if ctx.client.plan_of(query).is_some_and(|plan| plan.awaits_batches()) {
-            BatchObstacle::History
+        let reason = self
+            .unbatched_reason_of_session(ctx)
+            .or_else(|| unbatched_reason_of_statement(ctx, &self.core, query, text));
+        let otherwise = if ctx.client.route_entry_of(query).is_some_and(|entry| entry.awaits_batches()) {
+            Unbatched::History
         } else if self.core.requests.unanswered_messages() > 0 {
-            BatchObstacle::Protocol
+            Unbatched::Protocol
         } else {
-            BatchObstacle::NoPartner
+            Unbatched::NoPartner
         };
-        let obstacle = obstacle.unwrap_or(otherwise);
-        ctx.shared.segment.routing.count_obstacle(ctx.shared.worker, obstacle);
+        let reason = reason.unwrap_or(otherwise);
+        ctx.shared.segment.routing.count_unbatched(ctx.shared.worker, reason);
         if let Some(statement) = ctx.tracked_statement(query, text) {
-            statement.slot().add(StatementCount::Obstacle(obstacle), 1);
+            statement.slot().add(StatementCount::Unbatched(reason), 1);
         }
     }
 
     /// True if the statement may run in a batch. `text`: only for a simple query.
     pub(super) fn may_join_batch(&self, ctx: &Ctx<'_>, query: &ParsedQuery, text: Option<&[u8]>) -> bool {
-        ctx.client.plan_of(query).is_some_and(|plan| plan.batch_group().is_ok())
-            && self.obstacle_of_session(ctx).is_none()
+        ctx.client.route_entry_of(query).is_some_and(|entry| entry.batch_group().is_ok())
+            && self.unbatched_reason_of_session(ctx).is_none()
             && text.is_none_or(|text| can_share_message(text, &self.core.state))
     }
 
@@ -151,10 +152,10 @@ impl Balanced {
             && request.messages.len() <= MAX_SHORT_MESSAGE
             && request.execution().is_none_or(|it| !it.describes_statement)
             && self.may_join_batch(ctx, &request.query, text)
-            && let Some(plan) = ctx.client.last_plan()
+            && let Some(entry) = ctx.client.last_route_entry()
         {
             let read = BatchOffer {
-                plan: Rc::clone(plan),
+                entry: Rc::clone(entry),
                 is_simple: text.is_some(),
                 application_name: ctx.client.shared_application_name(),
             };
@@ -211,8 +212,8 @@ impl Balanced {
             }
             _ => return None,
         };
-        let plan = self.admit_read(ctx, batch.pool_slot, query, request.text(), messages)?;
-        batch.admit(&plan, request.is_simple())?;
+        let entry = self.admit_read(ctx, batch.pool_slot, query, request.text(), messages)?;
+        batch.admit(&entry, request.is_simple())?;
         let read = if let Protocol::Known(execution, prepared) = &request.protocol {
             let (form, substitute) = self.add_execution(
                 ctx,
@@ -221,7 +222,7 @@ impl Balanced {
                 execution,
                 input.get(..execution.length_without_sync())?,
             )?;
-            HeldRead { plan, prepared: Some(Rc::clone(prepared)), form, substitute }
+            HeldRead { entry, prepared: Some(Rc::clone(prepared)), form, substitute }
         } else {
             let substitute = self.put_substitute(
                 ctx,
@@ -230,7 +231,7 @@ impl Balanced {
                 Read { text: request.text(), types: &[], request: None },
             );
             batch.add_simple(request.text(), substitute.is_some());
-            HeldRead { plan, prepared: None, form: Form::Simple, substitute }
+            HeldRead { entry, prepared: None, form: Form::Simple, substitute }
         };
         // A batch occupies one server process, so load balancing measures it as one statement.
         let mut measurement = None;
@@ -318,19 +319,20 @@ impl Balanced {
         read: Read<'_>,
     ) -> Option<Substitute> {
         let is_hurried = self.time_limit(ctx.pool.held(batch.pool_slot)) < MIN_LIMIT_IN_BATCH;
-        let obstacle =
-            self.obstacle_of_text(ctx, query, read.text).or(is_hurried.then_some(Unprepared::Unbounded));
+        let reason = self
+            .unprepared_reason_of_text(ctx, query, read.text)
+            .or(is_hurried.then_some(Unprepared::Unbounded));
         // A batch is one text if its first read is not prepared.
-        ctx.client.note_unprepared(obstacle.or(Some(Unprepared::Pipeline)));
-        if obstacle.is_some() || batch.is_one_text() {
+        ctx.client.note_unprepared(reason.or(Some(Unprepared::Pipeline)));
+        if reason.is_some() || batch.is_one_text() {
             return None;
         }
         if !std::mem::replace(&mut batch.is_renewed, true) {
             ctx.renew_kept_statements();
             batch.add_closes(ctx.pool.held(batch.pool_slot));
         }
-        let plan = Rc::clone(ctx.client.plan_of(query)?);
-        self.put_prepared(ctx, batch.pool_slot, &plan, query, read, &mut batch.out)
+        let entry = Rc::clone(ctx.client.route_entry_of(query)?);
+        self.put_prepared(ctx, batch.pool_slot, &entry, query, read, &mut batch.out)
             .map_err(|reason| ctx.client.note_unprepared(Some(reason)))
             .ok()
     }
@@ -363,7 +365,12 @@ impl Balanced {
         };
         // The request is recorded only now, from begin to finish, so an abandoned batch leaves nothing to undo.
         self.begin_request(ctx, None);
-        self.begin_statement(ctx, Plan { node, write: WriteKind::No, is_plain: true }, &member.query, text);
+        self.begin_statement(
+            ctx,
+            ResolvedRoute { node, write: WriteKind::No, is_plain: true },
+            &member.query,
+            text,
+        );
         let mut call = ctx.begin_call(&member.query, text, Some((node, self.chooser.rule())));
         if let Some(call) = &mut call {
             call.add(StatementCount::Batched, 1);
@@ -464,8 +471,8 @@ impl Balanced {
 
 impl BatchBuilder {
     /// Returns `None` if a read differs from the first one in its group or protocol.
-    fn admit(&mut self, plan: &CachedPlan, is_simple: bool) -> Option<()> {
-        let group = plan.batch_group().ok()?;
+    fn admit(&mut self, entry: &RouteEntry, is_simple: bool) -> Option<()> {
+        let group = entry.batch_group().ok()?;
         (*self.group.get_or_insert((group, is_simple)) == (group, is_simple)).then_some(())
     }
 

@@ -16,7 +16,7 @@
 use std::time::{Duration, Instant};
 
 use super::Balanced;
-use super::slow_attempt::{POLL_INTERVAL, ask_for_lock_waits};
+use super::slow_speculation::{POLL_INTERVAL, query_lock_waits};
 use crate::session::client::Ctx;
 use crate::session::failover::leave_blocked_standby;
 use crate::session::handler::Handler;
@@ -86,10 +86,10 @@ impl Balanced {
         } else {
             ctx.shared.lock_waits.state_of(node, ctx.pool.held(slot).pid, due, now)
         };
-        if state == LockState::Unasked {
-            ask_for_lock_waits(ctx, node);
+        if state == LockState::NotQueried {
+            query_lock_waits(ctx, node);
         }
-        if matches!(state, LockState::Unasked | LockState::Pending) {
+        if matches!(state, LockState::NotQueried | LockState::Pending) {
             self.overdue_read = Some(read);
             return ctx.shared.limit_schedule.check_at(due.max(now + POLL_INTERVAL));
         }

@@ -13,7 +13,7 @@ use crate::session::statements::{Imitation, define_statement};
 use base::types::NodeId;
 use base::wire::backend::response_rows;
 use base::wire::frontend;
-use routing::route::{Question, WriteKind};
+use routing::route::{InfoQuery, WriteKind};
 use sql::{Kind, has_time_keyword};
 use state::shm::StatementCount;
 
@@ -55,11 +55,11 @@ impl Balanced {
             // A standby's result is reusable only if the standby has the last writes to its tables, so find that out first.
             Lookup::Miss(key, table_slots) => {
                 let class = ctx.shared.class(query, text);
-                match self.chooser.standby_position_question(ctx, &self.core, &table_slots, class) {
-                    Some(Question::ReplayLsn(node, _)) if self.fails_to_connect(ctx, node) => {
+                match self.chooser.request_proof_for_cache(ctx, &self.core, &table_slots, class) {
+                    Some(InfoQuery::ReplayLsn(node, _)) if self.fails_to_connect(ctx, node) => {
                         self.chooser.read_elsewhere(ctx, &mut self.core, node);
                     }
-                    Some(question) => return Err(question.into()),
+                    Some(info_query) => return Err(info_query.into()),
                     None => {}
                 }
                 self.cache.begin_recording(ctx, &self.core.state, key, table_slots);
@@ -109,10 +109,10 @@ impl Balanced {
         report_hit(ctx, request.text());
         let mut keeps_portal = false;
         if self.core.state.transaction().is_some() {
-            let plan = self.core.state.plan(ctx, &request.query);
+            let entry = self.core.state.route_entry(ctx, &request.query);
             // A comment can force any function into the cache, and nothing tracks what a hidden read changes.
-            keeps_portal = plan.is_repeatable && plan.is_proven_read;
-            let commit = plan.required_commit(&ctx.shared.segment, || ctx.client.key().dbname());
+            keeps_portal = entry.is_repeatable && entry.is_proven_read;
+            let commit = entry.required_commit(&ctx.shared.segment, || ctx.client.key().dbname());
             self.core.state.note_cached_read(commit);
             self.core.state.drop_unnamed_portal();
             self.core.requests.count_idle_in_transaction(ctx);

@@ -2,7 +2,9 @@
 
 use super::Balanced;
 use crate::session::client::Ctx;
-use crate::session::code::{ask_server_later, check_left_state, has_tables_to_offer, watch_temporary_tables};
+use crate::session::code::{
+    check_left_state, has_tables_to_offer, query_server_later, watch_temporary_tables,
+};
 use crate::session::core::servers::{AttachedServer, LostConnection, is_in_use};
 use crate::session::failover::{can_repeat, lost_state, on_transaction_lost, prepare_to_leave};
 use crate::session::halt::{ErrorReply, WaitFor};
@@ -116,7 +118,7 @@ impl Balanced {
             {
                 // Unknown code has run on the connection, so check for session state before closing it. This function runs
                 // again after the response.
-                ask_server_later(&mut self.core, node, "");
+                query_server_later(&mut self.core, node, "");
                 check_left_state(ctx, &mut self.core);
             } else if !ctx.client.is_closed() {
                 self.drop_node(ctx, node, "its connections are being replaced", true);

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use super::plan::{Messages, Plan, recovery_sql};
+use super::route::{Messages, ResolvedRoute, recovery_sql};
 use crate::pool::{InternalQuery, Leftover, PlanUse};
 use crate::session::client::{Ctx, log_internal};
 use crate::session::halt::{Halt, WaitFor};
@@ -18,11 +18,11 @@ impl Balanced {
     pub(super) fn plan_use(
         &mut self,
         ctx: &mut Ctx<'_>,
-        plan: Plan,
+        route: ResolvedRoute,
         query: &ParsedQuery,
         messages: Messages,
     ) -> Option<PlanUse> {
-        let facts = self.facts_of(ctx, plan, query);
+        let facts = self.facts_of(ctx, route, query);
         self.core.state.note_built_in_settings(&facts.effects);
         self.plan_use_with(ctx, query, &facts.effects, messages)
     }

@@ -21,7 +21,7 @@ use crate::session::transaction::{roll_back_aborted, savepoint_loss_error};
 use crate::session::worker::{WorkerState, WorkerTask};
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::TxStatus;
-use routing::route::Question;
+use routing::route::InfoQuery;
 use state::view::ClusterView;
 
 /// What the shared listening connection tells a session, or needs from it.
@@ -66,7 +66,7 @@ impl Balanced {
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
         self.sequences.used().is_some_and(|it| it.is_holding())
             || self.core.requests.described_sync_group().is_some()
-            || self.attempt.is_some()
+            || self.speculation.is_some()
             || self.overdue_read.is_some()
             || has_tables_to_offer(&self.core)
             || (self.limits.is_limited()
@@ -88,14 +88,14 @@ impl Balanced {
             }
             SessionEvent::CancelledByOperator => self.core.requests.note_own_cancel(&ctx.routes),
             SessionEvent::CancelBegun => {
-                if let Some(attempt) = self.attempt.as_mut() {
-                    attempt.note_cancel();
+                if let Some(speculation) = self.speculation.as_mut() {
+                    speculation.note_cancel();
                 }
                 self.core.requests.begin_cancel();
             }
             SessionEvent::CancelDone => {
                 self.limits.on_statement_cancelled(ctx, &mut self.core.requests, self.core.state.status());
-                self.on_attempt_cancel_done(ctx);
+                self.on_speculation_cancel_done(ctx);
             }
             SessionEvent::Fetched(name, value) => on_fetched(ctx, &name, value),
             SessionEvent::CommandDone(number, result) => on_command_done(ctx, number, result),
@@ -103,7 +103,7 @@ impl Balanced {
                 self.check_time_limits(ctx);
                 if !ctx.client.is_closed() {
                     self.end_described_sync_group(ctx);
-                    self.check_slow_attempt(ctx);
+                    self.check_slow_speculation(ctx);
                     self.check_overdue_read(ctx);
                     watch_temporary_tables(ctx, &mut self.core);
                 }
@@ -167,26 +167,26 @@ impl Balanced {
     /// Passes the result of an internal query to the component that has asked for it.
     pub(super) fn on_answer(&mut self, ctx: &mut Ctx<'_>, answer: Option<CatalogAnswer>) {
         match answer {
-            Some(CatalogAnswer::Value(Question::SessionState(node, asked), value, _)) => {
-                on_found_state(ctx, &mut self.core, node, &asked, &value)
+            Some(CatalogAnswer::Value(InfoQuery::SessionState(node, requested), value, _)) => {
+                on_found_state(ctx, &mut self.core, node, &requested, &value)
             }
-            Some(CatalogAnswer::Value(Question::OwnSequences(_), value, _)) => {
+            Some(CatalogAnswer::Value(InfoQuery::OwnSequences(_), value, _)) => {
                 self.sequences.on_proof(&value)
             }
-            Some(CatalogAnswer::Value(Question::SequenceValues(asked), value, _)) => {
-                self.on_sequence_values(ctx, &asked, &value)
+            Some(CatalogAnswer::Value(InfoQuery::SequenceValues(requested), value, _)) => {
+                self.on_sequence_values(ctx, &requested, &value)
             }
-            Some(CatalogAnswer::Value(Question::SignalRights { .. }, value, _)) => {
+            Some(CatalogAnswer::Value(InfoQuery::SignalRights { .. }, value, _)) => {
                 self.on_signal_rights(ctx, &value)
             }
-            Some(CatalogAnswer::Value(Question::Settings(_), value, _)) => {
+            Some(CatalogAnswer::Value(InfoQuery::Settings(_), value, _)) => {
                 self.cache.on_settings(ctx, &self.core.state, &value)
             }
-            Some(CatalogAnswer::Value(Question::InRecovery(node), value, _)) => {
+            Some(CatalogAnswer::Value(InfoQuery::InRecovery(node), value, _)) => {
                 self.failover.on_node_role(ctx, &self.core.servers, node, &value)
             }
-            Some(CatalogAnswer::Value(question, value, commits)) => {
-                self.chooser.on_position(ctx, &mut self.core, &question, &value, commits)
+            Some(CatalogAnswer::Value(info_query, value, commits)) => {
+                self.chooser.on_position(ctx, &mut self.core, &info_query, &value, commits)
             }
             Some(CatalogAnswer::Columns(..)) | None => {}
         }

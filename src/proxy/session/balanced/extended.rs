@@ -4,14 +4,14 @@
 //! necessary: pgbalancer first ends it on the standby with a Sync of its own. Groups are pipelined as long as they go to the
 //! same node and change nothing that routing depends on.
 //!
-//! This file forwards message by message what `way.rs` does not take as a unit.
+//! This file forwards message by message what `execution_path.rs` does not take as a unit.
 //! Parse and Bind choose a node; Execute follows its portal.
 
 use std::rc::Rc;
 
 use super::Balanced;
 use super::decode::read_description;
-use super::plan::{Messages, Plan};
+use super::route::{Messages, ResolvedRoute};
 use crate::pool::{OutstandingRequest, Reply, shared_name};
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names};
 use crate::session::code::note_suspended_portal;
@@ -125,7 +125,8 @@ impl Balanced {
         }
         let executes = SingleExecution::read(rest).is_some();
         if executes || read_description(rest).is_some() {
-            let Plan { node, .. } = self.plan(ctx, query, text, Messages::SingleExecution)?;
+            let ResolvedRoute { node, .. } =
+                self.resolve_route(ctx, query, text, Messages::SingleExecution)?;
             if self.core.is_repeating_settings(ctx, node) {
                 if executes {
                     self.core.show_repeated_settings(ctx, node, query);
@@ -196,9 +197,9 @@ impl Balanced {
         }
         let mut shared_id = None;
         if let Some(prepared) = &prepared {
-            // Some routes of a Bind do not pass `plan`.
-            let plan = Plan { node, write, is_plain: false };
-            if let Some(statement) = self.plan_use(ctx, plan, prepared.query(), Messages::PartOfSyncGroup) {
+            // Some routes of a Bind do not pass `route`.
+            let route = ResolvedRoute { node, write, is_plain: false };
+            if let Some(statement) = self.plan_use(ctx, route, prepared.query(), Messages::PartOfSyncGroup) {
                 self.discard_foreign_plans(ctx, node, prepared.query(), &statement)?;
             }
             let count = || frontend::bind(body).ok().map(|bind| bind.parameter_count);
@@ -371,7 +372,7 @@ impl Balanced {
         {
             self.begin_statement(
                 ctx,
-                Plan { node, write: portal.write(), is_plain: false },
+                ResolvedRoute { node, write: portal.write(), is_plain: false },
                 portal.bound().unwrap_or(prepared.query()),
                 prepared.text(),
             );
@@ -408,7 +409,7 @@ impl Balanced {
 
     /// Records why a statement is not prepared, and whether later reads of its sync group may be.
     fn note_stepwise_execution(&mut self, ctx: &mut Ctx<'_>, prepared: &Prepared, portal: &[u8]) {
-        if ctx.client.plan_of(prepared.query()).is_none_or(|plan| plan.batch_group().is_err()) {
+        if ctx.client.route_entry_of(prepared.query()).is_none_or(|entry| entry.batch_group().is_err()) {
             self.core.requests.note_dependent_statement();
         }
         let scope = plan_scope(ctx, &self.core, prepared);
@@ -417,8 +418,9 @@ impl Balanced {
         }
         let of_messages = if portal.is_empty() { Unprepared::Pipeline } else { Unprepared::Protocol };
         // `on_request` may have found a reason in the values.
-        let reason =
-            self.obstacle_of_text(ctx, prepared.query(), prepared.text()).or(ctx.client.unprepared());
+        let reason = self
+            .unprepared_reason_of_text(ctx, prepared.query(), prepared.text())
+            .or(ctx.client.unprepared());
         let cause = cause_of_planning(ctx, prepared, scope, reason.unwrap_or(of_messages));
         ctx.client.note_unprepared(Some(cause));
     }
@@ -601,7 +603,8 @@ impl Balanced {
         if self.core.requests.must_wait_for_effects() {
             return Err(WaitFor::Responses.into());
         }
-        let Plan { node, write, .. } = self.plan(ctx, query, text, Messages::PartOfSyncGroup)?;
+        let ResolvedRoute { node, write, .. } =
+            self.resolve_route(ctx, query, text, Messages::PartOfSyncGroup)?;
         self.set_sync_group_node(ctx, Some(node)).map(|node| (node, write))
     }
 

@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 use super::Balanced;
 use super::decode::{Decoded, Protocol};
-use super::plan::{Messages, Plan};
-use super::way::Routed;
+use super::execution_path::Routed;
+use super::route::{Messages, ResolvedRoute};
 use crate::pool::{CopyUse, OutstandingRequest, Reply};
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::session::code::note_suspended_portal;
@@ -66,28 +66,28 @@ impl Balanced {
 
     #[inline(always)]
     fn forward_query(&mut self, ctx: &mut Ctx<'_>, request: &Decoded<'_>, routed: Routed) -> Step {
-        let plan = routed.plan;
+        let route = routed.route;
         let query = &request.query;
         // The text may need a rewrite: saved values replace `lastval()` and `currval()`, or added statements restore
         // settings.
         let with_values = self.with_saved_sequences(ctx, query, request.text());
         ctx.may_wait_here()?;
-        let restoring = if plan.is_plain {
+        let restoring = if route.is_plain {
             None
         } else {
-            self.with_restored_settings(ctx, plan.node, query, request.text())?
+            self.with_restored_settings(ctx, route.node, query, request.text())?
         };
         if self.core.requests.sync_group_node().is_none() {
-            self.begin_request(ctx, Some(plan.node));
-        } else if !self.join_sync_group(ctx, plan.node)? {
+            self.begin_request(ctx, Some(route.node));
+        } else if !self.join_sync_group(ctx, route.node)? {
             return Ok(request.messages.len());
         }
 
         // From here on nothing may wait: a retry would count and send the statement twice.
-        if !plan.is_plain {
-            self.core.show_repeated_settings(ctx, plan.node, query);
+        if !route.is_plain {
+            self.core.show_repeated_settings(ctx, route.node, query);
         }
-        self.record_query(ctx, request, plan);
+        self.record_query(ctx, request, route);
         if let Some(pid) = routed.signaled_pid {
             self.core.requests.note_signaled_process(pid);
         }
@@ -98,13 +98,13 @@ impl Balanced {
             let mut out = Vec::new();
             frontend::put_query(&mut out, &text);
             self.core.requests.note_sent(request.messages);
-            self.core.servers.connection(ctx.pool, plan.node).send(
+            self.core.servers.connection(ctx.pool, route.node).send(
                 ctx.wire,
                 &out,
                 [OutstandingRequest::Query],
             );
         } else {
-            self.core.forward(ctx, plan.node, request.messages, OutstandingRequest::Query);
+            self.core.forward(ctx, route.node, request.messages, OutstandingRequest::Query);
         }
         self.close_request(&OutstandingRequest::Query);
         Ok(request.messages.len())
@@ -120,13 +120,13 @@ impl Balanced {
         prepared: &Prepared,
         routed: Routed,
     ) -> Option<StatementCopy> {
-        if !routed.plan.is_plain || !self.core.requests.is_all_answered() {
+        if !routed.route.is_plain || !self.core.requests.is_all_answered() {
             return None;
         }
         if execution.parse.is_some() {
             return Some(StatementCopy::OF_REQUEST);
         }
-        let backend = self.core.servers.connection(ctx.pool, routed.plan.node);
+        let backend = self.core.servers.connection(ctx.pool, routed.route.node);
         let values = execution.bind_parameters();
         let copy = if routed.scope == PlanScope::Shared {
             find_copy(&self.core, backend, prepared, values)
@@ -140,7 +140,7 @@ impl Balanced {
         // request may follow it.
         let can_be_rejected = request.is_last()
             && (self.core.state.transaction().is_some()
-                || self.facts_of(ctx, routed.plan, &request.query).is_proven_read);
+                || self.facts_of(ctx, routed.route, &request.query).is_proven_read);
         let may_travel = prepared.types().is_none_or(|types| {
             let has_all_values = types
                 .parameter_count()
@@ -161,7 +161,7 @@ impl Balanced {
         routed: Routed,
         copy: StatementCopy,
     ) {
-        let node = routed.plan.node;
+        let node = routed.route.node;
         if !copy.exists() {
             send_copy(ctx, &self.core, node, prepared, copy.shared_id(), CopyUse::Follows);
         }
@@ -169,7 +169,7 @@ impl Balanced {
             close_after_use(ctx, &self.core, node, prepared);
         }
         self.begin_request(ctx, Some(node));
-        self.record_execution(ctx, messages, execution, prepared, routed.plan);
+        self.record_execution(ctx, messages, execution, prepared, routed.route);
         self.core.requests.note_sent(messages);
         let sync = OutstandingRequest::Sync { reply: Reply::Forward };
         self.close_request(&sync);
@@ -197,10 +197,10 @@ impl Balanced {
 
     /// Adds a simple query to the open request.
     #[inline(always)]
-    pub(super) fn record_query(&mut self, ctx: &mut Ctx<'_>, request: &Decoded<'_>, plan: Plan) {
+    pub(super) fn record_query(&mut self, ctx: &mut Ctx<'_>, request: &Decoded<'_>, route: ResolvedRoute) {
         // In PostgreSQL, a simple query drops the unnamed prepared statement.
-        forget_statement(ctx, &mut self.core, plan.node, b"");
-        self.begin_simple_statement(ctx, plan, Rc::clone(&request.query), request.text());
+        forget_statement(ctx, &mut self.core, route.node, b"");
+        self.begin_simple_statement(ctx, route, Rc::clone(&request.query), request.text());
     }
 
     /// Adds an execution to the open request.
@@ -211,29 +211,29 @@ impl Balanced {
         messages: &[u8],
         execution: &SingleExecution<'_>,
         prepared: &Rc<Prepared>,
-        plan: Plan,
+        route: ResolvedRoute,
     ) {
         if !execution.statement.is_empty() {
             ctx.client.count(SessionCount::Binds, 1);
         }
         if self.core.state.transaction().is_some() || !execution.has_sync {
             // The portal outlives these messages, and the client may execute it again.
-            let portal = Portal::new(Some(plan.node), Some(Rc::clone(prepared)), plan.write, None);
+            let portal = Portal::new(Some(route.node), Some(Rc::clone(prepared)), route.write, None);
             portal.note_execute(execution.portal, execution.row_limit);
             self.core.state.prepared_mut().bind(execution.portal, portal);
         }
         prepared.note_execution();
-        self.begin_statement(ctx, plan, prepared.query(), prepared.text());
+        self.begin_statement(ctx, route, prepared.query(), prepared.text());
         if logs_messages(&ctx.config) {
-            let pid = self.core.servers.connection(ctx.pool, plan.node).pid;
-            self.core.servers.log_sent_messages(ctx, plan.node, pid, messages, prepared.text());
+            let pid = self.core.servers.connection(ctx.pool, route.node).pid;
+            self.core.servers.log_sent_messages(ctx, route.node, pid, messages, prepared.text());
         }
         let kind = StatementKind::Execute(Some(Rc::clone(prepared)));
-        self.core.requests.time(ctx, plan.node, kind, prepared.text(), self.chooser.rule());
+        self.core.requests.time(ctx, route.node, kind, prepared.text(), self.chooser.rule());
         if execution.row_limit != 0 {
             self.core.requests.note_portal(execution.row_limit, false);
             if !execution.portal.is_empty() {
-                note_suspended_portal(ctx, &mut self.core, plan.node, prepared.query());
+                note_suspended_portal(ctx, &mut self.core, route.node, prepared.query());
             }
         }
     }
@@ -252,14 +252,20 @@ impl Balanced {
     }
 
     #[inline(always)]
-    fn begin_simple_statement(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: Rc<ParsedQuery>, text: &[u8]) {
+    fn begin_simple_statement(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        route: ResolvedRoute,
+        query: Rc<ParsedQuery>,
+        text: &[u8],
+    ) {
         self.drop_cached_portal();
-        self.begin_statement(ctx, plan, &query, text);
+        self.begin_statement(ctx, route, &query, text);
         ctx.client.log_unparsed(&query, text);
         if logs_messages(&ctx.config) {
-            self.core.servers.log_sent_message(ctx, plan.node, "", text);
+            self.core.servers.log_sent_message(ctx, route.node, "", text);
         }
-        self.core.requests.time(ctx, plan.node, StatementKind::Simple(query), text, self.chooser.rule());
+        self.core.requests.time(ctx, route.node, StatementKind::Simple(query), text, self.chooser.rule());
     }
 
     /// Handles a query that is too long to be parsed.
@@ -288,12 +294,12 @@ impl Balanced {
     ) -> Step {
         self.drain(ctx)?;
         let query = Rc::new(query);
-        let plan = self.plan(ctx, &query, name, Messages::Simple)?;
-        let node = plan.node;
+        let route = self.resolve_route(ctx, &query, name, Messages::Simple)?;
+        let node = route.node;
         self.begin_request(ctx, Some(node));
         // The message may write anything, and may be streamed, so it is never replayed on another node.
         self.core.requests.exclude_last_request();
-        self.begin_simple_statement(ctx, Plan { write: WriteKind::AnyTable, ..plan }, query, name);
+        self.begin_simple_statement(ctx, ResolvedRoute { write: WriteKind::AnyTable, ..route }, query, name);
         self.close_request(&OutstandingRequest::Query);
         self.core.forward(ctx, node, rest.get(..header.length).unwrap_or(rest), OutstandingRequest::Query);
         Ok(ctx.client.skip_or_stream(header, rest, Some(node)))

@@ -18,8 +18,8 @@ use crate::session::statements::has_known_columns;
 use base::types::NodeId;
 use base::wire::frame::{self, Header};
 use base::wire::{Piece, ResponseReader, backend};
-use routing::statement::plans::CachedPlan;
 use routing::statement::preparation::Wait;
+use routing::statement::route_cache::RouteEntry;
 use routing::statement::stalls::Stalls;
 use state::shm::Unprepared;
 
@@ -165,7 +165,7 @@ impl HeldAnswers {
 
 /// A read in a batch or an attempt.
 pub(super) struct HeldRead {
-    pub(super) plan: Rc<CachedPlan>,
+    pub(super) entry: Rc<RouteEntry>,
     /// The statement, unless the read is a simple query.
     pub(super) prepared: Option<Rc<Prepared>>,
     pub(super) form: Form,
@@ -177,7 +177,7 @@ impl HeldRead {
     /// Returns the response that the client's own messages would have received, in two parts, or the reason why that is unknown.
     pub(super) fn response<'a>(&self, ctx: &Ctx<'_>, answer: &'a [u8]) -> Result<[&'a [u8]; 2], Unprepared> {
         if self.substitute.is_some_and(|it| it.reaches_limit(answer)) {
-            self.plan.preparation.borrow_mut().has_reached_limit = true;
+            self.entry.preparation.borrow_mut().has_reached_limit = true;
             return Err(Unprepared::Limit);
         }
         self.form.response(ctx, self.prepared.as_deref(), answer).ok_or(Unprepared::Failed)
@@ -191,10 +191,10 @@ impl HeldRead {
     /// Records its time in a batch of this size. `stalls` must know the answer of its request already.
     pub(super) fn note_time(&self, stalls: &mut Stalls, node: NodeId, wait: Wait, batch_size: u32) {
         if let Some(values) = self.values() {
-            self.plan.preparation.borrow_mut().note_prepared(wait.share(), batch_size, values);
-            stalls.note_prepared_read(node, wait, &self.plan);
+            self.entry.preparation.borrow_mut().note_prepared(wait.share(), batch_size, values);
+            stalls.note_prepared_read(node, wait, &self.entry);
         } else if self.form != Form::Named {
-            self.plan.preparation.borrow_mut().note_original(wait.share(), batch_size);
+            self.entry.preparation.borrow_mut().note_original(wait.share(), batch_size);
         }
     }
 
@@ -203,7 +203,7 @@ impl HeldRead {
     /// Drops its statement if that has failed, or if the server may have skipped its Parse. `connection`: `None` if it is lost.
     pub(super) fn give_up(&self, connection: Option<&mut ServerConn>, cause: Option<(Unprepared, Duration)>) {
         if let Some((reason, time)) = cause {
-            self.plan.preparation.borrow_mut().note_failure(reason, time);
+            self.entry.preparation.borrow_mut().note_failure(reason, time);
         }
         if let Some(substitute) = self.substitute
             && let Some(connection) = connection

@@ -55,9 +55,9 @@ impl Balanced {
                 );
             }
             owed += count;
-            if connection.outstanding.contains(&OutstandingRequest::Attempt) {
+            if connection.outstanding.contains(&OutstandingRequest::Speculation) {
                 assert!(
-                    self.attempt.as_ref().is_some_and(|it| it.node == connection.node),
+                    self.speculation.as_ref().is_some_and(|it| it.node == connection.node),
                     "no attempt takes the held replies"
                 );
             }
@@ -116,7 +116,7 @@ impl Balanced {
         }
         if self.core.requests.is_all_answered() {
             assert!(self.core.requests.has_released_buffers(), "answered requests keep a buffer");
-            assert!(self.attempt.is_none(), "an attempt has outlived its request");
+            assert!(self.speculation.is_none(), "an attempt has outlived its request");
             assert!(!self.core.requests.has_effects(), "answered requests keep an effect");
         }
     }

@@ -1,9 +1,8 @@
 //! A session in which each statement runs on one node: streaming replication, and all other modes that do not replicate.
 //!
-//! `way` shows the way of a statement. `plan` chooses and prepares its node, `request` begins and ends its
+//! `way` shows the way of a statement. `entry` chooses and prepares its node, `request` begins and ends its
 //! request, and `responses` handles what the server sends.
 
-mod attempt;
 mod auto_prepare;
 mod batch;
 mod blocked_read;
@@ -15,28 +14,29 @@ mod deferred_begin;
 mod described_sync_group;
 mod discard;
 mod events;
+mod execution_path;
 mod extended;
 mod forward;
 mod held;
 mod invariants;
 mod local;
 mod pipeline;
-mod plan;
 mod process_id;
 mod queued_writes;
 mod reader;
 mod remembered;
 mod request;
 mod responses;
+mod route;
 mod sequence_hold;
 mod sequences;
 mod settings;
-mod slow_attempt;
+mod slow_speculation;
+mod speculation;
 mod statement_rules;
 mod termination;
 mod transaction_time;
 mod updatable_portal;
-mod way;
 
 use crate::pool::OutstandingRequest;
 use crate::session::cache::ResultCache;
@@ -103,7 +103,7 @@ pub(crate) struct Balanced {
     commands: Commands,
     failover: Failover,
     sequences: OnDemand<sequences::Sequences>,
-    attempt: Option<Box<attempt::Attempt>>,
+    speculation: Option<Box<speculation::Speculation>>,
     new_answer: Option<Box<remembered::NewAnswer>>,
     termination: Option<Box<termination::Termination>>,
     overdue_read: Option<Box<blocked_read::OverdueRead>>,
@@ -127,7 +127,7 @@ impl Balanced {
             + self.core.requests.unanswered_messages() * size_of::<OutstandingRequest>()
             + self.channels.memory()
             + self.cache.memory()
-            + self.attempt.as_ref().map_or(0, |it| it.memory())
+            + self.speculation.as_ref().map_or(0, |it| it.memory())
     }
 
     #[cfg(test)]
@@ -193,7 +193,7 @@ impl Balanced {
         // If the prepared form of a read fails, its original text must run before any later message. So must the error for
         // a copy with other columns.
         if !self.core.requests.is_all_answered()
-            && (self.attempt.is_some() || self.core.servers.may_reject_last_request(ctx))
+            && (self.speculation.is_some() || self.core.servers.may_reject_last_request(ctx))
         {
             return Err(WaitFor::Responses.into());
         }
@@ -227,13 +227,13 @@ impl Balanced {
         Ok(used)
     }
 
-    /// Sends the internal query of a `Halt::Ask`, or the error of a `Halt::Reject`. The session loop handles any other
+    /// Sends the internal query of a `Halt::QueryFirst`, or the error of a `Halt::Reject`. The session loop handles any other
     /// `Halt`.
     #[inline(never)]
     fn on_halt(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8], mut halt: Halt) -> Step {
-        if let Halt::Ask(question) = halt {
-            halt = query_catalog(ctx, &mut self.core, (*question).clone());
-            self.chooser.offer_position_query(ctx, &question, &halt);
+        if let Halt::QueryFirst(info_query) = halt {
+            halt = query_catalog(ctx, &mut self.core, (*info_query).clone());
+            self.chooser.offer_position_query(ctx, &info_query, &halt);
             if matches!(halt, Halt::Wait(reason) if reason.is_polled()) {
                 self.chooser.give_up_move();
             }

@@ -10,10 +10,10 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use super::attempt::Attempt;
 use super::decode::{Decoded, may_continue};
 use super::held::{Form, HeldRead};
-use super::plan::{Messages, Plan};
+use super::route::{Messages, ResolvedRoute};
+use super::speculation::Speculation;
 use crate::session::channels::calls_listening_channels;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
@@ -25,7 +25,7 @@ use base::wire::frame::{self, Header};
 use base::wire::frontend;
 use base::wire::single_execution::SingleExecution;
 use routing::route::WriteKind;
-use routing::statement::plans::CachedPlan;
+use routing::statement::route_cache::RouteEntry;
 use sql::has_time_keyword;
 use state::shm::Unprepared;
 
@@ -107,16 +107,18 @@ impl Balanced {
         &mut self,
         ctx: &mut Ctx<'_>,
         request: &Decoded<'a>,
-        attempt: &mut Attempt,
+        speculation: &mut Speculation,
         out: &mut Vec<u8>,
     ) -> Result<Pipeline<'a>, Unprepared> {
         let Ok(Some(mut pipeline)) = Pipeline::read(request.input, usize::MAX) else {
             return Err(Unprepared::Pipeline);
         };
-        let is_measuring = self.obstacle_of_text(ctx, &request.query, request.text()).is_some();
+        let is_measuring = self.unprepared_reason_of_text(ctx, &request.query, request.text()).is_some();
         let mut reads = Vec::new();
         for (execution, _) in &pipeline.executions {
-            reads.push(self.admit_pipelined_read(ctx, attempt.slot, execution).ok_or(Unprepared::Pipeline)?);
+            reads.push(
+                self.admit_pipelined_read(ctx, speculation.slot, execution).ok_or(Unprepared::Pipeline)?,
+            );
         }
         // The rest of a pipeline can be prepared only if its first part does not need the implicit transaction.
         let is_in_transaction = self.core.state.transaction().is_some();
@@ -131,28 +133,30 @@ impl Balanced {
         let sees_reload = pipeline.has_sync || is_in_transaction;
 
         for ((execution, messages), (prepared, facts)) in pipeline.executions.iter().zip(reads) {
-            ctx.client.set_last_plan(&facts);
-            let read = match self.obstacle_of_text(ctx, prepared.query(), prepared.text()) {
+            ctx.client.set_last_route_entry(&facts);
+            let read = match self.unprepared_reason_of_text(ctx, prepared.query(), prepared.text()) {
                 Some(reason) => Err(reason),
                 None if prepared.literal_settings().is_some() && !sees_reload => Err(Unprepared::Text),
-                None => self.put_execution(ctx, attempt.slot, Rc::clone(&facts), execution, &prepared, out),
+                None => {
+                    self.put_execution(ctx, speculation.slot, Rc::clone(&facts), execution, &prepared, out)
+                }
             };
             self.core.state.note_built_in_settings(&facts.effects);
             match read {
-                Ok(read) => attempt.reads.push(read),
+                Ok(read) => speculation.reads.push(read),
                 Err(reason) => {
                     ctx.client.note_unprepared(Some(reason));
                     out.extend_from_slice(messages);
-                    attempt.reads.push(HeldRead {
-                        plan: facts,
+                    speculation.reads.push(HeldRead {
+                        entry: facts,
                         prepared: Some(Rc::clone(&prepared)),
                         form: Form::Parsed,
                         substitute: None,
                     });
                 }
             }
-            let plan = Plan { node: attempt.node, write: WriteKind::No, is_plain: true };
-            self.record_execution(ctx, messages, execution, &prepared, plan);
+            let route = ResolvedRoute { node: speculation.node, write: WriteKind::No, is_plain: true };
+            self.record_execution(ctx, messages, execution, &prepared, route);
             self.core.state.prepared_mut().define(prepared);
             for _ in frame::messages(messages) {
                 self.core.requests.note_sync_group_message();
@@ -172,7 +176,7 @@ impl Balanced {
         ctx: &mut Ctx<'_>,
         slot: PoolSlot,
         execution: &SingleExecution<'_>,
-    ) -> Option<(Rc<Prepared>, Rc<CachedPlan>)> {
+    ) -> Option<(Rc<Prepared>, Rc<RouteEntry>)> {
         let parse = execution.parsed().ok()??;
         if !parse.text.is_ascii() && !self.core.state.gucs().encoding().is_utf8() {
             return None;
@@ -187,7 +191,7 @@ impl Balanced {
         let facts = self.admit_read(ctx, slot, &query, parse.text, Messages::PartOfSyncGroup)?;
         // A read that makes the attempt fail would let all reads run twice.
         let is_trouble = matches!(
-            facts.preparation.borrow().obstacle(),
+            facts.preparation.borrow().unprepared_reason(),
             Some(Unprepared::Long | Unprepared::Slower | Unprepared::Failed)
         );
         if !facts.is_repeatable || (is_trouble && !ctx.config.debug_batches) {

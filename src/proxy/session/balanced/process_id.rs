@@ -21,8 +21,8 @@ use crate::session::worker::FIRST_SESSION_PID;
 use admin::{AdminError, Command, Signal};
 use base::wire::backend::{self, TxStatus};
 use base::wire::sqlstate;
-use routing::catalog::question;
-use routing::route::Question;
+use routing::catalog::info_query;
+use routing::route::InfoQuery;
 use sql::{ParsedQuery, ProcessCall};
 
 impl Balanced {
@@ -69,13 +69,13 @@ impl Balanced {
                 ));
             }
             (_, CommandProgress::Waiting) => return Err(WaitFor::Supervisor.into()),
-            _ => return Err(Question::SignalRights { terminates }.into()),
+            _ => return Err(InfoQuery::SignalRights { terminates }.into()),
         };
         signal.is_delivered = Some(is_delivered);
         Ok(is_delivered.then_some(pid))
     }
 
-    /// Takes the answer to `Question::SignalRights`.
+    /// Takes the answer to `InfoQuery::SignalRights`.
     pub(super) fn on_signal_rights(&mut self, ctx: &mut Ctx<'_>, answer: &[u8]) {
         let key = Rc::clone(ctx.client.key());
         let Some(pending) = ctx.client.message_mut().rare.used_mut().and_then(|rare| rare.signal.as_mut())
@@ -83,7 +83,7 @@ impl Balanced {
             // The message was cancelled meanwhile.
             return;
         };
-        match question::signal_rights(answer) {
+        match info_query::signal_rights(answer) {
             Some((are_exceptions, mut roles)) => {
                 // Sessions have the names of their logins, which a provider may map to other roles.
                 let own_role = self.core.state.gucs().login_role();

@@ -45,6 +45,6 @@ impl Balanced {
     }
 
     fn may_query_write(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> bool {
-        query.effect != StatementEffect::RollsBack && !self.core.state.plan(ctx, query).is_proven_read
+        query.effect != StatementEffect::RollsBack && !self.core.state.route_entry(ctx, query).is_proven_read
     }
 }

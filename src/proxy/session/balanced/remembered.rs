@@ -168,7 +168,7 @@ impl Balanced {
         if !parse.name.is_empty() || self.core.state.status() != TxStatus::Idle || !has_equal_oids(ctx) {
             return None;
         }
-        if !self.core.state.cached_plan(ctx, &request.query)?.has_lasting_description() {
+        if !self.core.state.cached_route_entry(ctx, &request.query)?.has_lasting_description() {
             return None;
         }
         let prepared = new_statement(ctx, &mut self.core, &request.query, parse);

@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use super::plan::Plan;
+use super::route::ResolvedRoute;
 use crate::pool::OutstandingRequest;
 use crate::session::client::Ctx;
 use crate::session::code::note_code;
@@ -49,33 +49,33 @@ impl Balanced {
     pub(super) fn begin_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
-        plan: Plan,
+        route: ResolvedRoute,
         query: &Rc<ParsedQuery>,
         text: &[u8],
     ) {
-        let Plan { node, write, is_plain } = plan;
-        if let Some(known) = self.plan_with_sequences(ctx, plan, query, text) {
+        let ResolvedRoute { node, write, is_plain } = route;
+        if let Some(known) = self.entry_with_sequences(ctx, route, query, text) {
             self.note_sequences(ctx, node, &known, query, text);
         }
         if self.core.state.status() != TxStatus::Idle {
-            self.note_in_transaction(ctx, plan);
+            self.note_in_transaction(ctx, route);
         }
         let only_unlocks = !is_plain
             && query.statements.iter().any(|it| it.is_lone_lock_call)
-            && self.facts_of(ctx, plan, query).effects.only_unlocks(query);
+            && self.facts_of(ctx, route, query).effects.only_unlocks(query);
         // Record no more than necessary: all effects, the written tables, or only that the statement writes.
         if only_unlocks && write == WriteKind::NamedTables && self.core.state.status() == TxStatus::Idle {
             // It needs the primary, but commits nothing that a standby could lack.
-            self.note_effects(ctx, Plan { write: WriteKind::SessionState, ..plan }, query, text);
+            self.note_effects(ctx, ResolvedRoute { write: WriteKind::SessionState, ..route }, query, text);
         } else if !is_plain || ctx.query_cache().is_some() {
-            self.note_effects(ctx, plan, query, text);
+            self.note_effects(ctx, route, query, text);
         } else if write.is_write() && ctx.routes.must_track_tables() {
             self.core.state.note_write(ctx, &mut self.core.requests, write, query, false);
         } else if write.is_write() {
             self.core.state.note_plain_write(write);
         }
 
-        if query.effect > StatementEffect::Reads || !self.facts_of(ctx, plan, query).is_proven_read {
+        if query.effect > StatementEffect::Reads || !self.facts_of(ctx, route, query).is_proven_read {
             self.core.requests.note_unproven_statement();
         }
         if ctx.client.has_waited() {
@@ -99,11 +99,11 @@ impl Balanced {
     }
 
     /// Records a statement of an explicit transaction.
-    fn note_in_transaction(&mut self, ctx: &mut Ctx<'_>, plan: Plan) {
+    fn note_in_transaction(&mut self, ctx: &mut Ctx<'_>, route: ResolvedRoute) {
         self.core.requests.count_idle_in_transaction(ctx);
         let has_moved = |tx: &Transaction| {
-            tx.write_node() == Some(plan.node)
-                && (plan.write >= WriteKind::NamedTables || tx.last_read_node() == Some(plan.node))
+            tx.write_node() == Some(route.node)
+                && (route.write >= WriteKind::NamedTables || tx.last_read_node() == Some(route.node))
         };
         if self.core.servers.links().len() > 1
             && !ctx.routes.quirks
@@ -116,15 +116,21 @@ impl Balanced {
 
     /// Records what a statement may change in the session, in the query cache and on its server connection.
     #[inline(never)]
-    fn note_effects(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &Rc<ParsedQuery>, text: &[u8]) {
-        let Plan { node, write, .. } = plan;
+    fn note_effects(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        route: ResolvedRoute,
+        query: &Rc<ParsedQuery>,
+        text: &[u8],
+    ) {
+        let ResolvedRoute { node, write, .. } = route;
         // An EXECUTE has the effects of the prepared statement that it runs.
         let executed = self.core.state.executed_statement(&self.core.requests, query);
         let replaced = self.core.state.replace_executes(&self.core.requests, query);
         let executed_query =
             executed.as_ref().map(|known| known.query()).or(replaced.as_ref()).unwrap_or(query);
         // Look the plan up again: the client's last plan may belong to another message of the sync group.
-        let known = self.core.state.plan(ctx, executed_query);
+        let known = self.core.state.route_entry(ctx, executed_query);
         if write.is_write() {
             let has_snapshot_elsewhere = self.core.has_snapshot_elsewhere(ctx);
             self.core.state.note_write(

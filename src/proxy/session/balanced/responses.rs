@@ -524,7 +524,7 @@ fn is_before_simple_query(backend: &ServerConn) -> bool {
         Some(Begin | Prelude) => true,
         Some(Close { reply: Reply::Hide, .. } | Parse { reply: Reply::Hide, .. } | Prepare { .. }) => {
             let end = backend.outstanding.iter().find(|it| it.ends_with_ready() || it.reply() == Reply::Hold);
-            matches!(end, Some(Query | OutstandingRequest::Attempt))
+            matches!(end, Some(Query | OutstandingRequest::Speculation))
         }
         _ => false,
     }

@@ -15,10 +15,10 @@ use crate::session::prepared::{Prepared, REJECTED_ID};
 use crate::session::worker::SHORTEST_TICK;
 use base::types::NodeId;
 use routing::catalog::saved_sequences::{SavedSequences, SequenceCandidates};
-use routing::route::Question;
-use routing::statement::plans::CachedPlan;
+use routing::route::InfoQuery;
+use routing::statement::route_cache::RouteEntry;
 use sql::{Kind, ParsedQuery, Statement, sequence_calls};
-use state::shm::Asked;
+use state::shm::SequenceMark;
 
 /// Time of a hold if the question may need the connection. It covers a few round trips to a client in another region.
 const LONG_HOLD: Duration = Duration::from_millis(250);
@@ -55,7 +55,7 @@ impl Hold {
 
 impl Sequences {
     /// Returns the question for the values that are not saved yet, if there are any. `is_asking`: the client calls `lastval()` now.
-    pub(super) fn question(&self, is_asking: bool) -> Option<Question> {
+    pub(super) fn info_query(&self, is_asking: bool) -> Option<InfoQuery> {
         let hold = self.hold.as_ref()?;
         // Without such a call, the INSERT may well have taken no value, and the server would log an error.
         let is_single = (is_asking || hold.was_asked)
@@ -64,7 +64,7 @@ impl Sequences {
             && !self.saved.has_other_users()
             && !self.has_failed_single;
         let saved = self.saved.sequences();
-        Some(Question::SequenceValues(SequenceCandidates { saved, is_single, ..hold.candidates.clone() }))
+        Some(InfoQuery::SequenceValues(SequenceCandidates { saved, is_single, ..hold.candidates.clone() }))
     }
 }
 
@@ -74,19 +74,19 @@ impl Balanced {
         &mut self,
         ctx: &Ctx<'_>,
         node: NodeId,
-        plan: &CachedPlan,
+        entry: &RouteEntry,
         query: &ParsedQuery,
-        mark: Asked,
+        mark: SequenceMark,
     ) {
         // A statement in a batch has no connection of its own.
         let Some(link) = self.core.servers.attached_server(node) else { return };
         link.hold(true);
-        let used = plan.effects.sequences;
+        let used = entry.effects.sequences;
         let may_open_cursor = |it: &Statement| match it.kind {
             Kind::Declare { .. } => true,
             Kind::Select | Kind::Call | Kind::Do => {
                 self.core.state.transaction().is_some()
-                    && (used.is_opaque || plan.effects.writing_function.is_some())
+                    && (used.is_opaque || entry.effects.writing_function.is_some())
             }
             _ => false,
         };
@@ -98,22 +98,23 @@ impl Balanced {
             self.sequences.saved.forget_last();
         }
         let hold = self.sequences.hold.get_or_insert_default();
-        hold.is_long |= matches!(mark, Asked::Never | Asked::OnConnection);
+        hold.is_long |= matches!(mark, SequenceMark::Never | SequenceMark::OnConnection);
         hold.was_asked = false;
-        hold.is_irregular |= may_use_any_sequence(used, plan, query);
+        hold.is_irregular |= may_use_any_sequence(used, entry, query);
         let was_firm = hold.is_firm;
-        hold.is_firm |= mark == Asked::OnConnection;
+        hold.is_firm |= mark == SequenceMark::OnConnection;
         // Otherwise a busy session would keep the connection forever.
         if !(was_firm && ctx.pool.is_awaited(node)) {
             hold.until = None;
         }
         let SequenceCandidates { tables, has_others, .. } = &mut hold.candidates;
-        tables.extend(&plan.effects.written_oids);
+        tables.extend(&entry.effects.written_oids);
         tables.sort_unstable();
         tables.dedup();
         // The search is slow, and `lastval()` does not need it.
-        *has_others |= (used.generates && (used.names_sequence || used.is_opaque) && mark != Asked::Lastval)
-            || tables.len() > MAX_TABLES;
+        *has_others |=
+            (used.generates && (used.names_sequence || used.is_opaque) && mark != SequenceMark::Lastval)
+                || tables.len() > MAX_TABLES;
         tables.truncate(MAX_TABLES);
     }
 
@@ -167,12 +168,12 @@ impl Balanced {
             return ctx.shared.limit_schedule.check_at(now + SHORTEST_TICK);
         }
         hold.is_saving = true;
-        if let Some(question) = self.sequences.question(false) {
-            send_catalog_query(ctx, &mut core.servers, slot, question, false);
+        if let Some(info_query) = self.sequences.info_query(false) {
+            send_catalog_query(ctx, &mut core.servers, slot, info_query, false);
         }
     }
 
-    /// Takes the answer to `Question::SequenceValues`.
+    /// Takes the answer to `InfoQuery::SequenceValues`.
     pub(super) fn on_sequence_values(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -206,7 +207,7 @@ impl Balanced {
     #[inline]
     pub(super) fn may_need_saved_sequences(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
         self.sequences.used().is_some_and(|it| !it.saved.is_empty())
-            && (ctx.client.plan_of(query).is_none_or(|plan| sequence_use(plan, query).reads)
+            && (ctx.client.route_entry_of(query).is_none_or(|entry| sequence_use(entry, query).reads)
                 || query.statements.iter().any(|it| it.prepared_name().is_some()))
     }
 
@@ -255,9 +256,9 @@ impl Balanced {
         }
         let with_executed = self.core.state.executed_query(&self.core.requests, query);
         let whole = with_executed.as_deref().unwrap_or(query);
-        let plan = self.core.state.plan(ctx, whole);
-        self.replaceable_calls(&plan, query, text)?;
-        let writer = self.sequences.is_changed_by(&plan, whole).then_some(&plan.effects);
+        let entry = self.core.state.route_entry(ctx, whole);
+        self.replaceable_calls(&entry, query, text)?;
+        let writer = self.sequences.is_changed_by(&entry, whole).then_some(&entry.effects);
         self.sequences.saved.put_into(target, &sequence_calls(target)?, writer)
     }
 

@@ -15,7 +15,7 @@
 //!
 //! | | The mark | The count that tells whether a text is new |
 //! |---|---|---|
-//! | Key | database and fingerprint, for all workers (`state/shm/asked_texts.rs`) | the same, in one worker |
+//! | Key | database and fingerprint, for all workers (`state/shm/sequence_marks.rs`) | the same, in one worker |
 //! | Source | `lastval()` marks the last transaction that has taken values, `currval()` the last `MAX_RECENT` texts | a session takes the next values, or ends |
 //! | End | with the program | with the worker |
 //! | If full | other texts count as marked | all texts are new again |
@@ -28,7 +28,7 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 use super::Balanced;
-use super::plan::Plan;
+use super::route::ResolvedRoute;
 use super::sequence_hold::Hold;
 use crate::pool::{Leftover, SequenceUsers};
 use crate::session::client::Ctx;
@@ -39,10 +39,10 @@ use base::wire::backend::{ErrorFields, TxStatus};
 use base::wire::sqlstate;
 use routing::catalog::effects::SequenceUse;
 use routing::catalog::saved_sequences::SavedSequences;
-use routing::route::Question;
-use routing::statement::plans::CachedPlan;
+use routing::route::InfoQuery;
+use routing::statement::route_cache::RouteEntry;
 use sql::{Kind, Name, ParsedQuery, Statement, sequence_calls};
-use state::shm::Asked;
+use state::shm::SequenceMark;
 
 /// Transactions without a following `lastval()` or `currval()` after which a text is no longer new.
 const UNASKED_USES: u8 = 3;
@@ -80,12 +80,12 @@ pub(super) struct Sequences {
     /// True if the last such transaction is still open.
     is_open: bool,
     /// How the session has asked, or is expected to. Unless it is `Never`, all its statements are guarded.
-    asked: Asked,
+    asked: SequenceMark,
     /// The last statement could use no saved value, and has found no held connection.
     has_missed_hold: bool,
     /// The open transaction has had an error, so a lock may come from a `nextval` that has failed.
     has_failed: bool,
-    /// The sequences of the last `Question::OwnSequences`, and the answer.
+    /// The sequences of the last `InfoQuery::OwnSequences`, and the answer.
     proof: Option<(Vec<String>, Option<bool>)>,
 }
 
@@ -116,19 +116,19 @@ impl Sequences {
 
     /// True if a statement is meant to take values, or may outdate those that the session keeps.
     #[inline]
-    pub(super) fn is_changed_by(&self, plan: &CachedPlan, query: &ParsedQuery) -> bool {
-        let used = sequence_use(plan, query);
+    pub(super) fn is_changed_by(&self, entry: &RouteEntry, query: &ParsedQuery) -> bool {
+        let used = sequence_use(entry, query);
         used.generates
             || (used.may_advance
                 && (self.is_holding() || !self.saved.is_empty())
-                && may_use_any_sequence(used, plan, query))
+                && may_use_any_sequence(used, entry, query))
     }
 
     /// Marks the texts whose values the client may be asking for: all recent texts from transaction `since` on.
-    fn mark_texts(&mut self, ctx: &Ctx<'_>, asked: Asked, since: u64) {
+    fn mark_texts(&mut self, ctx: &Ctx<'_>, asked: SequenceMark, since: u64) {
         self.asked = self.asked.max(asked);
         for (text, _) in self.recent.iter().filter(|(_, transaction)| *transaction >= since) {
-            ctx.shared.segment.asked_texts.raise(*text, asked);
+            ctx.shared.segment.sequence_marks.raise(*text, asked);
         }
     }
 
@@ -164,22 +164,22 @@ impl Sequences {
 impl Balanced {
     /// Returns the plan of a statement if it concerns the values on a shared connection.
     #[inline(always)]
-    pub(super) fn plan_with_sequences(
+    pub(super) fn entry_with_sequences(
         &self,
         ctx: &mut Ctx<'_>,
-        plan: Plan,
+        route: ResolvedRoute,
         query: &ParsedQuery,
         text: &[u8],
-    ) -> Option<Rc<CachedPlan>> {
-        let is_unconcerned = |it: &Rc<CachedPlan>| it.effects.sequences == SequenceUse::default();
-        if (plan.is_plain && ctx.client.plan_of(query).is_some_and(is_unconcerned))
+    ) -> Option<Rc<RouteEntry>> {
+        let is_unconcerned = |it: &Rc<RouteEntry>| it.effects.sequences == SequenceUse::default();
+        if (route.is_plain && ctx.client.route_entry_of(query).is_some_and(is_unconcerned))
             || !ctx.config.shares_connections()
             || query.single().is_some_and(|it| it.kind.ends_transaction())
-            || self.core.state.write_node(ctx) != Some(plan.node)
+            || self.core.state.write_node(ctx) != Some(route.node)
         {
             return None;
         }
-        let known = Some(self.facts_of(ctx, plan, query))
+        let known = Some(self.facts_of(ctx, route, query))
             .filter(|it| !is_unconcerned(it) || discards(query, text))?;
         // Compute and cache the fingerprint now: `is_guarded` does not get the text.
         query.fingerprint(text);
@@ -188,13 +188,13 @@ impl Balanced {
 
     /// True if the client may ask for the values that this statement takes.
     #[inline]
-    fn is_guarded(&self, ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery) -> bool {
+    fn is_guarded(&self, ctx: &Ctx<'_>, entry: &RouteEntry, query: &ParsedQuery) -> bool {
         let is_new = |text| ctx.shared.sequence_uses.get(&text).is_none_or(|count| *count < UNASKED_USES);
-        plan.effects.sequences.may_advance
-            && self.sequences.is_changed_by(plan, query)
-            && (self.sequences.asked != Asked::Never
-                || mark_of(ctx, plan, query) != Asked::Never
-                || query.known_fingerprint().is_none_or(|it| is_new(plan.text_key(it))))
+        entry.effects.sequences.may_advance
+            && self.sequences.is_changed_by(entry, query)
+            && (self.sequences.asked != SequenceMark::Never
+                || mark_of(ctx, entry, query) != SequenceMark::Never
+                || query.known_fingerprint().is_none_or(|it| is_new(entry.text_key(it))))
     }
 
     /// Guards the statements of the session if a text among the first messages of its sync group asks for a value.
@@ -209,7 +209,7 @@ impl Balanced {
         };
         if self.core.requests.sync_group_node().is_none() && memchr::memchr_iter(b'(', messages).any(is_call)
         {
-            self.sequences.asked = self.sequences.asked.max(Asked::Lastval);
+            self.sequences.asked = self.sequences.asked.max(SequenceMark::Lastval);
         }
     }
 
@@ -220,12 +220,12 @@ impl Balanced {
         &mut self,
         ctx: &Ctx<'_>,
         node: NodeId,
-        plan: &CachedPlan,
+        entry: &RouteEntry,
         query: &ParsedQuery,
         text: &[u8],
     ) -> Result<(), Halt> {
-        let SequenceUse { reads, is_opaque, .. } = sequence_use(plan, query);
-        if (reads || is_opaque || self.is_guarded(ctx, plan, query))
+        let SequenceUse { reads, is_opaque, .. } = sequence_use(entry, query);
+        if (reads || is_opaque || self.is_guarded(ctx, entry, query))
             && let Some(slot) = self.sequences.slot
         {
             ctx.pool.prefer(node, slot);
@@ -234,15 +234,15 @@ impl Balanced {
         let state = &self.core.state;
         let requests = &self.core.requests;
         // The internal query that saves the values would commit the implicit transaction of an open sync group.
-        let can_ask = state.still_failed_on(requests).is_none()
+        let can_query = state.still_failed_on(requests).is_none()
             && (requests.sync_group_node().is_none()
                 || (state.transaction().is_some() && !requests.has_effects()));
-        let needs_both = reads && can_ask && !self.sequences.saved.is_empty();
+        let needs_both = reads && can_query && !self.sequences.saved.is_empty();
         if needs_both
-            && let Some(calls) = self.replaceable_calls(plan, query, text)
-            && let Some(question) = self.sequences.question(calls.has_lastval)
+            && let Some(calls) = self.replaceable_calls(entry, query, text)
+            && let Some(info_query) = self.sequences.info_query(calls.has_lastval)
         {
-            return Err(question.into());
+            return Err(info_query.into());
         }
         Ok(())
     }
@@ -252,12 +252,12 @@ impl Balanced {
         &mut self,
         ctx: &mut Ctx<'_>,
         slot: PoolSlot,
-        plan: &CachedPlan,
+        entry: &RouteEntry,
         query: &ParsedQuery,
         text: &[u8],
     ) -> Result<(), Halt> {
-        let SequenceUse { reads, is_opaque, .. } = sequence_use(plan, query);
-        if !(reads || is_opaque || self.is_guarded(ctx, plan, query)) {
+        let SequenceUse { reads, is_opaque, .. } = sequence_use(entry, query);
+        if !(reads || is_opaque || self.is_guarded(ctx, entry, query)) {
             return Ok(());
         }
         let backend = ctx.pool.peek(slot).expect("the node of the statement is attached");
@@ -279,7 +279,7 @@ impl Balanced {
                         self.has_own_values(query, text)?
                     } else {
                         // Values cannot be saved next to foreign ones.
-                        mark_of(ctx, plan, query) == Asked::Never
+                        mark_of(ctx, entry, query) == SequenceMark::Never
                     } =>
             {
                 return Ok(());
@@ -296,11 +296,11 @@ impl Balanced {
     fn has_own_values(&mut self, query: &ParsedQuery, text: &[u8]) -> Result<bool, Halt> {
         // The internal query for the locks would commit an implicit transaction. An EXECUTE does not show the arguments of
         // `currval`.
-        let can_ask = !self.sequences.has_failed
+        let can_query = !self.sequences.has_failed
             && self.core.state.transaction().is_some()
             && !self.core.requests.has_effects()
             && query.single().is_some_and(|it| it.prepared_name().is_none());
-        if !can_ask {
+        if !can_query {
             return Ok(false);
         }
         let Some(names) = currval_arguments(text) else { return Ok(false) };
@@ -308,7 +308,7 @@ impl Balanced {
             Some((asked, Some(is_own))) if *asked == names => Ok(*is_own),
             _ => {
                 self.sequences.proof = Some((names.clone(), None));
-                Err(Question::OwnSequences(names).into())
+                Err(InfoQuery::OwnSequences(names).into())
             }
         }
     }
@@ -318,21 +318,21 @@ impl Balanced {
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
-        plan: &CachedPlan,
+        entry: &RouteEntry,
         query: &ParsedQuery,
         text: &[u8],
     ) {
-        let SequenceUse { may_advance, generates, reads, is_opaque, .. } = sequence_use(plan, query);
+        let SequenceUse { may_advance, generates, reads, is_opaque, .. } = sequence_use(entry, query);
         self.check_held_connection();
         self.sequences.proof = None;
         self.sequences.has_missed_hold = false;
         if reads || is_opaque {
-            self.note_question(ctx, plan, query, text);
+            self.note_question(ctx, entry, query, text);
         }
         // A statement in a batch has no connection of its own.
         let slot = self.core.servers.attached_server(node).map(|link| link.pool_slot());
-        let is_changed = self.sequences.is_changed_by(plan, query);
-        let is_guarded = self.is_guarded(ctx, plan, query);
+        let is_changed = self.sequences.is_changed_by(entry, query);
+        let is_guarded = self.is_guarded(ctx, entry, query);
         let own = ctx.client.number();
         let mut is_alone = false;
         if may_advance {
@@ -348,15 +348,15 @@ impl Balanced {
             self.sequences.slot = slot;
         }
         if is_changed {
-            self.sequences.note_text(ctx, plan.text_key(query.fingerprint(text)), generates);
+            self.sequences.note_text(ctx, entry.text_key(query.fingerprint(text)), generates);
         }
         if is_guarded && is_alone {
-            let mark = mark_of(ctx, plan, query);
-            if mark >= Asked::Currval {
+            let mark = mark_of(ctx, entry, query);
+            if mark >= SequenceMark::Currval {
                 // Other inserts may come before the `currval()`, so they must be guarded, too.
-                self.sequences.asked = self.sequences.asked.max(Asked::Currval);
+                self.sequences.asked = self.sequences.asked.max(SequenceMark::Currval);
             }
-            self.hold_connection(ctx, node, plan, query, mark);
+            self.hold_connection(ctx, node, entry, query, mark);
         } else if is_changed {
             self.forget_sequences();
         } else if discards(query, text) {
@@ -366,9 +366,9 @@ impl Balanced {
     }
 
     /// Marks the texts before a statement that may read values.
-    fn note_question(&mut self, ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery, text: &[u8]) {
-        let SequenceUse { generates, reads, is_opaque, .. } = sequence_use(plan, query);
-        let calls = self.replaceable_calls(plan, query, text);
+    fn note_question(&mut self, ctx: &Ctx<'_>, entry: &RouteEntry, query: &ParsedQuery, text: &[u8]) {
+        let SequenceUse { generates, reads, is_opaque, .. } = sequence_use(entry, query);
+        let calls = self.replaceable_calls(entry, query, text);
         let sequences = &mut *self.sequences;
         sequences.has_missed_hold =
             !sequences.is_holding() && calls.is_none_or(|it| generates && it.has_lastval);
@@ -377,13 +377,13 @@ impl Balanced {
             // Code that an INSERT runs, such as a trigger, usually reads the value of that INSERT. If it does not,
             // `note_missing_sequence_value` marks the texts after the error.
             None if !reads || (generates && is_opaque) => return,
-            None if generates => sequences.mark_texts(ctx, Asked::Currval, 0),
+            None if generates => sequences.mark_texts(ctx, SequenceMark::Currval, 0),
             None => {
-                sequences.mark_texts(ctx, Asked::Currval, 0);
-                sequences.mark_texts(ctx, Asked::OnConnection, last);
+                sequences.mark_texts(ctx, SequenceMark::Currval, 0);
+                sequences.mark_texts(ctx, SequenceMark::OnConnection, last);
             }
-            Some(calls) if calls.has_currval => sequences.mark_texts(ctx, Asked::Currval, 0),
-            Some(_) => sequences.mark_texts(ctx, Asked::Lastval, last),
+            Some(calls) if calls.has_currval => sequences.mark_texts(ctx, SequenceMark::Currval, 0),
+            Some(_) => sequences.mark_texts(ctx, SequenceMark::Lastval, last),
         }
         if let Some(hold) = &mut sequences.hold {
             hold.shorten();
@@ -394,13 +394,13 @@ impl Balanced {
     /// replace all.
     pub(super) fn replaceable_calls(
         &self,
-        plan: &CachedPlan,
+        entry: &RouteEntry,
         query: &ParsedQuery,
         text: &[u8],
     ) -> Option<Calls> {
         let with_executed = self.core.state.executed_query(&self.core.requests, query);
         let whole = with_executed.as_deref().unwrap_or(query);
-        let SequenceUse { reads, is_opaque, names_sequence, .. } = sequence_use(plan, whole);
+        let SequenceUse { reads, is_opaque, names_sequence, .. } = sequence_use(entry, whole);
         if !reads
             || is_opaque
             || names_sequence
@@ -430,7 +430,7 @@ impl Balanced {
         let is_missing = matches!(error.routine, Some(b"lastval" | b"currval_oid"))
             && error.sqlstate() == sqlstate::OBJECT_NOT_IN_PREREQUISITE_STATE;
         if let Some(sequences) = self.sequences.used_mut().filter(|it| is_missing && it.has_missed_hold) {
-            sequences.mark_texts(ctx, Asked::OnConnection, 0);
+            sequences.mark_texts(ctx, SequenceMark::OnConnection, 0);
         }
     }
 
@@ -446,7 +446,7 @@ impl Balanced {
 /// Returns how a text uses sequences. A bare `SELECT lastval()` or `SELECT currval(…)` needs no model of the catalog for
 /// that.
 #[inline]
-pub(super) fn sequence_use(plan: &CachedPlan, query: &ParsedQuery) -> SequenceUse {
+pub(super) fn sequence_use(entry: &RouteEntry, query: &ParsedQuery) -> SequenceUse {
     let asks = |it: &Name| matches!(&*it.name, "lastval" | "currval");
     let is_question = |it: &Statement| {
         it.kind == Kind::Select
@@ -454,18 +454,18 @@ pub(super) fn sequence_use(plan: &CachedPlan, query: &ParsedQuery) -> SequenceUs
             && it.functions.iter().any(asks)
             && it.functions.iter().all(|it| asks(it) || &*it.name == "pg_get_serial_sequence")
     };
-    if plan.effects.lacks_facts && query.single().is_some_and(is_question) {
+    if entry.effects.lacks_facts && query.single().is_some_and(is_question) {
         SequenceUse { reads: true, ..SequenceUse::default() }
     } else {
-        plan.effects.sequences
+        entry.effects.sequences
     }
 }
 
 /// True if a text may change sequences other than those in the defaults of its tables.
-pub(super) fn may_use_any_sequence(used: SequenceUse, plan: &CachedPlan, query: &ParsedQuery) -> bool {
+pub(super) fn may_use_any_sequence(used: SequenceUse, entry: &RouteEntry, query: &ParsedQuery) -> bool {
     used.is_opaque
         || used.names_sequence
-        || plan.effects.writes_any
+        || entry.effects.writes_any
         || query.statements.iter().any(Statement::changes_definitions)
 }
 
@@ -484,8 +484,10 @@ fn runs_at_once(statement: &Statement) -> bool {
 }
 
 #[inline]
-fn mark_of(ctx: &Ctx<'_>, plan: &CachedPlan, query: &ParsedQuery) -> Asked {
-    query.known_fingerprint().map_or(Asked::Never, |it| ctx.shared.segment.asked_texts.get(plan.text_key(it)))
+fn mark_of(ctx: &Ctx<'_>, entry: &RouteEntry, query: &ParsedQuery) -> SequenceMark {
+    query
+        .known_fingerprint()
+        .map_or(SequenceMark::Never, |it| ctx.shared.segment.sequence_marks.get(entry.text_key(it)))
 }
 
 fn discards(query: &ParsedQuery, text: &[u8]) -> bool {

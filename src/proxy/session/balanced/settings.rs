@@ -176,8 +176,8 @@ impl Balanced {
         if ctx.config.shares_connections()
             && ctx
                 .client
-                .plan_of(query)
-                .is_some_and(|plan| plan.effects.states.iter().any(|it| it.change == StateChange::Unknown))
+                .route_entry_of(query)
+                .is_some_and(|entry| entry.effects.states.iter().any(|it| it.change == StateChange::Unknown))
             && sql::named_settings(bind).next().is_some()
         {
             self.core.state.check_mut().note_setting_names(bind);

@@ -30,7 +30,7 @@ impl Balanced {
         self.cache.stop_recording();
         self.cache.mark_writes_uncertain(ctx);
         let node = lost.node();
-        self.attempt.take_if(|it| it.node == node);
+        self.speculation.take_if(|it| it.node == node);
         let is_busy = lost.client_request_count() > 0 || self.core.requests.sync_group_node() == Some(node);
         if is_busy {
             // Its writes may have been committed.

@@ -12,7 +12,7 @@
 //! While the primary is unavailable, reads continue without it. Such a transaction gets 40001 if it then uses its time.
 
 use super::Balanced;
-use super::plan::Plan;
+use super::route::ResolvedRoute;
 use crate::pool::{InternalQuery, OutstandingRequest};
 use crate::session::client::Ctx;
 use crate::session::core::servers::Attach;
@@ -38,17 +38,17 @@ impl Balanced {
     pub(super) fn keep_transaction_time(
         &mut self,
         ctx: &mut Ctx<'_>,
-        plan: Plan,
+        route: ResolvedRoute,
         query: &ParsedQuery,
     ) -> Result<(), Halt> {
         self.check_missed_begin(|it| {
-            !starts_with_transaction_end(query) && it.facts_of(ctx, plan, query).effects.uses_time
+            !starts_with_transaction_end(query) && it.facts_of(ctx, route, query).effects.uses_time
         })?;
         let write_node = self.core.state.write_node(ctx);
         // `SELECT 1` reads nothing that could be older than the transaction.
-        if write_node == Some(plan.node)
+        if write_node == Some(route.node)
             || self.has_begun_on_write_node(ctx)
-            || self.facts_of(ctx, plan, query).effects.is_constant()
+            || self.facts_of(ctx, route, query).effects.is_constant()
         {
             return Ok(());
         }

@@ -26,8 +26,8 @@ use routing::cache::{
     Cacheability, CustomSettings, DataVersion, Invalidation, Key, QueryCache, Recording, RecordingState,
     check_cacheable, find_invalidated,
 };
-use routing::route::Question;
-use routing::statement::plans::CachedPlan;
+use routing::route::InfoQuery;
+use routing::statement::route_cache::RouteEntry;
 use sql::{Kind, ParsedQuery};
 use state::shm::PinCause;
 
@@ -161,21 +161,21 @@ impl ResultCache {
     ) -> Result<Lookup, Halt> {
         let Some(cache) = &ctx.query_cache().cloned() else { return Ok(Lookup::NotCacheable) };
         self.pending_entry = None;
-        let plan = core.state.await_plan(ctx, query)?;
+        let entry = core.state.await_route_entry(ctx, query)?;
         if ctx.routes.read_after_write.sees_other_instances() || !self.can_use_cache(ctx, core, cache) {
             return Ok(Lookup::NotCacheable);
         }
-        if let Cacheability::NotCacheable(why) = check_cacheable(query, text, &cache.lists, &plan.effects) {
+        if let Cacheability::NotCacheable(why) = check_cacheable(query, text, &cache.lists, &entry.effects) {
             base::log!(Debug1, "result is not cached: {}", why);
             return Ok(Lookup::NotCacheable);
         }
-        match core.state.temp_tables().is_used(text, &plan.effects) {
+        match core.state.temp_tables().is_used(text, &entry.effects) {
             Some(true) => return Ok(Lookup::NotCacheable),
             Some(false) => {}
-            None => return Err(Halt::from(Question::Temporary)),
+            None => return Err(Halt::from(InfoQuery::Temporary)),
         }
         while let Some((earlier, scope, ())) = self.unresolved.last() {
-            let effects = &core.state.await_plan_in(ctx, &earlier, Some(&scope))?.effects;
+            let effects = &core.state.await_route_entry_in(ctx, &earlier, Some(&scope))?.effects;
             if effects.lacks_facts {
                 return Ok(Lookup::NotCacheable);
             }
@@ -189,7 +189,7 @@ impl ResultCache {
         }
         let newest = core.state.gucs().newest();
         let Some((_, settings)) = self.settings.clone().filter(|(number, _)| *number == newest) else {
-            return Err(Halt::from(Question::Settings(
+            return Err(Halt::from(InfoQuery::Settings(
                 self.custom_settings.names().map(Box::from).collect(),
             )));
         };
@@ -207,7 +207,7 @@ impl ResultCache {
         };
         let Some(mut answer) = memcached_fetch::find_result(ctx, cache, &key)? else {
             cache.count_lookup(false);
-            let table_slots = plan.effects.commit_places(&ctx.shared.segment, ctx.client.key().dbname());
+            let table_slots = entry.effects.commit_places(&ctx.shared.segment, ctx.client.key().dbname());
             return Ok(Lookup::Miss(key, table_slots));
         };
         backend::put_ready(&mut answer, core.state.status());
@@ -235,12 +235,17 @@ impl ResultCache {
     }
 
     /// Excludes the transaction from the cache, unless the statement that is being sent is its BEGIN or a proven read.
-    pub(crate) fn review_transaction(&mut self, state: &ServerState, query: &ParsedQuery, plan: &CachedPlan) {
+    pub(crate) fn review_transaction(
+        &mut self,
+        state: &ServerState,
+        query: &ParsedQuery,
+        entry: &RouteEntry,
+    ) {
         let is_harmless = match query.single().map(|statement| &statement.kind) {
             Some(Kind::Begin(_)) => state.transaction().is_none(),
             // Even a stable function may take a lock.
             Some(Kind::Select) => {
-                plan.is_repeatable && plan.is_proven_read && plan.effects.user_function().is_none()
+                entry.is_repeatable && entry.is_proven_read && entry.effects.user_function().is_none()
             }
             _ => false,
         };
@@ -310,7 +315,7 @@ impl ResultCache {
         }
         let mut is_changed = self.custom_settings.note(query);
         if query.uses_objects() {
-            let effects = &state.plan(ctx, query).effects;
+            let effects = &state.route_entry(ctx, query).effects;
             let is_postponed =
                 effects.lacks_facts && self.unresolved.add(query, state.name_scope(ctx, query), ());
             is_changed |= is_postponed || self.custom_settings.note_code(effects);
@@ -330,18 +335,18 @@ impl ResultCache {
     ) {
         let Some(cache) = ctx.query_cache().cloned() else { return };
         self.note_custom_settings(ctx, state, query);
-        let plan = state.plan(ctx, query);
-        let invalidation = find_invalidated(query, &plan.effects);
+        let entry = state.route_entry(ctx, query);
+        let invalidation = find_invalidated(query, &entry.effects);
         let only_reads = matches!(&invalidation, Invalidation::Tables(tables) if tables.is_empty());
         if invalidation == Invalidation::All {
             self.settings = None;
         }
         match invalidation {
             Invalidation::Tables(tables) if cache.invalidates_on_write => {
-                self.tables_to_invalidate.add(&tables, &plan)
+                self.tables_to_invalidate.add(&tables, &entry)
             }
             Invalidation::Tables(_) => {}
-            Invalidation::All if may_leave_database(query, &plan.effects) => {
+            Invalidation::All if may_leave_database(query, &entry.effects) => {
                 self.tables_to_invalidate.add_other_databases()
             }
             Invalidation::All => self.tables_to_invalidate.add_any(),

@@ -33,7 +33,7 @@ use identity::ClientIdentity;
 use input::Input;
 use memory::MemoryAccount;
 use parameters::SessionConfig;
-use routing::statement::plans::CachedPlan;
+use routing::statement::route_cache::RouteEntry;
 use sql::ParsedQuery;
 
 pub(super) use activity::{log_internal, logs_messages};
@@ -60,7 +60,7 @@ pub struct Client {
     ending: Option<Box<Ending>>,
     input: Input,
     /// Plan of the text that was looked up last.
-    last_plan: Option<Rc<CachedPlan>>,
+    last_route_entry: Option<Rc<RouteEntry>>,
     message: MessageState,
     /// Set if the configuration is not the common one.
     config: Option<Box<SessionConfig>>,
@@ -91,7 +91,7 @@ impl Client {
             has_read_only_port: false,
             ending: None,
             input: Input::new(now),
-            last_plan: None,
+            last_route_entry: None,
             message: MessageState::default(),
             config: None,
             notified_commit: 0,
@@ -123,19 +123,19 @@ impl Client {
     }
 
     #[inline(always)]
-    pub(crate) fn last_plan(&self) -> Option<&Rc<CachedPlan>> {
-        self.last_plan.as_ref()
+    pub(crate) fn last_route_entry(&self) -> Option<&Rc<RouteEntry>> {
+        self.last_route_entry.as_ref()
     }
 
     #[inline(always)]
-    pub(crate) fn set_last_plan(&mut self, plan: &Rc<CachedPlan>) {
-        self.last_plan = Some(Rc::clone(plan));
+    pub(crate) fn set_last_route_entry(&mut self, entry: &Rc<RouteEntry>) {
+        self.last_route_entry = Some(Rc::clone(entry));
     }
 
     /// Returns the plan by which this text was routed, unless another text was routed since.
     #[inline(always)]
-    pub(crate) fn plan_of(&self, query: &ParsedQuery) -> Option<&Rc<CachedPlan>> {
-        self.last_plan().filter(|plan| plan.key().query == query.id())
+    pub(crate) fn route_entry_of(&self, query: &ParsedQuery) -> Option<&Rc<RouteEntry>> {
+        self.last_route_entry().filter(|entry| entry.key().query == query.id())
     }
 
     /// True if the client may send SQL.

@@ -73,7 +73,7 @@ impl Call {
     }
 
     /// Records why its prepared form was given up.
-    pub(crate) fn note_failed_attempt(&mut self, reason: Unprepared) {
+    pub(crate) fn note_failed_speculation(&mut self, reason: Unprepared) {
         self.unprepared = Some(reason);
     }
 

@@ -242,7 +242,7 @@ impl Ctx<'_> {
         match halt {
             Halt::Incomplete => {}
             Halt::Wait(reason) => self.client.begin_wait(reason),
-            Halt::Ask(_) => self.fatal(sqlstate::CANNOT_CONNECT_NOW, NO_NODE_AVAILABLE),
+            Halt::QueryFirst(_) => self.fatal(sqlstate::CANNOT_CONNECT_NOW, NO_NODE_AVAILABLE),
             Halt::Reject(error) => {
                 let mut out = Vec::new();
                 error.put(&mut out);

@@ -15,7 +15,7 @@ use admin::{AccessLevel, Command, Request};
 use auth::pgclient::client::Target;
 use auth::pgclient::superuser::SuperuserCheck;
 use base::wire::sqlstate;
-use routing::catalog::question::signal_function;
+use routing::catalog::info_query::signal_function;
 use state::shm::LoginId;
 
 impl Caller {
@@ -40,7 +40,7 @@ impl Commands {
         caller: &mut Caller,
         command: &ConsoleCommand,
     ) -> Result<(), Halt> {
-        let must_ask = match command {
+        let must_query = match command {
             ConsoleCommand::Command(command) if caller.signals_own_session(ctx, command) => {
                 ctx.client.message().rare.command.is_none()
             }
@@ -60,7 +60,7 @@ impl Commands {
             ConsoleCommand::Report(_) | ConsoleCommand::Set(..) => !caller.is_superuser(ctx),
             _ => false,
         };
-        if !must_ask {
+        if !must_query {
             return Ok(());
         }
         let earlier = ctx.client.message_mut().rare.superuser_check.take();

@@ -62,8 +62,8 @@ impl Failover {
         // counts as a possible write, unless the catalog shows that it only reads.
         let may_hide_writes = was_primary && !ctx.routes.knows_writes();
         let only_reads = |query: &ParsedQuery| {
-            let plan = core.state.plan(ctx, query);
-            !plan.effects.writes_any && plan.effects.writing_function.is_none()
+            let entry = core.state.route_entry(ctx, query);
+            !entry.effects.writes_any && entry.effects.writing_function.is_none()
         };
         let hides_writes = may_hide_writes && !(queries == 1 && last.is_some_and(only_reads));
         // The requests before `first` get an error each. The requests from `first` on are replayed.

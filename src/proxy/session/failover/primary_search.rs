@@ -15,7 +15,7 @@ use crate::session::core::servers::{Servers, wait_for};
 use crate::session::halt::{ClusterChange, Halt};
 use crate::session::worker::{WorkerState, WorkerTask};
 use base::types::NodeId;
-use routing::route::Question;
+use routing::route::InfoQuery;
 use state::config::ClusteringMode;
 use state::shm::{PgRole, QueryHold};
 
@@ -80,14 +80,14 @@ impl Failover {
         let generation = ctx.shared.generation;
         if are_roles_unknown(ctx.shared) {
             match self.primary_search.role(generation, node) {
-                None => return Err(Halt::from(Question::InRecovery(node))),
+                None => return Err(Halt::from(InfoQuery::InRecovery(node))),
                 Some(Some(true)) if self.primary_search.has_primary(generation) => {
                     // The supervisor has been told.
                     return Err(wait_for(ctx, &core.requests, ClusterChange::Primary));
                 }
                 Some(Some(true)) => {
                     if let Some(other) = self.next_node_to_query(ctx, &core.servers) {
-                        return Err(Halt::from(Question::InRecovery(other)));
+                        return Err(Halt::from(InfoQuery::InRecovery(other)));
                     }
                 }
                 Some(_) => {}
@@ -123,7 +123,7 @@ impl Failover {
         }
         let Some(node) = self.next_node_to_query(ctx, &core.servers) else { return false };
         // The statement waits in any case.
-        drop(query_catalog(ctx, core, Question::InRecovery(node)));
+        drop(query_catalog(ctx, core, InfoQuery::InRecovery(node)));
         true
     }
 
@@ -133,7 +133,7 @@ impl Failover {
         // Otherwise the supervisor searches, and may have detached the node.
         if ctx.view.primary == Some(node) {
             ctx.pool.refresh_address(node, ctx.shared.now);
-            drop(query_catalog(ctx, core, Question::InRecovery(node)));
+            drop(query_catalog(ctx, core, InfoQuery::InRecovery(node)));
         }
     }
 

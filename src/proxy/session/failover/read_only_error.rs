@@ -22,7 +22,7 @@ use crate::session::worker::WorkerTask;
 use base::types::NodeId;
 use base::wire::backend::{self, TxStatus};
 use base::wire::{frame, frontend, sqlstate};
-use routing::route::Question;
+use routing::route::InfoQuery;
 use sql::ParsedQuery;
 use state::shm::{PgRole, ServerStart};
 
@@ -225,7 +225,7 @@ impl Failover {
             return Ok(());
         }
         let halt = match check {
-            RoleCheck::Unanswered => query_catalog(ctx, core, Question::InRecovery(node)),
+            RoleCheck::Unanswered => query_catalog(ctx, core, InfoQuery::InRecovery(node)),
             RoleCheck::Standby { .. } if self.expects_new_primary(ctx, &core.servers, node) => {
                 wait_for(ctx, &core.requests, ClusterChange::Primary)
             }

@@ -73,13 +73,14 @@ impl Failover {
         };
         let (query, text) =
             prepared.as_ref().map_or((query, text), |known| (&**known.query(), &**known.text()));
-        let plan = core.state.await_plan(ctx, query);
-        if ctx.view.default_node().is_none() && !plan.as_ref().is_ok_and(|plan| !plan.effects.lacks_facts) {
+        let entry = core.state.await_route_entry(ctx, query);
+        if ctx.view.default_node().is_none() && !entry.as_ref().is_ok_and(|entry| !entry.effects.lacks_facts)
+        {
             // Without facts from the catalog the statement would count as a write. The next primary can supply
             // these facts.
             return Err(core.wait_for_any_node(ctx));
         }
-        plan?;
+        entry?;
         if apply_rule(ctx, core, None, (query, text), route::only_reads) {
             Ok(())
         } else {

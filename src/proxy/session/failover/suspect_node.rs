@@ -76,8 +76,9 @@ fn can_leave_primary(
         (0, Some(_)) => false,
         (0, None) => ctx.client.is_blocked() && core.requests.is_all_answered(),
         _ => {
-            let plan = core.requests.last_query().and_then(|query| ctx.client.plan_of(query));
-            chooser.rule() == Reason::BalanceNode.rule_number() || plan.is_some_and(|plan| plan.is_balanced())
+            let entry = core.requests.last_query().and_then(|query| ctx.client.route_entry_of(query));
+            chooser.rule() == Reason::BalanceNode.rule_number()
+                || entry.is_some_and(|entry| entry.is_balanced())
         }
     };
     may_use_standby && !has_state

@@ -18,7 +18,7 @@ use crate::session::worker::{UserLookup, WorkerTask};
 use auth::client_login::is_same_password;
 use auth::pgclient::access::{Access, Closed};
 use auth::pgclient::kept_lookups::Keepers;
-use auth::pgclient::user_record::{Question, Source, Subject, UserRecord};
+use auth::pgclient::user_record::{LookupKind, Source, Subject, UserRecord};
 use auth::pool_passwd::Secret;
 use auth::scram::Derivation;
 use auth::server_login::RequestedAuth;
@@ -141,7 +141,7 @@ fn subject_with_kept_connection(ctx: &Ctx<'_>, node: NodeId) -> Option<Subject> 
     if ctx.config.auth_query.is_empty() {
         return None;
     }
-    let subject = subject(ctx, Question::Password)?;
+    let subject = subject(ctx, LookupKind::Password)?;
     let login = subject.login(&ctx.config)?;
     Keepers::of(ctx.shared.segment, node, login, subject.database.as_deref()).workers().next()?;
     Some(Subject { access_to: Some(ctx.client.key().dbname().to_owned()), ..subject })

@@ -10,7 +10,7 @@
 use super::user_lookup::Purpose;
 use super::{Login, LoginPhase};
 use crate::session::client::{Ctx, Stage};
-use auth::pgclient::user_record::{Question, Role, Subject, UserRecord};
+use auth::pgclient::user_record::{LookupKind, Role, Subject, UserRecord};
 use base::wire::sqlstate;
 use state::shm::CountedFailure;
 
@@ -28,7 +28,7 @@ impl Login {
     pub(super) fn enter_console_without_server(&mut self, ctx: &mut Ctx<'_>) {
         let user = &ctx.client.key().user;
         base::log!(Warning, "could not check whether console user \"{user}\" is locked");
-        match ctx.shared.auth.users.find(&Subject::new(Question::Role, user), None, 0) {
+        match ctx.shared.auth.users.find(&Subject::new(LookupKind::Role, user), None, 0) {
             Some(UserRecord::Role(role)) => self.on_client_role(ctx, Some(&role)),
             _ => self.on_client_role(ctx, None),
         }
@@ -84,7 +84,7 @@ pub(super) fn prefers_standby(ctx: &Ctx<'_>) -> bool {
 
 /// False if pgbalancer has no login of its own.
 fn can_read_roles(ctx: &Ctx<'_>) -> bool {
-    Question::Role.login(&ctx.config).is_some()
+    LookupKind::Role.login(&ctx.config).is_some()
 }
 
 /// Sends the error of PostgreSQL. The next attempt asks the server again.

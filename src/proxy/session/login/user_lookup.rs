@@ -19,7 +19,7 @@ use crate::session::halt::WaitFor;
 use crate::session::worker::{UserLookup, WorkerTask};
 use auth::client_login::AuthMethod;
 use auth::pgclient::auth_query::{LookupError, LookupFailure};
-use auth::pgclient::user_record::{Question, Source, Subject, UserRecord};
+use auth::pgclient::user_record::{LookupKind, Source, Subject, UserRecord};
 use auth::pool_passwd::Secret;
 use base::types::NodeId;
 use base::wire::sqlstate;
@@ -44,11 +44,11 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    fn question(self) -> Question {
+    fn kind(self) -> LookupKind {
         if matches!(self, Purpose::Password(_) | Purpose::KnownUser) {
-            Question::Password
+            LookupKind::Password
         } else {
-            Question::Role
+            LookupKind::Role
         }
     }
 }
@@ -65,14 +65,14 @@ impl PendingLookup {
     /// Returns the answer, or asks the best node. After an error, the next call tries all nodes again.
     fn poll(&mut self, ctx: &mut Ctx<'_>, oldest: u64) -> Poll<Result<UserRecord, LookupFailure>> {
         let key = Rc::clone(ctx.client.key());
-        let question = self.purpose.question();
-        if question.login(&ctx.config).is_none() {
+        let kind = self.purpose.kind();
+        if kind.login(&ctx.config).is_none() {
             base::log!(Log, "could not look up role \"{}\": sr_check_user is not set", key.user);
             return Poll::Ready(Err(LookupFailure::Login));
         }
-        let Some(subject) = subject(ctx, question) else { return Poll::Ready(Ok(UserRecord::Missing)) };
+        let Some(subject) = subject(ctx, kind) else { return Poll::Ready(Ok(UserRecord::Missing)) };
         let mut cause = LookupFailure::Unavailable;
-        let mut may_ask = true;
+        let mut may_query = true;
         if let Some(done) = self.running.take_if(|lookup| lookup.answer().get().is_some())
             && let Some(answer) = done.answer().get()
         {
@@ -90,9 +90,9 @@ impl PendingLookup {
                 Err(error) => {
                     report_failure(ctx, &done, error);
                     cause = error.cause;
-                    may_ask = cause == LookupFailure::Unavailable
+                    may_query = cause == LookupFailure::Unavailable
                         || (cause.is_transient() && !done.source.is_primary);
-                    if may_ask {
+                    if may_query {
                         self.unreachable.push(done.source.node);
                     }
                 }
@@ -104,7 +104,7 @@ impl PendingLookup {
         }
         self.running.take_if(|lookup| Some(lookup.source) != best);
         let source = match best {
-            Some(source) if may_ask => source,
+            Some(source) if may_query => source,
             _ => {
                 self.unreachable.clear();
                 return Poll::Ready(Err(cause));
@@ -129,10 +129,10 @@ impl PendingLookup {
 }
 
 /// Returns the question about a client; `None` if it should be asked in the database of the client, and there is none.
-pub(super) fn subject(ctx: &Ctx<'_>, question: Question) -> Option<Subject> {
+pub(super) fn subject(ctx: &Ctx<'_>, kind: LookupKind) -> Option<Subject> {
     let config = &ctx.config;
     let key = ctx.client.key();
-    let database = if question == Question::Role || !config.auth_dbname.is_empty() {
+    let database = if kind == LookupKind::Role || !config.auth_dbname.is_empty() {
         None
     } else if is_console(config, &key.database)
         || (config.has_database_table() && config.database_row.is_none())
@@ -143,18 +143,20 @@ pub(super) fn subject(ctx: &Ctx<'_>, question: Question) -> Option<Subject> {
     } else {
         Some(key.dbname())
     };
-    let auth_user = match question {
-        Question::Password => config.database_row.and_then(|row| config.database_auth_user.own(row)).cloned(),
-        Question::Role => None,
+    let auth_user = match kind {
+        LookupKind::Password => {
+            config.database_row.and_then(|row| config.database_auth_user.own(row)).cloned()
+        }
+        LookupKind::Role => None,
     };
-    Some(Subject { database: database.map(str::to_owned), auth_user, ..Subject::new(question, &key.user) })
+    Some(Subject { database: database.map(str::to_owned), auth_user, ..Subject::new(kind, &key.user) })
 }
 
 /// Logs a failed lookup, and makes room on a full server.
 fn report_failure(ctx: &mut Ctx<'_>, lookup: &UserLookup, error: &LookupError) {
-    let Subject { question, user, database, .. } = &lookup.subject;
+    let Subject { kind, user, database, .. } = &lookup.subject;
     let place = database.as_ref().map(|name| format!(", database \"{name}\"")).unwrap_or_default();
-    let query = if *question == Question::Password { "auth_query" } else { "query of pg_roles" };
+    let query = if *kind == LookupKind::Password { "auth_query" } else { "query of pg_roles" };
     base::log!(Log, "{query} for user \"{user}\": {error} (backend {}{place})", lookup.source.node);
     if error.cause == LookupFailure::TooManyConnections {
         ctx.pool.note_failed_login(lookup.source.node, 0, ctx.shared.now);
@@ -207,7 +209,7 @@ impl Login {
     /// Called after each wait.
     pub(super) fn continue_lookup(&mut self, ctx: &mut Ctx<'_>) {
         let LoginPhase::AwaitingLookup(PendingLookup { purpose, since, .. }) = self.phase else { return };
-        let oldest = self.oldest_usable_answer(ctx, purpose.question());
+        let oldest = self.oldest_usable_answer(ctx, purpose.kind());
         let is_optional = purpose == Purpose::ClientLock && self.is_for_console(ctx);
         let LoginPhase::AwaitingLookup(lookup) = &mut self.phase else { return };
         match lookup.poll(ctx, oldest) {
@@ -215,13 +217,13 @@ impl Login {
             Poll::Pending if !is_optional || ctx.shared.now < since + CONSOLE_WAIT => {
                 ctx.client.begin_wait(WaitFor::UserLookup)
             }
-            Poll::Ready(Err(cause)) if !is_optional => self.on_lookup_failed(ctx, purpose.question(), cause),
+            Poll::Ready(Err(cause)) if !is_optional => self.on_lookup_failed(ctx, purpose.kind(), cause),
             _ => self.enter_console_without_server(ctx),
         }
     }
 
     /// Lets the client wait for another attempt on all nodes, if that may succeed.
-    fn on_lookup_failed(&mut self, ctx: &mut Ctx<'_>, question: Question, cause: LookupFailure) {
+    fn on_lookup_failed(&mut self, ctx: &mut Ctx<'_>, kind: LookupKind, cause: LookupFailure) {
         // The servers may be restarting.
         let is_paused = ctx.view.paused || ctx.view.is_database_paused(&ctx.client.key().database);
         if cause.is_transient() && is_paused && !self.is_for_console(ctx) {
@@ -231,22 +233,22 @@ impl Login {
             || (cause == LookupFailure::TooManyConnections && self.can_wait_for_room(ctx));
         if !can_wait {
             let text =
-                format!("could not look up user \"{}\": {}", ctx.client.key().user, cause.describe(question));
+                format!("could not look up user \"{}\": {}", ctx.client.key().user, cause.describe(kind));
             ctx.fatal_with(cause.sqlstate(), &text, None, Some("see the log of pgbalancer for details"));
         }
     }
 
     /// Returns the time after which a cached answer must have been requested.
-    fn oldest_usable_answer(&self, ctx: &Ctx<'_>, question: Question) -> u64 {
+    fn oldest_usable_answer(&self, ctx: &Ctx<'_>, kind: LookupKind) -> u64 {
         let expiry = ctx.config.auth_query_cache_expiry;
         let ttl = ctx.config.login_cache_ttl;
-        let expiry = match question {
-            Question::Role => ttl,
+        let expiry = match kind {
+            LookupKind::Role => ttl,
             // No login to the primary follows that would notice an old password.
-            Question::Password if self.is_checked_only_here(ctx) || super::locks::prefers_standby(ctx) => {
+            LookupKind::Password if self.is_checked_only_here(ctx) || super::locks::prefers_standby(ctx) => {
                 expiry.min(ttl)
             }
-            Question::Password => expiry,
+            LookupKind::Password => expiry,
         };
         ctx.shared
             .micros_before(expiry)

@@ -1,7 +1,7 @@
 //! `PGPOOL EXPLAIN ROUTE`.
 
 use super::placement::apply_rule;
-use super::{NodeChooser, obstacle_of_preparation, obstacle_of_session, obstacle_of_statement};
+use super::{NodeChooser, unbatched_reason_of_session, unbatched_reason_of_statement, unprepared_reason};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::describe_left_state;
@@ -11,7 +11,7 @@ use admin::console::{self, ConsoleResult};
 use base::types::NodeId;
 use routing::route::adaptive::StatementClass;
 use routing::route::{self, NodeView, Reason, Target};
-use state::shm::{BatchObstacle, Unprepared};
+use state::shm::{Unbatched, Unprepared};
 
 impl NodeChooser {
     /// Explains where a statement would go if the client sent it now.
@@ -49,13 +49,13 @@ impl NodeChooser {
         self.forget_placement();
         let number = |node: NodeId| node.to_string();
         let candidates = explanation.candidates.iter().copied().map(number).collect::<Vec<_>>().join(", ");
-        let obstacle = obstacle_of_statement(ctx, core, &query, text);
-        let no_batch = obstacle_of_session(ctx, &core.state).or(obstacle);
-        let plan = core.state.plan(ctx, &query);
-        let unprepared = match obstacle_of_preparation(ctx, core, &plan, (&query, text)) {
+        let of_statement = unbatched_reason_of_statement(ctx, core, &query, text);
+        let no_batch = unbatched_reason_of_session(ctx, &core.state).or(of_statement);
+        let entry = core.state.route_entry(ctx, &query);
+        let unprepared = match unprepared_reason(ctx, core, &entry, (&query, text)) {
             reason @ Some(Unprepared::Configuration | Unprepared::Statement | Unprepared::Session) => reason,
             // An execution finds this out only when it builds the prepared form.
-            _ if plan.effects.may_skip_error(&String::from_utf8_lossy(text), &[]) => Some(Unprepared::Text),
+            _ if entry.effects.may_skip_error(&String::from_utf8_lossy(text), &[]) => Some(Unprepared::Text),
             _ if core.state.gucs().needs_literals() && !text.contains(&b'$') => Some(Unprepared::Audited),
             reason => reason,
         };
@@ -70,9 +70,9 @@ impl NodeChooser {
             explanation.write().to_owned(),
             scores_text(ctx, &explanation.candidates, class),
             if no_batch.is_none() { "yes" } else { "no" }.to_owned(),
-            describe_left_state(&query, &plan.effects),
+            describe_left_state(&query, &entry.effects),
             core.pin_cause(ctx).and_then(|(cause, detail)| cause.describe(&detail)).unwrap_or_default(),
-            no_batch.map(BatchObstacle::describe).unwrap_or_default(),
+            no_batch.map(Unbatched::describe).unwrap_or_default(),
             unprepared.map(Unprepared::describe).unwrap_or_default(),
         ];
         Ok(ConsoleResult::Table { columns: console::explain_columns(), rows: vec![row] })

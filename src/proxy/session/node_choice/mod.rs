@@ -2,7 +2,7 @@
 //!
 //! A read reaches a standby in three steps:
 //!
-//! 1. `routing::route::decide` tells whether a standby may run it. `placement` calls these rules; `cached_plan` reuses their
+//! 1. `routing::route::decide` tells whether a standby may run it. `placement` calls these rules; `cached_routes` reuses their
 //!    result.
 //! 2. `read_node` draws the load balance node.
 //! 3. `positions` falls back on the primary unless that node is known to have the commits that the read must see.
@@ -10,11 +10,11 @@
 //! A *move* is a change of the session's standby under `monotonic_reads`. Sessions take *turns* to query WAL positions for
 //! moves.
 
-mod cached_plan;
+mod cached_routes;
 mod conflicting_reads;
+mod eligibility;
 mod explain;
 mod monotonic_reads;
-mod obstacles;
 mod placement;
 mod positions;
 mod primary_by_default;
@@ -37,10 +37,10 @@ use routing::route::{self, Preference, Reason};
 use state::view::NodeView;
 use strict_reads::Arrival;
 
-pub(super) use cached_plan::{cached_route, shares_routes};
+pub(super) use cached_routes::{cached_route, shares_routes};
 pub(super) use conflicting_reads::MarkedRead;
-pub(super) use obstacles::{
-    obstacle_of_preparation, obstacle_of_session, obstacle_of_statement, prefers_deferred_begin,
+pub(super) use eligibility::{
+    prefers_deferred_begin, unbatched_reason_of_session, unbatched_reason_of_statement, unprepared_reason,
 };
 pub(super) use placement::{Placement, apply_rule};
 pub(super) use strict_reads::is_strict_read;
@@ -136,7 +136,7 @@ impl NodeChooser {
             route::node_for_read(&ctx.view, &ctx.routes, load_balance_node);
         self.rule = reason.rule_number();
         if node != load_balance_node {
-            log_obstacle(&reason);
+            log_unbalanced_reason(&reason);
         }
         if log::enabled(log::Level::Debug1) {
             let line = log::Line::new(log::Level::Debug1, "selecting load balance node");
@@ -282,11 +282,11 @@ impl NodeChooser {
 }
 
 /// Logs why a read is not load balanced: pgpool-II's text, with the exact reason as DETAIL.
-fn log_obstacle(reason: &Reason) {
+fn log_unbalanced_reason(reason: &Reason) {
     if log::enabled(log::Level::Debug1)
-        && let Some(obstacle) = reason.pgpool_log_text()
+        && let Some(text) = reason.pgpool_log_text()
     {
-        let line = log::Line::new(log::Level::Debug1, format!("could not load balance because {obstacle}"));
+        let line = log::Line::new(log::Level::Debug1, format!("could not load balance because {text}"));
         line.detail(reason.to_string()).emit();
     }
 }

@@ -18,7 +18,7 @@ use crate::session::core::requests::Requests;
 use crate::session::core::servers::Servers;
 use crate::session::worker::Move;
 use base::types::NodeId;
-use routing::route::{self, Question, ReadAfterWrite};
+use routing::route::{self, InfoQuery, ReadAfterWrite};
 use sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 
 /// Stands for the commit number after a read that has not ended.
@@ -161,7 +161,7 @@ impl NodeChooser {
         ctx: &mut Ctx<'_>,
         core: &Core,
         drawn: NodeId,
-    ) -> Result<NodeId, Question> {
+    ) -> Result<NodeId, InfoQuery> {
         if self.reads.used().is_some_and(|reads| reads.home == Some(drawn)) {
             return Ok(drawn);
         }

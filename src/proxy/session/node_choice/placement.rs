@@ -1,8 +1,8 @@
 //! Chooses the node for a statement: `route::rules`, adapted to the open transaction and sync group.
 
-use super::cached_plan::{cache_route, shares_routes};
+use super::cached_routes::{cache_route, shares_routes};
 use super::positions::Undecided;
-use super::{NodeChooser, log_obstacle};
+use super::{NodeChooser, log_unbalanced_reason};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::Requests;
@@ -11,7 +11,7 @@ use base::log;
 use base::types::NodeId;
 use routing::route::adaptive::StatementClass;
 use routing::route::{
-    self, Decision, Effects, Question, Reason, Route, RouteConfig, SessionView, Target, WriteKind,
+    self, Decision, Effects, InfoQuery, Reason, Route, RouteConfig, SessionView, Target, WriteKind,
 };
 use sql::{Kind, ParsedQuery, has_primary_hint};
 use state::view::ClusterView;
@@ -21,7 +21,7 @@ pub(crate) enum Placement {
     /// Send the statement to this node; `write`: what later reads must see.
     Node { node: NodeId, write: WriteKind },
     /// Run this internal query first, for example for a WAL position.
-    QueryCatalog(Question),
+    QueryCatalog(InfoQuery),
     /// Wait for the answers of the other watchdog members.
     AwaitMembers,
     /// No node can run the statement.
@@ -31,7 +31,7 @@ pub(crate) enum Placement {
 impl From<Undecided> for Placement {
     fn from(reason: Undecided) -> Placement {
         match reason {
-            Undecided::Position(question) => Placement::QueryCatalog(question),
+            Undecided::Position(info_query) => Placement::QueryCatalog(info_query),
             Undecided::Members => Placement::AwaitMembers,
         }
     }
@@ -125,7 +125,7 @@ impl NodeChooser {
             {
                 return Placement::Node { node, write: WriteKind::No };
             }
-            Decision::QueryCatalog(question) => return Placement::QueryCatalog(question),
+            Decision::QueryCatalog(info_query) => return Placement::QueryCatalog(info_query),
         };
         if route.reason == Reason::Empty && ctx.config.shares_connections() {
             return self.place_empty_query(ctx, core);
@@ -289,7 +289,7 @@ pub(super) fn balanced_rule(requests: &Requests, earlier: u8) -> u8 {
 pub(super) fn log_decision(decision: &Decision) {
     if let Decision::Route(route) = decision {
         base::log!(Debug1, "route: {:?} because {}", route.target, route.reason);
-        log_obstacle(&route.reason);
+        log_unbalanced_reason(&route.reason);
     }
 }
 

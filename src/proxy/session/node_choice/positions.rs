@@ -5,8 +5,8 @@
 //! later reads find the proof. Waiting would cost the read two round trips, and would save the primary no work.
 //!
 //! Some reads have no such choice, and query the positions themselves; `must_wait_for_positions` lists them. For example, a
-//! SELECT follows an UPDATE, and the primary has the weight 0. The first check returns `Err(Question::InsertLsn)`, and the
-//! SELECT waits for the primary's position. Its retry may return `Err(Question::ReplayLsn)` for the standby. The next retry
+//! SELECT follows an UPDATE, and the primary has the weight 0. The first check returns `Err(InfoQuery::InsertLsn)`, and the
+//! SELECT waits for the primary's position. Its retry may return `Err(InfoQuery::ReplayLsn)` for the standby. The next retry
 //! decides: the standby if it has replayed that position, or else the primary. So `Err` in this file means "query this first",
 //! not a failure.
 
@@ -19,7 +19,7 @@ use crate::session::halt::{Halt, WaitFor};
 use crate::session::worker::Move;
 use base::types::NodeId;
 use routing::route::adaptive::StatementClass;
-use routing::route::{Question, ReadAfterWrite, Reason};
+use routing::route::{InfoQuery, ReadAfterWrite, Reason};
 use sql::ParsedQuery;
 
 /// Progress of the queries for WAL positions.
@@ -32,7 +32,7 @@ pub(super) struct PositionProgress {
     /// The request has begun to wait for positions. It continues to, or the wait so far would be wasted.
     is_waiting: bool,
     /// The primary's position was queried. Once is the limit: other sessions may commit faster than it answers.
-    has_asked_primary: bool,
+    has_queried_primary: bool,
     /// The request has the turn to query positions for a move.
     pub(super) has_turn: bool,
     /// The standby was behind. If the read returned there later, it would wait for a connection twice.
@@ -41,21 +41,21 @@ pub(super) struct PositionProgress {
 
 /// What is needed to decide whether a standby may serve a read.
 pub(crate) enum Undecided {
-    Position(Question),
+    Position(InfoQuery),
     /// The answers of the other members. The session is woken when they have arrived.
     Members,
 }
 
-impl From<Question> for Undecided {
-    fn from(question: Question) -> Undecided {
-        Undecided::Position(question)
+impl From<InfoQuery> for Undecided {
+    fn from(info_query: InfoQuery) -> Undecided {
+        Undecided::Position(info_query)
     }
 }
 
 impl From<Undecided> for Halt {
     fn from(reason: Undecided) -> Halt {
         match reason {
-            Undecided::Position(question) => question.into(),
+            Undecided::Position(info_query) => info_query.into(),
             Undecided::Members => WaitFor::Members.into(),
         }
     }
@@ -73,22 +73,22 @@ impl NodeChooser {
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &mut Core,
-        question: &Question,
+        info_query: &InfoQuery,
         answer: &[u8],
         commits: u64,
     ) {
         let lsn = std::str::from_utf8(answer).ok().and_then(state::position::parse_last_record_end);
         let is_strict = self.is_strict(ctx);
         let shared = &mut *ctx.shared;
-        match (question, lsn) {
-            (Question::InsertLsn, Some(lsn)) => {
-                self.positions.has_asked_primary = true;
+        match (info_query, lsn) {
+            (InfoQuery::InsertLsn, Some(lsn)) => {
+                self.positions.has_queried_primary = true;
                 // The position covers all commits that were confirmed before the query, so other sessions can use it, too.
                 shared.segment.commit_log.record_primary_position(commits, lsn);
                 shared.position_queries.record(commits, lsn);
                 core.state.writes_mut().note_primary_position(ctx.view.primary, lsn);
             }
-            (Question::ReplayLsn(node, needed), Some(lsn)) => {
+            (InfoQuery::ReplayLsn(node, needed), Some(lsn)) => {
                 if let Some(server) = core.servers.server_of(ctx.pool, *node) {
                     let log = &shared.segment.commit_log;
                     ctx.pool.note_position(ctx.wire, log, (*node, server), (lsn, *needed), shared.now);
@@ -238,7 +238,7 @@ impl NodeChooser {
     fn commit_for_snapshot(&self, ctx: &Ctx<'_>, state: &ServerState, required_commit: u64) -> u64 {
         let newest =
             ctx.shared.segment.commit_log.newest_commit(ctx.client.key().dbname()).max(required_commit);
-        let is_retry = self.positions.has_asked_primary || self.positions.is_done;
+        let is_retry = self.positions.has_queried_primary || self.positions.is_done;
         state.transaction().map_or(newest, |tx| tx.fix_snapshot_commit(newest, is_retry))
     }
 
@@ -249,7 +249,7 @@ impl NodeChooser {
         ctx: &mut Ctx<'_>,
         core: &Core,
         standby: NodeId,
-    ) -> Result<bool, Question> {
+    ) -> Result<bool, InfoQuery> {
         let notified = ctx.client.notified_commit();
         // A refresh in the background knows only commit numbers, so the number of the session's last commit decides.
         if let Some(own) = core.state.writes().required_commit()
@@ -293,7 +293,7 @@ impl NodeChooser {
         standby: NodeId,
         commit: u64,
         purpose: Option<Move>,
-    ) -> Result<bool, Question> {
+    ) -> Result<bool, InfoQuery> {
         // An earlier read has not ended, so no position can prove that the standby has all that it sees.
         if commit == RUNNING {
             return Ok(false);
@@ -312,13 +312,13 @@ impl NodeChooser {
             match self.has_position(ctx, core, standby, (commit <= known).then_some(lsn)) {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
-                Err(question) => {
+                Err(info_query) => {
                     let waits = match purpose {
                         None => self.wait_or_refresh(ctx, core, standby, commit),
-                        Some(purpose) => self.wait_or_postpone_move(ctx, core, standby, &question, purpose),
+                        Some(purpose) => self.wait_or_postpone_move(ctx, core, standby, &info_query, purpose),
                     };
                     self.positions.is_waiting |= waits;
-                    return if waits { Err(question) } else { Ok(false) };
+                    return if waits { Err(info_query) } else { Ok(false) };
                 }
             }
         }
@@ -362,14 +362,14 @@ impl NodeChooser {
         false
     }
 
-    /// Handles a move for which the positions are unknown. Returns true if the read waits for the answer to `question`.
+    /// Handles a move for which the positions are unknown. Returns true if the read waits for the answer to `info_query`.
     #[inline(never)]
     fn wait_or_postpone_move(
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &Core,
         standby: NodeId,
-        question: &Question,
+        info_query: &InfoQuery,
         purpose: Move,
     ) -> bool {
         if self.positions.has_turn {
@@ -392,7 +392,7 @@ impl NodeChooser {
         // A move is optional, so the read must not wait for a connection only to query a position. The turns keep a crowd of
         // sessions from querying all at once.
         let asked =
-            if *question == Question::InsertLsn { ctx.view.primary.unwrap_or(standby) } else { standby };
+            if *info_query == InfoQuery::InsertLsn { ctx.view.primary.unwrap_or(standby) } else { standby };
         let is_available =
             core.servers.is_node_responsive(ctx, asked) && !core.servers.is_exhausted(ctx, asked);
         self.positions.has_turn = is_available && ctx.shared.observed.move_turns_mut().take(purpose, now);
@@ -409,24 +409,24 @@ impl NodeChooser {
         core: &Core,
         standby: NodeId,
         needed: Option<u64>,
-    ) -> Result<bool, Question> {
+    ) -> Result<bool, InfoQuery> {
         let shared = &*ctx.shared;
         let Some(needed) = needed else {
-            let may_ask = !self.positions.is_done
-                && !self.positions.has_asked_primary
+            let may_query = !self.positions.is_done
+                && !self.positions.has_queried_primary
                 && ctx.view.primary.is_some()
                 && core.state.write_node(ctx) == ctx.view.primary;
-            return if may_ask { Err(Question::InsertLsn) } else { Ok(false) };
+            return if may_query { Err(InfoQuery::InsertLsn) } else { Ok(false) };
         };
         if core.servers.replayed(ctx, standby).0 >= needed {
             shared.segment.commit_log.update_commits(standby);
             return Ok(true);
         }
         // The query runs before the client's transaction begins there, so that its snapshot is not too old.
-        let may_ask = !self.positions.is_done
+        let may_query = !self.positions.is_done
             && !has_joined(core, standby)
             && !shared.observed.lagging_standbys().has(standby, shared.now);
-        if may_ask { Err(Question::ReplayLsn(standby, needed)) } else { Ok(false) }
+        if may_query { Err(InfoQuery::ReplayLsn(standby, needed)) } else { Ok(false) }
     }
 
     /// Returns the write node for a read, because the load balance node lacks earlier writes.
@@ -438,13 +438,13 @@ impl NodeChooser {
     /// Returns the position query that tells whether the standby for the next read has the last writes to these tables.
     /// Without that proof, the query cache cannot reuse the result. A read that need not wait for positions does without the
     /// proof, and requests a refresh so that a later result can be reused.
-    pub(crate) fn standby_position_question(
+    pub(crate) fn request_proof_for_cache(
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &Core,
         table_slots: &[u64],
         class: StatementClass,
-    ) -> Option<Question> {
+    ) -> Option<InfoQuery> {
         if self.positions.is_done || self.keeps_transaction_on_primary(ctx, core) {
             return None;
         }
@@ -467,9 +467,9 @@ impl NodeChooser {
         }
         self.positions.is_waiting = true;
         if known < required {
-            return Some(Question::InsertLsn);
+            return Some(InfoQuery::InsertLsn);
         }
-        if has_joined(core, standby) { None } else { Some(Question::ReplayLsn(standby, lsn)) }
+        if has_joined(core, standby) { None } else { Some(InfoQuery::ReplayLsn(standby, lsn)) }
     }
 }
 

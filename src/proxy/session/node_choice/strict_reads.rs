@@ -15,7 +15,7 @@ use crate::session::core::state::is_read;
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::worker::WaitingRead;
 use base::types::NodeId;
-use routing::route::{Mode, Question, ReadAfterWrite};
+use routing::route::{InfoQuery, Mode, ReadAfterWrite};
 use sql::{Kind, ParsedQuery};
 
 /// Time after which a read no longer waits for the queries of other sessions, so that its own limits for waits apply.
@@ -99,7 +99,7 @@ impl NodeChooser {
         ctx: &Ctx<'_>,
         core: &Core,
         standby: NodeId,
-    ) -> Result<bool, Question> {
+    ) -> Result<bool, InfoQuery> {
         let arrival = self.arrival(ctx);
         arrival.standby = standby;
         let needed = ctx.shared.position_queries.position_after(arrival.commit);
@@ -109,22 +109,22 @@ impl NodeChooser {
     }
 
     /// Returns the node that answers a question, if the session shares this question with others.
-    fn node_for_shared_query(&self, ctx: &Ctx<'_>, question: &Question) -> Option<NodeId> {
+    fn node_for_shared_query(&self, ctx: &Ctx<'_>, info_query: &InfoQuery) -> Option<NodeId> {
         self.arrival
             .used()?
             .as_ref()
             .filter(|it| self.is_strict(ctx) && ctx.shared.now < it.at + SHARING_TIME)?;
-        match question {
-            Question::InsertLsn => ctx.view.primary,
-            Question::ReplayLsn(node, _) => Some(*node),
+        match info_query {
+            InfoQuery::InsertLsn => ctx.view.primary,
+            InfoQuery::ReplayLsn(node, _) => Some(*node),
             _ => None,
         }
     }
 
     /// Lets the read wait for another session that asks the same node; returns whether there is one.
-    pub(crate) fn join_position_query(&self, ctx: &mut Ctx<'_>, core: &Core, question: &Question) -> bool {
+    pub(crate) fn join_position_query(&self, ctx: &mut Ctx<'_>, core: &Core, info_query: &InfoQuery) -> bool {
         // Queries for a move of `monotonic_reads` are rare, and need other positions.
-        let Some(node) = self.node_for_shared_query(ctx, question) else { return false };
+        let Some(node) = self.node_for_shared_query(ctx, info_query) else { return false };
         if !core.requests.is_all_answered() || self.positions.has_turn {
             return false;
         }
@@ -137,9 +137,9 @@ impl NodeChooser {
     }
 
     /// Lets other sessions wait for the answer to a question. `halt`: result of the attempt to send it.
-    pub(crate) fn offer_position_query(&self, ctx: &mut Ctx<'_>, question: &Question, halt: &Halt) {
+    pub(crate) fn offer_position_query(&self, ctx: &mut Ctx<'_>, info_query: &InfoQuery, halt: &Halt) {
         if let Halt::Wait(reason @ (WaitFor::Connection | WaitFor::InternalQuery)) = halt
-            && let Some(node) = self.node_for_shared_query(ctx, question)
+            && let Some(node) = self.node_for_shared_query(ctx, info_query)
         {
             ctx.shared.position_queries.offer(
                 ctx.client.slot(),

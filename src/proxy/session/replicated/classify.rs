@@ -1,6 +1,6 @@
 //! Classifies requests: which nodes get the messages, and whether in an internal transaction. Pure.
 
-use super::plan::TargetNodes;
+use super::flow::TargetNodes;
 use base::wire::backend::TxStatus;
 use sql::{Isolation, Kind, ParsedQuery, Statement};
 

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use super::plan::{PlanError, ReplicationPlan, TargetNodes};
+use super::flow::{FlowError, ReplicationFlow, TargetNodes};
 use super::statement::ReplicatedStatement;
 use super::{Replicated, RequestEnd, SyncGroup};
 use crate::session::cache::{Lookup, report_hit};
@@ -180,7 +180,7 @@ impl Replicated {
         frame: &[u8],
         result: Result<(), Halt>,
     ) -> Step {
-        match result.map_err(|halt| self.ask(ctx, halt)) {
+        match result.map_err(|halt| self.send_pending_query(ctx, halt)) {
             Err(Halt::Reject(error)) => self.reject_replicated(ctx, end, *error),
             other => other?,
         }
@@ -195,10 +195,10 @@ impl Replicated {
             // Earlier parts of the sync group have been executed.
             let mut error = Vec::new();
             error_reply.put(&mut error);
-            let mut plan = ReplicationPlan::new(TargetNodes::All, true);
-            plan.must_begin = false;
-            plan.error = Some(PlanError::ServerError(error));
-            return self.create_replicated_request(ctx, &SyncGroup::default(), end, plan, None);
+            let mut flow = ReplicationFlow::new(TargetNodes::All, true);
+            flow.must_begin = false;
+            flow.error = Some(FlowError::ServerError(error));
+            return self.create_replicated_request(ctx, &SyncGroup::default(), end, flow, None);
         }
         ctx.group_error(error_reply.sqlstate(), 0);
         match end {

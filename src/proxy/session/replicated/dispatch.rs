@@ -1,7 +1,7 @@
 //! Starts a request: selects its nodes and waits until these are connected.
 
 use super::classify::{Classification, check_begin_with_snapshot, classify, may_write_unknown_values};
-use super::plan::{ReplicationPlan, TargetNodes};
+use super::flow::{ReplicationFlow, TargetNodes};
 use super::statement::ReplicatedStatement;
 use super::{Replicated, ReplicatedRequest, RequestEnd, SyncGroup};
 use crate::pool::OutstandingRequest;
@@ -85,14 +85,14 @@ impl Replicated {
         self.attach_all_replicas(ctx, read_node)?;
         let keeps_internal_transaction =
             self.in_internal_transaction && !matches!(targets, TargetNodes::EndTransaction(_));
-        let mut plan = ReplicationPlan::new(targets, in_internal_transaction || keeps_internal_transaction);
-        plan.must_begin &= !keeps_internal_transaction;
-        plan.must_end &= !matches!(end, RequestEnd::Flush | RequestEnd::ScriptPart);
-        plan.in_client_transaction = status != TxStatus::Idle;
-        plan.rejects_success =
+        let mut flow = ReplicationFlow::new(targets, in_internal_transaction || keeps_internal_transaction);
+        flow.must_begin &= !keeps_internal_transaction;
+        flow.must_end &= !matches!(end, RequestEnd::Flush | RequestEnd::ScriptPart);
+        flow.in_client_transaction = status != TxStatus::Idle;
+        flow.rejects_success =
             !self.can_run_unchanged(ctx) && queries.iter().any(|query| may_write_unknown_values(query));
-        self.plan_snapshot(&mut plan, &queries, read_node, end.is_partial());
-        self.create_replicated_request(ctx, sync_group, end, plan, read_node);
+        self.add_snapshot_steps(&mut flow, &queries, read_node, end.is_partial());
+        self.create_replicated_request(ctx, sync_group, end, flow, read_node);
         for it in executed.iter() {
             self.core.state.rules(ctx, &it.query, &it.text).count();
         }
@@ -105,7 +105,7 @@ impl Replicated {
         ctx: &mut Ctx<'_>,
         sync_group: &SyncGroup,
         end: RequestEnd,
-        plan: ReplicationPlan,
+        flow: ReplicationFlow,
         read_node: Option<NodeId>,
     ) {
         let SyncGroup { messages, executed, volatile_binds, hidden_parameters, .. } = sync_group;
@@ -122,7 +122,7 @@ impl Replicated {
             messages: messages.as_slice().into(),
             end,
             executed: executed.clone(),
-            plan,
+            flow,
             read_node,
             working_nodes: Vec::new(),
             response_node: read_node.or(self.nodes.first().copied()).unwrap_or_default(),

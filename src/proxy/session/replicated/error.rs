@@ -1,6 +1,6 @@
 //! Error messages for failed replication, for the client and the log.
 
-use super::plan::PlanError;
+use super::flow::FlowError;
 use base::log;
 use base::wire::backend::{self, Notice};
 use base::wire::sqlstate;
@@ -8,13 +8,13 @@ use base::wire::sqlstate;
 /// Hint of pgpool-II for diverged nodes.
 const CHECK_DATA_HINT: &str = "check data consistency between master and other db node";
 
-impl PlanError {
+impl FlowError {
     /// Builds the ErrorResponse and logs it. `statement`: beginning of the last statement.
     pub(super) fn error_response(&self, statement: &[u8]) -> Vec<u8> {
         let statement = String::from_utf8_lossy(statement);
         match self {
-            PlanError::ServerError(frame) => frame.clone(),
-            PlanError::ResultsDiffer { only_row_counts: true } => error(
+            FlowError::ServerError(frame) => frame.clone(),
+            FlowError::ResultsDiffer { only_row_counts: true } => error(
                 sqlstate::DATA_CORRUPTED,
                 &format!(
                     "pgpool detected difference of the number of inserted, updated or deleted tuples. Possible \
@@ -22,28 +22,28 @@ impl PlanError {
                 ),
                 Some(CHECK_DATA_HINT),
             ),
-            PlanError::ResultsDiffer { only_row_counts: false } => error(
+            FlowError::ResultsDiffer { only_row_counts: false } => error(
                 sqlstate::DATA_CORRUPTED,
                 &format!("kind mismatch among backends. Possible last query was: \"{statement}\""),
                 Some(CHECK_DATA_HINT),
             ),
-            PlanError::ConnectionLost(node) => {
+            FlowError::ConnectionLost(node) => {
                 error(sqlstate::CONNECTION_FAILURE, &format!("connection to backend {node} was lost"), None)
             }
-            PlanError::LockTimeout => error(
+            FlowError::LockTimeout => error(
                 sqlstate::SERIALIZATION_FAILURE,
                 "could not take a snapshot or commit: timed out waiting for other transactions",
                 Some("A node may hang that the health check has not detached yet."),
             ),
-            PlanError::Cancelled => {
+            FlowError::Cancelled => {
                 error(sqlstate::QUERY_CANCELED, "canceling statement due to user request", None)
             }
-            PlanError::NotParsed => error(
+            FlowError::NotParsed => error(
                 sqlstate::FEATURE_NOT_SUPPORTED,
                 "a statement that cannot be parsed is not replicated, because its values could differ by node",
                 None,
             ),
-            PlanError::NodeNotDetached => error(
+            FlowError::NodeNotDetached => error(
                 sqlstate::CANNOT_CONNECT_NOW,
                 "cannot write while a lost backend is still attached",
                 Some("Detach the backend, or let the health check detach it."),

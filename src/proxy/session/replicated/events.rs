@@ -15,7 +15,7 @@ use crate::session::limits::{IGNORED_CANCEL, Overdue};
 use base::types::{NodeId, PoolSlot};
 use base::wire::frontend;
 use base::wire::{frame, sqlstate};
-use routing::route::Question;
+use routing::route::InfoQuery;
 use state::config::ClusteringMode;
 
 impl Replicated {
@@ -64,9 +64,9 @@ impl Replicated {
     }
 
     /// Sends the question, if that is the reason to stop.
-    pub(super) fn ask(&mut self, ctx: &mut Ctx<'_>, halt: Halt) -> Halt {
+    pub(super) fn send_pending_query(&mut self, ctx: &mut Ctx<'_>, halt: Halt) -> Halt {
         match halt {
-            Halt::Ask(question) => query_catalog(ctx, &mut self.core, *question),
+            Halt::QueryFirst(info_query) => query_catalog(ctx, &mut self.core, *info_query),
             other => other,
         }
     }
@@ -85,7 +85,7 @@ impl Replicated {
                     Some(CatalogAnswer::Columns(table, columns, epoch)) => {
                         self.cache_columns(&table, epoch, &columns)
                     }
-                    Some(CatalogAnswer::Value(Question::Settings(_), value, _)) => {
+                    Some(CatalogAnswer::Value(InfoQuery::Settings(_), value, _)) => {
                         self.cache.on_settings(ctx, &self.core.state, &value)
                     }
                     _ => {}

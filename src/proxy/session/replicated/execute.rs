@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::VecDeque;
 
 use super::compare::NodeResponse;
-use super::plan::{MismatchPolicy, PlanError, PlanPhase, PlanStep, ReplicationPlan, TargetNodes};
+use super::flow::{FlowError, FlowPhase, FlowStep, MismatchPolicy, ReplicationFlow, TargetNodes};
 use super::statement::ReplicatedStatement;
 use super::{AwaitedReply, NodeProgress, Replicated, ReplicatedRequest, RequestEnd};
 use crate::session::client::{Ctx, Ending, log_internal};
@@ -33,7 +33,7 @@ fn count_calls(ctx: &mut Ctx<'_>, request: &ReplicatedRequest, rule: u8) {
             return;
         };
         match rows.get(at) {
-            Some(rows) if request.plan.error.is_none() || at + 1 < count => call.add_rows(*rows),
+            Some(rows) if request.flow.error.is_none() || at + 1 < count => call.add_rows(*rows),
             _ => call.fail(),
         }
         call.end(Some((*node, micros / count as u64)));
@@ -45,7 +45,7 @@ impl Replicated {
     fn request_nodes(&self) -> Vec<NodeId> {
         let Some(request) = &self.request else { return Vec::new() };
         if let Some(node) = request.read_node
-            && !request.plan.reads_off_main
+            && !request.flow.reads_off_main
         {
             return vec![node];
         }
@@ -63,7 +63,7 @@ impl Replicated {
     pub(crate) fn must_complete_request(&mut self) -> bool {
         let has_started = |request: &ReplicatedRequest| {
             request.pending_step.is_none()
-                || (!request.plan.must_take_snapshot && !request.plan.is_autocommit_read)
+                || (!request.flow.must_take_snapshot && !request.flow.is_autocommit_read)
         };
         self.client_disconnected =
             self.request.as_ref().is_some_and(|unit| !unit.is_copying && has_started(unit));
@@ -74,7 +74,7 @@ impl Replicated {
     pub(super) fn start_request(&mut self, ctx: &mut Ctx<'_>) {
         let nodes = self.request_nodes();
         let Some(request) = &mut self.request else { return };
-        let next = request.plan.first_step(&nodes);
+        let next = request.flow.first_step(&nodes);
         let texts: Vec<_> = request.executed.iter().map(|statement| statement.text.clone()).collect();
         for warning in request.executed.iter().filter_map(|statement| statement.warning.as_deref()) {
             base::log!(Warning, "{}", warning);
@@ -95,7 +95,7 @@ impl Replicated {
         let Some(request) = &self.request else { return };
         let node = request.response_node;
         let executed = request.executed.clone();
-        if request.plan.targets != TargetNodes::One {
+        if request.flow.targets != TargetNodes::One {
             self.cache.forget_cache_settings(&mut self.core.state);
         }
         for statement in executed {
@@ -104,9 +104,9 @@ impl Replicated {
     }
 
     /// Sends the messages, or first the queries that supply values for them. A snapshot comes before both.
-    fn start_step(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId], next: PlanStep) {
-        if matches!(next, PlanStep::TakeSnapshot(_)) || !self.query_volatile_values(ctx, nodes) {
-            self.execute_plan_step(ctx, next);
+    fn start_step(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId], next: FlowStep) {
+        if matches!(next, FlowStep::TakeSnapshot(_)) || !self.query_volatile_values(ctx, nodes) {
+            self.execute_flow_step(ctx, next);
         }
     }
 
@@ -130,31 +130,31 @@ impl Replicated {
         {
             return;
         }
-        if request.plan.phase == PlanPhase::FirstNode && !request.plan.in_internal_transaction {
-            request.plan.in_client_transaction = status != TxStatus::Idle;
+        if request.flow.phase == FlowPhase::FirstNode && !request.flow.in_internal_transaction {
+            request.flow.in_client_transaction = status != TxStatus::Idle;
         }
         let mut working_nodes = std::mem::take(&mut request.working_nodes);
         working_nodes.sort_by_key(|run| run.node != request.response_node);
-        let phase = request.plan.phase;
+        let phase = request.flow.phase;
         let values =
             working_nodes.first_mut().map(|run| std::mem::take(&mut run.response.values)).unwrap_or_default();
         let answers = working_nodes.into_iter().map(|run| (run.node, run.response)).collect();
         match phase {
-            PlanPhase::QueryValues => self.insert_volatile_values(&values),
-            PlanPhase::FirstNode => self.record_sequence_state(values),
+            FlowPhase::QueryValues => self.insert_volatile_values(&values),
+            FlowPhase::FirstNode => self.record_sequence_state(values),
             _ => {}
         }
         let Some(request) = &mut self.request else { return };
-        let next = request.plan.next_step(&nodes, answers, policy);
-        if phase == PlanPhase::TakeSnapshot && request.plan.error.is_none() {
+        let next = request.flow.next_step(&nodes, answers, policy);
+        if phase == FlowPhase::TakeSnapshot && request.flow.error.is_none() {
             self.record_snapshot(ctx);
             return self.start_step(ctx, &nodes, next);
         }
-        self.execute_plan_step(ctx, next);
+        self.execute_flow_step(ctx, next);
     }
 
     /// Takes a step. Before a commit, it waits until all nodes that would miss the writes are detached.
-    pub(super) fn execute_plan_step(&mut self, ctx: &mut Ctx<'_>, next: PlanStep) {
+    pub(super) fn execute_flow_step(&mut self, ctx: &mut Ctx<'_>, next: FlowStep) {
         if ctx.client.is_closed() {
             return;
         }
@@ -162,14 +162,14 @@ impl Replicated {
         self.remove_detached_nodes(ctx);
         let node_to_detach = self.nodes_to_detach.first().copied();
         let Some(request) = &mut self.request else { return };
-        if request.plan.is_commit_step(&next)
+        if request.flow.is_commit_step(&next)
             && let Some(node) = node_to_detach
         {
             if request.pending_step.replace(next.clone()).is_none() {
                 ctx.client.end_cluster_wait();
                 base::log!(Debug1, "commit waits until backend {} is detached", node);
             }
-            if !request.plan.committed {
+            if !request.flow.committed {
                 ctx.shared.snapshot_lock.release(ctx.client.slot());
             }
             if ctx.can_keep_waiting() {
@@ -183,9 +183,9 @@ impl Replicated {
         let Some(request) = &mut self.request else { return };
         request.pending_step = None;
         match next {
-            PlanStep::TakeSnapshot(nodes) => self.take_snapshot(ctx, &nodes),
-            PlanStep::SendMessages(nodes) => self.send_messages_to_replicas(ctx, &nodes),
-            PlanStep::SendStatement(nodes, text) => {
+            FlowStep::TakeSnapshot(nodes) => self.take_snapshot(ctx, &nodes),
+            FlowStep::SendMessages(nodes) => self.send_messages_to_replicas(ctx, &nodes),
+            FlowStep::SendStatement(nodes, text) => {
                 for node in &nodes {
                     self.send_internal(ctx, *node, text, AwaitedReply::Internal);
                 }
@@ -193,27 +193,27 @@ impl Replicated {
                     self.advance_replication(ctx);
                 }
             }
-            PlanStep::Finish => self.finish_replicated_request(ctx),
+            FlowStep::Finish => self.finish_replicated_request(ctx),
         }
     }
 
     /// Gives up waiting for a failed node to be detached.
     fn abort_detach_wait(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
-        if self.request.as_ref().is_some_and(|unit| unit.plan.committed) {
+        if self.request.as_ref().is_some_and(|unit| unit.flow.committed) {
             let text = format!("backend {node} lacks committed writes and is still attached");
             return ctx.fatal(sqlstate::TRANSACTION_RESOLUTION_UNKNOWN, &text);
         }
-        self.abort_pending_step(ctx, PlanError::NodeNotDetached);
+        self.abort_pending_step(ctx, FlowError::NodeNotDetached);
     }
 
     /// Rolls back instead of taking the waiting step.
-    pub(super) fn abort_pending_step(&mut self, ctx: &mut Ctx<'_>, error: PlanError) {
+    pub(super) fn abort_pending_step(&mut self, ctx: &mut Ctx<'_>, error: FlowError) {
         ctx.client.end_cluster_wait();
         let nodes = self.nodes.clone();
         let Some(request) = &mut self.request else { return };
         request.pending_step = None;
-        let next = request.plan.abort(&nodes, error);
-        self.execute_plan_step(ctx, next);
+        let next = request.flow.abort(&nodes, error);
+        self.execute_flow_step(ctx, next);
     }
 
     /// Tries the waiting step again.
@@ -222,13 +222,13 @@ impl Replicated {
         if let Some(next) = pending
             && self.unclear_losses.is_empty()
         {
-            self.execute_plan_step(ctx, next);
+            self.execute_flow_step(ctx, next);
         }
     }
 
     fn detach_diverged_nodes(&mut self, ctx: &mut Ctx<'_>) {
         let Some(request) = &mut self.request else { return };
-        for node in std::mem::take(&mut request.plan.diverged) {
+        for node in std::mem::take(&mut request.flow.diverged) {
             let reason = "its results differ from those of the other nodes".to_owned();
             base::log!(Warning, "detaching backend {}: {}", node, reason);
             ctx.shared.tasks.push(WorkerTask::Unreachable { node, reason, cause: Cause::Differs });
@@ -242,14 +242,14 @@ impl Replicated {
 
     pub(super) fn send_messages_to_replicas(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) {
         let Some(request) = &mut self.request else { return };
-        let is_first = request.plan.phase != PlanPhase::OtherNodes;
+        let is_first = request.flow.phase != FlowPhase::OtherNodes;
         if is_first {
             request.response_node = nodes.first().copied().unwrap_or_default();
             request.deferred_response.clear();
         }
         let has_begun_on_main = is_first && std::mem::take(&mut request.has_begun_on_main);
         let messages = request.messages.clone();
-        let begins = request.plan.must_begin && !has_begun_on_main;
+        let begins = request.flow.must_begin && !has_begun_on_main;
         let executed = request.executed.clone();
         let setval_statement =
             || request.setval_statement.iter().map(|text| (text.clone(), AwaitedReply::Internal)).collect();
@@ -258,7 +258,7 @@ impl Replicated {
         preceding_statements
             .extend(request.seed_statement.iter().map(|text| (text.clone(), AwaitedReply::Internal)));
         let log_prefix = if request.end.is_simple() { "" } else { "Execute: " };
-        let is_autocommit_read = request.plan.is_autocommit_read;
+        let is_autocommit_read = request.flow.is_autocommit_read;
         if is_autocommit_read {
             self.take_snapshot(ctx, nodes);
         }
@@ -355,10 +355,10 @@ impl Replicated {
     fn finish_replicated_request(&mut self, ctx: &mut Ctx<'_>) {
         let Some(request) = self.request.take() else { return };
         count_calls(ctx, &request, self.chooser.rule());
-        let ReplicatedRequest { deferred_response: mut response, end, plan, executed, response_node, .. } =
+        let ReplicatedRequest { deferred_response: mut response, end, flow, executed, response_node, .. } =
             *request;
-        let ReplicationPlan { error, transaction_failed, targets, in_internal_transaction, must_end, .. } =
-            plan;
+        let ReplicationFlow { error, transaction_failed, targets, in_internal_transaction, must_end, .. } =
+            flow;
         let failed = error.is_some();
         if let Some(error) = &error {
             response = error.error_response(ctx.client.last_statement());
@@ -446,9 +446,9 @@ impl Replicated {
         let Some(request) = &self.request else { return };
         // A waiting step has not been sent to any node.
         let must_commit = if request.pending_step.is_some() {
-            request.plan.committed
+            request.flow.committed
         } else {
-            request.plan.is_committing_others()
+            request.flow.is_committing_others()
         };
         let main = self.nodes.first().copied();
         if let Some(main) = main

@@ -1,7 +1,7 @@
 //! `native_replication` and `snapshot_isolation` clustering modes: keep independent servers identical.
 //!
 //! Every node gets every statement that may change data or session state, in the same order, so the loss of
-//! a node requires no recovery. Reads go to one node. `classify` tells reads from writes, `plan` decides the
+//! a node requires no recovery. Reads go to one node. `classify` tells reads from writes, `flow` decides the
 //! next step, `compare` detects diverged nodes: these do no I/O. `client_reader` and `server_reader` handle
 //! messages, `execute` performs the steps, `snapshot` coordinates snapshots. Must not depend on the other
 //! modes' routing, pending effects and replay.
@@ -14,7 +14,7 @@ mod dispatch;
 mod error;
 mod events;
 mod execute;
-mod plan;
+mod flow;
 mod prepared;
 mod script;
 mod sequence;
@@ -40,7 +40,7 @@ use base::types::NodeId;
 use base::wire::backend::TxStatus;
 use compare::NodeResponse;
 use copy_rows::CopyRows;
-use plan::{PlanStep, ReplicationPlan};
+use flow::{FlowStep, ReplicationFlow};
 use prepared::{Named, StatementChanges};
 use script::Script;
 use snapshot::SnapshotIsolation;
@@ -168,7 +168,7 @@ struct ReplicatedRequest {
     messages: Rc<[u8]>,
     end: RequestEnd,
     executed: Vec<ReplicatedStatement>,
-    plan: ReplicationPlan,
+    flow: ReplicationFlow,
     /// Node that serves it, if it is a read.
     read_node: Option<NodeId>,
     working_nodes: Vec<NodeProgress>,
@@ -195,7 +195,7 @@ struct ReplicatedRequest {
     /// Rows of a COPY with added columns.
     copy_rows: Option<CopyRows>,
     /// Next step, while it waits for lost nodes to be detached or for the snapshot lock.
-    pending_step: Option<PlanStep>,
+    pending_step: Option<FlowStep>,
 }
 
 impl Replicated {

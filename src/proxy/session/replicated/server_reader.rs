@@ -3,7 +3,7 @@
 //! kept.
 
 use super::compare::NodeResponse;
-use super::plan::{PlanError, PlanPhase};
+use super::flow::{FlowError, FlowPhase};
 use super::{AwaitedReply, NodeProgress, Replicated};
 use crate::pool::FatalError;
 use crate::session::client::Ctx;
@@ -49,7 +49,7 @@ impl Replicated {
         run.awaits_copy_data = false;
         if run.awaited_replies.pop_front() == Some(AwaitedReply::Client)
             && node == response_node
-            && !request.plan.is_autocommit_read
+            && !request.flow.is_autocommit_read
         {
             self.status = status;
         }
@@ -127,7 +127,7 @@ impl Replicated {
             _ => {}
         }
         let Some(request) = &mut self.request else { return };
-        let defers_all = request.plan.phase == PlanPhase::ClientEndMain;
+        let defers_all = request.flow.phase == FlowPhase::ClientEndMain;
         let Some(run) = request.working_nodes.iter_mut().find(|run| run.node == node) else { return };
         record_message(run, header.kind, frame, body);
         if is_forwarded
@@ -222,8 +222,8 @@ impl Replicated {
     fn on_replica_copy_in(&mut self, ctx: &mut Ctx<'_>, out: &mut Vec<u8>) {
         let nodes = self.nodes.clone();
         let Some(request) = &mut self.request else { return };
-        if request.plan.phase == PlanPhase::FirstNode {
-            request.plan.phase = PlanPhase::OtherNodes;
+        if request.flow.phase == FlowPhase::FirstNode {
+            request.flow.phase = FlowPhase::OtherNodes;
             let values =
                 request.working_nodes.first_mut().map(|run| std::mem::take(&mut run.response.values));
             self.record_sequence_state(values.unwrap_or_default());
@@ -233,7 +233,7 @@ impl Replicated {
             }
         }
         let Some(request) = &mut self.request else { return };
-        if request.plan.error.is_none()
+        if request.flow.error.is_none()
             && request.working_nodes.iter().all(|run| run.awaits_copy_data)
             && !request.is_copying
         {
@@ -245,7 +245,7 @@ impl Replicated {
     /// Ends a COPY if some nodes wait for data while others have failed or the forwarding node was lost.
     pub(super) fn abort_partial_copy(&mut self, ctx: &mut Ctx<'_>) {
         let Some(request) = &mut self.request else { return };
-        let has_failed = request.plan.error.is_some()
+        let has_failed = request.flow.error.is_some()
             || request.working_nodes.iter().any(|run| run.awaited_replies.is_empty());
         if request.is_copying || !has_failed || !request.working_nodes.iter().any(|run| run.awaits_copy_data)
         {
@@ -270,7 +270,7 @@ impl Replicated {
     pub(super) fn on_replica_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
         self.unclear_losses.retain(|loss| loss.node != node);
         let was_replica = self.nodes.contains(&node);
-        let is_committed = self.request.as_ref().is_some_and(|unit| unit.plan.committed);
+        let is_committed = self.request.as_ref().is_some_and(|unit| unit.flow.committed);
         // The failure may have been on this node only, while the transaction is still valid on the others.
         let had_failed = self.status == TxStatus::Failed && self.nodes.first() == Some(&node);
         if had_failed && !is_committed {
@@ -302,15 +302,15 @@ impl Replicated {
         request.working_nodes.remove(at);
         let was_response_node = request.response_node == node;
         let was_only_node = request.working_nodes.is_empty() && was_response_node;
-        if request.plan.committed && !request.plan.diverged.contains(&node) {
-            request.plan.diverged.push(node);
+        if request.flow.committed && !request.flow.diverged.contains(&node) {
+            request.flow.diverged.push(node);
         }
         if was_only_node {
             request.read_node = None;
-            let next = request.plan.on_node_lost(node, &nodes, request.has_forwarded);
-            self.execute_plan_step(ctx, next);
-        } else if was_response_node && request.plan.is_first_node_active() {
-            request.plan.error = Some(PlanError::ConnectionLost(node));
+            let next = request.flow.on_node_lost(node, &nodes, request.has_forwarded);
+            self.execute_flow_step(ctx, next);
+        } else if was_response_node && request.flow.is_first_node_active() {
+            request.flow.error = Some(FlowError::ConnectionLost(node));
             request.is_copying = false;
         }
         self.advance_replication(ctx);

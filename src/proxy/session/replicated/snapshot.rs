@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use super::classify::{may_change, takes_snapshot};
-use super::plan::{PlanError, PlanStep, ReplicationPlan, TargetNodes};
+use super::flow::{FlowError, FlowStep, ReplicationFlow, TargetNodes};
 use super::statement::ReplicatedStatement;
 use super::{AwaitedReply, Replicated, RequestEnd, SyncGroup};
 use crate::session::client::Ctx;
@@ -51,9 +51,9 @@ impl SnapshotIsolation {
 impl Replicated {
     /// Adds the snapshot handling to a plan. `is_part`: more messages will follow in the same internal
     /// transaction.
-    pub(super) fn plan_snapshot(
+    pub(super) fn add_snapshot_steps(
         &mut self,
-        plan: &mut ReplicationPlan,
+        flow: &mut ReplicationFlow,
         queries: &[&ParsedQuery],
         read_node: Option<NodeId>,
         is_partial: bool,
@@ -63,12 +63,12 @@ impl Replicated {
             return;
         }
         let needs_snapshot = queries.iter().any(|facts| takes_snapshot(facts));
-        plan.must_take_snapshot = plan.must_begin && (is_partial || needs_snapshot);
-        plan.is_autocommit_read = read_node.is_some() && !plan.in_client_transaction && needs_snapshot;
-        plan.reads_off_main =
-            plan.in_client_transaction && read_node.is_some() && read_node != self.nodes.first().copied();
+        flow.must_take_snapshot = flow.must_begin && (is_partial || needs_snapshot);
+        flow.is_autocommit_read = read_node.is_some() && !flow.in_client_transaction && needs_snapshot;
+        flow.reads_off_main =
+            flow.in_client_transaction && read_node.is_some() && read_node != self.nodes.first().copied();
         isolation.has_visible_changes |=
-            plan.targets == TargetNodes::All && queries.iter().any(|facts| may_change(facts));
+            flow.targets == TargetNodes::All && queries.iter().any(|facts| may_change(facts));
     }
 
     /// True if the collected messages begin a transaction. They must be sent before the transaction takes its
@@ -114,14 +114,14 @@ impl Replicated {
         if let Err(halt) = self.attach_all_replicas(ctx, None) {
             return halt;
         }
-        let mut plan = ReplicationPlan::new(TargetNodes::SnapshotOnly, false);
-        plan.must_take_snapshot = true;
-        plan.in_client_transaction = true;
+        let mut flow = ReplicationFlow::new(TargetNodes::SnapshotOnly, false);
+        flow.must_take_snapshot = true;
+        flow.in_client_transaction = true;
         self.create_replicated_request(
             ctx,
             &SyncGroup::default(),
             RequestEnd::Internal { is_simple },
-            plan,
+            flow,
             None,
         );
         WaitFor::Replicas.into()
@@ -156,12 +156,12 @@ impl Replicated {
     }
 
     /// True if the step needs no snapshot lock or has acquired it.
-    pub(super) fn acquire_snapshot_lock(&self, ctx: &mut Ctx<'_>, next: &PlanStep) -> bool {
+    pub(super) fn acquire_snapshot_lock(&self, ctx: &mut Ctx<'_>, next: &FlowStep) -> bool {
         let Some(request) = &self.request else { return true };
         let mode = match next {
-            PlanStep::TakeSnapshot(_) => LockMode::Snapshot,
-            PlanStep::SendMessages(_) if request.plan.is_autocommit_read => LockMode::Snapshot,
-            _ if self.snapshot_isolation.has_visible_changes && request.plan.is_commit_step(next) => {
+            FlowStep::TakeSnapshot(_) => LockMode::Snapshot,
+            FlowStep::SendMessages(_) if request.flow.is_autocommit_read => LockMode::Snapshot,
+            _ if self.snapshot_isolation.has_visible_changes && request.flow.is_commit_step(next) => {
                 LockMode::Commit
             }
             _ => return true,
@@ -170,7 +170,7 @@ impl Replicated {
     }
 
     /// Lets the step wait for snapshots or commits of other transactions, up to a timeout.
-    pub(super) fn wait_for_snapshot_lock(&mut self, ctx: &mut Ctx<'_>, next: PlanStep) {
+    pub(super) fn wait_for_snapshot_lock(&mut self, ctx: &mut Ctx<'_>, next: FlowStep) {
         let Some(request) = &mut self.request else { return };
         if request.pending_step.replace(next).is_none() {
             ctx.client.end_cluster_wait();
@@ -178,7 +178,7 @@ impl Replicated {
         let limit = ctx.config.failover_wait_timeout;
         if !ctx.can_wait_for(limit.max(MIN_LOCK_TIMEOUT)) {
             ctx.shared.snapshot_lock.release(ctx.client.slot());
-            self.abort_pending_step(ctx, PlanError::LockTimeout);
+            self.abort_pending_step(ctx, FlowError::LockTimeout);
         }
     }
 
@@ -187,7 +187,7 @@ impl Replicated {
         let waits = self.has_pending_step() && ctx.shared.snapshot_lock.is_waiting(ctx.client.slot());
         if waits {
             ctx.shared.snapshot_lock.release(ctx.client.slot());
-            self.abort_pending_step(ctx, PlanError::Cancelled);
+            self.abort_pending_step(ctx, FlowError::Cancelled);
             ctx.client.wake();
         }
         waits
@@ -210,7 +210,7 @@ impl Replicated {
 
     /// Takes the snapshot of the current transaction on these nodes.
     pub(super) fn take_snapshot(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId]) {
-        let is_internal = self.request.as_ref().is_some_and(|unit| !unit.plan.in_client_transaction);
+        let is_internal = self.request.as_ref().is_some_and(|unit| !unit.flow.in_client_transaction);
         for node in nodes {
             self.send_internal_statements(
                 ctx,

@@ -9,12 +9,12 @@ use super::{Replicated, TableCache};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::node_choice::apply_rule;
-use crate::session::transaction::find_rights_question;
+use crate::session::transaction::find_rights_query;
 use base::wire::backend::TxStatus;
 use base::wire::encoding::ClientEncoding;
 use base::wire::sqlstate;
 use routing::parser::{Answer, Task};
-use routing::route::{self, Question};
+use routing::route::{self, InfoQuery};
 use sql::{
     Columns, CopyAdditions, Kind, Name, NotReplicable, ParseOutcome, ParsedQuery, Statement, VolatileCalls,
 };
@@ -76,8 +76,8 @@ impl Replicated {
     ) -> Result<ReplicatedStatement, Halt> {
         let plain = |query| ReplicatedStatement::plain(query, text);
         let query = self.parse_text(ctx, text)?;
-        if let Some(question) = find_rights_question(&self.core, &query, self.status) {
-            return Err(self.ask(ctx, question.into()));
+        if let Some(info_query) = find_rights_query(&self.core, &query, self.status) {
+            return Err(self.send_pending_query(ctx, info_query.into()));
         }
         let encoding = self.core.state.gucs().encoding().of_text(text);
         let is_exempt = self.status == TxStatus::Failed || self.has_single_replica(ctx);
@@ -239,7 +239,7 @@ impl Replicated {
         self.refresh_table_cache(ctx);
         match self.table_cache.as_ref().and_then(|tables| tables.columns.get(table)) {
             Some(columns) => Ok(Rc::clone(columns)),
-            None => Err(self.ask(ctx, Question::Columns(table.clone()).into())),
+            None => Err(self.send_pending_query(ctx, InfoQuery::Columns(table.clone()).into())),
         }
     }
 

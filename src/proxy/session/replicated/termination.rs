@@ -25,7 +25,7 @@ impl Replicated {
     /// remaining nodes.
     pub(super) fn on_replica_lost(&mut self, ctx: &mut Ctx<'_>, node: NodeId, lost: &LostConnection) {
         let request = self.request.as_ref();
-        let can_roll_back = request.is_none_or(|request| request.plan.can_be_abandoned());
+        let can_roll_back = request.is_none_or(|request| request.flow.can_be_abandoned());
         let is_replica = self.nodes.contains(&node) && ctx.view.is_usable(node);
         if !can_roll_back || !is_replica {
             return self.on_replica_failed(ctx, node, lost.text());

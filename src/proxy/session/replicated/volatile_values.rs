@@ -2,7 +2,7 @@
 //! values.
 
 use super::copy_rows::CopyRows;
-use super::plan::{PlanPhase, TargetNodes};
+use super::flow::{FlowPhase, TargetNodes};
 use super::sequence::{SequenceSource, lock_table_statement, sequence_sources, sequence_state_query};
 use super::statement::ReplicatedStatement;
 use super::{AwaitedReply, Replicated};
@@ -82,7 +82,7 @@ impl Replicated {
         let uses_random =
             self.statements_of_request().any(|one| one.is_none_or(|it| it.volatile_calls.uses_random()));
         let Some(request) = &mut self.request else { return false };
-        if request.plan.targets != TargetNodes::All {
+        if request.flow.targets != TargetNodes::All {
             // Statements that need values get here only if the server will reject them anyway: NULL will do.
             self.insert_volatile_values(&[]);
             return false;
@@ -101,8 +101,8 @@ impl Replicated {
         let Some(main) = nodes.first().copied() else {
             return false;
         };
-        request.plan.phase = PlanPhase::QueryValues;
-        request.has_begun_on_main = request.plan.must_begin;
+        request.flow.phase = FlowPhase::QueryValues;
+        request.has_begun_on_main = request.flow.must_begin;
         let queries: Vec<String> =
             request.volatile_statements.iter().map(|(_, statement)| statement.values_query()).collect();
         if request.has_begun_on_main {

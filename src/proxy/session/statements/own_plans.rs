@@ -66,11 +66,11 @@ pub(crate) fn scope_of_bind(
     if is_named && prepared.literal_settings().is_some_and(|own| !own.are_those_of(core.state.parameters())) {
         return PlanScope::Execution;
     }
-    let plan = match ctx.client.plan_of(query) {
-        Some(plan) => Rc::clone(plan),
-        None => core.state.plan(ctx, query),
+    let entry = match ctx.client.route_entry_of(query) {
+        Some(entry) => Rc::clone(entry),
+        None => core.state.route_entry(ctx, query),
     };
-    let effects = &plan.effects;
+    let effects = &entry.effects;
     let plan_chooses_rows = match effects.row_choice {
         RowChoice::None => false,
         RowChoice::ByExtension => true,
@@ -115,23 +115,23 @@ fn has_limit_of_one(prepared: &Prepared, effects: &Effects, bind: Option<&[u8]>)
     }
 }
 
-/// Returns why an execution with this scope has no kept plan. `obstacle`: the reason of `auto_prepare`, which a statement
+/// Returns why an execution with this scope has no kept plan. `reason`: the reason of `auto_prepare`, which a statement
 /// without ties would not need.
 pub(crate) fn cause_of_planning(
     ctx: &Ctx<'_>,
     prepared: &Prepared,
     scope: PlanScope,
-    obstacle: Unprepared,
+    reason: Unprepared,
 ) -> Unprepared {
     let is_for_ties = scope == PlanScope::Execution
-        && matches!(obstacle, Unprepared::Configuration | Unprepared::Unbounded)
+        && matches!(reason, Unprepared::Configuration | Unprepared::Unbounded)
         && !prepared.name().is_empty()
         && !prepared.is_new()
         && ctx
             .client
-            .plan_of(prepared.query())
-            .is_some_and(|plan| matches!(plan.effects.row_choice, RowChoice::AtLimit | RowChoice::ByPlan));
-    if is_for_ties { Unprepared::Ties } else { obstacle }
+            .route_entry_of(prepared.query())
+            .is_some_and(|entry| matches!(entry.effects.row_choice, RowChoice::AtLimit | RowChoice::ByPlan));
+    if is_for_ties { Unprepared::Ties } else { reason }
 }
 
 /// Records the EXECUTE commands of a text that a node is about to run.

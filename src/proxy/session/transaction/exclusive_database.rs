@@ -17,7 +17,7 @@ use crate::session::worker::WorkerTask;
 use admin::ipc::idle_filter::IdleFilter;
 use base::wire::backend::{self, Notice, TxStatus};
 use base::wire::sqlstate;
-use routing::catalog::question::{DatabaseActions, Question};
+use routing::catalog::info_query::{DatabaseActions, InfoQuery};
 use sql::{DatabaseAction, ParsedQuery};
 use state::shm::{Admission, database_id};
 
@@ -50,18 +50,18 @@ pub(crate) fn wait_for_exclusive_database(
             in_use_error(database, others).into()
         });
     }
-    let may_ask = core.requests.uncommitted_sync_group().is_none() || core.state.transaction().is_some();
-    match find_rights_question(core, query, core.state.status()) {
-        Some(question) if may_ask => Err(question.into()),
+    let may_query = core.requests.uncommitted_sync_group().is_none() || core.state.transaction().is_some();
+    match find_rights_query(core, query, core.state.status()) {
+        Some(info_query) if may_query => Err(info_query.into()),
         _ => Ok(()),
     }
 }
 
 /// Returns the question that must precede [`close_blocking_connections`], unless it has an answer.
-pub(crate) fn find_rights_question(core: &Core, query: &ParsedQuery, status: TxStatus) -> Option<Question> {
+pub(crate) fn find_rights_query(core: &Core, query: &ParsedQuery, status: TxStatus) -> Option<InfoQuery> {
     let actions = possible_actions(query, status);
     (!actions.is_empty() && !core.state.knows_database_rights(&actions))
-        .then_some(Question::DatabaseRights(actions))
+        .then_some(InfoQuery::DatabaseRights(actions))
 }
 
 /// Closes the idle connections that would block a query that is being sent. The server waits some seconds for that.

@@ -22,7 +22,7 @@ pub(super) use aborted::{
 };
 pub(super) use effects::apply_request;
 pub(super) use exclusive_database::{
-    close_blocking_connections, find_rights_question, wait_for_exclusive_database,
+    close_blocking_connections, find_rights_query, wait_for_exclusive_database,
 };
 pub(super) use modes::report_earlier_reads;
 pub(super) use reject::{fail_transaction, reject_message, reject_query, reject_until_sync};
@@ -140,9 +140,9 @@ pub(crate) fn would_leave_snapshot(
     }
     let executed = core.state.executed_statement(&core.requests, query);
     let query = executed.as_ref().map_or(query, |executed| executed.query());
-    let plan = core.state.plan(ctx, query);
+    let entry = core.state.route_entry(ctx, query);
     let mut within = query.statements.iter().take_while(|statement| !statement.kind.ends_transaction());
-    within.any(|statement| may_read_tables(statement.run_statement(), &plan.effects))
+    within.any(|statement| may_read_tables(statement.run_statement(), &entry.effects))
 }
 
 /// True if a statement of a READ ONLY transaction may read tables other than catalogs. Writes do not count: the write node

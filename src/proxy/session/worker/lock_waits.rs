@@ -1,4 +1,4 @@
-//! The server processes that wait for a lock, for `balanced/slow_attempt.rs` and `balanced/blocked_read.rs`.
+//! The server processes that wait for a lock, for `balanced/slow_speculation.rs` and `balanced/blocked_read.rs`.
 //!
 //! One lock can block all sessions at once, so they share their questions. The key is the node, and a new question replaces
 //! the last one. An answer counts only for a session that needed it before the question began.
@@ -18,7 +18,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LockState {
     /// The caller must begin a question.
-    Unasked,
+    NotQueried,
     /// A question runs, or the last one is too recent for another.
     Pending,
     Waiting(LockWait),
@@ -34,12 +34,12 @@ pub struct LockWaits(BTreeMap<NodeId, (Instant, Arc<LockCheck>)>);
 impl LockWaits {
     /// Returns the state that a process has had at some time after `since`.
     pub(crate) fn state_of(&self, node: NodeId, pid: i32, since: Instant, now: Instant) -> LockState {
-        let Some((began, check)) = self.0.get(&node) else { return LockState::Unasked };
+        let Some((began, check)) = self.0.get(&node) else { return LockState::NotQueried };
         let is_outdated = *began < since;
         match check.waiting.get() {
             None if now < *began + 2 * TIME_LIMIT => LockState::Pending,
             _ if is_outdated && now < *began + MIN_INTERVAL => LockState::Pending,
-            _ if is_outdated => LockState::Unasked,
+            _ if is_outdated => LockState::NotQueried,
             Some(Some(waiting)) => waiting.get(&pid).copied().map_or(LockState::Running, LockState::Waiting),
             None | Some(None) => LockState::Unknown,
         }
@@ -98,7 +98,7 @@ mod tests {
         let start = Instant::now();
         let later = start + MIN_INTERVAL / 2;
         let mut waits = LockWaits::default();
-        assert_eq!(waits.state_of(node, 7, start, start), LockState::Unasked);
+        assert_eq!(waits.state_of(node, 7, start, start), LockState::NotQueried);
         let check = Arc::new(LockCheck { target: None, secret: None, waiting: Default::default() });
         waits.begin(node, Arc::clone(&check), start);
         assert_eq!(waits.state_of(node, 7, start, later), LockState::Pending);
@@ -107,6 +107,6 @@ mod tests {
         assert_eq!(waits.state_of(node, 7, start, later), LockState::Waiting(LockWait::ForSession));
         assert_eq!(waits.state_of(node, 8, start, later), LockState::Running);
         assert_eq!(waits.state_of(node, 8, later, later), LockState::Pending);
-        assert_eq!(waits.state_of(node, 8, later, start + MIN_INTERVAL), LockState::Unasked);
+        assert_eq!(waits.state_of(node, 8, later, start + MIN_INTERVAL), LockState::NotQueried);
     }
 }

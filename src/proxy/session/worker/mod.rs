@@ -39,7 +39,7 @@ use routing::catalog::event_triggers::EventTriggers;
 use routing::catalog::freshness::{Moment, PendingChecks};
 use routing::route;
 use routing::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
-use routing::statement::plans::PlanCache;
+use routing::statement::route_cache::RouteCache;
 use routing::statement::stalls::Stalls;
 use routing::trace::Tracer;
 use rule_queues::RuleQueues;
@@ -84,9 +84,9 @@ pub struct WorkerState {
     pub parsed_queries: sql::ParseCache,
     /// Statements with statistics, unless these are off.
     pub statements: Option<TrackedStatements>,
-    pub plans: PlanCache,
+    pub route_cache: RouteCache,
     pub known_answers: KnownAnswers,
-    /// By [`CachedPlan::text_key`](routing::statement::plans::CachedPlan::text_key): the transactions that have taken sequence values.
+    /// By [`RouteEntry::text_key`](routing::statement::route_cache::RouteEntry::text_key): the transactions that have taken sequence values.
     pub sequence_uses: foldhash::HashMap<u64, u8>,
     pub event_triggers: EventTriggers,
     pub catalog_checks: PendingChecks,
@@ -204,7 +204,7 @@ impl WorkerState {
             known_answers: KnownAnswers::default(),
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             statements: TrackedStatements::load(&segment, worker, now),
-            plans: PlanCache::default(),
+            route_cache: RouteCache::default(),
             sequence_uses: foldhash::HashMap::default(),
             event_triggers: EventTriggers::default(),
             catalog_checks: PendingChecks::default(),
@@ -241,9 +241,9 @@ impl WorkerState {
 
     /// Empties the caches of texts and plans if they have more than this many bytes.
     pub(crate) fn limit_caches(&mut self, bytes: u64) {
-        if (self.parsed_queries.memory() + self.plans.memory()) as u64 > bytes {
+        if (self.parsed_queries.memory() + self.route_cache.memory()) as u64 > bytes {
             self.parsed_queries = sql::ParseCache::new(PARSE_CACHE_SIZE);
-            self.plans = PlanCache::default();
+            self.route_cache = RouteCache::default();
         }
         self.scratch = Scratch::default();
     }
@@ -253,7 +253,7 @@ impl WorkerState {
         self.rules.set_config(&config);
         self.common = Endpoint::new(Rc::new(config), NodePolicy::AllReaders);
         self.endpoints.clear();
-        self.plans = PlanCache::default();
+        self.route_cache = RouteCache::default();
     }
 
     /// Returns the endpoint for a user of a row in the table of databases, or of `read_only_port`; `None`: the common one.

@@ -213,7 +213,7 @@ impl Requests {
 
     /// Records that an attempt has measured the running statement at `index`. `result` says whether its prepared form has
     /// answered or why it has failed, and is `None` if the statement has run as its original text.
-    pub(crate) fn note_attempt(&mut self, index: usize, result: Option<Result<(), Unprepared>>) {
+    pub(crate) fn note_speculation(&mut self, index: usize, result: Option<Result<(), Unprepared>>) {
         let running = self.queue.front_mut().and_then(|request| match index {
             0 => request.running.first.as_mut(),
             _ => request.running.later.get_mut(index - 1),
@@ -223,7 +223,7 @@ impl Requests {
         running.is_batched = true;
         match (&mut running.call, result) {
             (Some(call), Some(Ok(()))) => call.count_prepared(),
-            (Some(call), Some(Err(reason))) => call.note_failed_attempt(reason),
+            (Some(call), Some(Err(reason))) => call.note_failed_speculation(reason),
             _ => {}
         }
     }
@@ -241,7 +241,7 @@ impl Requests {
         let micros = (ctx.shared.micros() as u32).wrapping_sub(self.timing.parse_start);
         let time = Duration::from_micros(micros.into());
         if self.timing.is_avoidable
-            && ctx.client.last_plan().is_some_and(|plan| plan.has_lasting_description())
+            && ctx.client.last_route_entry().is_some_and(|entry| entry.has_lasting_description())
         {
             ctx.shared.count_time(GainTime::AvoidableDescriptions, time);
         }
@@ -377,11 +377,11 @@ impl Requests {
         }
         let answer_length = std::mem::take(&mut self.response.answer_length) as usize;
         if let Some(query) = running.kind.query()
-            && let Some(plan) = ctx.client.plan_of(query)
+            && let Some(entry) = ctx.client.route_entry_of(query)
         {
-            let learns_preparation = ctx.config.auto_prepare && plan.is_repeatable && failed.is_none();
+            let learns_preparation = ctx.config.auto_prepare && entry.is_repeatable && failed.is_none();
             if learns_preparation && !running.is_batched {
-                let mut preparation = plan.preparation.borrow_mut();
+                let mut preparation = entry.preparation.borrow_mut();
                 let times = &ctx.shared.segment.original_times;
                 let text = if preparation.is_new() { query.known_fingerprint() } else { None };
                 preparation.note_original(duration, 1);
@@ -391,15 +391,15 @@ impl Requests {
                     times.add(text.key, seconds);
                 }
             }
-            if !running.is_batched && plan.awaits_batches() {
-                plan.batch_limit.note(1, ctx.pool.round_trips.server_time(running.node, duration));
+            if !running.is_batched && entry.awaits_batches() {
+                entry.batch_limit.note(1, ctx.pool.round_trips.server_time(running.node, duration));
             }
 
             // Attempts and batches hold their answers back. A read with large answers stays out of both, and is streamed.
             if learns_preparation {
-                plan.preparation.borrow_mut().note_answer_length(answer_length);
+                entry.preparation.borrow_mut().note_answer_length(answer_length);
             }
-            plan.batch_limit.note_length(answer_length);
+            entry.batch_limit.note_length(answer_length);
         }
         if ctx.config.log_min_duration_statement.is_some_and(|limit| duration >= limit) {
             log_slow(running, ctx.client.last_statement(), micros);

@@ -46,7 +46,7 @@ pub(crate) struct Cleanup {
     /// The connection has run code for which no current model was available.
     pub(super) must_look_up: bool,
     /// The server must tell which state it has.
-    must_ask: bool,
+    must_query: bool,
     /// Statements have taken or released advisory locks.
     must_check_locks: bool,
     /// The server must tell the values of settings.
@@ -212,7 +212,7 @@ impl AttachedServer {
 
     /// Records whether the server must tell which state it has.
     pub(crate) fn note_state_unknown(&mut self, is_unknown: bool) {
-        self.cleanup.must_ask = is_unknown;
+        self.cleanup.must_query = is_unknown;
     }
 
     /// Records whether its advisory locks have changed since the last check.
@@ -227,7 +227,7 @@ impl AttachedServer {
 
     /// Records that it has run unknown code.
     pub(crate) fn note_unknown_code(&mut self) {
-        self.cleanup.must_ask = true;
+        self.cleanup.must_query = true;
         self.cleanup.must_reset = true;
     }
 
@@ -253,8 +253,8 @@ impl Cleanup {
         self.must_restore
     }
 
-    pub(crate) fn must_ask(&self) -> bool {
-        self.must_ask
+    pub(crate) fn must_query(&self) -> bool {
+        self.must_query
     }
 
     pub(crate) fn must_check_locks(&self) -> bool {
@@ -267,6 +267,6 @@ impl Cleanup {
 
     /// True if the connection may have state that no pin stands for yet.
     pub(crate) fn is_unchecked(self) -> bool {
-        self.must_look_up || self.must_ask || self.must_check_locks
+        self.must_look_up || self.must_query || self.must_check_locks
     }
 }

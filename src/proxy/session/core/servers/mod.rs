@@ -24,7 +24,7 @@ use crate::session::core::Core;
 use crate::session::core::state::Transaction;
 use crate::session::worker::CancelTarget;
 use base::types::{NodeId, PoolSlot};
-use routing::route::Question;
+use routing::route::InfoQuery;
 use state::shm::{PinCause, ServerStart};
 use transaction_pooling::SharedPooling;
 
@@ -57,7 +57,7 @@ pub(crate) struct Servers {
 }
 
 /// Running catalog query, the catalog epoch or number of commits when it was sent, and the job that reads a long answer.
-pub(crate) type CatalogQuery = (Question, u64);
+pub(crate) type CatalogQuery = (InfoQuery, u64);
 
 impl Servers {
     pub(crate) fn shutting_down_node(&self) -> Option<NodeId> {

@@ -47,7 +47,9 @@ impl Core {
         let now = ctx.shared.now;
         let since = may_wait.then(|| ctx.client.message().connection.since.unwrap_or(now));
         let is_short_read = self.state.transaction().is_none()
-            && query.and_then(|query| ctx.client.plan_of(query)).is_some_and(|plan| plan.is_short_read());
+            && query
+                .and_then(|query| ctx.client.route_entry_of(query))
+                .is_some_and(|entry| entry.is_short_read());
 
         let (_, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
         let checkout =

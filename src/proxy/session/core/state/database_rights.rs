@@ -1,7 +1,7 @@
-//! The last answer to `Question::DatabaseRights`. `transaction::exclusive_database` describes its use.
+//! The last answer to `InfoQuery::DatabaseRights`. `transaction::exclusive_database` describes its use.
 
 use super::ServerState;
-use routing::catalog::question::DatabaseActions;
+use routing::catalog::info_query::DatabaseActions;
 
 /// A question with its answer.
 #[derive(Debug)]

@@ -33,8 +33,8 @@ impl ServerState {
             return None;
         }
         let query = ParsedQuery::new(ParseOutcome::Ok, statements.iter().copied().cloned().collect());
-        let plan = self.plan(ctx, &query);
-        if plan.effects.has_ddl || plan.effects.changes_path {
+        let entry = self.route_entry(ctx, &query);
+        if entry.effects.has_ddl || entry.effects.changes_path {
             return None;
         }
         let apply = |name| Some(set_config(name, trial.gucs.path_value(name)?, true, self.gucs.encoding));

@@ -36,7 +36,7 @@ impl LockProof {
     }
 
     /// True if only the server can tell whether a lock is held. No request may be outstanding.
-    pub(crate) fn needs_question(&self) -> bool {
+    pub(crate) fn needs_query(&self) -> bool {
         self.is_doubtful || self.unconfirmed > 0
     }
 

@@ -13,9 +13,9 @@ mod lock_proof;
 mod name_set;
 mod pinned;
 mod plan_settings;
-mod plans;
 mod registry;
 mod reported_settings;
+mod route_lookup;
 mod statement_rules;
 mod temp_tables;
 mod transaction;
@@ -36,9 +36,9 @@ use base::wire::encoding::ClientEncoding;
 use code::StateCheck;
 use guc::{Entry, has_value};
 use pinned::PinnedObjects;
-use plans::OwnChanges;
 use registry::PreparedStatements;
 use reported_settings::ReportedSettings;
+use route_lookup::OwnChanges;
 use routing::catalog::found_state::FoundState;
 use routing::catalog::scope::SessionPath;
 use routing::route::{Effects, RouteConfig, SessionHistory, SessionView, SharedWrites, WriteKind};
@@ -52,8 +52,8 @@ pub(crate) use application_name::restored_application_name;
 pub(crate) use code::{UnresolvedCode, describe_left_state, is_stateless, left_states};
 pub(crate) use guc::{GucTracker, GucVersion};
 pub(crate) use pinned::{Pin, PinnedState};
-pub(crate) use plans::{RequestOutcome, is_stateless_ddl, is_stateless_migration};
 pub(crate) use registry::{ConsolePortal, Portal};
+pub(crate) use route_lookup::{RequestOutcome, is_stateless_ddl, is_stateless_migration};
 pub(crate) use transaction::{Aborted, Transaction, starts_with_transaction_end};
 pub(crate) use transaction_reads::{exports_snapshot, is_read};
 pub(crate) use writes::{LastCommit, UnannouncedWrites, may_leave_database};
@@ -467,7 +467,7 @@ impl ServerState {
         requests: &Requests,
         callback: impl FnOnce(&SessionView<'_>, &ClusterView, &RouteConfig, &Effects) -> T,
     ) -> T {
-        let plan = self.plan(ctx, query);
+        let entry = self.route_entry(ctx, query);
         let is_writable = self.is_in_writable_transaction(&ctx.routes);
         let history = self.history(&ctx.routes);
 
@@ -486,10 +486,10 @@ impl ServerState {
             time_from_write_node: is_writable,
             node_of_process: &|pid| segment.connections.node_of_process(pid),
             has_any_temp: self.temp_tables.is_any(),
-            mentions_temp: &|text| self.temp_tables.is_used(text, &plan.effects),
+            mentions_temp: &|text| self.temp_tables.is_used(text, &entry.effects),
             is_refused: requests.is_retrying_rejected(),
         };
-        callback(&view, cluster, routes, &plan.effects)
+        callback(&view, cluster, routes, &entry.effects)
     }
 }
 

@@ -8,7 +8,7 @@ use base::sys::clock;
 use base::types::NodeId;
 use routing::catalog::Effects;
 use routing::route::{OnWrite, RouteConfig, WriteKind};
-use routing::statement::plans::{Basis, CachedPlan};
+use routing::statement::route_cache::{Basis, RouteEntry};
 use sql::{ParsedQuery, Statement};
 use state::shm::{TableId, Written};
 use state::view::ClusterView;
@@ -105,9 +105,9 @@ impl UnannouncedWrites {
     }
 
     /// Adds the tables that a text writes according to its plan.
-    pub(crate) fn add(&mut self, tables: &[TableId], plan: &CachedPlan) {
-        if !tables.is_empty() && !plan.effects.relations.is_empty() {
-            self.basis = Some(self.basis.map_or(plan.basis(), |basis| basis.join(plan.basis())));
+    pub(crate) fn add(&mut self, tables: &[TableId], entry: &RouteEntry) {
+        if !tables.is_empty() && !entry.effects.relations.is_empty() {
+            self.basis = Some(self.basis.map_or(entry.basis(), |basis| basis.join(entry.basis())));
         }
         for table in tables {
             if !self.any_table && !self.tables.contains(table) {
@@ -244,11 +244,12 @@ impl ServerState {
         self.note_plain_write(write);
         let mut tables = Vec::new();
         if ctx.routes.must_track_tables() && write >= WriteKind::NamedTables {
-            let plan = ctx.client.plan_of(query).cloned().unwrap_or_else(|| self.plan(ctx, query));
-            if plan.effects.writes_any && query.uses_objects() {
+            let entry =
+                ctx.client.route_entry_of(query).cloned().unwrap_or_else(|| self.route_entry(ctx, query));
+            if entry.effects.writes_any && query.uses_objects() {
                 write = WriteKind::AnyTable;
             }
-            tables.clone_from(&plan.effects.written);
+            tables.clone_from(&entry.effects.written);
             if must_announce_tables(&ctx.routes) {
                 // Temporary relations belong to one session, which reads them on the primary.
                 let is_shared_ddl =
@@ -257,8 +258,8 @@ impl ServerState {
                 let unannounced = &mut self.writes.unfinished.unannounced;
                 unannounced.any_table |= write == WriteKind::AnyTable;
                 unannounced.definitions |= has_ddl;
-                unannounced.add(&tables, &plan);
-                if may_leave_database(query, &plan.effects) {
+                unannounced.add(&tables, &entry);
+                if may_leave_database(query, &entry.effects) {
                     unannounced.add_other_databases();
                 }
             }

@@ -28,7 +28,7 @@ const HUNG: Duration = Duration::from_secs(10);
 
 /// Why a batch does not answer its remaining reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Obstacle {
+enum AbandonCause {
     /// The first read has failed, or the connection.
     Failure,
     /// One of the reads has caused a notice.
@@ -111,7 +111,7 @@ impl SessionTable {
         loop {
             // A step of a member may have closed the connection.
             let Some(connection) = self.pool.get(pool_slot) else {
-                return self.abandon(wire, &mut batch, Obstacle::Failure);
+                return self.abandon(wire, &mut batch, AbandonCause::Failure);
             };
             let (end, message) = batch.answers.read(&mut connection.stream, &mut bytes);
             if end == Held::Setting {
@@ -137,7 +137,7 @@ impl SessionTable {
                     Some(member) => {
                         member.note_time(&mut self.shared.stalls, batch.node, wait, batch.size);
                         if batch.members.is_empty() {
-                            member.plan().batch_limit.note_outcome(true);
+                            member.route_entry().batch_limit.note_outcome(true);
                         }
                         self.deliver(wire, batch.node, member, batch.answers.get(index), pace)
                     }
@@ -148,25 +148,27 @@ impl SessionTable {
             batch.answers.remove_complete();
             match end {
                 Held::Kept => return self.read_batches.push(batch),
-                Held::TooLong if !batch.is_abandoned => self.abandon(wire, &mut batch, Obstacle::SlowRead),
+                Held::TooLong if !batch.is_abandoned => {
+                    self.abandon(wire, &mut batch, AbandonCause::SlowRead)
+                }
                 Held::TooLong | Held::Setting => {}
                 Held::Error => {
                     if let Some(failed) = batch.members.front() {
-                        failed.plan().batch_limit.note_outcome(false);
+                        failed.route_entry().batch_limit.note_outcome(false);
                     }
-                    self.abandon(wire, &mut batch, Obstacle::Failure)
+                    self.abandon(wire, &mut batch, AbandonCause::Failure)
                 }
-                Held::Notice => self.abandon(wire, &mut batch, Obstacle::Notice),
+                Held::Notice => self.abandon(wire, &mut batch, AbandonCause::Notice),
                 Held::Ready => {
                     let is_complete = batch.members.is_empty();
-                    self.abandon(wire, &mut batch, Obstacle::Failure);
+                    self.abandon(wire, &mut batch, AbandonCause::Failure);
                     let total = self.shared.now.saturating_duration_since(batch.sent);
                     self.pool.round_trips.note(batch.node, total);
                     let read_time = total / batch.size;
                     return self.release_batch_connection(wire, pool_slot, is_complete, read_time);
                 }
                 Held::Unexpected => {
-                    self.abandon(wire, &mut batch, Obstacle::Failure);
+                    self.abandon(wire, &mut batch, AbandonCause::Failure);
                     return self.pool.close_connection(wire, pool_slot);
                 }
             }
@@ -186,7 +188,7 @@ impl SessionTable {
                 }
             });
         }
-        self.abandon(wire, batch, Obstacle::Failure);
+        self.abandon(wire, batch, AbandonCause::Failure);
     }
 
     fn deliver(
@@ -197,7 +199,7 @@ impl SessionTable {
         answer: &[u8],
         pace: Pace,
     ) {
-        member.plan().batch_limit.note_answer(
+        member.route_entry().batch_limit.note_answer(
             answer.len(),
             pace.count,
             pace.total.saturating_sub(pace.delay),
@@ -215,44 +217,44 @@ impl SessionTable {
     }
 
     /// Lets the sessions without an answer send their reads again. After a failure, only the first one must run alone.
-    fn abandon(&mut self, wire: &mut dyn Transport, batch: &mut ReadBatch, obstacle: Obstacle) {
+    fn abandon(&mut self, wire: &mut dyn Transport, batch: &mut ReadBatch, cause: AbandonCause) {
         batch.is_abandoned = true;
-        let suspects = match obstacle {
-            Obstacle::Failure => 0,
-            Obstacle::SlowRead => 1,
-            Obstacle::Notice => batch.members.len(),
+        let suspects = match cause {
+            AbandonCause::Failure => 0,
+            AbandonCause::SlowRead => 1,
+            AbandonCause::Notice => batch.members.len(),
         };
         for member in batch.members.iter().take(suspects) {
-            member.plan().batch_limit.exclude();
+            member.route_entry().batch_limit.exclude();
         }
-        self.give_up_substitutes(batch, obstacle);
+        self.give_up_substitutes(batch, cause);
         let repeated = self.shared.segment.counters.of(self.shared.worker, batch.node).repeated_reads;
         repeated.fetch_add(batch.members.len() as u64, Relaxed);
         for (at, member) in std::mem::take(&mut batch.members).into_iter().enumerate() {
             if let Some(measurement) = member.measurement() {
                 discard_measurement(&self.shared, measurement);
             }
-            let is_alone = at == 0 || obstacle != Obstacle::Failure;
+            let is_alone = at == 0 || cause != AbandonCause::Failure;
             self.run_step(wire, member.session(), |session, ctx| {
                 if let Some(session) = session.balanced() {
                     session.on_batch_abandoned(ctx, member.number(), is_alone);
                 }
             });
         }
-        if obstacle == Obstacle::SlowRead {
+        if cause == AbandonCause::SlowRead {
             self.cancel_batch(batch.pool_slot);
         }
     }
 
     /// Gives up the prepared forms of a batch. Its first unanswered read has caused the obstacle.
-    fn give_up_substitutes(&mut self, batch: &ReadBatch, obstacle: Obstacle) {
-        let reason = if obstacle == Obstacle::SlowRead { Unprepared::Slower } else { Unprepared::Failed };
+    fn give_up_substitutes(&mut self, batch: &ReadBatch, cause: AbandonCause) {
+        let reason = if cause == AbandonCause::SlowRead { Unprepared::Slower } else { Unprepared::Failed };
         let time = self.shared.now.saturating_duration_since(batch.last_end);
         for (at, member) in batch.members.iter().enumerate() {
             let is_cause = at == 0 && member.has_substitute();
             member.give_up(self.pool.get(batch.pool_slot), is_cause.then_some((reason, time)));
             if is_cause {
-                self.shared.count_time(GainTime::Attempts, time);
+                self.shared.count_time(GainTime::FailedSpeculations, time);
                 self.pool.count_own_queries(Purpose::Attempts, 1);
             }
         }
@@ -261,7 +263,7 @@ impl SessionTable {
     /// Handles the loss of the connection of a batch.
     pub(crate) fn on_read_batch_lost(&mut self, wire: &mut dyn Transport, pool_slot: PoolSlot) {
         if let Some(mut batch) = self.take_read_batch(pool_slot) {
-            self.abandon(wire, &mut batch, Obstacle::Failure);
+            self.abandon(wire, &mut batch, AbandonCause::Failure);
         }
     }
 
@@ -277,7 +279,7 @@ impl SessionTable {
                 self.pool.close_connection(wire, batch.pool_slot);
                 continue;
             }
-            self.abandon(wire, &mut batch, Obstacle::SlowRead);
+            self.abandon(wire, &mut batch, AbandonCause::SlowRead);
             self.read_batches.push(batch);
         }
         has_found

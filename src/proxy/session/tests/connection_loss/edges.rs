@@ -5,7 +5,7 @@ use super::super::{NO_MESSAGES, extended_response, parse_bind_execute};
 use super::*;
 use crate::pool::{Phase, ServerConn};
 use base::wire::backend::TxStatus;
-use routing::catalog::question::{Question, question_sql};
+use routing::catalog::info_query::{InfoQuery, info_query_sql};
 
 /// Returns an error without its ReadyForQuery.
 fn error_without_ready() -> Vec<u8> {
@@ -123,7 +123,7 @@ fn reads_after_an_unknown_commit_see_its_writes() {
     fixture.lose_connection(PRIMARY);
     assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
     fixture.client_sends(&query("SELECT 1"));
-    assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {}", question_sql(&Question::InsertLsn))]);
+    assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {}", info_query_sql(&InfoQuery::InsertLsn))]);
 }
 
 #[test]

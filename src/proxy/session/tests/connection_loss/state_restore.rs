@@ -3,7 +3,7 @@
 use super::super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::super::{extended_response, parse_bind_execute};
 use base::wire::backend::TxStatus;
-use routing::catalog::question::{Question, question_sql};
+use routing::catalog::info_query::{InfoQuery, info_query_sql};
 
 #[test]
 fn new_primary_gets_settings_and_prepared_statements() {
@@ -41,7 +41,7 @@ fn wal_positions_of_the_old_primary_are_discarded() {
         answer
     };
     fixture.client_sends(&query("SELECT 1"));
-    assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {}", question_sql(&Question::InsertLsn))]);
+    assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {}", info_query_sql(&InfoQuery::InsertLsn))]);
     fixture.node_sends(PRIMARY, &lsn(b"F/1000"));
     assert_eq!(fixture.sent_to(STANDBY), ["Q SELECT pg_catalog.pg_last_wal_replay_lsn()"]);
     fixture.node_sends(STANDBY, &lsn(b"F/1000"));
@@ -56,5 +56,5 @@ fn wal_positions_of_the_old_primary_are_discarded() {
         view.nodes[PRIMARY].usable = true;
     });
     fixture.client_sends(&query("SELECT 2"));
-    assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {}", question_sql(&Question::InsertLsn))]);
+    assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {}", info_query_sql(&InfoQuery::InsertLsn))]);
 }

@@ -1,6 +1,6 @@
 //! Decides where a statement runs, and makes that node ready for it.
 //!
-//! `plan_with` has the steps: admit the statement, choose a node, take a connection, and give that connection the state of
+//! `resolve_route_with` has the steps: admit the statement, choose a node, take a connection, and give that connection the state of
 //! the session. Each step may have to wait, and the statement is then planned again from the start.
 //!
 //! A *plain* statement changes no session state, and leaves none on its connection. Only plain statements have a cached
@@ -22,13 +22,13 @@ use crate::session::statements::{
 use crate::session::transaction::{report_earlier_reads, wait_for_exclusive_database, would_leave_snapshot};
 use base::types::{NodeId, PoolSlot};
 use base::wire::sqlstate;
-use routing::route::{Question, WriteKind};
-use routing::statement::plans::{CachedPlan, CachedRoute};
+use routing::route::{InfoQuery, WriteKind};
+use routing::statement::route_cache::{CachedRoute, RouteEntry};
 use sql::{Kind, ParsedQuery, Statement, quote_ident};
 
 /// How a statement runs.
 #[derive(Clone, Copy)]
-pub(crate) struct Plan {
+pub(crate) struct ResolvedRoute {
     pub(super) node: NodeId,
     /// What later reads must see.
     pub(super) write: WriteKind,
@@ -36,9 +36,9 @@ pub(crate) struct Plan {
     pub(super) is_plain: bool,
 }
 
-/// Result of `plan_with`.
-pub(super) enum Planned {
-    Ready(Plan),
+/// Result of `resolve_route_with`.
+pub(super) enum Resolution {
+    Ready(ResolvedRoute),
     /// A whole plain request has entered the queue for a shared connection.
     Queued,
 }
@@ -62,10 +62,15 @@ impl Balanced {
     }
 
     /// Returns what the catalog knows of a text that was just routed, or of the statements that it executes.
-    pub(super) fn facts_of(&self, ctx: &mut Ctx<'_>, plan: Plan, query: &ParsedQuery) -> Rc<CachedPlan> {
-        match ctx.client.plan_of(query) {
-            Some(known) if plan.is_plain => Rc::clone(known),
-            _ => self.core.state.plan(
+    pub(super) fn facts_of(
+        &self,
+        ctx: &mut Ctx<'_>,
+        route: ResolvedRoute,
+        query: &ParsedQuery,
+    ) -> Rc<RouteEntry> {
+        match ctx.client.route_entry_of(query) {
+            Some(known) if route.is_plain => Rc::clone(known),
+            _ => self.core.state.route_entry(
                 ctx,
                 self.core.state.executed_query(&self.core.requests, query).as_deref().unwrap_or(query),
             ),
@@ -80,30 +85,30 @@ impl Balanced {
 
     /// Returns the plan for a statement. Its node is attached, and has the state of the session.
     #[inline(always)]
-    pub(super) fn plan(
+    pub(super) fn resolve_route(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &Rc<ParsedQuery>,
         text: &[u8],
         messages: Messages,
-    ) -> Result<Plan, Halt> {
+    ) -> Result<ResolvedRoute, Halt> {
         let cached = self.cached_route(ctx, query);
-        match self.plan_with(ctx, query, text, messages, cached)? {
-            Planned::Ready(plan) => Ok(plan),
-            Planned::Queued => Err(WaitFor::Connection.into()),
+        match self.resolve_route_with(ctx, query, text, messages, cached)? {
+            Resolution::Ready(route) => Ok(route),
+            Resolution::Queued => Err(WaitFor::Connection.into()),
         }
     }
 
     /// Returns the plan for a statement, given the result of `cached_route`. The node of the plan is attached, and has the
     /// state of the session.
-    pub(super) fn plan_with(
+    pub(super) fn resolve_route_with(
         &mut self,
         ctx: &mut Ctx<'_>,
         query: &Rc<ParsedQuery>,
         text: &[u8],
         messages: Messages,
         cached: Option<CachedRoute>,
-    ) -> Result<Planned, Halt> {
+    ) -> Result<Resolution, Halt> {
         self.admit_statement(ctx, query, text, cached.is_some())?;
         // Each iteration excludes one unreachable node.
         for _ in 0..ctx.view.nodes.len() + 1 {
@@ -114,52 +119,54 @@ impl Balanced {
             let (node, write) = match placement {
                 Placement::Node { node, write } => (node, write),
                 // Another session is already querying the position of that node, so wait for its result.
-                Placement::QueryCatalog(question)
-                    if self.chooser.join_position_query(ctx, &self.core, &question) =>
+                Placement::QueryCatalog(info_query)
+                    if self.chooser.join_position_query(ctx, &self.core, &info_query) =>
                 {
                     return Err(WaitFor::Position.into());
                 }
                 // The standby cannot be asked for its position, so choose another node instead of waiting for this one.
-                Placement::QueryCatalog(Question::ReplayLsn(node, _)) if self.fails_to_connect(ctx, node) => {
+                Placement::QueryCatalog(InfoQuery::ReplayLsn(node, _))
+                    if self.fails_to_connect(ctx, node) =>
+                {
                     self.chooser.read_elsewhere(ctx, &mut self.core, node);
                     continue;
                 }
-                Placement::QueryCatalog(question) => return Err(question.into()),
+                Placement::QueryCatalog(info_query) => return Err(info_query.into()),
                 Placement::AwaitMembers => return Err(WaitFor::Members.into()),
                 Placement::NoNode => break,
             };
             ctx.may_wait_here()?;
-            let plan = Plan { node, write, is_plain: cached.is_some() };
+            let route = ResolvedRoute { node, write, is_plain: cached.is_some() };
             // `route_statement` records the node for other statements; `follow_cached_route` does not.
-            if plan.is_plain && self.core.state.transaction().is_some() {
+            if route.is_plain && self.core.state.transaction().is_some() {
                 self.core.state.note_read_node(query, node, self.chooser.rule());
             }
-            self.check_node(ctx, plan, query)?;
+            self.check_node(ctx, route, query)?;
             if self.needs_time_of_primary(ctx) {
-                self.keep_transaction_time(ctx, plan, query)?;
+                self.keep_transaction_time(ctx, route, query)?;
             }
             // This precedes the checkout, so that the pool can prefer the connection that has the session's `lastval()`.
-            let with_sequences = self.plan_with_sequences(ctx, plan, query, text);
+            let with_sequences = self.entry_with_sequences(ctx, route, query, text);
             if let Some(known) = &with_sequences {
                 self.find_own_sequences(ctx, node, known, query, text)?;
             }
             ctx.may_wait_here()?;
             // Only a complete request can join a batch while it waits for a connection.
-            if plan.is_plain
+            if route.is_plain
                 && messages != Messages::PartOfSyncGroup
                 && self.core.queue_plain_statement(ctx, node, query)
             {
-                return Ok(Planned::Queued);
+                return Ok(Resolution::Queued);
             }
             ctx.may_wait_here()?;
-            match self.attach_for_statement(ctx, plan, query, text, messages)? {
+            match self.attach_for_statement(ctx, route, query, text, messages)? {
                 Attach::Ready(slot) => {
                     if let Some(known) = with_sequences {
                         self.prepare_sequences(ctx, slot, &known, query, text)?;
                     }
                     return self
-                        .prepare_node(ctx, plan, (query, text), messages)
-                        .map(|()| Planned::Ready(plan));
+                        .prepare_node(ctx, route, (query, text), messages)
+                        .map(|()| Resolution::Ready(route));
                 }
                 Attach::Wait(reason) => return Err(reason.into()),
                 // Reads fall back on the default node, but nothing replaces that node: wait for its recovery or a failover.
@@ -184,22 +191,22 @@ impl Balanced {
     fn attach_for_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
-        plan: Plan,
+        route: ResolvedRoute,
         query: &ParsedQuery,
         text: &[u8],
         messages: Messages,
     ) -> Result<Attach, Halt> {
-        if let Some(statement) = self.plan_use(ctx, plan, query, messages) {
-            if let Some(incomplete) = self.core.connect_node(ctx, plan.node) {
+        if let Some(statement) = self.plan_use(ctx, route, query, messages) {
+            if let Some(incomplete) = self.core.connect_node(ctx, route.node) {
                 return Ok(incomplete);
             }
             // This precedes a deferred BEGIN: DISCARD takes a snapshot, after which the text could not set the isolation level.
-            self.discard_foreign_plans(ctx, plan.node, query, &statement)?;
-        } else if !plan.is_plain && messages != Messages::PartOfSyncGroup && self.channels.used().is_none() {
+            self.discard_foreign_plans(ctx, route.node, query, &statement)?;
+        } else if !route.is_plain && messages != Messages::PartOfSyncGroup && self.channels.used().is_none() {
             // A request that only repeats a SET can use a connection that has the setting already.
-            return Ok(self.core.attach_for_query(ctx, plan.node, query, text));
+            return Ok(self.core.attach_for_query(ctx, route.node, query, text));
         }
-        Ok(self.core.attach_node(ctx, plan.node))
+        Ok(self.core.attach_node(ctx, route.node))
     }
 
     /// Returns the facts of a plain read if it may run on this connection without any further step, as part of a batch or pipeline.
@@ -210,7 +217,7 @@ impl Balanced {
         query: &ParsedQuery,
         text: &[u8],
         messages: Messages,
-    ) -> Option<Rc<CachedPlan>> {
+    ) -> Option<Rc<RouteEntry>> {
         let route = self.cached_route(ctx, query)?;
         let Placement::Node { node, write } =
             self.chooser.follow_cached_route(ctx, &self.core, route, (query, text))
@@ -220,7 +227,7 @@ impl Balanced {
         if node != ctx.pool.held(slot).node || write.is_write() {
             return None;
         }
-        let facts = Rc::clone(ctx.client.plan_of(query)?);
+        let facts = Rc::clone(ctx.client.route_entry_of(query)?);
         match self.plan_use_with(ctx, query, &facts.effects, messages) {
             // The connection would have to discard its plans first.
             Some(statement) if !ctx.pool.held(slot).plan_origins.admit(&statement) => None,
@@ -279,21 +286,26 @@ impl Balanced {
 
     /// Checks that the statement may go to its node now.
     #[inline(always)]
-    fn check_node(&mut self, ctx: &mut Ctx<'_>, plan: Plan, query: &ParsedQuery) -> Result<(), Halt> {
-        if self.core.state.transaction().is_some() && would_leave_snapshot(ctx, &self.core, query, plan.node)
+    fn check_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        route: ResolvedRoute,
+        query: &ParsedQuery,
+    ) -> Result<(), Halt> {
+        if self.core.state.transaction().is_some() && would_leave_snapshot(ctx, &self.core, query, route.node)
         {
             self.drain(ctx)?;
             return Err(self.core.state.reject_second_snapshot());
         }
         // Responses of different nodes could reach the client out of order, so a pipeline uses one node at a time.
         if !self.core.requests.is_all_answered() {
-            self.core.drain(ctx, Some(plan.node))?;
+            self.core.drain(ctx, Some(route.node))?;
         }
         let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
         // A strict read needs the current WAL position of the primary, so it waits for a primary as a write does.
-        let lacks_primary = ctx.view.primary.is_none() && is_strict_read(ctx, &self.core, query, plan.node);
-        if lacks_primary || plan.write >= WriteKind::NamedTables || (!plan.is_plain && begins()) {
-            self.failover.verify_primary(ctx, &self.core, plan.node)?;
+        let lacks_primary = ctx.view.primary.is_none() && is_strict_read(ctx, &self.core, query, route.node);
+        if lacks_primary || route.write >= WriteKind::NamedTables || (!route.is_plain && begins()) {
+            self.failover.verify_primary(ctx, &self.core, route.node)?;
         }
         if lacks_primary {
             return Err(self.core.wait_for_any_node(ctx));
@@ -306,11 +318,11 @@ impl Balanced {
     fn prepare_node(
         &mut self,
         ctx: &mut Ctx<'_>,
-        plan: Plan,
+        route: ResolvedRoute,
         (query, text): (&ParsedQuery, &[u8]),
         messages: Messages,
     ) -> Result<(), Halt> {
-        let Plan { node, write, is_plain } = plan;
+        let ResolvedRoute { node, write, is_plain } = route;
         ctx.may_wait_here()?;
         if !is_plain && self.prepare_on_node(ctx, node, (query, text), messages != Messages::Simple) {
             return Err(WaitFor::InternalQuery.into());

@@ -402,14 +402,14 @@ impl ImageBuilder {
 
 /// The objects of one database. Any content of its memory is safe to read.
 #[derive(Clone, Copy, Default)]
-pub struct Model<'a> {
+pub struct SchemaCache<'a> {
     /// Image of the objects of users.
     pub own: &'a [AtomicU64],
     /// Image of the objects of PostgreSQL.
     pub builtins: &'a [AtomicU64],
 }
 
-impl Model<'_> {
+impl SchemaCache<'_> {
     /// Returns an entry of this database.
     pub fn get<T: DeserializeOwned>(&self, key: Key<'_>) -> Option<T> {
         find(self.own, stable_hash(&key))

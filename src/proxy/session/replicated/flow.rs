@@ -31,7 +31,7 @@ pub(super) enum TargetNodes {
 
 /// Phase of the plan, named after the messages sent last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PlanPhase {
+pub(super) enum FlowPhase {
     /// All nodes take the snapshot of the transaction.
     TakeSnapshot,
     /// Queries to the main node; their results are inserted into the messages.
@@ -63,7 +63,7 @@ pub(super) struct MismatchPolicy {
 
 /// Next step of the plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum PlanStep {
+pub(super) enum FlowStep {
     /// Send the client's messages to these nodes.
     SendMessages(Vec<NodeId>),
     /// Take the snapshot of the transaction on these nodes.
@@ -76,7 +76,7 @@ pub(super) enum PlanStep {
 
 /// Reason for an error response to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum PlanError {
+pub(super) enum FlowError {
     /// ErrorResponse of a node.
     ServerError(Vec<u8>),
     /// The nodes' results differ; `only_rows`: only in the number of affected rows.
@@ -95,9 +95,9 @@ pub(super) enum PlanError {
 
 /// Plan of a replicated request.
 #[derive(Debug)]
-pub(super) struct ReplicationPlan {
+pub(super) struct ReplicationFlow {
     pub(super) targets: TargetNodes,
-    pub(super) phase: PlanPhase,
+    pub(super) phase: FlowPhase,
     /// The messages run in an internal transaction.
     pub(super) in_internal_transaction: bool,
     /// The internal transaction must be started before the messages.
@@ -120,7 +120,7 @@ pub(super) struct ReplicationPlan {
     /// same rows always compete on the same node first, even if the main node dies meanwhile, so they cannot
     /// deadlock across nodes.
     remaining_nodes: VecDeque<NodeId>,
-    pub(super) error: Option<PlanError>,
+    pub(super) error: Option<FlowError>,
     /// The client's transaction was put into the failed state.
     pub(super) transaction_failed: bool,
     /// Nodes that have diverged and must be detached.
@@ -138,12 +138,12 @@ pub(super) struct ReplicationPlan {
     has_left_transaction: bool,
 }
 
-impl ReplicationPlan {
+impl ReplicationFlow {
     /// Creates a plan. `wrapped`: the messages get an internal transaction of their own.
-    pub(super) fn new(targets: TargetNodes, in_internal_transaction: bool) -> ReplicationPlan {
-        ReplicationPlan {
+    pub(super) fn new(targets: TargetNodes, in_internal_transaction: bool) -> ReplicationFlow {
+        ReplicationFlow {
             targets,
-            phase: PlanPhase::FirstNode,
+            phase: FlowPhase::FirstNode,
             in_internal_transaction,
             must_begin: in_internal_transaction,
             must_end: in_internal_transaction,
@@ -165,51 +165,51 @@ impl ReplicationPlan {
     }
 
     /// Returns the first step. `nodes`: all nodes, the main node first.
-    pub(super) fn first_step(&mut self, nodes: &[NodeId]) -> PlanStep {
+    pub(super) fn first_step(&mut self, nodes: &[NodeId]) -> FlowStep {
         if self.error.is_some() {
             return self.roll_back(nodes.to_vec());
         }
         let (main, others) = split_main(nodes);
         if self.must_take_snapshot {
-            self.phase = PlanPhase::TakeSnapshot;
-            return PlanStep::TakeSnapshot(nodes.to_vec());
+            self.phase = FlowPhase::TakeSnapshot;
+            return FlowStep::TakeSnapshot(nodes.to_vec());
         }
         match self.targets {
-            TargetNodes::SnapshotOnly => PlanStep::Finish,
+            TargetNodes::SnapshotOnly => FlowStep::Finish,
             TargetNodes::EndTransaction(text) if !others.is_empty() => {
-                self.phase = PlanPhase::EndOthers;
-                PlanStep::SendStatement(others, text)
+                self.phase = FlowPhase::EndOthers;
+                FlowStep::SendStatement(others, text)
             }
             TargetNodes::EndTransaction(_) => {
-                self.phase = PlanPhase::ClientEndMain;
-                PlanStep::SendMessages(main)
+                self.phase = FlowPhase::ClientEndMain;
+                FlowStep::SendMessages(main)
             }
             TargetNodes::One | TargetNodes::All => {
-                self.phase = PlanPhase::FirstNode;
-                PlanStep::SendMessages(main)
+                self.phase = FlowPhase::FirstNode;
+                FlowStep::SendMessages(main)
             }
         }
     }
 
     /// True if this step makes writes permanent.
-    pub(super) fn is_commit_step(&self, next: &PlanStep) -> bool {
+    pub(super) fn is_commit_step(&self, next: &FlowStep) -> bool {
         match next {
-            PlanStep::SendStatement(_, text) => text.starts_with("COMMIT"),
-            PlanStep::SendMessages(_) => self.phase == PlanPhase::ClientEndMain && self.must_commit(),
-            PlanStep::Finish => self.committed,
-            PlanStep::TakeSnapshot(_) => false,
+            FlowStep::SendStatement(_, text) => text.starts_with("COMMIT"),
+            FlowStep::SendMessages(_) => self.phase == FlowPhase::ClientEndMain && self.must_commit(),
+            FlowStep::Finish => self.committed,
+            FlowStep::TakeSnapshot(_) => false,
         }
     }
 
     /// True if other nodes are committing and the main node has not received its COMMIT yet.
     pub(super) fn is_committing_others(&self) -> bool {
-        self.phase == PlanPhase::EndOthers && self.must_commit()
+        self.phase == FlowPhase::EndOthers && self.must_commit()
     }
 
     /// True if everything that the nodes execute now is rolled back when the session ends.
     pub(super) fn can_be_abandoned(&self) -> bool {
         let is_ending =
-            matches!(self.phase, PlanPhase::EndOthers | PlanPhase::CommitMain | PlanPhase::ClientEndMain);
+            matches!(self.phase, FlowPhase::EndOthers | FlowPhase::CommitMain | FlowPhase::ClientEndMain);
         !(self.committed || self.has_left_transaction || (is_ending && self.must_commit()))
     }
 
@@ -226,78 +226,78 @@ impl ReplicationPlan {
         nodes: &[NodeId],
         answers: Vec<(NodeId, NodeResponse)>,
         policy: MismatchPolicy,
-    ) -> PlanStep {
+    ) -> FlowStep {
         let (main, others) = split_main(nodes);
         match self.phase {
-            PlanPhase::TakeSnapshot => {
+            FlowPhase::TakeSnapshot => {
                 self.has_snapshot = self.must_begin;
                 self.must_take_snapshot = false;
                 self.must_begin = false;
                 match answers.into_iter().find_map(|(_, answer)| answer.error) {
                     None => self.first_step(nodes),
                     Some((frame, _)) => {
-                        self.error = Some(PlanError::ServerError(frame));
+                        self.error = Some(FlowError::ServerError(frame));
                         self.roll_back(nodes.to_vec())
                     }
                 }
             }
-            PlanPhase::QueryValues => {
-                self.phase = PlanPhase::FirstNode;
+            FlowPhase::QueryValues => {
+                self.phase = FlowPhase::FirstNode;
                 let Some((_, NodeResponse { error: Some((frame, _)), .. })) = answers.into_iter().next()
                 else {
-                    return PlanStep::SendMessages(main);
+                    return FlowStep::SendMessages(main);
                 };
-                self.error = Some(PlanError::ServerError(frame));
+                self.error = Some(FlowError::ServerError(frame));
                 self.roll_back(if self.must_begin || !self.in_internal_transaction {
                     main
                 } else {
                     nodes.to_vec()
                 })
             }
-            PlanPhase::FirstNode => self.after_first_node(main, others, answers),
-            PlanPhase::RollbackAndRetry => {
+            FlowPhase::FirstNode => self.after_first_node(main, others, answers),
+            FlowPhase::RollbackAndRetry => {
                 self.in_internal_transaction = false;
                 self.must_begin = false;
                 self.has_snapshot = false;
                 self.must_end = false;
                 self.has_left_transaction = true;
-                self.phase = PlanPhase::FirstNode;
-                PlanStep::SendMessages(main)
+                self.phase = FlowPhase::FirstNode;
+                FlowStep::SendMessages(main)
             }
-            PlanPhase::OtherNodes => {
+            FlowPhase::OtherNodes => {
                 self.responses.extend(answers);
                 while let Some(next) = self.remaining_nodes.pop_front() {
                     if nodes.contains(&next) {
-                        return PlanStep::SendMessages(vec![next]);
+                        return FlowStep::SendMessages(vec![next]);
                     }
                 }
                 let all = std::mem::take(&mut self.responses);
                 let failed = all.first().and_then(|(_, answer)| answer.error.as_ref());
                 if let Some((frame, _)) = failed {
                     // COPY data goes to all nodes at the same time.
-                    self.error.get_or_insert_with(|| PlanError::ServerError(frame.clone()));
+                    self.error.get_or_insert_with(|| FlowError::ServerError(frame.clone()));
                     let can_roll_back = self.in_internal_transaction || self.in_client_transaction;
-                    return if can_roll_back { self.roll_back(nodes.to_vec()) } else { PlanStep::Finish };
+                    return if can_roll_back { self.roll_back(nodes.to_vec()) } else { FlowStep::Finish };
                 }
                 match find_difference(&all) {
                     None => self.end_internal_transaction(main, others),
                     Some(difference) => self.on_difference(difference, nodes, policy),
                 }
             }
-            PlanPhase::EndOthers => self.after_end_of_others(main, others, answers),
-            PlanPhase::CommitMain | PlanPhase::ClientEndMain => {
+            FlowPhase::EndOthers => self.after_end_of_others(main, others, answers),
+            FlowPhase::CommitMain | FlowPhase::ClientEndMain => {
                 let error = answers.into_iter().find(|(_, answer)| answer.error.is_some());
                 match error {
                     // The other nodes have committed, so this node has diverged.
                     Some((node, _)) if self.committed => self.diverged.push(node),
                     Some((_, answer)) => {
-                        self.error = answer.error.map(|(frame, _)| PlanError::ServerError(frame))
+                        self.error = answer.error.map(|(frame, _)| FlowError::ServerError(frame))
                     }
                     None => self.committed |= self.must_commit(),
                 }
-                PlanStep::Finish
+                FlowStep::Finish
             }
-            PlanPhase::Rollback => PlanStep::Finish,
+            FlowPhase::Rollback => FlowStep::Finish,
         }
     }
 
@@ -306,17 +306,17 @@ impl ReplicationPlan {
         main: Vec<NodeId>,
         others: Vec<NodeId>,
         answers: Vec<(NodeId, NodeResponse)>,
-    ) -> PlanStep {
-        let Some((node, answer)) = answers.into_iter().next() else { return PlanStep::Finish };
+    ) -> FlowStep {
+        let Some((node, answer)) = answers.into_iter().next() else { return FlowStep::Finish };
         if self.targets == TargetNodes::One && !self.in_internal_transaction {
             self.error = match answer.error {
                 Some((frame, _)) if self.is_autocommit_read || self.reads_off_main => {
-                    Some(PlanError::ServerError(frame))
+                    Some(FlowError::ServerError(frame))
                 }
                 _ => None,
             };
             let fails = self.reads_off_main && self.error.is_some();
-            return if fails { self.roll_back([main, others].concat()) } else { PlanStep::Finish };
+            return if fails { self.roll_back([main, others].concat()) } else { FlowStep::Finish };
         }
         if let Some((frame, code)) = &answer.error {
             if (self.must_begin || self.has_snapshot)
@@ -325,31 +325,31 @@ impl ReplicationPlan {
                 && answer.tags.is_empty()
             {
                 // VACUUM, CREATE DATABASE and others cannot run in a transaction.
-                self.phase = PlanPhase::RollbackAndRetry;
+                self.phase = FlowPhase::RollbackAndRetry;
                 self.rejects_success = false;
-                return PlanStep::SendStatement(
+                return FlowStep::SendStatement(
                     if self.has_snapshot { [main, others].concat() } else { main },
                     "ROLLBACK",
                 );
             }
-            self.error = Some(PlanError::ServerError(frame.clone()));
+            self.error = Some(FlowError::ServerError(frame.clone()));
             // In a later part of a sync group, the other nodes have executed the earlier parts.
             let begun_nodes = if self.must_begin { main } else { [main, others].concat() };
-            return if self.in_internal_transaction { self.roll_back(begun_nodes) } else { PlanStep::Finish };
+            return if self.in_internal_transaction { self.roll_back(begun_nodes) } else { FlowStep::Finish };
         }
         if others.is_empty() || self.targets == TargetNodes::One {
             return self.end_internal_transaction(main, others);
         }
         if self.rejects_success {
-            self.error = Some(PlanError::NotParsed);
+            self.error = Some(FlowError::NotParsed);
             return self.roll_back(if self.must_begin { main } else { [main, others].concat() });
         }
         self.responses.push((node, answer));
-        self.phase = PlanPhase::OtherNodes;
+        self.phase = FlowPhase::OtherNodes;
         let mut others = VecDeque::from(others);
         let next = others.pop_front();
         self.remaining_nodes = others;
-        PlanStep::SendMessages(next.into_iter().collect())
+        FlowStep::SendMessages(next.into_iter().collect())
     }
 
     fn on_difference(
@@ -357,7 +357,7 @@ impl ReplicationPlan {
         difference: Difference,
         nodes: &[NodeId],
         policy: MismatchPolicy,
-    ) -> PlanStep {
+    ) -> FlowStep {
         let Difference { deviating_nodes, only_row_counts, transient_error } = difference;
         let detach = if only_row_counts {
             policy.detach_on_row_count_mismatch
@@ -373,20 +373,20 @@ impl ReplicationPlan {
             return self.end_internal_transaction(main, others);
         }
         self.error = Some(
-            transient_error.map_or(PlanError::ResultsDiffer { only_row_counts }, PlanError::ServerError),
+            transient_error.map_or(FlowError::ResultsDiffer { only_row_counts }, FlowError::ServerError),
         );
         self.roll_back(nodes.to_vec())
     }
 
     /// Commits the internal transaction, after all nodes have done the same.
-    fn end_internal_transaction(&mut self, main: Vec<NodeId>, others: Vec<NodeId>) -> PlanStep {
+    fn end_internal_transaction(&mut self, main: Vec<NodeId>, others: Vec<NodeId>) -> FlowStep {
         if !self.must_end {
-            return PlanStep::Finish;
+            return FlowStep::Finish;
         }
         let (phase, nodes) =
-            if others.is_empty() { (PlanPhase::CommitMain, main) } else { (PlanPhase::EndOthers, others) };
+            if others.is_empty() { (FlowPhase::CommitMain, main) } else { (FlowPhase::EndOthers, others) };
         self.phase = phase;
-        PlanStep::SendStatement(nodes, "COMMIT")
+        FlowStep::SendStatement(nodes, "COMMIT")
     }
 
     fn after_end_of_others(
@@ -394,84 +394,84 @@ impl ReplicationPlan {
         main: Vec<NodeId>,
         others: Vec<NodeId>,
         answers: Vec<(NodeId, NodeResponse)>,
-    ) -> PlanStep {
+    ) -> FlowStep {
         let failed: Vec<NodeId> =
             answers.iter().filter(|(_, answer)| answer.error.is_some()).map(|(node, _)| *node).collect();
         if self.must_commit() && !failed.is_empty() && failed.len() == others.len() {
             // A check at the end of the transaction (deferred constraint) has failed.
             let error = answers.into_iter().find_map(|(_, answer)| answer.error);
-            self.error = error.map(|(frame, _)| PlanError::ServerError(frame));
-            self.phase = PlanPhase::Rollback;
-            return PlanStep::SendStatement(main, "ROLLBACK");
+            self.error = error.map(|(frame, _)| FlowError::ServerError(frame));
+            self.phase = FlowPhase::Rollback;
+            return FlowStep::SendStatement(main, "ROLLBACK");
         }
         self.committed |= self.must_commit() && !others.is_empty();
         self.diverged.extend(failed);
         if self.must_end {
-            self.phase = PlanPhase::CommitMain;
-            PlanStep::SendStatement(main, "COMMIT")
+            self.phase = FlowPhase::CommitMain;
+            FlowStep::SendStatement(main, "COMMIT")
         } else {
-            self.phase = PlanPhase::ClientEndMain;
-            PlanStep::SendMessages(main)
+            self.phase = FlowPhase::ClientEndMain;
+            FlowStep::SendMessages(main)
         }
     }
 
     /// Handles the loss of the only working node. `nodes`: the remaining nodes. `told`: a part of the
     /// response was forwarded.
-    pub(super) fn on_node_lost(&mut self, node: NodeId, nodes: &[NodeId], has_forwarded: bool) -> PlanStep {
+    pub(super) fn on_node_lost(&mut self, node: NodeId, nodes: &[NodeId], has_forwarded: bool) -> FlowStep {
         let (main, _) = split_main(nodes);
         let was_retried = std::mem::replace(&mut self.has_retried, true);
         match self.phase {
-            PlanPhase::QueryValues | PlanPhase::FirstNode
+            FlowPhase::QueryValues | FlowPhase::FirstNode
                 if !was_retried && !has_forwarded && !main.is_empty() =>
             {
-                self.phase = PlanPhase::FirstNode;
-                PlanStep::SendMessages(main)
+                self.phase = FlowPhase::FirstNode;
+                FlowStep::SendMessages(main)
             }
-            PlanPhase::RollbackAndRetry if !main.is_empty() => {
+            FlowPhase::RollbackAndRetry if !main.is_empty() => {
                 self.next_step(nodes, Vec::new(), MismatchPolicy::default())
             }
             // Ending a transaction that the other nodes have ended has no effect.
-            PlanPhase::ClientEndMain if !main.is_empty() && !self.must_commit() | self.committed => {
-                PlanStep::SendMessages(main)
+            FlowPhase::ClientEndMain if !main.is_empty() && !self.must_commit() | self.committed => {
+                FlowStep::SendMessages(main)
             }
-            PlanPhase::CommitMain if self.committed => PlanStep::Finish,
-            PlanPhase::Rollback => PlanStep::Finish,
-            PlanPhase::FirstNode
+            FlowPhase::CommitMain if self.committed => FlowStep::Finish,
+            FlowPhase::Rollback => FlowStep::Finish,
+            FlowPhase::FirstNode
                 if (self.in_internal_transaction || self.in_client_transaction) && !main.is_empty() =>
             {
-                self.error = Some(PlanError::ConnectionLost(node));
+                self.error = Some(FlowError::ConnectionLost(node));
                 self.roll_back(nodes.to_vec())
             }
             _ => {
-                self.error = Some(PlanError::ConnectionLost(node));
-                PlanStep::Finish
+                self.error = Some(FlowError::ConnectionLost(node));
+                FlowStep::Finish
             }
         }
     }
 
     /// True if the first node is still working together with the others, as during COPY.
     pub(super) fn is_first_node_active(&self) -> bool {
-        self.phase == PlanPhase::OtherNodes && self.responses.is_empty()
+        self.phase == FlowPhase::OtherNodes && self.responses.is_empty()
     }
 
     /// Aborts the request after waiting too long.
-    pub(super) fn abort(&mut self, nodes: &[NodeId], error: PlanError) -> PlanStep {
+    pub(super) fn abort(&mut self, nodes: &[NodeId], error: FlowError) -> FlowStep {
         self.error = Some(error);
         if self.is_autocommit_read || (self.must_take_snapshot && self.in_internal_transaction) {
             // Nothing has been started.
-            return PlanStep::Finish;
+            return FlowStep::Finish;
         }
         if matches!(self.targets, TargetNodes::EndTransaction(_)) {
-            self.phase = PlanPhase::Rollback;
-            return PlanStep::SendStatement(nodes.to_vec(), "ROLLBACK");
+            self.phase = FlowPhase::Rollback;
+            return FlowStep::SendStatement(nodes.to_vec(), "ROLLBACK");
         }
         self.roll_back(nodes.to_vec())
     }
 
-    fn roll_back(&mut self, nodes: Vec<NodeId>) -> PlanStep {
-        self.phase = PlanPhase::Rollback;
+    fn roll_back(&mut self, nodes: Vec<NodeId>) -> FlowStep {
+        self.phase = FlowPhase::Rollback;
         self.transaction_failed = !self.in_internal_transaction;
-        PlanStep::SendStatement(
+        FlowStep::SendStatement(
             nodes,
             if self.in_internal_transaction { "ROLLBACK" } else { FAIL_TRANSACTION },
         )
@@ -499,93 +499,93 @@ mod tests {
 
     /// Runs a plan to its end and returns it. Each step is the expected step and the responses of the nodes.
     fn run(
-        mut plan: ReplicationPlan,
+        mut flow: ReplicationFlow,
         policy: MismatchPolicy,
-        steps: &[(PlanStep, Vec<(NodeId, NodeResponse)>)],
-    ) -> ReplicationPlan {
-        let mut next = plan.first_step(&NODES);
+        steps: &[(FlowStep, Vec<(NodeId, NodeResponse)>)],
+    ) -> ReplicationFlow {
+        let mut next = flow.first_step(&NODES);
         for (wanted, answers) in steps {
             assert_eq!(next, *wanted);
-            next = plan.next_step(&NODES, answers.clone(), policy);
+            next = flow.next_step(&NODES, answers.clone(), policy);
         }
-        assert_eq!(next, PlanStep::Finish);
-        plan
+        assert_eq!(next, FlowStep::Finish);
+        flow
     }
 
-    fn send_statement(nodes: &[NodeId], text: &'static str) -> PlanStep {
-        PlanStep::SendStatement(nodes.to_vec(), text)
+    fn send_statement(nodes: &[NodeId], text: &'static str) -> FlowStep {
+        FlowStep::SendStatement(nodes.to_vec(), text)
     }
 
     #[test]
     fn write_is_committed_on_the_main_node_last() {
         let steps = [
-            (PlanStep::SendMessages(vec![0]), responses(&[0], "INSERT 0 1")),
-            (PlanStep::SendMessages(vec![1]), responses(&[1], "INSERT 0 1")),
-            (PlanStep::SendMessages(vec![2]), responses(&[2], "INSERT 0 1")),
+            (FlowStep::SendMessages(vec![0]), responses(&[0], "INSERT 0 1")),
+            (FlowStep::SendMessages(vec![1]), responses(&[1], "INSERT 0 1")),
+            (FlowStep::SendMessages(vec![2]), responses(&[2], "INSERT 0 1")),
             (send_statement(&[1, 2], "COMMIT"), responses(&[1, 2], "")),
             (send_statement(&[0], "COMMIT"), responses(&[0], "")),
         ];
-        let plan = run(ReplicationPlan::new(TargetNodes::All, true), MismatchPolicy::default(), &steps);
-        assert!(plan.error.is_none() && plan.committed && plan.diverged.is_empty());
+        let flow = run(ReplicationFlow::new(TargetNodes::All, true), MismatchPolicy::default(), &steps);
+        assert!(flow.error.is_none() && flow.committed && flow.diverged.is_empty());
     }
 
     #[test]
     fn failure_on_the_main_node_is_not_sent_to_others() {
         let steps = [
-            (PlanStep::SendMessages(vec![0]), responses(&[0], "!23505")),
+            (FlowStep::SendMessages(vec![0]), responses(&[0], "!23505")),
             (send_statement(&[0], "ROLLBACK"), responses(&[0], "ROLLBACK")),
         ];
-        let plan = run(ReplicationPlan::new(TargetNodes::All, true), MismatchPolicy::default(), &steps);
-        assert_eq!(plan.error, Some(PlanError::ServerError(b"23505".to_vec())));
+        let flow = run(ReplicationFlow::new(TargetNodes::All, true), MismatchPolicy::default(), &steps);
+        assert_eq!(flow.error, Some(FlowError::ServerError(b"23505".to_vec())));
         let open =
-            ReplicationPlan { in_client_transaction: true, ..ReplicationPlan::new(TargetNodes::All, false) };
+            ReplicationFlow { in_client_transaction: true, ..ReplicationFlow::new(TargetNodes::All, false) };
         assert!(run(open, MismatchPolicy::default(), &steps[..1]).error.is_some());
     }
 
     #[test]
     fn statement_without_transaction_support_runs_outside_one() {
         let steps = [
-            (PlanStep::SendMessages(vec![0]), responses(&[0], "!25001")),
+            (FlowStep::SendMessages(vec![0]), responses(&[0], "!25001")),
             (send_statement(&[0], "ROLLBACK"), responses(&[0], "ROLLBACK")),
-            (PlanStep::SendMessages(vec![0]), responses(&[0], "VACUUM")),
-            (PlanStep::SendMessages(vec![1]), responses(&[1], "VACUUM")),
-            (PlanStep::SendMessages(vec![2]), responses(&[2], "!53100")),
+            (FlowStep::SendMessages(vec![0]), responses(&[0], "VACUUM")),
+            (FlowStep::SendMessages(vec![1]), responses(&[1], "VACUUM")),
+            (FlowStep::SendMessages(vec![2]), responses(&[2], "!53100")),
         ];
-        let plan = run(ReplicationPlan::new(TargetNodes::All, true), MismatchPolicy::default(), &steps);
-        assert_eq!((plan.error, plan.diverged), (None, vec![2]), "the others cannot roll back");
+        let flow = run(ReplicationFlow::new(TargetNodes::All, true), MismatchPolicy::default(), &steps);
+        assert_eq!((flow.error, flow.diverged), (None, vec![2]), "the others cannot roll back");
     }
 
     #[test]
     fn snapshot_isolation_takes_snapshots_first() {
         let wrapped =
-            || ReplicationPlan { must_take_snapshot: true, ..ReplicationPlan::new(TargetNodes::All, true) };
-        let open = (PlanStep::TakeSnapshot(NODES.to_vec()), responses(&NODES, ""));
+            || ReplicationFlow { must_take_snapshot: true, ..ReplicationFlow::new(TargetNodes::All, true) };
+        let open = (FlowStep::TakeSnapshot(NODES.to_vec()), responses(&NODES, ""));
         let steps = [
             open.clone(),
-            (PlanStep::SendMessages(vec![0]), responses(&[0], "!40001")),
+            (FlowStep::SendMessages(vec![0]), responses(&[0], "!40001")),
             (send_statement(&NODES, "ROLLBACK"), responses(&NODES, "ROLLBACK")),
         ];
         assert_eq!(
             run(wrapped(), MismatchPolicy::default(), &steps).error,
-            Some(PlanError::ServerError(b"40001".to_vec()))
+            Some(FlowError::ServerError(b"40001".to_vec()))
         );
         let steps = [
             open.clone(),
-            (PlanStep::SendMessages(vec![0]), responses(&[0], "!25001")),
+            (FlowStep::SendMessages(vec![0]), responses(&[0], "!25001")),
             (send_statement(&NODES, "ROLLBACK"), responses(&NODES, "ROLLBACK")),
-            (PlanStep::SendMessages(vec![0]), responses(&[0], "VACUUM")),
-            (PlanStep::SendMessages(vec![1]), responses(&[1], "VACUUM")),
-            (PlanStep::SendMessages(vec![2]), responses(&[2], "VACUUM")),
+            (FlowStep::SendMessages(vec![0]), responses(&[0], "VACUUM")),
+            (FlowStep::SendMessages(vec![1]), responses(&[1], "VACUUM")),
+            (FlowStep::SendMessages(vec![2]), responses(&[2], "VACUUM")),
         ];
         assert_eq!(run(wrapped(), MismatchPolicy::default(), &steps).error, None);
-        let within = || ReplicationPlan {
+        let within = || ReplicationFlow {
             must_take_snapshot: true,
             in_client_transaction: true,
-            ..ReplicationPlan::new(TargetNodes::SnapshotOnly, false)
+            ..ReplicationFlow::new(TargetNodes::SnapshotOnly, false)
         };
         assert_eq!(run(within(), MismatchPolicy::default(), &[open]).error, None);
         let steps = [
-            (PlanStep::TakeSnapshot(NODES.to_vec()), responses(&[1], "!57014")),
+            (FlowStep::TakeSnapshot(NODES.to_vec()), responses(&[1], "!57014")),
             (send_statement(&NODES, FAIL_TRANSACTION), responses(&NODES, "!3B001")),
         ];
         assert!(run(within(), MismatchPolicy::default(), &steps).transaction_failed);
@@ -593,19 +593,19 @@ mod tests {
 
     #[test]
     fn failed_read_on_another_node_fails_the_transaction() {
-        let read = ReplicationPlan {
+        let read = ReplicationFlow {
             reads_off_main: true,
             in_client_transaction: true,
-            ..ReplicationPlan::new(TargetNodes::One, false)
+            ..ReplicationFlow::new(TargetNodes::One, false)
         };
         let steps = [
-            (PlanStep::SendMessages(vec![0]), responses(&[0], "!22012")),
+            (FlowStep::SendMessages(vec![0]), responses(&[0], "!22012")),
             (send_statement(&NODES, FAIL_TRANSACTION), responses(&NODES, "!3B001")),
         ];
-        let plan = run(read, MismatchPolicy::default(), &steps);
-        assert!(plan.transaction_failed && plan.error == Some(PlanError::ServerError(b"22012".to_vec())));
+        let flow = run(read, MismatchPolicy::default(), &steps);
+        assert!(flow.transaction_failed && flow.error == Some(FlowError::ServerError(b"22012".to_vec())));
         let alone =
-            ReplicationPlan { is_autocommit_read: true, ..ReplicationPlan::new(TargetNodes::One, false) };
+            ReplicationFlow { is_autocommit_read: true, ..ReplicationFlow::new(TargetNodes::One, false) };
         assert!(
             !run(alone, MismatchPolicy::default(), &steps[..1]).transaction_failed,
             "it has its own transaction"
@@ -614,20 +614,20 @@ mod tests {
 
     #[test]
     fn difference_is_rolled_back_or_detaches_the_node() {
-        let second = (PlanStep::SendMessages(vec![1]), responses(&[1], "UPDATE 1"));
-        let differ = (PlanStep::SendMessages(vec![2]), responses(&[2], "UPDATE 2"));
-        let first = (PlanStep::SendMessages(vec![0]), responses(&[0], "UPDATE 1"));
+        let second = (FlowStep::SendMessages(vec![1]), responses(&[1], "UPDATE 1"));
+        let differ = (FlowStep::SendMessages(vec![2]), responses(&[2], "UPDATE 2"));
+        let first = (FlowStep::SendMessages(vec![0]), responses(&[0], "UPDATE 1"));
         let steps = [
             first.clone(),
             second.clone(),
             differ.clone(),
             (send_statement(&NODES, "ROLLBACK"), responses(&NODES, "ROLLBACK")),
         ];
-        let plan = run(ReplicationPlan::new(TargetNodes::All, true), MismatchPolicy::default(), &steps);
-        assert_eq!(plan.error, Some(PlanError::ResultsDiffer { only_row_counts: true }));
+        let flow = run(ReplicationFlow::new(TargetNodes::All, true), MismatchPolicy::default(), &steps);
+        assert_eq!(flow.error, Some(FlowError::ResultsDiffer { only_row_counts: true }));
 
         let open =
-            ReplicationPlan { in_client_transaction: true, ..ReplicationPlan::new(TargetNodes::All, false) };
+            ReplicationFlow { in_client_transaction: true, ..ReplicationFlow::new(TargetNodes::All, false) };
         let steps = [
             first.clone(),
             second.clone(),
@@ -644,51 +644,51 @@ mod tests {
             (send_statement(&[1], "COMMIT"), responses(&[1], "")),
             (send_statement(&[0], "COMMIT"), responses(&[0], "")),
         ];
-        let plan = run(ReplicationPlan::new(TargetNodes::All, true), policy, &steps);
-        assert_eq!((plan.error, plan.diverged), (None, vec![2]));
+        let flow = run(ReplicationFlow::new(TargetNodes::All, true), policy, &steps);
+        assert_eq!((flow.error, flow.diverged), (None, vec![2]));
     }
 
     #[test]
     fn client_commit_reaches_the_main_node_last() {
-        let commit = || ReplicationPlan {
+        let commit = || ReplicationFlow {
             in_client_transaction: true,
-            ..ReplicationPlan::new(TargetNodes::EndTransaction("COMMIT"), false)
+            ..ReplicationFlow::new(TargetNodes::EndTransaction("COMMIT"), false)
         };
         let steps = [
             (send_statement(&[1, 2], "COMMIT"), responses(&[1, 2], "COMMIT")),
-            (PlanStep::SendMessages(vec![0]), responses(&[0], "!40001")),
+            (FlowStep::SendMessages(vec![0]), responses(&[0], "!40001")),
         ];
-        let plan = run(commit(), MismatchPolicy::default(), &steps);
-        assert_eq!((plan.error, plan.diverged), (None, vec![0]), "the others have committed");
+        let flow = run(commit(), MismatchPolicy::default(), &steps);
+        assert_eq!((flow.error, flow.diverged), (None, vec![0]), "the others have committed");
         let steps = [
             (send_statement(&[1, 2], "COMMIT"), responses(&[1, 2], "!23503")),
             (send_statement(&[0], "ROLLBACK"), responses(&[0], "ROLLBACK")),
         ];
-        let plan = run(commit(), MismatchPolicy::default(), &steps);
-        assert!(plan.error.is_some() && plan.diverged.is_empty());
+        let flow = run(commit(), MismatchPolicy::default(), &steps);
+        assert!(flow.error.is_some() && flow.diverged.is_empty());
     }
 
     #[test]
     fn work_on_a_lost_node_is_repeated_once_if_not_forwarded() {
-        let mut plan = ReplicationPlan::new(TargetNodes::All, true);
-        plan.first_step(&NODES);
-        assert_eq!(plan.on_node_lost(0, &[1, 2], false), PlanStep::SendMessages(vec![1]));
-        assert_eq!(plan.on_node_lost(1, &[2], false), send_statement(&[2], "ROLLBACK"), "repeated only once");
-        assert_eq!(plan.error, Some(PlanError::ConnectionLost(1)));
-        let mut plan = ReplicationPlan::new(TargetNodes::One, false);
-        plan.first_step(&[2]);
-        assert_eq!(plan.on_node_lost(2, &[0, 1], true), PlanStep::Finish);
-        assert_eq!(plan.error, Some(PlanError::ConnectionLost(2)));
+        let mut flow = ReplicationFlow::new(TargetNodes::All, true);
+        flow.first_step(&NODES);
+        assert_eq!(flow.on_node_lost(0, &[1, 2], false), FlowStep::SendMessages(vec![1]));
+        assert_eq!(flow.on_node_lost(1, &[2], false), send_statement(&[2], "ROLLBACK"), "repeated only once");
+        assert_eq!(flow.error, Some(FlowError::ConnectionLost(1)));
+        let mut flow = ReplicationFlow::new(TargetNodes::One, false);
+        flow.first_step(&[2]);
+        assert_eq!(flow.on_node_lost(2, &[0, 1], true), FlowStep::Finish);
+        assert_eq!(flow.error, Some(FlowError::ConnectionLost(2)));
     }
 
     #[test]
     fn unparsed_write_is_rolled_back_on_success() {
-        let plan = ReplicationPlan { rejects_success: true, ..ReplicationPlan::new(TargetNodes::All, true) };
+        let flow = ReplicationFlow { rejects_success: true, ..ReplicationFlow::new(TargetNodes::All, true) };
         let steps = [
-            (PlanStep::SendMessages(vec![0]), responses(&[0], "INSERT 0 1")),
-            (PlanStep::SendStatement(vec![0], "ROLLBACK"), responses(&[0], "ROLLBACK")),
+            (FlowStep::SendMessages(vec![0]), responses(&[0], "INSERT 0 1")),
+            (FlowStep::SendStatement(vec![0], "ROLLBACK"), responses(&[0], "ROLLBACK")),
         ];
-        let plan = run(plan, MismatchPolicy::default(), &steps);
-        assert_eq!((plan.error, plan.committed), (Some(PlanError::NotParsed), false));
+        let flow = run(flow, MismatchPolicy::default(), &steps);
+        assert_eq!((flow.error, flow.committed), (Some(FlowError::NotParsed), false));
     }
 }

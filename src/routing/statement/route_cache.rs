@@ -14,12 +14,12 @@ use super::preparation::Preparation;
 use super::prepared_form::PreparedForm;
 use crate::catalog::effects::{Declarations, Effects, UsedRelation};
 use crate::catalog::freshness::{CHECK_INTERVAL, Freshness, Moment};
-use crate::catalog::model::{Key, RelationKind, Volatility};
+use crate::catalog::schema_cache::{Key, RelationKind, Volatility};
 use crate::catalog::scope::NameScope;
-use crate::catalog::store::{find_row, read_model};
+use crate::catalog::store::{find_row, read_schema_cache};
 use base::types::RoutingScope;
 use sql::{Fingerprint, Kind, ParsedQuery, Statement, WeakQueryId, WriteKind};
-use state::shm::{BatchObstacle, ModelRow, NameMask, Segment, catalog_place};
+use state::shm::{NameMask, SchemaCacheRow, Segment, Unbatched, catalog_place};
 
 /// Approximate limit for the memory of all plans of a worker: about 50,000 of them.
 const MAX_BYTES: usize = 32 << 20;
@@ -47,7 +47,7 @@ pub enum CachedRoute {
 
 /// All that a plan depends on, besides the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct PlanKey {
+pub struct RouteKey {
     /// [`ParsedQuery::id`].
     pub query: usize,
     /// [`NameScope::id`].
@@ -57,8 +57,8 @@ pub struct PlanKey {
 
 /// The effects of a text in one scope, and the decisions that follow from them for sessions without special state.
 #[derive(Debug)]
-pub struct CachedPlan {
-    key: PlanKey,
+pub struct RouteEntry {
+    key: RouteKey,
     query: WeakQueryId,
     /// The text is a read that leaves no trace, so a second run may replace the first one.
     pub is_repeatable: bool,
@@ -76,7 +76,7 @@ pub struct CachedPlan {
     /// [`Effects::commit_places`].
     commit_places: OnceCell<Vec<u64>>,
     /// Statements of the same group may be sent to a server together.
-    batch_group: Cell<Result<NonZeroU64, BatchObstacle>>,
+    batch_group: Cell<Result<NonZeroU64, Unbatched>>,
     /// Size of the batches in which it may run.
     pub batch_limit: BatchLimit,
     pub preparation: RefCell<Preparation>,
@@ -84,10 +84,10 @@ pub struct CachedPlan {
     forms: RefCell<Vec<Rc<PreparedForm>>>,
 }
 
-impl CachedPlan {
+impl RouteEntry {
     /// Creates a plan without a route, which is not in a cache yet.
-    fn new(lookup: &Lookup<'_>, effects: Effects) -> CachedPlan {
-        CachedPlan {
+    fn new(lookup: &Lookup<'_>, effects: Effects) -> RouteEntry {
+        RouteEntry {
             key: lookup.key(),
             query: lookup.query.weak_id(),
             is_repeatable: lookup.query.single().is_some_and(|it| is_repeatable(it, &effects)),
@@ -99,7 +99,7 @@ impl CachedPlan {
             trusted_until: Cell::new(lookup.now),
             route: Cell::new(None),
             commit_places: OnceCell::new(),
-            batch_group: Cell::new(Err(BatchObstacle::Table)),
+            batch_group: Cell::new(Err(Unbatched::Table)),
             batch_limit: BatchLimit::default(),
             preparation: RefCell::default(),
             forms: RefCell::default(),
@@ -107,7 +107,7 @@ impl CachedPlan {
     }
 
     #[inline]
-    pub fn key(&self) -> &PlanKey {
+    pub fn key(&self) -> &RouteKey {
         &self.key
     }
 
@@ -149,7 +149,7 @@ impl CachedPlan {
     }
 
     /// Records that the statement is plain.
-    pub fn set_route(&self, route: CachedRoute, batch_group: Result<NonZeroU64, BatchObstacle>) {
+    pub fn set_route(&self, route: CachedRoute, batch_group: Result<NonZeroU64, Unbatched>) {
         self.route.set(Some(route));
         self.batch_group.set(batch_group);
     }
@@ -159,7 +159,7 @@ impl CachedPlan {
     /// # Errors
     /// The statement must be sent alone.
     #[inline]
-    pub fn batch_group(&self) -> Result<NonZeroU64, BatchObstacle> {
+    pub fn batch_group(&self) -> Result<NonZeroU64, Unbatched> {
         self.batch_group.get()
     }
 
@@ -190,25 +190,25 @@ impl CachedPlan {
     }
 
     /// Returns a plan for the same text as unknown code.
-    pub fn without_facts(&self, lookup: &Lookup<'_>) -> CachedPlan {
-        CachedPlan::new(lookup, self.effects.clone().without_facts())
+    pub fn without_facts(&self, lookup: &Lookup<'_>) -> RouteEntry {
+        RouteEntry::new(lookup, self.effects.clone().without_facts())
     }
 
     /// Returns the plan of a read in this group that may run in batches of this size.
     #[cfg(any(test, feature = "fixtures"))]
-    pub fn batched_read(group: u64, batch_limit: i16) -> Rc<CachedPlan> {
+    pub fn batched_read(group: u64, batch_limit: i16) -> Rc<RouteEntry> {
         let query = sql::parse_query("SELECT 1");
         let scope = NameScope::default();
         let declared = Declarations::default();
-        let plan =
-            CachedPlan::new(&crate::catalog::fixtures::lookup(&query, &scope, &declared), Effects::default());
-        plan.set_route(CachedRoute::AnyNode { reads_time: false }, Ok(NonZeroU64::new(group).unwrap()));
-        plan.batch_limit.allow(batch_limit);
-        Rc::new(plan)
+        let entry =
+            RouteEntry::new(&crate::catalog::fixtures::lookup(&query, &scope, &declared), Effects::default());
+        entry.set_route(CachedRoute::AnyNode { reads_time: false }, Ok(NonZeroU64::new(group).unwrap()));
+        entry.batch_limit.allow(batch_limit);
+        Rc::new(entry)
     }
 
     fn memory(&self) -> usize {
-        size_of::<(PlanKey, CachedPlan)>()
+        size_of::<(RouteKey, RouteEntry)>()
             + self.effects.memory()
             + self.forms.borrow().iter().map(|form| form.memory()).sum::<usize>()
     }
@@ -279,14 +279,14 @@ pub struct Lookup<'a> {
 }
 
 impl Lookup<'_> {
-    fn key(&self) -> PlanKey {
-        PlanKey { query: self.query.id(), names: self.scope.id(self.dbname), routing: self.routing }
+    fn key(&self) -> RouteKey {
+        RouteKey { query: self.query.id(), names: self.scope.id(self.dbname), routing: self.routing }
     }
 
     /// Returns the effects by the current model, and the row of that model.
-    fn effects(&self, segment: &Segment) -> (Effects, ModelRow) {
-        let (mut effects, row) = read_model(segment, self.dbname, |model| {
-            Effects::of(self.query, self.scope, model, self.declared)
+    fn effects(&self, segment: &Segment) -> (Effects, SchemaCacheRow) {
+        let (mut effects, row) = read_schema_cache(segment, self.dbname, |schema_cache| {
+            Effects::of(self.query, self.scope, schema_cache, self.declared)
         });
         if row.is_from_standby && effects.depends_on != NameMask::NONE {
             // The primary may have newer definitions.
@@ -303,7 +303,9 @@ impl Lookup<'_> {
 
 /// Returns the custom settings that the functions, views and policies of a database name.
 pub fn custom_settings(segment: &Segment, dbname: &str) -> Vec<Box<str>> {
-    read_model(segment, dbname, |model| model.get(Key::CustomSettings)).0.unwrap_or_default()
+    read_schema_cache(segment, dbname, |schema_cache| schema_cache.get(Key::CustomSettings))
+        .0
+        .unwrap_or_default()
 }
 
 /// The effects of some statements in one scope, by one version of the model.
@@ -316,8 +318,8 @@ struct Walked {
 
 /// The plans of one worker.
 #[derive(Default)]
-pub struct PlanCache {
-    plans: HashMap<PlanKey, Rc<CachedPlan>>,
+pub struct RouteCache {
+    entries: HashMap<RouteKey, Rc<RouteEntry>>,
     /// The last walks through a model, by a hash of their relations. Texts with other aliases or lengths of lists have equal effects.
     walks: HashMap<u8, Walked>,
     /// Memory of the plans after the last cleaning, and of those added since.
@@ -325,7 +327,7 @@ pub struct PlanCache {
     added_bytes: usize,
 }
 
-impl PlanCache {
+impl RouteCache {
     /// Estimates the memory of all plans in bytes.
     pub fn memory(&self) -> usize {
         self.kept_bytes + self.added_bytes
@@ -333,13 +335,13 @@ impl PlanCache {
 
     /// Returns a plan, which may be outdated.
     #[inline]
-    pub fn get(&self, key: &PlanKey) -> Option<&Rc<CachedPlan>> {
-        self.plans.get(key)
+    pub fn get(&self, key: &RouteKey) -> Option<&Rc<RouteEntry>> {
+        self.entries.get(key)
     }
 
     /// Returns the plans of a text in all scopes.
-    pub fn plans_of(&self, query: &ParsedQuery) -> impl Iterator<Item = &Rc<CachedPlan>> {
-        self.plans.values().filter(|plan| plan.key.query == query.id())
+    pub fn entries_of(&self, query: &ParsedQuery) -> impl Iterator<Item = &Rc<RouteEntry>> {
+        self.entries.values().filter(|entry| entry.key.query == query.id())
     }
 
     /// Returns the plan by the newest model, whether that model may be used, and its row.
@@ -347,38 +349,41 @@ impl PlanCache {
         &mut self,
         segment: &Segment,
         lookup: &Lookup<'_>,
-    ) -> (Rc<CachedPlan>, Freshness, ModelRow) {
+    ) -> (Rc<RouteEntry>, Freshness, SchemaCacheRow) {
         let row = find_row(segment, lookup.dbname);
         let key = lookup.key();
-        let (plan, row) = match self.plans.get(&key).cloned() {
+        let (entry, row) = match self.entries.get(&key).cloned() {
             Some(known) if known.version.get() == row.version => (known, row),
             known => {
                 let (effects, row) = self.effects(segment, lookup, key, row);
                 (self.renew(known, lookup, effects), row)
             }
         };
-        let needs_model = plan.effects.depends_on != NameMask::NONE;
-        plan.version.set(row.version);
-        plan.epoch.set(if needs_model { row.epoch } else { u64::MAX });
-        let is_marked = plan.basis().has_changed(segment);
-        let row =
-            if row.is_for_standbys && !lookup.is_read_only { ModelRow { version: 0, ..row } } else { row };
-        let freshness = Freshness::of(&row, &plan.effects, is_marked, lookup.arrival, lookup.micros);
+        let needs_schema_cache = entry.effects.depends_on != NameMask::NONE;
+        entry.version.set(row.version);
+        entry.epoch.set(if needs_schema_cache { row.epoch } else { u64::MAX });
+        let is_marked = entry.basis().has_changed(segment);
+        let row = if row.is_for_standbys && !lookup.is_read_only {
+            SchemaCacheRow { version: 0, ..row }
+        } else {
+            row
+        };
+        let freshness = Freshness::of(&row, &entry.effects, is_marked, lookup.arrival, lookup.micros);
         debug_assert!(
             !(is_marked && row.epoch < lookup.arrival.epoch) || matches!(freshness, Freshness::Outdated(_)),
             "a statement accepts no model from before DDL on its names"
         );
         // Other statements have not waited, so the model may be too old for them.
         let present = Moment { epoch: u64::MAX, time: lookup.micros };
-        let trusted_for = match Freshness::of(&row, &plan.effects, is_marked, present, lookup.micros) {
-            _ if !needs_model => CHECK_INTERVAL,
-            _ if plan.effects.has_missing_name => 0,
+        let trusted_for = match Freshness::of(&row, &entry.effects, is_marked, present, lookup.micros) {
+            _ if !needs_schema_cache => CHECK_INTERVAL,
+            _ if entry.effects.has_missing_name => 0,
             Freshness::Current => row.checked_at.saturating_add(row.interval) - lookup.micros,
             Freshness::Due(_) => WHILE_CHECKED,
             Freshness::Doubtful(_) | Freshness::Outdated(_) => 0,
         };
-        plan.trusted_until.set(lookup.now + Duration::from_micros(trusted_for.min(CHECK_INTERVAL)));
-        (plan, freshness, row)
+        entry.trusted_until.set(lookup.now + Duration::from_micros(trusted_for.min(CHECK_INTERVAL)));
+        (entry, freshness, row)
     }
 
     /// Returns the effects of a text, and the row of their model. `row`: the current model's row.
@@ -386,9 +391,9 @@ impl PlanCache {
         &mut self,
         segment: &Segment,
         lookup: &Lookup<'_>,
-        key: PlanKey,
-        row: ModelRow,
-    ) -> (Effects, ModelRow) {
+        key: RouteKey,
+        row: SchemaCacheRow,
+    ) -> (Effects, SchemaCacheRow) {
         let query = lookup.query;
         let scope = (key.names, key.routing);
         let place = FixedState::default().hash_one((scope, query.single().map(|it| &it.relations))) as u8;
@@ -418,29 +423,29 @@ impl PlanCache {
     /// Keeps a plan if its effects have not changed, and replaces it otherwise.
     fn renew(
         &mut self,
-        known: Option<Rc<CachedPlan>>,
+        known: Option<Rc<RouteEntry>>,
         lookup: &Lookup<'_>,
         effects: Effects,
-    ) -> Rc<CachedPlan> {
-        let plan = Rc::new(match known {
+    ) -> Rc<RouteEntry> {
+        let entry = Rc::new(match known {
             Some(known) if known.effects == effects => return known,
             Some(known) => {
                 // Sessions may still refer to it.
                 known.trusted_until.set(lookup.now);
-                CachedPlan { batch_limit: known.batch_limit.clone(), ..CachedPlan::new(lookup, effects) }
+                RouteEntry { batch_limit: known.batch_limit.clone(), ..RouteEntry::new(lookup, effects) }
             }
-            None => CachedPlan::new(lookup, effects),
+            None => RouteEntry::new(lookup, effects),
         });
-        self.reserve(plan.memory());
-        self.plans.insert(plan.key, Rc::clone(&plan));
-        plan
+        self.reserve(entry.memory());
+        self.entries.insert(entry.key, Rc::clone(&entry));
+        entry
     }
 
     /// Lets a plan keep a prepared form.
-    pub fn add_form(&mut self, plan: &CachedPlan, form: PreparedForm) -> Rc<PreparedForm> {
+    pub fn add_form(&mut self, entry: &RouteEntry, form: PreparedForm) -> Rc<PreparedForm> {
         self.reserve(form.memory());
         let form = Rc::new(form);
-        let mut forms = plan.forms.borrow_mut();
+        let mut forms = entry.forms.borrow_mut();
         forms.insert(0, Rc::clone(&form));
         if forms.len() > MAX_FORMS
             && let Some(oldest) = forms.pop()
@@ -459,15 +464,17 @@ impl PlanCache {
 
     /// Drops the plans of forgotten texts. If the rest is too large, the half that was used longest ago follows.
     fn clean(&mut self) {
-        let memory =
-            |plans: &HashMap<_, Rc<CachedPlan>>| plans.values().map(|plan| plan.memory()).sum::<usize>();
-        self.plans.retain(|_, plan| plan.query.is_alive());
-        while memory(&self.plans) > MAX_BYTES {
-            let mut times: Vec<Instant> = self.plans.values().map(|plan| plan.trusted_until.get()).collect();
-            let median = *times.select_nth_unstable(self.plans.len() / 2).1;
-            self.plans.retain(|_, plan| plan.trusted_until.get() > median);
+        let memory = |entries: &HashMap<_, Rc<RouteEntry>>| {
+            entries.values().map(|entry| entry.memory()).sum::<usize>()
+        };
+        self.entries.retain(|_, entry| entry.query.is_alive());
+        while memory(&self.entries) > MAX_BYTES {
+            let mut times: Vec<Instant> =
+                self.entries.values().map(|entry| entry.trusted_until.get()).collect();
+            let median = *times.select_nth_unstable(self.entries.len() / 2).1;
+            self.entries.retain(|_, entry| entry.trusted_until.get() > median);
         }
-        self.kept_bytes = memory(&self.plans);
+        self.kept_bytes = memory(&self.entries);
         self.added_bytes = 0;
     }
 }

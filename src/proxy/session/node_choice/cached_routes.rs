@@ -13,9 +13,9 @@ use crate::session::statements::lists_prepared_statements;
 use base::log;
 use routing::catalog::Effects;
 use routing::route::{self, OnWrite, Reason, Route, Target, WriteKind};
-use routing::statement::plans::CachedRoute;
+use routing::statement::route_cache::CachedRoute;
 use sql::{Kind, ParsedQuery, Statement};
-use state::shm::BatchObstacle;
+use state::shm::Unbatched;
 
 impl NodeChooser {
     /// Chooses the node for a statement with a cached route.
@@ -80,7 +80,7 @@ pub(crate) fn cached_route(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) 
     {
         return None;
     }
-    let cached = core.state.cached_plan(ctx, query)?.route()?;
+    let cached = core.state.cached_route_entry(ctx, query)?.route()?;
     let route = match cached {
         CachedRoute::Primary { write, .. } if write.is_write() => cached,
         // The session's history, such as a write in its transaction, can keep any read on the primary.
@@ -114,11 +114,12 @@ pub(super) fn cache_route(
     route: &Route,
 ) {
     // A read stays balanced although one session had to send it to the primary.
-    let Some(plan) = ctx.client.plan_of(query).filter(|plan| !plan.is_balanced()).map(Rc::clone) else {
+    let Some(entry) = ctx.client.route_entry_of(query).filter(|entry| !entry.is_balanced()).map(Rc::clone)
+    else {
         return;
     };
     if changes_session(query)
-        || !has_plain_code(ctx, query, &plan.effects)
+        || !has_plain_code(ctx, query, &entry.effects)
         || core.requests.is_retrying_rejected()
     {
         return;
@@ -137,14 +138,14 @@ pub(super) fn cache_route(
         return;
     };
     let batch_group = match route {
-        CachedRoute::AnyNode { reads_time: true } => Err(BatchObstacle::TransactionTime),
+        CachedRoute::AnyNode { reads_time: true } => Err(Unbatched::TransactionTime),
         _ => apply_rule(ctx, core, None, (query, text), route::batch_group),
     };
     // DDL in another worker may have outdated the plan meanwhile.
-    if ctx.client.last_plan().is_some_and(|last| Rc::ptr_eq(last, &plan)) {
-        plan.set_route(route, batch_group);
+    if ctx.client.last_route_entry().is_some_and(|last| Rc::ptr_eq(last, &entry)) {
+        entry.set_route(route, batch_group);
         if ctx.config.debug_batches {
-            plan.batch_limit.ignore_times();
+            entry.batch_limit.ignore_times();
         }
     }
 }
@@ -171,8 +172,8 @@ fn required_commit(ctx: &Ctx<'_>, query: &ParsedQuery) -> u64 {
         return 0;
     }
     let segment = &ctx.shared.segment;
-    ctx.client.plan_of(query).map_or_else(
+    ctx.client.route_entry_of(query).map_or_else(
         || segment.commit_log.last_write(),
-        |plan| plan.required_commit(segment, || ctx.client.key().dbname()),
+        |entry| entry.required_commit(segment, || ctx.client.key().dbname()),
     )
 }

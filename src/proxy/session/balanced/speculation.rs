@@ -15,7 +15,7 @@
 //! A transaction that begins with the attempt needs no savepoint: it is rolled back and begun again.
 //!
 //! Unless unique keys bound the work of the read, pgbalancer must be able to cancel it. The RELEASE is then sent only after the
-//! answer has arrived (`slow_attempt.rs`).
+//! answer has arrived (`slow_speculation.rs`).
 //!
 //! | The attempt | Then |
 //! |---|---|
@@ -23,7 +23,7 @@
 //! | has a notice, a changed setting, a very long answer, or one that the plan may have chosen | the original runs |
 //! | is cancelled, or ends with a deadlock, a time limit or a conflict with recovery | the session handles that error as the original's |
 //! | has any other error | the original runs, and usually has that error, too |
-//! | computes for long | pgbalancer cancels it, and the original runs (`slow_attempt.rs`) |
+//! | computes for long | pgbalancer cancels it, and the original runs (`slow_speculation.rs`) |
 //!
 //! Before the client gets an error, the savepoint is removed and the transaction fails. So the server frees the same locks as without
 //! it. The reads of a pipeline share one attempt (`pipeline.rs`).
@@ -43,8 +43,8 @@ use super::auto_prepare::{Read, Substitute, needs_guard};
 use super::decode::{Decoded, Protocol};
 use super::forward::unnamed_parse;
 use super::held::{Form, Held, HeldAnswers, HeldRead, MAX_HELD, PARSE_COMPLETE};
-use super::plan::Plan;
-use super::slow_attempt::SlowWatch;
+use super::route::ResolvedRoute;
+use super::slow_speculation::SlowWatch;
 use crate::pool::{CopyUse, OutstandingRequest, Reply, ServerConn, shared_name};
 use crate::session::client::{Ctx, logs_messages};
 use crate::session::core::servers::FAIL_TRANSACTION_SQL;
@@ -59,8 +59,8 @@ use base::wire::backend::{self, TxStatus};
 use base::wire::frame::{self, Header};
 use base::wire::single_execution::SingleExecution;
 use base::wire::{frontend, sqlstate};
-use routing::statement::plans::CachedPlan;
 use routing::statement::preparation::Wait;
+use routing::statement::route_cache::RouteEntry;
 use state::shm::{GainTime, Purpose, Unprepared};
 
 const SAVEPOINT: &str = "SAVEPOINT pgbalancer_attempt";
@@ -95,7 +95,7 @@ enum Awaited {
 }
 
 /// The prepared form of the session's unanswered messages.
-pub(super) struct Attempt {
+pub(super) struct Speculation {
     pub(super) node: NodeId,
     pub(super) slot: PoolSlot,
     pub(super) reads: SmallVec<[HeldRead; 1]>,
@@ -127,7 +127,7 @@ pub(super) struct Attempt {
     is_cancelled: bool,
 }
 
-impl Attempt {
+impl Speculation {
     /// Records a cancel request. It may reach the server between two statements, and must count nevertheless.
     pub(super) fn note_cancel(&mut self) {
         if !self.watch.take_own_cancel() {
@@ -151,7 +151,7 @@ impl Attempt {
     /// True if pgbalancer must be able to cancel it. Outside of a transaction that costs nothing, so keys do not matter there.
     fn needs_watch(&self) -> bool {
         let may_be_slow = |read: &HeldRead| {
-            read.substitute.is_some() && !(self.is_in_transaction() && read.plan.effects.is_bounded_by_keys)
+            read.substitute.is_some() && !(self.is_in_transaction() && read.entry.effects.is_bounded_by_keys)
         };
         !self.is_description && self.reads.iter().any(may_be_slow)
     }
@@ -260,81 +260,87 @@ impl Balanced {
             && self.core.requests.is_all_answered()
             && self.core.state.transaction().is_none()
             // The guard covers tables, but no functions of users.
-            && ctx.client.plan_of(&request.query).is_some_and(|plan| plan.batch_group().is_ok())
-            && self.obstacle_of_text(ctx, &request.query, request.text()).is_none()
+            && ctx.client.route_entry_of(&request.query).is_some_and(|entry| entry.batch_group().is_ok())
+            && self.unprepared_reason_of_text(ctx, &request.query, request.text()).is_none()
     }
 
     /// Sends the prepared form of a request, and returns the length of the input that it stands for. After an error nothing is sent.
     #[inline(never)]
-    pub(super) fn begin_attempt(
+    pub(super) fn begin_speculation(
         &mut self,
         ctx: &mut Ctx<'_>,
         request: &Decoded<'_>,
-        plan: Plan,
+        route: ResolvedRoute,
     ) -> Result<usize, Unprepared> {
-        let facts = Rc::clone(ctx.client.plan_of(&request.query).ok_or(Unprepared::Statement)?);
+        let facts = Rc::clone(ctx.client.route_entry_of(&request.query).ok_or(Unprepared::Statement)?);
         let mut out = ctx.shared.scratch.buffers().take();
-        let mut attempt = self.new_attempt(ctx, plan.node, &mut out)?;
+        let mut speculation = self.new_speculation(ctx, route.node, &mut out)?;
         let mut messages = request.messages;
         let mut end = Some(OutstandingRequest::Sync { reply: Reply::Forward });
         match &request.protocol {
             Protocol::Simple(text) => {
                 let read = Read { text, types: &[], request: None };
                 let substitute =
-                    Some(self.put_prepared(ctx, attempt.slot, &facts, &request.query, read, &mut out)?);
+                    Some(self.put_prepared(ctx, speculation.slot, &facts, &request.query, read, &mut out)?);
                 frontend::put_describe(&mut out, frontend::PORTAL, b"");
                 frontend::put_execute(&mut out, b"");
                 if self.core.state.transaction().is_some() {
                     frontend::put_close(&mut out, frontend::PORTAL, b"");
                 }
-                attempt.reads.push(HeldRead { plan: facts, prepared: None, form: Form::Simple, substitute });
-                self.begin_request(ctx, Some(plan.node));
-                self.record_query(ctx, request, plan);
+                speculation.reads.push(HeldRead {
+                    entry: facts,
+                    prepared: None,
+                    form: Form::Simple,
+                    substitute,
+                });
+                self.begin_request(ctx, Some(route.node));
+                self.record_query(ctx, request, route);
                 end = Some(OutstandingRequest::Query);
             }
             Protocol::Known(execution, prepared) if execution.has_sync => {
-                self.put_single_execution(ctx, &mut attempt, facts, execution, prepared, &mut out)?;
+                self.put_single_execution(ctx, &mut speculation, facts, execution, prepared, &mut out)?;
                 if self.core.requests.sync_group_node().is_none() {
-                    self.begin_request(ctx, Some(plan.node));
+                    self.begin_request(ctx, Some(route.node));
                 }
-                self.record_execution(ctx, messages, execution, prepared, plan);
+                self.record_execution(ctx, messages, execution, prepared, route);
             }
             Protocol::Known(..) | Protocol::Parsed(..) => {
-                let pipeline = self.put_pipeline(ctx, request, &mut attempt, &mut out)?;
+                let pipeline = self.put_pipeline(ctx, request, &mut speculation, &mut out)?;
                 messages = pipeline.messages;
                 if !pipeline.has_sync {
                     end = None;
                 }
             }
             Protocol::Described { parse, .. } => {
-                let pid = ctx.pool.held(attempt.slot).pid;
-                let substitute = Some(self.put_description(ctx, attempt.slot, &facts, parse, &mut out)?);
+                let pid = ctx.pool.held(speculation.slot).pid;
+                let substitute =
+                    Some(self.put_description(ctx, speculation.slot, &facts, parse, &mut out)?);
                 let prepared = define_statement(ctx, &mut self.core, &request.query, parse);
-                attempt.reads.push(HeldRead {
-                    plan: facts,
+                speculation.reads.push(HeldRead {
+                    entry: facts,
                     prepared: Some(prepared),
                     form: Form::Parsed,
                     substitute,
                 });
-                attempt.is_description = true;
+                speculation.is_description = true;
                 self.core.requests.time_description(ctx.shared, true);
                 ctx.set_last_statement(parse.text);
                 if logs_messages(&ctx.config) {
-                    self.core.servers.log_sent_messages(ctx, plan.node, pid, messages, parse.text);
+                    self.core.servers.log_sent_messages(ctx, route.node, pid, messages, parse.text);
                 }
             }
         }
-        self.send_attempt(ctx, attempt, out, messages, end);
+        self.send_speculation(ctx, speculation, out, messages, end);
         Ok(messages.len())
     }
 
     /// Creates an attempt without reads, and appends its SAVEPOINT if it needs one.
-    fn new_attempt(
+    fn new_speculation(
         &mut self,
         ctx: &mut Ctx<'_>,
         node: NodeId,
         out: &mut Vec<u8>,
-    ) -> Result<Box<Attempt>, Unprepared> {
+    ) -> Result<Box<Speculation>, Unprepared> {
         ctx.renew_kept_statements();
         let slot = self.core.servers.link(node).pool_slot();
         let connection = ctx.pool.held(slot);
@@ -358,7 +364,7 @@ impl Balanced {
                 Undo::Savepoint
             }
         };
-        Ok(Box::new(Attempt {
+        Ok(Box::new(Speculation {
             node,
             slot,
             reads: SmallVec::new(),
@@ -386,29 +392,29 @@ impl Balanced {
     fn put_single_execution(
         &self,
         ctx: &mut Ctx<'_>,
-        attempt: &mut Attempt,
-        plan: Rc<CachedPlan>,
+        speculation: &mut Speculation,
+        entry: Rc<RouteEntry>,
         execution: &SingleExecution<'_>,
         prepared: &Rc<Prepared>,
         out: &mut Vec<u8>,
     ) -> Result<(), Unprepared> {
         if let Some(parse) = prepared.unconfirmed_parse() {
-            if attempt.is_in_transaction() {
+            if speculation.is_in_transaction() {
                 return Err(Unprepared::Protocol);
             }
-            attempt.proof = Some(self.put_description(ctx, attempt.slot, &plan, &parse, out)?);
+            speculation.proof = Some(self.put_description(ctx, speculation.slot, &entry, &parse, out)?);
         }
-        let read = self.put_execution(ctx, attempt.slot, plan, execution, prepared, out);
+        let read = self.put_execution(ctx, speculation.slot, entry, execution, prepared, out);
         if read.is_err()
-            && let Some(proof) = attempt.proof
+            && let Some(proof) = speculation.proof
             && proof.is_new
         {
             // Its Parse is not sent after all.
-            ctx.pool.held(attempt.slot).remove_shared(proof.id);
+            ctx.pool.held(speculation.slot).remove_shared(proof.id);
         }
-        attempt.reads.push(read?);
-        attempt.describes_statement = execution.describes_statement;
-        attempt.has_guard = needs_guard(execution);
+        speculation.reads.push(read?);
+        speculation.describes_statement = execution.describes_statement;
+        speculation.has_guard = needs_guard(execution);
         Ok(())
     }
 
@@ -417,59 +423,59 @@ impl Balanced {
         &self,
         ctx: &mut Ctx<'_>,
         slot: PoolSlot,
-        plan: Rc<CachedPlan>,
+        entry: Rc<RouteEntry>,
         execution: &SingleExecution<'_>,
         prepared: &Rc<Prepared>,
         out: &mut Vec<u8>,
     ) -> Result<HeldRead, Unprepared> {
         let (form, read) = self.unnamed_read(prepared, execution).ok_or(Unprepared::Protocol)?;
-        let substitute = Some(self.put_prepared(ctx, slot, &plan, prepared.query(), read, out)?);
+        let substitute = Some(self.put_prepared(ctx, slot, &entry, prepared.query(), read, out)?);
         // After an earlier Parse, `Form::response` compares the columns with those that the client knows.
         if execution.describes || execution.parse.is_none() {
             frontend::put_describe(out, frontend::PORTAL, b"");
         }
         frontend::put_execute_with_limit(out, b"", execution.row_limit);
-        Ok(HeldRead { plan, prepared: Some(Rc::clone(prepared)), form, substitute })
+        Ok(HeldRead { entry, prepared: Some(Rc::clone(prepared)), form, substitute })
     }
 
     /// Completes and sends the messages of an attempt. `end`: the last message of `original`, if it ends the request.
-    fn send_attempt(
+    fn send_speculation(
         &mut self,
         ctx: &mut Ctx<'_>,
-        mut attempt: Box<Attempt>,
+        mut speculation: Box<Speculation>,
         mut out: Vec<u8>,
         original: &[u8],
         end: Option<OutstandingRequest>,
     ) {
-        let is_in_transaction = attempt.is_in_transaction();
-        let needs_watch = attempt.needs_watch();
+        let is_in_transaction = speculation.is_in_transaction();
+        let needs_watch = speculation.needs_watch();
         if is_in_transaction && needs_watch {
             // The server would otherwise confirm the BEGIN or the SAVEPOINT only together with the answer of the read.
             let flush_start = out.len();
             frontend::put_flush(&mut out);
             let flush_length = out.len() - flush_start;
-            out[attempt.savepoint_length..].rotate_right(flush_length);
+            out[speculation.savepoint_length..].rotate_right(flush_length);
         }
-        if matches!(attempt.undo, Undo::Savepoint) {
-            attempt.owes_release = needs_watch;
-            if !attempt.owes_release {
-                put_release(ctx.pool.held(attempt.slot), &mut out);
+        if matches!(speculation.undo, Undo::Savepoint) {
+            speculation.owes_release = needs_watch;
+            if !speculation.owes_release {
+                put_release(ctx.pool.held(speculation.slot), &mut out);
             }
             // The SAVEPOINT and its RELEASE.
             ctx.pool.count_own_queries(Purpose::Attempts, 2);
         }
-        let connection = ctx.pool.held(attempt.slot);
+        let connection = ctx.pool.held(speculation.slot);
         // Within a transaction, an additional Sync ends nothing.
         if end.is_some() || is_in_transaction {
             frontend::put_sync(&mut out);
         } else {
             frontend::put_flush(&mut out);
-            attempt.awaited = Awaited::LastAnswer;
+            speculation.awaited = Awaited::LastAnswer;
         }
 
         let mut entries = SmallVec::<[_; 4]>::new();
-        entries.push(OutstandingRequest::Attempt);
-        let mut statements = attempt.reads.iter().filter_map(|read| read.prepared.as_deref());
+        entries.push(OutstandingRequest::Speculation);
+        let mut statements = speculation.reads.iter().filter_map(|read| read.prepared.as_deref());
         let mut parsed = None;
         for (header, _) in frame::messages(original) {
             match header.kind {
@@ -479,7 +485,7 @@ impl Balanced {
                     parsed = statements.next();
                     entries.extend(parsed.map(unnamed_parse));
                 }
-                frontend::DESCRIBE if attempt.is_description || attempt.describes_statement => {
+                frontend::DESCRIBE if speculation.is_description || speculation.describes_statement => {
                     entries.push(describe_entry(parsed))
                 }
                 // Without an entry or a Sync, its columns would count for a later Describe.
@@ -488,7 +494,7 @@ impl Balanced {
             }
         }
         self.core.requests.note_sent(original);
-        attempt.ends_request = end.is_some();
+        speculation.ends_request = end.is_some();
         if let Some(end) = end {
             self.close_request(&end);
             entries.push(end);
@@ -496,12 +502,13 @@ impl Balanced {
         connection.send(ctx.wire, &out, entries);
 
         if needs_watch {
-            attempt.watch.start(ctx.shared, attempt.reads.len(), self.time_limit(connection));
+            speculation.watch.start(ctx.shared, speculation.reads.len(), self.time_limit(connection));
         }
-        attempt.original.extend_from_slice(original);
-        attempt.answers = HeldAnswers::reusing(out);
-        attempt.answers.described_execution = attempt.describes_statement.then_some(attempt.first_answer());
-        self.attempt = Some(attempt);
+        speculation.original.extend_from_slice(original);
+        speculation.answers = HeldAnswers::reusing(out);
+        speculation.answers.described_execution =
+            speculation.describes_statement.then_some(speculation.first_answer());
+        self.speculation = Some(speculation);
     }
 }
 
@@ -510,18 +517,20 @@ impl Balanced {
     /// Takes a reply that the queue holds back. Returns false if the message concerns the session instead.
     #[inline(always)]
     pub(super) fn hold_message(&mut self, ctx: &mut Ctx<'_>, header: Header, message: &[u8]) -> bool {
-        let attempt = self.attempt.as_deref_mut().expect("only an attempt holds replies back");
-        let index = attempt.answers.count();
-        let held = attempt.answers.push(header, message);
+        let speculation = self.speculation.as_deref_mut().expect("only an attempt holds replies back");
+        let index = speculation.answers.count();
+        let held = speculation.answers.push(header, message);
         if header.kind == backend::READY_FOR_QUERY {
-            self.on_attempt_answered(ctx, backend::ready(frame::body(message)).ok());
+            self.on_speculation_answered(ctx, backend::ready(frame::body(message)).ok());
             return true;
         }
         let fields = || backend::error(frame::body(message)).unwrap_or_default();
         let reason = match held {
             Held::Kept | Held::Ready => {
-                if attempt.awaited == Awaited::LastAnswer && attempt.answers.count() == attempt.reads.len() {
-                    self.on_attempt_answered(ctx, Some(TxStatus::Idle));
+                if speculation.awaited == Awaited::LastAnswer
+                    && speculation.answers.count() == speculation.reads.len()
+                {
+                    self.on_speculation_answered(ctx, Some(TxStatus::Idle));
                 }
                 return true;
             }
@@ -535,43 +544,43 @@ impl Balanced {
             Held::Error => {
                 // Only the start of a longer error has arrived. The original will report it.
                 if header.length <= MAX_HELD {
-                    attempt.error.get_or_insert_with(|| message.to_vec());
+                    speculation.error.get_or_insert_with(|| message.to_vec());
                 }
-                if attempt.awaited == Awaited::LastAnswer {
+                if speculation.awaited == Awaited::LastAnswer {
                     // The server skips all messages up to a Sync.
-                    attempt.awaited = Awaited::Ready;
-                    self.core.servers.send_own(ctx, attempt.node, |_, out| frontend::put_sync(out));
+                    speculation.awaited = Awaited::Ready;
+                    self.core.servers.send_own(ctx, speculation.node, |_, out| frontend::put_sync(out));
                 }
-                if attempt.watch.has_cancelled() { Unprepared::Slower } else { Unprepared::Failed }
+                if speculation.watch.has_cancelled() { Unprepared::Slower } else { Unprepared::Failed }
             }
             Held::TooLong => Unprepared::Long,
             Held::Notice | Held::Setting | Held::Unexpected => Unprepared::Failed,
         };
-        if attempt.awaited != Awaited::Undone {
-            attempt.flaw.get_or_insert((reason, index));
+        if speculation.awaited != Awaited::Undone {
+            speculation.flaw.get_or_insert((reason, index));
         }
         !matches!(header.kind, backend::PARAMETER_STATUS | backend::NOTIFICATION_RESPONSE)
     }
 
     /// Handles the last reply to the messages of the attempt. `status`: `None` if the server has sent an invalid one.
     #[inline(never)]
-    fn on_attempt_answered(&mut self, ctx: &mut Ctx<'_>, status: Option<TxStatus>) {
-        let mut attempt = self.attempt.take().expect("only an attempt holds replies back");
-        ctx.pool.held(attempt.slot).on_attempt_complete();
-        attempt.watch.stop();
-        let awaits_own_cancel = attempt.awaited != Awaited::Undone
-            && attempt.watch.has_cancelled()
+    fn on_speculation_answered(&mut self, ctx: &mut Ctx<'_>, status: Option<TxStatus>) {
+        let mut speculation = self.speculation.take().expect("only an attempt holds replies back");
+        ctx.pool.held(speculation.slot).on_speculation_complete();
+        speculation.watch.stop();
+        let awaits_own_cancel = speculation.awaited != Awaited::Undone
+            && speculation.watch.has_cancelled()
             && self.core.requests.awaits_cancel();
-        match status.filter(|status| *status != TxStatus::Idle || !attempt.is_in_transaction()) {
+        match status.filter(|status| *status != TxStatus::Idle || !speculation.is_in_transaction()) {
             Some(status) if awaits_own_cancel => {
-                attempt.awaited = Awaited::CancelDone(status);
-                self.attempt = Some(attempt);
+                speculation.awaited = Awaited::CancelDone(status);
+                self.speculation = Some(speculation);
             }
-            Some(status) => self.continue_attempt(ctx, attempt, status),
+            Some(status) => self.continue_speculation(ctx, speculation, status),
             // Later statements of the client's transaction would be committed one by one.
             None => self.drop_node(
                 ctx,
-                attempt.node,
+                speculation.node,
                 "it has left a transaction, or sent an invalid message",
                 true,
             ),
@@ -579,58 +588,63 @@ impl Balanced {
     }
 
     /// Continues an attempt that has waited for the end of a cancel request.
-    pub(super) fn on_attempt_cancel_done(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(mut attempt) = self.attempt.take() else { return };
-        if let Awaited::CancelDone(status) = attempt.awaited {
-            attempt.awaited = Awaited::Ready;
-            self.continue_attempt(ctx, attempt, status);
+    pub(super) fn on_speculation_cancel_done(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(mut speculation) = self.speculation.take() else { return };
+        if let Awaited::CancelDone(status) = speculation.awaited {
+            speculation.awaited = Awaited::Ready;
+            self.continue_speculation(ctx, speculation, status);
             self.wake_or_release(ctx);
         } else {
-            attempt.watch.note_cancel_done(ctx.shared.now);
-            self.attempt = Some(attempt);
+            speculation.watch.note_cancel_done(ctx.shared.now);
+            self.speculation = Some(speculation);
         }
     }
 
     /// Takes the next step when the server owes nothing for the attempt: releases, answers, undoes, fails, or runs the original.
-    fn continue_attempt(&mut self, ctx: &mut Ctx<'_>, mut attempt: Box<Attempt>, status: TxStatus) {
-        attempt.is_cancelled |= self.core.requests.is_cancelled();
-        let slot = attempt.slot;
+    fn continue_speculation(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        mut speculation: Box<Speculation>,
+        status: TxStatus,
+    ) {
+        speculation.is_cancelled |= self.core.requests.is_cancelled();
+        let slot = speculation.slot;
         // After an error, `give_up` removes the savepoint. Otherwise the attempt continues as if it had included its RELEASE.
-        if std::mem::take(&mut attempt.owes_release) && status == TxStatus::InTransaction {
+        if std::mem::take(&mut speculation.owes_release) && status == TxStatus::InTransaction {
             let mut release = ctx.shared.scratch.buffers().take();
             put_release(ctx.pool.held(slot), &mut release);
             send_commands(ctx, slot, &mut release);
             ctx.shared.scratch.buffers().recycle(release);
-            self.attempt = Some(attempt);
+            self.speculation = Some(speculation);
             return;
         }
 
         let mut response = ctx.shared.scratch.buffers().take();
         let mut commands = Vec::new();
-        if attempt.awaited != Awaited::Undone {
-            let outcome = match attempt.flawed_read() {
+        if speculation.awaited != Awaited::Undone {
+            let outcome = match speculation.flawed_read() {
                 Some((_, reason)) => Err(reason),
-                None => attempt.put_responses(ctx, attempt.reads.len(), &mut response),
+                None => speculation.put_responses(ctx, speculation.reads.len(), &mut response),
             };
             let Err(reason) = outcome else {
-                self.note_success(ctx, &attempt);
-                self.deliver_attempt(ctx, &attempt, response, status);
-                ctx.shared.scratch.buffers().recycle(attempt.original);
-                ctx.shared.scratch.buffers().recycle(attempt.answers.into_buffer());
+                self.note_success(ctx, &speculation);
+                self.deliver_speculation(ctx, &speculation, response, status);
+                ctx.shared.scratch.buffers().recycle(speculation.original);
+                ctx.shared.scratch.buffers().recycle(speculation.answers.into_buffer());
                 return;
             };
-            self.note_failure(ctx, &attempt, reason);
+            self.note_failure(ctx, &speculation, reason);
             response.clear();
-            for text in attempt.give_up(status) {
+            for text in speculation.give_up(status) {
                 put_command(ctx.pool.held(slot), text, b"", &mut commands);
             }
         }
-        if commands.is_empty() && attempt.is_cancelled && attempt.error.is_none() {
+        if commands.is_empty() && speculation.is_cancelled && speculation.error.is_none() {
             let error = ErrorReply::Local(
                 sqlstate::QUERY_CANCELED,
                 "canceling statement due to user request".to_owned(),
             );
-            error.put(attempt.error.insert(Vec::new()));
+            error.put(speculation.error.insert(Vec::new()));
             if status == TxStatus::InTransaction {
                 put_command(ctx.pool.held(slot), FAIL_TRANSACTION_SQL, b"", &mut commands);
             }
@@ -640,104 +654,105 @@ impl Balanced {
             ctx.pool.count_own_queries(Purpose::Attempts, 1);
             frontend::put_close(&mut commands, frontend::PORTAL, b"");
             send_commands(ctx, slot, &mut commands);
-            attempt.awaited = Awaited::Undone;
-            self.attempt = Some(attempt);
-        } else if let Some(error) = &attempt.error {
-            attempt.put_failure(ctx, error, &mut response);
-            self.deliver_attempt(ctx, &attempt, response, status);
-            if self.core.requests.sync_group_node() == Some(attempt.node) && self.core.requests.query_failed()
+            speculation.awaited = Awaited::Undone;
+            self.speculation = Some(speculation);
+        } else if let Some(error) = &speculation.error {
+            speculation.put_failure(ctx, error, &mut response);
+            self.deliver_speculation(ctx, &speculation, response, status);
+            if self.core.requests.sync_group_node() == Some(speculation.node)
+                && self.core.requests.query_failed()
             {
                 // The server has received a Sync since the error, so the session must skip the rest of the sync group itself.
-                self.core.end_sync_group(ctx, attempt.node);
+                self.core.end_sync_group(ctx, speculation.node);
             }
         } else {
-            self.send_original(ctx, &attempt);
+            self.send_original(ctx, &speculation);
         }
     }
 
     /// Lets the session read a response as if the server had sent it for the client's messages.
-    fn deliver_attempt(
+    fn deliver_speculation(
         &mut self,
         ctx: &mut Ctx<'_>,
-        attempt: &Attempt,
+        speculation: &Speculation,
         mut response: Vec<u8>,
         status: TxStatus,
     ) {
-        if attempt.ends_request {
+        if speculation.ends_request {
             backend::put_ready(&mut response, status);
         }
-        self.read_response(ctx, attempt.node, attempt.slot, &response);
+        self.read_response(ctx, speculation.node, speculation.slot, &response);
         ctx.shared.scratch.buffers().recycle(response);
     }
 
     /// Sends the client's own messages. Their entries are in the queue already.
-    fn send_original(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt) {
-        ctx.shared.count_time(GainTime::Attempts, ctx.shared.now - attempt.sent);
+    fn send_original(&mut self, ctx: &mut Ctx<'_>, speculation: &Speculation) {
+        ctx.shared.count_time(GainTime::FailedSpeculations, ctx.shared.now - speculation.sent);
         ctx.pool.count_own_queries(Purpose::Attempts, 1);
-        let mut original = &*attempt.original;
+        let mut original = &*speculation.original;
         // The client knows the types of the statement. The attempt may have released its locks, so they may have changed.
-        if let [HeldRead { form, prepared: Some(prepared), .. }] = &*attempt.reads
+        if let [HeldRead { form, prepared: Some(prepared), .. }] = &*speculation.reads
             && prepared.types().is_some()
         {
             if *form == Form::Parsed {
                 // The copy replaces the client's second Parse.
                 original = prepared.strip_parse(original).unwrap_or(original);
-                self.read_response(ctx, attempt.node, attempt.slot, PARSE_COMPLETE);
+                self.read_response(ctx, speculation.node, speculation.slot, PARSE_COMPLETE);
             }
-            self.core.servers.send_own(ctx, attempt.node, |connection, out| {
+            self.core.servers.send_own(ctx, speculation.node, |connection, out| {
                 if !StatementCopy::own(connection, prepared).exists() {
                     connection.put_ahead(|connection| {
                         put_copy(&self.core, connection, prepared, None, CopyUse::Follows, out)
                     });
                 }
             });
-            close_after_use(ctx, &self.core, attempt.node, prepared);
+            close_after_use(ctx, &self.core, speculation.node, prepared);
         }
-        self.core.servers.send_to(ctx, attempt.node, original);
-        if !attempt.ends_request {
+        self.core.servers.send_to(ctx, speculation.node, original);
+        if !speculation.ends_request {
             // A time limit may have asked for the replies during the attempt.
-            self.core.servers.send_own(ctx, attempt.node, |_, out| frontend::put_flush(out));
+            self.core.servers.send_own(ctx, speculation.node, |_, out| frontend::put_flush(out));
         }
     }
 
     /// Records the times of the reads. The server sends their answers together, so each gets an equal share.
-    fn note_success(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt) {
-        let total = ctx.shared.now - attempt.sent;
-        let wait = Wait { end: ctx.shared.now, total, reads: attempt.reads.len() as u32 };
-        ctx.shared.stalls.note_answer(attempt.node, wait, attempt.reads[0].values());
+    fn note_success(&mut self, ctx: &mut Ctx<'_>, speculation: &Speculation) {
+        let total = ctx.shared.now - speculation.sent;
+        let wait = Wait { end: ctx.shared.now, total, reads: speculation.reads.len() as u32 };
+        ctx.shared.stalls.note_answer(speculation.node, wait, speculation.reads[0].values());
         // A description runs no statement.
-        for (index, read) in attempt.reads.iter().enumerate().filter(|_| !attempt.is_description) {
-            self.core.requests.note_attempt(index, read.substitute.map(|_| Ok(())));
+        for (index, read) in speculation.reads.iter().enumerate().filter(|_| !speculation.is_description) {
+            self.core.requests.note_speculation(index, read.substitute.map(|_| Ok(())));
             // After a wait for a lock, the time says nothing about the plan.
-            if !attempt.watch.has_waited_for_lock() {
-                read.note_time(&mut ctx.shared.stalls, attempt.node, wait, 1);
-                if read.plan.awaits_batches() {
-                    let length = attempt.answers.get(attempt.first_answer() + index).len();
-                    read.plan.batch_limit.note_answer(
+            if !speculation.watch.has_waited_for_lock() {
+                read.note_time(&mut ctx.shared.stalls, speculation.node, wait, 1);
+                if read.entry.awaits_batches() {
+                    let length = speculation.answers.get(speculation.first_answer() + index).len();
+                    read.entry.batch_limit.note_answer(
                         length,
                         1,
-                        ctx.pool.round_trips.server_time(attempt.node, wait.share()),
+                        ctx.pool.round_trips.server_time(speculation.node, wait.share()),
                     );
                 }
             }
         }
         if !total.is_zero() {
-            ctx.pool.round_trips.note(attempt.node, total);
+            ctx.pool.round_trips.note(speculation.node, total);
         }
     }
 
     /// Records a failure for all reads of the attempt.
-    fn note_failure(&mut self, ctx: &mut Ctx<'_>, attempt: &Attempt, reason: Unprepared) {
-        if let Some(proof) = attempt.proof {
-            ctx.pool.held(attempt.slot).remove_shared(proof.id);
+    fn note_failure(&mut self, ctx: &mut Ctx<'_>, speculation: &Speculation, reason: Unprepared) {
+        if let Some(proof) = speculation.proof {
+            ctx.pool.held(speculation.slot).remove_shared(proof.id);
         }
-        let flawed = attempt.flawed_read().map(|(index, _)| index);
-        for (index, read) in attempt.reads.iter().enumerate() {
+        let flawed = speculation.flawed_read().map(|(index, _)| index);
+        for (index, read) in speculation.reads.iter().enumerate() {
             if let Some(flawed) = flawed {
-                let cause = (flawed == index).then_some((reason, ctx.shared.now - attempt.sent));
-                read.give_up(Some(ctx.pool.held(attempt.slot)), cause);
+                let cause = (flawed == index).then_some((reason, ctx.shared.now - speculation.sent));
+                read.give_up(Some(ctx.pool.held(speculation.slot)), cause);
             }
-            self.core.requests.note_attempt(index, Some(Err(reason)));
+            self.core.requests.note_speculation(index, Some(Err(reason)));
         }
     }
 }
@@ -755,7 +770,7 @@ fn send_commands(ctx: &mut Ctx<'_>, slot: PoolSlot, commands: &mut Vec<u8>) {
     frontend::put_sync(commands);
     ctx.pool
         .held(slot)
-        .put_ahead(|connection| connection.send(ctx.wire, commands, [OutstandingRequest::Attempt]));
+        .put_ahead(|connection| connection.send(ctx.wire, commands, [OutstandingRequest::Speculation]));
 }
 
 fn put_release(connection: &mut ServerConn, out: &mut Vec<u8>) {

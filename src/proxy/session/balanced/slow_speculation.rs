@@ -80,7 +80,7 @@ impl SlowWatch {
         self.has_waited_for_lock
     }
 
-    /// Returns true once for each cancel request that `check_slow_attempt` has asked for.
+    /// Returns true once for each cancel request that `check_slow_speculation` has asked for.
     pub(super) fn take_own_cancel(&mut self) -> bool {
         std::mem::take(&mut self.expects_own_cancel)
     }
@@ -114,26 +114,26 @@ impl Balanced {
     }
 
     /// Cancels an attempt that is overdue, unless it waits for a lock.
-    pub(super) fn check_slow_attempt(&mut self, ctx: &mut Ctx<'_>) {
-        let Some(attempt) = self.attempt.as_deref_mut() else { return };
+    pub(super) fn check_slow_speculation(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(speculation) = self.speculation.as_deref_mut() else { return };
         let now = ctx.shared.now;
-        let Some(due) = attempt.watch.due else { return };
-        let connection = ctx.pool.held(attempt.slot);
-        if now < due || self.core.requests.awaits_cancel() || !attempt.can_undo_cancel(connection) {
+        let Some(due) = speculation.watch.due else { return };
+        let connection = ctx.pool.held(speculation.slot);
+        if now < due || self.core.requests.awaits_cancel() || !speculation.can_undo_cancel(connection) {
             return ctx.shared.limit_schedule.check_at(due.max(now + POLL_INTERVAL));
         }
         let pid = connection.pid;
-        let node = attempt.node;
-        let is_in_transaction = attempt.is_in_transaction();
-        let watch = &mut attempt.watch;
+        let node = speculation.node;
+        let is_in_transaction = speculation.is_in_transaction();
+        let watch = &mut speculation.watch;
         let is_late = now - due >= watch.patience && !watch.has_waited_for_lock;
         let state = match ctx.shared.lock_waits.state_of(node, pid, due, now) {
-            LockState::Unasked | LockState::Pending if is_late => LockState::Unknown,
+            LockState::NotQueried | LockState::Pending if is_late => LockState::Unknown,
             state => state,
         };
         match state {
-            LockState::Unasked => {
-                ask_for_lock_waits(ctx, node);
+            LockState::NotQueried => {
+                query_lock_waits(ctx, node);
                 return ctx.shared.limit_schedule.check_at(now + POLL_INTERVAL);
             }
             LockState::Pending => return ctx.shared.limit_schedule.check_at(now + POLL_INTERVAL),
@@ -157,7 +157,7 @@ impl Balanced {
 }
 
 /// Lets a thread ask the server. The login of the session is the last resort, since it exceeds the limits of its user and database.
-pub(super) fn ask_for_lock_waits(ctx: &mut Ctx<'_>, node: NodeId) {
+pub(super) fn query_lock_waits(ctx: &mut Ctx<'_>, node: NodeId) {
     let key = ctx.client.key();
     let config = &ctx.config;
     let (user, database, secret) = if config.sr_check_user.is_empty() {

@@ -14,9 +14,9 @@ use routing::catalog::request::CheckRequest;
 use routing::catalog::scope::{NameScope, SearchPath, may_hide_builtins};
 use routing::catalog::{Effects, NameMask, table_code};
 use routing::route::Mode;
-use routing::statement::plans::{CachedPlan, Lookup, PlanKey};
+use routing::statement::route_cache::{Lookup, RouteEntry, RouteKey};
 use sql::{DdlCode, Kind, Name, ParsedQuery, SetConfig, StateChange, Statement};
-use state::shm::{ModelRow, PinCause, catalog_place};
+use state::shm::{PinCause, SchemaCacheRow, catalog_place};
 
 /// How the sent statements of a transaction change the meaning of later ones.
 #[derive(Debug, Default, PartialEq)]
@@ -50,46 +50,46 @@ impl OwnChanges {
 impl ServerState {
     /// Returns the current plan of a text that has a cached route. Only for a session in its default state.
     #[inline(always)]
-    pub(crate) fn cached_plan<'a>(
+    pub(crate) fn cached_route_entry<'a>(
         &self,
         ctx: &'a mut Ctx<'_>,
         query: &ParsedQuery,
-    ) -> Option<&'a CachedPlan> {
-        let key = PlanKey { query: query.id(), names: self.gucs.path.id, routing: ctx.routing_scope() };
-        if ctx.client.last_plan().is_none_or(|last| *last.key() != key) {
-            ctx.client.set_last_plan(ctx.shared.plans.get(&key)?);
+    ) -> Option<&'a RouteEntry> {
+        let key = RouteKey { query: query.id(), names: self.gucs.path.id, routing: ctx.routing_scope() };
+        if ctx.client.last_route_entry().is_none_or(|last| *last.key() != key) {
+            ctx.client.set_last_route_entry(ctx.shared.route_cache.get(&key)?);
         }
-        if !ctx.client.last_plan()?.is_trusted(&ctx.shared.segment, ctx.shared.now) {
-            ctx.client.last_plan()?.route()?;
-            self.await_plan(ctx, query).ok()?;
+        if !ctx.client.last_route_entry()?.is_trusted(&ctx.shared.segment, ctx.shared.now) {
+            ctx.client.last_route_entry()?.route()?;
+            self.await_route_entry(ctx, query).ok()?;
         }
-        ctx.client.last_plan().map(|plan| &**plan)
+        ctx.client.last_route_entry().map(|entry| &**entry)
     }
 
     /// Returns the plan of a text without waiting. If the model is outdated, the plan treats the text as unknown code.
-    pub(crate) fn plan(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Rc<CachedPlan> {
+    pub(crate) fn route_entry(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Rc<RouteEntry> {
         self.look_up(ctx, query, None).0
     }
 
     /// Returns the plan of a text, after a short wait for a current model if there is none.
     #[inline(never)]
-    pub(crate) fn await_plan(
+    pub(crate) fn await_route_entry(
         &self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
-    ) -> Result<Rc<CachedPlan>, WaitFor> {
-        self.await_plan_in(ctx, query, None)
+    ) -> Result<Rc<RouteEntry>, WaitFor> {
+        self.await_route_entry_in(ctx, query, None)
     }
 
-    /// Like `await_plan`, in the scope of an earlier statement if one is given.
-    pub(crate) fn await_plan_in(
+    /// Like `await_route_entry`, in the scope of an earlier statement if one is given.
+    pub(crate) fn await_route_entry_in(
         &self,
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         scope: Option<&NameScope>,
-    ) -> Result<Rc<CachedPlan>, WaitFor> {
-        let (plan, model) = self.look_up(ctx, query, scope);
-        if let Some((freshness, row)) = model {
+    ) -> Result<Rc<RouteEntry>, WaitFor> {
+        let (entry, schema_cache) = self.look_up(ctx, query, scope);
+        if let Some((freshness, row)) = schema_cache {
             // The next step of a migration would outdate the new model at once.
             let does_without = matches!(freshness, Freshness::Outdated(_))
                 && ctx.shared.micros() < row.burst_until
@@ -101,7 +101,7 @@ impl ServerState {
                 request_check(ctx, freshness, &row)?;
             }
         }
-        Ok(plan)
+        Ok(entry)
     }
 
     /// Waits for the facts that the routing of a text needs, also about the statements that it executes.
@@ -121,7 +121,7 @@ impl ServerState {
             .filter(|query| {
                 query.uses_objects() || query.statements.iter().any(|it| !it.functions.is_empty())
             })
-            .try_for_each(|query| self.await_plan(ctx, query).map(drop))
+            .try_for_each(|query| self.await_route_entry(ctx, query).map(drop))
     }
 
     /// Returns the plan, and the state of its model unless a newer one would change nothing.
@@ -130,23 +130,23 @@ impl ServerState {
         ctx: &mut Ctx<'_>,
         query: &ParsedQuery,
         earlier_scope: Option<&NameScope>,
-    ) -> (Rc<CachedPlan>, Option<(Freshness, ModelRow)>) {
+    ) -> (Rc<RouteEntry>, Option<(Freshness, SchemaCacheRow)>) {
         let is_usual = earlier_scope.is_none() && self.has_usual_scope(ctx, query);
-        let key = PlanKey { query: query.id(), names: self.gucs.path.id, routing: ctx.routing_scope() };
+        let key = RouteKey { query: query.id(), names: self.gucs.path.id, routing: ctx.routing_scope() };
         // Several steps of a request ask for the same plan.
         if is_usual
-            && let Some(last) = ctx.client.last_plan()
+            && let Some(last) = ctx.client.last_route_entry()
             && *last.key() == key
             && last.is_trusted(&ctx.shared.segment, ctx.shared.now)
         {
             return (Rc::clone(last), None);
         }
-        if let Some(plan) = ctx.shared.plans.get(&key)
+        if let Some(entry) = ctx.shared.route_cache.get(&key)
             && is_usual
-            && plan.is_trusted(&ctx.shared.segment, ctx.shared.now)
+            && entry.is_trusted(&ctx.shared.segment, ctx.shared.now)
         {
-            ctx.client.set_last_plan(plan);
-            return (Rc::clone(plan), None);
+            ctx.client.set_last_route_entry(entry);
+            return (Rc::clone(entry), None);
         }
         let scope = earlier_scope.cloned().unwrap_or_else(|| self.name_scope(ctx, query));
         let mut changed = self.own_changes.names;
@@ -168,13 +168,13 @@ impl ServerState {
             now: ctx.shared.now,
             micros: ctx.shared.micros(),
         };
-        let (mut plan, freshness, row) = ctx.shared.plans.look_up(&ctx.shared.segment, &lookup);
-        let has_own_ddl = changed.intersects(plan.effects.depends_on);
+        let (mut entry, freshness, row) = ctx.shared.route_cache.look_up(&ctx.shared.segment, &lookup);
+        let has_own_ddl = changed.intersects(entry.effects.depends_on);
         if has_own_ddl || matches!(freshness, Freshness::Outdated(_)) {
-            plan = Rc::new(plan.without_facts(&lookup));
+            entry = Rc::new(entry.without_facts(&lookup));
         }
-        ctx.client.set_last_plan(&plan);
-        (plan, (!has_own_ddl).then_some((freshness, row)))
+        ctx.client.set_last_route_entry(&entry);
+        (entry, (!has_own_ddl).then_some((freshness, row)))
     }
 
     /// True if only the tracked search path decides what the names of a text mean.
@@ -375,7 +375,7 @@ pub(crate) fn is_stateless_migration(ctx: &Ctx<'_>, state: &ServerState, query: 
     }
     let segment = &ctx.shared.segment;
     let scope = state.name_scope(ctx, query);
-    let question = table_code::Question {
+    let input = table_code::Input {
         query,
         dbname: ctx.client.key().dbname(),
         scope: &scope,
@@ -383,7 +383,7 @@ pub(crate) fn is_stateless_migration(ctx: &Ctx<'_>, state: &ServerState, query: 
         micros: ctx.shared.micros(),
     };
     scope.path.schemas().is_some_and(|schemas| !has_temporary_schema(&schemas))
-        && table_code::leaves_no_state(segment, &question, state.own_changes.names)
+        && table_code::leaves_no_state(segment, &input, state.own_changes.names)
 }
 
 fn has_temporary_schema(schemas: &[String]) -> bool {
@@ -407,7 +407,7 @@ fn arrival(ctx: &Ctx<'_>) -> Moment {
 }
 
 /// Asks for the check that a model needs, if any. Fails while the statement must wait for it.
-fn request_check(ctx: &mut Ctx<'_>, freshness: Freshness, row: &ModelRow) -> Result<(), WaitFor> {
+fn request_check(ctx: &mut Ctx<'_>, freshness: Freshness, row: &SchemaCacheRow) -> Result<(), WaitFor> {
     let Some((moment, max_wait)) = freshness.demand(row) else { return Ok(()) };
     let now = ctx.shared.micros();
     let arrival = arrival(ctx);

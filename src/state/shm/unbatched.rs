@@ -8,7 +8,7 @@ use strum::{Display, EnumCount, EnumIter, EnumMessage};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumCount, EnumIter, EnumMessage)]
 #[strum(serialize_all = "snake_case")]
 #[allow(missing_docs, reason = "the messages describe them")]
-pub enum BatchObstacle {
+pub enum Unbatched {
     #[strum(message = "a parameter of pgbalancer prevents it")]
     Configuration,
     #[strum(message = "not a single plain SELECT")]
@@ -35,7 +35,7 @@ pub enum BatchObstacle {
     NoPartner,
 }
 
-impl BatchObstacle {
+impl Unbatched {
     /// Returns the name and its meaning.
     pub fn describe(self) -> String {
         format!("{self}: {}", self.get_message().unwrap_or_default())

@@ -1,6 +1,6 @@
 //! Questions about a session or a node, which the model cannot answer. They run on a connection of the session.
 
-use super::found_state::{StateQuestion, decode_hex, qualified};
+use super::found_state::{StateQuery, decode_hex, qualified};
 use super::saved_sequences::SequenceCandidates;
 use base::types::NodeId;
 use sql::{Columns, DatabaseAction, Name, quote_literal};
@@ -9,7 +9,7 @@ use state::shm::Purpose;
 
 /// A question that only a server can answer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Question {
+pub enum InfoQuery {
     /// Temporary objects of this session.
     Temporary,
     /// WAL insert position of the primary.
@@ -24,7 +24,7 @@ pub enum Question {
     /// Columns and defaults of this table, for native replication, which caches them itself.
     Columns(Name),
     /// State of the session's connection to this node.
-    SessionState(NodeId, StateQuestion),
+    SessionState(NodeId, StateQuery),
     /// True if the open transaction has taken a value from any sequence, and from each one that these SQL expressions name.
     OwnSequences(Vec<String>),
     /// The results of `lastval()` and `currval()`.
@@ -35,15 +35,19 @@ pub enum Question {
     DatabaseRights(DatabaseActions),
 }
 
-impl Question {
+impl InfoQuery {
     /// Returns the part of the gain in which its cost counts.
     pub fn purpose(&self) -> Purpose {
         match self {
-            Question::Temporary | Question::Settings(_) | Question::SessionState(..) => Purpose::SessionState,
-            Question::InsertLsn | Question::ReplayLsn(..) | Question::InRecovery(_) => Purpose::WalPositions,
-            Question::OwnSequences(_) | Question::SequenceValues(_) => Purpose::Sequences,
-            Question::Columns(_) => Purpose::Catalog,
-            Question::SignalRights { .. } | Question::DatabaseRights(_) => Purpose::Other,
+            InfoQuery::Temporary | InfoQuery::Settings(_) | InfoQuery::SessionState(..) => {
+                Purpose::SessionState
+            }
+            InfoQuery::InsertLsn | InfoQuery::ReplayLsn(..) | InfoQuery::InRecovery(_) => {
+                Purpose::WalPositions
+            }
+            InfoQuery::OwnSequences(_) | InfoQuery::SequenceValues(_) => Purpose::Sequences,
+            InfoQuery::Columns(_) => Purpose::Catalog,
+            InfoQuery::SignalRights { .. } | InfoQuery::DatabaseRights(_) => Purpose::Other,
         }
     }
 
@@ -51,8 +55,8 @@ impl Question {
     /// unknown code, which could have replaced the statement.
     pub fn is_kept(&self) -> bool {
         match self {
-            Question::SessionState(_, asked) => asked.with_only_locks,
-            Question::SequenceValues(candidates) => candidates.is_single,
+            InfoQuery::SessionState(_, requested) => requested.with_only_locks,
+            InfoQuery::SequenceValues(candidates) => candidates.is_single,
             _ => false,
         }
     }
@@ -79,41 +83,41 @@ pub fn signal_function(terminates: bool) -> u32 {
     if terminates { 2096 } else { 2171 }
 }
 
-/// Returns the query for `question`: one row with one column, independent of `search_path`.
-pub fn question_sql(question: &Question) -> String {
-    match question {
-        Question::SessionState(_, question) => question.sql(),
-        Question::OwnSequences(names) => qualified(OWN_SEQUENCES_SQL).replace("{names}", &names.join(", ")),
-        Question::SignalRights { terminates } => {
+/// Returns the query for `info_query`: one row with one column, independent of `search_path`.
+pub fn info_query_sql(info_query: &InfoQuery) -> String {
+    match info_query {
+        InfoQuery::SessionState(_, info_query) => info_query.sql(),
+        InfoQuery::OwnSequences(names) => qualified(OWN_SEQUENCES_SQL).replace("{names}", &names.join(", ")),
+        InfoQuery::SignalRights { terminates } => {
             qualified(SIGNAL_RIGHTS_SQL).replace("{function}", &signal_function(*terminates).to_string())
         }
-        Question::SequenceValues(candidates) => candidates.sql(),
-        Question::DatabaseRights(actions) => database_rights_sql(actions),
-        Question::Temporary => TEMPORARY_SQL.to_owned(),
-        Question::InsertLsn => format!("SELECT {INSERT_POSITION_SQL}"),
-        Question::ReplayLsn(..) => "SELECT pg_catalog.pg_last_wal_replay_lsn()".to_owned(),
-        Question::InRecovery(_) => "SELECT pg_catalog.pg_is_in_recovery()".to_owned(),
-        Question::Settings(custom) => settings_sql(custom.iter().map(|name| &**name)),
-        Question::Columns(name) => {
+        InfoQuery::SequenceValues(candidates) => candidates.sql(),
+        InfoQuery::DatabaseRights(actions) => database_rights_sql(actions),
+        InfoQuery::Temporary => TEMPORARY_SQL.to_owned(),
+        InfoQuery::InsertLsn => format!("SELECT {INSERT_POSITION_SQL}"),
+        InfoQuery::ReplayLsn(..) => "SELECT pg_catalog.pg_last_wal_replay_lsn()".to_owned(),
+        InfoQuery::InRecovery(_) => "SELECT pg_catalog.pg_is_in_recovery()".to_owned(),
+        InfoQuery::Settings(custom) => settings_sql(custom.iter().map(|name| &**name)),
+        InfoQuery::Columns(name) => {
             Columns::columns_query(&format!("pg_catalog.to_regclass({})", quote_literal(&name.quoted())))
         }
     }
 }
 
-/// Describes the query for `question` in the log of statements (`log_per_node_statement`). The query itself
+/// Describes the query for `info_query` in the log of statements (`log_per_node_statement`). The query itself
 /// would be found by scripts that search the log for statements of clients.
-pub fn describe_question(question: &Question) -> String {
-    let (source, name) = match question {
-        Question::Columns(name) => ("pg_attribute", Some(name)),
-        Question::Temporary => ("pg_my_temp_schema()", None),
-        Question::InsertLsn => ("pg_current_wal_insert_lsn()", None),
-        Question::ReplayLsn(..) => ("pg_last_wal_replay_lsn()", None),
-        Question::InRecovery(_) => ("pg_is_in_recovery()", None),
-        Question::SessionState(..) | Question::OwnSequences(_) => ("pg_lock_status()", None),
-        Question::SequenceValues(_) => ("pg_sequence", None),
-        Question::DatabaseRights(_) => ("pg_database", None),
-        Question::SignalRights { .. } => ("pg_roles", None),
-        Question::Settings(_) => ("pg_settings", None),
+pub fn describe_info_query(info_query: &InfoQuery) -> String {
+    let (source, name) = match info_query {
+        InfoQuery::Columns(name) => ("pg_attribute", Some(name)),
+        InfoQuery::Temporary => ("pg_my_temp_schema()", None),
+        InfoQuery::InsertLsn => ("pg_current_wal_insert_lsn()", None),
+        InfoQuery::ReplayLsn(..) => ("pg_last_wal_replay_lsn()", None),
+        InfoQuery::InRecovery(_) => ("pg_is_in_recovery()", None),
+        InfoQuery::SessionState(..) | InfoQuery::OwnSequences(_) => ("pg_lock_status()", None),
+        InfoQuery::SequenceValues(_) => ("pg_sequence", None),
+        InfoQuery::DatabaseRights(_) => ("pg_database", None),
+        InfoQuery::SignalRights { .. } => ("pg_roles", None),
+        InfoQuery::Settings(_) => ("pg_settings", None),
     };
     let about = name.map(|name| format!(" about {}", name.quoted())).unwrap_or_default();
     format!("/* pgbalancer */ pg_catalog.{source}{about}")
@@ -165,14 +169,14 @@ fn settings_sql<'a>(custom: impl IntoIterator<Item = &'a str>) -> String {
     format!("SELECT (ARRAY[current_user, session_user, {settings}]::pg_catalog.text[])::pg_catalog.text")
 }
 
-/// Parses the answer to [`Question::Temporary`]; `None` if it is malformed.
+/// Parses the answer to [`InfoQuery::Temporary`]; `None` if it is malformed.
 pub fn temporary(value: &[u8]) -> Option<Vec<Name>> {
     let text = std::str::from_utf8(value).ok()?;
     let name = |hex: &str| Some(Name::new(None, &String::from_utf8(decode_hex(hex)?).ok()?));
     text.split_ascii_whitespace().map(name).collect()
 }
 
-/// Parses the answer to [`Question::SignalRights`]: whether the roles are the exceptions, and their names.
+/// Parses the answer to [`InfoQuery::SignalRights`]: whether the roles are the exceptions, and their names.
 /// `None`: the function may not be called.
 pub fn signal_rights(value: &[u8]) -> Option<(bool, Vec<String>)> {
     let (kind, roles) = std::str::from_utf8(value).ok()?.split_once(' ')?;
@@ -180,7 +184,7 @@ pub fn signal_rights(value: &[u8]) -> Option<(bool, Vec<String>)> {
     Some((kind == "except", roles.collect::<Option<_>>()?))
 }
 
-/// Returns the query for [`Question::DatabaseRights`], by the rules in PostgreSQL's reference pages of the commands.
+/// Returns the query for [`InfoQuery::DatabaseRights`], by the rules in PostgreSQL's reference pages of the commands.
 fn database_rights_sql(actions: &DatabaseActions) -> String {
     let test = |(action, database): &(DatabaseAction, Box<str>)| {
         let rule = match action {

@@ -77,8 +77,8 @@ pub(super) enum Purpose<'a> {
 
 type File = (PathBuf, Zeroizing<String>);
 
-/// Files to write.
-pub(super) struct Plan {
+/// The configuration files that `init` has generated, but not written yet.
+pub(super) struct Draft {
     pub(super) config: Config,
     /// The configuration file is the last one, so that it never names missing files.
     pub(super) files: Vec<File>,
@@ -88,13 +88,13 @@ pub(super) struct Plan {
     pub(super) service: Option<Service>,
 }
 
-/// Returns the paths of the files that each plan has.
+/// Returns the paths of the files that every draft has.
 pub(super) fn paths(config: &Path) -> [PathBuf; 5] {
     let beside = |name| config.with_file_name(name);
     [beside("pool_passwd"), beside("pool_hba.conf"), beside("pcp.conf"), beside("pcppass"), config.to_owned()]
 }
 
-impl Plan {
+impl Draft {
     /// Describes the files beside the configuration file `path`. The first server is the primary.
     pub(super) fn new(
         purpose: Purpose<'_>,
@@ -103,7 +103,7 @@ impl Plan {
         servers: &[FoundServer],
         login: &Login,
         promotion: &Promotion,
-    ) -> Result<Plan, String> {
+    ) -> Result<Draft, String> {
         let absent = if let Purpose::Serve(absent) = purpose { absent } else { &[] };
         let auth_query = servers.first().and_then(|primary| primary.auth_query);
         // A superuser stays a client: administrators need that role.
@@ -159,7 +159,7 @@ impl Plan {
         let copies = login.trust.files.iter().filter(|file| file.original(purpose).is_none());
         files.extend(copies.map(|file| (path.with_file_name(file.name), file.text.clone())));
         files.extend(paths(path).into_iter().zip(texts));
-        Ok(Plan { config, files, rejects_own_role, service })
+        Ok(Draft { config, files, rejects_own_role, service })
     }
 
     pub(super) fn dashboard_url(&self) -> String {

@@ -12,7 +12,7 @@ const CELLS: u64 = 32;
 
 /// How clients have asked after a text. Each kind needs all that the earlier ones need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Asked {
+pub enum SequenceMark {
     #[default]
     Never,
     Lastval,
@@ -23,26 +23,26 @@ pub enum Asked {
 
 region! {
     /// Marks of texts. Written by any worker.
-    pub struct AskedTexts(_) {
+    pub struct SequenceMarks(_) {
         words: Table<Word> = [WORDS],
     }
 }
 
-impl AskedTexts {
+impl SequenceMarks {
     /// Returns the mark of the text with this hash.
     #[inline]
-    pub fn get(&self, text: u64) -> Asked {
+    pub fn get(&self, text: u64) -> SequenceMark {
         let (index, shift) = place(text);
         match (self.words.with(index, |word| word.get()) >> shift) & 3 {
-            0 => Asked::Never,
-            1 => Asked::Lastval,
-            2 => Asked::Currval,
-            _ => Asked::OnConnection,
+            0 => SequenceMark::Never,
+            1 => SequenceMark::Lastval,
+            2 => SequenceMark::Currval,
+            _ => SequenceMark::OnConnection,
         }
     }
 
     /// Raises the mark of a text.
-    pub fn raise(&self, text: u64, asked: Asked) {
+    pub fn raise(&self, text: u64, asked: SequenceMark) {
         let (index, shift) = place(text);
         let mark = asked as u64;
         let raise =

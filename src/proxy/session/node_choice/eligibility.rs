@@ -1,15 +1,15 @@
 //! What keeps a statement out of batches, or from being prepared.
 
-use super::cached_plan::{has_plain_code, shares_routes};
+use super::cached_routes::{has_plain_code, shares_routes};
 use super::placement::apply_rule;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::ServerState;
 use routing::catalog::row_choice::RowChoice;
 use routing::route::{self, OnWrite};
-use routing::statement::plans::CachedPlan;
+use routing::statement::route_cache::RouteEntry;
 use sql::{ParsedQuery, skips_rows};
-use state::shm::{BatchObstacle, Unprepared};
+use state::shm::{Unbatched, Unprepared};
 
 /// Relations above which a read is not prepared.
 const MAX_PREPARED_RELATIONS: usize = 64;
@@ -18,36 +18,36 @@ const MAX_PREPARED_RELATIONS: usize = 64;
 const MAX_PREPARED_TEXT: usize = 32 * 1024;
 
 /// Returns why the session must run its statements alone now, whatever their tables and functions are.
-pub(crate) fn obstacle_of_session(ctx: &Ctx<'_>, state: &ServerState) -> Option<BatchObstacle> {
+pub(crate) fn unbatched_reason_of_session(ctx: &Ctx<'_>, state: &ServerState) -> Option<Unbatched> {
     if !ctx.routes.batches_reads || ctx.shared.tracer.is_some() || ctx.query_cache().is_some() {
-        return Some(BatchObstacle::Configuration);
+        return Some(Unbatched::Configuration);
     }
     if state.has_shared_channels() {
-        return Some(BatchObstacle::Session);
+        return Some(Unbatched::Session);
     }
-    state.transaction().is_some().then_some(BatchObstacle::Transaction)
+    state.transaction().is_some().then_some(Unbatched::Transaction)
 }
 
 /// Returns why a statement that was routed can share no server transaction with those of other sessions.
-pub(crate) fn obstacle_of_statement(
+pub(crate) fn unbatched_reason_of_statement(
     ctx: &mut Ctx<'_>,
     core: &Core,
     query: &ParsedQuery,
     text: &[u8],
-) -> Option<BatchObstacle> {
+) -> Option<Unbatched> {
     if !shares_routes(ctx, &core.state) {
         return Some(if core.state.is_default_state(ctx) {
-            BatchObstacle::Configuration
+            Unbatched::Configuration
         } else {
-            BatchObstacle::Session
+            Unbatched::Session
         });
     }
-    let plan = core.state.plan(ctx, query);
-    if plan.route().is_some() {
-        return plan.batch_group().err();
+    let entry = core.state.route_entry(ctx, query);
+    if entry.route().is_some() {
+        return entry.batch_group().err();
     }
     let group = apply_rule(ctx, core, None, (query, text), route::batch_group);
-    group.err().or_else(|| (!has_plain_code(ctx, query, &plan.effects)).then_some(BatchObstacle::Function))
+    group.err().or_else(|| (!has_plain_code(ctx, query, &entry.effects)).then_some(Unbatched::Function))
 }
 
 /// True if a BEGIN should take no connection. A pinned one could deliver notifications within the transaction.
@@ -60,18 +60,18 @@ pub(crate) fn prefers_deferred_begin(ctx: &Ctx<'_>, core: &Core) -> bool {
 
 /// Returns why `auto_prepare` leaves alone the next execution of a statement. Lasting reasons come first.
 #[inline(always)]
-pub(crate) fn obstacle_of_preparation(
+pub(crate) fn unprepared_reason(
     ctx: &Ctx<'_>,
     core: &Core,
-    plan: &CachedPlan,
+    entry: &RouteEntry,
     (query, text): (&ParsedQuery, &[u8]),
 ) -> Option<Unprepared> {
-    let effects = &plan.effects;
+    let effects = &entry.effects;
     let state = &core.state;
     if !ctx.config.auto_prepare {
         return Some(Unprepared::Configuration);
     }
-    if !plan.is_repeatable {
+    if !entry.is_repeatable {
         return Some(Unprepared::Statement);
     }
     if !ctx.config.shares_connections() || ctx.query_cache().is_some() {
@@ -112,11 +112,11 @@ pub(crate) fn obstacle_of_preparation(
     if effects.has_descendants {
         return Some(Unprepared::Tables);
     }
-    if plan.preparation.borrow().has_reached_limit && !allows_ties() {
+    if entry.preparation.borrow().has_reached_limit && !allows_ties() {
         return Some(Unprepared::Limit);
     }
-    let obstacle = plan.preparation.borrow().obstacle()?;
-    if ctx.config.debug_batches { None } else { Some(obstacle) }
+    let reason = entry.preparation.borrow().unprepared_reason()?;
+    if ctx.config.debug_batches { None } else { Some(reason) }
 }
 
 /// True if statements mean for the session what they mean for all others with its settings, and its transaction may use a savepoint.

@@ -1,25 +1,25 @@
 //! The way of a request. Read this file first.
 //!
-//! `on_request` decodes a request once, and `choose_way` picks one of four ways for it:
+//! `on_request` decodes a request once, and `choose_execution_path` picks one of four ways for it:
 //!
 //! | Way | The server gets | File |
 //! |---|---|---|
 //! | local | nothing: pgbalancer answers | `local.rs` |
 //! | batch | the read together with the reads of other sessions that wait for a connection | `batch.rs` |
-//! | prepared | a statement with a kept plan; the answer is held back until it is complete | `attempt.rs` |
+//! | prepared | a statement with a kept plan; the answer is held back until it is complete | `speculation.rs` |
 //! | forward | the messages of the client, in one piece or stepwise | `forward.rs`, `extended.rs` |
 //!
 //! For example, `BEGIN` is local. The `SELECT` after it is forwarded while its time is being measured, and prepared from then on.
-//! On all ways to a server, `plan.rs` admits the statement and chooses its node, and `request.rs` counts it.
+//! On all ways to a server, `route.rs` admits the statement and chooses its node, and `request.rs` counts it.
 //!
-//! A request that must wait stays in the input, and starts again in `on_request`. So all that `choose_way` does must be safe to
+//! A request that must wait stays in the input, and starts again in `on_request`. So all that `choose_execution_path` does must be safe to
 //! repeat. No setting of the log may change its result.
 
 use super::Balanced;
 use super::decode::{Decoded, Protocol, await_rest};
 use super::local::LocalAnswer;
 use super::pipeline::is_pipeline;
-use super::plan::{Messages, Plan, Planned};
+use super::route::{Messages, Resolution, ResolvedRoute};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::statements::{PlanScope, cause_of_planning, scope_of_bind};
@@ -29,7 +29,7 @@ use sql::has_time_keyword;
 use state::shm::Unprepared;
 
 /// How a request gets its answer.
-enum Way {
+enum ExecutionPath {
     Local(LocalAnswer),
     /// The session waits for a connection. If the read is still alone when one is free, its way is chosen again.
     Batch,
@@ -43,7 +43,7 @@ enum Way {
 /// The route of a request. Its connection is attached, and has the state of the session.
 #[derive(Clone, Copy)]
 pub(super) struct Routed {
-    pub(super) plan: Plan,
+    pub(super) route: ResolvedRoute,
     /// Which copy of the client's prepared statement the execution may use.
     pub(super) scope: PlanScope,
     /// The process that a simple query cancels or terminates.
@@ -59,19 +59,19 @@ impl Balanced {
             return self.on_undecoded_message(ctx, header, input);
         };
 
-        let (routed, reason) = match self.choose_way(ctx, &mut request)? {
-            Way::Local(answer) => return self.answer_locally(ctx, &request, answer),
-            Way::Batch => {
+        let (routed, reason) = match self.choose_execution_path(ctx, &mut request)? {
+            ExecutionPath::Local(answer) => return self.answer_locally(ctx, &request, answer),
+            ExecutionPath::Batch => {
                 self.offer_for_batch(ctx, &request);
                 return Err(WaitFor::Connection.into());
             }
-            Way::Prepared(routed) => match self.begin_attempt(ctx, &request, routed.plan) {
+            ExecutionPath::Prepared(routed) => match self.begin_speculation(ctx, &request, routed.route) {
                 Ok(length) => return Ok(length),
                 // Some obstacles show only in the values.
                 Err(reason) => (routed, Some(reason)),
             },
-            Way::Forward(routed, reason) => (routed, reason),
-            Way::Stepwise => return self.forward_message(ctx, header, input),
+            ExecutionPath::Forward(routed, reason) => (routed, reason),
+            ExecutionPath::Stepwise => return self.forward_message(ctx, header, input),
         };
 
         ctx.client.note_unprepared(reason);
@@ -79,9 +79,13 @@ impl Balanced {
     }
 
     #[inline(always)]
-    fn choose_way(&mut self, ctx: &mut Ctx<'_>, request: &mut Decoded<'_>) -> Result<Way, Halt> {
+    fn choose_execution_path(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        request: &mut Decoded<'_>,
+    ) -> Result<ExecutionPath, Halt> {
         if let Some(answer) = self.find_local_answer(ctx, request)? {
-            return Ok(Way::Local(answer));
+            return Ok(ExecutionPath::Local(answer));
         }
 
         ctx.may_wait_here()?;
@@ -93,39 +97,39 @@ impl Balanced {
 
         // Choose the node, and take a connection to it.
         let cached = self.cached_route(ctx, &request.query);
-        let plan = match self.messages_of(ctx, request, cached.is_some())? {
-            None => return Ok(Way::Stepwise),
-            Some(Messages::PartOfSyncGroup) => self.plan_in_sync_group(ctx, request, cached.is_some())?,
+        let route = match self.messages_of(ctx, request, cached.is_some())? {
+            None => return Ok(ExecutionPath::Stepwise),
+            Some(Messages::PartOfSyncGroup) => self.resolve_in_sync_group(ctx, request, cached.is_some())?,
             Some(messages) => {
                 self.define_unnamed(ctx, request);
-                match self.plan_with(ctx, &request.query, request.text(), messages, cached)? {
-                    Planned::Ready(plan) => plan,
-                    Planned::Queued => return Ok(Way::Batch),
+                match self.resolve_route_with(ctx, &request.query, request.text(), messages, cached)? {
+                    Resolution::Ready(route) => route,
+                    Resolution::Queued => return Ok(ExecutionPath::Batch),
                 }
             }
         };
 
-        let mut routed = Routed { plan, scope: PlanScope::Parse, signaled_pid };
+        let mut routed = Routed { route, scope: PlanScope::Parse, signaled_pid };
         if let Protocol::Known(execution, prepared) = &request.protocol
             && execution.parse.is_none()
         {
             routed.scope = scope_of_bind(ctx, &self.core, prepared, Some(execution.bind));
             if routed.scope == PlanScope::Shared {
-                return Ok(Way::Forward(routed, None));
+                return Ok(ExecutionPath::Forward(routed, None));
             }
         }
 
         // The node is known. Prepare the statement, unless something speaks against it.
-        Ok(match self.obstacle_of_request(ctx, request, plan) {
-            None => Way::Prepared(routed),
+        Ok(match self.unprepared_reason_of_request(ctx, request, route) {
+            None => ExecutionPath::Prepared(routed),
             Some(reason) if let Protocol::Known(_, prepared) = &request.protocol => {
-                Way::Forward(routed, Some(cause_of_planning(ctx, prepared, routed.scope, reason)))
+                ExecutionPath::Forward(routed, Some(cause_of_planning(ctx, prepared, routed.scope, reason)))
             }
-            reason => Way::Forward(routed, reason),
+            reason => ExecutionPath::Forward(routed, reason),
         })
     }
 
-    /// Returns the unit in which a request is routed; `None`: each message by itself. `is_plain`: see `plan.rs`.
+    /// Returns the unit in which a request is routed; `None`: each message by itself. `is_plain`: see `route.rs`.
     #[inline(always)]
     fn messages_of(
         &mut self,
@@ -176,12 +180,12 @@ impl Balanced {
 
     /// Opens or continues the sync group on the node for a request.
     #[inline(never)]
-    fn plan_in_sync_group(
+    fn resolve_in_sync_group(
         &mut self,
         ctx: &mut Ctx<'_>,
         request: &mut Decoded<'_>,
         is_plain: bool,
-    ) -> Result<Plan, Halt> {
+    ) -> Result<ResolvedRoute, Halt> {
         self.expect_sequence_read(request.input);
         let (node, write) = match &request.protocol {
             Protocol::Known(execution, prepared) if execution.parse.is_none() => {
@@ -190,14 +194,19 @@ impl Balanced {
             _ => self.route_in_sync_group(ctx, &request.query, request.text())?,
         };
         self.define_unnamed(ctx, request);
-        Ok(Plan { node, write, is_plain })
+        Ok(ResolvedRoute { node, write, is_plain })
     }
 
-    /// Returns why a routed request is not prepared. `PGPOOL EXPLAIN ROUTE` shows the reasons that come from `obstacle_of_text`.
+    /// Returns why a routed request is not prepared. `PGPOOL EXPLAIN ROUTE` shows the reasons that come from `unprepared_reason_of_text`.
     #[inline(always)]
-    fn obstacle_of_request(&self, ctx: &Ctx<'_>, request: &Decoded<'_>, plan: Plan) -> Option<Unprepared> {
+    fn unprepared_reason_of_request(
+        &self,
+        ctx: &Ctx<'_>,
+        request: &Decoded<'_>,
+        route: ResolvedRoute,
+    ) -> Option<Unprepared> {
         let lacks_sync = request.execution().is_some_and(|execution| !execution.has_sync);
-        match self.obstacle_of_text(ctx, &request.query, request.text()) {
+        match self.unprepared_reason_of_text(ctx, &request.query, request.text()) {
             // Only an attempt can tell the times of pipelined reads.
             Some(Unprepared::Measuring) if lacks_sync => {}
             Some(reason) => return Some(reason),
@@ -206,7 +215,7 @@ impl Balanced {
 
         let has_later_request = !lacks_sync && !request.is_last();
         let ends_sync_group = request.is_simple() && !self.core.requests.is_all_answered();
-        if plan.write != WriteKind::No {
+        if route.write != WriteKind::No {
             Some(Unprepared::Statement)
         } else if request.execution().is_some_and(|execution| !execution.portal.is_empty()) {
             Some(Unprepared::Protocol)
