@@ -52,7 +52,7 @@ pub struct ServerProcess {
     pub lock: Option<String>,
     /// OID of the table or index of that lock, in the database of the process.
     pub relation: Option<u32>,
-    /// Name of that relation; `None` if its database could not be asked.
+    /// Name of that relation; `None` if its database could not be queried.
     pub relation_name: Option<String>,
     /// Processes that hold the lock or wait for it in front; 0: a prepared transaction.
     pub blocked_by: Vec<i32>,

@@ -1,9 +1,9 @@
-//! Reports what pgbalancer has saved since its start, what it has asked the servers itself, and which reads could gain more.
+//! Reports what pgbalancer has saved since its start, which internal queries it has sent, and which reads could gain more.
 //!
 //! | Figure | Meaning | Measured in |
 //! |---|---|---|
 //! | plans | executions of statements that `auto_prepare` has prepared | `proxy/session/client/statistics.rs` |
-//! | attempts | time of prepared forms that were given up | `proxy/session/balanced/speculation.rs`, read batches |
+//! | attempts | time of speculative executions that were given up | `proxy/session/balanced/speculation.rs`, read batches |
 //! | logins | client logins minus server logins | `proxy/pool/open.rs` |
 //! | round trips | requests that were answered without a server | `proxy/session/balanced/local.rs` |
 //! | own work | logins and queries of pgbalancer itself | `auth/pgclient/cost.rs`, `Pool::count_own_queries` |
@@ -25,7 +25,7 @@ use state::shm::{GainTime, Purpose, Segment, SessionCount, Unprepared};
 /// Number of reads that the report names.
 const CANDIDATES: usize = 3;
 
-/// Fewest unprepared calls of such a read. A rarer one would still be measured if it had no obstacle.
+/// Fewest unprepared calls of such a read. A rarer one would still be measured even if it were eligible.
 const MIN_CALLS: u64 = 10;
 
 /// Characters of a statement that a terminal shows at its start, and at its end.
@@ -34,7 +34,7 @@ const SHOWN_TEXT: usize = 48;
 /// Fewest own queries for a warning.
 const MANY_QUERIES: u64 = 10_000;
 
-/// What this instance has saved since its start, and what it has asked the servers itself.
+/// What this instance has saved since its start, and which internal queries it has sent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct GainReport {
     /// The savings in one sentence.
@@ -91,13 +91,13 @@ pub struct GainCandidate {
     pub user: String,
     /// Text without literals and comments; empty without the role operator.
     pub text: String,
-    /// Calls with this obstacle.
+    /// Calls that were not prepared for this reason.
     pub calls: u64,
     /// Their share of the time of all statements. Preparation saves only a part of it.
     pub share: f64,
-    /// Name of the obstacle, as in `PGPOOL EXPLAIN ROUTE`.
+    /// Name of the reason why the read is not prepared, as in `PGPOOL EXPLAIN ROUTE`.
     pub obstacle: String,
-    /// The obstacle in one sentence.
+    /// The reason in one sentence.
     pub explanation: String,
     /// What to do.
     pub remedy: String,
@@ -167,8 +167,8 @@ fn warning(queries: impl Fn(Purpose) -> u64, client_statements: u64) -> Option<S
     ))
 }
 
-/// `None` for work that does not depend on the clients: beside an idle application, it is always large. Also for attempts,
-/// whose commands are sent with the reads that they make faster.
+/// `None` for work that does not depend on the clients: beside an idle application, it is always large. Also for speculative
+/// executions, whose commands are sent with the reads that they make faster.
 fn cause_and_remedy(purpose: Purpose) -> Option<&'static str> {
     Some(match purpose {
         Purpose::HealthChecks | Purpose::ReplicationChecks | Purpose::Attempts | Purpose::Other => {
@@ -218,7 +218,7 @@ fn candidates(mut statements: Vec<StatementReport>, server_ms: f64, config: &Con
 
 fn candidate(statement: StatementReport, server_ms: f64, config: &Config) -> Option<GainCandidate> {
     let is_short = statement.p50_ms? < f64::from(LONG_READ) * 1e3;
-    // An obstacle of less than a tenth of the calls is an exception, and its remedy would mislead.
+    // A reason that applies to less than a tenth of the calls is an exception, and its remedy would mislead.
     let cause =
         statement.not_prepared.filter(|it| is_short && it.calls >= MIN_CALLS.max(statement.calls / 10))?;
     let (explanation, remedy) = advice(Unprepared::iter().find(|it| it.to_string() == cause.name)?, config)?;
@@ -235,7 +235,7 @@ fn candidate(statement: StatementReport, server_ms: f64, config: &Config) -> Opt
     })
 }
 
-/// Returns an obstacle in the words of users, and its remedy. `None`: its removal would gain nothing.
+/// Explains to users why a read is not prepared, and what they can do about it. `None` if a change would gain nothing.
 fn advice(reason: Unprepared, config: &Config) -> Option<(&'static str, &'static str)> {
     Some(match reason {
         Unprepared::Measuring | Unprepared::Long | Unprepared::Slower | Unprepared::Connection => {

@@ -30,7 +30,7 @@
 //! | Is this instance ready for clients? | `admin/overview.rs` |
 //! | Which faults of a server do reports show? | `admin/node_fault.rs` |
 //! | What is reported about statements, errors and locks? | `admin/statements.rs`, `admin/errors.rs`, `admin/activity.rs` |
-//! | What has pgbalancer saved, and what has it asked the servers? | `admin/gain.rs` |
+//! | What has pgbalancer saved, and which internal queries has it sent? | `admin/gain.rs` |
 //! | How does an incident become an event? | `admin/incident/mod.rs` |
 //! | When is lag, a series of refused logins or a blocked pool an incident? | `admin/incident/lag.rs`, `admin/incident/logins.rs`, `admin/incident/pools.rs` |
 //! | What does the incident say about reads that a standby has cancelled? | `admin/incident/conflicts.rs` |

@@ -60,7 +60,7 @@ pub struct ServerAnswers {
 }
 
 impl ServerAnswers {
-    /// Adds the answer to a question. `commits`: the last commit number before it was sent. An empty answer stands for a
+    /// Adds the result of an internal query. `commits`: the last commit number before it was sent. An empty answer stands for a
     /// failed query; it selects the primary.
     pub fn add(&mut self, segment: &Segment, info_query: &InfoQuery, answer: &str, commits: u64) {
         match (info_query, parse_last_record_end(answer)) {
@@ -81,7 +81,7 @@ impl ServerAnswers {
 /// Routes the statement for a new session; `draw` in 0..1 chooses the load balance node.
 ///
 /// # Errors
-/// A server must answer this question first. Add the answer, and call the function again.
+/// This internal query must run on a server first. Add its result, and call the function again.
 pub fn route(
     context: &Context<'_>,
     request: &RouteRequest,

@@ -20,7 +20,7 @@ pub type NodeId = usize;
 /// Largest number of nodes in a configuration; pgpool-II's MAX_NUM_BACKENDS.
 pub const MAX_NODES: usize = 128;
 
-/// Identifies the routing rules of an endpoint within one process. A cached plan is valid only in its scope.
+/// Identifies the routing rules of an endpoint within one process. A cached route is valid only in its scope.
 ///
 /// The scope does not identify the database: one endpoint may serve many.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -36,7 +36,7 @@
 //! | Where are the servers checked? | `daemon/checks/health_check.rs`, `daemon/checks/silence_check.rs`, `daemon/checks/replication_check.rs` |
 //! | How do instances talk to each other? | `daemon/members/watchdog/mod.rs`, `daemon/members/channel/mod.rs` |
 //! | How are new nodes and new addresses noticed? | `daemon/discovery/mod.rs`, `daemon/discovery/addresses.rs` |
-//! | When is the model of a catalog loaded? | `daemon/catalog/mod.rs`, `daemon/catalog/pooled.rs` |
+//! | When is the schema cache of a database loaded? | `daemon/catalog/mod.rs`, `daemon/catalog/pooled.rs` |
 //! | Where are incidents detected, and their causes found? | `daemon/incident_watch/mod.rs`, `daemon/incident_watch/causes.rs` |
 //! | When is a log file rotated? | `daemon/logger/rotation.rs` |
 //!

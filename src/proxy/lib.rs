@@ -26,7 +26,7 @@
 //! | Question | File |
 //! |---|---|
 //! | Which function handles a message of the client? | `dispatch_message` in `proxy/session/balanced/mod.rs` |
-//! | Which way does a request take? | `proxy/session/balanced/execution_path.rs` |
+//! | Which execution path does a request take? | `proxy/session/balanced/execution_path.rs` |
 //! | Where do I add an answer that needs no server? | `proxy/session/balanced/local.rs` |
 //! | How are Parse, Bind and Execute forwarded? | `proxy/session/balanced/forward.rs`, `proxy/session/balanced/extended.rs` |
 //! | Which copy of a prepared statement does a Bind use? | `proxy/session/statements/shared.rs` |

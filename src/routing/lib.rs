@@ -1,7 +1,8 @@
 //! Decides where a statement may run: only on the primary, also on a standby, or not at all because its result is cached.
 //!
-//! The rules combine the parsed text with a model of the database's catalog. For example, `SELECT * FROM v` needs the primary
-//! if the view `v` calls a function that writes. The session then picks the node (`proxy/session/node_choice`).
+//! The rules combine the parsed text with the schema cache, which describes the objects of the database. For example,
+//! `SELECT * FROM v` needs the primary if the view `v` calls a function that writes. The session then picks the node
+//! (`proxy/session/node_choice`).
 //!
 //! * **Main types:** `Effects` tells what a text reads, writes and leaves. `route::decide` returns a `Decision`, usually a
 //!   `Route` with its `Target` and `Reason`. `RouteEntry` keeps the results for the next execution.
@@ -19,8 +20,8 @@
 //! | Has the standby replayed the writes that the read must see? | `proxy/session/node_choice/positions.rs` |
 //! | Does a function, view or trigger write, or leave session state? | `routing/catalog/walk.rs` |
 //! | What is known about the functions of extensions? | `routing/catalog/known_functions.rs`, `routing/catalog/extensions.rs` |
-//! | What does the model know about an object? | `routing/catalog/sources.rs`, `routing/catalog/assemble.rs` |
-//! | Is the model still valid after DDL? | `routing/catalog/mod.rs`, `routing/catalog/freshness.rs` |
+//! | What does the schema cache know about an object? | `routing/catalog/sources.rs`, `routing/catalog/assemble.rs` |
+//! | Is the schema cache still valid after DDL? | `routing/catalog/mod.rs`, `routing/catalog/freshness.rs` |
 //! | May a statement run again after its node is lost? | `routing/route/replay_safety.rs` |
 //! | Which statements may share a batch, and how many? | `routing/route/batch_group.rs`, `routing/statement/batch_limit.rs` |
 //! | Is a read faster when prepared? | `routing/statement/preparation.rs` |
@@ -30,14 +31,14 @@
 //! | Which statements are traced with OpenTelemetry? | `routing/trace/mod.rs` |
 //! | What else must change with a rule? | `routing/route/reason.rs`, `doc/ref/routing.md`, `doc/why-primary.md`, `web/src/advice.ts` |
 //!
-//! # Rules and plans
+//! # Rules and cached routes
 //!
 //! `doc/ref/routing.md` lists the rules; its rows are tests.
 //!
-//! * **The fast path is a cached plan** (`routing/statement/route_cache.rs`). It has the route of a statement that changes no
-//!   session state, for one database, search path and endpoint. With such a plan, a session skips the rules and the tracking
+//! * **The fast path is a cached route** (`routing/statement/route_cache.rs`). It is the route of a statement that changes no
+//!   session state, for one database, search path and endpoint. With such a route, a session skips the rules and the tracking
 //!   of effects.
-//! * Rules for all reads of a session are in `routing/route/session_history.rs`; they apply to cached plans, too. Rules for
+//! * Rules for all reads of a session are in `routing/route/session_history.rs`; they apply to cached routes, too. Rules for
 //!   single reads are in `routing/route/read_rules.rs`. A decision that depends on the session is not cached, so a rule
 //!   should examine the statement before the session.
 //! * All rules start from the `Effects` of a text. `routing/catalog/mod.rs` explains how they are found, and when they hold.

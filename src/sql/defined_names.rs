@@ -27,7 +27,7 @@ pub(super) fn defined_names(node: Node<'_>, statement: &Statement) -> Option<Vec
         _ if statement.affects == AffectedResults::None => names.clear(),
         _ if statement.drops_index => names.clear(),
         Node::RefreshMatViewStmt(_) => names.clear(),
-        // A new enum has no code, like any type that the model lacks.
+        // A new enum has no code, like any type that the schema cache lacks.
         Node::CreateEnumStmt(_) => names.clear(),
         Node::CreateStmt(it) => {
             it.table_elts().iter().chain(it.inh_relations().iter()).for_each(|it| add_related(it, &mut names))
@@ -167,7 +167,7 @@ fn is_plain_type(name: Option<&nodes::TypeName>, trusts_names: bool) -> bool {
 
 /// See [`Statement::adds_no_code`]. It requires that `pg_catalog` is searched first.
 pub(super) fn adds_no_code(node: Node<'_>) -> bool {
-    // Others may enable a trigger or a policy, which the model lacks.
+    // Others may enable a trigger or a policy, which the schema cache lacks.
     let simple = [
         AT_AddColumn,
         AT_AddConstraint,

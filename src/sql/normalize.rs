@@ -1,4 +1,4 @@
-//! Makes the key of a text, so that texts that differ only in literals and comments share a parse result and a plan.
+//! Makes the key of a text, so that texts that differ only in literals and comments share a parse result and a route.
 //!
 //! ```text
 //! /* trace 17 */ SELECT a FROM t WHERE b = -1.5 /* x */ AND c IN ('it''s', true, $1) -- y

@@ -16,7 +16,7 @@ const SHARED_CATALOGS: [&str; 6] = [
     "pg_tablespace",
 ];
 
-/// Functions that change the defaults of their database. They run during a restore, when the catalog model is outdated.
+/// Functions that change the defaults of their database. They run during a restore, when the schema cache is outdated.
 const RESTORE_FUNCTIONS: [&str; 2] = ["timescaledb_pre_restore", "timescaledb_post_restore"];
 
 impl ParsedQuery {

@@ -68,7 +68,7 @@ impl Pair {
     }
 
     /// Returns the name of the reason that `PGPOOL EXPLAIN ROUTE` gives.
-    fn obstacle(&mut self, sql: &str) -> String {
+    fn unprepared_reason(&mut self, sql: &str) -> String {
         let reply = self.crowd.clients[0].query(&format!("PGPOOL EXPLAIN ROUTE {sql}")).succeeded();
         reply.column("not_prepared_because")[0].split(':').next().unwrap().to_owned()
     }
@@ -130,13 +130,13 @@ fn frequent_read_is_prepared_with_its_varying_literals() {
 fn reports_show_prepared_calls() {
     let mut pair = Pair::on(shared(), "off");
     let mut reads = super::gain::new_joins();
-    assert_eq!(pair.obstacle(&reads.next().unwrap()), "measuring");
+    assert_eq!(pair.unprepared_reason(&reads.next().unwrap()), "measuring");
     wait::until_true("prepared calls", || {
         let read = &reads.next().unwrap();
         (0..4).for_each(|_| pair.compare(read));
         let report = pair.crowd.holder.query("SHOW POOL_STATEMENTS");
         report.column("prepared").iter().any(|it| it.parse::<u64>().unwrap() > 0)
-            && pair.obstacle(read).is_empty()
+            && pair.unprepared_reason(read).is_empty()
     });
     let report = rest::get(&pair.crowd.balancer, "/api/v1/statements").success_json();
     let row =
@@ -145,10 +145,10 @@ fn reports_show_prepared_calls() {
 }
 
 #[test]
-fn explained_obstacles_and_rules_prevent_preparation() {
+fn explained_reasons_and_rules_prevent_preparation() {
     let mut pair = Pair::forced();
     let check = |pair: &mut Pair, sql: &str, reason: &str| {
-        wait::until_equal(reason.to_owned(), || pair.obstacle(sql));
+        wait::until_equal(reason.to_owned(), || pair.unprepared_reason(sql));
         let before = pair.prepared_calls();
         pair.compare(sql);
         assert_eq!(pair.prepared_calls() > before, reason.is_empty(), "{sql}: {reason}");
@@ -211,7 +211,7 @@ const FORMS: [fn(&mut Client, &str); 3] = [
 ];
 
 #[test]
-fn transaction_notices_no_attempt() {
+fn transaction_notices_no_speculative_execution() {
     let mut pair = Pair::forced().with_skewed_data();
     let with_notice = format!("SELECT n AS {} FROM u WHERE n = 1", "a".repeat(70));
     let reads = [
@@ -314,7 +314,7 @@ fn stable_function_is_prepared_unless_its_calls_can_be_noticed() {
         let (read, before) = (format!("SELECT n FROM u WHERE n = f{number}()"), pair.prepared_calls());
         pair.compare(&read);
         assert_eq!(
-            (&*pair.obstacle(&read), pair.prepared_calls() > before),
+            (&*pair.unprepared_reason(&read), pair.prepared_calls() > before),
             (reason, reason.is_empty()),
             "{body}"
         );
@@ -357,7 +357,7 @@ fn transaction_misses_the_rows_of_a_partition_that_is_being_detached() {
 }
 
 #[test]
-fn interrupted_attempt_frees_the_locks_of_its_transaction() {
+fn interrupted_speculation_frees_the_locks_of_its_transaction() {
     let mut pair = Pair::forced();
     let (read, database) = ("SELECT n FROM u WHERE n = 1", pair.crowd.target.database.clone());
     let (client, direct) = (&mut pair.crowd.clients[0], &mut pair.direct);
@@ -474,7 +474,7 @@ fn unnamed_statements_are_prepared_in_batches() {
     let forms: [(AddMessages<'_>, bool); 3] = [(&simple, false), (&extended, false), (&bind, true)];
     for (send, is_two_step) in forms {
         let (before, mut rounds) = (pair.crowd.batched(), 0);
-        // Reads run alone while the catalog model is late, and for a while after a stall of the server.
+        // Reads run alone while the schema cache is late, and for a while after a stall of the server.
         wait::until_true("four rounds with batches", || {
             for (number, client) in pair.crowd.clients.iter_mut().enumerate().filter(|_| is_two_step) {
                 describe(client, number);
@@ -539,7 +539,7 @@ fn invalid_argument_fails_although_no_row_needs_it() {
             pair.crowd.clients[0].extended(&sql, &["2026"]).succeeded();
         }
         assert_eq!(pair.crowd.clients[0].extended(&sql, &["x"]).error_code(), code, "{sql}");
-        wait::until_equal("text".to_owned(), || pair.obstacle(&sql));
+        wait::until_equal("text".to_owned(), || pair.unprepared_reason(&sql));
     }
 }
 
@@ -582,9 +582,9 @@ fn read_is_streamed_while_its_results_are_large() {
     let mut pair = Pair::on(shared(), "off");
     // Each row has about 7 kB.
     let read = |rows: u32| format!("SELECT repeat(s, 1000) FROM u WHERE n <= {rows}");
-    wait::until_true("the obstacle", || {
+    wait::until_true("the unprepared_reason", || {
         pair.compare(&read(50));
-        pair.obstacle(&read(50)) == "long"
+        pair.unprepared_reason(&read(50)) == "long"
     });
     assert_eq!(pair.count_prepared(|pair| (50..54).for_each(|rows| pair.compare(&read(rows)))), 0);
     wait::until_true("prepared calls", || pair.count_prepared(|pair| pair.compare(&read(1))) > 0);
@@ -634,7 +634,7 @@ fn reads_whose_rows_depend_on_the_plan_get_their_own() {
         let before = pair.prepared_calls();
         pair.compare(sql);
         assert_eq!(
-            (&*pair.obstacle(sql), pair.prepared_calls() > before),
+            (&*pair.unprepared_reason(sql), pair.prepared_calls() > before),
             (reason, reason.is_empty()),
             "{sql}"
         );
@@ -646,7 +646,7 @@ fn reads_whose_rows_depend_on_the_plan_get_their_own() {
                 .replies(|client| client.parse("", &sql).bind("", "", values).execute("", row_limit).sync());
             assert_eq!(ours.messages, expected.messages, "{sql}");
         }
-        assert_eq!(pair.obstacle(&sql), "limit");
+        assert_eq!(pair.unprepared_reason(&sql), "limit");
     }
 }
 
@@ -675,7 +675,11 @@ fn only_keys_of_the_result_exclude_ties() {
         let read = format!("SELECT {read} LIMIT 1 OFFSET 1");
         pair.compare(&read);
         let otherwise = if schema.contains("PARTITION") { "tables" } else { "" };
-        assert_eq!(pair.obstacle(&read), if is_proven { otherwise } else { "ties" }, "{schema}: {read}");
+        assert_eq!(
+            pair.unprepared_reason(&read),
+            if is_proven { otherwise } else { "ties" },
+            "{schema}: {read}"
+        );
     };
     check("CREATE TABLE nullable (a int, b int, UNIQUE (a, b))", "* FROM nullable ORDER BY a, b", false);
     for (read, is_proven) in [
@@ -764,7 +768,7 @@ fn reads_of_the_benchmark_page_stay_prepared() {
         let read = read.replace(" LIMIT", " OFFSET 0 LIMIT");
         let read = [":c", ":p", ":o"].iter().fold(read, |read, variable| read.replace(variable, "1"));
         pair.compare(&read);
-        assert_eq!(pair.obstacle(&read), "", "{read}");
+        assert_eq!(pair.unprepared_reason(&read), "", "{read}");
     }
 }
 
@@ -987,7 +991,7 @@ fn prepared_sequences_get_what_a_direct_connection_gets() {
     let (count, mut prepared, mut cancelled) = (sequence_count(), 0, 0);
     let mut kept = String::new();
     for seed in 0..5 * count {
-        // Reads run unprepared while the catalog model is loaded after a migration. A fast machine runs more sequences meanwhile.
+        // Reads run unprepared while the schema cache is loaded after a migration. A fast machine runs more sequences meanwhile.
         if seed >= count && prepared > count / 5 {
             break;
         }

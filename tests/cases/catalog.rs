@@ -136,7 +136,7 @@ fn ddl_of_one_session_is_known_to_all_workers() {
 }
 
 #[test]
-fn workers_share_one_model_whatever_the_relcache_parameters_say() {
+fn workers_share_one_schema_cache_despite_relcache_parameters() {
     let fixture = Fixture::new("shared_model", |conf| {
         two_workers(conf)
             .set("enable_shared_relcache", "off")

@@ -4,7 +4,7 @@ use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, shared};
 
 /// Returns the name of the reason that `PGPOOL EXPLAIN ROUTE` gives.
-fn obstacle(client: &mut Client, sql: &str) -> String {
+fn unprepared_reason(client: &mut Client, sql: &str) -> String {
     let reply = client.query(&format!("PGPOOL EXPLAIN ROUTE {sql}")).succeeded();
     reply.column("not_prepared_because")[0].split(':').next().unwrap().to_owned()
 }
@@ -37,9 +37,9 @@ fn unknown_access_methods_and_comparisons_are_unsafe() {
             "extension",
         ),
     ] {
-        assert_ne!(obstacle(&mut client, sql), expected, "{sql}");
+        assert_ne!(unprepared_reason(&mut client, sql), expected, "{sql}");
         client.run(&[ddl]);
-        assert_eq!(obstacle(&mut client, sql), expected, "{sql}");
+        assert_eq!(unprepared_reason(&mut client, sql), expected, "{sql}");
     }
 }
 
@@ -70,7 +70,7 @@ mod interop {
         let conf = Conf::of(&cluster).set("debug_batches", "on").set("num_init_children", "1");
         let balancer = Balancer::start(conf.set("default_pool_size", "1"));
         let mut client = Client::connect(&balancer.target(&database));
-        assert_ne!(obstacle(&mut client, &SEARCHES[0].replace("$1", "0")), "extension");
+        assert_ne!(unprepared_reason(&mut client, &SEARCHES[0].replace("$1", "0")), "extension");
 
         for method in ["hnsw", "ivfflat"] {
             client.run(&["DROP INDEX IF EXISTS nearest"]);
@@ -93,8 +93,8 @@ mod interop {
                     assert!(tenant != "0" || counts == [5; 3], "{method}, {sql}: {counts:?}");
                 }
             }
-            assert_eq!(obstacle(&mut client, &SEARCHES[0].replace("$1", "0")), "extension");
-            assert_ne!(obstacle(&mut client, "SELECT v FROM items WHERE id = 1"), "extension");
+            assert_eq!(unprepared_reason(&mut client, &SEARCHES[0].replace("$1", "0")), "extension");
+            assert_ne!(unprepared_reason(&mut client, "SELECT v FROM items WHERE id = 1"), "extension");
         }
     }
 }

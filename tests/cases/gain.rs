@@ -87,7 +87,7 @@ fn connections_to_several_servers_are_not_added_up() {
 }
 
 #[test]
-fn failed_attempts_and_resets_are_costs() {
+fn failed_speculations_and_resets_are_costs() {
     let mut crowd = start(|conf| conf.set("debug_batches", "on"));
     for read in ["SELECT v / (n - n) FROM t WHERE n = 1", "SELECT now(), v / (n - n) FROM t WHERE n = 1"] {
         let before = figure(&crowd, "failed_attempts_ms");
@@ -106,14 +106,14 @@ fn failed_attempts_and_resets_are_costs() {
 }
 
 #[test]
-fn obstacles_of_all_workers_are_named_with_their_remedies() {
+fn unprepared_reads_of_all_workers_are_named_with_remedies() {
     let mut crowd = start(|conf| conf.with_8_workers().set("debug_batches", "on"));
     wait::until_true("the model", || {
         crowd.holder.query(&format!("PGPOOL EXPLAIN ROUTE {TIES}")).column("not_prepared_because")[0]
             .starts_with("ties")
     });
     for mut client in crowd.balancer.clients_of_workers(3, |_| Client::connect(&crowd.target)) {
-        // From its sixth execution, a statement that the client has prepared has no obstacle.
+        // From its sixth execution, a statement that the client has prepared counts as prepared.
         client
             .parse("own", "SELECT n, v FROM t")
             .describe('S', "own")

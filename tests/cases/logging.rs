@@ -303,7 +303,7 @@ fn unreachable_node_is_logged_with_host_and_port() {
 }
 
 #[test]
-fn load_balance_obstacles_are_logged_as_in_pgpool() {
+fn reasons_against_load_balancing_are_logged_as_in_pgpool() {
     let conf = Conf::drop_in(shared()).weights([0, 1, 0]).set("log_min_messages", "debug1");
     let conf = conf.set("disable_load_balance_on_write", "dml_adaptive");
     let balancer = Balancer::start(conf.set("write_function_list", "'writes'"));
@@ -312,7 +312,7 @@ fn load_balance_obstacles_are_logged_as_in_pgpool() {
     cluster.prepare(&database, "CREATE TABLE t (n int); CREATE UNLOGGED TABLE u (n int)");
     let mut client = Client::connect(&balancer.target(&database));
     client.query("CREATE TEMP TABLE own (n int)").succeeded();
-    for (texts, obstacle) in [
+    for (texts, reason) in [
         (&["SELECT count(*) FROM pg_class"][..], "systems catalogs are used"),
         (&["SELECT n FROM own"], "temporary tables are used"),
         (&["SELECT n FROM u"], "unlogged tables are used"),
@@ -322,7 +322,7 @@ fn load_balance_obstacles_are_logged_as_in_pgpool() {
         for text in texts {
             client.query(text);
         }
-        balancer.wait_log(&format!("DEBUG:  could not load balance because {obstacle}\n"));
+        balancer.wait_log(&format!("DEBUG:  could not load balance because {reason}\n"));
     }
 }
 

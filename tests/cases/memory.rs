@@ -78,8 +78,8 @@ mod long {
     fn worker_memory_is_constant_over_many_statements() {
         let balancer = worker("10");
         let mut client = Client::connect(&balancer.target(&shared().database("flat")));
-        // The caches of texts, templates and plans reach their sizes within 9,000 rounds. Their hash tables may then double once more,
-        // because removed entries leave tombstones.
+        // The caches of texts, templates and routes reach their sizes within 9,000 rounds. Their hash tables may then double
+        // once more, because removed entries leave tombstones.
         statements(&mut client, 0..50_000);
         let before = size(&balancer);
         statements(&mut client, 50_000..70_000);

@@ -111,7 +111,7 @@ fn first_write_finds_primary_without_role_check() {
 }
 
 #[test]
-fn roles_are_asked_with_the_login_of_the_health_check() {
+fn roles_are_queried_with_the_login_of_the_health_check() {
     let conf = Conf::drop_in(shared()).unset("sr_check_user").set("health_check_user", "postgres");
     let balancer = Balancer::start_unready(conf);
     assert_eq!(column(&balancer, "pg_role"), ["primary", "standby", "standby"]);

@@ -429,7 +429,7 @@ fn client_that_does_not_read_delays_no_other() {
 }
 
 #[test]
-fn explain_and_metrics_name_the_obstacle() {
+fn explain_and_metrics_say_why_a_read_is_not_batched() {
     let mut crowd = Crowd::new("batch_obstacles", 8);
     crowd.holder.query("CREATE FUNCTION own() RETURNS int STABLE LANGUAGE sql AS 'SELECT 1'").succeeded();
     let rows = [
@@ -442,9 +442,9 @@ fn explain_and_metrics_name_the_obstacle() {
         ("SELECT v FROM t FOR SHARE", "write"),
         ("SAVEPOINT s", "command"),
     ];
-    for (sql, obstacle) in rows {
+    for (sql, reason) in rows {
         let reply = crowd.clients[0].query(&format!("PGPOOL EXPLAIN ROUTE {sql}")).succeeded();
-        assert_eq!(reply.column("not_batched_because")[0].split(':').next(), Some(obstacle), "{sql}");
+        assert_eq!(reply.column("not_batched_because")[0].split(':').next(), Some(reason), "{sql}");
     }
     crowd.run_unbatched(&|client, _| _ = client.simple("INSERT INTO t VALUES (1)"));
     assert!(

@@ -1,4 +1,4 @@
-//! The model of the catalog, judged from outside on the schema of a grown application.
+//! The schema cache, judged from outside on the schema of a grown application.
 
 use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, Client, Cluster, ConnectTarget, grown_schema, wait};
@@ -60,7 +60,7 @@ impl<'a> Application<'a> {
         self.cluster.node_of_port(&port)
     }
 
-    /// Waits until the standby serves such a read. The primary may do so while the model or the standby is behind.
+    /// Waits until the standby serves such a read. The primary may do so while the schema cache or the standby is behind.
     fn wait_for_standby(&self, client: &mut Client, from: &str) {
         wait::until_true(&format!("a read of {from} on the standby"), || {
             self.node_of(client, from) == STANDBY

@@ -173,7 +173,7 @@ fn statements_have_their_time_route_and_pin() {
 }
 
 #[test]
-fn batches_waits_and_obstacles_are_counted() {
+fn batches_waits_and_unbatched_reads_are_counted() {
     let mut crowd = Crowd::new("statistics", 6);
     crowd.warm_up(&|client, _| _ = client.simple("SELECT v FROM t WHERE n < 3"));
     let [calls, errors, rows] = counts(&crowd.balancer, "SELECT v");

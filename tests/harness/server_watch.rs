@@ -51,7 +51,7 @@ impl ServerWatch {
     }
 }
 
-/// A span lasts from the first positive answer to the last question with such an answer, so it is never too long.
+/// A span lasts from the first positive answer to the last query with such an answer, so it is never too long.
 fn writable_spans(server: &ConnectTarget, stop: &AtomicBool) -> Vec<Span> {
     const SQL: &str = "SELECT NOT current_setting('transaction_read_only')::bool";
     let (mut spans, mut client, mut was_writable) = (Vec::<Span>::new(), None, false);

@@ -199,7 +199,7 @@ fn read_is_repeated_in_each_protocol() {
     }
 }
 
-/// With `debug_batches`, the read is a prepared attempt behind a savepoint, where a conflict is a FATAL error.
+/// With `debug_batches`, the read is a speculative execution behind a savepoint, where a conflict is a FATAL error.
 #[test]
 fn read_of_a_transaction_is_repeated() {
     let mut site = Site::new(|conf| conf);

@@ -115,7 +115,7 @@ fn snapshot_has_all_commits_of_its_database() {
         ("postgres", &[BEGIN, "COMMIT AND CHAIN"]),
         ("other", &["BEGIN READ ONLY"]),
     ] {
-        // Only the first text has a cached plan from the beginning.
+        // Only the first text has a cached route from the beginning.
         for first in [READ_PORT, "SELECT 1"] {
             let mut client = Client::connect(&balancer.target(database));
             pause_current_standby(&cluster, &mut client);

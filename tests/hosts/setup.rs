@@ -115,11 +115,11 @@ impl SetupCluster {
     }
 
     /// Waits until each of the three servers returns this answer.
-    fn wait_on_all_servers(&self, question: &str, answer: &str) {
+    fn wait_on_all_servers(&self, query: &str, answer: &str) {
         for offset in [2, 3, 4] {
             let mut direct = Client::connect(&self.target(offset, "test"));
-            wait::until_true(question, || {
-                let reply = direct.query(question);
+            wait::until_true(query, || {
+                let reply = direct.query(query);
                 reply.error().is_none() && reply.value().as_deref() == Some(answer)
             });
         }

@@ -47,7 +47,7 @@ fn fail_over(site: &Site, conf: Conf, redirect: impl FnOnce(&str)) {
     site.servers[0].silence();
     let begun = Instant::now();
     writer.simple("COMMIT").send();
-    // The read is repeated only if the catalog model is still recent enough to prove that it writes nothing.
+    // The read is repeated only if the schema cache is still recent enough to prove that it writes nothing.
     let code = reader.query(READ).error().map(|error| error.code);
     assert!(code.as_ref().is_none_or(|code| code == "08007"), "{code:?}");
     assert_eq!(reader.query_value(READ), "0");

@@ -246,7 +246,7 @@ fn standby_serves_fresh_reads_without_pg_monitor() {
     let urls = [0, 1].map(|node| format!("postgres://127.0.0.1:{}/shop", cluster.nodes[node].port));
     let mut command = home.command(&["--url-from-env", "DATABASE_URL", "--set=backend_weight0=0"]);
     let pooler = home.start(command.env("DATABASE_URL", urls.join("\n")).env("PGUSER", USER));
-    // Only the model of the catalog knows the table behind the view.
+    // Only the schema cache knows the table behind the view.
     pooler.sql("CREATE TABLE t AS SELECT 0 AS n; CREATE VIEW v AS TABLE t");
     let read = || pooler.sql("SELECT n, inet_server_port() FROM v");
     let row = |value: u8, node: usize| format!("{value}|{}", cluster.nodes[node].port);

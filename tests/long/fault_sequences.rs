@@ -120,7 +120,7 @@ fn silent_primary_pauses_writes_for_seconds() {
     trial.site.servers[0].silence();
     let verdict = trial.finish(workload);
     verdict.assert_durable();
-    // The last question to the silent host, just before the promotion, takes 400 ms of this.
+    // The last query to the silent host, just before the promotion, takes 400 ms of this.
     assert!(verdict.without_writes <= Duration::from_millis(6400), "{:?}", verdict.without_writes);
     assert!(verdict.without_reads <= Duration::from_millis(1500), "{:?}", verdict.without_reads);
 }

@@ -35,7 +35,7 @@ pub(super) struct Worker {
     number: usize,
     pub(super) sessions: SessionTable,
     /// An `Event::ServeQueue` is planned.
-    is_queue_planned: bool,
+    is_queue_scheduled: bool,
 }
 
 impl Worker {
@@ -56,7 +56,7 @@ impl Worker {
         let mut pool = Pool::new(Settings::from_config(config), Rc::default(), resolver, nonce);
         pool.shared_rows = Some((segment, number));
         pool.has_mailbox = true;
-        Worker { number, is_queue_planned: false, sessions: SessionTable::new(slots, pool, shared) }
+        Worker { number, is_queue_scheduled: false, sessions: SessionTable::new(slots, pool, shared) }
     }
 
     pub(super) fn sessions(&self) -> usize {
@@ -186,15 +186,15 @@ impl Worker {
         self.finish_turn(network)
     }
 
-    fn plan_queue(&mut self, network: &mut Network) {
-        if !std::mem::replace(&mut self.is_queue_planned, true) {
+    fn schedule_queue(&mut self, network: &mut Network) {
+        if !std::mem::replace(&mut self.is_queue_scheduled, true) {
             network.schedule.after(10 * MILLISECOND, Event::ServeQueue(self.number));
         }
     }
 
     /// Serves the sessions that wait for connections.
     pub(super) fn serve_queue(&mut self, network: &mut Network, now: Instant) -> Vec<WorkerTask> {
-        self.is_queue_planned = false;
+        self.is_queue_scheduled = false;
         let wire = &mut Sockets { network, worker: self.number };
         self.sessions.refresh_cluster_view(wire, now);
         self.sessions.pool.serve_queue(now);
@@ -247,7 +247,7 @@ impl Worker {
         self.sessions.take_ended();
         self.sessions.report_quiesced();
         if self.sessions.pool.queue_interval().is_some() {
-            self.plan_queue(network);
+            self.schedule_queue(network);
         }
         tasks
     }

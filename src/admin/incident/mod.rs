@@ -6,7 +6,7 @@
 //! | Second | Detector | Supervisor |
 //! |---|---|---|
 //! | 0 | the standby lacks a position of the primary | |
-//! | 11 | the lag has reached 10 s; the process asks the servers why | event `ongoing`, started at 0 |
+//! | 11 | the lag has reached 10 s; the process queries the servers for the cause | event `ongoing`, started at 0 |
 //! | 12 to 45 | a note each second | updates "up to … s behind" |
 //! | 50 | no lag for 5 s | event `ended`, from 0 to 45 |
 //!

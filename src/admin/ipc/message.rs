@@ -66,7 +66,7 @@ pub enum Request {
     NodeMoved(NodeId),
     /// A login for a client has failed on this node, or is slow.
     CheckLogins(NodeId),
-    /// Pass a question of the catalog process to this worker.
+    /// Pass a query of the catalog process to this worker.
     QueryPool(usize, PoolQuery),
     /// DNS has a new address for the host name of this node.
     AddressChanged(NodeId),

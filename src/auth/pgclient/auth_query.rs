@@ -171,7 +171,7 @@ impl UserQuery {
         stable_hash(&(host, port, user, database, options, &self.settings.query))
     }
 
-    /// Returns the database in which the question is asked.
+    /// Returns the database in which the query runs.
     pub fn database_of<'a>(&'a self, subject: &'a Subject) -> &'a str {
         subject.database.as_deref().unwrap_or(&self.settings.target.database)
     }
@@ -193,7 +193,7 @@ impl UserQuery {
         });
     }
 
-    /// Asks the server about a user. A working connection is not given up while the server has no room for another one.
+    /// Looks a user up on the server. A working connection is not given up while the server has no room for another one.
     ///
     /// # Errors
     /// The login or the query has failed.

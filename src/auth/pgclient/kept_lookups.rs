@@ -1,6 +1,6 @@
 //! Keeps one connection for the lookups of all workers, so that a lookup needs no login, and works while the primary is full.
 //!
-//! A worker without a connection sends its questions to one that has one (`proxy/worker/lookup_thread.rs`). If there is none, or
+//! A worker without a connection sends its lookups to one that has one (`proxy/worker/lookup_thread.rs`). If there is none, or
 //! the answer is late, it opens its own. Of several, only the worker with the lowest number keeps it when it is idle.
 //!
 //! | | The workers with a connection (`state/shm/recent_logins.rs`) |

@@ -1,4 +1,4 @@
-//! Asks a server which of its processes wait for a lock. Any role may read that.
+//! Queries a server for its processes that wait for a lock. Any role may read that.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -25,13 +25,13 @@ pub enum LockWait {
     OfReplay,
 }
 
-/// A question that sessions share with the thread that answers it.
+/// A query that sessions share with the thread that runs it.
 #[derive(Debug)]
 pub struct LockCheck {
     /// `None`: a reload has removed the node.
     pub target: Option<Target>,
     pub secret: Option<Secret>,
-    /// The waits by process ID; `None` if the server could not be asked.
+    /// The waits by process ID; `None` if the server could not be queried.
     pub waiting: OnceLock<Option<BTreeMap<i32, LockWait>>>,
 }
 

@@ -1,9 +1,9 @@
 //! Runs the queries of a periodic check as prepared statements, in one round trip and one transaction.
 //!
 //! Planning the views of the statistics costs the server three times as much as running them, and each transaction copies
-//! `pg_stat_activity` anew. The caller still asks one query after the other, and may choose the next one by the last result:
+//! `pg_stat_activity` anew. The caller still runs one query after the other, and may choose the next one by the last result:
 //!
-//! | round | the caller asks | the server gets |
+//! | round | the caller runs | the server gets |
 //! |---|---|---|
 //! | 1 | A, B, C | A, then B, then C |
 //! | 2 | A, B, C | three times PREPARE, then `EXECUTE a; EXECUTE b; EXECUTE c` |

@@ -1,4 +1,4 @@
-//! Asks the servers whether a user is still a superuser, and whether it may signal sessions.
+//! Checks on the servers whether a user is still a superuser, and whether it may signal sessions.
 //!
 //! A login of its own also notices a locked role, and works in a pause, with a full pool and in a failed transaction.
 
@@ -17,7 +17,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// First major version in which a membership may forbid SET ROLE.
 const MIN_VERSION_WITH_SET_OPTION: u32 = 16;
 
-/// A question that a session shares with the thread that answers it.
+/// A query that a session shares with the thread that runs it.
 #[derive(Debug)]
 pub struct SuperuserCheck {
     /// The user's logins to the servers. The first server that is available decides.

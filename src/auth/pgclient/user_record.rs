@@ -1,9 +1,9 @@
 //! What a server says about a user at a login, and the cache for that.
 //!
 //! * **Key:** the [`Subject`], in one worker.
-//! * **Source:** stored with each answer. While a primary can be asked, only its own answers count.
+//! * **Source:** stored with each answer. While a primary can be queried, only its own answers count.
 //! * **End:** the caller's age limit, another primary, or a reload.
-//! * **Unknown:** the server is asked. Errors are not stored.
+//! * **Unknown:** the server is queried. Errors are not stored.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub enum LookupKind {
 }
 
 impl LookupKind {
-    /// Returns user, password parameter and database of the login that asks, if one is configured.
+    /// Returns user, password parameter and database of the login that runs the query, if one is configured.
     ///
     /// Roles are read by the user of the checks: `auth_user` may be unusable if all clients are in pool_passwd.
     pub fn login(self, config: &Config) -> Option<[&str; 3]> {
@@ -47,26 +47,26 @@ impl LookupKind {
     }
 }
 
-/// A question about one user.
+/// A lookup of one user.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Subject {
     pub kind: LookupKind,
     pub user: String,
-    /// The database of the client, if the question is asked there. The answer counts for no other one.
+    /// The database of the client, if the query runs there. The answer counts for no other one.
     pub database: Option<String>,
-    /// The `database_auth_user` that asks. Its answer counts for no other one, because its privileges may differ.
+    /// The `database_auth_user` that runs the query. Its answer counts for no other one, because its privileges may differ.
     pub auth_user: Option<String>,
     /// Extends [`LookupKind::Password`] to the [`Access`] to this database.
     pub access_to: Option<String>,
 }
 
 impl Subject {
-    /// Returns a question for the database of [`LookupKind::login`].
+    /// Returns a lookup in the database of [`LookupKind::login`].
     pub fn new(kind: LookupKind, user: &str) -> Subject {
         Subject { kind, user: user.to_owned(), database: None, auth_user: None, access_to: None }
     }
 
-    /// Returns the login that asks, as [`LookupKind::login`] does.
+    /// Returns the login that runs the query, as [`LookupKind::login`] does.
     pub fn login<'a>(&'a self, config: &'a Config) -> Option<[&'a str; 3]> {
         let [user, password, database] = self.kind.login(config)?;
         Some([self.auth_user.as_deref().unwrap_or(user), password, database])
@@ -129,7 +129,7 @@ impl Role {
     }
 }
 
-/// The node that answers, with its role at the time of the question.
+/// The node that answers, with its role at the time of the query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
     pub node: NodeId,
@@ -137,7 +137,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// True if an answer of this source counts while `best` is the one to ask.
+    /// True if an answer of this source counts while `best` is the one to query.
     pub fn may_answer_for(self, best: Option<Source>) -> bool {
         best.is_none_or(|best| !best.is_primary || best == self)
     }
@@ -160,7 +160,7 @@ impl Default for UserCache {
 }
 
 impl UserCache {
-    /// Returns an answer that was requested after `oldest`, and that counts while `best` is the source to ask.
+    /// Returns an answer that was requested after `oldest`, and that counts while `best` is the source to query.
     pub fn find(&mut self, subject: &Subject, best: Option<Source>, oldest: u64) -> Option<UserRecord> {
         let (record, source, asked_at) = self.found.get(subject).or_else(|| self.missing.get(subject))?;
         (*asked_at > oldest && source.may_answer_for(best)).then(|| record.clone())

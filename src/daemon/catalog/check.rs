@@ -47,7 +47,7 @@ pub(super) struct Checked {
     pub(super) builtins: Option<Image>,
     /// `None`: nothing has changed.
     pub(super) schema_cache: Option<Arc<Image>>,
-    /// The tables of that model.
+    /// The tables of that schema cache.
     pub(super) tables: Option<NewTables>,
     /// Only the marked objects were read.
     pub(super) is_partial: bool,

@@ -1,7 +1,7 @@
-//! The catalog process: checks the databases that other processes ask for, and writes their models to shared memory.
+//! The catalog process: checks the databases that other processes ask for, and writes their schema caches to shared memory.
 //!
 //! It has no schedule of its own, so unused databases cause no work. One check serves all requests that came before it.
-//! Differences between the tables of two models are reported as a migration.
+//! Differences between the tables of two schema caches are reported as a migration.
 
 mod check;
 mod pooled;
@@ -418,7 +418,7 @@ impl Catalog {
         self.databases.insert(dbname, database);
     }
 
-    /// Compares the tables of a new model with the former ones. Must run before the model is published.
+    /// Compares the tables of a new schema cache with the former ones. Must run before the schema cache is published.
     fn find_migration(
         &mut self,
         dbname: &str,
@@ -479,7 +479,8 @@ impl Catalog {
                 .is_some()
     }
 
-    /// Frees rows, first those of the database that was checked longest ago, while they take more memory than the models may.
+    /// Frees rows, first those of the database that was checked longest ago, while they take more memory than the schema
+    /// caches may.
     fn limit_memory(&mut self) {
         let limit = self.memory_at_start + self.context.config.memory_for_schema_caches();
         let mut residents: Vec<_> = self.databases.iter_mut().filter(|(_, it)| it.is_resident).collect();
@@ -516,12 +517,12 @@ impl Catalog {
         let old = find_row(&segment, dbname);
         let has_changed =
             checked.schema_cache.as_ref().is_some_and(|schema_cache| schema_cache.digest != old.digest);
-        debug_assert!(start.epoch >= old.epoch, "the epoch of a model never goes back");
+        debug_assert!(start.epoch >= old.epoch, "the epoch of a schema cache never goes back");
         let is_announced = start.epoch != old.epoch;
-        // A standby can confirm a model of the primary, but it may lack DDL that has passed through pgbalancer.
+        // A standby can confirm a schema cache of the primary, but it may lack DDL that has passed through pgbalancer.
         let is_from_standby =
             Some(checked.node) != self.default_node && (old.is_from_standby || has_changed || is_announced);
-        // After a slow check, for example one that has waited for a frozen primary, the model must not be overdue at once.
+        // After a slow check, for example one that has waited for a frozen primary, the schema cache must not be overdue at once.
         let duration = clock::monotonic_micros().saturating_sub(start.time);
         let (checked_at, interval) = if checked.is_partial {
             (old.checked_at, old.interval)
@@ -572,7 +573,7 @@ impl Catalog {
         }
     }
 
-    /// Closes old connections and those that alone keep a database in use, and forgets databases without a model.
+    /// Closes old connections and those that alone keep a database in use, and forgets databases without a schema cache.
     fn clean_up(&mut self) {
         let segment = &self.context.segment;
         let mut pooled = None;

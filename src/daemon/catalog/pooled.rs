@@ -1,4 +1,5 @@
-//! Has a worker confirm the model of a database to which this process has no connection; see `routing/catalog/confirmation.rs`.
+//! Has a worker confirm the schema cache of a database to which this process has no connection; see
+//! `routing/catalog/confirmation.rs`.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -14,20 +15,20 @@ use state::shm::{SchemaCacheRow, Segment, database_id};
 /// Time for the answer of a worker. The rest of `CHECK_TIME` is left for a login.
 const ANSWER_TIME: Duration = Duration::from_micros(CHECK_TIME / 2);
 
-/// Pause after the first question that has found no idle connection. It doubles with each further one.
+/// Pause after the first query that has found no idle connection. It doubles with each further one.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 
 /// Longest such pause: while a statement may wait, and otherwise. The first one adds up to about the time of a login.
 const URGENT_PAUSE: Duration = Duration::from_millis(16);
 const LONGEST_PAUSE: Duration = Duration::from_millis(128);
 
-/// Time without questions after a failed one. The role of the clients may lack a privilege, and the server logs each error.
+/// Time without queries after a failed one. The role of the clients may lack a privilege, and the server logs each error.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 
-/// The questions for the next check of a database.
+/// The queries for the next check of a database.
 #[derive(Default)]
 pub(super) struct PooledCheck {
-    /// The start of the question that has no answer yet.
+    /// The start of the query that has no answer yet.
     queried: Option<Moment>,
     /// The end of the wait for that answer, or of a pause.
     pub(super) waits_until: Option<Instant>,
@@ -39,14 +40,14 @@ pub(super) struct PooledCheck {
 }
 
 impl PooledCheck {
-    /// Ends the questions. A late answer is ignored.
+    /// Ends the queries. A late answer is ignored.
     pub(super) fn end(&mut self) {
         *self = PooledCheck { failed_at: self.failed_at, ..PooledCheck::default() };
     }
 }
 
 impl Catalog {
-    /// Sends the questions that are due. A check that is still due afterwards needs the loader.
+    /// Sends the queries that are due. A check that is still due afterwards needs the loader.
     pub(super) fn query_pools(&mut self, now: Instant) {
         let mut due = Vec::new();
         for (dbname, database) in &mut self.databases {
@@ -118,7 +119,7 @@ impl Catalog {
         }
     }
 
-    /// Publishes that the model was current at this moment.
+    /// Publishes that the schema cache was current at this moment.
     fn confirm(&mut self, dbname: &str, start: Moment) -> Option<()> {
         let shared_interval = self.shared_interval();
         let database = self.databases.get_mut(dbname)?;

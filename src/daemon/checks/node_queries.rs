@@ -238,7 +238,7 @@ impl NodeQueries {
         self.nodes.values_mut().for_each(|node| node.pause = None);
     }
 
-    /// Returns the last reply of a node that must not be asked yet.
+    /// Returns the last reply of a node that must not be queried yet.
     pub(super) fn paused_reply(&self, id: NodeId) -> Option<Reply> {
         let node = self.nodes.get(&id)?;
         let reply = node.failing.as_ref()?;

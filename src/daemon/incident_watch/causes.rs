@@ -1,4 +1,4 @@
-//! Asks the servers why a standby lags or a pool is blocked.
+//! Queries the servers to find out why a standby lags or a pool is blocked.
 //!
 //! An incident keeps its first cause. Later answers describe the recovery, such as the backlog after a paused replay.
 
@@ -17,7 +17,7 @@ use state::shm::{EventKind, IncidentNote};
 /// Time for which the start of an incident waits for its cause.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
 
-/// Time between two questions for a cause that is still unknown. It doubles each time.
+/// Time between two queries for a cause that is still unknown. It doubles each time.
 const FIRST_RETRY: Duration = Duration::from_secs(2);
 
 enum Cause {

@@ -1,6 +1,6 @@
 //! Runs the detectors for nodes, logins and pools once a second, and saves the events.
 //!
-//! It reads shared memory, and the report on a silent gateway. The servers are asked when an incident begins, for its cause.
+//! It reads shared memory, and the report on a silent gateway. The servers are queried when an incident begins, for its cause.
 
 mod causes;
 mod event_file;

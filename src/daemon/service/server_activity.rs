@@ -1,4 +1,4 @@
-//! Asks the servers for their processes, locks and replication, with the login of the checks. Blocks, so it runs in a thread.
+//! Queries the servers for their processes, locks and replication, with the login of the checks. Blocks, so it runs in a thread.
 
 use std::collections::BTreeMap;
 use std::thread;

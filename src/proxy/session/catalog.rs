@@ -1,4 +1,5 @@
-//! Asks questions about the session and its nodes over the session's own connection, usually to the primary. Only this session waits.
+//! Runs internal queries about the session and its nodes on the session's own connection, usually on the primary. Only this
+//! session waits.
 
 use crate::pool::InternalQuery;
 use crate::session::client::Ctx;
@@ -21,11 +22,11 @@ const SAVEPOINT: &str = "pgbalancer_catalog";
 /// high that the server would compile each of them for a second.
 const WITHOUT_JIT: &str = "SET LOCAL jit = off; ";
 
-/// An answer that another part of the session has asked for.
+/// The result of an internal query that another part of the session has requested.
 pub(crate) enum CatalogAnswer {
     /// The columns of a table, in this catalog epoch.
     Columns(Name, String, u64),
-    /// With the catalog epoch, or the number of commits, before the question. Empty if the query has failed.
+    /// With the catalog epoch, or the number of commits, before the query. Empty if the query has failed.
     Value(InfoQuery, Vec<u8>, u64),
 }
 
@@ -180,7 +181,7 @@ pub(crate) fn on_catalog_result(
     let (info_query, epoch) = core.servers.end_catalog_query()?;
     ctx.pool.count_own_queries(info_query.purpose(), 1);
     if error.is_some() && info_query.is_kept() {
-        // The question is repeated.
+        // The query is repeated.
         ctx.pool.held(slot).remove_own_statement(&info_query::info_query_sql(&info_query));
     } else if let Some(error) = error {
         let error = backend::error(error).unwrap_or_default();

@@ -1,10 +1,10 @@
 //! State that functions, triggers, views and DO blocks leave on a server connection.
 //!
 //! 1. The catalog tells what the code of a statement may leave. A statement without facts is unknown code, and is
-//!    looked up again after the transaction: the model has its DDL then.
+//!    looked up again after the transaction: the schema cache has its DDL then.
 //! 2. State that the code is known to leave pins the session at once (`pinned`).
-//! 3. After the transaction the server is asked what it has. That adds pins and removes them. Cursors, channels and
-//!    advisory locks (`lock_proof`) that the statements show exactly need no question.
+//! 3. After the transaction an internal query reads the state that the server connection has. That adds pins and removes
+//!    them. Cursors, channels and advisory locks (`lock_proof`) that the statements show exactly need no internal query.
 //!    With `drop_empty_temp_tables`, a session that only temporary tables pin then offers them while others wait.
 //! 4. A connection that has run unknown code gets the settings of the session again before it is released.
 //!
@@ -106,7 +106,7 @@ pub(crate) fn note_suspended_portal(ctx: &Ctx<'_>, core: &mut Core, node: NodeId
     }
 }
 
-/// Has the server asked for its state after the transaction.
+/// Arranges for an internal query that reads the state of the server connection after the transaction.
 pub(crate) fn query_server_later(core: &mut Core, node: NodeId, source: &str) {
     if let Some(link) = core.servers.attached_server(node) {
         link.note_state_unknown(true);
@@ -138,7 +138,7 @@ fn note_left_state(
                     || (is_shared
                         && (link.cleanup().must_reset() || (link.pin(&core.state).is_some() && !is_tracked)))
             }
-            // A connection of its own is asked before it is replaced, or if other nodes could keep a former tenant.
+            // A connection of its own is queried before it is replaced, or if other nodes could keep a former tenant.
             StateChange::Unknown => {
                 link.note_unknown_code();
                 has_found_state
@@ -256,7 +256,7 @@ fn on_found_objects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, found: &Fo
     let is_tracked_statement = |name: &Vec<u8>| {
         backend.statements.contains(name) || backend.statements_to_close.iter().any(|old| **old == **name)
     };
-    // A shared connection is asked again when the tracked state ends.
+    // A shared connection is queried again when the tracked state ends.
     let is_pinned =
         ctx.config.shares_connections() && link.was_primary() && core.state.tracked_pin().is_some();
     let causes = [
@@ -418,7 +418,7 @@ fn offer_temporary_tables(ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
     }
 
     core.state.pinned_mut().set_kept_tables(Some((core.requests.request_number(), now)));
-    // After an error, `clean_up` asks again without the DROP.
+    // After an error, `clean_up` queries again without the DROP.
     query_server_later(core, node, "");
     let info_query = StateQuery { with_objects: true, drops_empty_tables: true, ..StateQuery::default() };
     send_catalog_query(ctx, &mut core.servers, slot, InfoQuery::SessionState(node, info_query), false);

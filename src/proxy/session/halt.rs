@@ -48,7 +48,7 @@ pub(crate) enum WaitFor {
     Responses,
     /// The response to a query of pgbalancer: session state, WAL position, settings or prepared statement.
     InternalQuery,
-    /// A WAL position that another session asks for.
+    /// A WAL position that another session is querying.
     Position,
     /// The answers of the other watchdog members about their writes (`read_after_write = members`).
     Members,
@@ -62,7 +62,7 @@ pub(crate) enum WaitFor {
     Listener,
     /// A parser process.
     Parser,
-    /// A current model of the catalog.
+    /// A current schema cache.
     Catalog,
     /// The response of memcached to a lookup in the query cache.
     Memcached,

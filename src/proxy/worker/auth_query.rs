@@ -1,4 +1,4 @@
-//! Threads that ask the servers about users. Lookups have one per node and login, so that no other node waits for a silent host.
+//! Threads that look users up on the servers. Lookups have one per node and login, so that no other node waits for a silent host.
 //!
 //! A lookup usually goes to the worker that keeps a connection (`auth/pgclient/kept_lookups.rs`).
 
@@ -39,7 +39,7 @@ pub(super) struct AuthQueries {
     received: Vec<(usize, u64, Arc<UserLookup>)>,
 }
 
-/// The way to a thread.
+/// The channel to a thread.
 struct Queue {
     jobs: Sender<Job>,
     settings: LookupSettings,
@@ -55,7 +55,7 @@ impl AuthQueries {
             queues: HashMap::new(),
             forwarded,
             sent: HashMap::new(),
-            // A late answer for the predecessor of this worker must match no question.
+            // A late answer for the predecessor of this worker must match no request.
             last_number: clock::monotonic_micros(),
             received: Vec::new(),
         }
@@ -171,7 +171,8 @@ fn settings_of(
 }
 
 impl Worker {
-    /// Sends questions and answers to other workers, and retries the waiting sessions. One lookup can answer several of them.
+    /// Sends lookup requests and answers to other workers, and retries the waiting sessions. One lookup can answer several
+    /// of them.
     pub(super) fn process_auth_query_results(&mut self) {
         let queries = &mut self.auth_queries;
         for Forwarded { keeper, request, reply } in queries.forwarded.try_iter() {
@@ -194,7 +195,7 @@ impl Worker {
         }
     }
 
-    /// Handles the questions and answers of other workers.
+    /// Handles the lookup requests and answers of other workers.
     pub(super) fn process_lookup_mail(&mut self) {
         let queries = &mut self.auth_queries;
         for (worker, mail) in self.sessions.pool.take_lookup_mail() {

@@ -48,7 +48,7 @@ pub(super) enum Job {
     Leave(IdleFilter),
 }
 
-/// A question that the worker of a thread must send to the worker with the connection.
+/// A lookup that the worker of a thread must send to the worker with the connection.
 pub(super) struct Forwarded {
     pub(super) keeper: usize,
     pub(super) request: ForeignLookup,

@@ -1,4 +1,4 @@
-//! Joins the rows of the catalogs to a model. Pure.
+//! Joins the rows of the catalogs into a schema cache. Pure.
 //!
 //! Objects without a known schema are temporary ones of other sessions, and are left out with all that belongs to them.
 
@@ -24,7 +24,7 @@ const ANY_ROW: [Oid; 6] = [2249, 2276, 2283, 2776, 5077, 5079];
 /// OID of `nextval`.
 const NEXTVAL: Oid = 1574;
 
-/// Maximum number of custom settings in a model. They are read after unknown code.
+/// Maximum number of custom settings in a schema cache. They are read after unknown code.
 const MAX_CUSTOM_SETTINGS: usize = 100;
 
 /// Edges between objects.
@@ -61,7 +61,7 @@ struct Assembly<'a> {
     asking_functions: BTreeSet<Oid>,
 }
 
-/// A model before its relations are encoded.
+/// A schema cache before its relations are encoded.
 pub(super) struct Parts {
     pub(super) relations: BTreeMap<Oid, Relation>,
     /// By [`Relation::keys`].
@@ -69,7 +69,7 @@ pub(super) struct Parts {
     pub(super) others: OtherObjects,
 }
 
-/// All of a model except the entries of its relations.
+/// All of a schema cache except the entries of its relations.
 pub(super) struct OtherObjects {
     pub(super) image: Image,
     /// The relations that have a [`Relation::row_type`].
@@ -78,7 +78,7 @@ pub(super) struct OtherObjects {
     pub(super) have_table_code: bool,
 }
 
-/// Returns the model of these rows, each with its key. A row must come after those that it refers to, in the order of
+/// Returns the schema cache of these rows, each with its key. A row must come after those that it refers to, in the order of
 /// `sources::SOURCES`.
 pub(crate) fn assemble<'a>(rows: impl Iterator<Item = (Oid, &'a Definition)>) -> Image {
     Parts::assemble(rows, None).encode().0
@@ -113,7 +113,7 @@ impl Parts {
         }
     }
 
-    /// Returns the whole model, and the part that a later patch needs.
+    /// Returns the whole schema cache, and the part that a later patch needs.
     pub(super) fn encode(self) -> (Image, OtherObjects) {
         let mut image = ImageBuilder::extending(&self.others.image);
         if !self.others.have_table_code

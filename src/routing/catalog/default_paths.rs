@@ -49,7 +49,7 @@ impl DefaultPaths {
         self.former.len() > count
     }
 
-    /// Returns the former defaults as rows for the model.
+    /// Returns the former defaults as rows for the schema cache.
     pub(super) fn rows(&self) -> Vec<Definition> {
         self.former.iter().cloned().map(|(role, setting)| Definition::FormerPath { role, setting }).collect()
     }

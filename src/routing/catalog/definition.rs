@@ -1,4 +1,4 @@
-//! Rows of the system catalogs, reduced to what the model needs. Sources and stored trees are scanned already.
+//! Rows of the system catalogs, reduced to what the schema cache needs. Sources and stored trees are scanned already.
 
 use super::known_functions::is_known_library;
 use super::schema_cache::{Body, Oid};

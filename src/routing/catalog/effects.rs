@@ -76,13 +76,13 @@ pub struct SequenceUse {
 /// The effects of the statements of one text. Every branch of the code counts, whether it runs or not.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Effects {
-    /// The names that were looked up. Without any, the effects need no model.
+    /// The names that were looked up. Without any, the effects need no schema cache.
     pub depends_on: NameMask,
-    /// No current model was available, or `has_unread_code` is set. The other fields may be incomplete.
+    /// No current schema cache was available, or `has_unread_code` is set. The other fields may be incomplete.
     pub lacks_facts: bool,
-    /// The text reaches code that is too long for the model.
+    /// The text reaches code that is too long for the schema cache.
     pub has_unread_code: bool,
-    /// The text names an object that the model lacks.
+    /// The text names an object that the schema cache lacks.
     pub has_missing_name: bool,
     pub relations: Vec<UsedRelation>,
     pub calls: Vec<Call>,

@@ -1,7 +1,8 @@
 //! Tells whether a database may have event triggers, with which any DDL may leave session state.
 //!
-//! The model knows them, but a migration may need no model, or outdate it at each step. So the query for the state after
-//! unknown code asks for them, too. Its answer holds like a model: until DDL may have created one, and for at most 2 s.
+//! The schema cache knows them, but a migration may need no schema cache, or outdate it at each step. So the query for the
+//! state after unknown code reads them, too. Its answer holds like a schema cache: until DDL may have created one, and for
+//! at most 2 s.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use super::schema_cache::{Key, Summary};
 use super::store::read_schema_cache;
 use state::shm::{NameMask, Segment, catalog_place};
 
-/// The databases for which the primary has lately told this worker of no event trigger, with the moment of the question.
+/// The databases for which the primary has lately told this worker of no event trigger, with the moment of the query.
 #[derive(Default)]
 pub struct EventTriggers(BTreeMap<Box<str>, Moment>);
 
@@ -25,7 +26,7 @@ impl EventTriggers {
         self.0.retain(|_, asked_at| is_recent(*asked_at, now));
     }
 
-    /// True unless a current model or a recent answer shows that the database has no event trigger.
+    /// True unless a current schema cache or a recent answer shows that the database has no event trigger.
     pub fn may_exist(&self, segment: &Segment, dbname: &str, now: u64) -> bool {
         let names = NameMask::EVENT_TRIGGERS;
         let is_marked = |epoch| segment.catalog.has_changed_since(catalog_place(dbname), epoch, names);

@@ -1,4 +1,4 @@
-//! Asks a server which session state its connection has.
+//! The internal query that finds out which session state a server connection has.
 //!
 //! A server cannot list custom settings, nor the state of libraries.
 
@@ -62,7 +62,7 @@ const SETTINGS: &str = "SELECT CASE WHEN source <> 'session' THEN 'default'
 const VALUES: &str = "SELECT 'named', pg_catalog.concat(name, '=', value) FROM pg_catalog.unnest(ARRAY[{names}]) name,
     pg_catalog.current_setting(CASE WHEN name = 'jit' THEN 'pgbalancer.jit' ELSE name END, true) value WHERE value IS NOT NULL";
 
-/// What a server is asked about its connection.
+/// Which parts of the state of a connection the query reads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct StateQuery {
     /// Locks, temporary objects, cursors, channels and statements.
@@ -75,7 +75,7 @@ pub struct StateQuery {
     pub with_settings: bool,
     /// Further settings, in lower case.
     pub names: Vec<Box<str>>,
-    /// Whether the database has event triggers; with the moment of the question.
+    /// Whether the database has event triggers; with the moment of the query.
     pub event_triggers: Option<Moment>,
 }
 
@@ -105,9 +105,9 @@ impl StateQuery {
 /// Why the answer has a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finding {
-    /// The question has named it.
+    /// The query has named it.
     Named,
-    /// The question has named it, and it was reset or never set.
+    /// The query has named it, and it was reset or never set.
     Default,
     /// The setting differs from its value after the login.
     Changed,

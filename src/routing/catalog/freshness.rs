@@ -1,4 +1,4 @@
-//! Whether a model is new enough for a statement, and how long the statement waits for a newer one. No I/O.
+//! Whether a schema cache is new enough for a statement, and how long the statement waits for a newer one. No I/O.
 //!
 //! All times are microseconds of CLOCK_MONOTONIC.
 
@@ -9,20 +9,20 @@ use serde::{Deserialize, Serialize};
 use super::effects::Effects;
 use state::shm::{NameMask, SchemaCacheRow, Segment, catalog_place};
 
-/// Age at which a model is checked in the background, unless very many databases are in use.
+/// Age at which a schema cache is checked in the background, unless very many databases are in use.
 pub const CHECK_INTERVAL: u64 = 1_000_000;
 
-/// Time that a background check may take. Afterwards statements wait for it, so that no model is older than 2 s.
+/// Time that a background check may take. Afterwards statements wait for it, so that no schema cache is older than 2 s.
 pub const CHECK_TIME: u64 = 1_000_000;
 
-/// Time for which a model stays in use although its check is overdue. If the primary is silent or has no free
+/// Time for which a schema cache stays in use although its check is overdue. If the primary is silent or has no free
 /// connection, the check must be able to turn to a standby before all reads go to that primary.
 const GRACE: u64 = 11_000_000;
 
-/// Longest wait of a statement without a usable model. A login and a model of 100,000 objects take about a second.
+/// Longest wait of a statement without a usable schema cache. A login and a schema cache of 100,000 objects take about a second.
 const MAX_WAIT: u64 = 2_000_000;
 
-/// Longest wait of a statement for the first model of its database. At a start many are loaded at once, and statements
+/// Longest wait of a statement for the first schema cache of its database. At a start many are loaded at once, and statements
 /// without facts would add to that load. This also leaves time to turn to a standby if the primary is silent.
 const FIRST_WAIT: u64 = 5_000_000;
 
@@ -37,26 +37,26 @@ pub struct Moment {
 }
 
 impl Moment {
-    /// True if the model has all changes before this moment.
+    /// True if the schema cache has all changes before this moment.
     pub fn is_covered_by(self, row: &SchemaCacheRow) -> bool {
         row.version != 0 && row.epoch >= self.epoch && row.checked_at >= self.time
     }
 }
 
-/// State of a model for one statement. The moment is what the next check must cover.
+/// State of a schema cache for one statement. The moment is what the next check must cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
     Current,
-    /// The model may be used, and must be checked in the background.
+    /// The schema cache may be used, and must be checked in the background.
     Due(Moment),
-    /// Nothing is known to have changed. The statement waits for a check, but may use the model if that fails.
+    /// Nothing is known to have changed. The statement waits for a check, but may use the schema cache if that fails.
     Doubtful(Moment),
-    /// The model must not be used.
+    /// The schema cache must not be used.
     Outdated(Moment),
 }
 
 impl Freshness {
-    /// Judges the model from which the effects are. `is_marked`: newer DDL has marked one of their names.
+    /// Judges the schema cache from which the effects are. `is_marked`: newer DDL has marked one of their names.
     pub fn of(
         row: &SchemaCacheRow,
         effects: &Effects,
@@ -85,7 +85,7 @@ impl Freshness {
         }
     }
 
-    /// True if a model of the primary may be used for these names without a wait.
+    /// True if a schema cache of the primary may be used for these names without a wait.
     pub(super) fn holds_now(
         segment: &Segment,
         dbname: &str,
@@ -119,7 +119,7 @@ pub struct PendingChecks(BTreeMap<u64, PendingCheck>);
 struct PendingCheck {
     /// Time of the first request. All waits are measured from it, so a check that hangs delays no later statements.
     since: u64,
-    /// What the model covered at that time. A partial check raises only the epoch.
+    /// What the schema cache covered at that time. A partial check raises only the epoch.
     last_success: Moment,
     /// The last request, and its time.
     sent: Option<(Moment, u64)>,

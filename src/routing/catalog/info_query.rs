@@ -1,4 +1,5 @@
-//! Questions about a session or a node, which the model cannot answer. They run on a connection of the session.
+//! Internal queries that fetch one piece of information about a session or a node, which the schema cache does not have.
+//! They run on a connection of the session.
 
 use super::found_state::{StateQuery, decode_hex, qualified};
 use super::saved_sequences::SequenceCandidates;
@@ -7,7 +8,7 @@ use sql::{Columns, DatabaseAction, Name, quote_literal};
 use state::position::INSERT_POSITION_SQL;
 use state::shm::Purpose;
 
-/// A question that only a server can answer.
+/// An internal query for something that only a server knows. Its result is a single value.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum InfoQuery {
     /// Temporary objects of this session.
@@ -51,7 +52,7 @@ impl InfoQuery {
         }
     }
 
-    /// True if connections keep its query prepared. Such a question is frequent, and is never asked after
+    /// True if connections keep this query prepared. Such a query is frequent, and never runs after
     /// unknown code, which could have replaced the statement.
     pub fn is_kept(&self) -> bool {
         match self {
@@ -83,7 +84,7 @@ pub fn signal_function(terminates: bool) -> u32 {
     if terminates { 2096 } else { 2171 }
 }
 
-/// Returns the query for `info_query`: one row with one column, independent of `search_path`.
+/// Returns the SQL of `info_query`: one row with one column, independent of `search_path`.
 pub fn info_query_sql(info_query: &InfoQuery) -> String {
     match info_query {
         InfoQuery::SessionState(_, info_query) => info_query.sql(),
@@ -104,7 +105,7 @@ pub fn info_query_sql(info_query: &InfoQuery) -> String {
     }
 }
 
-/// Describes the query for `info_query` in the log of statements (`log_per_node_statement`). The query itself
+/// Describes `info_query` in the log of statements (`log_per_node_statement`). The query itself
 /// would be found by scripts that search the log for statements of clients.
 pub fn describe_info_query(info_query: &InfoQuery) -> String {
     let (source, name) = match info_query {

@@ -58,7 +58,7 @@ const SMALL_CATALOG: u64 = 5000;
 /// Longest time between two comparisons of the fingerprints, unless no transaction has ended.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
-/// Rows above which a catalog is not read: its model would not fit into the shared memory.
+/// Rows above which a catalog is not read: its schema cache would not fit into the shared memory.
 const MAX_ROWS: u64 = 20_000_000;
 
 /// Changed rows of a catalog above which it is read again as a whole.
@@ -468,16 +468,16 @@ pub struct Loader {
     /// Host and port of the server that the rows are from.
     origin: (String, u16),
     last_scan: Option<Scan>,
-    /// The last model, while its rows are kept, and what has happened to these since.
+    /// The last schema cache, while its rows are kept, and what has happened to these since.
     last_schema_cache: Option<KeptSchemaCache>,
     changes: Changes,
     default_paths: DefaultPaths,
 }
 
-/// A comparison of the fingerprints, after which the model was current.
+/// A comparison of the fingerprints, after which the schema cache was current.
 struct Scan {
     at: Instant,
-    /// Those of the rows in the last model. A partial check changes them.
+    /// Those of the rows in the last schema cache. A partial check changes them.
     fingerprints: Vec<u128>,
     /// [`Connection::server_state`] before it, if that was read.
     server_state: Option<String>,
@@ -501,12 +501,12 @@ impl Scan {
 pub struct NewSchemaCache {
     pub image: Arc<Image>,
     pub tables: NewTables,
-    /// The model of PostgreSQL's own objects, if the check was asked for it.
+    /// The schema cache of PostgreSQL's own objects, if the check was asked for it.
     pub builtins: Option<Image>,
 }
 
 impl Loader {
-    /// Returns the new model, if the catalogs have changed since the last call. `is_expected`: DDL is known to have run.
+    /// Returns the new schema cache, if the catalogs have changed since the last call. `is_expected`: DDL is known to have run.
     ///
     /// # Errors
     /// A query has failed; the connection cannot be used any more.
@@ -549,7 +549,7 @@ impl Loader {
         Ok(has_changed.then(|| self.schema_cache(builtins)))
     }
 
-    /// Returns the model after DDL that has marked only these names; `None` if a complete check is needed.
+    /// Returns the schema cache after DDL that has marked only these names; `None` if a complete check is needed.
     ///
     /// # Errors
     /// A query has failed; the connection cannot be used any more.
@@ -579,22 +579,22 @@ impl Loader {
         Ok(Some(self.schema_cache(None)))
     }
 
-    /// True if the rows are those of the last model, and from this server. They may be forgotten, or a failed check may have
-    /// changed some of them.
+    /// True if the rows are those of the last schema cache, and from this server. They may be forgotten, or a failed check
+    /// may have changed some of them.
     fn has_rows_of(&self, connection: &Connection) -> bool {
         let is_complete =
             |last: &Scan| self.rows.iter().map(sum_of_versions).eq(last.fingerprints.iter().copied());
         self.last_scan.as_ref().is_some_and(is_complete) && self.origin == connection.origin()
     }
 
-    /// Returns the argument of [`confirmation::SQL`], if a pooled connection can confirm the last model.
+    /// Returns the argument of [`confirmation::SQL`], if a pooled connection can confirm the last schema cache.
     pub fn confirmed_snapshot(&self) -> Option<&str> {
         let last =
             self.last_scan.as_ref().filter(|last| total_rows(&last.fingerprints) <= MAX_POOLED_ROWS)?;
         Some(&last.baseline.as_ref()?.snapshot)
     }
 
-    /// True if a row of that query proves that the last model is current.
+    /// True if a row of that query proves that the last schema cache is current.
     pub fn confirm(&mut self, row: &[String]) -> bool {
         let Some(Scan { at, fingerprints, baseline: Some(baseline), .. }) = &mut self.last_scan else {
             return false;
@@ -636,12 +636,12 @@ impl Loader {
         debug_assert_eq!(
             schema_cache.image.digest,
             assemble(definitions(&self.rows, settings)).digest,
-            "a patch gives the same model as an assembly"
+            "a patch gives the same schema cache as an assembly"
         );
         Some((schema_cache, NewTables::Changed(changes.relations, Tables::of(&changed))))
     }
 
-    /// Lets the next model come with all its tables.
+    /// Lets the next schema cache come with all its tables.
     pub fn forget_tables(&mut self) {
         self.last_schema_cache = None;
     }
@@ -703,7 +703,7 @@ impl Loader {
         self.last_schema_cache = None;
     }
 
-    /// Lets the next check return a model in any case.
+    /// Lets the next check return a schema cache in any case.
     pub fn forget_schema_cache(&mut self) {
         self.last_scan = None;
         self.last_schema_cache = None;

@@ -1,7 +1,7 @@
-//! Replaces the changed relations in a model, so that DDL does not assemble all tables again. Pure.
+//! Replaces the changed relations in a schema cache, so that DDL does not assemble all tables again. Pure.
 //!
 //! The entry of a relation follows from its own rows, from the rows of its parents and children, and from the name of its schema. So
-//! only the changed families are assembled, and their entries are copied into the last model.
+//! only the changed families are assembled, and their entries are copied into the last schema cache.
 //!
 //! Functions, types and roles are far fewer, and depend on each other. They are assembled together, if one of them has changed or may
 //! depend on a changed relation. For example, a function asks for settings as soon as its table gets row security.
@@ -17,7 +17,7 @@ use super::loader::{Rows, definitions};
 use super::schema_cache::{Class, Image, ImagePatch, Key, Oid, Relation, Type};
 use super::table_code::builtin_calls;
 
-/// The objects that have changed since the last model.
+/// The objects that have changed since the last schema cache.
 #[derive(Default)]
 pub(super) struct Changes {
     pub(super) relations: BTreeSet<Oid>,
@@ -91,7 +91,7 @@ pub(super) fn rows_of(all: &[Rows], oids: &BTreeSet<Oid>) -> Vec<Rows> {
     all.iter().map(select).collect()
 }
 
-/// A model that later changes can patch.
+/// A schema cache that later changes can patch.
 pub(super) struct KeptSchemaCache {
     pub(super) image: Arc<Image>,
     others: OtherObjects,
@@ -104,7 +104,7 @@ impl KeptSchemaCache {
         KeptSchemaCache { image: Arc::new(image), others }
     }
 
-    /// Returns the model after the changes; `None` if it must be assembled. `changed`: [`rows_of`] their relations.
+    /// Returns the schema cache after the changes; `None` if it must be assembled. `changed`: [`rows_of`] their relations.
     pub(super) fn patch(
         self,
         all: &[Rows],
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn patched_model_equals_the_assembled_one() {
+    fn patched_schema_cache_equals_the_assembled_one() {
         use Definition::{Function, Parents, Relation};
         const TABLE: Oid = 20_000;
         let schema = |name: &str| (1, Definition::Schema { name: name.to_owned(), users: Vec::new() });

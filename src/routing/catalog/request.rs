@@ -28,7 +28,7 @@ pub enum CatalogMessage {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CheckRequest {
     pub dbname: String,
-    /// The model must have all changes before this moment.
+    /// The schema cache must have all changes before this moment.
     pub moment: Moment,
     /// The worker to wake.
     pub worker: Option<usize>,

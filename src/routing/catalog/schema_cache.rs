@@ -88,7 +88,7 @@ pub enum RelationKind {
     Foreign,
     /// Any relation in `pg_catalog` or `information_schema`.
     Catalog,
-    /// A relation of the session. The model has none.
+    /// A relation of the session. The schema cache has none.
     Temporary,
     /// The name stands for nothing.
     Missing,
@@ -124,7 +124,7 @@ pub(super) struct Relation {
     pub(super) replaced: Events,
     /// The row type, if it or the type of a column has code.
     pub(super) row_type: Option<Oid>,
-    /// Hash of columns and privileges, so that their changes count as changes of the model.
+    /// Hash of columns and privileges, so that their changes count as changes of the schema cache.
     pub(super) shape: u64,
 }
 
@@ -177,7 +177,7 @@ pub(super) struct Function {
     pub(super) role: Option<String>,
 }
 
-/// A type with code. The model has no other types by OID.
+/// A type with code. The schema cache has no other types by OID.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Type {
     /// Constraints and default of a domain.
@@ -249,7 +249,7 @@ impl<'a> Key<'a> {
     }
 }
 
-/// An encoded model, ready to be stored.
+/// An encoded schema cache, ready to be stored.
 #[derive(Debug, Default)]
 pub struct Image {
     pub words: Vec<u64>,

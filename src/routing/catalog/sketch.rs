@@ -130,7 +130,7 @@ impl Sketch {
         Effects::of(query, &scope, SchemaCache { own: &own, builtins: &[] }, declared)
     }
 
-    /// Makes this the only model in a segment. It has all DDL up to `epoch`, and never needs a check otherwise.
+    /// Makes this the only schema cache in a segment. It has all DDL up to `epoch`, and never needs a check otherwise.
     pub fn install(&self, segment: Segment, dbname: &str, epoch: u64) {
         let row = SchemaCacheRow { epoch, checked_at: u64::MAX, ..find_row(&segment, dbname) };
         let result = SchemaCacheWriter::new(segment, row.version).put_schema_cache(row, 0, &self.image());

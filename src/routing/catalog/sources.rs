@@ -25,7 +25,7 @@ const UNREAD: &str = "?";
 ///
 /// Statements wait while a check reads new code, and any role can create code of any size. So a text beyond its limit is not read.
 /// `octet_length` finds that out without fetching the text. Temporary objects are not read at all: by default every role may
-/// create them, and the model leaves them out anyway.
+/// create them, and the schema cache leaves them out anyway.
 macro_rules! code {
     ($column:literal, $limit:literal, schema = $schema:expr) => {
         concat!(
@@ -57,12 +57,12 @@ const ROW: u64 = 1 << 40;
 /// Number of keys in a range, a power of two. Their versions are compared as one sum.
 pub(super) const RANGE: Oid = 1024;
 
-/// Changes with the catalogs that decide how a literal is read, and that have no rows in the model.
+/// Changes with the catalogs that decide how a literal is read, and that have no rows in the schema cache.
 pub(super) const LITERAL_CATALOGS_SQL: &str = "concat((SELECT sum(hashtext(concat(oid, enumlabel))) FROM pg_enum), ':', \
      (SELECT sum(xmin::text::int8) FROM (SELECT xmin FROM pg_ts_config UNION ALL SELECT xmin FROM pg_ts_config_map \
      UNION ALL SELECT xmin FROM pg_ts_dict) search))";
 
-/// The rows of one catalog that belong to the model.
+/// The rows of one catalog that belong to the schema cache.
 pub(super) struct Source {
     pub(super) catalog: &'static str,
     condition: &'static str,
@@ -270,7 +270,7 @@ pub(super) const BUILTINS: [Source; 4] = [
     }),
 ];
 
-/// The catalogs that tell which schemas a role may use. Shared servers often hide them, so the model works without.
+/// The catalogs that tell which schemas a role may use. Shared servers often hide them, so the schema cache works without.
 pub(super) const ROLE_CATALOGS: [&str; 4] =
     ["pg_database", "pg_db_role_setting", "pg_roles", "pg_auth_members"];
 

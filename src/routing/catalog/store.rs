@@ -1,7 +1,8 @@
-//! The models of all databases in shared memory: one writer, and readers that never wait.
+//! The schema caches of all databases in shared memory: one writer, and readers that never wait.
 //!
-//! A row of the directory tells where a model is. The writer puts a new model into free words, changes the row, and only
-//! then uses the old words again. So a reader that finds the same version before and after its work has seen one model.
+//! A row of the directory tells where a schema cache is. The writer puts a new schema cache into free words, changes the
+//! row, and only then uses the old words again. So a reader that finds the same version before and after its work has seen
+//! one schema cache.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{Ordering, fence};
@@ -12,13 +13,13 @@ use state::shm::{SchemaCacheRow, Segment, stable_hash};
 /// Rows of the directory.
 pub const MAX_DATABASES: usize = 4096;
 
-/// Words for all models: 256 MiB, enough for about a million tables.
+/// Words for all schema caches: 256 MiB, enough for about a million tables.
 pub const SCHEMA_CACHE_WORDS: usize = 32 << 20;
 
 /// Rows that a database may take.
 const WAYS: usize = 16;
 
-/// Attempts to read a model while it is being replaced.
+/// Attempts to read a schema cache while it is being replaced.
 const ATTEMPTS: usize = 3;
 
 /// Returns the rows that a database may take, with their indexes.
@@ -28,14 +29,15 @@ fn ways(segment: &Segment, database: u64) -> impl Iterator<Item = (usize, Schema
     indexes.map(|index| (index, segment.catalog.schema_cache_row(index)))
 }
 
-/// Returns the row of a database. Its version is 0 if there is no model.
+/// Returns the row of a database. Its version is 0 if there is no schema cache.
 pub fn find_row(segment: &Segment, dbname: &str) -> SchemaCacheRow {
     let database = stable_hash(&dbname);
     let found = ways(segment, database).map(|(_, row)| row).find(|row| row.database == database);
     found.unwrap_or(SchemaCacheRow { database, ..SchemaCacheRow::default() })
 }
 
-/// Returns the result of `read` for the model of a database, which is empty if there is none, and the row of that model.
+/// Returns the result of `read` for the schema cache of a database, which is empty if there is none, and the row of that
+/// schema cache.
 pub fn read_schema_cache<T>(
     segment: &Segment,
     dbname: &str,
@@ -58,12 +60,12 @@ pub fn read_schema_cache<T>(
     (read(SchemaCache::default()), SchemaCacheRow::default())
 }
 
-/// Error: a model is larger than the room for all.
+/// Error: a schema cache is larger than the room for all.
 #[derive(Debug, thiserror::Error)]
 #[error("its model needs {0} kB, more than the shared memory has for all models")]
 pub struct TooLarge(usize);
 
-/// The only writer of the models.
+/// The only writer of the schema caches.
 pub struct SchemaCacheWriter {
     segment: Segment,
     /// Start and end of the used words.
@@ -101,7 +103,7 @@ impl SchemaCacheWriter {
         Ok(())
     }
 
-    /// Replaces the model of a database. The row gets its version and its place.
+    /// Replaces the schema cache of a database. The row gets its version and its place.
     ///
     /// # Errors
     /// There is no room.
@@ -144,7 +146,7 @@ impl SchemaCacheWriter {
         }
     }
 
-    /// Copies an image into the first gap that is large enough, and drops old models until there is one.
+    /// Copies an image into the first gap that is large enough, and drops old schema caches until there is one.
     fn write(&mut self, image: &Image) -> Result<(u32, u32), TooLarge> {
         let words = self.segment.catalog.schema_cache_words();
         let length = image.words.len();

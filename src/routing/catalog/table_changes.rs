@@ -1,4 +1,4 @@
-//! Tells which tables and views differ between two models, for the event of a migration. Pure.
+//! Tells which tables and views differ between two schema caches, for the event of a migration. Pure.
 //!
 //! Definitions are compared, and not the versions of their rows: TRUNCATE, VACUUM and REINDEX are no migration.
 
@@ -46,7 +46,7 @@ struct Table {
 /// The tables of a database, by the hash of schema and name.
 pub struct Tables(BTreeMap<u64, Table>);
 
-/// The tables of a new model.
+/// The tables of a new schema cache.
 pub enum NewTables {
     All(Tables),
     /// Only these relations have changed. Those that still exist are in the tables.
@@ -54,7 +54,7 @@ pub enum NewTables {
 }
 
 impl NewTables {
-    /// Updates the tables of the former model, if they are known, and returns the differences.
+    /// Updates the tables of the former schema cache, if they are known, and returns the differences.
     pub fn apply_to(self, known: &mut Option<Tables>) -> Option<Vec<(TableChange, String)>> {
         match self {
             NewTables::All(new) => {

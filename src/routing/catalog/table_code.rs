@@ -1,12 +1,12 @@
-//! Proves that a text leaves no session state, although DDL has changed its tables since the model was loaded.
+//! Proves that a text leaves no session state, although DDL has changed its tables since the schema cache was loaded.
 //!
-//! A migration runs `ALTER TABLE users ADD kind text` and `UPDATE users SET kind = 'a'` in one transaction. No model has that
-//! table as it is now, so the UPDATE is unknown code. But in many databases no relation or type has any code of users, and
-//! this ALTER TABLE adds none. Whichever tables the UPDATE reaches now, it can only run the built-in functions that some
-//! relation has called before.
+//! A migration runs `ALTER TABLE users ADD kind text` and `UPDATE users SET kind = 'a'` in one transaction. No schema cache
+//! has that table as it is now, so the UPDATE is unknown code. But in many databases no relation or type has any code of
+//! users, and this ALTER TABLE adds none. Whichever tables the UPDATE reaches now, it can only run the built-in functions
+//! that some relation has called before.
 //!
-//! The model lists these functions, unless there is other code. The list holds like all of the model, and until DDL marks
-//! [`NameMask::TABLE_CODE`].
+//! The schema cache lists these functions, unless there is other code. The list holds like all of the schema cache, and
+//! until DDL marks [`NameMask::TABLE_CODE`].
 
 use std::collections::BTreeSet;
 
@@ -70,7 +70,7 @@ fn is_stateless_by(schema_cache: SchemaCache<'_>, input: &Input<'_>) -> bool {
             it.body.code.changes.is_empty() && !input.declared.has_state(&it.name, FunctionState::Stateful)
         })
     };
-    // A table that the model lacks may have been created over another connection, with any code.
+    // A table that the schema cache lacks may have been created over another connection, with any code.
     let knows_table = |it: &Statement| {
         it.ddl_code != DdlCode::Any
             || it.written.iter().all(|name| !schema_cache.named(Class::Relation, None, &name.name).is_empty())

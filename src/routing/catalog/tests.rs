@@ -190,7 +190,7 @@ fn thousand_databases_stay_within_the_memory() {
 }
 
 #[test]
-fn model_that_is_replaced_during_a_read_is_read_again() {
+fn schema_cache_that_is_replaced_during_a_read_is_read_again() {
     let segment = segment(1, 1000);
     Sketch::default().tables("old").install(segment, "d", 0);
     let (is_old, _) = read_schema_cache(&segment, "d", |schema_cache| {
@@ -204,7 +204,7 @@ fn model_that_is_replaced_during_a_read_is_read_again() {
 }
 
 #[test]
-fn ddl_drops_only_the_plans_that_it_changes() {
+fn ddl_drops_only_the_routes_that_it_changes() {
     let segment = segment(1, 1000);
     let mut route_cache = RouteCache::default();
     let query = parse_query("TABLE t");
@@ -222,7 +222,7 @@ fn ddl_drops_only_the_plans_that_it_changes() {
 }
 
 #[test]
-fn model_ages_from_current_to_outdated() {
+fn schema_cache_ages_from_current_to_outdated() {
     let row = SchemaCacheRow {
         version: 1,
         checked_at: SECOND,

@@ -34,7 +34,7 @@ struct Path {
     schemas: Option<Vec<String>>,
 }
 
-/// The way from the statement to an object.
+/// The chain of references from the statement to an object.
 #[derive(Clone, Default)]
 struct Origin {
     path: Rc<Path>,
@@ -367,8 +367,8 @@ impl<'a> Walk<'a> {
 
     /// Returns [`Effects::is_bounded_by_keys`]. Without an order, the proof that no rows tie shows that there is at most one row.
     ///
-    /// The result does not depend on [`NameMask::KEYS`], or each DROP INDEX would make all reads by key wait for a new model.
-    /// An outdated result cannot change an answer.
+    /// The result does not depend on [`NameMask::KEYS`], or each DROP INDEX would make all reads by key wait for a new
+    /// schema cache. An outdated result cannot change an answer.
     fn is_bounded_by_keys(&mut self, query: &ParsedQuery, path: &Path) -> bool {
         let Some(statement) = query.single().filter(|it| it.kind == Kind::Select) else { return false };
         // The scans of views, policies and functions are not in the text, so nothing is known about their conditions.
@@ -767,7 +767,7 @@ impl<'a> Walk<'a> {
 
 /// Adds the settings that matter for code that may call any function, and change settings.
 fn add_any_function(effects: &mut Effects, summary: Option<Summary>) {
-    // A statement that depends on no name does not wait for a current model.
+    // A statement that depends on no name does not wait for a current schema cache.
     let is_current = effects.depends_on.intersects(NameMask::OTHER_OBJECTS);
     let (built_in, has_time_literals) = match summary {
         Some(summary) if is_current => (summary.built_in_settings, summary.has_time_literals),

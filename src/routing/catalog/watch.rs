@@ -19,7 +19,7 @@ use auth::pgclient::client::Row;
 pub(super) struct Watch {
     /// The relations for which it is prepared.
     pub(super) relations: Option<Vec<Oid>>,
-    /// Its last result, unless the model has changed since.
+    /// Its last result, unless the schema cache has changed since.
     last: Option<Observation>,
 }
 
@@ -68,7 +68,7 @@ impl Watch {
         is_unchanged
     }
 
-    /// Forgets the last result. After a change of the model, the same result could mean that this change was undone.
+    /// Forgets the last result. After a change of the schema cache, the same result could mean that this change was undone.
     pub(super) fn forget(&mut self) {
         self.last = None;
     }

@@ -66,8 +66,8 @@ impl RoutingInput<'_> {
     }
 }
 
-/// True for a table or a view. Row security is no obstacle: the sessions of a batch have the same role and settings, and the
-/// effects include the tables and functions of policies.
+/// True for a table or a view. Row security does not prevent a batch: the sessions of a batch have the same role and
+/// settings, and the effects include the tables and functions of policies.
 fn is_plain(relation: &UsedRelation) -> bool {
     matches!(relation.kind, RelationKind::Table | RelationKind::View)
 }

@@ -62,11 +62,11 @@ pub struct RouteConfig {
     pub copies_on_primary: bool,
     /// A pinned session reads on its connection, which the server could otherwise end for being idle.
     pub pins_reads: bool,
-    /// The catalog is asked which session state functions, triggers and views leave.
+    /// The schema cache is consulted for the session state that functions, triggers and views leave.
     pub follows_state: bool,
     /// Sessions with another name for the database may need the numbers of the commits.
     pub has_commit_readers: bool,
-    /// Keeps the cached plans of these rules apart from those of other rules.
+    /// Keeps the cached routes of these rules apart from those of other rules.
     pub scope: RoutingScope,
 }
 
@@ -182,7 +182,7 @@ impl From<&Config> for RouteConfig {
 }
 
 impl RouteConfig {
-    /// True if routing asks the catalog whether the functions of a read write.
+    /// True if routing looks up in the schema cache whether the functions of a read write.
     pub fn knows_writes(&self) -> bool {
         self.load_balance && !self.quirks && self.functions.is_empty()
     }

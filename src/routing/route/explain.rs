@@ -24,7 +24,7 @@ pub struct Explanation {
 /// Explains where the statements of `text` go.
 ///
 /// # Errors
-/// The server must answer this question first.
+/// This internal query must run first.
 pub fn explain(
     query: &ParsedQuery,
     text: &[u8],

@@ -46,7 +46,7 @@ impl<'a> RoutingInput<'a> {
         self.session
     }
 
-    /// Returns the commits of all sessions. A cached plan asks again.
+    /// Returns the commits of all sessions. With a cached route, they are looked up again for each execution.
     pub(super) fn commits(&self) -> &dyn super::RecentWrites {
         self.session.recent_writes
     }

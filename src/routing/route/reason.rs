@@ -172,7 +172,7 @@ pub enum Reason {
     /// A rule for statements demands the primary or a standby.
     #[strum(to_string = "a rule of an operator chooses the node")]
     OperatorRoute,
-    /// The model of the catalog is missing or outdated, or the transaction has changed the objects of the statement.
+    /// The schema cache is missing or outdated, or the transaction has changed the objects of the statement.
     #[strum(to_string = "its tables and functions are not known now, so treated as a write")]
     NoFacts,
     /// The application asks for the primary.

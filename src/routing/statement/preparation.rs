@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn new_plan_takes_the_measurement_of_others_unless_it_is_faster() {
+    fn new_entry_takes_the_time_of_others_unless_it_is_faster() {
         for (count, seconds, expected) in [(5, 0.001, 0.0), (6, 0.001, 0.001), (6, 0.05, 0.002)] {
             let mut preparation = Preparation::default();
             let time = Duration::from_millis(2);

@@ -30,7 +30,7 @@ impl Config {
         self.memory_for_workers() / 2
     }
 
-    /// Returns the bytes for the models of all catalogs.
+    /// Returns the bytes for the schema caches of all databases.
     pub fn memory_for_schema_caches(&self) -> u64 {
         self.total_memory() / 8
     }

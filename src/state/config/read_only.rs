@@ -5,7 +5,7 @@ use super::{ClusteringMode, Config, ConfigError, DisableLoadBalanceOnWrite, Read
 use base::types::NodeId;
 
 impl Config {
-    /// Returns the configuration for read-only sessions. They have no commits, and ask the primary for no position.
+    /// Returns the configuration for read-only sessions. They have no commits, and never query the position of the primary.
     pub fn into_read_only(self) -> Config {
         Config {
             read_after_write: ReadAfterWrite::Off,

@@ -790,11 +790,11 @@ parameters! {
         cache_unsafe_memqcache_table_list: Vec<String> = patterns(',').was(&["black_memqcache_table_list"]), Reload,
             "Tables and views whose results are never cached (regular expressions).";
         relcache_expire: Option<Duration> = seconds(0, 0, i64::MAX), Init,
-            "Default of memqcache_expire. The model of the catalog needs no lifetime: it is checked every second.";
+            "Default of memqcache_expire. The schema cache needs no lifetime: it is checked every second.";
         relcache_size: i64 = int(256, 0, INT_MAX), Init,
-            "Has no effect: the model of a database has all its objects.";
+            "Has no effect: the schema cache of a database has all its objects.";
         enable_shared_relcache: bool = switch(true), Init,
-            "Has no effect: all workers share the models of the catalogs.";
+            "Has no effect: all workers share the schema caches.";
         relcache_query_target: RelcacheQueryTarget = words("primary", RelcacheQueryTarget::WORDS), Reload,
             "Has no effect: catalogs are read from the primary, or from a standby while that fails.";
     }

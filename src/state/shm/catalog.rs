@@ -1,4 +1,4 @@
-//! The region of the catalog: epochs that DDL raises, the names that it has changed, and room for the models.
+//! The region of the catalog: epochs that DDL raises, the names that it has changed, and room for the schema caches.
 //!
 //! `catalog` explains how they work together.
 
@@ -90,7 +90,7 @@ pub fn catalog_place(database: &str) -> usize {
 }
 
 region! {
-    /// Any process raises epochs and marks. The catalog process writes the directory and the models.
+    /// Any process raises epochs and marks. The catalog process writes the directory and the schema caches.
     pub struct CatalogRegion(sizes, markers: ChangeMarkers) {
         epochs: Table<Word> = [EPOCHS],
         /// Epoch of the last DDL for the names with each bit.
@@ -120,7 +120,7 @@ impl CatalogRegion {
         self.markers.mark(Change::Catalog(place));
     }
 
-    /// Has the models of all databases checked before their next use.
+    /// Has the schema caches of all databases checked before their next use.
     pub(super) fn invalidate_all(&self) {
         for place in 0..EPOCHS {
             self.raise_epoch(place, NameMask::ALL);
@@ -156,7 +156,7 @@ impl CatalogRegion {
         marks.filter(move |(bit, _)| names.0 >> bit & 1 == 1).map(|(_, mark)| mark)
     }
 
-    /// Returns a row of the directory of models; an empty one if it cannot be read.
+    /// Returns a row of the directory of schema caches; an empty one if it cannot be read.
     pub fn schema_cache_row(&self, index: usize) -> SchemaCacheRow {
         self.directory.with(index, Row::get)
     }
@@ -171,7 +171,7 @@ impl CatalogRegion {
         self.directory.iter().for_each(|entry| entry.set(&SchemaCacheRow::default()));
     }
 
-    /// Returns the words for the models. Only those that were written take memory.
+    /// Returns the words for the schema caches. Only those that were written take memory.
     pub fn schema_cache_words(&self) -> &'static [AtomicU64] {
         self.schema_caches
     }

@@ -24,7 +24,7 @@ pub enum GainTime {
 pub enum Purpose {
     HealthChecks,
     ReplicationChecks,
-    /// Loads and checks of models.
+    /// Loads and checks of schema caches.
     Catalog,
     /// `auth_query`.
     Passwords,

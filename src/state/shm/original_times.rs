@@ -3,7 +3,7 @@
 //! | | |
 //! |---|---|
 //! | Key | fingerprint, in all databases and search paths |
-//! | Source | the first executions of each new plan |
+//! | Source | the first executions of each new route cache entry |
 //! | End | with the program; newer times slowly replace older ones |
 //! | If full | a text displaces the one in its cell, and workers then measure that one themselves |
 //!

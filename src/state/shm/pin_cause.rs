@@ -19,7 +19,7 @@ code! {
         Cursor = 4,
         /// A statement that cannot be prepared on another connection.
         PreparedStatement = 5,
-        /// Code that creates one of the above; the server has not been asked yet.
+        /// Code that creates one of the above; the server has not been queried yet.
         SessionObject = 6,
         /// A setting with a value that only the server knows.
         Setting = 7,

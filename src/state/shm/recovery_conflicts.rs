@@ -12,7 +12,7 @@
 //! A marked read runs on the primary. That changes no result.
 //!
 //! For each node, it also tells whether the replay waits for a lock (`proxy/session/balanced/blocked_read.rs`). That ends
-//! `BLOCKED_MICROS` after the last answer that has shown it, so a node that cannot be asked gets reads again.
+//! `BLOCKED_MICROS` after the last answer that has shown it, so a node that cannot be queried gets reads again.
 
 use std::sync::atomic::Ordering::AcqRel;
 
@@ -31,10 +31,10 @@ const END_BITS: u64 = u32::MAX as u64;
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
-/// Covers the time until the next answer, since a blocked node is asked once a second.
+/// Covers the time until the next answer, since a blocked node is queried once a second.
 const BLOCKED_MICROS: u64 = 2_500_000;
 
-/// Least time between two questions of all workers to a node that is not known to be blocked.
+/// Least time between two queries of all workers to a node that is not known to be blocked.
 const QUERY_INTERVAL_MICROS: u64 = 700_000;
 
 /// What became of a cancelled read.

@@ -17,7 +17,7 @@ record! {
 }
 
 region! {
-    /// Counts by routing rule and by obstacle.
+    /// Counts by routing rule and by the reason why a statement was not batched.
     pub struct RoutingStats(sizes) {
         workers: Table<Counts> = [sizes.workers],
     }
@@ -40,7 +40,7 @@ impl RoutingStats {
         self.workers.with(worker, |it| it.unbatched[reason as usize].add_unlocked(1));
     }
 
-    /// How often each obstacle has kept a statement out of a batch, over all workers.
+    /// How often each reason has kept a statement out of a batch, over all workers.
     pub fn unbatched_counts(&self) -> impl Iterator<Item = (Unbatched, u64)> {
         Unbatched::iter().map(move |reason| {
             let counts = self.workers.iter().map(|it| it.unbatched[reason as usize].get());

@@ -12,11 +12,11 @@ use super::statement_stats::LATENCY_CLASSES;
 const WAITING_STATEMENT: usize = 200;
 
 row! {
-    /// Place and age of the model of one database. Times are microseconds of CLOCK_MONOTONIC.
+    /// Place and age of the schema cache of one database. Times are microseconds of CLOCK_MONOTONIC.
     pub struct SchemaCacheRow {
         /// Hash of the name of the database.
         pub database: u64,
-        /// Differs between any two models; 0: there is none.
+        /// Differs between any two schema caches; 0: there is none.
         pub version: u64,
         /// Hash of its definitions.
         pub digest: u64,
@@ -35,9 +35,9 @@ row! {
         pub failed_at: u64,
         /// Until then, more DDL is likely to follow.
         pub burst_until: u64,
-        /// The model may lack DDL that the primary has.
+        /// The schema cache may lack DDL that the primary has.
         pub is_from_standby: bool,
-        /// Only read-only endpoints have used the database, so the primary was not asked.
+        /// Only read-only endpoints have used the database, so the primary was not queried.
         pub is_for_standbys: bool,
     }
 }

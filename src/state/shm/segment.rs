@@ -44,9 +44,9 @@ pub struct Sizes {
     pub pools_per_worker: usize,
     /// Backend nodes.
     pub nodes: usize,
-    /// Databases with a model of their catalog.
+    /// Databases with a schema cache.
     pub catalog_entries: usize,
-    /// Words for these models.
+    /// Words for these schema caches.
     pub catalog_words: usize,
     /// Slots for write times of tables; tables with the same hash share a slot.
     pub tables: usize,

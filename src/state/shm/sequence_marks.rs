@@ -10,7 +10,7 @@ const WORDS: usize = 8192;
 /// Cells of two bits in a word.
 const CELLS: u64 = 32;
 
-/// How clients have asked after a text. Each kind needs all that the earlier ones need.
+/// Which calls clients have made after a text. Each kind needs all that the earlier ones need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SequenceMark {
     #[default]

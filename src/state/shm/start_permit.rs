@@ -26,7 +26,7 @@ impl StartPermit {
         Duration::from_micros(if self == Self::PROMOTING { 0 } else { self.0.saturating_sub(now) })
     }
 
-    /// Returns true if the primary may start. A repeated question does not extend the time.
+    /// Returns true if the primary may start. A repeated request does not extend the time.
     pub fn grant(&mut self, now: u64) -> bool {
         if self.0 == 0 || now >= self.0.saturating_add(PAUSE_MICROS) {
             self.0 = now + PERMIT_MICROS;

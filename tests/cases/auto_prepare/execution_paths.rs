@@ -87,7 +87,7 @@ fn described_read_has_the_parameter_types_of_a_direct_migration() {
             client.bind("", "", &["7"]).execute("", 0).sync();
         }));
     };
-    // The attempt has no transaction, begins one, or has a savepoint.
+    // The speculative execution has no transaction, begins one, or has a savepoint.
     for (new_type, start) in
         [("int8", vec![]), ("int2", vec!["BEGIN"]), ("int4", vec!["BEGIN", "SELECT now()"])]
     {
@@ -101,7 +101,7 @@ fn described_read_has_the_parameter_types_of_a_direct_migration() {
     }
 }
 
-/// The failed attempt releases the lock of the first Parse, for which the migration waits.
+/// The failed speculative execution releases the lock of the first Parse, for which the migration waits.
 #[test]
 fn original_after_a_migration_returns_no_other_types() {
     let mut pair = Pair::forced();
@@ -119,7 +119,7 @@ fn original_after_a_migration_returns_no_other_types() {
 }
 
 #[test]
-fn pipeline_of_reads_is_prepared_and_others_name_the_obstacle() {
+fn pipeline_of_reads_is_prepared_and_others_name_the_reason() {
     let mut pair = Pair::forced();
     let reads = |client: &mut Client| {
         for number in 0..1000 {
@@ -142,7 +142,7 @@ fn pipeline_of_reads_is_prepared_and_others_name_the_obstacle() {
     assert!(reasons.iter().any(|reason| reason.starts_with("pipeline")), "{reasons:?}");
 }
 
-/// Each sequence is a sync group with up to three Flush messages. Its writes must survive a failed attempt.
+/// Each sequence is a sync group with up to three Flush messages. Its writes must survive a failed speculative execution.
 #[test]
 fn prepared_sequences_get_direct_answers_in_pipelines() {
     const STATEMENTS: [(&str, &str); 9] = [
@@ -266,7 +266,7 @@ fn reads_of_a_listening_session_are_prepared() {
     assert_eq!(pair.count_prepared(|pair| pair.compare(read)), 8);
     pair.run("BEGIN");
     shared().on_primary(&pair.crowd.target.database, "SELECT pg_notify('news', '') IS NULL");
-    // The Sync of an attempt must not deliver the notification within the transaction.
+    // The Sync of a speculative execution must not deliver the notification within the transaction.
     assert_eq!(pair.count_prepared(|pair| pair.compare(read)), 8);
     pair.crowd.clients[0].simple("COMMIT").send().read_until('A');
 }

@@ -337,7 +337,7 @@ mod long {
     fn racing_cancel_requests_abort_no_transaction() {
         let mut pair = Pair::forced();
         let client = &mut pair.crowd.clients[0];
-        // With this limit, an attempt is cancelled after 100 to 200 ms.
+        // With this limit, a speculative execution is cancelled after 100 to 200 ms.
         client.run(&["SET statement_timeout = 800; SET jit = off; SET max_parallel_workers_per_gather = 0"]);
         let (mut rows, mut committed, mut cancels) = (200, 0, 0);
         for round in 0..200 {

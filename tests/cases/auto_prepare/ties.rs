@@ -32,7 +32,7 @@ fn one_row_or_a_rule_keeps_the_plan_of_a_named_read() {
         ("LIMIT 1 OFFSET 0", &["0"][..], 0),
         ("LIMIT 1 OFFSET $2", &["0", "0"][..], 0),
     ] {
-        // The first model after the DDL renews the kept statements.
+        // The first schema cache after the DDL renews the kept statements.
         wait::until_equal(expected, || count_shared(&mut pair, &format!("{READ} {limit}"), values, 12));
     }
 
@@ -51,9 +51,9 @@ fn rule_lets_reads_with_ties_be_prepared() {
     for (limit, reason) in [("LIMIT 5", "limit"), ("LIMIT 5 OFFSET 5", "ties")] {
         let read = format!("SELECT n FROM t WHERE n > 1 ORDER BY v {limit}");
         pair.compare(&read);
-        assert_eq!(pair.obstacle(&read), reason);
+        assert_eq!(pair.unprepared_reason(&read), reason);
         pair.crowd.holder.query(&format!("PGPOOL RULE 'r' STATEMENT '{read}' ALLOW_TIES")).succeeded();
-        wait::until_equal(String::new(), || pair.obstacle(&read));
+        wait::until_equal(String::new(), || pair.unprepared_reason(&read));
         assert_eq!(pair.count_prepared(|pair| pair.compare(&read)), 8);
     }
 }

@@ -126,14 +126,14 @@ fn text_that_begins_with_rollback_to_gets_no_foreign_value() {
 }
 
 #[test]
-fn question_works_in_all_workers_once_a_client_has_asked() {
+fn call_works_in_all_workers_once_a_client_has_made_it() {
     for batches in ["off", "on"] {
         let fixture =
             start(SCHEMA, |conf| one_connection(conf).with_8_workers().set("debug_batches", batches));
         let mut all = fixture.balancer.clients_of_workers(3, |_| fixture.client());
         let run_unasked = |all: &mut [Client]| (0..30).for_each(|n| _ = insert(&mut all[n % 3], "a"));
         run_unasked(&mut all);
-        // Only this question may fail.
+        // Only this call may fail.
         let id = insert(&mut all[0], "a");
         let first = all[0].query("SELECT lastval()");
         assert!(first.value() == Some(id) || first.error_code() == "55000");

@@ -1,4 +1,4 @@
-//! The model and the statements on shared connections follow DDL.
+//! The schema cache and the statements on shared connections follow DDL.
 
 use std::time::{Duration, Instant};
 

@@ -51,7 +51,7 @@ fn union_of_300_tables_needs_few_catalog_queries() {
 }
 
 #[test]
-fn first_model_takes_three_round_trips() {
+fn first_schema_cache_takes_three_round_trips() {
     let application = Application::start(shared(), "", one_connection);
     let log = &shared().primary().log;
     let since = log.position();
@@ -157,7 +157,7 @@ fn code_of_temporary_objects_is_not_read() {
 }
 
 #[test]
-fn model_is_loaded_while_the_pool_is_full() {
+fn schema_cache_is_loaded_while_the_pool_is_full() {
     let application = Application::start(shared(), "", |conf| {
         conf.with_fixed_read_node().set("num_init_children", "1").set("default_pool_size", "1")
     });
@@ -168,7 +168,7 @@ fn model_is_loaded_while_the_pool_is_full() {
 }
 
 #[test]
-fn model_is_loaded_if_the_check_user_cannot_connect() {
+fn schema_cache_is_loaded_if_the_check_user_cannot_connect() {
     let more =
         "REVOKE CONNECT ON DATABASE :database FROM PUBLIC; GRANT CONNECT ON DATABASE :database TO alice;
         GRANT CREATE ON SCHEMA public TO alice";
@@ -195,7 +195,7 @@ fn loaded_database_can_be_copied_and_dropped() {
 }
 
 #[test]
-fn model_is_loaded_if_the_roles_are_hidden() {
+fn schema_cache_is_loaded_if_the_roles_are_hidden() {
     let more = "REVOKE SELECT ON pg_roles, pg_auth_members, pg_database FROM PUBLIC";
     let application = Application::start(shared(), more, |conf| conf.set("sr_check_user", "'bob'"));
     let mut client = application.client_as("alice");

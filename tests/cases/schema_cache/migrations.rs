@@ -37,7 +37,7 @@ fn assert_rarely_sent(word: &str, since: LogPosition, database: &str, client: &m
     let (before, started) = (count_with(word, &log.statements(since, database)), Instant::now());
     (0..10).for_each(|_| client.run(steps));
     let count = (count_with(word, &log.statements(since, database)) - before) as u64;
-    // A model is checked each second, and again if that check has met a commit.
+    // A schema cache is checked each second, and again if that check has met a commit.
     let limit = 4 + 2 * started.elapsed().as_secs();
     assert!(count <= limit, "{count} queries with {word}, more than {limit}");
 }
@@ -47,7 +47,7 @@ pub(super) fn left_state(client: &mut Client, sql: &str) -> String {
 }
 
 #[test]
-fn plain_ddl_without_a_model_needs_no_query_for_state() {
+fn plain_ddl_without_a_schema_cache_needs_no_query_for_state() {
     let since = shared().primary().log.position();
     let (database, _balancer, mut client) = start("SELECT");
     let steps = [
@@ -192,7 +192,7 @@ fn partial_check_finds_all_code_of_a_changed_table() {
         ]);
         wait::until_true("the model", || left_state(&mut client, sql).is_empty());
         client.run(&[ddl]);
-        // Without a model in time, the state is unknown.
+        // Without a schema cache in time, the state is unknown.
         assert_ne!(left_state(&mut client, sql), "", "{ddl}");
     }
     shared().on_primary(&database, "CREATE DOMAIN newer AS int CHECK (seeds())");

@@ -13,7 +13,7 @@ fn start(more: &str) -> Application<'static> {
         "{} GRANT USAGE ON SCHEMA live, bob TO PUBLIC; CREATE TABLE probe (n bigint); {more}",
         schemas.concat()
     );
-    // With one worker, all sessions use the same cached plans.
+    // With one worker, all sessions use the same cached routes.
     let application = Application::start(shared(), &sql, |conf| {
         Conf::with_fixed_read_node(conf).set("num_init_children", "1")
     });
@@ -26,7 +26,7 @@ fn start(more: &str) -> Application<'static> {
 fn expect(application: &Application, mut client: Client, steps: &[(&str, usize)]) {
     for (sql, node) in steps {
         client.run(&[sql]);
-        // The second read may use a cached plan.
+        // The second read may use a cached route.
         let nodes = [(); 2].map(|()| application.node_of(&mut client, "probe"));
         assert_eq!(nodes, [*node; 2], "after {sql:?}");
     }

@@ -1,4 +1,4 @@
-//! pgbalancer asks a server only for what it does not know, and counts each question.
+//! pgbalancer queries a server only for what it does not know, and counts each query.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ fn start_with_pooled_checks(settings: &[&str]) -> (String, Balancer, Client) {
 }
 
 #[test]
-fn pooled_connection_confirms_a_model_and_finds_other_ddl() {
+fn pooled_connection_confirms_the_cache_and_finds_other_ddl() {
     let (database, _balancer, mut client) = start_with_pooled_checks(&[
         "CREATE TABLE public.pg_attrdef ()",
         "SET search_path = public, pg_catalog",
@@ -132,7 +132,7 @@ fn large_catalog_is_compared_although_no_counter_moves() {
 #[test]
 fn rows_of_a_catalog_are_freed_at_the_memory_limit() {
     let database = shared().database("model_memory");
-    // A name takes far more memory in the rows than in the model.
+    // A name takes far more memory in the rows than in the schema cache.
     let calls: String = (0..500).map(|number| format!("PERFORM g{number}();")).collect();
     let functions: String = (0..250)
         .map(|number| {
@@ -253,7 +253,7 @@ fn reset_of_asyncpg_causes_no_query_and_keeps_reads_on_the_standby() {
         let fixture =
             Fixture::new("pool_reset", |conf| conf.weights([0, 1, 0]).set("read_after_write", mode));
         let mut client = fixture.client();
-        // The first rounds wait for the model and for the position of the standby.
+        // The first rounds wait for the schema cache and for the position of the standby.
         wait::until_true("five rounds with only the resets on the primary", || {
             let log = &fixture.cluster.primary().log;
             let since = log.position();

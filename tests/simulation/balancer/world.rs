@@ -176,7 +176,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Starts a statement or session, and plans the next arrival.
+    /// Starts a statement or session, and schedules the next arrival.
     fn arrive(&mut self) {
         if self.now >= self.scenario.until {
             return;

@@ -166,8 +166,8 @@ impl Client {
     /// Returns the messages of the next step.
     pub(super) fn next(&mut self, now: Micros, ledger: &mut WriteHistory) -> Vec<u8> {
         self.steps = self.steps.saturating_sub(1);
-        let plan = self.script.next(&self.model, ledger);
-        self.begin(plan, now)
+        let action = self.script.next(&self.model, ledger);
+        self.begin(action, now)
     }
 
     /// Returns the messages for a single statement.
@@ -177,8 +177,8 @@ impl Client {
         now: Micros,
         ledger: &mut WriteHistory,
     ) -> Vec<u8> {
-        let plan = self.script.single_statement(statement, ledger);
-        self.begin(plan, now)
+        let action = self.script.single_statement(statement, ledger);
+        self.begin(action, now)
     }
 
     /// Returns the messages that write a new row.
@@ -187,8 +187,8 @@ impl Client {
         self.send_statement(Statement::Insert(vec![id]), now, ledger)
     }
 
-    fn begin(&mut self, plan: script::Plan, now: Micros) -> Vec<u8> {
-        let sent: Vec<&check::Sent> = plan.outstanding.iter().flat_map(OutstandingRequest::sent).collect();
+    fn begin(&mut self, action: script::Action, now: Micros) -> Vec<u8> {
+        let sent: Vec<&check::Sent> = action.outstanding.iter().flat_map(OutstandingRequest::sent).collect();
         self.last_request = LastRequest {
             at: now,
             reads: self.is_idle()
@@ -198,18 +198,18 @@ impl Client {
             failed: false,
         };
         self.may_be_pinned |= sent.iter().any(|sent| sent.effective_statement.pins_session());
-        self.checker.outstanding.extend(plan.outstanding);
-        self.copy = plan.copy;
-        self.is_leaving = plan.terminates;
+        self.checker.outstanding.extend(action.outstanding);
+        self.copy = action.copy;
+        self.is_leaving = action.terminates;
         let ends = |request: &&OutstandingRequest| {
             matches!(request, OutstandingRequest::Sync | OutstandingRequest::Query(_))
         };
         self.is_pipelined = self.checker.outstanding.iter().filter(ends).count() > 1;
-        self.expects_end |= plan.terminates;
+        self.expects_end |= action.terminates;
         self.waits_since = Some(now);
         self.model.requested_at = now;
         self.model.may_be_cancelled = false;
-        plan.bytes
+        action.bytes
     }
 
     /// Handles received bytes. Returns an error if PostgreSQL would not have sent them.

@@ -23,7 +23,7 @@ pub(super) struct CopyData {
 
 /// Messages sent without waiting, and the answers that they require.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub(super) struct Action {
     pub(super) bytes: Vec<u8>,
     pub(super) outstanding: Vec<OutstandingRequest>,
     pub(super) copy: Option<CopyData>,
@@ -120,7 +120,7 @@ impl Script {
     }
 
     /// Returns the next step.
-    pub(super) fn next(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Plan {
+    pub(super) fn next(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
         match model.status() {
             TxStatus::Idle if self.reads_in_transactions && self.dice.chance(30) => {
                 self.single_statement(Statement::Begin, ledger)
@@ -142,7 +142,7 @@ impl Script {
         }
     }
 
-    fn outside_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Plan {
+    fn outside_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
         if self.features.has_cache && self.dice.chance(35) {
             return self.single_statement(Statement::SelectById(ledger.popular()), ledger);
         }
@@ -193,7 +193,7 @@ impl Script {
             97 if !self.pins_session && self.features.endpoint(self.writer.client) != Endpoint::Alias => {
                 self.single_statement(Statement::DiscardAll, ledger)
             }
-            98 => Plan { bytes: b"X\0\0\0\x04".to_vec(), terminates: true, ..Plan::default() },
+            98 => Action { bytes: b"X\0\0\0\x04".to_vec(), terminates: true, ..Action::default() },
             _ => {
                 let read = self.read(model, ledger);
                 self.single_statement(read, ledger)
@@ -202,7 +202,7 @@ impl Script {
     }
 
     /// Returns a step of a transaction that only reads.
-    fn inside_reading_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Plan {
+    fn inside_reading_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
         let by_id = ledger.some(&mut self.dice).filter(|_| self.mostly_reads).map(Statement::SelectById);
         let read = by_id.unwrap_or_else(|| self.read_to_prepare(model, ledger));
         let named = self.prepared.iter().find(|(_, inner)| inner.is_read()).cloned();
@@ -215,7 +215,7 @@ impl Script {
         }
     }
 
-    fn inside_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Plan {
+    fn inside_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
         let statement = match self.dice.below(100) {
             0..=26 => self.read_rows(model, ledger),
             27..=50 => self.write(ledger),
@@ -298,7 +298,7 @@ impl Script {
     }
 
     /// Sends one statement, by the simple or the extended protocol.
-    pub(super) fn single_statement(&mut self, statement: Statement, ledger: &mut WriteHistory) -> Plan {
+    pub(super) fn single_statement(&mut self, statement: Statement, ledger: &mut WriteHistory) -> Action {
         if self.dice.chance(35) {
             return self.batches(&[vec![statement]], ledger);
         }
@@ -306,12 +306,12 @@ impl Script {
     }
 
     /// Sends these statements as one simple query.
-    fn simple_query(&mut self, statements: &[Statement]) -> Plan {
+    fn simple_query(&mut self, statements: &[Statement]) -> Action {
         let text: Vec<String> = statements.iter().map(ToString::to_string).collect();
         let mut bytes = Vec::new();
         frontend::put_query(&mut bytes, text.join("; ").as_bytes());
         let sent: VecDeque<Sent> = statements.iter().map(|statement| self.sent(statement)).collect();
-        Plan { bytes, outstanding: vec![OutstandingRequest::Query(sent)], ..Plan::default() }
+        Action { bytes, outstanding: vec![OutstandingRequest::Query(sent)], ..Action::default() }
     }
 
     fn sent(&self, statement: &Statement) -> Sent {
@@ -329,7 +329,7 @@ impl Script {
     }
 
     /// Sends several statements in one simple query.
-    fn multi_statement_query(&mut self, ledger: &mut WriteHistory) -> Plan {
+    fn multi_statement_query(&mut self, ledger: &mut WriteHistory) -> Action {
         let mut insert = |script: &mut Script| Statement::Insert(script.ids(1, ledger));
         let (first, second) = (insert(self), insert(self));
         let strings = [
@@ -345,51 +345,58 @@ impl Script {
     }
 
     /// Sends batches of the extended protocol without waiting for the answers.
-    fn batches(&mut self, batches: &[Vec<Statement>], ledger: &mut WriteHistory) -> Plan {
-        let mut plan = Plan::default();
+    fn batches(&mut self, batches: &[Vec<Statement>], ledger: &mut WriteHistory) -> Action {
+        let mut action = Action::default();
         for batch in batches {
             for statement in batch {
-                self.put_statement(&mut plan, statement, ledger);
+                self.put_statement(&mut action, statement, ledger);
             }
-            frontend::put_sync(&mut plan.bytes);
-            plan.outstanding.push(OutstandingRequest::Sync);
+            frontend::put_sync(&mut action.bytes);
+            action.outstanding.push(OutstandingRequest::Sync);
         }
-        plan
+        action
     }
 
-    fn put_statement(&mut self, plan: &mut Plan, statement: &Statement, ledger: &mut WriteHistory) {
+    fn put_statement(&mut self, action: &mut Action, statement: &Statement, ledger: &mut WriteHistory) {
         let parameter = match statement {
             Statement::InsertParameter => Some(ledger.add_row(self.writer)),
             _ => None,
         };
-        frontend::put_parse(&mut plan.bytes, b"", statement.to_string().as_bytes(), &[]);
-        plan.outstanding
+        frontend::put_parse(&mut action.bytes, b"", statement.to_string().as_bytes(), &[]);
+        action
+            .outstanding
             .push(OutstandingRequest::Parse { name: String::new(), statement: statement.clone() });
-        self.put_execution(plan, "", statement, parameter);
+        self.put_execution(action, "", statement, parameter);
     }
 
-    fn put_execution(&mut self, plan: &mut Plan, name: &str, statement: &Statement, parameter: Option<Id>) {
+    fn put_execution(
+        &mut self,
+        action: &mut Action,
+        name: &str,
+        statement: &Statement,
+        parameter: Option<Id>,
+    ) {
         let plain = !matches!(statement, Statement::Execute { .. } | Statement::CopyOut | Statement::CopyIn);
         let mut sent = self.sent(statement);
         if let Some(id) = parameter {
             sent.ids.push(id);
         }
         if plain && !name.is_empty() && self.dice.chance(20) {
-            frontend::put_describe(&mut plan.bytes, b'S', name.as_bytes());
-            plan.outstanding.push(OutstandingRequest::DescribeStatement { rows: statement.has_rows() });
+            frontend::put_describe(&mut action.bytes, b'S', name.as_bytes());
+            action.outstanding.push(OutstandingRequest::DescribeStatement { rows: statement.has_rows() });
         }
-        put_bind(&mut plan.bytes, name, parameter);
-        plan.outstanding.push(OutstandingRequest::Bind);
+        put_bind(&mut action.bytes, name, parameter);
+        action.outstanding.push(OutstandingRequest::Bind);
         if plain && self.dice.chance(50) {
-            frontend::put_describe(&mut plan.bytes, b'P', b"");
-            plan.outstanding.push(OutstandingRequest::DescribePortal { rows: statement.has_rows() });
+            frontend::put_describe(&mut action.bytes, b'P', b"");
+            action.outstanding.push(OutstandingRequest::DescribePortal { rows: statement.has_rows() });
         }
-        frontend::put_execute(&mut plan.bytes, b"");
-        plan.outstanding.push(OutstandingRequest::Execute(sent));
+        frontend::put_execute(&mut action.bytes, b"");
+        action.outstanding.push(OutstandingRequest::Execute(sent));
     }
 
     /// Sends two to four batches without waiting for the answers.
-    fn pipeline(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Plan {
+    fn pipeline(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
         let count = self.dice.between(2, 4);
         let mut batches = Vec::new();
         for _ in 0..count {
@@ -409,7 +416,7 @@ impl Script {
     }
 
     /// Creates, executes or closes a named prepared statement.
-    fn named_statement_step(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Plan {
+    fn named_statement_step(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
         let known = !self.prepared.is_empty() && self.dice.chance(75);
         if !known {
             let name = self.name('p');
@@ -421,12 +428,12 @@ impl Script {
             if self.dice.chance(40) {
                 return self.single_statement(Statement::Prepare { name, inner: Box::new(inner) }, ledger);
             }
-            let mut plan = Plan::default();
-            frontend::put_parse(&mut plan.bytes, name.as_bytes(), inner.to_string().as_bytes(), &[]);
-            plan.outstanding.push(OutstandingRequest::Parse { name, statement: inner });
-            frontend::put_sync(&mut plan.bytes);
-            plan.outstanding.push(OutstandingRequest::Sync);
-            return plan;
+            let mut action = Action::default();
+            frontend::put_parse(&mut action.bytes, name.as_bytes(), inner.to_string().as_bytes(), &[]);
+            action.outstanding.push(OutstandingRequest::Parse { name, statement: inner });
+            frontend::put_sync(&mut action.bytes);
+            action.outstanding.push(OutstandingRequest::Sync);
+            return action;
         }
         let (name, inner) = self.dice.pick(&self.prepared).clone();
         let id = (inner == Statement::InsertParameter).then(|| ledger.add_row(self.writer));
@@ -434,23 +441,23 @@ impl Script {
             0..=3 => self.single_statement(Statement::Execute { name, id }, ledger),
             4 => self.single_statement(Statement::Deallocate(name), ledger),
             5 => {
-                let mut plan = Plan::default();
-                frontend::put_close(&mut plan.bytes, b'S', name.as_bytes());
-                plan.outstanding.push(OutstandingRequest::Close { name });
-                frontend::put_sync(&mut plan.bytes);
-                plan.outstanding.push(OutstandingRequest::Sync);
-                plan
+                let mut action = Action::default();
+                frontend::put_close(&mut action.bytes, b'S', name.as_bytes());
+                action.outstanding.push(OutstandingRequest::Close { name });
+                frontend::put_sync(&mut action.bytes);
+                action.outstanding.push(OutstandingRequest::Sync);
+                action
             }
             _ => self.execute_named(&name, &inner, id),
         }
     }
 
-    fn execute_named(&mut self, name: &str, statement: &Statement, parameter: Option<Id>) -> Plan {
-        let mut plan = Plan::default();
-        self.put_execution(&mut plan, name, statement, parameter);
-        frontend::put_sync(&mut plan.bytes);
-        plan.outstanding.push(OutstandingRequest::Sync);
-        plan
+    fn execute_named(&mut self, name: &str, statement: &Statement, parameter: Option<Id>) -> Action {
+        let mut action = Action::default();
+        self.put_execution(&mut action, name, statement, parameter);
+        frontend::put_sync(&mut action.bytes);
+        action.outstanding.push(OutstandingRequest::Sync);
+        action
     }
 
     fn read_to_prepare(&mut self, model: &SessionModel, ledger: &WriteHistory) -> Statement {
@@ -461,7 +468,7 @@ impl Script {
     }
 
     /// Runs COPY FROM STDIN; the data is sent when the server asks for it.
-    fn copy_in(&mut self, ledger: &mut WriteHistory) -> Plan {
+    fn copy_in(&mut self, ledger: &mut WriteHistory) -> Action {
         let count = self.dice.between(1, 3);
         let ids = self.ids(count, ledger);
         let mut copy = CopyData::default();
@@ -479,30 +486,30 @@ impl Script {
             false => frontend::put_copy_fail(&mut copy.data, "no"),
         }
         let sent = Sent { statement: Statement::CopyIn, effective_statement: Statement::CopyIn, ids };
-        let mut plan = Plan::default();
+        let mut action = Action::default();
         if self.dice.chance(50) {
-            frontend::put_query(&mut plan.bytes, Statement::CopyIn.to_string().as_bytes());
-            plan.outstanding.push(OutstandingRequest::Query([sent].into()));
+            frontend::put_query(&mut action.bytes, Statement::CopyIn.to_string().as_bytes());
+            action.outstanding.push(OutstandingRequest::Query([sent].into()));
         } else {
-            frontend::put_parse(&mut plan.bytes, b"", Statement::CopyIn.to_string().as_bytes(), &[]);
-            put_bind(&mut plan.bytes, "", None);
-            frontend::put_execute(&mut plan.bytes, b"");
+            frontend::put_parse(&mut action.bytes, b"", Statement::CopyIn.to_string().as_bytes(), &[]);
+            put_bind(&mut action.bytes, "", None);
+            frontend::put_execute(&mut action.bytes, b"");
             // Without Sync or Flush, the server would not send an error.
-            frontend::put_flush(&mut plan.bytes);
+            frontend::put_flush(&mut action.bytes);
             frontend::put_sync(&mut copy.tail);
-            plan.outstanding = vec![
+            action.outstanding = vec![
                 OutstandingRequest::Parse { name: String::new(), statement: Statement::CopyIn },
                 OutstandingRequest::Bind,
                 OutstandingRequest::Execute(sent),
                 OutstandingRequest::Sync,
             ];
         }
-        plan.copy = Some(copy);
-        plan
+        action.copy = Some(copy);
+        action
     }
 
     /// Creates or uses an object that pins the session to its server connection.
-    fn pinning_statement(&mut self, ledger: &mut WriteHistory) -> Plan {
+    fn pinning_statement(&mut self, ledger: &mut WriteHistory) -> Action {
         let statement = match self.dice.below(4) {
             0 => match self.temp.clone() {
                 Some(name) if self.dice.chance(50) => Statement::InsertTemp(name),

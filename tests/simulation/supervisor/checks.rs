@@ -106,7 +106,7 @@ impl Checks {
 
 impl World {
     /// Handles a planned step of the replication check.
-    pub(in crate::simulation) fn run_planned_check(&mut self, turn: u64) {
+    pub(in crate::simulation) fn run_scheduled_check(&mut self, turn: u64) {
         if turn == self.supervisor.checks.step_number {
             self.run_check_step();
         }
@@ -135,10 +135,10 @@ impl World {
         let checks = &self.supervisor.checks;
         let due = checks.round.as_ref().map_or_else(|| checks.next(held, now), Round::deadline);
         let sleep = (due.saturating_duration_since(now).as_micros() as Micros).clamp(1, POLL_INTERVAL);
-        self.plan_check(sleep);
+        self.schedule_check(sleep);
     }
 
-    pub(in crate::simulation) fn plan_check(&mut self, sleep: Micros) {
+    pub(in crate::simulation) fn schedule_check(&mut self, sleep: Micros) {
         self.supervisor.checks.step_number += 1;
         self.network.schedule.after(sleep, Event::ReplicationCheck(self.supervisor.checks.step_number));
     }

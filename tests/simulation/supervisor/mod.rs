@@ -77,7 +77,7 @@ impl World {
             if matches!(task, WorkerTask::CheckNodeRoles) {
                 self.trace.note(self.now(), || "a worker requests a check of the roles".to_owned());
                 self.supervisor.checks.request_round();
-                self.plan_check(MILLISECOND);
+                self.schedule_check(MILLISECOND);
             }
             if let WorkerTask::Wake(worker) = task {
                 self.network.schedule.after(MILLISECOND / 10, Event::Wake(worker));
@@ -115,7 +115,7 @@ impl World {
         }
         self.record_usable_nodes();
         self.check_roles();
-        self.plan_manager();
+        self.schedule_manager();
         reply
     }
 
@@ -161,7 +161,7 @@ impl World {
             Action::End(id) => self.end_script(id),
             Action::CheckNodes => {
                 self.supervisor.checks.request_round();
-                self.plan_check(MILLISECOND);
+                self.schedule_check(MILLISECOND);
             }
             Action::AnswerDeferred(_, reply) => self.on_command_result(&reply),
             Action::AskMembers { .. }
@@ -199,7 +199,7 @@ impl World {
         }
     }
 
-    fn plan_manager(&mut self) {
+    fn schedule_manager(&mut self) {
         let Some(due) = self.supervisor.manager.due() else { return };
         let due = due.as_micros() as Micros;
         if self.supervisor.planned.is_none_or(|planned| planned > due) {
@@ -215,7 +215,7 @@ impl World {
         if self.supervisor.manager.due().is_some_and(|due| due <= now) {
             self.step_manager(Input::Time);
         }
-        self.plan_manager();
+        self.schedule_manager();
     }
 
     /// True if at some time since then no node was usable.

@@ -11,8 +11,8 @@ use super::super::statement::Statement;
 use super::World;
 
 impl World {
-    /// Plans the start and the end of the rules.
-    pub(super) fn plan_rules(&mut self) {
+    /// Schedules the start and the end of the rules.
+    pub(super) fn schedule_rules(&mut self) {
         let Some(rules) = self.scenario.features.rules else { return };
         self.network.schedule.after(rules.from, Event::SetRules(true));
         if rules.until != Micros::MAX {

@@ -58,7 +58,7 @@ pub(super) struct World {
     ledger: WriteHistory,
     base: Instant,
     /// Standbys that have a planned `Event::Stream`.
-    is_stream_planned: Vec<bool>,
+    is_stream_scheduled: Vec<bool>,
     violation: Option<String>,
     /// Times at which server connections may have been lost.
     pub(super) losses: Vec<Micros>,
@@ -114,7 +114,7 @@ impl World {
         World {
             clients,
             workers,
-            is_stream_planned: vec![false; scenario.nodes],
+            is_stream_scheduled: vec![false; scenario.nodes],
             final_steps: vec![0; scenario.clients],
             supervisor: Supervisor::new(&config, dice.split()),
             trace: Trace::new(is_traced),
@@ -169,8 +169,8 @@ impl World {
 
     fn begin(&mut self) {
         self.send_request(Request::Primary { node: Some(0) });
-        self.plan_check(1);
-        self.plan_rules();
+        self.schedule_check(1);
+        self.schedule_rules();
         for node in 0..self.scenario.nodes {
             self.network.schedule.after(1, Event::Health(node));
         }
@@ -273,7 +273,7 @@ impl World {
             Event::ScriptEnds(id, killed) => self.script_ends(id, killed),
             Event::PromoteManually => self.promote_manually(),
             Event::Restart(node) => self.restart(node),
-            Event::ReplicationCheck(turn) => self.run_planned_check(turn),
+            Event::ReplicationCheck(turn) => self.run_scheduled_check(turn),
             Event::CheckReply(node) => self.on_check_reply(node),
             Event::Health(node) => self.check_health(node),
             Event::HealthReply(node, since) => self.health_answers(node, since),

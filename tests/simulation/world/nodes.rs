@@ -71,10 +71,10 @@ impl World {
                 return;
             }
         }
-        self.plan_work(node, connection);
+        self.schedule_work(node, connection);
     }
 
-    pub(super) fn plan_work(&mut self, node: NodeId, connection: usize) {
+    pub(super) fn schedule_work(&mut self, node: NodeId, connection: usize) {
         let Some(process) = self.cluster.nodes[node].processes.get_mut(&connection) else { return };
         if !process.is_planned {
             process.is_planned = true;
@@ -119,15 +119,15 @@ impl World {
             self.network.schedule.after(went.unwrap_or(1), Event::Work(connection));
         }
         for standby in self.cluster.lagging_standbys(node) {
-            self.plan_stream(standby);
+            self.schedule_stream(standby);
         }
         if self.cluster.nodes[node].storage.confirmed != confirmed {
             self.wake_processes(node);
         }
     }
 
-    pub(super) fn plan_stream(&mut self, node: NodeId) {
-        if !std::mem::replace(&mut self.is_stream_planned[node], true) {
+    pub(super) fn schedule_stream(&mut self, node: NodeId) {
+        if !std::mem::replace(&mut self.is_stream_scheduled[node], true) {
             let usual = self.scenario.replication;
             let delay = self.dice.between(usual / 2, usual * 2);
             self.network.schedule.after(delay, Event::Stream(node));
@@ -135,14 +135,14 @@ impl World {
     }
 
     pub(super) fn stream(&mut self, node: NodeId) {
-        self.is_stream_planned[node] = false;
+        self.is_stream_scheduled[node] = false;
         if self.cluster.stream(node) {
             let up_to = self.cluster.nodes[node].storage.log.len();
             let delay = self.dice.between(0, self.scenario.replication * 3);
             self.network.schedule.after(delay, Event::Replay(node, up_to));
             self.wake_processes(self.cluster.leader);
             for standby in self.cluster.lagging_standbys(node) {
-                self.plan_stream(standby);
+                self.schedule_stream(standby);
             }
         }
     }
@@ -151,7 +151,7 @@ impl World {
     pub(super) fn wake_processes(&mut self, node: NodeId) {
         let all: Vec<usize> = self.cluster.nodes[node].processes.keys().copied().collect();
         for connection in all {
-            self.plan_work(node, connection);
+            self.schedule_work(node, connection);
         }
     }
 
@@ -165,7 +165,7 @@ impl World {
     pub(in crate::simulation) fn rejoin(&mut self, node: NodeId) {
         let leader = self.cluster.leader;
         if node == leader || self.cluster.nodes[node].upstream == Some(leader) {
-            self.plan_stream(node);
+            self.schedule_stream(node);
             return;
         }
         if !self.cluster.nodes[node].is_well() || !self.cluster.nodes[leader].is_well() {
@@ -177,7 +177,7 @@ impl World {
         for connection in self.cluster.follow(node) {
             self.network.kill_peer(connection, "the server was restarted");
         }
-        self.plan_stream(node);
+        self.schedule_stream(node);
     }
 
     /// Promotes a node. The others follow it after a while.

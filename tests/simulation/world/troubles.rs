@@ -27,22 +27,22 @@ impl World {
             FaultKind::Kill(node) => {
                 self.cluster.nodes[node].crash();
                 self.end_connections(node, "connection reset by peer");
-                self.plan_standby_removal(node);
+                self.schedule_standby_removal(node);
             }
             FaultKind::Stop(node) => {
                 self.stop(node);
-                self.plan_standby_removal(node);
+                self.schedule_standby_removal(node);
             }
             FaultKind::Hang(node) => {
                 self.cluster.nodes[node].is_stalled = true;
-                self.plan_standby_removal(node);
+                self.schedule_standby_removal(node);
             }
             FaultKind::CutOff(node) => {
                 self.cluster.nodes[node].is_silent = true;
                 for connection in self.network.of_node(node) {
                     self.network.set_silent(connection, true);
                 }
-                self.plan_standby_removal(node);
+                self.schedule_standby_removal(node);
             }
             FaultKind::HalfOpen(node) => {
                 for connection in self.network.of_node(node) {
@@ -165,7 +165,7 @@ impl World {
     }
 
     /// Lets the leader detect after a while that a standby is unreachable.
-    pub(super) fn plan_standby_removal(&mut self, node: NodeId) {
+    pub(super) fn schedule_standby_removal(&mut self, node: NodeId) {
         let delay = self.dice.between(SECOND / 2, 4 * SECOND);
         self.network.schedule.after(delay, Event::DropSyncStandby(node));
     }
@@ -218,9 +218,9 @@ impl World {
         {
             let delay = self.dice.between(0, 5 * SECOND);
             self.network.schedule.after(delay, Event::Rejoin(node));
-            self.plan_stream(node);
+            self.schedule_stream(node);
             for standby in self.cluster.lagging_standbys(node) {
-                self.plan_stream(standby);
+                self.schedule_stream(standby);
             }
         }
     }

@@ -21,7 +21,7 @@ use state::shm::{MqttRow, Ring, Segment};
 /// Maximum delay between attempts to connect.
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-/// Interval for asking the library while it connects or sends. It announces a result only after the first question.
+/// Interval for polling the library while it connects or sends. It announces a result only after the first poll.
 const BUSY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum number of unacknowledged messages. Brokers accept 20 or more.

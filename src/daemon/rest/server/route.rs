@@ -1,4 +1,4 @@
-//! Routing decision for a statement: the rules run here, and a server answers their questions.
+//! Routing decision for a statement: the rules run here, and a server answers the internal queries that they need.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +38,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for all queries of a decision.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Interval for checking whether the catalog process has stored a model.
+/// Interval for checking whether the catalog process has stored a schema cache.
 const SCHEMA_CACHE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const NO_CATALOG: &str = "could not query the catalog: the log has the reason; set sr_check_user to a user that may connect to this database";
@@ -175,7 +175,7 @@ impl RestServer {
     }
 }
 
-/// Returns the nodes that can answer a question, the write node first.
+/// Returns the nodes that can answer an internal query, the write node first.
 fn nodes(context: &ChildContext, info_query: &InfoQuery) -> Vec<NodeId> {
     if let InfoQuery::ReplayLsn(node, _) = info_query {
         return vec![*node];

@@ -123,7 +123,7 @@ fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosi
     let changes = PendingChanges::from(config::pending_changes(&context.config, &context.config_path, false));
     let pending = changes.parameters.into_iter();
     let live = LiveReports {
-        // The report on statements has their obstacles.
+        // The report on statements has the reasons why they are not prepared.
         statements: None,
         // The report on the nodes has their faults.
         nodes: Vec::new(),

@@ -442,7 +442,7 @@ impl ResultCacheState {
 /// True if the modes and the node of the open transaction allow cached results.
 fn suits_transaction(ctx: &Ctx<'_>, core: &Core) -> bool {
     let state = &core.state;
-    // The cache may need the write node for its questions. Without the cache, a standby can still serve the read.
+    // The cache may need the write node for its internal queries. Without the cache, a standby can still serve the read.
     let has_write_node = state.write_node(ctx).is_some_and(|node| {
         Some(node) == ctx.view.default_node() && core.servers.is_node_responsive(ctx, node)
     });

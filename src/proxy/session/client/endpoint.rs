@@ -178,7 +178,7 @@ impl Ctx<'_> {
         self.view = Rc::clone(self.client.view(self.shared));
     }
 
-    /// Returns the scope of the cached plans that the session may use.
+    /// Returns the scope of the cached routes that the session may use.
     #[inline]
     pub(crate) fn routing_scope(&self) -> RoutingScope {
         self.routes.scope

@@ -59,7 +59,7 @@ pub struct Client {
     /// Set as soon as the session is to end.
     ending: Option<Box<Ending>>,
     input: Input,
-    /// Plan of the text that was looked up last.
+    /// The route cache entry of the text that was looked up last.
     last_route_entry: Option<Rc<RouteEntry>>,
     message: MessageState,
     /// Set if the configuration is not the common one.
@@ -132,7 +132,7 @@ impl Client {
         self.last_route_entry = Some(Rc::clone(entry));
     }
 
-    /// Returns the plan by which this text was routed, unless another text was routed since.
+    /// Returns the route cache entry by which this text was routed, unless another text was routed since.
     #[inline(always)]
     pub(crate) fn route_entry_of(&self, query: &ParsedQuery) -> Option<&Rc<RouteEntry>> {
         self.last_route_entry().filter(|entry| entry.key().query == query.id())

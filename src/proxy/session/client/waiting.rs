@@ -115,7 +115,7 @@ impl Client {
         }
     }
 
-    /// True if the session waits for a thread that asks a server or derives keys.
+    /// True if the session waits for a thread that queries a server or derives keys.
     pub(crate) fn awaits_thread(&self) -> bool {
         matches!(
             self.wait(),
@@ -237,7 +237,8 @@ impl Ctx<'_> {
         self.can_wait_for(self.config.failover_wait_timeout)
     }
 
-    /// Lets the session wait, or ends it. A kind of session that can ask a server or continue after an error has done that before.
+    /// Lets the session wait, or ends it. A kind of session that can query a server or continue after an error has done that
+    /// before.
     pub(crate) fn halt(&mut self, halt: Halt) {
         match halt {
             Halt::Incomplete => {}

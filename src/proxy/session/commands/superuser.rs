@@ -1,6 +1,6 @@
 //! Whether a session has the rights of a superuser in the console.
 //!
-//! A server reports `is_superuser` at the login, but not that the role has lost this right. So a command asks a server each
+//! A server reports `is_superuser` at the login, but not that the role has lost this right. So a command queries a server each
 //! time. For reports, an answer or a login is valid for `login_cache_ttl`.
 
 use std::sync::{Arc, OnceLock};

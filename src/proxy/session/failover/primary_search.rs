@@ -127,7 +127,7 @@ impl Failover {
         true
     }
 
-    /// Forgets the answers of all nodes, and asks the presumed primary and the name server again.
+    /// Forgets the answers of all nodes, and queries the presumed primary and the name server again.
     pub(super) fn restart_primary_search(&mut self, ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) {
         self.primary_search.replace_with(None);
         // Otherwise the supervisor searches, and may have detached the node.

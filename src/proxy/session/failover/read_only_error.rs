@@ -26,7 +26,7 @@ use routing::route::InfoQuery;
 use sql::ParsedQuery;
 use state::shm::{PgRole, ServerStart};
 
-/// Minimum time between two questions to a former primary. Waiting sessions are retried once a second.
+/// Minimum time between two queries to a former primary. Waiting sessions are retried once a second.
 const ROLE_QUERY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A read-only error that the client has not received.

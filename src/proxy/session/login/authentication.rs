@@ -41,7 +41,7 @@ pub(crate) enum PasswordChecker {
     Ldap(Arc<hba::Ldap>),
 }
 
-/// A question to another thread.
+/// A request that another thread works on.
 pub(crate) enum ExternalCheck {
     /// The client's host name.
     HostName,

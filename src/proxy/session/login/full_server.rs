@@ -136,7 +136,7 @@ impl Login {
     }
 }
 
-/// Returns the question about the access of the client, if a worker has a connection for it.
+/// Returns the lookup that checks the access of the client, if a worker has a connection for it.
 fn subject_with_kept_connection(ctx: &Ctx<'_>, node: NodeId) -> Option<Subject> {
     if ctx.config.auth_query.is_empty() {
         return None;

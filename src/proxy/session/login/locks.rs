@@ -87,7 +87,7 @@ fn can_read_roles(ctx: &Ctx<'_>) -> bool {
     LookupKind::Role.login(&ctx.config).is_some()
 }
 
-/// Sends the error of PostgreSQL. The next attempt asks the server again.
+/// Sends the error of PostgreSQL. The next attempt queries the server again.
 pub(super) fn reject_role(ctx: &mut Ctx<'_>, why: &str) {
     let user = &ctx.client.key().user;
     ctx.shared.segment.logins.record_password_mismatch(user, ctx.shared.micros());

@@ -89,7 +89,7 @@ enum LoginPhase {
     AwaitingServer {
         is_authenticated: bool,
     },
-    /// A server is asked about the user.
+    /// The user is being looked up on a server.
     AwaitingLookup(user_lookup::PendingLookup),
     /// The client is authenticated, and a query replaces its login to a full server.
     AwaitingAccessCheck(Box<full_server::AccessCheck>),

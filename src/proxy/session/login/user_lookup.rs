@@ -1,4 +1,4 @@
-//! Asks a server about the user of a new client: for its groups, its password (`auth_query`), or a lock of its role.
+//! Queries a server about the user of a new client: for its groups, its password (`auth_query`), or a lock of its role.
 //!
 //! The primary of the whole cluster answers, whatever nodes the endpoint uses. For example, a standby is an hour behind, and
 //! a role gets `NOLOGIN`: that standby would still admit the role on `read_only_port`. So a standby answers only if there is no
@@ -62,7 +62,7 @@ pub(super) struct PendingLookup {
 }
 
 impl PendingLookup {
-    /// Returns the answer, or asks the best node. After an error, the next call tries all nodes again.
+    /// Returns the answer, or queries the best node. After an error, the next call tries all nodes again.
     fn poll(&mut self, ctx: &mut Ctx<'_>, oldest: u64) -> Poll<Result<UserRecord, LookupFailure>> {
         let key = Rc::clone(ctx.client.key());
         let kind = self.purpose.kind();
@@ -128,7 +128,7 @@ impl PendingLookup {
     }
 }
 
-/// Returns the question about a client; `None` if it should be asked in the database of the client, and there is none.
+/// Returns the lookup for a client; `None` if it should run in the database of the client, and there is none.
 pub(super) fn subject(ctx: &Ctx<'_>, kind: LookupKind) -> Option<Subject> {
     let config = &ctx.config;
     let key = ctx.client.key();

@@ -63,7 +63,7 @@ impl Replicated {
         }
     }
 
-    /// Sends the question, if that is the reason to stop.
+    /// If a message has stopped because it needs an internal query, sends that query and returns the wait for it.
     pub(super) fn send_pending_query(&mut self, ctx: &mut Ctx<'_>, halt: Halt) -> Halt {
         match halt {
             Halt::QueryFirst(info_query) => query_catalog(ctx, &mut self.core, *info_query),

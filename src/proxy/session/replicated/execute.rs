@@ -1,4 +1,4 @@
-//! Executes the steps of a replication plan: sends messages and internal statements to nodes, reports the
+//! Executes the steps of a `ReplicationFlow`: sends messages and internal statements to nodes, reports the
 //! result to the client, detaches diverged nodes.
 
 use std::borrow::Cow;

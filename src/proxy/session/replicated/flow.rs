@@ -1,4 +1,4 @@
-//! Plans a replicated request: which nodes get the messages next, when to commit, when to roll back. Pure:
+//! Decides the flow of a replicated request: which nodes get the messages next, when to commit, when to roll back. Pure:
 //! responses go in, the next step comes out.
 //!
 //! The main node comes first, so that its locks order concurrent writes. A statement that fails there is not
@@ -29,7 +29,7 @@ pub(super) enum TargetNodes {
     SnapshotOnly,
 }
 
-/// Phase of the plan, named after the messages sent last.
+/// Phase of the flow, named after the messages sent last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FlowPhase {
     /// All nodes take the snapshot of the transaction.
@@ -61,7 +61,7 @@ pub(super) struct MismatchPolicy {
     pub(super) detach_on_row_count_mismatch: bool,
 }
 
-/// Next step of the plan.
+/// Next step of the flow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum FlowStep {
     /// Send the client's messages to these nodes.
@@ -93,7 +93,7 @@ pub(super) enum FlowError {
     NotParsed,
 }
 
-/// Plan of a replicated request.
+/// The state machine that leads a replicated request through its steps.
 #[derive(Debug)]
 pub(super) struct ReplicationFlow {
     pub(super) targets: TargetNodes,
@@ -139,7 +139,7 @@ pub(super) struct ReplicationFlow {
 }
 
 impl ReplicationFlow {
-    /// Creates a plan. `wrapped`: the messages get an internal transaction of their own.
+    /// Creates a flow. `wrapped`: the messages get an internal transaction of their own.
     pub(super) fn new(targets: TargetNodes, in_internal_transaction: bool) -> ReplicationFlow {
         ReplicationFlow {
             targets,
@@ -497,7 +497,7 @@ mod tests {
         nodes.iter().map(|node| (*node, answer.clone())).collect()
     }
 
-    /// Runs a plan to its end and returns it. Each step is the expected step and the responses of the nodes.
+    /// Runs a flow to its end and returns it. Each step is the expected step and the responses of the nodes.
     fn run(
         mut flow: ReplicationFlow,
         policy: MismatchPolicy,

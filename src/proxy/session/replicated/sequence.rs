@@ -2,7 +2,7 @@
 //! state. Pure.
 //!
 //! A failed statement does not return the values it has taken, so the order of statements alone does not keep
-//! sequences equal. The main node is asked for their state, under an advisory lock that blocks other sessions
+//! sequences equal. The main node is queried for their state, under an advisory lock that blocks other sessions
 //! which need values. The other nodes are set to this state before they run the same statement.
 
 use sql::{Kind, Name, Statement, quote_literal};

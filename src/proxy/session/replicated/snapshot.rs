@@ -49,7 +49,7 @@ impl SnapshotIsolation {
 }
 
 impl Replicated {
-    /// Adds the snapshot handling to a plan. `is_part`: more messages will follow in the same internal
+    /// Adds the snapshot handling to a flow. `is_part`: more messages will follow in the same internal
     /// transaction.
     pub(super) fn add_snapshot_steps(
         &mut self,

@@ -1,4 +1,4 @@
-//! A statement waits for a model of the catalog once, and briefly.
+//! A statement waits for a schema cache once, and briefly.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::session::WorkerTask;
 use base::wire::backend::TxStatus;
 use state::shm::NameMask;
 
-/// Returns a session with a read that waits for a model.
+/// Returns a session with a read that waits for a schema cache.
 fn waiting_read() -> SessionFixture {
     let mut fixture = SessionFixture::new("check_temp_table = trace");
     fixture.outdate_catalog();

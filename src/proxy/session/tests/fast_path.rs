@@ -11,7 +11,7 @@ fn session_after_read(conf: &str) -> SessionFixture {
     fixture
 }
 
-/// True if the session would send the statement by its cached plan.
+/// True if the session would send the statement by its cached route.
 fn is_cached(fixture: &mut SessionFixture, sql: &str) -> bool {
     let query = fixture.shared.parsed_queries.get(sql.as_bytes());
     let mut route = None;
@@ -20,7 +20,7 @@ fn is_cached(fixture: &mut SessionFixture, sql: &str) -> bool {
 }
 
 #[test]
-fn cached_plan_applies_only_without_special_session_state() {
+fn cached_route_applies_only_without_special_session_state() {
     use TxStatus::{Idle, InTransaction};
     for (before, expected) in [
         (vec![("SELECT 2", STANDBY, Idle)], true),

@@ -192,11 +192,11 @@ impl SessionFixture {
     pub(super) fn outdate_catalog(&mut self) {
         catalog().install(self.shared.segment, "d", 0);
         self.shared.segment.catalog.invalidate("d", NameMask::ALL);
-        // Until then, plans trust the model that was valid for all epochs.
+        // Until then, route cache entries trust the schema cache that was valid for all epochs.
         self.shared.now += Duration::from_secs(1);
     }
 
-    /// Ends a check of the catalog with this model.
+    /// Ends a check of the catalog with this schema cache.
     pub(super) fn set_catalog(&mut self, catalog: &Sketch) {
         catalog.install(self.shared.segment, "d", u64::MAX);
         self.step(|_, ctx| ctx.client.on_catalog_checked());

@@ -96,7 +96,7 @@ impl Run {
         counters
     }
 
-    /// Returns the counters of the way that the statements have taken.
+    /// Returns the counters of the execution path that the statements have taken.
     fn server_counters(&self) -> BTreeMap<String, u64> {
         let mut counters = BTreeMap::new();
         for count in [SessionCount::ServerAssignments, SessionCount::ServerParses] {

@@ -20,7 +20,7 @@ fn change_search_path(fixture: &mut SessionFixture, sql: &str, tag: &str, value:
     fixture.client_got();
 }
 
-/// Sends a read. The function may have created temporary tables, so the primary is asked for them first.
+/// Sends a read. The function may have created temporary tables, so the primary is queried for them first.
 fn read(fixture: &mut SessionFixture) {
     fixture.client_sends(&query("SELECT 1"));
     if !fixture.sent_to(PRIMARY).is_empty() {
@@ -55,7 +55,7 @@ fn search_path_from_a_parameter_does_not_prevent_balancing() {
     assert_eq!(fixture.sent_to(STANDBY), [set]);
 }
 
-/// Sends a read, and returns the last message to each node. `answer`: to the question about temporary tables;
+/// Sends a read, and returns the last message to each node. `answer`: to the query about temporary tables;
 /// `None`: it fails.
 fn read_after_function(fixture: &mut SessionFixture, answer: Option<&[u8]>) -> [Option<String>; 2] {
     fixture.client_sends(&query("SELECT 1"));

@@ -35,7 +35,7 @@ fn reads_that_arrive_together_need_one_position() {
 }
 
 #[test]
-fn position_that_was_asked_before_a_read_does_not_count() {
+fn position_that_was_queried_before_a_read_does_not_count() {
     let mut fixture = SessionFixture::new("read_after_write = strict");
     fixture.client_sends(&query("SELECT 1"));
     fixture.cancel();

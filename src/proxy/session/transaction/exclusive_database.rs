@@ -3,7 +3,7 @@
 //! The server cannot do that, because idle sessions have no server connection.
 //!
 //! Idle connections of the pools, in turn, must not block the statement, so all workers close them when it is sent. Any user
-//! can send `DROP DATABASE shop`, and would empty the pools of `shop` with it. Therefore the session first asks its server
+//! can send `DROP DATABASE shop`, and would empty the pools of `shop` with it. Therefore the session first queries its server
 //! whether the role has the right. The statement is sent in either case, and the client gets the server's own error.
 //!
 //! The answer belongs to one session and one list of actions, and ends when the statement is sent. It is unknown if the query
@@ -21,7 +21,8 @@ use routing::catalog::info_query::{DatabaseActions, InfoQuery};
 use sql::{DatabaseAction, ParsedQuery};
 use state::shm::{Admission, database_id};
 
-/// Maximum number of databases for which one query closes connections. It limits the length of the question.
+/// Maximum number of databases for which one query closes connections. It limits the length of the internal query that
+/// checks the rights.
 const MAX_ACTIONS: usize = 100;
 
 /// Lets a statement that needs a database to itself wait for the other sessions, as long as PostgreSQL does.
@@ -57,7 +58,7 @@ pub(crate) fn wait_for_exclusive_database(
     }
 }
 
-/// Returns the question that must precede [`close_blocking_connections`], unless it has an answer.
+/// Returns the query that must precede [`close_blocking_connections`], unless it has an answer.
 pub(crate) fn find_rights_query(core: &Core, query: &ParsedQuery, status: TxStatus) -> Option<InfoQuery> {
     let actions = possible_actions(query, status);
     (!actions.is_empty() && !core.state.knows_database_rights(&actions))

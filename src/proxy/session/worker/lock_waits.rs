@@ -1,7 +1,7 @@
 //! The server processes that wait for a lock, for `balanced/slow_speculation.rs` and `balanced/blocked_read.rs`.
 //!
-//! One lock can block all sessions at once, so they share their questions. The key is the node, and a new question replaces
-//! the last one. An answer counts only for a session that needed it before the question began.
+//! One lock can block all sessions at once, so they share their queries. The key is the node, and a new query replaces
+//! the last one. An answer counts only for a session that needed it before the query began.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,23 +11,23 @@ use super::{WorkerState, WorkerTask};
 use auth::pgclient::locks::{LockCheck, LockWait, TIME_LIMIT};
 use base::types::NodeId;
 
-/// Least time between two questions to a node. Each is a login.
+/// Least time between two queries to a node. Each is a login.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What is known about a server process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LockState {
-    /// The caller must begin a question.
+    /// The caller must begin a query.
     NotQueried,
-    /// A question runs, or the last one is too recent for another.
+    /// A query runs, or the last one is too recent for another.
     Pending,
     Waiting(LockWait),
     Running,
-    /// The server could not be asked.
+    /// The server could not be queried.
     Unknown,
 }
 
-/// The last question to each node, and when it began.
+/// The last query to each node, and when it began.
 #[derive(Default)]
 pub struct LockWaits(BTreeMap<NodeId, (Instant, Arc<LockCheck>)>);
 
@@ -51,7 +51,7 @@ impl LockWaits {
         waiting.is_some_and(|waiting| waiting.values().any(|wait| *wait != LockWait::ForSession))
     }
 
-    /// Returns the answered questions that show a waiting replay.
+    /// Returns the answered queries that show a waiting replay.
     fn blocked_replays(&self) -> impl Iterator<Item = (NodeId, Arc<LockCheck>)> {
         self.0.iter().filter_map(|(node, (_, check))| {
             let waiting = check.waiting.get()?.as_ref()?;
@@ -65,14 +65,14 @@ impl LockWaits {
 }
 
 impl WorkerState {
-    /// Lets a thread ask a node.
+    /// Lets a thread query a node.
     pub(crate) fn check_locks(&mut self, node: NodeId, check: LockCheck) {
         let check = Arc::new(check);
         self.lock_waits.begin(node, Arc::clone(&check), self.now);
         self.tasks.push(WorkerTask::CheckLocks(check));
     }
 
-    /// Keeps reads away from the standbys on which the replay waits, and asks them again: no read shows when that ends.
+    /// Keeps reads away from the standbys on which the replay waits, and queries them again: no read shows when that ends.
     /// Called once a second.
     pub(crate) fn follow_blocked_replays(&mut self) {
         let blocked: Vec<_> = self.lock_waits.blocked_replays().collect();
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sessions_share_only_questions_that_are_new_enough() {
+    fn sessions_share_only_queries_that_are_new_enough() {
         let node = NodeId::default();
         let start = Instant::now();
         let later = start + MIN_INTERVAL / 2;

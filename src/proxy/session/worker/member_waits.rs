@@ -20,7 +20,8 @@ impl MemberWaits {
 }
 
 impl WorkerState {
-    /// Lets a read wait until the members have answered a question from after its arrival.
+    /// Delays the read until all other pgbalancer instances have reported their recent writes. They must have been asked
+    /// after the read arrived, because a write could have committed between an earlier report and this read.
     pub(crate) fn await_members(&mut self, slot: SessionSlot, arrival: u64) {
         self.member_waits.reads.push((arrival, slot));
         self.ask_members(arrival);

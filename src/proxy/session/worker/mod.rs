@@ -93,7 +93,7 @@ pub struct WorkerState {
     /// Sessions that may wait for one of these checks.
     pub catalog_waiters: BTreeSet<SessionSlot>,
     process_ids: process_ids::ProcessIds,
-    /// When the last wait in each slot began. A model with all earlier changes is new enough for the input of that time.
+    /// When the last wait in each slot began. A schema cache with all earlier changes is new enough for the input of that time.
     pub catalog_arrivals: BTreeMap<SessionSlot, Moment>,
     pub observed: ObservedNodes,
     pub position_queries: PositionQueries,
@@ -146,7 +146,7 @@ pub struct Scratch {
     messages: Vec<u8>,
     /// Load balancing candidates.
     candidates: Vec<Candidate>,
-    /// Messages and answers of attempts, and local answers.
+    /// Messages and answers of speculative executions, and local answers.
     buffers: BufferPool,
 }
 
@@ -239,7 +239,7 @@ impl WorkerState {
         }
     }
 
-    /// Empties the caches of texts and plans if they have more than this many bytes.
+    /// Empties the parse cache and the route cache if they have more than this many bytes.
     pub(crate) fn limit_caches(&mut self, bytes: u64) {
         if (self.parsed_queries.memory() + self.route_cache.memory()) as u64 > bytes {
             self.parsed_queries = sql::ParseCache::new(PARSE_CACHE_SIZE);

@@ -1,6 +1,7 @@
 //! Queries for WAL positions that one session sends for all waiting reads (`read_after_write = strict`).
 //!
-//! A session stops asking whenever it is retried or ends. Unless it asks again in the same step, the others are retried, too.
+//! A session stops querying whenever it is retried or ends. Unless it queries again in the same step, the others are
+//! retried, too.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -35,7 +36,7 @@ struct SharedQuery {
     key: Rc<Key>,
     /// `None`: the query has ended.
     asker: Option<SessionSlot>,
-    /// True if the query was sent; false while the asking session waits for a connection.
+    /// True if the query was sent; false while the querying session waits for a connection.
     is_sent: bool,
     waiting: Vec<WaitingRead>,
 }

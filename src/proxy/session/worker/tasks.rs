@@ -41,7 +41,7 @@ pub enum WorkerTask {
     AskMembers,
     /// Ask the catalog process for a check.
     CheckCatalog(Box<CheckRequest>),
-    /// Ask the servers whether the user of a session is a superuser.
+    /// Check on the servers whether the user of a session is a superuser.
     CheckSuperuser(Arc<SuperuserCheck>),
     /// Find the servers that have stopped.
     CheckPorts(Arc<PortCheck>),
@@ -95,7 +95,7 @@ pub struct CancelTarget {
     pub must_be_confirmed: bool,
 }
 
-/// One question about a user, which a session shares with the thread that answers it.
+/// The lookup of one user, which a session shares with the thread that runs it.
 #[derive(Debug)]
 pub struct UserLookup {
     pub subject: Subject,

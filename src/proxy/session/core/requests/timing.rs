@@ -82,7 +82,7 @@ impl RunningStatements {
 pub(crate) struct Running {
     node: NodeId,
     sent: Instant,
-    /// Its batch learns from the duration, or its attempt does.
+    /// Its batch learns from the duration, or its speculative execution does.
     is_batched: bool,
     kind: StatementKind,
     /// For adaptive load balancing.
@@ -211,8 +211,8 @@ impl Requests {
         self.response.answer_length = self.response.answer_length.saturating_add(bytes);
     }
 
-    /// Records that an attempt has measured the running statement at `index`. `result` says whether its prepared form has
-    /// answered or why it has failed, and is `None` if the statement has run as its original text.
+    /// Records that a speculative execution has measured the running statement at `index`. `result` says whether its
+    /// prepared form has answered or why it has failed, and is `None` if the statement has run as its original text.
     pub(crate) fn note_speculation(&mut self, index: usize, result: Option<Result<(), Unprepared>>) {
         let running = self.queue.front_mut().and_then(|request| match index {
             0 => request.running.first.as_mut(),
@@ -395,7 +395,8 @@ impl Requests {
                 entry.batch_limit.note(1, ctx.pool.round_trips.server_time(running.node, duration));
             }
 
-            // Attempts and batches hold their answers back. A read with large answers stays out of both, and is streamed.
+            // Speculative executions and batches hold their answers back. A read with large answers stays out of both, and
+            // is streamed.
             if learns_preparation {
                 entry.preparation.borrow_mut().note_answer_length(answer_length);
             }

@@ -49,7 +49,7 @@ pub(crate) fn end_internal_query(
 ) -> Result<Option<Rc<[u8]>>, String> {
     use InternalQuery::{ApplicationName, Discard, EndTransaction, Savepoint, Settings, ShowSettings};
     match purpose {
-        // `on_catalog_result` knows the question.
+        // `on_catalog_result` knows which query has failed.
         InternalQuery::CatalogQuery => {}
         Discard(Leftover::Sequences) => ctx.pool.count_own_queries(Purpose::Sequences, 1),
         _ => ctx.pool.count_own_queries(Purpose::Restoring, 1),

@@ -43,7 +43,7 @@ pub(crate) struct AttachedServer {
 /// What must happen to a server connection before another session may use it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cleanup {
-    /// The connection has run code for which no current model was available.
+    /// The connection has run code for which no current schema cache was available.
     pub(super) must_look_up: bool,
     /// The server must tell which state it has.
     must_query: bool,
@@ -205,7 +205,7 @@ impl AttachedServer {
         self.lists_channels = false;
     }
 
-    /// Records whether it has run code for which no current model was available.
+    /// Records whether it has run code for which no current schema cache was available.
     pub(crate) fn note_unresolved_code(&mut self, is_unresolved: bool) {
         self.cleanup.must_look_up = is_unresolved;
     }

@@ -39,7 +39,7 @@ impl Core {
             && self.state.gucs().has_room_for_more(query.statements.len())
     }
 
-    /// True if the attached connection has kept its settings for the request that was just planned.
+    /// True if the attached connection has kept its settings for the request that was just routed.
     pub(crate) fn is_repeating_settings(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
         self.servers.unadjusted(ctx.pool, node).is_some()
     }
@@ -106,7 +106,7 @@ impl Core {
         )
     }
 
-    /// Asks for the values that the server will not report, if the query that follows is a repetition.
+    /// Queries the values that the server will not report, if the query that follows is a repetition.
     #[inline(never)]
     pub(crate) fn show_repeated_settings(&self, ctx: &mut Ctx<'_>, node: NodeId, query: &ParsedQuery) {
         if !self.is_repeating_settings(ctx, node) {

@@ -14,7 +14,7 @@ use sql::{Kind, NAME_CONTEXT, ParsedQuery, StateChange, Statement, named_setting
 /// Attempts of a query after the transaction. A late cancel request or `statement_timeout` may end one.
 const MAX_ATTEMPTS: u8 = 3;
 
-/// Texts that wait for a model. Further ones stay unknown code.
+/// Texts that wait for a schema cache. Further ones stay unknown code.
 const MAX_UNRESOLVED: usize = 100;
 
 /// Names of custom settings that are read after a transaction. Half of them may be guesses.

@@ -3,7 +3,7 @@
 use super::ServerState;
 use routing::catalog::info_query::DatabaseActions;
 
-/// A question with its answer.
+/// The actions whose rights were queried, and the result.
 #[derive(Debug)]
 pub(super) struct DatabaseRights {
     actions: DatabaseActions,
@@ -18,7 +18,7 @@ impl ServerState {
         self.prepared.database_rights = Some(Box::new(DatabaseRights { actions, are_permitted }));
     }
 
-    /// True if the server was asked about these actions.
+    /// True if the server was queried about these actions.
     pub(crate) fn knows_database_rights(&self, actions: &DatabaseActions) -> bool {
         self.prepared.database_rights.as_ref().is_some_and(|known| known.actions == *actions)
     }

@@ -1,4 +1,4 @@
-//! Tells whether the session's count of its advisory locks is exact, so that no server must be asked. Pure.
+//! Tells whether the session's count of its advisory locks is exact, so that no server must be queried. Pure.
 //!
 //! Locks stack, survive errors, and an unlock may name a lock that is not held. But the row of a *lone call*
 //! (`Statement::is_lone_lock_call`) shows whether the server has one lock more or less. The key does not matter.
@@ -8,7 +8,7 @@
 //! | `SELECT pg_advisory_lock($1)` | empty | 1 |
 //! | `SELECT pg_try_advisory_lock(hashtext('a'))` | `f` | 1 |
 //! | `SELECT pg_advisory_unlock($1)` | `t` | 0 |
-//! | an error, or another statement with a call | | the server is asked, and again after each unlock until it has no lock |
+//! | an error, or another statement with a call | | the server is queried, and again after each unlock until it has no lock |
 //! | `SELECT pg_advisory_unlock_all()` | empty | 0 |
 
 use sql::Advisory;

@@ -213,7 +213,8 @@ impl PinnedState {
         self.has_masked_state = is_masked;
     }
 
-    /// True if statements of the client have made all of this state, so that the end of a channel or a cursor needs no question.
+    /// True if statements of the client have made all of this state, so that the end of a channel or a cursor needs no
+    /// internal query.
     pub(crate) fn is_all_tracked(&self) -> bool {
         self.pins.is_empty() && !self.has_masked_state
     }

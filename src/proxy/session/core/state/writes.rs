@@ -104,7 +104,7 @@ impl UnannouncedWrites {
         tables.chain(any_table.then_some(unnamed)).collect()
     }
 
-    /// Adds the tables that a text writes according to its plan.
+    /// Adds the tables that a text writes according to its route cache entry.
     pub(crate) fn add(&mut self, tables: &[TableId], entry: &RouteEntry) {
         if !tables.is_empty() && !entry.effects.relations.is_empty() {
             self.basis = Some(self.basis.map_or(entry.basis(), |basis| basis.join(entry.basis())));

@@ -9,7 +9,7 @@ use state::shm::QueryHold;
 
 const ROLE: &str = "Q SELECT pg_catalog.pg_is_in_recovery()";
 
-/// Lets the former primary answer the question of each second.
+/// Lets the former primary answer the query of each second.
 fn wait_at_standby(fixture: &mut SessionFixture, seconds: u64) {
     for _ in 0..seconds {
         fixture.wait(1);
@@ -87,7 +87,7 @@ fn waiting_write_runs_when_its_node_is_the_primary_again() {
 }
 
 #[test]
-fn unanswered_question_does_not_keep_an_old_address() {
+fn unanswered_query_does_not_keep_an_old_address() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&parse_bind_execute("", "INSERT INTO t VALUES (1)"));
     let mut response = Vec::new();
