@@ -582,7 +582,7 @@ fn read_is_streamed_while_its_results_are_large() {
     let mut pair = Pair::on(shared(), "off");
     // Each row has about 7 kB.
     let read = |rows: u32| format!("SELECT repeat(s, 1000) FROM u WHERE n <= {rows}");
-    wait::until_true("the unprepared_reason", || {
+    wait::until_true("the reason", || {
         pair.compare(&read(50));
         pair.unprepared_reason(&read(50)) == "long"
     });

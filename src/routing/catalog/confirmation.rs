@@ -1,16 +1,22 @@
-//! Confirms a model on an idle connection of the pool, so that a database without DDL needs no login. No I/O.
+//! Confirms on an idle pooled connection that a schema cache is still current. No I/O.
+//!
+//! The schema cache of a database in use is checked every second. If each check needed a login, a site with many databases
+//! would pay for many logins, only to learn that nothing has changed. So a worker first tries a connection that the pool has
+//! anyway.
 //!
 //! | Step | Where |
 //! |---|---|
-//! | 1. A check is due, and the catalog process has no connection to the database. It asks a worker. | `daemon/catalog/pooled.rs` |
+//! | 1. A check is due, and the catalog process has no connection to the database. It sends a [`PoolQuery`] to a worker. | `daemon/catalog/pooled.rs` |
 //! | 2. The worker runs [`SQL`] on an idle connection, in a transaction and with settings of its own. | `proxy/pool/catalog_check.rs` |
-//! | 3. If no transaction has ended since the last confirmation, the server reads nothing. Otherwise it returns the fingerprints. | |
-//! | 4. They equal those of the model: it counts as checked. After any other answer, the loader logs in. | [`Baseline::confirm`] |
+//! | 3. If the snapshot is that of the last confirmation, no transaction has ended since, and the server reads nothing. Otherwise it returns a fingerprint of each catalog. | |
+//! | 4. If the fingerprints are those of the schema cache, it counts as checked. After any other result, the catalog process logs in. | [`Baseline::confirm`] |
 //!
-//! Clients have used that connection, so nothing of its answer enters a model. They cannot hide a change either: the query depends on
-//! no setting, no role and no object of users, and the worker accepts the answer only if the prepared statement has the expected text.
+//! Clients have used that connection, and may have tampered with it. So the result can only confirm a schema cache, and
+//! nothing of it is ever stored in one. Clients cannot hide a change either: the query depends on no setting, role or object
+//! of users, and the worker accepts the result only if the prepared statement has the expected text.
 //!
-//! The settings of the server are a part of the model, but a client may have other values. So a reload counts as a change.
+//! The schema cache also depends on settings of the server. They cannot be read on this connection, because a client may
+//! have set other values. So each reload of the server's configuration counts as a change.
 
 use std::sync::LazyLock;
 
@@ -25,7 +31,9 @@ use base::types::NodeId;
 /// Seconds within which all processes of a server are assumed to get the signal of a reload.
 const RELOAD_TIME: f64 = 1.0;
 
-/// Returns the snapshot, the Unix time of the last reload, and the fingerprints unless `$1` is that snapshot.
+/// The query that confirms a schema cache. It returns the current snapshot, the Unix time of the last configuration reload,
+/// and the fingerprints of the catalogs, or `same` if `$1` is the current snapshot. A standby returns no row, since it may
+/// lack DDL.
 pub static SQL: LazyLock<String> = LazyLock::new(|| {
     format!(
         "SELECT snapshot, date_part('epoch', pg_conf_load_time())::int8, \
@@ -41,12 +49,12 @@ pub(super) fn server_sql() -> String {
     format!("concat({ROLES_FINGERPRINT_SQL}, ':', {SERVER_START_SQL})")
 }
 
-/// Asks a worker to run [`SQL`].
+/// A request to a worker to run [`SQL`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolQuery {
     pub dbname: String,
     pub node: NodeId,
-    /// Read before the question was sent.
+    /// The catalog epoch and the time before the request was sent. A confirmation is valid as of this moment.
     pub start: Moment,
     /// The value of `$1`.
     pub snapshot: String,
@@ -59,7 +67,7 @@ pub struct PoolAnswer {
     pub result: PoolResult,
 }
 
-/// What has become of a question.
+/// The outcome of a [`PoolQuery`].
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PoolResult {
     /// No connection was idle.
@@ -69,23 +77,28 @@ pub enum PoolResult {
     Row(Vec<String>),
 }
 
-/// What the last comparison of the loader has found, besides the fingerprints of the sources.
+/// What the loader found when it last read the catalogs over its own connection. Results of [`SQL`] are compared with it.
 pub(super) struct Baseline {
-    /// The further fingerprints, as [`SQL`] has them.
+    /// The fingerprints that follow those of the source catalogs, in the format of [`SQL`].
     pub(super) others: String,
-    /// Unix time on the server, in seconds.
+    /// When the loader read the catalogs, as Unix time on the server, in seconds.
     pub(super) read_at: f64,
     /// The snapshot of the last confirmation; empty before the first.
     pub(super) snapshot: String,
 }
 
 impl Baseline {
-    /// True if a row of [`SQL`] proves that nothing has changed. `fingerprints`: the sources' fingerprints.
+    /// True if a result row of [`SQL`] proves that nothing has changed. `fingerprints` are those of the catalogs from which
+    /// the schema cache was built. On success, remembers the snapshot, so that the next query can skip the catalogs if it is
+    /// still the same.
     pub(super) fn confirm(&mut self, fingerprints: &[u128], row: &[String]) -> bool {
         let [snapshot, reloaded_at, found] = row else { return false };
         let sources: Vec<String> = fingerprints.iter().map(u128::to_string).collect();
         let has_same_catalogs =
             *snapshot == self.snapshot || *found == format!("{} {}", sources.join(" "), self.others);
+
+        // Each server process reloads its configuration when it gets the signal. A reload shortly before the loader's read
+        // may not have reached the loader's process yet, so it must be older by a margin.
         let is_unchanged =
             has_same_catalogs && reloaded_at.parse().is_ok_and(|at: f64| at + RELOAD_TIME < self.read_at);
         if is_unchanged {

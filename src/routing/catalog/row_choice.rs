@@ -1,7 +1,9 @@
-//! Decides whether the set of rows of a read depends on its plan. Pure.
+//! Decides whether the rows that a read returns can depend on the plan that PostgreSQL chooses for it. Pure.
 //!
-//! `ORDER BY day LIMIT 20` may return any of the rows with equal days, and two plans choose different ones. If the first page
-//! of a list has a kept plan and the second one its own, the client misses rows. So such a read gets the plan of its own values.
+//! `ORDER BY day LIMIT 20` may return any of the rows with equal days, and two plans choose different ones. If the first
+//! page of a list ran with a kept generic plan and the second page with a custom plan, the client could miss rows (see
+//! "LIMIT and OFFSET" in the PostgreSQL manual). So such a read is planned for its own values each time, as on a direct
+//! connection, unless we can prove that no two rows tie.
 //!
 //! # The proof that no two rows tie
 //!
@@ -40,7 +42,8 @@ use super::schema_cache::{FIRST_USER_OID, Oid};
 use sql::{Column, OrderedJoin, has_distinct_positions};
 use state::shm::stable_hash;
 
-/// OIDs of `real`, `double precision` and `char(n)`. Several keys can be equal to one such value.
+/// OIDs of `real`, `double precision` and `char(n)`. A comparison with such a value rounds the key or ignores its trailing
+/// spaces, so several different keys can be equal to one value.
 const INEXACT_TYPES: [Oid; 3] = [700, 701, 1042];
 
 /// OIDs of the types with an [`Attribute::family`].
@@ -49,7 +52,8 @@ const KEY_TYPES: [Oid; 7] = [20, 21, 23, 25, 1043, 1700, 2950];
 /// Stands for all operators in `Relation::inexact_operators`. No operator has letters in its name.
 pub(super) const ANY_OPERATOR: &str = "any";
 
-/// What `=` can mean for a key in a database. Among several, the later variant counts.
+/// How far users have extended the operator `=` for the types of keys in a database. The proof assumes that `key = value`
+/// finds at most one row, and an operator or a cast of users can break that. The variants are ordered from safe to unsafe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Comparisons {
     /// Only what PostgreSQL defines.
@@ -62,7 +66,7 @@ pub enum Comparisons {
 }
 
 impl Comparisons {
-    /// Returns what an operator `=` of users for these types adds.
+    /// Classifies a user-defined operator `=` with these operand types.
     pub(super) fn with_operator(types: [Oid; 2]) -> Comparisons {
         if !types.iter().any(|oid| KEY_TYPES.contains(oid)) {
             Comparisons::Builtin
@@ -73,7 +77,8 @@ impl Comparisons {
         }
     }
 
-    /// Returns what an implicit cast of users adds. It matters only if it converts the key.
+    /// Classifies a user-defined implicit cast. It matters only if it converts the key, because two keys could then become
+    /// equal.
     pub(super) fn with_cast([source, target]: [Oid; 2]) -> Comparisons {
         if KEY_TYPES.contains(&source) {
             Comparisons::with_operator([source, target])
@@ -83,17 +88,19 @@ impl Comparisons {
     }
 }
 
-/// How the set of rows of a read depends on its plan. Among several choices, the later variant counts.
+/// Whether the rows that a read returns can depend on its plan. The variants are ordered from safe to unsafe, and a
+/// statement with several parts gets the highest one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RowChoice {
-    /// The read chooses no rows by their position, or only among equal ones.
+    /// The read does not select rows by their position, as LIMIT does, or it selects only among identical rows.
     #[default]
     None,
-    /// Keys exclude ties.
+    /// The read selects rows by position, but unique keys prove that no two rows tie.
     ByKey,
     /// DISTINCT excludes ties, unless the text repeats a position, as in `ORDER BY 1, 1`.
     ByPositions,
-    /// Only if the answer reaches the limit at the end of the text.
+    /// Rows may tie, but the plan matters only if the result reaches the LIMIT at the end of the text. A shorter result has
+    /// all rows.
     AtLimit,
     /// The set of rows may depend on the plan in any execution.
     ByPlan,
@@ -102,7 +109,8 @@ pub enum RowChoice {
 }
 
 impl RowChoice {
-    /// Returns the choice for one of the texts of a plan, and for parameters with these types, in the format of a Parse message.
+    /// Refines the result for one particular text. All texts that differ only in their literals share one `RowChoice`, but a
+    /// literal or a parameter type can defeat the proof. `types` has the parameter types in the format of a Parse message.
     pub(super) fn for_statement(self, text: &[u8], types: &[u8], comparisons: Comparisons) -> RowChoice {
         let (types, _) = types.get(2..).unwrap_or_default().as_chunks::<4>();
         let is_inexact = |oid: &[u8; 4]| {
@@ -119,14 +127,15 @@ impl RowChoice {
         }
     }
 
-    /// True if two plans may return other rows.
+    /// True if two plans may return different rows.
     pub fn depends_on_plan(self) -> bool {
         self >= RowChoice::AtLimit
     }
 }
 
-/// True if NULL may be an operand of `=`. With `transform_null_equals`, that finds all rows without a value. The plan cannot tell,
-/// since texts that differ in their literals share it.
+/// True if NULL may be an operand of `=` in the text. With `transform_null_equals`, `key = NULL` means `key IS NULL`, which
+/// can find many rows despite a unique index. The parse result cannot tell, since texts that differ in their literals share
+/// it.
 fn may_equal_null(text: &[u8]) -> bool {
     let is_filler = |byte: &&u8| byte.is_ascii_whitespace() || matches!(byte, b'(' | b')');
     memchr::memchr_iter(b'=', text).any(|at| {
@@ -153,7 +162,7 @@ pub(super) struct TableKeys {
 }
 
 impl TableKeys {
-    /// Returns the keys among these unique sets of column numbers; `None` if there is none.
+    /// Builds the keys of a table from its columns and the column numbers of its unique indexes; `None` if it has no key.
     pub(super) fn new(attributes: &[Attribute], unique: &[Vec<Oid>]) -> Option<TableKeys> {
         let column = |number: &Oid| {
             attributes.iter().find(|it| it.number == *number).map(|it| (it.name, it.is_not_null))
@@ -165,9 +174,11 @@ impl TableKeys {
     }
 }
 
-/// True if no two rows of a join are equal in its order. `tables`: the keys of its tables.
+/// True if no two rows of a join can be equal in all sort keys. This is the proof from the top of this file. `tables` has
+/// the keys of each table of the join.
 pub(super) fn has_no_ties(join: &OrderedJoin, tables: &[TableKeys], comparisons: Comparisons) -> bool {
-    // Returns table and name of a column, and its family.
+    // Resolves a column to the index of its table and the hash of its name, and also returns its type family. A name that
+    // several tables have proves nothing.
     let find = |column: &Column| {
         let name = stable_hash(&&*column.name);
         let candidates = tables.iter().enumerate().filter(|(at, _)| column.table.is_none_or(|it| it == *at));
@@ -176,6 +187,9 @@ pub(super) fn has_no_ties(join: &OrderedJoin, tables: &[TableKeys], comparisons:
         let is_ambiguous = found.next().is_some();
         if is_ambiguous { None } else { Some(first) }
     };
+
+    // Collect the conditions that can fix a column: it is compared with a constant (`None`), or with a column of the same
+    // type family. If users have redefined `=`, no condition can be trusted.
     let conditions = if comparisons == Comparisons::Redefined { &[] } else { join.equalities.as_slice() };
     let equalities = conditions.iter().filter_map(|it| {
         let (column, family) =
@@ -187,6 +201,9 @@ pub(super) fn has_no_ties(join: &OrderedJoin, tables: &[TableKeys], comparisons:
     });
     let mut equalities: Vec<_> = equalities.collect();
     let compared: BTreeSet<(usize, u64)> = equalities.iter().map(|(column, _)| *column).collect();
+
+    // Start with the sort keys. Each round applies one condition whose other side is fixed. When none is left, the proof has
+    // succeeded if every table has a fixed key.
     let mut fixed: BTreeSet<(usize, u64)> =
         join.order.iter().filter_map(find).map(|(column, _)| column).collect();
     loop {

@@ -1,4 +1,8 @@
-//! How many executions of a query may run in one batch (`session::table::batches`), learned from their durations.
+//! Learns how many executions of a query may run in one read batch.
+//!
+//! The reads of a batch run one after the other on one connection, so a slow read delays the clients of all the others.
+//! Nothing is known about a new query, so it runs alone at first. Its limit doubles with each fast batch, and a slow batch
+//! makes it run alone again for a while.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -60,11 +64,13 @@ impl BatchLimit {
         let limit = self.limit.get();
         let each = total / size.max(1);
         if total >= SLOW_BATCH && each >= SHORT / 2 {
-            // On a busy machine, executions that run alone can be slow, too.
+            // This batch has delayed its clients. A query that ran alone is not punished, since a busy machine can slow down
+            // any execution.
             if limit > 1 {
                 self.exclude();
             }
         } else if limit < 1 {
+            // The query is on probation, and has one execution less to run alone.
             self.limit.set(limit + 1);
         } else if total < JITTER || (each < SHORT && (total < LONG_BATCH || each < VERY_SHORT)) {
             let doubled = i16::try_from(size.saturating_mul(2)).unwrap_or(i16::MAX);

@@ -1,4 +1,4 @@
-//! What a worker has learned about each statement: its cached plan, whether to prepare it, and the size of its batches.
+//! What a worker has learned about each statement: its cached route, whether to prepare it, and the size of its batches.
 
 mod batch_limit;
 pub mod preparation;

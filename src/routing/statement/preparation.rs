@@ -8,8 +8,8 @@
 //!    (Page's CUSUM test). The phase ends when this *excess* is too large, and otherwise after a period that doubles each time.
 //! 3. **Measuring** again, since the whole server may have become slower. What is left of the excess then is a *loss*. A small
 //!    loss is paid from a *credit*, which the prepared form earns while it is faster, and the next period begins.
-//! 4. **Paused** after a loss, until the original has run for 30 times as long. Failed attempts thus cost about 3%, and less
-//!    with each one. The next attempt prepares a new statement, because the server never reconsiders an old one.
+//! 4. **Paused** after a loss, until the original has run for 30 times as long. Trying a bad plan thus costs about 3%, and
+//!    less each time. The next try prepares a new statement, because the server never reconsiders an old one.
 //!
 //! For example, the original takes 1 ms. A rare value takes 51 ms in the prepared form, which ends that phase. The original still
 //! takes 1 ms, so 50 ms are lost. Without credit, the next 1,500 executions use the original. In any case, the next 100 with
@@ -17,13 +17,14 @@
 //!
 //! On a busy host, any execution can be delayed by 50 ms. So a delay of values that have just been fast counts only if their next
 //! execution is slow, too. A bad plan is slow each time. And if the whole server has probably stalled, the statement is only
-//! replaced by a new one, without a pause ([`Preparation::excuse_delay`]).
+//! replaced by a new one, without a pause ([`Preparation::attribute_delay_to_stall`]).
 //!
 //! A read with large answers is not prepared either, however fast it is ([`Preparation::note_answer_length`]).
 //!
 //! Time is counted in rounds: the reads of a batch have only one time together, so each is a fraction of a round.
-//! All this belongs to one [plan](super::route_cache::RouteEntry) of one worker, and ends with it. Only the first measurement is shared
-//! (`state/shm/original_times.rs`): with 8 workers and 300 tenants, a text would otherwise run 20,000 times before all its plans gain.
+//! All this belongs to one [route cache entry](super::route_cache::RouteEntry) of one worker, and ends with it. Only the
+//! first measurement is shared (`state/shm/original_times.rs`): with 8 workers and 300 tenants, a text would otherwise run
+//! 20,000 times before all its entries gain.
 
 use std::time::{Duration, Instant};
 
@@ -59,7 +60,8 @@ pub const LONG_READ: f32 = 0.1;
 /// Mean length of the answers, in bytes, above which a read is left alone.
 const LARGE_ANSWER: f32 = 65_536.0;
 
-/// Weight of the newest answer in that mean. A single answer of more than 1 MiB, which no attempt can hold, exceeds the limit.
+/// Weight of the newest answer in that mean. A single answer of more than 1 MiB, which a speculative execution cannot hold
+/// back, exceeds the limit.
 const ANSWER_WEIGHT: f32 = 1.0 / 16.0;
 
 /// The credit is at most this many times the excess that ends a period.
@@ -149,6 +151,7 @@ pub struct Preparation {
     period: f32,
     /// Pauses since the last period without a loss.
     losses: u8,
+    /// See [`Preparation::plan_generation`].
     plan_generation: u32,
     /// Prepared executions since `plan_generation` has changed.
     executions: u32,
@@ -209,13 +212,15 @@ impl Preparation {
         self.original > 3.0 * round_trip.as_secs_f32()
     }
 
-    /// Returns a number that changes when the servers should plan anew.
+    /// Returns a number that is part of the name of the prepared statement. It changes when a plan has turned out bad. The
+    /// servers then get a new statement, and so build a new plan.
     pub fn plan_generation(&self) -> u32 {
         self.plan_generation
     }
 
-    /// Records the hash of a literal, in the order of the text. Returns whether it has had several values. A constant one is of
-    /// more use in the text, for example to match a partial index.
+    /// Records the hash of the literal at position `index` of the text. Returns true if that literal has had several values,
+    /// and so should become a parameter. A constant literal is of more use in the text, where it can match a partial index,
+    /// for example.
     pub fn note_value(&mut self, index: usize, value: u64) -> bool {
         let Some(first) = self.first_values.get_mut(index) else {
             self.first_values.push(Some(value));
@@ -225,7 +230,9 @@ impl Preparation {
         first.is_none()
     }
 
-    /// Records a statement that a connection lacks. Returns whether it has occurred before, and so is worth a plan.
+    /// Called when a connection lacks the prepared statement with this ID. Returns true if the ID has occurred before, so
+    /// that preparing it is worthwhile. A text that yields a new statement each time, for example because of a trace ID in a
+    /// comment, would only fill the server with plans that are never used again.
     pub fn note_variant(&mut self, id: u64) -> bool {
         if self.variants.contains(&id) {
             return true;
@@ -236,13 +243,15 @@ impl Preparation {
         false
     }
 
-    /// Counts a use of these values; returns whether they must use the original.
+    /// True if these parameter values were recently slow in the prepared form, so that this execution must use the original
+    /// text. Each call uses up one of the `AVOIDED_USES`.
     pub fn avoids(&mut self, values: u64) -> bool {
         let slow = self.slow_values.iter_mut().find(|(slow, left)| *slow == values && *left > 0);
         slow.map(|(_, left)| *left -= 1).is_some()
     }
 
-    /// Records an execution that should have been prepared, but could not for this reason. Returns the reason.
+    /// Records an execution that was due to be prepared but could not be, and returns `reason`. After too many of these in a
+    /// row, preparation pauses, so that pgbalancer stops spending time on the text.
     pub fn note_unfit(&mut self, reason: Unprepared) -> Unprepared {
         self.new_variants += 1;
         if self.new_variants > VARIANTS {
@@ -251,7 +260,8 @@ impl Preparation {
         reason
     }
 
-    /// Records the time of the original text, which is its share if it has run in a batch.
+    /// Records the time of an execution of the original text, and advances the warm-up, the measurement or the pause. For a
+    /// read in a batch, `time` is its share of the batch's time.
     #[inline]
     pub fn note_original(&mut self, time: Duration, batch_size: u32) {
         let time = time.as_secs_f32();
@@ -294,8 +304,11 @@ impl Preparation {
         self.original == 0.0 && matches!(self.phase, Phase::WarmUp(_) | Phase::Measuring(_))
     }
 
-    /// Ends the first measurement early if all plans of the text together have enough executions. `time`: that of the last one,
-    /// which `note_original` has received. Returns it in seconds if other plans should know it.
+    /// Ends the first measurement early if other workers and scopes have measured the same text often enough; `others` is
+    /// their mean. `time` is the duration that `note_original` has just received.
+    ///
+    /// Returns that duration in seconds if it should be added to the shared mean. Long reads are left out, and so is the
+    /// first execution, which finds the caches of the server cold.
     pub fn share_measurement(&mut self, time: Duration, others: MeanTime) -> Option<f32> {
         let time = time.as_secs_f32();
         if time >= LONG_READ {
@@ -303,7 +316,8 @@ impl Preparation {
         }
         let is_first = self.phase == Phase::WarmUp(WARM_UP - 1);
         if self.is_new() && f32::from(others.count) >= FIRST_ROUNDS {
-            // With the larger tables of another tenant, a slow plan would pass for a gain.
+            // The others may belong to tenants with larger tables. Compared with their time, a slow generic plan would look
+            // like a gain here, so the lower time counts.
             self.decide(others.seconds.min(time));
         }
         (!is_first).then_some(time)
@@ -393,12 +407,12 @@ impl Preparation {
     }
 
     /// Takes back the loss of an execution that `note_prepared` has recorded, because the server has probably stalled.
-    /// [`Stalls`](super::stalls::Stalls) decides which executions may have that excuse.
+    /// [`Stalls`](super::stalls::Stalls) decides for which executions that is plausible.
     ///
-    /// Without it, a stall of 200 ms would pause the preparation for six seconds. The excuse can be wrong, though: a plan from the
-    /// time when a table was tiny may scan all of it, even for a unique key. So the statement is given up at the same moment as
-    /// without the excuse. Only the pause is left out, and the next execution prepares a new statement with a new plan.
-    pub(super) fn excuse_delay(&mut self, wait: Wait) {
+    /// Otherwise a stall of 200 ms would pause the preparation for six seconds. The guess can be wrong, though: a plan from
+    /// the time when a table was tiny may scan all of it, even for a unique key. So the prepared statement is still given
+    /// up. Only the pause is left out, and the next execution prepares a new statement with a new plan.
+    pub(super) fn attribute_delay_to_stall(&mut self, wait: Wait) {
         // Only a read that is far slower than its measured original is delayed. A large batch takes long without that.
         if self.is_new() || wait.share().as_secs_f32() <= SLOW_VALUES * self.original {
             return;
@@ -414,9 +428,9 @@ impl Preparation {
                 return;
             }
 
-            // If the new plan is bad, too, it must not be excused again and again. Usually it is slow from its first executions on.
-            // But each connection plans the first five for their values, so with a large pool, it can look good for a while.
-            // That is why the excused time is limited as well.
+            // If the new plan is bad, too, its delays must not pass for stalls again and again. Usually it is slow from its
+            // first executions on. But each connection plans the first five for their values, so with a large pool, it can
+            // look good for a while. That is why the time that is attributed to stalls is limited as well.
             let debt = (self.stall_debt - STALL_SHARE * since_stall).max(0.0);
             if self.executions < PROVEN_EXECUTIONS || debt > STALL_BURST {
                 return;
@@ -434,7 +448,8 @@ impl Preparation {
         }
     }
 
-    /// Records that the prepared form was given up after this time.
+    /// Records that a speculative execution was given up after this time, and pauses the preparation. Even a quick failure
+    /// counts as a considerable loss, or a statement that always fails would be tried again almost at once.
     pub fn note_failure(&mut self, reason: Unprepared, time: Duration) {
         self.note_loss(reason, time.as_secs_f32().max(MAX_EXCESS * self.original));
     }
@@ -445,8 +460,10 @@ impl Preparation {
         self.pause(reason, loss);
     }
 
+    /// Uses the original text until it has run for [`PAUSE_PER_LOSS`] times the `loss`, in seconds. Repeated losses double
+    /// that time.
     fn pause(&mut self, reason: Unprepared, loss: f32) {
-        // Executions that ran at the same time belong to the same attempt.
+        // Executions that ran at the same time have used the same bad plan, so they extend the pause without doubling it.
         if let Phase::Paused(_, left) = &mut self.phase {
             *left += PAUSE_PER_LOSS * loss;
             return;
@@ -464,7 +481,7 @@ mod tests {
     use super::*;
 
     /// Returns the time of 20,000 executions in relation to that of the original. `micros`: of the original and the prepared form,
-    /// by the number of the execution and of the attempt.
+    /// by the number of the execution and the plan generation.
     fn ratio(micros: impl Fn(u64, u32) -> (u64, u64)) -> f64 {
         let mut preparation = Preparation::default();
         let mut spent = 0;

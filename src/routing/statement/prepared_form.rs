@@ -1,7 +1,8 @@
-//! The prepared form of a read: its text with parameters, and how the next text yields their values. Pure.
+//! The prepared form of a read: its text with parameters in place of literals. Pure.
 //!
-//! Making a form reads all tokens of the text. So a plan keeps its last forms, and a text that matches the template of one is
-//! only compared with it.
+//! For example, `SELECT * FROM t WHERE id = 7` becomes `SELECT * FROM t WHERE id = $1`. Making a form requires all tokens of
+//! the text, which is too slow for each execution. So a route cache entry keeps its last forms. The next text is only
+//! compared with their templates, which also yields the values for its Bind.
 
 use std::fmt::Write;
 use std::hash::BuildHasher;
@@ -37,7 +38,7 @@ pub struct PreparedForm {
 impl PreparedForm {
     /// Returns the form of a text that keeps the client's parameters; `None` if it must not be prepared.
     pub fn of_parse(text: &[u8], types: &[u8], effects: &Effects) -> Option<PreparedForm> {
-        // Strings and comments are only checked for obstacles such as `'now'` or a hint.
+        // Strings and comments are only checked for things that prevent preparation, such as `'now'` or a hint.
         let checked = std::str::from_utf8(text).ok()?;
         preparable_literals(checked, effects)?;
         Some(PreparedForm {
@@ -107,7 +108,8 @@ impl PreparedForm {
     /// True if it is a form of this simple query. `parameters` then has the values for its Bind.
     #[inline]
     pub fn fits_query(&self, text: &[u8], parameters: &mut Vec<u8>) -> bool {
-        // A value that is not plain has left no gap.
+        // The template has a gap only for literals with a plain spelling. If one has none, the template cannot yield all
+        // values.
         let Some(values) = self.values.as_ref().filter(|all| all.len() == self.template.gap_count()) else {
             return false;
         };
@@ -131,7 +133,8 @@ impl PreparedForm {
 
 /// Returns the literals that may become parameters; `None` if the text must not be prepared.
 fn preparable_literals(text: &str, effects: &Effects) -> Option<Vec<Literal>> {
-    // A kept statement would have the OID that a name had at its Parse.
+    // The server turns a literal such as `'orders'::regclass` into an OID when it parses the statement. A kept statement
+    // could go on using that OID after the name has come to mean another object.
     if effects.reads_catalog() && has_object_type(text) {
         return None;
     }

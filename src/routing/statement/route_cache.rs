@@ -1,4 +1,17 @@
-//! What the sessions of a worker have found out about each text: its effects, its route, and the size of its batches.
+//! The route cache: what the sessions of one worker have found out about each SQL text.
+//!
+//! To route a statement, pgbalancer looks up its tables and functions in the schema cache, which yields its [`Effects`], and
+//! then applies the routing rules. That is too expensive for every execution, so the results are kept in a [`RouteEntry`].
+//! The entry also collects what the executions have shown: whether preparing the text pays, and how large its batches may
+//! be.
+//!
+//! Texts that differ only in literals and comments share a parse result, and therefore an entry. The key also has the
+//! database, the search path and the endpoint, because `SELECT * FROM orders` can mean different tables in two sessions.
+//!
+//! DDL can make an entry wrong, for example by replacing a function with one that writes. So an entry is used directly only
+//! while [`RouteEntry::is_trusted`] holds: for at most a second, and only until DDL raises the catalog epoch of its
+//! database. After that, [`RouteCache::look_up`] validates it against the schema cache. `routing/catalog/mod.rs` explains
+//! epochs, and when the schema cache itself may be used.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::hash::BuildHasher;
@@ -21,31 +34,34 @@ use base::types::RoutingScope;
 use sql::{Fingerprint, Kind, ParsedQuery, Statement, WeakQueryId, WriteKind};
 use state::shm::{NameMask, SchemaCacheRow, Segment, Unbatched, catalog_place};
 
-/// Approximate limit for the memory of all plans of a worker: about 50,000 of them.
+/// Approximate limit for the memory of a worker's route cache. It is enough for about 50,000 entries.
 const MAX_BYTES: usize = 32 << 20;
 
-/// Least growth between two searches for the plans of forgotten texts.
+/// The cache must grow by at least this many bytes before it is searched for unused entries again.
 const MIN_GROWTH: usize = 256 << 10;
 
-/// Prepared forms of one plan. They differ in comments, and in literals that stay in the text.
+/// Number of prepared forms that an entry keeps. They differ in comments, and in the literals that stay in the text.
 const MAX_FORMS: usize = 4;
 
-/// Bytes above which a walk is not kept for similar texts.
+/// Statements and effects that are larger than this are not kept in `RouteCache::walks`.
 const MAX_WALK_BYTES: usize = 8 << 10;
 
-/// Microseconds for which a plan is used without a look at its model, while that is being checked.
+/// Microseconds for which an entry is trusted while a check of its schema cache is due. The time is short, so that the entry
+/// soon sees the result of that check.
 const WHILE_CHECKED: u64 = 20_000;
 
-/// Where a plain statement goes: one that changes no session state, and leaves none on its server connection.
+/// Where a plain statement goes. A statement is *plain* if it changes no session state, and leaves none on its server
+/// connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CachedRoute {
-    /// A read. `reads_time`: it may return the start time of the transaction, which differs between nodes.
+    /// A read that may be load balanced. `reads_time` is true if it may return the start time of the transaction, as `now()`
+    /// does. That time differs between the nodes of one transaction.
     AnyNode { reads_time: bool },
-    /// `rule`: number of the routing rule, for statistics.
+    /// A statement for the primary. `rule` is the number of the routing rule that says so, for the statistics.
     Primary { write: WriteKind, rule: u8 },
 }
 
-/// All that a plan depends on, besides the model.
+/// Everything that an entry depends on, apart from the schema cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RouteKey {
     /// [`ParsedQuery::id`].
@@ -55,22 +71,23 @@ pub struct RouteKey {
     pub routing: RoutingScope,
 }
 
-/// The effects of a text in one scope, and the decisions that follow from them for sessions without special state.
+/// The effects of a text in one scope, and the decisions that follow from them for any session without special state.
 #[derive(Debug)]
 pub struct RouteEntry {
     key: RouteKey,
     query: WeakQueryId,
-    /// The text is a read that leaves no trace, so a second run may replace the first one.
+    /// True for a read that leaves no trace. If its prepared form fails, the original can run instead without anybody
+    /// noticing.
     pub is_repeatable: bool,
-    /// All statements provably write nothing, so a cancel request loses nothing.
+    /// True if all statements provably write nothing, so that cancelling them loses nothing.
     pub is_proven_read: bool,
     pub effects: Effects,
-    /// Index of the catalog epoch of its database.
+    /// Index of the catalog epoch of its database in shared memory.
     place: usize,
-    /// Version and epoch of the newest model that has these effects.
+    /// Version and epoch of the newest schema cache that is known to yield these effects.
     version: Cell<u64>,
     epoch: Cell<u64>,
-    /// Until then, only a higher epoch requires a look at the model.
+    /// Until this time, the entry needs no validation unless DDL raises the catalog epoch.
     trusted_until: Cell<Instant>,
     route: Cell<Option<CachedRoute>>,
     /// [`Effects::commit_places`].
@@ -85,7 +102,7 @@ pub struct RouteEntry {
 }
 
 impl RouteEntry {
-    /// Creates a plan without a route, which is not in a cache yet.
+    /// Creates an entry that has no route yet. The caller decides whether it goes into the cache.
     fn new(lookup: &Lookup<'_>, effects: Effects) -> RouteEntry {
         RouteEntry {
             key: lookup.key(),
@@ -117,25 +134,28 @@ impl RouteEntry {
         text.key ^ self.place as u64
     }
 
-    /// True if the plan may be used without a look at the model.
+    /// True if the entry may be used without consulting the schema cache: it was validated recently, and no DDL has raised
+    /// the catalog epoch of its database since.
     #[inline(always)]
     pub fn is_trusted(&self, segment: &Segment, now: Instant) -> bool {
         now < self.trusted_until.get() && segment.catalog.epoch(self.place) <= self.epoch.get()
     }
 
-    /// Returns the definitions that the effects rest on.
+    /// Returns the definitions from which the effects were derived, so that the caller can find out later whether DDL has
+    /// changed them.
     #[inline]
     pub fn basis(&self) -> Basis {
         Basis { place: self.place, epoch: self.epoch.get(), names: self.effects.depends_on }
     }
 
-    /// Returns the route of a plain statement.
+    /// Returns the cached route; `None` if the statement is not plain, or if no session has routed it yet.
     #[inline]
     pub fn route(&self) -> Option<CachedRoute> {
         self.route.get()
     }
 
-    /// Returns the newest commit that a standby must have for the text.
+    /// Returns the number of the last commit that may have written to the tables that the text reads. A standby must have
+    /// replayed that commit before it may serve the text.
     #[inline]
     pub fn required_commit<'a>(&self, segment: &Segment, dbname: impl FnOnce() -> &'a str) -> u64 {
         segment
@@ -148,7 +168,7 @@ impl RouteEntry {
         matches!(self.route(), Some(CachedRoute::AnyNode { .. }))
     }
 
-    /// Records that the statement is plain.
+    /// Stores the route of a plain statement, and its batch group or the reason why it has none.
     pub fn set_route(&self, route: CachedRoute, batch_group: Result<NonZeroU64, Unbatched>) {
         self.route.set(Some(route));
         self.batch_group.set(batch_group);
@@ -163,7 +183,8 @@ impl RouteEntry {
         self.batch_group.get()
     }
 
-    /// True for a read with a description that only a change of its tables can outdate.
+    /// True for a read whose parameter and column types can change only through DDL on its tables. That excludes reads that
+    /// call functions of users, since such a function can be replaced by one with another result type.
     pub fn has_lasting_description(&self) -> bool {
         self.is_repeatable
             && self.is_proven_read
@@ -189,12 +210,13 @@ impl RouteEntry {
         self.forms.borrow().iter().find(|form| fits(form)).cloned()
     }
 
-    /// Returns a plan for the same text as unknown code.
+    /// Returns a separate entry that treats the same text as unknown code, which may read and write anything. A session uses
+    /// it when it cannot rely on the schema cache.
     pub fn without_facts(&self, lookup: &Lookup<'_>) -> RouteEntry {
         RouteEntry::new(lookup, self.effects.clone().without_facts())
     }
 
-    /// Returns the plan of a read in this group that may run in batches of this size.
+    /// Returns the entry of a read in this group that may run in batches of this size.
     #[cfg(any(test, feature = "fixtures"))]
     pub fn batched_read(group: u64, batch_limit: i16) -> Rc<RouteEntry> {
         let query = sql::parse_query("SELECT 1");
@@ -214,6 +236,8 @@ impl RouteEntry {
     }
 }
 
+/// True if running the statement twice is the same as running it once: it is a SELECT whose objects are all known, and that
+/// writes nothing, locks no rows, calls no volatile function and changes no session state.
 fn is_repeatable(statement: &Statement, effects: &Effects) -> bool {
     let is_read = statement.kind == Kind::Select
         && !(statement.modifies || statement.row_locks)
@@ -229,7 +253,8 @@ fn is_repeatable(statement: &Statement, effects: &Effects) -> bool {
         && !effects.sets_locally
 }
 
-/// True for a table, a view of users, or a catalog of definitions. Other catalogs may show the session itself, or call functions.
+/// True for a table, a view of users, or a system catalog that stores definitions. Other system relations can show the state
+/// of the session itself, as `pg_prepared_statements` does, or call functions.
 fn has_stored_rows(relation: &UsedRelation) -> bool {
     const DEFINITIONS: &str = "pg_am pg_attrdef pg_attribute pg_class pg_collation pg_constraint pg_database pg_depend pg_description \
         pg_enum pg_extension pg_index pg_inherits pg_namespace pg_opclass pg_proc pg_range pg_sequence pg_trigger pg_type";
@@ -240,7 +265,7 @@ fn has_stored_rows(relation: &UsedRelation) -> bool {
     }
 }
 
-/// The definitions that the effects of some statements rest on: names, as they were in a catalog epoch.
+/// The definitions from which the effects of some statements were derived: a set of names, as of one catalog epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct Basis {
     place: usize,
@@ -262,7 +287,7 @@ impl Basis {
     }
 }
 
-/// A text, and the session that needs its plan.
+/// A text, and what the cache must know about the session that needs its entry.
 pub struct Lookup<'a> {
     pub query: &'a ParsedQuery,
     pub dbname: &'a str,
@@ -271,7 +296,8 @@ pub struct Lookup<'a> {
     pub declared: &'a Declarations,
     /// The session belongs to a read-only endpoint.
     pub is_read_only: bool,
-    /// When the statement began to wait, or else the present.
+    /// When the statement began to wait for the schema cache, or the present if it has not waited. Later DDL does not
+    /// concern it.
     pub arrival: Moment,
     /// Current time: on the worker's clock, and on the clock that all processes share.
     pub now: Instant,
@@ -283,13 +309,16 @@ impl Lookup<'_> {
         RouteKey { query: self.query.id(), names: self.scope.id(self.dbname), routing: self.routing }
     }
 
-    /// Returns the effects by the current model, and the row of that model.
+    /// Derives the effects of the text from the current schema cache. Also returns the row that tells version and age of
+    /// that cache.
     fn effects(&self, segment: &Segment) -> (Effects, SchemaCacheRow) {
         let (mut effects, row) = read_schema_cache(segment, self.dbname, |schema_cache| {
             Effects::of(self.query, self.scope, schema_cache, self.declared)
         });
         if row.is_from_standby && effects.depends_on != NameMask::NONE {
-            // The primary may have newer definitions.
+            // This schema cache was loaded from a standby, so the primary may have newer definitions. A view may read other
+            // tables by now, and a write may fire a new trigger. So a read depends on all tables, and whatever may write
+            // counts as unknown code.
             effects.reads_any = true;
             if !effects.written.is_empty()
                 || effects.user_function().is_some_and(|it| it.volatility.may_write())
@@ -301,14 +330,14 @@ impl Lookup<'_> {
     }
 }
 
-/// Returns the custom settings that the functions, views and policies of a database name.
+/// Returns the names of the custom settings, such as `app.tenant`, that the functions, views and policies of a database use.
 pub fn custom_settings(segment: &Segment, dbname: &str) -> Vec<Box<str>> {
     read_schema_cache(segment, dbname, |schema_cache| schema_cache.get(Key::CustomSettings))
         .0
         .unwrap_or_default()
 }
 
-/// The effects of some statements in one scope, by one version of the model.
+/// The result of one walk through the schema cache: the effects of some statements, in one scope and for one version.
 struct Walked {
     scope: (u64, RoutingScope),
     version: u64,
@@ -316,40 +345,46 @@ struct Walked {
     effects: Effects,
 }
 
-/// The plans of one worker.
+/// The route cache of one worker.
 #[derive(Default)]
 pub struct RouteCache {
     entries: HashMap<RouteKey, Rc<RouteEntry>>,
-    /// The last walks through a model, by a hash of their relations. Texts with other aliases or lengths of lists have equal effects.
+    /// Recent results of walks through the schema cache, by a hash of the relations in the text. An ORM sends many texts
+    /// that differ only in aliases or in the length of a list. Each needs its own entry, but their effects are equal.
     walks: HashMap<u8, Walked>,
-    /// Memory of the plans after the last cleaning, and of those added since.
+    /// Memory of the entries that the last call of `clean` has kept, and of those added since.
     kept_bytes: usize,
     added_bytes: usize,
 }
 
 impl RouteCache {
-    /// Estimates the memory of all plans in bytes.
+    /// Estimates the memory of all entries in bytes.
     pub fn memory(&self) -> usize {
         self.kept_bytes + self.added_bytes
     }
 
-    /// Returns a plan, which may be outdated.
+    /// Returns an entry without validating it. The caller must check [`RouteEntry::is_trusted`].
     #[inline]
     pub fn get(&self, key: &RouteKey) -> Option<&Rc<RouteEntry>> {
         self.entries.get(key)
     }
 
-    /// Returns the plans of a text in all scopes.
+    /// Returns the entries of a text in all scopes.
     pub fn entries_of(&self, query: &ParsedQuery) -> impl Iterator<Item = &Rc<RouteEntry>> {
         self.entries.values().filter(|entry| entry.key.query == query.id())
     }
 
-    /// Returns the plan by the newest model, whether that model may be used, and its row.
+    /// Returns the entry for a text according to the newest schema cache, and renews the time for which it is trusted.
+    ///
+    /// That schema cache may itself be too old. The [`Freshness`] tells the caller whether it may use the entry, or must
+    /// first wait for a check of the catalog. The row has version and age of the schema cache.
     pub fn look_up(
         &mut self,
         segment: &Segment,
         lookup: &Lookup<'_>,
     ) -> (Rc<RouteEntry>, Freshness, SchemaCacheRow) {
+        // The effects of a known entry still hold if the schema cache has not been replaced. Otherwise they are derived
+        // again.
         let row = find_row(segment, lookup.dbname);
         let key = lookup.key();
         let (entry, row) = match self.entries.get(&key).cloned() {
@@ -359,9 +394,14 @@ impl RouteCache {
                 (self.renew(known, lookup, effects), row)
             }
         };
+
+        // A text such as `SELECT 1` names no object, so no DDL can affect it. The highest epoch keeps its entry trusted.
         let needs_schema_cache = entry.effects.depends_on != NameMask::NONE;
         entry.version.set(row.version);
         entry.epoch.set(if needs_schema_cache { row.epoch } else { u64::MAX });
+
+        // Decide whether the schema cache is new enough for this statement. One that was loaded only for read-only endpoints
+        // has never been compared with the primary, so for other sessions it counts as missing.
         let is_marked = entry.basis().has_changed(segment);
         let row = if row.is_for_standbys && !lookup.is_read_only {
             SchemaCacheRow { version: 0, ..row }
@@ -371,9 +411,13 @@ impl RouteCache {
         let freshness = Freshness::of(&row, &entry.effects, is_marked, lookup.arrival, lookup.micros);
         debug_assert!(
             !(is_marked && row.epoch < lookup.arrival.epoch) || matches!(freshness, Freshness::Outdated(_)),
-            "a statement accepts no model from before DDL on its names"
+            "a statement accepts no schema cache from before DDL on its names"
         );
-        // Other statements have not waited, so the model may be too old for them.
+
+        // Decide for how long other statements may use the entry without this validation. The statement above may have
+        // arrived before some DDL and can ignore it, but later ones cannot, so the decision is repeated for the present
+        // moment. A text with an unknown name is never trusted, because the object may be created over another connection at
+        // any time.
         let present = Moment { epoch: u64::MAX, time: lookup.micros };
         let trusted_for = match Freshness::of(&row, &entry.effects, is_marked, present, lookup.micros) {
             _ if !needs_schema_cache => CHECK_INTERVAL,
@@ -386,7 +430,8 @@ impl RouteCache {
         (entry, freshness, row)
     }
 
-    /// Returns the effects of a text, and the row of their model. `row`: the current model's row.
+    /// Returns the effects of a text, and the row of the schema cache from which they are. Reuses a recent walk for equal
+    /// statements if there is one. `row` describes the current schema cache.
     fn effects(
         &mut self,
         segment: &Segment,
@@ -420,7 +465,8 @@ impl RouteCache {
         (effects, row)
     }
 
-    /// Keeps a plan if its effects have not changed, and replaces it otherwise.
+    /// Returns the known entry if its effects are unchanged, so that DDL on other objects does not discard its route and its
+    /// measurements. Otherwise stores a new entry, which inherits only the batch limit.
     fn renew(
         &mut self,
         known: Option<Rc<RouteEntry>>,
@@ -430,7 +476,7 @@ impl RouteCache {
         let entry = Rc::new(match known {
             Some(known) if known.effects == effects => return known,
             Some(known) => {
-                // Sessions may still refer to it.
+                // Sessions may still hold the old entry, and must notice that it is no longer valid.
                 known.trusted_until.set(lookup.now);
                 RouteEntry { batch_limit: known.batch_limit.clone(), ..RouteEntry::new(lookup, effects) }
             }
@@ -441,7 +487,7 @@ impl RouteCache {
         entry
     }
 
-    /// Lets a plan keep a prepared form.
+    /// Stores a prepared form in an entry. If the entry has too many forms, its oldest one is dropped.
     pub fn add_form(&mut self, entry: &RouteEntry, form: PreparedForm) -> Rc<PreparedForm> {
         self.reserve(form.memory());
         let form = Rc::new(form);
@@ -455,6 +501,8 @@ impl RouteCache {
         form
     }
 
+    /// Accounts for memory that is about to be added. Cleaning visits all entries, so it runs only after the cache has grown
+    /// by a quarter.
     fn reserve(&mut self, bytes: usize) {
         if self.added_bytes > (self.kept_bytes / 4).max(MIN_GROWTH) {
             self.clean();
@@ -462,7 +510,9 @@ impl RouteCache {
         self.added_bytes += bytes;
     }
 
-    /// Drops the plans of forgotten texts. If the rest is too large, the half that was used longest ago follows.
+    /// Drops the entries whose texts have left the parse cache, since nobody can find them any more. While the rest is still
+    /// too large, drops its older half. Each validation renews `trusted_until`, so that time tells roughly when an entry was
+    /// last used.
     fn clean(&mut self) {
         let memory = |entries: &HashMap<_, Rc<RouteEntry>>| {
             entries.values().map(|entry| entry.memory()).sum::<usize>()

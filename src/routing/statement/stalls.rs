@@ -1,20 +1,23 @@
-//! Tells a stall of the server from a bad generic plan. Pure.
+//! Decides whether a prepared read was slow because of a bad generic plan, or because the whole server has stalled. Pure.
 //!
-//! A checkpoint, a slow disk, a lock or a paused virtual machine can delay every statement for a moment. If that counted against
-//! the prepared form, each stall would make the server plan its reads again for many seconds. So a slow execution is
-//! [excused](super::preparation::Preparation::excuse_delay) in two cases:
+//! Automatic preparation (`preparation.rs`) stops preparing a read for a while if its prepared form was slow. But a
+//! checkpoint, a slow disk, a lock or a paused virtual machine can delay every statement for a moment. If such a stall
+//! counted against the prepared form, the server would have to plan all its reads again for many seconds afterwards. So a
+//! slow execution is [attributed to a stall](super::preparation::Preparation::attribute_delay_to_stall) in two cases:
 //!
-//! * Unique keys bound the work of the read, so it cannot have been slow because of its values.
-//! * The node has answered nothing for most of the wait, and has then also answered a different request that had waited about as
-//!   long. While a bad plan runs, the server keeps answering other requests.
+//! * The read finds its rows by unique keys, so its parameter values cannot have made it slow.
+//! * Most of its wait falls into a *response gap*, a time in which the node has answered no request at all, and a different
+//!   request has waited through that gap for about as long. A bad plan does not look like that: while it runs, the server
+//!   keeps answering other requests.
 //!
 //! ```text
 //! bad plan   A ─────────────────────┤        stall   A ─────────────────────┤
 //!            B ─┤ ─┤ ─┤ ─┤ ─┤ ─┤ ─┤                  B ─┤ ───────────────────┤
 //! ```
 //!
-//! When A is answered, nothing is known about B yet. So the delay of A counts at first, and is taken back when B is answered.
-//! Each worker sees only its own requests. If A is the only one and no key bounds it, its delay counts.
+//! When the answer to A arrives, nothing is known about B yet. So the delay of A counts against its plan at first, and is
+//! taken back when the answer to B arrives. Each worker sees only its own requests. If A was the only one and does not use
+//! unique keys, there is no evidence of a stall, and the delay counts.
 
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
@@ -27,96 +30,117 @@ use base::types::NodeId;
 #[derive(Default)]
 pub struct Stalls(Vec<Answers>);
 
+/// The recent answers of one node.
 struct Answers {
     node: NodeId,
+    /// When the last answer has arrived.
     last: Instant,
-    silence: Option<Silence>,
+    gap: Option<ResponseGap>,
 }
 
-/// The last time in which a node has answered nothing for longer than [`NOISE`]. It may just have been idle.
-struct Silence {
+/// The last period longer than [`NOISE`] in which a node has answered nothing. That alone does not prove a stall, because
+/// the node may simply have been idle.
+struct ResponseGap {
     length: Duration,
     end: Instant,
-    /// The longest part of the silence for which a request has waited, and the values of that request.
+    /// The longest time for which a request has waited within the gap, and the hash of that request's statement and values.
     longest: Option<(Duration, Option<u64>)>,
-    /// Two different requests have waited for it.
+    /// True once two different requests have waited through the gap.
     is_stall: bool,
-    /// Reads that are excused if it turns out to be a stall.
+    /// Prepared reads that have waited through the gap. Their delays are taken back if it turns out to be a stall.
     delayed: Vec<(Weak<RouteEntry>, Wait)>,
 }
 
-impl Silence {
-    /// Returns the part of a wait that lies within the silence; `None` unless that part explains three quarters of the wait.
-    fn part_of(&self, wait: Wait) -> Option<Duration> {
+impl ResponseGap {
+    /// Returns how much of a wait lies within the gap. Returns `None` if that is less than three quarters of the wait,
+    /// because the request would then have been slow without the gap, too.
+    fn overlap_with(&self, wait: Wait) -> Option<Duration> {
         let after_end = wait.end.saturating_duration_since(self.end);
-        let part = wait.total.saturating_sub(after_end).min(self.length);
-        (part >= wait.total / 4 * 3).then_some(part)
+        let overlap = wait.total.saturating_sub(after_end).min(self.length);
+        (overlap >= wait.total / 4 * 3).then_some(overlap)
     }
 
-    /// True while further answers may arrive that it has delayed. A busy server needs a moment to send all of them.
+    /// True while more answers that the gap has delayed may arrive. After a stall, a busy server needs a moment to send them
+    /// all.
     fn is_recent(&self, now: Instant) -> bool {
-        self.longest.is_some_and(|(part, _)| now.saturating_duration_since(self.end) < part / 3)
+        self.longest.is_some_and(|(overlap, _)| now.saturating_duration_since(self.end) < overlap / 3)
     }
 }
 
 impl Stalls {
-    /// Records the answer to any request. A batch or a pipeline is one request, since one slow read delays all the others in it.
+    /// Records that a node has answered a request of any kind, and detects stalls from these answers. A batch or a pipeline
+    /// counts as one request, since one slow read delays all the others in it.
     ///
-    /// `values`: a hash of the statement and its parameters, if the request is or begins with an automatically prepared read.
+    /// `values` is a hash of the statement and its parameters, if the request is or begins with an automatically prepared
+    /// read.
     #[inline]
     pub fn note_answer(&mut self, node: NodeId, wait: Wait, values: Option<u64>) {
         let Some(answers) = self.0.iter_mut().find(|it| it.node == node) else {
-            return self.0.push(Answers { node, last: wait.end, silence: None });
+            return self.0.push(Answers { node, last: wait.end, gap: None });
         };
+
+        // A long time since the previous answer is a new gap. But while the answers that the last gap has delayed are still
+        // coming in, that gap is kept, or its second request could not confirm it.
         let length = wait.end.saturating_duration_since(answers.last);
         answers.last = wait.end;
-        if is_long(length) && !answers.silence.as_ref().is_some_and(|it| it.is_recent(wait.end)) {
-            answers.silence =
-                Some(Silence { length, end: wait.end, longest: None, is_stall: false, delayed: Vec::new() });
-        }
-        if is_long(wait.total)
-            && let Some(silence) = &mut answers.silence
-            && let Some(part) = silence.part_of(wait)
-        {
-            // A bad plan is equally slow for two clients that send the same values, so those prove nothing.
-            let is_confirmed = silence.longest.is_some_and(|(other_part, other_values)| {
-                (values.is_none() || values != other_values)
-                    && part.min(other_part) >= part.max(other_part) / 2
+        if is_long(length) && !answers.gap.as_ref().is_some_and(|it| it.is_recent(wait.end)) {
+            answers.gap = Some(ResponseGap {
+                length,
+                end: wait.end,
+                longest: None,
+                is_stall: false,
+                delayed: Vec::new(),
             });
-            silence.longest = silence.longest.max(Some((part, values)));
+        }
+
+        // If this request has waited through the gap, compare it with the longest wait so far.
+        if is_long(wait.total)
+            && let Some(gap) = &mut answers.gap
+            && let Some(overlap) = gap.overlap_with(wait)
+        {
+            // Two waits of similar length show a stall. They must not be for the same statement with the same values,
+            // because a bad plan would delay both of those equally.
+            let is_confirmed = gap.longest.is_some_and(|(other_overlap, other_values)| {
+                (values.is_none() || values != other_values)
+                    && overlap.min(other_overlap) >= overlap.max(other_overlap) / 2
+            });
+            gap.longest = gap.longest.max(Some((overlap, values)));
             if is_confirmed {
-                silence.is_stall = true;
-                for (entry, wait) in silence.delayed.drain(..) {
+                gap.is_stall = true;
+                for (entry, wait) in gap.delayed.drain(..) {
                     if let Some(entry) = entry.upgrade() {
-                        entry.preparation.borrow_mut().excuse_delay(wait);
+                        entry.preparation.borrow_mut().attribute_delay_to_stall(wait);
                     }
                 }
             }
         }
     }
 
-    /// Excuses a prepared execution if a stall explains its wait, now or when that becomes known. Call it after `note_answer` for
-    /// its request, and after `Preparation::note_prepared`.
+    /// Takes back the delay of a slow prepared execution if a stall explains it. If the stall is not confirmed yet,
+    /// remembers the execution so that `note_answer` can do that later.
+    ///
+    /// Call it after `note_answer` for the same request, and after `Preparation::note_prepared`.
     #[inline]
     pub fn note_prepared_read(&mut self, node: NodeId, wait: Wait, entry: &Rc<RouteEntry>) {
         if !is_long(wait.total) {
             return;
         }
         if entry.effects.is_bounded_by_keys {
-            return entry.preparation.borrow_mut().excuse_delay(wait);
+            return entry.preparation.borrow_mut().attribute_delay_to_stall(wait);
         }
-        if let Some(Answers { silence: Some(silence), .. }) = self.0.iter_mut().find(|it| it.node == node)
-            && silence.part_of(wait).is_some()
+        if let Some(Answers { gap: Some(gap), .. }) = self.0.iter_mut().find(|it| it.node == node)
+            && gap.overlap_with(wait).is_some()
         {
-            if silence.is_stall {
-                entry.preparation.borrow_mut().excuse_delay(wait);
+            if gap.is_stall {
+                entry.preparation.borrow_mut().attribute_delay_to_stall(wait);
             } else {
-                silence.delayed.push((Rc::downgrade(entry), wait));
+                gap.delayed.push((Rc::downgrade(entry), wait));
             }
         }
     }
 }
 
+/// True if a time is too long to be explained by a busy machine alone.
 #[inline]
 fn is_long(time: Duration) -> bool {
     time.as_secs_f32() > NOISE
@@ -208,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn excused_statement_is_replaced_once() {
+    fn stall_replaces_the_statement_only_once() {
         let mut scene = Scene::after(1000, true);
         scene.delay(STALL, 16, 1);
         assert_eq!(scene.entry.preparation.borrow().plan_generation(), 1);
@@ -239,9 +263,9 @@ mod tests {
     }
 
     #[test]
-    fn other_read_is_excused_only_by_a_like_delay() {
+    fn stall_is_confirmed_only_by_a_similar_delay() {
         let millis = Duration::from_millis;
-        for (node, after, total, is_excused) in [
+        for (node, after, total, is_stall) in [
             (0, 0, 200, true),
             (0, 30, 210, true),
             (1, 0, 200, false),
@@ -252,7 +276,7 @@ mod tests {
             let mut scene = Scene::after(1000, false);
             scene.delay(STALL, 1, 1);
             scene.answer_other(node, millis(after), millis(total));
-            assert_eq!(scene.is_given_up(), !is_excused, "{node} {after} {total}");
+            assert_eq!(scene.is_given_up(), !is_stall, "{node} {after} {total}");
         }
     }
 

@@ -7,9 +7,10 @@
 //!
 //! # Commit numbers
 //!
-//! Asking the primary for its WAL position at each commit would cost a round trip. Instead, each commit gets a number before its
-//! client is told of it. From time to time, a process reads the last number and then asks the primary for its position. All
-//! commits up to that number lie before this position, so a standby that has replayed the position has them all.
+//! Querying the primary for its WAL position at each commit would cost a round trip. Instead, each commit gets a number
+//! before its client is told of it. From time to time, a process reads the last number and then queries the primary for its
+//! position. All commits up to that number lie before this position, so a standby that has replayed the position has them
+//! all.
 //!
 //! | State of a commit | Entered by | A read that needs the commit |
 //! |---|---|---|
@@ -43,7 +44,7 @@
 //! # Why it is safe
 //!
 //! Three events have a fixed order: the server commits, the slots rise, the client is told. So a read that follows the
-//! confirmation finds the number in its slots. And a position that is asked for after a number was read lies behind all commits
+//! confirmation finds the number in its slots. And a position that is queried after a number was read lies behind all commits
 //! up to that number, even if they got their numbers in another order than they have in the WAL.
 //!
 //! Slots are chosen by a hash, and only rise. So a collision makes a read need a newer commit, never an older one. Words are read
@@ -230,7 +231,8 @@ impl CommitLog {
         self.slots.with(self.place(table), |slot| slot.written_at.get())
     }
 
-    /// Records a commit with writes to these tables. Must be called before the client is told of it.
+    /// Records a commit with writes to these tables. This must happen before the client is told of the commit. Otherwise its
+    /// next read, which may arrive in another worker, could be sent to a standby that lacks the write.
     pub fn note_commit(&self, tables: &[Written<'_>]) {
         // Each write also raises the newest commit of its database, which reads of unknown tables need.
         let newest = tables.iter().filter_map(|written| match written {
@@ -253,8 +255,8 @@ impl CommitLog {
         }
     }
 
-    /// Allocates a commit number. A number without a write marks a moment: it covers all data that any node has
-    /// shown so far.
+    /// Allocates a commit number. Callers also use a number without any write as a timestamp: a position of the primary that
+    /// is queried afterwards covers all data that any node has shown until now.
     pub fn next_commit_number(&self) -> u64 {
         self.commits.increment()
     }
@@ -264,7 +266,7 @@ impl CommitLog {
         self.issued(self.last_write.get())
     }
 
-    /// Last commit number.
+    /// Returns the last commit number that was given out.
     pub fn commits(&self) -> u64 {
         self.commits.get()
     }
@@ -308,7 +310,9 @@ impl CommitLog {
         self.place(table) as u64
     }
 
-    /// Records that a statement with writes to these tables was abandoned and may still take effect.
+    /// Called when a session gives up a running statement that writes to these tables, for example because its client has
+    /// left. The server may still commit it, and nobody would report that commit. So cached results of these tables are not
+    /// used for a while.
     pub fn mark_uncertain(&self, tables: &[Written<'_>], now_micros: u64) {
         for place in tables.iter().map(|table| self.place(*table)) {
             self.markers.mark(Change::Abandoned(place, self.mark_place_uncertain(place, now_micros)));
@@ -322,15 +326,16 @@ impl CommitLog {
         until_micros
     }
 
-    /// True if a read that saw all commits up to `commit` and began at `began_micros` is still current: no
-    /// table in these slots has been written since.
+    /// True if a cached result may still be used. Its read saw all commits up to `commit`, and began at `began_micros`. None
+    /// of its slots may have a later commit, or an abandoned statement that could have committed after the read began.
     pub fn is_current(&self, places: impl Iterator<Item = u64>, commit: u64, began_micros: u64) -> bool {
         let is_current =
             |slot: &Slot| slot.commit.get() <= commit && slot.uncertain_until.get() < began_micros;
         places.chain([0]).all(|place| self.slots.get(place as usize).is_some_and(is_current))
     }
 
-    /// Records that the primary was at `lsn` after `commits` had been read.
+    /// Records that all commits up to the number `commits` lie before the WAL position `lsn`. The caller must have read that
+    /// number before it queried the primary for the position.
     pub fn record_primary_position(&self, commits: u64, lsn: u64) {
         // LSN first: a reader that sees the commit number then sees an LSN at least as new.
         self.known_lsn.raise(lsn);
@@ -340,7 +345,9 @@ impl CommitLog {
     /// Returns a commit number and an LSN that covers it and all earlier commits.
     pub fn known_position(&self) -> (u64, u64) {
         let commits = self.known_commits.get();
-        // `forget_position` may have run between the two stores or loads. Every standby has reached LSN 0.
+
+        // A concurrent `forget_position` can leave a commit number together with LSN 0. Every standby has reached that LSN,
+        // and would seem to have the commits, so such a pair must cover nothing.
         match self.known_lsn.get() {
             0 => (0, 0),
             lsn => (commits, lsn),
@@ -380,7 +387,8 @@ impl CommitLog {
         self.addresses.with(node, |address| address.checked_server.set(server.unwrap_or(0)));
     }
 
-    /// Records the login of a connection for clients, before its first use.
+    /// Records which server a new connection for clients has reached. It must be called before the connection is used,
+    /// because `is_last_used_run` relies on knowing every server that clients may have written to.
     pub fn note_login(&self, node: NodeId, server: Option<ServerStart>) {
         let Some(address) = self.addresses.get(node) else { return };
         if server != Some(self.checked_server(node)) {
@@ -396,7 +404,9 @@ impl CommitLog {
         }
     }
 
-    /// True if no client can have used a later run of this server, which has answered a query from `asked_at`.
+    /// True if no client can have used this node's server after a restart that followed the run `server`. That run has
+    /// answered a query which was sent at `asked_at`. The position of a clean shutdown covers all commits only if this
+    /// holds: otherwise the server may have started again unnoticed, and confirmed more commits.
     pub fn is_last_used_run(&self, node: NodeId, server: ServerStart, asked_at: u64) -> bool {
         let Some(address) = self.addresses.get(node) else { return false };
         // A login during the first check finds no checked server yet, so it looks like a login to another one.
@@ -404,7 +414,9 @@ impl CommitLog {
             && (address.other_login_at.get() < asked_at || address.only_server.get() == server)
     }
 
-    /// Returns the key for a connection with this start time; `None` if it may lead to any of several servers.
+    /// Returns the key under which the positions of a connection's server are stored. That is its start time. A connection
+    /// that could not read the start time is assumed to lead to the server of the replication check, unless the node has
+    /// several servers.
     #[inline]
     fn key_of(&self, node: NodeId, server: Option<ServerStart>) -> Option<ServerStart> {
         server.or_else(|| (!self.has_several_servers(node)).then(|| self.checked_server(node)))
@@ -415,7 +427,8 @@ impl CommitLog {
         self.standbys.of(node).iter().find(|standby| standby.server.get() == server)
     }
 
-    /// Returns the entry of a server that reports now; `None` if there is no room for it.
+    /// Returns the entry of a server, and records that it has just reported. A new server takes over the entry that has been
+    /// silent the longest. Returns `None` if all entries are in use, or if another process is taking over the same one.
     fn find_or_add(&self, node: NodeId, server: ServerStart) -> Option<&Standby> {
         let now = clock::monotonic_micros();
         if let Some(known) = self.find(node, server) {
@@ -456,7 +469,8 @@ impl CommitLog {
         self.standbys.of(node).iter().any(|standby| standby.is_present(now) && standby.lsn.get() > lsn)
     }
 
-    /// Records from which primary the server of the replication check streams.
+    /// Called by the replication check. `root` is the node from which the standby gets its WAL, directly or through other
+    /// standbys. If that is the current primary, the standby's positions can be compared with the primary's from now on.
     pub(super) fn note_followed_primary(
         &self,
         node: NodeId,
@@ -473,9 +487,10 @@ impl CommitLog {
         }
     }
 
-    /// True if the LSN of a server can be compared with the primary's. Always true for the first primary, since
-    /// only one WAL history is known then; later the server must have been seen to stream from the current
-    /// primary.
+    /// True if a standby's LSN can be compared with that of the current primary. After a failover, a standby that still
+    /// follows the old primary may have a higher LSN on another timeline, without having the new commits. So it must have
+    /// been seen to stream from the current primary. Before the first failover, only one WAL history is known, and every
+    /// standby counts.
     fn is_comparable(&self, standby: Option<&Standby>) -> bool {
         let primaries = self.primary_changes.get();
         primaries <= 1 || standby.is_some_and(|standby| standby.followed_primary.get() == primaries)
@@ -494,7 +509,8 @@ impl CommitLog {
         self.raise(standby, lsn);
     }
 
-    /// Gives the servers of a node the commits that their known positions cover, so that the next read needs no comparison.
+    /// Compares the stored replay positions of a node's servers with the newest position of the primary, and records the
+    /// commits that follow from them. The next read then finds its commit number directly.
     pub fn update_commits(&self, node: NodeId) {
         for standby in self.standbys.of(node).iter().filter(|standby| standby.lsn.get() > 0) {
             self.raise(standby, standby.lsn.get());
@@ -531,9 +547,12 @@ impl CommitLog {
         self.primary_changes.get()
     }
 
-    /// Records that the server of the replication check has all commits up to `commit`. Waiting reads are retried.
+    /// Records that the server of the replication check has all commits up to `commit`, which the caller has proven by other
+    /// means than the primary's current position. Raises the generation of the shared memory, so that waiting reads are
+    /// retried.
     ///
-    /// `primary_changes`: value of [`CommitLog::primary_changes`] at the time of the proof.
+    /// `primary_changes` is the value of [`CommitLog::primary_changes`] at the time of the proof. A proof from before a
+    /// change of the primary is ignored.
     pub fn note_proven_commit(&self, node: NodeId, commit: u64, primary_changes: u64) {
         let Some(standby) = self.find_or_add(node, self.checked_server(node)) else { return };
         let is_valid = || self.primary_changes() == primary_changes && self.is_comparable(Some(standby));
@@ -547,7 +566,8 @@ impl CommitLog {
         }
     }
 
-    /// Records that a commit which is written already may become visible without its synchronous standbys.
+    /// Called when a cancel request is sent. It can end a commit's wait for synchronous standbys (`SyncRepWaitForLSN`), and
+    /// that commit then becomes visible although no standby may have it.
     pub fn note_unconfirmed_commit(&self) {
         self.unconfirmed.raise(self.commits() + 1);
     }
@@ -560,7 +580,7 @@ impl CommitLog {
         }
     }
 
-    /// Returns the commit number up to which synchronous replication promises nothing.
+    /// Returns the commit number up to which a commit may have skipped the wait for synchronous standbys.
     pub fn unconfirmed_commit(&self) -> u64 {
         self.unconfirmed.get()
     }
@@ -583,8 +603,9 @@ impl CommitLog {
         self.addresses.with(node, |address| address.epoch.increment());
     }
 
-    /// Returns a number that changes whenever the node may have lost data that it had shown, and with the server. `None` if it
-    /// is unknown which of several servers is meant.
+    /// Returns a number that stays the same as long as a connection leads to the same server, and that server cannot have
+    /// lost data that it has shown. `monotonic_reads` uses it to return to the node of the last read without a check.
+    /// Returns `None` if it is unknown which of the node's servers is meant.
     #[inline]
     pub fn replay_epoch(&self, node: NodeId, server: Option<ServerStart>) -> Option<u64> {
         let epoch = self.addresses.with(node, |address| address.epoch.get());

@@ -1,6 +1,9 @@
-//! Caches the routes of plain statements for all sessions of a worker, so that a repeated text skips the routing rules.
+//! Stores and reuses the routes of plain statements, so that a repeated text skips the routing rules.
 //!
-//! A route says only "primary" or "any node". The node itself and its WAL position are checked for each execution.
+//! A statement is *plain* if it changes no session state, and leaves none on its server connection. All sessions of a worker
+//! share these routes, so a route must not depend on anything that is special about the session that has stored it. It says
+//! only "primary" or "any node". The node itself is chosen for each execution, and so is the check that it has the required
+//! commits.
 
 use std::rc::Rc;
 
@@ -18,7 +21,7 @@ use sql::{Kind, ParsedQuery, Statement};
 use state::shm::Unbatched;
 
 impl NodeChooser {
-    /// Chooses the node for a statement with a cached route.
+    /// Chooses the node for a statement whose route `cached_route` has returned.
     #[inline(always)]
     pub(crate) fn follow_cached_route(
         &mut self,
@@ -57,13 +60,14 @@ impl NodeChooser {
     }
 }
 
-/// True if the session may use and store cached routes.
+/// True if the session may use and store cached routes. That requires a configuration in which earlier transactions do not
+/// affect routing, and a session without special state, such as temporary tables.
 #[inline(always)]
 pub(crate) fn shares_routes(ctx: &Ctx<'_>, state: &ServerState) -> bool {
     ctx.routes.is_decided_by_catalog() && state.is_default_state(ctx)
 }
 
-/// True if the session need not track what the code of a text does, apart from its writes.
+/// True if everything that a text calls is known, and has no effect that the session would have to track, apart from writes.
 pub(super) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effects) -> bool {
     !(effects.lacks_facts
         || effects.has_missing_name
@@ -73,9 +77,12 @@ pub(super) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effec
         && (!ctx.routes.follows_state || is_stateless(query, effects))
 }
 
-/// Returns the route of a plain statement for this session, if it follows from its cached plan.
+/// Returns the route of a plain statement for this session, if it follows from the route cache. `None` means that the
+/// routing rules must decide.
 #[inline(always)]
 pub(crate) fn cached_route(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) -> Option<CachedRoute> {
+    // An outstanding statement may be about to change the session state. And a read that a standby has rejected must not
+    // follow the route that has sent it there.
     if !shares_routes(ctx, &core.state) || core.requests.has_effects() || core.requests.is_retrying_rejected()
     {
         return None;
@@ -93,6 +100,9 @@ pub(crate) fn cached_route(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) 
         // The session that stored this route may have had its own reason for the primary, so the rules decide again.
         CachedRoute::Primary { .. } => return None,
     };
+
+    // Within a transaction, some cases need the full rules. So does a failed transaction, and any other setting of
+    // `disable_load_balance_on_write` than the default.
     let Some(tx) = core.state.transaction() else { return Some(route) };
     let needs_rules = match route {
         // The transaction's `now()` must usually come from the write node (`balanced::transaction_time`).
@@ -106,14 +116,14 @@ pub(crate) fn cached_route(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) 
     (!needs_rules && tx.failed_on().is_none() && ctx.routes.on_write == OnWrite::Transaction).then_some(route)
 }
 
-/// Stores the route that the rules have just found in the plan of the text, if the statement is plain.
+/// Stores the route that the rules have just found in the route cache entry of the text, if the statement is plain.
 pub(super) fn cache_route(
     ctx: &mut Ctx<'_>,
     core: &Core,
     (query, text): (&ParsedQuery, &[u8]),
     route: &Route,
 ) {
-    // A read stays balanced although one session had to send it to the primary.
+    // Never replace "any node" by "primary". This session may have its own reason for the primary, such as an earlier write.
     let Some(entry) = ctx.client.route_entry_of(query).filter(|entry| !entry.is_balanced()).map(Rc::clone)
     else {
         return;
@@ -124,6 +134,8 @@ pub(super) fn cache_route(
     {
         return;
     }
+
+    // Only two results can be shared: an ordinary load-balanced read, and an ordinary statement for the primary.
     let reads_time = query.reads_transaction_time || route.may_read_time;
     let balanced = Route {
         may_read_time: route.may_read_time,
@@ -141,7 +153,8 @@ pub(super) fn cache_route(
         CachedRoute::AnyNode { reads_time: true } => Err(Unbatched::TransactionTime),
         _ => apply_rule(ctx, core, None, (query, text), route::batch_group),
     };
-    // DDL in another worker may have outdated the plan meanwhile.
+
+    // The rules have looked the entry up again. If DDL in another worker has replaced it meanwhile, the route is not stored.
     if ctx.client.last_route_entry().is_some_and(|last| Rc::ptr_eq(last, &entry)) {
         entry.set_route(route, batch_group);
         if ctx.config.debug_batches {
@@ -150,8 +163,8 @@ pub(super) fn cache_route(
     }
 }
 
-/// True if any other session may send the statement to its write node as well.
-/// A session then has to record only whether the statement writes.
+/// True for a single SELECT, INSERT, UPDATE or DELETE that any other session can send to its write node in the same way, and
+/// of which a session has to record only whether it writes.
 fn is_plain_primary_query(state: &ServerState, query: &ParsedQuery, route: &Route) -> bool {
     let is_plain = |statement: &Statement| {
         statement.signaled.is_none()
@@ -159,13 +172,13 @@ fn is_plain_primary_query(state: &ServerState, query: &ParsedQuery, route: &Rout
     };
     route.target == Target::Primary
             && matches!(route.write, WriteKind::No | WriteKind::NamedTables)
-            // After an opaque write, routing does not tell any more whether a statement writes.
+            // After a write to unknown tables, the rules no longer report what later statements of the transaction write.
             && state.transaction().is_none_or(|tx| tx.writes().kind() != WriteKind::AnyTable)
             && query.single().is_some_and(is_plain)
             && !lists_prepared_statements(query)
 }
 
-/// Returns the newest commit of any session that a standby must have for a read with a cached plan.
+/// Returns the newest commit of any session that a standby must have for a read with a cached route.
 #[inline]
 fn required_commit(ctx: &Ctx<'_>, query: &ParsedQuery) -> u64 {
     if !ctx.routes.read_after_write.follows_tables() {

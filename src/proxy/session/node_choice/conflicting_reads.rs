@@ -1,7 +1,11 @@
-//! Sends reads to the primary after conflicts with recovery (`proxy/session/failover/recovery_conflict.rs`).
+//! Keeps reads away from standbys on which they would conflict with recovery.
 //!
-//! These are the repeats, and the reads with a mark (`state/shm/recovery_conflicts.rs`). A transaction that keeps its snapshot
-//! cannot change its node later, so the mark is that of its first read.
+//! A standby cancels a query that keeps it from replaying WAL (see "Handling Query Conflicts" in the PostgreSQL manual).
+//! `proxy/session/failover/recovery_conflict.rs` then repeats the read, and may *mark* its fingerprint in shared memory
+//! (`state/shm/recovery_conflicts.rs`). This file sends the repetition and marked reads to the primary. A transaction that
+//! keeps one snapshot cannot change its node later, so it is recognized by its first read.
+//!
+//! Reads also avoid a standby while its replay is waiting for a lock.
 
 use std::hash::BuildHasher;
 
@@ -14,7 +18,7 @@ use admin::RuleRoute;
 use base::types::NodeId;
 use routing::route::{self, NodeView, Reason};
 
-/// A read, as its mark identifies it.
+/// Identifies a read that can be marked as prone to conflicts.
 #[derive(Clone, Copy, Hash)]
 pub(crate) enum MarkedRead {
     /// A read with this fingerprint and its own snapshot.
@@ -49,7 +53,8 @@ impl NodeChooser {
         if is_allowed { Some(primary) } else { None }
     }
 
-    /// Returns another node for a read while the replay of `node` waits for a lock, if the read may use one.
+    /// Returns `node`, unless its WAL replay is waiting for a lock and the read can use another node. On such a standby, a
+    /// new read could queue behind that lock request.
     #[inline(always)]
     pub(super) fn avoid_blocked_replay(&mut self, ctx: &Ctx<'_>, core: &Core, node: NodeId) -> NodeId {
         if !is_replay_blocked(ctx, node) {
@@ -60,6 +65,8 @@ impl NodeChooser {
         other
     }
 
+    /// Returns another eligible node for a read; `None` if there is none, or if a sync group or a snapshot binds the read to
+    /// its node.
     #[cold]
     fn find_unblocked_node(&self, ctx: &Ctx<'_>, core: &Core, blocked: NodeId) -> Option<NodeId> {
         if core.requests.sync_group_node().is_some() || core.has_snapshot_on(Some(blocked)) {
@@ -80,11 +87,14 @@ impl NodeChooser {
         };
         let nodes: Vec<_> =
             route::candidates(&ctx.view, &ctx.routes, &is_allowed).map(|it| it.node).chain(primary).collect();
-        // A retry after a wait must get the same node.
+
+        // Choose by session number and not at random, because a retry after a wait must get the same node.
         nodes.get((ctx.client.number() as usize).checked_rem(nodes.len())?).copied()
     }
 
-    /// Returns the primary if the load-balanced read with this fingerprint must avoid the standbys.
+    /// Returns the primary if the load-balanced read with this fingerprint should avoid the standbys: it is being repeated
+    /// after a conflict, or it is marked. Also records the first read of a transaction that keeps its snapshot, so that a
+    /// later conflict can mark that read.
     #[inline(always)]
     pub(super) fn node_after_conflict(&self, ctx: &Ctx<'_>, core: &Core, fingerprint: u64) -> Option<NodeId> {
         let mut read = MarkedRead::Statement(fingerprint);

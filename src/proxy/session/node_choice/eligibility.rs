@@ -1,4 +1,7 @@
-//! What keeps a statement out of batches, or from being prepared.
+//! Finds the reason why a statement is not eligible for a read batch, or for automatic preparation.
+//!
+//! Each `…_reason` function returns `None` if the statement is eligible. Operators see the reasons in the statistics, and in
+//! `PGPOOL EXPLAIN ROUTE`.
 
 use super::cached_routes::{has_plain_code, shares_routes};
 use super::placement::apply_rule;
@@ -17,7 +20,7 @@ const MAX_PREPARED_RELATIONS: usize = 64;
 /// Bytes above which a text is not prepared. Longer ones are mostly lists of values, whose length rarely repeats.
 const MAX_PREPARED_TEXT: usize = 32 * 1024;
 
-/// Returns why the session must run its statements alone now, whatever their tables and functions are.
+/// Returns why no statement of this session can join a batch now, whatever its tables and functions are.
 pub(crate) fn unbatched_reason_of_session(ctx: &Ctx<'_>, state: &ServerState) -> Option<Unbatched> {
     if !ctx.routes.batches_reads || ctx.shared.tracer.is_some() || ctx.query_cache().is_some() {
         return Some(Unbatched::Configuration);
@@ -28,7 +31,7 @@ pub(crate) fn unbatched_reason_of_session(ctx: &Ctx<'_>, state: &ServerState) ->
     state.transaction().is_some().then_some(Unbatched::Transaction)
 }
 
-/// Returns why a statement that was routed can share no server transaction with those of other sessions.
+/// Returns why a statement cannot join a batch, in which it would share a server transaction with reads of other sessions.
 pub(crate) fn unbatched_reason_of_statement(
     ctx: &mut Ctx<'_>,
     core: &Core,
@@ -42,6 +45,8 @@ pub(crate) fn unbatched_reason_of_statement(
             Unbatched::Session
         });
     }
+
+    // The result is stored together with a cached route. Without one, the rules must be applied.
     let entry = core.state.route_entry(ctx, query);
     if entry.route().is_some() {
         return entry.batch_group().err();
@@ -50,7 +55,9 @@ pub(crate) fn unbatched_reason_of_statement(
     group.err().or_else(|| (!has_plain_code(ctx, query, &entry.effects)).then_some(Unbatched::Function))
 }
 
-/// True if a BEGIN should take no connection. A pinned one could deliver notifications within the transaction.
+/// True if pgbalancer should answer a BEGIN itself, and take a connection only for the first statement after it. A pinned
+/// session is excluded: its connection could deliver a notification while the client believes that it is in a transaction,
+/// which PostgreSQL never does.
 pub(crate) fn prefers_deferred_begin(ctx: &Ctx<'_>, core: &Core) -> bool {
     ctx.routes.defers_begin
         && ctx.routes.on_write != OnWrite::TransTransaction
@@ -58,7 +65,8 @@ pub(crate) fn prefers_deferred_begin(ctx: &Ctx<'_>, core: &Core) -> bool {
         && !core.has_pin_besides_locks()
 }
 
-/// Returns why `auto_prepare` leaves alone the next execution of a statement. Lasting reasons come first.
+/// Returns why `auto_prepare` must not prepare the next execution of a statement. Permanent reasons are tested before
+/// temporary ones, so that the operator sees the one that matters.
 #[inline(always)]
 pub(crate) fn unprepared_reason(
     ctx: &Ctx<'_>,
@@ -71,6 +79,8 @@ pub(crate) fn unprepared_reason(
     if !ctx.config.auto_prepare {
         return Some(Unprepared::Configuration);
     }
+
+    // If the prepared form fails, the original text runs after it, so running the statement twice must be harmless.
     if !entry.is_repeatable {
         return Some(Unprepared::Statement);
     }
@@ -83,6 +93,9 @@ pub(crate) fn unprepared_reason(
     if state.rules(ctx, query, text).prevents_preparation() {
         return Some(Unprepared::Rule);
     }
+
+    // The planner evaluates IMMUTABLE functions, and the parser literals such as `'now'`. A kept plan would freeze their
+    // values.
     if effects.has_immutable_code || effects.has_unstable_literal {
         return Some(Unprepared::Function);
     }
@@ -92,12 +105,18 @@ pub(crate) fn unprepared_reason(
     if text.len() > MAX_PREPARED_TEXT {
         return Some(Unprepared::Text);
     }
+
+    // To replace literals by parameters, we must read them exactly as the server does. That is not certain in other
+    // encodings, or for backslashes while `standard_conforming_strings` is off.
     if !state.gucs().encoding().is_utf8() && !text.is_ascii() {
         return Some(Unprepared::Text);
     }
     if memchr::memchr(b'\\', text).is_some() && !state.has_standard_strings() {
         return Some(Unprepared::Text);
     }
+
+    // A generic plan must return the same rows as the plan for the client's values (`routing/catalog/row_choice.rs`). A rule
+    // of the operator can accept other choices among tied rows, but not the approximate index of an extension.
     if effects.row_choice == RowChoice::ByExtension {
         return Some(Unprepared::Extension);
     }
@@ -115,6 +134,9 @@ pub(crate) fn unprepared_reason(
     if entry.preparation.borrow().has_reached_limit && !allows_ties() {
         return Some(Unprepared::Limit);
     }
+
+    // Finally, the measured times decide. `debug_batches` ignores them, so that tests do not depend on the speed of the
+    // machine.
     let reason = entry.preparation.borrow().unprepared_reason()?;
     if ctx.config.debug_batches { None } else { Some(reason) }
 }

@@ -1,14 +1,17 @@
-//! Chooses the node for a statement, and keeps the node that the session has chosen for its reads.
+//! Chooses the node for a statement, and remembers the node that the session has chosen for its reads.
 //!
 //! A read reaches a standby in three steps:
 //!
-//! 1. `routing::route::decide` tells whether a standby may run it. `placement` calls these rules; `cached_routes` reuses their
-//!    result.
-//! 2. `read_node` draws the load balance node.
-//! 3. `positions` falls back on the primary unless that node is known to have the commits that the read must see.
+//! 1. The routing rules (`routing::route::decide`) tell whether a standby may run it. `placement` calls them, and
+//!    `cached_routes` reuses their result when the text comes again.
+//! 2. `read_node` picks the load balance node, by weight or by measured speed.
+//! 3. `positions` sends the read to the primary instead, unless that node is known to have the commits that the read must
+//!    see.
 //!
-//! A *move* is a change of the session's standby under `monotonic_reads`. Sessions take *turns* to query WAL positions for
-//! moves.
+//! The *write node* is the node of the open transaction, or else normally the primary. A *sync group* is a series of
+//! extended-protocol messages up to a Sync, which PostgreSQL runs as one implicit transaction. A *move* is a change of the
+//! session's standby under `monotonic_reads`. It may need queries for WAL positions, and to limit their number, the sessions
+//! of a worker take *turns*.
 
 mod cached_routes;
 mod conflicting_reads;
@@ -45,7 +48,7 @@ pub(super) use eligibility::{
 pub(super) use placement::{Placement, apply_rule};
 pub(super) use strict_reads::is_strict_read;
 
-/// Attempts of `leave_exhausted_node` to draw a node with a free connection.
+/// How often `leave_exhausted_node` repeats the random choice to find a node with a free connection.
 const DRAWS: usize = 16;
 /// Time after which a read that waits for a connection may use another node.
 const MOVE_AFTER: Duration = Duration::from_millis(500);
@@ -78,7 +81,7 @@ impl NodeChooser {
         self.session_node
     }
 
-    /// Lets the next statement choose its node and query WAL positions.
+    /// Forgets the node and the position queries of the last request, so that the next statement makes its own choice.
     #[inline]
     pub(crate) fn forget_placement(&mut self) {
         self.statement_node = None;
@@ -97,7 +100,8 @@ impl NodeChooser {
         .map(Box::new);
     }
 
-    /// Returns the node for a read of this class, considering the current replication delay.
+    /// Returns the load balance node for a read of this class; `None` if the write node must serve it. This considers
+    /// replication lag, but does not check whether the node has the particular commits that the read must see.
     #[inline(always)]
     pub(crate) fn read_node(
         &mut self,
@@ -112,6 +116,8 @@ impl NodeChooser {
             return is_available.then_some(node);
         }
 
+        // Keep the node that was chosen for the session, or with `statement_level_load_balance` for this request, as long as
+        // it is eligible. Otherwise choose again.
         let known = if ctx.routes.statement_level { self.statement_node } else { self.session_node };
         let preference = self.redirect_preference.as_deref().copied();
         let may_keep = |node| {
@@ -145,13 +151,15 @@ impl NodeChooser {
         core.servers.is_node_usable(ctx, node).then_some(node)
     }
 
-    /// Sets the nodes for the next read.
+    /// Records whether an operator's rule (`bctl rules`) sends the next read to the primary or to a standby.
     #[inline]
     pub(crate) fn demand_route(&mut self, route: Option<RuleRoute>) {
         self.demanded_route = route;
     }
 
-    /// Returns the node for a read with a demanded route, unless the read must stay on the `usual` one.
+    /// Returns the node that satisfies the operator's rule for this read. `usual` is the node that it would use without the
+    /// rule. Returns `None` if the rule cannot be followed, because the transaction or sync group is bound to a node, or no
+    /// standby is usable.
     #[cold]
     fn demanded_node(&mut self, ctx: &Ctx<'_>, core: &Core, usual: Option<NodeId>) -> Option<NodeId> {
         let write_node = core.state.write_node(ctx);
@@ -184,7 +192,8 @@ impl NodeChooser {
         Some(node)
     }
 
-    /// Returns the node for a client's WAIT FOR LSN. Later reads go there, too, unless they go to the primary.
+    /// Returns a standby for a client's WAIT FOR LSN. It prefers the load balance node, since the client waits in order to
+    /// read there.
     fn standby_node(&mut self, ctx: &mut Ctx<'_>, core: &Core, class: StatementClass) -> Option<NodeId> {
         let read_node = self.read_node(ctx, core, class);
         let nodes = read_node.into_iter().chain(ctx.view.nodes.iter().map(|node| node.id));
@@ -192,7 +201,8 @@ impl NodeChooser {
         standbys.find(|node| core.servers.is_node_responsive(ctx, *node))
     }
 
-    /// Chooses a load balance node for a statement of this class.
+    /// Picks a load balance node for a statement of this class: by measured speed with adaptive load balancing, and
+    /// otherwise at random by weight.
     fn choose_load_balance_node(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -235,7 +245,8 @@ impl NodeChooser {
         node
     }
 
-    /// Chooses another load balance node if all connections to the current one are in use; returns whether it has.
+    /// Called while a read waits for a connection. If it has waited for `MOVE_AFTER` and all connections to its node are
+    /// still in use, switches to a node that has a free one. Returns true if it has switched.
     pub(crate) fn leave_exhausted_node(&mut self, ctx: &mut Ctx<'_>, servers: &Servers) -> bool {
         if ctx.client.message().connection.duration(ctx.shared.now) < MOVE_AFTER
             || !self.session_node.is_some_and(|node| servers.is_exhausted(ctx, node))
@@ -256,7 +267,8 @@ impl NodeChooser {
         false
     }
 
-    /// Excludes a node to which the session gets no connection.
+    /// Called when the session could not connect to a node. Its reads avoid that node for a while, and a transaction that
+    /// was reading there continues on the write node.
     pub(crate) fn read_elsewhere(&mut self, ctx: &Ctx<'_>, core: &mut Core, node: NodeId) {
         self.give_up_move();
         if !core.servers.is_avoided(ctx.shared.now, node) {
@@ -275,7 +287,8 @@ impl NodeChooser {
         self.session_node
     }
 
-    /// Ends the queries for a move, since a node is unreachable: a read does not wait only to move.
+    /// Called when a node is unreachable. If the request was querying WAL positions only in order to change its standby, it
+    /// stops doing so, because that optional move is not worth a longer wait.
     pub(crate) fn give_up_move(&mut self) {
         self.positions.is_done |= self.positions.has_turn;
     }

@@ -1,12 +1,15 @@
 //! `monotonic_reads`: a session never reads older data than it has read before.
 //!
-//! The primary and the node of the last read always qualify. Another standby must have replayed a position that the
-//! primary had after that read. The first commit number after the read stands for this position, so the bookkeeping of
-//! `read_after_write` applies, also to writes that bypass pgbalancer.
+//! Standbys lag by different amounts, so a row that one read has returned could be missing in the next read on another
+//! standby. The primary and the node of the last read are always safe. Before the session may *move* to another standby,
+//! that standby must have replayed a WAL position that the primary had after the last read. The first commit number after
+//! the read stands for this position, so the commit log (`state/shm/commit_log.rs`) can answer that, even for writes that
+//! bypass pgbalancer.
 //!
 //! A session that pauses between its reads finds such a position in the commit log, because its last read has requested a
-//! refresh in the background. That cannot help a busy session: it has read again before the answers arrive. So a busy session
-//! stays on its node at no cost. Only when it has wanted to move for a long time does it wait once for the positions.
+//! refresh of the positions in the background. That cannot help a busy session, which has read again before the results
+//! arrive. So a busy session stays on its *home* node, which costs nothing. Only when it has wanted to move for a long time
+//! does it wait once for the positions.
 
 use std::cell::LazyCell;
 use std::time::{Duration, Instant};
@@ -21,7 +24,7 @@ use base::types::NodeId;
 use routing::route::{self, InfoQuery, ReadAfterWrite};
 use sql::{Kind, ParseOutcome, ParsedQuery, Statement};
 
-/// Stands for the commit number after a read that has not ended.
+/// Takes the place of the commit number while a read is still running. No standby can reach it, so the session cannot move.
 pub(super) const RUNNING: u64 = u64::MAX;
 
 /// A session waits for positions when its reads have run for this long on another node than they should.
@@ -58,7 +61,8 @@ struct PostponedMove {
 share_default!(ReadHistory);
 
 impl ReadHistory {
-    /// Returns the commit that a standby must have for the next read.
+    /// Returns the commit that a standby must have for the session's next read. That is 0 for the server of the last read,
+    /// unless it may have lost data since, for example in a restart.
     pub(super) fn required_commit(&self, ctx: &Ctx<'_>, servers: &Servers, standby: NodeId) -> u64 {
         let is_last = |(node, epoch)| node == standby && Some(epoch) == servers.replay_epoch(ctx, standby);
         if self.last_node.is_some_and(is_last) { 0 } else { self.commit }
@@ -98,7 +102,8 @@ impl ReadHistory {
 }
 
 impl NodeChooser {
-    /// Records a statement that is being sent to `node`; `None`: the query cache answers it.
+    /// Called when a statement is sent to `node`, or with `None` when the query cache answers it. If the statement can show
+    /// data, later reads must not see anything older.
     #[inline(always)]
     pub(crate) fn begin_read(
         &mut self,
@@ -110,14 +115,17 @@ impl NodeChooser {
     ) {
         if ctx.routes.monotonic_reads && shows_data(query, text) {
             let reads = &mut *self.reads;
-            // A snapshot or a portal can lead a statement to a standby that lacks what the session has seen.
+
+            // An open snapshot or a portal can force a statement onto a standby that lacks what the session has seen. Such a
+            // standby must not become `last_node`, which later reads use without a check.
             let last_node = node.and_then(|node| Some((node, servers.replay_epoch(ctx, node)?)));
             reads.last_node = last_node.filter(|(node, _)| reads.allows(ctx, servers, *node));
             reads.commit = RUNNING;
         }
     }
 
-    /// Called at the end of each request.
+    /// Called at the end of each request. If the request has postponed a move, adds its duration to the time after which a
+    /// move is overdue, and requests the positions that would let the next read move.
     #[inline]
     pub(crate) fn on_request_finished(&mut self, ctx: &mut Ctx<'_>, requests: &Requests) {
         self.end_reads(ctx, requests);
@@ -133,7 +141,8 @@ impl NodeChooser {
         }
     }
 
-    /// Records that the reads have ended, unless a request is outstanding. A later call only makes a move harder.
+    /// Once all requests are answered, replaces `RUNNING` by the next commit number, which covers all that the reads can
+    /// have seen. Calling this late is safe: the number is then higher, and only makes a move harder.
     #[inline]
     pub(super) fn end_reads(&mut self, ctx: &Ctx<'_>, requests: &Requests) {
         if let Some(reads) = self.reads.used_mut()
@@ -144,9 +153,10 @@ impl NodeChooser {
         }
     }
 
-    /// True for a strict read that has arrived after the end of all earlier ones. The session then moves to `drawn`.
+    /// With `read_after_write = strict`, a read sees everything that was committed before it arrived. If all earlier reads
+    /// had ended by then, it is monotonic on any node. In that case, makes `drawn` the session's home node and returns true.
     #[inline]
-    pub(super) fn is_monotonic_by_arrival(&mut self, ctx: &Ctx<'_>, drawn: Option<NodeId>) -> bool {
+    pub(super) fn try_move_by_arrival(&mut self, ctx: &Ctx<'_>, drawn: Option<NodeId>) -> bool {
         let is_later = ctx.routes.read_after_write == ReadAfterWrite::Strict
             && self.arrival_commit(ctx) >= self.reads.commit;
         if is_later {
@@ -155,7 +165,11 @@ impl NodeChooser {
         is_later
     }
 
-    /// Returns `drawn` if the session can move there, or else the node that it has used so far.
+    /// Load balancing has picked `drawn` for a read. Returns that node if the session can move there, and otherwise its home
+    /// node.
+    ///
+    /// # Errors
+    /// The move is worth a wait, and this query for a WAL position must run first.
     pub(super) fn move_or_stay(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -165,6 +179,9 @@ impl NodeChooser {
         if self.reads.used().is_some_and(|reads| reads.home == Some(drawn)) {
             return Ok(drawn);
         }
+
+        // Staying is an option only while the home node is still eligible. If it is not, the session takes `drawn`, and the
+        // caller checks whether that node is recent enough.
         let preference = self.redirect_preference.as_deref().copied();
         let home = self.reads.home.filter(|home| {
             *home != drawn
@@ -174,9 +191,11 @@ impl NodeChooser {
                 && route::node_for_read(&ctx.view, &ctx.routes, *home).0 == *home
         });
         if let Some(home) = home {
-            // A move to the primary needs a way back: with lagging standbys, all busy sessions would end there.
+            // The primary is always recent enough, but a session that has read there can return only to a standby that has
+            // caught up. With lagging standbys, all busy sessions would end on the primary. So a move to the primary
+            // requires that the home node is keeping up.
             let standby = if ctx.view.primary == Some(drawn) { home } else { drawn };
-            if !self.has_commit(ctx, core, standby, self.reads.commit, Some(Move::Balance))? {
+            if !self.try_prove_commit(ctx, core, standby, self.reads.commit, Some(Move::Balance))? {
                 self.session_node = Some(home);
                 self.statement_node = Some(home);
                 return Ok(home);

@@ -1,4 +1,8 @@
-//! Chooses the node for a statement: `route::rules`, adapted to the open transaction and sync group.
+//! Chooses the node for a statement that has no cached route.
+//!
+//! The routing rules (`routing::route`) only return a target, such as "the primary" or "the load balance node". This file
+//! turns that target into a node. It also handles the cases in which the session has no choice, because a failed
+//! transaction, a portal or an open sync group (extended-protocol messages without a Sync yet) binds it to one node.
 
 use super::cached_routes::{cache_route, shares_routes};
 use super::positions::Undecided;
@@ -22,7 +26,7 @@ pub(crate) enum Placement {
     Node { node: NodeId, write: WriteKind },
     /// Run this internal query first, for example for a WAL position.
     QueryCatalog(InfoQuery),
-    /// Wait for the answers of the other watchdog members.
+    /// Wait until the other pgbalancer instances have reported their recent writes.
     AwaitMembers,
     /// No node can run the statement.
     NoNode,
@@ -38,7 +42,7 @@ impl From<Undecided> for Placement {
 }
 
 impl NodeChooser {
-    /// Chooses the node for a statement.
+    /// Chooses the node for a statement by the routing rules, and records that node in the open transaction.
     #[inline(never)]
     pub(crate) fn route_statement(
         &mut self,
@@ -88,6 +92,8 @@ impl NodeChooser {
             return Some(Placement::Node { node, write: WriteKind::AnyTable });
         }
 
+        // An earlier statement of this sync group may have changed the session on the write node, for example with BEGIN or
+        // SET. The rules cannot see that change until it is answered, so the statement stays on the same node.
         if let Some(group_node) = core.requests.sync_group_node()
             && Some(group_node) == core.state.write_node(ctx)
             && core.requests.has_effects()
@@ -99,6 +105,7 @@ impl NodeChooser {
         None
     }
 
+    /// Chooses the node: by the session's state if that leaves no choice, and otherwise by the routing rules.
     fn place_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -201,7 +208,7 @@ impl NodeChooser {
         node.or(write_node).map_or(Placement::NoNode, |node| Placement::Node { node, write: WriteKind::No })
     }
 
-    /// Decides about a statement, or about the one that an EXECUTE runs.
+    /// Applies the routing rules to a statement. For an EXECUTE, applies them to the prepared statement that it runs.
     fn decide_executed(
         &self,
         ctx: &mut Ctx<'_>,
@@ -240,7 +247,7 @@ impl NodeChooser {
         decision
     }
 
-    /// Returns what the statement writes, without asking the catalog.
+    /// Returns what a statement writes, for one whose node is already fixed. Never needs an internal query.
     fn known_write_kind(
         &self,
         ctx: &mut Ctx<'_>,
@@ -253,11 +260,12 @@ impl NodeChooser {
             executed.as_ref().map_or((query, text), |executed| (&**executed.query(), &**executed.text()));
         match self.decide(ctx, core, query, text) {
             Decision::Route(route) => route.write,
-            // Only reads depend on the temporary tables.
+            // The rules need an internal query only to find out whether a read uses temporary tables.
             Decision::QueryCatalog(_) => WriteKind::No,
         }
     }
 
+    /// Applies the routing rules, and caches the route if other sessions can use it.
     fn decide(&self, ctx: &mut Ctx<'_>, core: &mut Core, query: &ParsedQuery, text: &[u8]) -> Decision {
         let decision = apply_rule(ctx, core, self.session_node, (query, text), route::decide);
         // A route that depends on this session's own state must not be stored for other sessions.
@@ -293,7 +301,7 @@ pub(super) fn log_decision(decision: &Decision) {
     }
 }
 
-/// Tells the statistics what in a read needs the primary.
+/// If a read must run on the primary because of its own text or objects, records that reason in the statement statistics.
 fn describe_route(ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8], route: &Route) {
     if route.target == Target::Primary
         && !matches!(route.reason, Reason::Session(_))
@@ -317,7 +325,8 @@ fn is_deallocate(query: &ParsedQuery) -> bool {
     query.single().is_some_and(|statement| matches!(statement.kind, Kind::Deallocate(_)))
 }
 
-/// Calls a function of `route` with a text and everything that its routing depends on.
+/// Calls `rule`, a function of `routing::route`, with a text and with the views of session, cluster and catalog that routing
+/// needs.
 pub(crate) fn apply_rule<T>(
     ctx: &mut Ctx<'_>,
     core: &Core,

@@ -1,8 +1,11 @@
-//! Keeps reads away from standbys that lack commits which the reads must see (`read_after_write`).
+//! Read-your-writes: keeps a read away from a standby that has not replayed the commits it must see (`read_after_write`).
 //!
-//! The commit log (`state/shm/commit_log.rs`) tells which commits a standby is known to have. If those are not enough, the read
-//! runs on the primary at once, and the WAL positions are refreshed in the background (`pool/position_refresh.rs`), so that
-//! later reads find the proof. Waiting would cost the read two round trips, and would save the primary no work.
+//! pgbalancer numbers the commits of its clients. To prove that a standby has a commit, it needs two WAL positions: one that
+//! the primary had after the commit, and a replay position of the standby that is at least as high. The commit log
+//! (`state/shm/commit_log.rs`) keeps these proofs, and tells which commits a standby is known to have. If those are not
+//! enough, the read runs on the primary at once, and the WAL positions are refreshed in the background
+//! (`pool/position_refresh.rs`), so that later reads find the proof. Waiting would cost the read two round trips, and would
+//! save the primary no work.
 //!
 //! Some reads have no such choice, and query the positions themselves; `must_wait_for_positions` lists them. For example, a
 //! SELECT follows an UPDATE, and the primary has the weight 0. The first check returns `Err(InfoQuery::InsertLsn)`, and the
@@ -27,22 +30,25 @@ use sql::ParsedQuery;
 /// It belongs to a request and not to a message: a Bind must not repeat the queries of its Parse.
 #[derive(Default)]
 pub(super) struct PositionProgress {
-    /// No more positions are queried.
+    /// The request may send no more position queries, and must decide by what is known.
     pub(super) is_done: bool,
-    /// The request has begun to wait for positions. It continues to, or the wait so far would be wasted.
+    /// The request has begun to wait for positions. It keeps waiting, or the time spent so far would be wasted.
     is_waiting: bool,
-    /// The primary's position was queried. Once is the limit: other sessions may commit faster than it answers.
+    /// The request has queried the primary's position. It does so only once: other sessions may commit faster than the
+    /// primary answers, so repeating the query might never end.
     has_queried_primary: bool,
-    /// The request has the turn to query positions for a move.
+    /// The request may query positions in order to change its standby (`monotonic_reads`). A worker hands out such turns at
+    /// a limited rate.
     pub(super) has_turn: bool,
-    /// The standby was behind. If the read returned there later, it would wait for a connection twice.
+    /// A strict read has found its standby behind, and stays with the primary even if the standby catches up. Otherwise it
+    /// could wait for a connection to one node, and then again for the other.
     pub(super) stays_on_primary: bool,
 }
 
 /// What is needed to decide whether a standby may serve a read.
 pub(crate) enum Undecided {
     Position(InfoQuery),
-    /// The answers of the other members. The session is woken when they have arrived.
+    /// Reports of the other pgbalancer instances about their recent writes. The session is woken when they have arrived.
     Members,
 }
 
@@ -68,7 +74,8 @@ impl NodeChooser {
         self.positions = PositionProgress::default();
     }
 
-    /// Handles the result of a position query; `commits`: number of commits before the query.
+    /// Records the result of the session's query for a WAL position, after which the waiting read is routed again. `commits`
+    /// is the last commit number from before the query was sent.
     pub(crate) fn on_position(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -93,26 +100,28 @@ impl NodeChooser {
                     let log = &shared.segment.commit_log;
                     ctx.pool.note_position(ctx.wire, log, (*node, server), (lsn, *needed), shared.now);
                 }
-                // `lagging_standbys` suspends queries to a node for a while. Strict reads share their queries, so they need
-                // that limit only if the standby really lags.
+
+                // `lagging_standbys` suspends position queries to this node for a while, so that busy sessions do not flood
+                // it with them. Strict reads share their queries, so they need that limit only if the standby really lags.
                 if lsn < *needed || !is_strict {
                     shared.observed.lagging_standbys_mut().add(*node, shared.now);
                 }
                 self.positions.is_done = true;
             }
-            // Without a usable answer, the retry decides by the known positions instead of asking again.
+            // Without a usable answer, the retry decides by the known positions instead of querying again.
             _ => self.positions.is_done = true,
         }
     }
 
-    /// Returns a node that has the commits that a load-balanced read must see.
+    /// Chooses the node for a load-balanced read, such that the read sees all commits that it must see. `required_commit` is
+    /// the last commit of any session to the tables of the read.
     ///
-    /// The first choice is the node of an operator's statement rule, of the sync group, or of load balancing. Unless that
-    /// node is known to have the commits, the write node serves the read. Without a write node, the result is another standby
-    /// that is known to have them, or `None`.
+    /// The first choice is the node of an operator's statement rule, of the open sync group, or of load balancing. Unless
+    /// that node is known to have the commits, the write node (normally the primary) serves the read. Without a write node,
+    /// the result is another standby that is known to have them, or `None`.
     ///
     /// # Errors
-    /// The decision needs a WAL position, or the answers of the other members.
+    /// The decision needs a WAL position, or the reports of the other pgbalancer instances.
     pub(super) fn up_to_date_node(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -121,7 +130,8 @@ impl NodeChooser {
         query: &ParsedQuery,
         text: &[u8],
     ) -> Result<Option<NodeId>, Undecided> {
-        // The query keeps its fingerprint, so a later conflict can mark it without the text.
+        // Some reads go to the primary however current the standbys are. Computing the fingerprint here also stores it in
+        // `query`, so that a later conflict with recovery can mark the read without its text.
         if let Some(primary) = self.node_after_conflict(ctx, core, query.fingerprint(text).key) {
             self.rule = Reason::RecoveryConflict.rule_number();
             return Ok(Some(primary));
@@ -129,22 +139,30 @@ impl NodeChooser {
         if self.keep_on_primary(ctx, core, query) {
             return Ok(core.state.write_node(ctx));
         }
+
+        // Pick the candidate node.
         let class = ctx.shared.class(query, text);
         let write_node = core.state.write_node(ctx);
         let mut node =
             core.requests.sync_group_node().or_else(|| self.read_node(ctx, core, class)).or(write_node);
         let demanded = if self.demanded_route.is_some() { self.demanded_node(ctx, core, node) } else { None };
         node = demanded.or(node);
+
+        // No proof is needed if the configuration allows stale reads, unless the query cache has shown this transaction data
+        // that the node may lack. And a transaction that has its snapshot on the node must stay there, and would not see
+        // newer commits anyway.
         let is_monotonic = ctx.routes.monotonic_reads;
         let cached = core.state.cached_commit();
         let may_lag = ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic && cached == 0;
-        // A transaction that has a snapshot on the node must stay there, and would not see newer commits anyway.
         if may_lag || core.has_snapshot_on(node) {
             return Ok(node.map(|node| self.avoid_blocked_replay(ctx, core, node)));
         }
+
+        // With `monotonic_reads`, a session that is free to choose stays on its last node until the candidate is known to
+        // have all that the session has seen. A strict read that arrived after the end of all earlier reads needs no such
+        // check.
         self.end_reads(ctx, &core.requests);
-        // A strict read that arrives after the end of all earlier reads sees their data without a further check.
-        let is_monotonic = is_monotonic && !self.is_monotonic_by_arrival(ctx, node);
+        let is_monotonic = is_monotonic && !self.try_move_by_arrival(ctx, node);
         if is_monotonic
             && demanded.is_none()
             && core.requests.sync_group_node().is_none()
@@ -157,38 +175,44 @@ impl NodeChooser {
         if node == write_node {
             return Ok(node);
         }
+
+        // The candidate is a standby. Writes through other pgbalancer instances enter the commit log only when they are
+        // reported.
         if ctx.routes.read_after_write == ReadAfterWrite::Members {
             self.await_members(ctx)?;
         }
         // The standby needs both the data that the session has read before (`seen`) and the writes that the mode demands.
         let seen = if is_monotonic { self.reads.required_commit(ctx, &core.servers, standby) } else { 0 };
         let seen = seen.max(cached);
-        let is_current = (seen == 0 || self.has_commit(ctx, core, standby, seen, Some(Move::Return))?)
+        let is_current = (seen == 0
+            || self.try_prove_commit(ctx, core, standby, seen, Some(Move::Return))?)
             && match ctx.routes.read_after_write {
                 ReadAfterWrite::Off => true,
-                ReadAfterWrite::Session => self.has_commits_of_session(ctx, core, standby)?,
-                // The answer of a member is missing, so its commits are unknown.
+                ReadAfterWrite::Session => self.try_prove_session_commits(ctx, core, standby)?,
+                // An instance has not reported, so its commits are unknown. Only a new position of the primary covers them.
                 ReadAfterWrite::Members if self.is_strict(ctx) => {
-                    self.has_earlier_commits(ctx, core, standby)?
+                    self.try_prove_earlier_commits(ctx, core, standby)?
                 }
                 // During an upgrade, the other pgbalancer process confirms commits that this process does not know of.
                 ReadAfterWrite::Global if ctx.view.has_other_program => {
-                    self.has_earlier_commits(ctx, core, standby)?
+                    self.try_prove_earlier_commits(ctx, core, standby)?
                 }
-                ReadAfterWrite::Strict => self.has_earlier_commits(ctx, core, standby)?,
+                ReadAfterWrite::Strict => self.try_prove_earlier_commits(ctx, core, standby)?,
                 ReadAfterWrite::Global | ReadAfterWrite::Members => {
                     let commit = self.commit_for_read(ctx, &core.state, required_commit);
-                    self.has_commit(ctx, core, standby, commit, None)?
+                    self.try_prove_commit(ctx, core, standby, commit, None)?
                 }
             };
         Ok(if is_current {
             node
         } else {
-            self.read_on(write_node).or_else(|| self.proven_standby(ctx, core, standby, required_commit))
+            self.fall_back_to(write_node).or_else(|| self.proven_standby(ctx, core, standby, required_commit))
         })
     }
 
-    /// Returns a standby that is known to have all that a read must see, while there is no write node to fall back on.
+    /// Called when the standby `drawn` may be stale, and there is no write node to fall back on, as during a failover.
+    /// Returns a standby that is already known to have all that the read must see. Sends no query, since there is no primary
+    /// to compare with.
     #[cold]
     #[inline(never)]
     fn proven_standby(
@@ -198,6 +222,8 @@ impl NodeChooser {
         drawn: NodeId,
         required_commit: u64,
     ) -> Option<NodeId> {
+        // Find the commit that the read must see. Where that includes commits that this process does not know of, nothing
+        // can be proven.
         let notified = ctx.client.notified_commit();
         let written = match ctx.routes.read_after_write {
             ReadAfterWrite::Off => 0,
@@ -206,6 +232,8 @@ impl NodeChooser {
             ReadAfterWrite::Global => self.commit_for_read(ctx, &core.state, required_commit),
             ReadAfterWrite::Members | ReadAfterWrite::Strict => return None,
         };
+
+        // A sync group or a transaction that has begun to read on one node cannot switch to another standby.
         let is_bound =
             core.requests.sync_group_node().or(core.state.transaction_read_node(&ctx.routes)).is_some();
         let others =
@@ -221,7 +249,9 @@ impl NodeChooser {
         })
     }
 
-    /// Returns the commit that a read must see with `read_after_write = global`.
+    /// Returns the commit that a read must see with `read_after_write = global`: the last write to its tables, or to any
+    /// table if it takes a snapshot for later statements. A client that has received a notification must also see the commit
+    /// that sent it.
     #[inline(always)]
     fn commit_for_read(&self, ctx: &Ctx<'_>, state: &ServerState, required_commit: u64) -> u64 {
         let written = if state.keeps_snapshot() {
@@ -232,8 +262,9 @@ impl NodeChooser {
         written.max(ctx.client.notified_commit())
     }
 
-    /// Returns the commit that a new snapshot must have. Later statements may read any table with it, also in a pipeline
-    /// without BEGIN.
+    /// Returns the commit that a standby needs for a read that takes a REPEATABLE READ snapshot. Later statements may read
+    /// any table with that snapshot, even in a pipeline without BEGIN, so it must include the newest commit of the whole
+    /// database.
     #[cold]
     fn commit_for_snapshot(&self, ctx: &Ctx<'_>, state: &ServerState, required_commit: u64) -> u64 {
         let newest =
@@ -242,20 +273,23 @@ impl NodeChooser {
         state.transaction().map_or(newest, |tx| tx.fix_snapshot_commit(newest, is_retry))
     }
 
-    /// True if the standby is known to have the commits that the session has made, and those that have notified it.
+    /// `read_after_write = session`: tries to prove that the standby has the session's own commits, and those that have sent
+    /// it a notification. Results and side effects are those of `try_prove_commit`.
     #[inline]
-    fn has_commits_of_session(
+    fn try_prove_session_commits(
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &Core,
         standby: NodeId,
     ) -> Result<bool, InfoQuery> {
         let notified = ctx.client.notified_commit();
-        // A refresh in the background knows only commit numbers, so the number of the session's last commit decides.
+
+        // A read that does not wait relies on refreshes in the background. Those know only commit numbers, so the number of
+        // the session's last commit decides.
         if let Some(own) = core.state.writes().required_commit()
             && (own.max(notified) == 0 || !self.must_wait_for_positions(ctx, core, standby))
         {
-            return self.has_commit(ctx, core, standby, own.max(notified), None);
+            return self.try_prove_commit(ctx, core, standby, own.max(notified), None);
         }
 
         // A session that waits keeps the position that it has queried after its commit. A standby reaches that position
@@ -270,23 +304,29 @@ impl NodeChooser {
             LastCommit::UpTo(..) | LastCommit::Unknown => None,
         };
         if lacks_notified {
-            // The standby is asked only once, so one position must cover both.
+            // The standby is queried only once, so one position must cover both the session's commit and the notifications.
             let (known, lsn) = segment.commit_log.known_position();
             needed = if notified <= known { needed.map(|own| own.max(lsn)) } else { None };
         }
-        let result = self.has_position(ctx, core, standby, needed);
+        let result = self.try_prove_position(ctx, core, standby, needed);
         self.positions.is_waiting |= result.is_err();
         result
     }
 
-    /// True if the standby is known to have a commit.
+    /// Tries to prove that the standby has replayed a commit. Returns true if it has, and false if the read must use another
+    /// node.
     ///
-    /// `purpose` is `None` if the commit is a write that the read must see. Otherwise the commit stands for the data that the
-    /// session has read on another node, and the session wants to move to this standby (`monotonic_reads`).
+    /// If the known WAL positions are not enough, this function also arranges for new ones. Either the read waits for a
+    /// query (`Err`), or it goes elsewhere and a refresh is requested in the background, so that later reads can use the
+    /// standby.
+    ///
+    /// `purpose` is `None` if the commit is a write that the read must see. Otherwise the commit stands for the data that
+    /// the session has read on another node, and the session wants to move to this standby (`monotonic_reads`). A move that
+    /// cannot be proven yet is recorded as postponed.
     ///
     /// # Errors
-    /// The read must wait for the answer to this question.
-    pub(super) fn has_commit(
+    /// The read must wait for the result of this query.
+    pub(super) fn try_prove_commit(
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &Core,
@@ -298,7 +338,9 @@ impl NodeChooser {
         if commit == RUNNING {
             return Ok(false);
         }
-        // This is the first read after a write. The next write will probably be followed by a read, too.
+
+        // This is the first read that depends on this write, so the next write will probably be followed by a read, too. Let
+        // the next commit start a refresh at once. Otherwise, on a quiet site, every such read would run on the primary.
         if purpose.is_none()
             && ctx.pool.position_refresh.note_needed(commit)
             && !self.must_wait_for_positions(ctx, core, standby)
@@ -309,7 +351,7 @@ impl NodeChooser {
         if commit > core.servers.replayed(ctx, standby).1 {
             // The last known position of the primary covers the commits up to `known`. A later commit needs a new position.
             let (known, lsn) = ctx.shared.segment.commit_log.known_position();
-            match self.has_position(ctx, core, standby, (commit <= known).then_some(lsn)) {
+            match self.try_prove_position(ctx, core, standby, (commit <= known).then_some(lsn)) {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
                 Err(info_query) => {
@@ -322,6 +364,8 @@ impl NodeChooser {
                 }
             }
         }
+
+        // The move is possible, so the session is no longer overdue for one.
         if purpose.is_some()
             && let Some(reads) = self.reads.used_mut()
         {
@@ -348,7 +392,8 @@ impl NodeChooser {
         !ctx.pool.can_refresh_positions(&ctx.shared.segment.commit_log, primary, standby, ctx.shared.now)
     }
 
-    /// Handles a read whose standby may lack a write. Returns true if the read waits, and requests a refresh otherwise.
+    /// Called when the standby may lack a write that the read must see. Returns true if the read has to wait for a position
+    /// query. Otherwise requests a refresh in the background and returns false, and the read runs on the primary.
     #[inline(never)]
     fn wait_or_refresh(&mut self, ctx: &mut Ctx<'_>, core: &Core, standby: NodeId, commit: u64) -> bool {
         if self.must_wait_for_positions(ctx, core, standby) {
@@ -362,7 +407,8 @@ impl NodeChooser {
         false
     }
 
-    /// Handles a move for which the positions are unknown. Returns true if the read waits for the answer to `info_query`.
+    /// Called when a session wants to move to `standby`, but the WAL positions that would allow it are unknown. Returns true
+    /// if the read waits for the result of `info_query`, and false if it does without the move.
     #[inline(never)]
     fn wait_or_postpone_move(
         &mut self,
@@ -375,6 +421,9 @@ impl NodeChooser {
         if self.positions.has_turn {
             return true;
         }
+
+        // Normally a move is not worth a wait. It is postponed, and a refresh in the background may let a later read move
+        // for free.
         let now = ctx.shared.now;
         if !self.reads.is_move_overdue() && !self.must_wait_for_positions(ctx, core, standby) {
             let wants_refresh = match purpose {
@@ -391,10 +440,10 @@ impl NodeChooser {
 
         // A move is optional, so the read must not wait for a connection only to query a position. The turns keep a crowd of
         // sessions from querying all at once.
-        let asked =
+        let queried =
             if *info_query == InfoQuery::InsertLsn { ctx.view.primary.unwrap_or(standby) } else { standby };
         let is_available =
-            core.servers.is_node_responsive(ctx, asked) && !core.servers.is_exhausted(ctx, asked);
+            core.servers.is_node_responsive(ctx, queried) && !core.servers.is_exhausted(ctx, queried);
         self.positions.has_turn = is_available && ctx.shared.observed.move_turns_mut().take(purpose, now);
         if self.positions.has_turn {
             self.reads.forget_postponed_moves();
@@ -402,8 +451,13 @@ impl NodeChooser {
         self.positions.has_turn
     }
 
-    /// True if the standby is known to have replayed `needed`. `None`: the position must first be queried from the primary.
-    pub(super) fn has_position(
+    /// Tries to prove that the standby has replayed the WAL position `needed`. `None` means that this position is not known
+    /// yet, and must come from the primary. On success, also updates the commits that the commit log knows the standby to
+    /// have. Returns false if there is no proof, and the request may not send the query that could provide one.
+    ///
+    /// # Errors
+    /// This query could provide the proof. The caller decides whether the read waits for it.
+    pub(super) fn try_prove_position(
         &self,
         ctx: &Ctx<'_>,
         core: &Core,
@@ -422,22 +476,27 @@ impl NodeChooser {
             shared.segment.commit_log.update_commits(standby);
             return Ok(true);
         }
-        // The query runs before the client's transaction begins there, so that its snapshot is not too old.
+
+        // Once the client's transaction is open on the standby, the query would run inside it, and could fix its snapshot
+        // before the standby has caught up. A standby that was queried a moment ago is left alone, too.
         let may_query = !self.positions.is_done
-            && !has_joined(core, standby)
+            && !has_transaction_on(core, standby)
             && !shared.observed.lagging_standbys().has(standby, shared.now);
         if may_query { Err(InfoQuery::ReplayLsn(standby, needed)) } else { Ok(false) }
     }
 
-    /// Returns the write node for a read, because the load balance node lacks earlier writes.
-    fn read_on(&mut self, write_node: Option<NodeId>) -> Option<NodeId> {
+    /// Returns the write node for a read whose standby may lack earlier writes, and records that reason for the statistics.
+    fn fall_back_to(&mut self, write_node: Option<NodeId>) -> Option<NodeId> {
         self.rule = Reason::NotReplayed.rule_number();
         write_node
     }
 
-    /// Returns the position query that tells whether the standby for the next read has the last writes to these tables.
-    /// Without that proof, the query cache cannot reuse the result. A read that need not wait for positions does without the
-    /// proof, and requests a refresh so that a later result can be reused.
+    /// Called before a read whose result should go into the query cache. A result from a standby can be reused only if that
+    /// standby is known to have the last writes to the tables of the read, which `table_slots` stands for.
+    ///
+    /// If that proof is missing and the read must wait for positions, returns the query to run first. Otherwise returns
+    /// `None`. The read then does without the proof, but a refresh is requested in the background, so that a later result
+    /// can be reused.
     pub(crate) fn request_proof_for_cache(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -469,11 +528,11 @@ impl NodeChooser {
         if known < required {
             return Some(InfoQuery::InsertLsn);
         }
-        if has_joined(core, standby) { None } else { Some(InfoQuery::ReplayLsn(standby, lsn)) }
+        if has_transaction_on(core, standby) { None } else { Some(InfoQuery::ReplayLsn(standby, lsn)) }
     }
 }
 
 /// True if the client's transaction is open on the standby.
-fn has_joined(core: &Core, standby: NodeId) -> bool {
+fn has_transaction_on(core: &Core, standby: NodeId) -> bool {
     core.servers.links().iter().any(|link| link.node() == standby && link.in_transaction())
 }

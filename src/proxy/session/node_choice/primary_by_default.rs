@@ -4,8 +4,8 @@
 //!   need two connections, and either server could fail it. `balance_writable_transactions` accepts this.
 //! * COPY TO. It cannot be repeated after a conflict with recovery, because the client has received a part of it.
 //!
-//! An operator who has directed the reads of a session overrides both. These checks follow all routing rules, so their
-//! statistics have only reads that nothing else keeps on the primary.
+//! Neither applies if the operator has said where the reads of a session belong, for example with a rule or a redirect list.
+//! These checks come after all routing rules, so their statistics count only reads that nothing else keeps on the primary.
 
 use super::NodeChooser;
 use crate::session::client::Ctx;
@@ -28,7 +28,8 @@ impl NodeChooser {
         is_kept
     }
 
-    /// True in a transaction that runs wholly on the primary. Like a write, it waits while that is suspect or being replaced.
+    /// True in a transaction that may write, and whose reads therefore stay on the primary. While the primary does not
+    /// respond or is being replaced, such a read waits like a write instead of turning to a standby.
     #[inline]
     pub(super) fn keeps_transaction_on_primary(&self, ctx: &Ctx<'_>, core: &Core) -> bool {
         let state = &core.state;
@@ -41,6 +42,9 @@ impl NodeChooser {
             && state.transaction_read_node(&ctx.routes).is_none_or(|node| Some(node) == ctx.view.primary)
     }
 
+    /// True if a COPY TO should run on the primary. It is balanced like any read if the client has declared its transaction
+    /// read-only, if it must share a snapshot with earlier statements, or if the configuration sends the session's reads
+    /// elsewhere.
     #[cold]
     fn keeps_copy_on_primary(&self, ctx: &Ctx<'_>, core: &Core) -> bool {
         let state = &core.state;
@@ -61,7 +65,8 @@ impl NodeChooser {
     }
 }
 
-/// True if `balance_writable_transactions` would let a standby serve the next read of the transaction.
+/// True if `balance_writable_transactions` would let a standby serve the next read of the transaction. Only such reads are
+/// counted under this rule, so that the statistics show what the parameter would gain.
 fn could_move(ctx: &Ctx<'_>, core: &Core) -> bool {
     if core.requests.sync_group_node().or(core.state.transaction_read_node(&ctx.routes)).is_some() {
         // The read would follow the earlier statements.

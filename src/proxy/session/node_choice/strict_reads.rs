@@ -1,8 +1,13 @@
-//! `read_after_write = strict`: a read sees every commit that was acknowledged before it arrived, also to others than pgbalancer.
+//! `read_after_write = strict`: a read sees every commit that was confirmed before the read arrived, even if that commit did
+//! not pass through pgbalancer.
 //!
-//! A standby must have replayed a position that the primary had after that arrival. Commit numbers order arrivals and queries.
-//! With `members`, a read first waits for the answers of the other members, and is strict only if one is missing.
-//! With `global`, reads are strict while both programs of an upgrade run.
+//! pgbalancer knows nothing about such commits, so the standby must have replayed a WAL position that the primary had *after
+//! the arrival* of the read. To tell which came first, arrivals and position queries are both stamped with commit numbers
+//! (`state/shm/commit_log.rs`). Reads that wait at the same time share their position queries.
+//!
+//! Two other modes fall back on strict reads. With `members`, a read first waits until the other pgbalancer instances have
+//! reported their writes, and is strict only if a report is missing. With `global`, reads are strict while the old and the
+//! new program of an upgrade both run, since neither knows the commits of the other.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -21,7 +26,7 @@ use sql::{Kind, ParsedQuery};
 /// Time after which a read no longer waits for the queries of other sessions, so that its own limits for waits apply.
 const SHARING_TIME: Duration = Duration::from_millis(500);
 
-/// What the reads in the input of a client must see.
+/// When the client's current input has arrived, which decides what its reads must see.
 pub(super) struct Arrival {
     /// Queries with this commit number or a higher one were sent after the input had arrived.
     commit: u64,
@@ -31,7 +36,7 @@ pub(super) struct Arrival {
     members: MemberAnswers,
 }
 
-/// Whether the other members have told their writes from before an arrival.
+/// Whether the other pgbalancer instances have reported all writes from before an arrival.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MemberAnswers {
     Awaited,
@@ -42,12 +47,15 @@ enum MemberAnswers {
 share_default!(Option<Arrival>);
 
 impl NodeChooser {
-    /// Makes the next read need a new position; returns whether an earlier one has needed any.
+    /// Called when new input arrives, and after the session's own commit. Forgets the recorded arrival, because the next
+    /// read needs a later position than the earlier ones. Returns true if an arrival was recorded.
     #[inline(always)]
     pub(crate) fn note_input(&mut self) -> bool {
         self.arrival.used_mut().and_then(Option::take).is_some()
     }
 
+    /// Returns the arrival of the current input, and records it at the first call. That is a little after the real arrival,
+    /// which is safe: the read only has to see more.
     fn arrival(&mut self, ctx: &Ctx<'_>) -> &mut Arrival {
         self.arrival.get_or_insert_with(|| Arrival {
             commit: ctx.shared.segment.commit_log.commits() + 1,
@@ -62,7 +70,12 @@ impl NodeChooser {
         self.arrival(ctx).commit
     }
 
-    /// Fails until the other members have answered, or are known not to.
+    /// Delays the read until all other pgbalancer instances have reported their recent writes. An earlier report is not
+    /// enough, because a write could have committed between that report and this read. If an instance does not answer, the
+    /// read becomes strict.
+    ///
+    /// # Errors
+    /// The read must wait. The session is woken, and routes it again.
     #[inline(never)]
     pub(super) fn await_members(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Undecided> {
         let arrival = self.arrival(ctx);
@@ -74,7 +87,9 @@ impl NodeChooser {
             if !ctx.client.has_awaited_catalog() {
                 return Ok(());
             }
-            // That wait may have accepted a model without the DDL in the answers, so the read is planned once more.
+
+            // The reports may include DDL. The read has waited for the schema cache before, and would ignore DDL from after
+            // the start of that wait. So forget that wait, and have the read routed once more.
             ctx.client.forget_catalog_wait();
         } else if !ctx.shared.segment.member_writes.expects_answers(ctx.shared.micros()) {
             arrival.members = MemberAnswers::Missing;
@@ -92,9 +107,13 @@ impl NodeChooser {
             || arrival.is_some_and(|arrival| arrival.members == MemberAnswers::Missing)
     }
 
-    /// True if the standby is known to have all commits from before the arrival of the read.
+    /// Tries to prove that the standby has all commits from before the arrival of the read. After one failure, the request
+    /// stays with the primary: switching back could make it wait for a connection twice.
+    ///
+    /// # Errors
+    /// This query for a WAL position must run first.
     #[inline(never)]
-    pub(super) fn has_earlier_commits(
+    pub(super) fn try_prove_earlier_commits(
         &mut self,
         ctx: &Ctx<'_>,
         core: &Core,
@@ -104,11 +123,12 @@ impl NodeChooser {
         arrival.standby = standby;
         let needed = ctx.shared.position_queries.position_after(arrival.commit);
         self.positions.stays_on_primary =
-            self.positions.stays_on_primary || !self.has_position(ctx, core, standby, needed)?;
+            self.positions.stays_on_primary || !self.try_prove_position(ctx, core, standby, needed)?;
         Ok(!self.positions.stays_on_primary)
     }
 
-    /// Returns the node that answers a question, if the session shares this question with others.
+    /// Returns the node on which a position query runs, if the session may share that query with others. Only strict reads
+    /// share their queries, and only for `SHARING_TIME` after their arrival.
     fn node_for_shared_query(&self, ctx: &Ctx<'_>, info_query: &InfoQuery) -> Option<NodeId> {
         self.arrival
             .used()?
@@ -121,7 +141,8 @@ impl NodeChooser {
         }
     }
 
-    /// Lets the read wait for another session that asks the same node; returns whether there is one.
+    /// If another session is already querying the same node for its position, makes this read wait for that result instead
+    /// of sending its own query. Returns true if the read now waits.
     pub(crate) fn join_position_query(&self, ctx: &mut Ctx<'_>, core: &Core, info_query: &InfoQuery) -> bool {
         // Queries for a move of `monotonic_reads` are rare, and need other positions.
         let Some(node) = self.node_for_shared_query(ctx, info_query) else { return false };
@@ -129,14 +150,18 @@ impl NodeChooser {
             return false;
         }
         let Some(arrival) = self.arrival.as_ref() else { return false };
-        // The other session may wait for a connection of this one.
+
+        // The other session may be waiting for a connection that this session holds, and the two would then wait for each
+        // other. So the pool key, which allows waiting for a query that is not sent yet, is passed only by a session without
+        // connections.
         let key = core.servers.links().is_empty().then(|| Rc::clone(ctx.client.key()));
         ctx.shared
             .position_queries
             .join(WaitingRead::new(ctx.client.slot(), arrival.commit, arrival.standby, key), node)
     }
 
-    /// Lets other sessions wait for the answer to a question. `halt`: result of the attempt to send it.
+    /// Announces this session's position query, so that other sessions can wait for its result. `halt` tells whether the
+    /// query has been sent, or is still waiting for a connection.
     pub(crate) fn offer_position_query(&self, ctx: &mut Ctx<'_>, info_query: &InfoQuery, halt: &Halt) {
         if let Halt::Wait(reason @ (WaitFor::Connection | WaitFor::InternalQuery)) = halt
             && let Some(node) = self.node_for_shared_query(ctx, info_query)
@@ -151,7 +176,9 @@ impl NodeChooser {
     }
 }
 
-/// True if the statement must not run on `node` without a primary: another instance may know a new one.
+/// Called while no primary is known. True if the statement is a read that must see the commits of other pgbalancer
+/// instances, and so cannot run on `node` now: another instance may already be writing to a new primary. A transaction that
+/// has its snapshot on the node can continue.
 #[cold]
 pub(crate) fn is_strict_read(ctx: &Ctx<'_>, core: &Core, query: &ParsedQuery, node: NodeId) -> bool {
     ctx.routes.read_after_write.sees_other_instances()

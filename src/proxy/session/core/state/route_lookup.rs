@@ -1,4 +1,10 @@
-//! Finds the plan of a statement as this session sees the catalog, and lets the statement wait for a current model.
+//! Finds the route cache entry of a statement for one session, and makes the statement wait if the schema cache is too old.
+//!
+//! The route cache and the schema cache describe the committed definitions, which all sessions see. But a session can see
+//! something else: it may have temporary tables, its transaction may have run DDL, or a statement in its pipeline may be
+//! about to change `search_path`. This file tracks such changes ([`OwnChanges`]), and treats a statement that they may
+//! affect as *unknown code*, which runs on the primary and may have any effect. When DDL commits, it also tells the other
+//! sessions.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,12 +24,13 @@ use routing::statement::route_cache::{Lookup, RouteEntry, RouteKey};
 use sql::{DdlCode, Kind, Name, ParsedQuery, SetConfig, StateChange, Statement};
 use state::shm::{PinCause, SchemaCacheRow, catalog_place};
 
-/// How the sent statements of a transaction change the meaning of later ones.
+/// What the statements that were sent in the current transaction have changed about the meaning of later statements.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct OwnChanges {
-    /// Names that the transaction's DDL may have changed. No model has these changes before the commit.
+    /// Names whose definitions the transaction's DDL may have changed. The schema cache cannot see these changes before the
+    /// commit.
     names: NameMask,
-    /// After the commit, a login may find other defaults or rights.
+    /// The transaction may have changed the default settings or the privileges that a new login gets.
     changes_logins: bool,
     /// An outstanding request has DDL.
     has_pending_ddl: bool,
@@ -48,7 +55,11 @@ impl OwnChanges {
 }
 
 impl ServerState {
-    /// Returns the current plan of a text that has a cached route. Only for a session in its default state.
+    /// The fast path: returns the current entry of a text, if the route cache has one that can be used without a wait.
+    /// Otherwise the caller must route the statement by the rules.
+    ///
+    /// Only for a session in its default state (`is_default_state`), because the key ignores temporary tables and
+    /// uncommitted DDL.
     #[inline(always)]
     pub(crate) fn cached_route_entry<'a>(
         &self,
@@ -59,6 +70,9 @@ impl ServerState {
         if ctx.client.last_route_entry().is_none_or(|last| *last.key() != key) {
             ctx.client.set_last_route_entry(ctx.shared.route_cache.get(&key)?);
         }
+
+        // An entry needs validation at least once a second. That is worthwhile here only if it has a route. The lookup
+        // stores its result as the session's last entry.
         if !ctx.client.last_route_entry()?.is_trusted(&ctx.shared.segment, ctx.shared.now) {
             ctx.client.last_route_entry()?.route()?;
             self.await_route_entry(ctx, query).ok()?;
@@ -66,12 +80,14 @@ impl ServerState {
         ctx.client.last_route_entry().map(|entry| &**entry)
     }
 
-    /// Returns the plan of a text without waiting. If the model is outdated, the plan treats the text as unknown code.
+    /// Returns the entry of a text without waiting. If the schema cache is outdated, that entry treats the text as unknown
+    /// code.
     pub(crate) fn route_entry(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Rc<RouteEntry> {
         self.look_up(ctx, query, None).0
     }
 
-    /// Returns the plan of a text, after a short wait for a current model if there is none.
+    /// Returns the entry of a text. If the schema cache is too old, requests a check of the catalog, and fails with
+    /// `WaitFor::Catalog` until the check has ended or has taken too long.
     #[inline(never)]
     pub(crate) fn await_route_entry(
         &self,
@@ -81,7 +97,8 @@ impl ServerState {
         self.await_route_entry_in(ctx, query, None)
     }
 
-    /// Like `await_route_entry`, in the scope of an earlier statement if one is given.
+    /// Like `await_route_entry`. If `scope` is given, names are resolved in it instead of the session's current scope, which
+    /// is needed for a statement that has run earlier.
     pub(crate) fn await_route_entry_in(
         &self,
         ctx: &mut Ctx<'_>,
@@ -90,7 +107,9 @@ impl ServerState {
     ) -> Result<Rc<RouteEntry>, WaitFor> {
         let (entry, schema_cache) = self.look_up(ctx, query, scope);
         if let Some((freshness, row)) = schema_cache {
-            // The next step of a migration would outdate the new model at once.
+            // During a migration, each step outdates the schema cache again, and waiting for a check each time would slow
+            // the migration down. A step that provably leaves no session state can run as unknown code without harm, so it
+            // does not wait.
             let does_without = matches!(freshness, Freshness::Outdated(_))
                 && ctx.shared.micros() < row.burst_until
                 && scope.is_none()
@@ -104,7 +123,9 @@ impl ServerState {
         Ok(entry)
     }
 
-    /// Waits for the facts that the routing of a text needs, also about the statements that it executes.
+    /// Waits until the schema cache is new enough to route a text, including the prepared statements that it runs with
+    /// EXECUTE. Returns at once if the text names no object, or if neither routing nor the query cache needs to know its
+    /// effects.
     pub(crate) fn await_facts(
         &self,
         ctx: &mut Ctx<'_>,
@@ -124,7 +145,10 @@ impl ServerState {
             .try_for_each(|query| self.await_route_entry(ctx, query).map(drop))
     }
 
-    /// Returns the plan, and the state of its model unless a newer one would change nothing.
+    /// Returns the entry of a text as this session sees the catalog, and stores it as the session's last entry.
+    ///
+    /// The second result tells how fresh the schema cache is. It is `None` if a check of the catalog would not help: either
+    /// the entry is trusted, or the text depends on uncommitted DDL of this session, which no check can see.
     fn look_up(
         &self,
         ctx: &mut Ctx<'_>,
@@ -133,7 +157,8 @@ impl ServerState {
     ) -> (Rc<RouteEntry>, Option<(Freshness, SchemaCacheRow)>) {
         let is_usual = earlier_scope.is_none() && self.has_usual_scope(ctx, query);
         let key = RouteKey { query: query.id(), names: self.gucs.path.id, routing: ctx.routing_scope() };
-        // Several steps of a request ask for the same plan.
+
+        // Several steps of a request need the same entry, so try the last one first, and then the worker's cache.
         if is_usual
             && let Some(last) = ctx.client.last_route_entry()
             && *last.key() == key
@@ -148,6 +173,9 @@ impl ServerState {
             ctx.client.set_last_route_entry(entry);
             return (Rc::clone(entry), None);
         }
+
+        // The entry must be validated or created. Find out what the names mean for this session, and which of them it has
+        // changed itself, either earlier in its transaction or in this very text.
         let scope = earlier_scope.cloned().unwrap_or_else(|| self.name_scope(ctx, query));
         let mut changed = self.own_changes.names;
         // The query of a single CREATE TABLE AS runs before its table exists.
@@ -168,6 +196,9 @@ impl ServerState {
             now: ctx.shared.now,
             micros: ctx.shared.micros(),
         };
+
+        // If the schema cache does not show the objects as the statement will find them, the session gets a private entry
+        // that treats the text as unknown code. The shared entry stays as it is for the other sessions.
         let (mut entry, freshness, row) = ctx.shared.route_cache.look_up(&ctx.shared.segment, &lookup);
         let has_own_ddl = changed.intersects(entry.effects.depends_on);
         if has_own_ddl || matches!(freshness, Freshness::Outdated(_)) {
@@ -177,7 +208,7 @@ impl ServerState {
         (entry, (!has_own_ddl).then_some((freshness, row)))
     }
 
-    /// True if only the tracked search path decides what the names of a text mean.
+    /// True if the tracked search path alone decides what the names in a text mean, so that the usual key finds its entry.
     fn has_usual_scope(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
         self.own_changes.used().is_none_or(OwnChanges::keeps_names)
             && self.temp_tables.used().is_none_or(|tables| !tables.is_any())
@@ -185,6 +216,8 @@ impl ServerState {
             && !query.statements.iter().any(Statement::changes_definitions)
     }
 
+    /// True if the tracked search path is the one with which the server will resolve the names in this text. That is not so
+    /// if an earlier statement or the text itself may change the path.
     fn knows_path(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
         // A replicated session sends its settings to all nodes without tracking them.
         !ctx.routes.mode.replicates()
@@ -193,6 +226,7 @@ impl ServerState {
             && !(self.may_change_path(query) && (query.statements.len() > 1 || query.uses_objects()))
     }
 
+    /// True if a text sets the search path, or may bring back an earlier value, as ROLLBACK and RESET ALL can.
     fn may_change_path(&self, query: &ParsedQuery) -> bool {
         let restores = |kind: &Kind| {
             kind.ends_transaction() || matches!(kind, Kind::ResetAll | Kind::DiscardAll | Kind::RollbackTo(_))
@@ -203,7 +237,7 @@ impl ServerState {
             .any(|it| it.changes_path() || (restores(&it.kind) && self.gucs.may_restore_path()))
     }
 
-    /// Returns the scope for resolving names in the next text: search path and temporary objects.
+    /// Returns what is needed to resolve the names in a text: the search path, and which of the names are temporary objects.
     pub(crate) fn name_scope(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> NameScope {
         let path =
             if self.knows_path(ctx, query) { self.gucs.path.path.clone() } else { SearchPath::default() };
@@ -213,7 +247,10 @@ impl ServerState {
             names.filter(|name| self.temp_tables.is_temporary(name)).cloned().collect();
         temporary.sort_unstable();
         temporary.dedup();
-        // After the end of a temporary table, its name may mean a permanent one.
+
+        // The schema cache has no temporary objects, so a temporary table counts as a plain table without triggers or rules.
+        // That is unsafe if DDL may have added some, or if the table may be dropped: its name could then mean a permanent
+        // table.
         let may_drop =
             |it: &Statement| !it.drops.is_empty() || it.kind == Kind::Discard || it.kind.ends_transaction();
         let has_temporary_code = self.temp_tables.has_code()
@@ -224,7 +261,9 @@ impl ServerState {
         NameScope { path, temporary, has_temporary_code }
     }
 
-    /// Records what a text that is being sent changes for later statements. `is_on_write_node`: the text runs on the write node.
+    /// Called when a text is sent to a server. Records how it may change the meaning of the session's later statements,
+    /// which can be routed before its result arrives. `is_on_write_node` is true if it runs on the node that takes the
+    /// session's writes.
     pub(crate) fn note_own_changes(
         &mut self,
         ctx: &Ctx<'_>,
@@ -242,15 +281,19 @@ impl ServerState {
         {
             self.note_login_change();
         }
+
+        // If a session can turn `synchronous_commit` off, a confirmed commit no longer proves that the synchronous standbys
+        // have it.
         if effects.changes_commits || query.statements.iter().any(Statement::allows_local_commits) {
             ctx.shared.segment.commit_log.note_local_commits();
         }
         if self.may_change_path(query) {
             self.own_changes.has_pending_path = true;
         }
+
+        // The new search path cannot be tracked if its value is computed, or if a function or dynamic SQL sets it.
         let has_unknown_value =
             |it: &Statement| it.set_config.iter().any(|call| matches!(call, SetConfig::Unknown { .. }));
-        // Dynamic SQL may change the search path, too.
         let has_dynamic_sql = (!effects.lacks_facts
             && effects.states.iter().any(|it| it.change == StateChange::Unknown))
             || query
@@ -265,6 +308,8 @@ impl ServerState {
         {
             self.own_changes.has_unknown_path = true;
         }
+
+        // Code may have run SET LOCAL or created an object, which then exists only in the transaction on the write node.
         if is_on_write_node
             && (has_dynamic_sql
                 || effects.sets_locally
@@ -298,8 +343,12 @@ impl ServerState {
         self.own_changes.used().is_some()
     }
 
-    /// Tells the other sessions of DDL at the end of a request, before the client gets ReadyForQuery.
-    /// `is_last`: no later request is outstanding.
+    /// Called at the end of a request, before the client gets ReadyForQuery. If the transaction has ended, tells all other
+    /// sessions about its DDL. The order matters: once the client knows of the commit, it may use the new definitions over
+    /// any other connection, and that statement must not be routed by the old ones.
+    ///
+    /// `is_last` is true if no later request is outstanding. Otherwise the changes are kept, since they may belong to that
+    /// request.
     #[inline(never)]
     pub(crate) fn publish_own_changes(&mut self, ctx: &mut Ctx<'_>, end: RequestOutcome, is_last: bool) {
         let own = &mut *self.own_changes;
@@ -313,7 +362,8 @@ impl ServerState {
             // Statements that are already buffered must see the DDL, too.
             ctx.client.forget_catalog_wait();
         } else if own.names != NameMask::NONE && own.has_pending_ddl {
-            // No model is affected yet, but the statements that the session's connection has kept are.
+            // The DDL is not committed, so the schema cache is still right, and no name is marked. But the statements that
+            // are kept on the session's connection are affected already, and a new epoch has them renewed.
             segment.catalog.raise_epoch(catalog_place(dbname), NameMask::NONE);
         }
         own.has_pending_ddl &= !is_last;
@@ -343,7 +393,9 @@ impl RequestOutcome {
     }
 }
 
-/// True if the text is DDL that runs no code of users and creates nothing temporary, like most steps of a migration.
+/// True if the text is DDL that runs no code of users and creates nothing temporary, like most steps of a migration. Such a
+/// text leaves no session state, so the connection need not be examined afterwards. An event trigger could run any code, so
+/// the database must be known to have none.
 pub(crate) fn is_stateless_ddl(ctx: &Ctx<'_>, state: &ServerState, query: &ParsedQuery) -> bool {
     let has_ddl = |code: DdlCode| query.statements.iter().any(|it| it.ddl_code == code);
     let is_plain = |it: &Statement| {
@@ -364,7 +416,8 @@ pub(crate) fn is_stateless_ddl(ctx: &Ctx<'_>, state: &ServerState, query: &Parse
         )
 }
 
-/// True if a text that is unknown code only because of DDL for tables leaves no state; see [`table_code`].
+/// True if a text provably leaves no session state, although DDL has changed its tables since the schema cache was loaded.
+/// An example is an UPDATE that fills a new column. [`table_code`] has the proof.
 pub(crate) fn is_stateless_migration(ctx: &Ctx<'_>, state: &ServerState, query: &ParsedQuery) -> bool {
     let is_plain = |it: &Statement| {
         it.adds_no_code
@@ -398,7 +451,8 @@ fn has_temporary_objects(state: &ServerState) -> bool {
             .any(|cause| state.pinned.has(cause))
 }
 
-/// Returns when the buffered input of the client began to wait for the catalog, or else the current moment.
+/// Returns the moment whose DDL the statement must see. A statement that has waited for the catalog keeps the moment at
+/// which its wait began. Otherwise constant DDL in other sessions could make it wait forever.
 fn arrival(ctx: &Ctx<'_>) -> Moment {
     match ctx.shared.catalog_arrivals.get(&ctx.client.slot()) {
         Some(arrival) if ctx.client.has_awaited_catalog() => *arrival,
@@ -406,12 +460,16 @@ fn arrival(ctx: &Ctx<'_>) -> Moment {
     }
 }
 
-/// Asks for the check that a model needs, if any. Fails while the statement must wait for it.
+/// Requests a check of the catalog if `freshness` calls for one. Fails with `WaitFor::Catalog` if the statement must wait
+/// for it.
 fn request_check(ctx: &mut Ctx<'_>, freshness: Freshness, row: &SchemaCacheRow) -> Result<(), WaitFor> {
     let Some((moment, max_wait)) = freshness.demand(row) else { return Ok(()) };
     let now = ctx.shared.micros();
     let arrival = arrival(ctx);
     let status = ctx.shared.catalog_checks.demand(row, moment, now);
+
+    // The sessions of a worker share one request. It carries this client's credentials, with which the catalog process can
+    // log in if its own user cannot.
     if status.must_send {
         let key = ctx.client.key();
         let login = ctx.client.checkout_request(Duration::ZERO);
@@ -425,6 +483,9 @@ fn request_check(ctx: &mut Ctx<'_>, freshness: Freshness, row: &SchemaCacheRow) 
             secret: newer.or(ctx.pool.secret_for(&key.user, login)).cloned(),
         })));
     }
+
+    // Do not wait if the check has failed or has taken too long. The time counts from the worker's first request, so a check
+    // that hangs does not delay each new statement again.
     if status.since.is_none_or(|since| now >= since.min(arrival.time) + max_wait) {
         return Ok(());
     }
