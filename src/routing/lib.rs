@@ -45,7 +45,7 @@
 //!   A statement waits for its effects before it is routed (`proxy/session/core/state/route_lookup.rs`). The session's connection
 //!   runs only catalog queries about that session.
 //! * If a standby rejects a statement (25006, 0A000) before its first row, the primary runs it.
-//! * A session gets its endpoint at login and at each reload (`proxy/session/worker/endpoint.rs`). `Ctx::view` is the cluster
+//! * A session gets its endpoint at login and at each reload (`proxy/session/worker_state/endpoint.rs`). `Ctx::view` is the cluster
 //!   as that endpoint may use it. For a read-only session (`doc/read-only.md`), one standby is the only usable node: its
 //!   home.
 //! * Adaptive load balancing (`doc/adaptive.md`) chooses only from `route::candidates`. Any content of its shared memory is

@@ -15,7 +15,7 @@ use std::time::Instant;
 use crate::session::client::{Ctx, Ending};
 use crate::session::core::Core;
 use crate::session::limits::{CANCEL_TIMEOUT, exceeded_limit, report_time_limit};
-use crate::session::worker::{CancelTarget, WorkerTask};
+use crate::session::worker_state::{CancelTarget, WorkerTask};
 use base::types::PoolSlot;
 use base::wire::backend::{self, TxStatus};
 use base::wire::{Piece, frame};

@@ -10,7 +10,7 @@ use crate::pool::NameMap;
 use crate::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded, memory_limit};
 use crate::session::commands::{Caller, CommandProgress, Commands, take_command_progress};
 use crate::session::halt::{Halt, Step, WaitFor};
-use crate::session::worker::{ADMIN_PLACES, STATS_PLACES, WorkerTask};
+use crate::session::worker_state::{ADMIN_PLACES, STATS_PLACES, WorkerTask};
 use admin::AdminError;
 use admin::console::{self, Operation, PgbouncerCommand};
 use admin::ipc::cluster_request::{ClusterRequest, ConsoleAnswer, ConsoleRequest, ConsoleRound};

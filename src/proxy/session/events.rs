@@ -10,7 +10,7 @@ use crate::session::core::servers::{LostConnection, Servers};
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::handler::SessionEvent;
 use crate::session::login::Login;
-use crate::session::worker::{CancelTarget, WorkerState};
+use crate::session::worker_state::{CancelTarget, WorkerState};
 use crate::session::{Session, SessionKind};
 use auth::external::LookupResult;
 use base::net::inbox::Arrival;

@@ -19,7 +19,7 @@ mod message_state;
 
 mod listeners;
 
-mod worker;
+mod worker_state;
 
 mod client;
 
@@ -89,7 +89,7 @@ pub(crate) use client::log_cancel_request;
 pub use client::{Client, Ctx};
 pub use handler::SessionEvent;
 pub use table::SessionTable;
-pub use worker::{CancelTarget, UserLookup, WorkerState, WorkerTask};
+pub use worker_state::{CancelTarget, UserLookup, WorkerState, WorkerTask};
 
 /// Size of the buffered input above which reading from the client is paused.
 const MAX_INPUT: usize = 64 * 1024;

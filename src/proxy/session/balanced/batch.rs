@@ -23,7 +23,7 @@ use crate::session::core::state::ServerState;
 use crate::session::node_choice::{unbatched_reason_of_session, unbatched_reason_of_statement};
 use crate::session::prepared::{CUSTOM_PLANS, Prepared};
 use crate::session::statements::{PlanScope, StatementCopy, find_copy, put_with_shared_name, scope_of_bind};
-use crate::session::worker::discard_measurement;
+use crate::session::worker_state::discard_measurement;
 use base::types::{NodeId, PoolSlot, SessionSlot};
 use base::wire::backend::{self, TxStatus};
 use base::wire::single_execution::SingleExecution;

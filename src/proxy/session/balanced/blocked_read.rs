@@ -20,7 +20,7 @@ use super::slow_speculation::{POLL_INTERVAL, query_lock_waits};
 use crate::session::client::Ctx;
 use crate::session::failover::leave_blocked_standby;
 use crate::session::handler::Handler;
-use crate::session::worker::{CancelTarget, LockState, WorkerTask};
+use crate::session::worker_state::{CancelTarget, LockState, WorkerTask};
 use auth::pgclient::locks::LockWait;
 use base::types::NodeId;
 use routing::route::Mode;

@@ -18,7 +18,7 @@ use crate::session::handler::{Handler, SessionEvent};
 use crate::session::limits::{IGNORED_CANCEL, Overdue};
 use crate::session::listeners::Notification;
 use crate::session::transaction::{roll_back_aborted, savepoint_loss_error};
-use crate::session::worker::{WorkerState, WorkerTask};
+use crate::session::worker_state::{WorkerState, WorkerTask};
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::TxStatus;
 use routing::route::InfoQuery;

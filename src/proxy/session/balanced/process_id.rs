@@ -17,7 +17,7 @@ use crate::session::client::Ctx;
 use crate::session::commands::{CommandProgress, take_command_progress};
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::message_state::PendingSignal;
-use crate::session::worker::FIRST_SESSION_PID;
+use crate::session::worker_state::FIRST_SESSION_PID;
 use admin::{AdminError, Command, Signal};
 use base::wire::backend::{self, TxStatus};
 use base::wire::sqlstate;

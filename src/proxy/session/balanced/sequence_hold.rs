@@ -12,7 +12,7 @@ use super::sequences::{Sequences, may_use_any_sequence, sequence_use};
 use crate::session::catalog::send_catalog_query;
 use crate::session::client::Ctx;
 use crate::session::prepared::{Prepared, REJECTED_ID};
-use crate::session::worker::SHORTEST_TICK;
+use crate::session::worker_state::SHORTEST_TICK;
 use base::types::NodeId;
 use routing::catalog::saved_sequences::{SavedSequences, SequenceCandidates};
 use routing::route::InfoQuery;

@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 use super::Balanced;
 use crate::pool::ServerConn;
 use crate::session::client::Ctx;
-use crate::session::worker::{LockState, WorkerState, WorkerTask};
+use crate::session::worker_state::{LockState, WorkerState, WorkerTask};
 use auth::pgclient::client::Target;
 use auth::pgclient::locks::LockCheck;
 use base::types::NodeId;

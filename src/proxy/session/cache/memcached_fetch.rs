@@ -3,7 +3,7 @@
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::message_state::Fetch;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use routing::cache::{EntryName, Key, QueryCache};
 
 /// Returns the cached result, if it is still valid.

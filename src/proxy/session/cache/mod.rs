@@ -16,7 +16,7 @@ use crate::session::core::Core;
 use crate::session::core::state::{ServerState, UnannouncedWrites, UnresolvedCode, may_leave_database};
 use crate::session::halt::Halt;
 use crate::session::on_demand::OnDemand;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use admin::AdminError;
 use base::log;
 use base::types::NodeId;

@@ -4,7 +4,7 @@ use super::Client;
 use super::activity::IDLE_TITLE;
 use super::context::Ctx;
 use super::input::Input;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use base::net::ConnId;
 use base::wire::backend::{self, Notice};
 use base::wire::sqlstate;

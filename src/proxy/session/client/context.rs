@@ -8,7 +8,7 @@ use super::{Client, Stage};
 use crate::pool::{
     Checkout, CheckoutRequest, InternalQuery, LoginNeed, Pool, ServerConn, own_statement_name,
 };
-use crate::session::worker::{Endpoint, WorkerState};
+use crate::session::worker_state::{Endpoint, WorkerState};
 use base::net::{HIGH_WATER, Transport};
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::{self, TxStatus};

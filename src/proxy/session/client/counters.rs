@@ -7,7 +7,7 @@ use super::Client;
 use super::activity::MAX_LOGGED;
 use super::context::Ctx;
 use crate::pool::{Checkout, Failure, FailureKind, Phase};
-use crate::session::worker::{WorkerState, WorkerTask, end_measurement};
+use crate::session::worker_state::{WorkerState, WorkerTask, end_measurement};
 use base::log;
 use base::sys::clock;
 use base::types::NodeId;

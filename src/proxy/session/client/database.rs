@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use super::{Client, Ctx, Stage};
 use crate::pool::Key;
-use crate::session::worker::WorkerState;
+use crate::session::worker_state::WorkerState;
 use admin::pgbouncer::CONSOLE;
 use state::config::{Config, DatabaseTarget};
 

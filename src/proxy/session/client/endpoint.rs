@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::{Client, Ctx};
-use crate::session::worker::{Endpoint, NodePolicy, WorkerState};
+use crate::session::worker_state::{Endpoint, NodePolicy, WorkerState};
 use base::types::{NodeId, RoutingScope};
 use routing::cache::QueryCache;
 use routing::route::{self, Reason};

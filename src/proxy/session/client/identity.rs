@@ -10,7 +10,7 @@ use smallvec::{SmallVec, smallvec};
 use super::{Client, Ctx, Stage};
 use crate::pool::Key;
 use crate::session::on_demand::OnDemand;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use base::net::Peer;
 use base::sys::random;
 use base::wire::backend;

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::Client;
 use crate::session::halt::WaitFor;
-use crate::session::worker::WorkerState;
+use crate::session::worker_state::WorkerState;
 
 impl Client {
     pub(crate) fn has_idle_limit(&self, shared: &WorkerState) -> bool {

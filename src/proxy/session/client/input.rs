@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::Client;
 use super::context::Ctx;
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use base::types::NodeId;
 use base::wire::frame::{self, Header};
 use base::wire::frontend;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::Client;
 use super::context::Ctx;
 use super::endpoint::OwnNodes;
-use crate::session::worker::{Endpoint, WorkerState};
+use crate::session::worker_state::{Endpoint, WorkerState};
 use base::log::{self, Levels};
 use state::config::{SessionOverrides, SetError, log_levels};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::context::Ctx;
 use crate::session::halt::WaitFor;
 use crate::session::message_state::ParserJob;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use base::wire::encoding::ClientEncoding;
 use routing::parser::{Answer, Job, Task};
 use sql::ParsedQuery;

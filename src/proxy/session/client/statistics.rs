@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use super::Client;
 use super::context::Ctx;
-use crate::session::worker::{TrackedStatement, statement_owner};
+use crate::session::worker_state::{TrackedStatement, statement_owner};
 use base::types::NodeId;
 use base::wire::{backend, frame};
 use routing::route::{CounterClass, statement_class};

@@ -11,7 +11,7 @@ use crate::session::core::state::ServerState;
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::node_choice::NodeChooser;
 use crate::session::on_demand::OnDemand;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use admin::AccessLevel;
 use admin::Request::{ShowPools, ShowProcesses, ShowSessions};
 use admin::console::{self, ConsoleCommand, ConsoleResult};

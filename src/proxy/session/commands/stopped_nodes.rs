@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use auth::pgclient::ports::PortCheck;
 use base::types::NodeId;
 use state::config::Profile;

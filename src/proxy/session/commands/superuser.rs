@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::{Caller, Commands};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use admin::console::ConsoleCommand;
 use admin::{AccessLevel, Command, Request};
 use auth::pgclient::client::Target;

@@ -6,7 +6,7 @@ use super::{Caller, Commands, send_warning};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
 use crate::session::message_state::PendingCommand;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use admin::console::ConsoleResult;
 use admin::{Actor, AdminError, Command};
 

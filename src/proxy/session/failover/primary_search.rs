@@ -13,7 +13,7 @@ use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::servers::{Servers, wait_for};
 use crate::session::halt::{ClusterChange, Halt};
-use crate::session::worker::{WorkerState, WorkerTask};
+use crate::session::worker_state::{WorkerState, WorkerTask};
 use base::types::NodeId;
 use routing::route::InfoQuery;
 use state::config::ClusteringMode;

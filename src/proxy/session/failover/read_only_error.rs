@@ -18,7 +18,7 @@ use crate::session::core::servers::{Servers, wait_for};
 use crate::session::halt::{ClusterChange, ErrorReply, Halt};
 use crate::session::prepared::Prepared;
 use crate::session::transaction::note_standby_rollback;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use base::types::NodeId;
 use base::wire::backend::{self, TxStatus};
 use base::wire::{frame, frontend, sqlstate};

@@ -4,7 +4,7 @@
 //! application has not asked for a standby, and does not expect that error.
 //!
 //! The session closes the connection, and replays its requests as after a loss (`replay`). So an ERROR, a FATAL error and a
-//! pipeline need no rules of their own. The repeats queue behind a limit (`proxy/session/worker/rule_queues.rs`).
+//! pipeline need no rules of their own. The repeats queue behind a limit (`proxy/session/worker_state/rule_queues.rs`).
 //!
 //! If the client would notice a repeat, it gets the error. The read is then marked, and runs on the primary next time
 //! (`proxy/session/node_choice/conflicting_reads.rs`).

@@ -21,7 +21,7 @@ use crate::session::core::requests::Requests;
 use crate::session::core::servers::Servers;
 use crate::session::core::state::ServerState;
 use crate::session::halt::{ErrorReply, WaitFor};
-use crate::session::worker::{WorkerState, WorkerTask};
+use crate::session::worker_state::{WorkerState, WorkerTask};
 use base::types::NodeId;
 use base::wire::backend::{self, ErrorFields, Notice, TxStatus};
 use base::wire::{frame, sqlstate};

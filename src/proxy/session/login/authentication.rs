@@ -13,7 +13,7 @@ use super::{Login, LoginPhase};
 use crate::pool::{Failure, FailureKind, KnownLogin};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, Step};
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use auth::client_login::{AuthMethod, ClientLogin, Outcome};
 use auth::external::{LookupRequest, LookupResult};
 use auth::hba::{self, HbaMatch, Host, Interface, Map, Method};

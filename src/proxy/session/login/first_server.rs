@@ -11,7 +11,7 @@ use crate::pool::{Failure, FailureKind, KnownLogin, Limit, LoginNeed};
 use crate::session::client::{Ctx, Ending};
 use crate::session::core::servers::Attach;
 use crate::session::halt::{NO_STANDBY, WaitFor};
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
 use base::wire::sqlstate;
 use state::shm::{CountedFailure, QueryHold};

@@ -14,7 +14,7 @@ use super::{Login, LoginPhase};
 use crate::pool::{KnownLogin, Limit, LoginNeed};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
-use crate::session::worker::{UserLookup, WorkerTask};
+use crate::session::worker_state::{UserLookup, WorkerTask};
 use auth::client_login::is_same_password;
 use auth::pgclient::access::{Access, Closed};
 use auth::pgclient::kept_lookups::Keepers;

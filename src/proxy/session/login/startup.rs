@@ -10,7 +10,7 @@ use crate::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_
 use crate::session::client::{Ctx, Ending, Stage, is_console, log_cancel_request};
 use crate::session::core::servers::reason_not_to_share;
 use crate::session::halt::{Halt, Step};
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use auth::pool_passwd::PoolPasswd;
 use base::net::Owner;
 use base::net::inbox::CANCEL_FOUND;

@@ -16,7 +16,7 @@ use super::{Login, LoginPhase};
 use crate::pool::Limit;
 use crate::session::client::{Ctx, is_console};
 use crate::session::halt::WaitFor;
-use crate::session::worker::{UserLookup, WorkerTask};
+use crate::session::worker_state::{UserLookup, WorkerTask};
 use auth::client_login::AuthMethod;
 use auth::pgclient::auth_query::{LookupError, LookupFailure};
 use auth::pgclient::user_record::{LookupKind, Source, Subject, UserRecord};

@@ -29,7 +29,7 @@ use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::servers::Servers;
 use crate::session::on_demand::OnDemand;
-use crate::session::worker::WorkerState;
+use crate::session::worker_state::WorkerState;
 use admin::RuleRoute;
 use base::log;
 use base::types::NodeId;

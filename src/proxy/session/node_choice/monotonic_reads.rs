@@ -19,7 +19,7 @@ use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::Requests;
 use crate::session::core::servers::Servers;
-use crate::session::worker::Move;
+use crate::session::worker_state::Move;
 use base::types::NodeId;
 use routing::route::{self, InfoQuery, ReadAfterWrite};
 use sql::{Kind, ParseOutcome, ParsedQuery, Statement};

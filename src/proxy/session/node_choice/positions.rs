@@ -19,7 +19,7 @@ use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::{LastCommit, ServerState};
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::worker::Move;
+use crate::session::worker_state::Move;
 use base::types::NodeId;
 use routing::route::adaptive::StatementClass;
 use routing::route::{InfoQuery, ReadAfterWrite, Reason};

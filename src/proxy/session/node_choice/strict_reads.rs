@@ -18,7 +18,7 @@ use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::is_read;
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::worker::WaitingRead;
+use crate::session::worker_state::WaitingRead;
 use base::types::NodeId;
 use routing::route::{InfoQuery, Mode, ReadAfterWrite};
 use sql::{Kind, ParsedQuery};

@@ -11,7 +11,7 @@ use super::{AwaitedReply, NodeProgress, Replicated, ReplicatedRequest, RequestEn
 use crate::session::client::{Ctx, Ending, log_internal};
 use crate::session::core::state::RequestOutcome;
 use crate::session::transaction::close_blocking_connections;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use base::sys::clock;
 use base::types::NodeId;
 use base::wire::backend::{self, TxStatus};

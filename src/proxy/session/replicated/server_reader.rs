@@ -9,7 +9,7 @@ use crate::pool::FatalError;
 use crate::session::client::Ctx;
 use crate::session::core::servers::on_internal_message;
 use crate::session::handler::Handler;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::{self, TxStatus};
 use base::wire::frame::{self, Header};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::SessionTable;
 use crate::session::handler::SessionEvent;
-use crate::session::worker::{CancelTarget, WorkerTask};
+use crate::session::worker_state::{CancelTarget, WorkerTask};
 use base::log::{Level, Line};
 use base::net::{ConnId, Owner, Transport};
 use base::types::{NodeId, PoolSlot, SessionSlot, Ticket};

@@ -25,7 +25,7 @@ use crate::session::client::{Client, Ctx};
 use crate::session::core::servers::{LostConnection, Servers};
 use crate::session::halt::WaitFor;
 use crate::session::handler::SessionEvent;
-use crate::session::worker::{WorkerState, WorkerTask};
+use crate::session::worker_state::{WorkerState, WorkerTask};
 use base::log;
 use base::net::{ConnId, Owner, Transport};
 use base::tls::TlsInfo;

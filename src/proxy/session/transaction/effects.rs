@@ -14,7 +14,7 @@ use crate::session::core::requests::{Finished, PendingEffect};
 use crate::session::core::state::{Pin, PinnedState};
 use crate::session::settings::{change_settings, note_value, pin_for};
 use crate::session::statements::note_prepared;
-use crate::session::worker::{FIRST_SESSION_PID, WorkerTask};
+use crate::session::worker_state::{FIRST_SESSION_PID, WorkerTask};
 use admin::ipc::idle_filter::IdleFilter;
 use base::types::NodeId;
 use base::wire::backend::TxStatus;

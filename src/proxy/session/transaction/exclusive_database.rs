@@ -13,7 +13,7 @@ use crate::pool::DATABASE_IN_USE_TIMEOUT;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::halt::{ErrorReply, Halt, WaitFor};
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use admin::ipc::idle_filter::IdleFilter;
 use base::wire::backend::{self, Notice, TxStatus};
 use base::wire::sqlstate;

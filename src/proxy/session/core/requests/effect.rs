@@ -8,7 +8,7 @@ use super::Requests;
 use crate::pool::PHYSICAL_REPLICATION;
 use crate::session::client::{Charge, Ctx};
 use crate::session::prepared::may_change_literals;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use base::wire::backend;
 use sql::{ParsedQuery, Statement};
 

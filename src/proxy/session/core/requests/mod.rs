@@ -17,7 +17,7 @@ use thin_vec::ThinVec;
 
 use crate::pool::OutstandingRequest;
 use crate::session::client::Ctx;
-use crate::session::worker::WorkerState;
+use crate::session::worker_state::WorkerState;
 use base::types::NodeId;
 use base::wire::backend;
 use replay_buffer::{ReplayBuffer, ReplayEntry};

@@ -10,7 +10,7 @@ use super::Requests;
 use crate::session::client::{Call, Ctx};
 use crate::session::on_demand::OnDemand;
 use crate::session::prepared::Prepared;
-use crate::session::worker::{WorkerState, discard_measurement, end_measurement};
+use crate::session::worker_state::{WorkerState, discard_measurement, end_measurement};
 use base::sys::clock;
 use base::types::NodeId;
 use routing::route::adaptive::{Outcome, RunningStatement};

@@ -16,7 +16,7 @@ use crate::session::client::{Ctx, Ending, log_internal};
 use crate::session::core::Core;
 use crate::session::core::state::ServerState;
 use crate::session::halt::{ErrorReply, Halt, WaitFor};
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::TxStatus;
 use base::wire::sqlstate;

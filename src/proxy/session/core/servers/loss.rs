@@ -8,7 +8,7 @@ use super::transaction_pooling::can_reset;
 use crate::pool::{FatalError, InternalQuery, OutstandingRequest, Pool, ServerConn};
 use crate::session::client::{Ctx, Ending};
 use crate::session::core::Core;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
 use base::wire::{backend, frame, sqlstate};
 use state::config::FailoverSessionPolicy;

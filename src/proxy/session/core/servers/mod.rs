@@ -22,7 +22,7 @@ use crate::pool::{OutstandingRequest, Pool, Reply, ServerConn};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::Transaction;
-use crate::session::worker::CancelTarget;
+use crate::session::worker_state::CancelTarget;
 use base::types::{NodeId, PoolSlot};
 use routing::route::InfoQuery;
 use state::shm::{PinCause, ServerStart};

@@ -14,7 +14,7 @@ use super::plan_settings::PlanSettings;
 use crate::session::client::Ctx;
 use crate::session::core::requests::Requests;
 use crate::session::halt::WaitFor;
-use crate::session::worker::WorkerTask;
+use crate::session::worker_state::WorkerTask;
 use routing::catalog::freshness::{Freshness, Moment};
 use routing::catalog::request::CheckRequest;
 use routing::catalog::scope::{NameScope, SearchPath, may_hide_builtins};

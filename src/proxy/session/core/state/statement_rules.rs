@@ -3,7 +3,7 @@
 use super::ServerState;
 use crate::session::client::{Client, Ctx, TOO_LONG_STATEMENT};
 use crate::session::halt::Halt;
-use crate::session::worker::WorkerState;
+use crate::session::worker_state::WorkerState;
 use admin::RuleRoute;
 use sql::{Kind, ParsedQuery, Statement};
 use state::shm::{CountedFailure, FixedStr, RuleCount, StatementRule};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::SessionTable;
 use crate::session::Session;
 use crate::session::balanced::{BatchBuilder, BatchedStatement};
-use crate::session::worker::{CancelTarget, WorkerTask};
+use crate::session::worker_state::{CancelTarget, WorkerTask};
 use base::net::Transport;
 use base::types::{PoolSlot, SessionSlot};
 pub(super) use read_batches::ReadBatch;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::SessionTable;
 use crate::session::balanced::{BatchedStatement, Held, HeldAnswers};
-use crate::session::worker::{discard_measurement, end_measurement};
+use crate::session::worker_state::{discard_measurement, end_measurement};
 use base::net::Transport;
 use base::sys::clock;
 use base::types::{NodeId, PoolSlot};
