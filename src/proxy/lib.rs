@@ -33,12 +33,12 @@
 //! | Which node runs a statement? | `proxy/session/node_choice/placement.rs`, which applies `routing/route/rules.rs` |
 //! | Has a standby replayed the writes that a read must see? | `proxy/session/node_choice/positions.rs` |
 //! | When are WAL positions queried in the background? | `proxy/pool/position_refresh.rs` |
-//! | When does BEGIN reach a server? | `proxy/session/balanced/deferred_begin.rs`, `proxy/session/balanced/transaction_time.rs` |
+//! | When does BEGIN reach a server? | `proxy/session/transaction/deferred_begin.rs`, `proxy/session/transaction/start_time.rs` |
 //! | Which messages of a server reach the client? | `proxy/pool/outstanding.rs`, `proxy/session/balanced/responses.rs` |
 //! | What happens at the start and the end of each request? | `proxy/session/balanced/request.rs` |
 //! | Why does a statement wait? | `proxy/session/halt.rs`; `admit_statement` in `proxy/session/balanced/route.rs` |
 //! | How do I add a reason to wait? | return a new `WaitFor` of `proxy/session/halt.rs`; poll it, or call `Client::wake`; list it in `proxy/session/README.md` |
-//! | Where does a rule of an operator block or limit a statement? | `proxy/session/balanced/statement_rules.rs` |
+//! | Where does a rule of an operator block or limit a statement? | `proxy/session/limits/statement_rules.rs` |
 //! | Is a statement batched, or prepared automatically? | `proxy/session/node_choice/eligibility.rs`, `proxy/session/table/batching/mod.rs` |
 //! | How do LISTEN and `lastval()` work on shared connections? | `proxy/session/listeners/mod.rs`, `proxy/session/balanced/sequences.rs` |
 //! | How does native replication write to all nodes? | `proxy/session/replicated/mod.rs` |

@@ -8,7 +8,7 @@
 //! * Other statements finish, as on a direct connection, unless a time limit or an operator ends them. Their connections may
 //!   exceed the pool by its own size (`proxy/pool/budget.rs`).
 //! * With `client_connection_check_interval`, the server ends such statements itself, so their connection is closed at once.
-//! * A session with a write in its input first forwards that write (`proxy/session/balanced/queued_writes.rs`).
+//! * A session with a write in its input first forwards that write (`proxy/session/core/queued_writes.rs`).
 
 use std::time::Instant;
 

@@ -8,7 +8,7 @@ use crate::session::client::{Client, Ctx, Ending};
 use crate::session::commands::on_command_done;
 use crate::session::core::servers::{LostConnection, Servers};
 use crate::session::halt::{ErrorReply, WaitFor};
-use crate::session::handler::SessionEvent;
+use crate::session::handler::{Handler, SessionEvent};
 use crate::session::login::Login;
 use crate::session::worker_state::{CancelTarget, WorkerState};
 use crate::session::{Session, SessionKind};
@@ -352,7 +352,7 @@ impl Session {
         }
         if let SessionKind::Balanced(session) = &self.kind
             && !ctx.client.is_streaming()
-            && session.has_queued_write(ctx)
+            && session.core().has_queued_write(ctx)
         {
             ctx.client.finish_input_without_socket();
             return self.on_client_drained(ctx);

@@ -139,7 +139,7 @@ impl Session {
             if ctx.shared.rules.is_limited(ctx.client.slot())
                 && let SessionKind::Balanced(session) = &self.kind
             {
-                session.release_unused_permits(ctx);
+                limits::release_unused_permits(ctx, &session.core().requests);
             }
             if ctx.shared.ends_sessions {
                 self.end_if_unwanted(ctx);

@@ -10,6 +10,7 @@ use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH};
 use crate::session::core::state::Portal;
 use crate::session::halt::Halt;
 use crate::session::statements::{Imitation, define_statement};
+use crate::session::transaction::begin_before_cached_read;
 use base::types::NodeId;
 use base::wire::backend::response_rows;
 use base::wire::frontend;
@@ -49,7 +50,7 @@ impl Balanced {
         }
         match self.cache.look_up(ctx, &mut self.core, query, text, execution)? {
             Lookup::Hit(response) => {
-                let may_serve = self.begin_before_cached_read(ctx)?;
+                let may_serve = begin_before_cached_read(ctx, &mut self.core)?;
                 return Ok(may_serve.then_some(response));
             }
             // A standby's result is reusable only if the standby has the last writes to its tables, so find that out first.

@@ -177,7 +177,7 @@ impl Balanced {
                 self.on_sequence_values(ctx, &requested, &value)
             }
             Some(CatalogAnswer::Value(InfoQuery::SignalRights { .. }, value, _)) => {
-                self.on_signal_rights(ctx, &value)
+                self.commands.on_signal_rights(ctx, &self.core.state, &value)
             }
             Some(CatalogAnswer::Value(InfoQuery::Settings(_), value, _)) => {
                 self.cache.on_settings(ctx, &self.core.state, &value)

@@ -23,6 +23,7 @@ use super::route::{Messages, Resolution, ResolvedRoute};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::statements::{PlanScope, cause_of_planning, scope_of_bind};
+use crate::session::transaction::needs_time_of_primary;
 use base::wire::frame::Header;
 use routing::route::WriteKind;
 use sql::has_time_keyword;
@@ -156,7 +157,7 @@ impl Balanced {
             || self.core.requests.outstanding() > 0
             || ctx.query_cache().is_some()
             || self.may_need_saved_sequences(ctx, &request.query)
-            || (self.needs_time_of_primary(ctx) && has_time_keyword(execution.bind_parameters()))
+            || (needs_time_of_primary(ctx, &self.core) && has_time_keyword(execution.bind_parameters()))
         {
             return Ok(None);
         }

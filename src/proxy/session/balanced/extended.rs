@@ -15,16 +15,19 @@ use super::route::{Messages, ResolvedRoute};
 use crate::pool::{OutstandingRequest, Reply, shared_name};
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, TOO_LONG_STATEMENT, bind_names};
 use crate::session::code::note_suspended_portal;
+use crate::session::commands::{bind_command, describe_command, parse_command};
 use crate::session::core::requests::StatementKind;
 use crate::session::core::servers::{Attach, wait_to_begin};
 use crate::session::core::state::Portal;
 use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::limits::outline_long_text;
 use crate::session::prepared::{PrepareSource, Prepared, REJECTED_ID};
 use crate::session::statements::{
     Imitation, PlanScope, can_describe_empty, cause_of_planning, check_statement_name, close_after_use,
     close_unnamed_statement, describe_entry, is_prepare_outstanding, plan_scope, prepare_empty,
     query_parameter_types, reject_parameter_count, reject_parsed_parameter_count, reserve_name, send_parse,
 };
+use crate::session::transaction::binds_transaction_time;
 use base::types::NodeId;
 use base::wire::backend::TxStatus;
 use base::wire::frame::{self, Header};
@@ -58,7 +61,7 @@ impl Balanced {
             return Err(WaitFor::Responses.into());
         }
         if let Some(command) = admin::console::parse_console_command(parse.text) {
-            return self.console_parse(ctx, &parse, command, header.length);
+            return parse_command(ctx, &mut self.core, &parse, command, header.length);
         }
 
         let query = if is_long {
@@ -149,7 +152,7 @@ impl Balanced {
         };
         let name = body.get(..end).unwrap_or_default();
         check_statement_name(name)?;
-        let (query, outline) = self.outline_long_text(ctx, header, rest, end + 1)?;
+        let (query, outline) = outline_long_text(ctx, &self.core.state, header, rest, end + 1)?;
         let query = Rc::new(query);
         let (node, _) = self.route_in_sync_group(ctx, &query, outline.as_bytes())?;
         let id = self.core.state.add_statement(
@@ -176,7 +179,7 @@ impl Balanced {
         if let Some(prepared) = &prepared
             && let Some(command) = prepared.console().cloned()
         {
-            return self.console_bind(ctx, portal, prepared, command, header.length, rest);
+            return bind_command(ctx, &mut self.core, portal, prepared, command, header.length, rest);
         }
 
         // The server skips an outstanding Close after an error, so it is not known yet whether the statement exists.
@@ -269,9 +272,13 @@ impl Balanced {
         let found = match signaled_parameter {
             Some(parameter) => self.node_for_signal(ctx, prepared.map(Rc::as_ref), body, parameter),
             None if let Some(prepared) = prepared
-                && let Some(route) = self.node_for_bound_time(ctx, prepared, header, rest)? =>
+                && binds_transaction_time(ctx, &self.core, prepared, body)? =>
             {
-                Ok(route)
+                // A rejection ends the open sync group, so the statement is admitted before the group is opened.
+                self.admit_statement(ctx, prepared.query(), prepared.text(), false)?;
+                // Opening the sync group on the write node forces the route: a group that runs there stays there.
+                self.set_sync_group_node(ctx, None)?;
+                self.route_in_sync_group(ctx, prepared.query(), prepared.text())
             }
             None => self
                 .node_for_updatable_portal(ctx, portal, prepared.map(Rc::as_ref), behind)
@@ -293,7 +300,15 @@ impl Balanced {
 
     pub(super) fn describe_message(&mut self, ctx: &mut Ctx<'_>, target: Target<'_>, whole: &[u8]) -> Step {
         if let Some((command, formats)) = self.core.state.prepared_mut().console_target(target) {
-            return self.console_describe(ctx, target, &command, &formats, whole.len());
+            return describe_command(
+                ctx,
+                &mut self.core,
+                &self.chooser,
+                target,
+                &command,
+                &formats,
+                whole.len(),
+            );
         }
         let is_statement = target.kind == frontend::STATEMENT;
         let prepared = if is_statement {
@@ -354,13 +369,26 @@ impl Balanced {
     pub(super) fn execute_message(&mut self, ctx: &mut Ctx<'_>, execute: Execute<'_>, whole: &[u8]) -> Step {
         let portal = execute.portal;
         if self.core.state.prepared_mut().console_portal(portal).is_some() {
-            return self.console_execute(ctx, portal, execute.max_rows, whole.len());
+            return self.commands.execute_portal(
+                ctx,
+                &mut self.core,
+                &mut self.chooser,
+                &execute,
+                whole.len(),
+            );
         }
         if !ctx.shared.rules.all().is_empty()
             && let Some(prepared) =
                 self.core.state.prepared().portals().get(portal).and_then(|it| it.prepared().cloned())
         {
-            self.apply_rules(ctx, prepared.query(), prepared.text(), true)?;
+            self.limits.apply_rules(
+                ctx,
+                &mut self.core,
+                &mut self.chooser,
+                prepared.query(),
+                prepared.text(),
+                true,
+            )?;
         }
         let node = self.node_for_portal(ctx, portal)?;
         self.restore_cached_portal(ctx, node, portal);

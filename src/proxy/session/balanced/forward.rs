@@ -14,6 +14,7 @@ use crate::session::code::note_suspended_portal;
 use crate::session::core::requests::StatementKind;
 use crate::session::core::state::Portal;
 use crate::session::halt::{Step, WaitFor};
+use crate::session::limits::outline_long_text;
 use crate::session::prepared::Prepared;
 use crate::session::statements::{
     PlanScope, StatementCopy, close_after_use, describe_entry, find_copy, forget_statement,
@@ -271,7 +272,7 @@ impl Balanced {
     /// Handles a query that is too long to be parsed.
     #[inline(never)]
     fn long_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        let (query, outline) = self.outline_long_text(ctx, header, rest, 0)?;
+        let (query, outline) = outline_long_text(ctx, &self.core.state, header, rest, 0)?;
         let length = self.send_unparsed(ctx, header, rest, query, outline.as_bytes())?;
         self.note_setting_names(rest.get(..length).unwrap_or_default());
         Ok(length)

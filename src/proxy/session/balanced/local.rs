@@ -7,15 +7,16 @@ use std::rc::Rc;
 
 use super::Balanced;
 use super::decode::{Decoded, Protocol};
-use super::deferred_begin::{begin_tag, deferrable_begin};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::RequestOutcome;
 use crate::session::halt::{Halt, Step};
-use crate::session::node_choice::prefers_deferred_begin;
 use crate::session::prepared::Prepared;
 use crate::session::statements::Imitation;
-use crate::session::transaction::{aborted_message, end_transaction};
+use crate::session::transaction::{
+    aborted_message, defer_begin, deferrable_begin, end_transaction, is_worth_deferring, may_defer_begin,
+    prefers_deferred_begin,
+};
 use admin::console::{self, ConsoleCommand};
 use base::types::NodeId;
 use base::wire::backend::TxStatus;
@@ -25,7 +26,7 @@ use sql::{BeginOptions, Kind, MAX_IDENTIFIER, skip_to_command};
 
 /// An answer that needs no server.
 pub(super) enum LocalAnswer {
-    /// A simple query with a console command. In the extended protocol, `console.rs` answers each message.
+    /// A simple query with a console command. In the extended protocol, `proxy/session/commands/messages.rs` answers each message.
     Console(Box<ConsoleCommand>),
     /// The servers no longer have the transaction, so pgbalancer answers for it until the client ends it.
     Aborted,
@@ -69,7 +70,10 @@ impl Balanced {
             return Ok(Some(LocalAnswer::Cached(response)));
         }
         if let Some(options) = deferrable_begin(ctx, &self.core, &request.query)
-            && let Some(node) = self.may_defer_begin(ctx, request, options)?
+            && self.can_complete_command(request)
+            && (!request.is_simple()
+                || is_worth_deferring(ctx, &self.core, options, self.channels.used().is_some()))
+            && let Some(node) = may_defer_begin(ctx, &mut self.core, &request.query, request.text())?
         {
             return Ok(Some(LocalAnswer::Begin(options, node)));
         }
@@ -169,7 +173,13 @@ impl Balanced {
         }
         match answer {
             LocalAnswer::Console(command) => {
-                self.answer_console_query(ctx, &command, request.text())?;
+                self.commands.answer_query(
+                    ctx,
+                    &mut self.core,
+                    &mut self.chooser,
+                    &command,
+                    request.text(),
+                )?;
                 Ok(request.messages.len())
             }
             LocalAnswer::Aborted => aborted_message(ctx, &mut self.core, request.header, request.input),
@@ -178,8 +188,10 @@ impl Balanced {
                 Ok(request.messages.len())
             }
             LocalAnswer::Begin(options, node) => {
-                self.defer_begin(ctx, request, options, node);
-                self.complete_command(ctx, request, begin_tag(request.text()))
+                ctx.count_statement(node, &request.query, self.chooser.rule());
+                let tag = defer_begin(ctx, &mut self.core, &request.query, request.text(), options);
+                self.limits.start_server_limits(ctx, &self.core.state);
+                self.complete_command(ctx, request, tag)
             }
             LocalAnswer::End { commits } => {
                 self.end_unused_transaction(ctx, commits);

@@ -8,9 +8,7 @@ mod batch;
 mod blocked_read;
 mod cached;
 mod connections;
-mod console;
 mod decode;
-mod deferred_begin;
 mod described_sync_group;
 mod discard;
 mod events;
@@ -18,11 +16,8 @@ mod execution_path;
 mod extended;
 mod forward;
 mod held;
-mod invariants;
 mod local;
 mod pipeline;
-mod process_id;
-mod queued_writes;
 mod reader;
 mod remembered;
 mod request;
@@ -33,9 +28,7 @@ mod sequences;
 mod settings;
 mod slow_speculation;
 mod speculation;
-mod statement_rules;
 mod termination;
-mod transaction_time;
 mod updatable_portal;
 
 use crate::pool::OutstandingRequest;
@@ -43,7 +36,7 @@ use crate::session::cache::ResultCache;
 use crate::session::catalog::query_catalog;
 use crate::session::channels::Channels;
 use crate::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded};
-use crate::session::commands::Commands;
+use crate::session::commands::{Commands, SessionSignal};
 use crate::session::core::Core;
 use crate::session::failover::Failover;
 use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
@@ -53,8 +46,10 @@ use crate::session::node_choice::NodeChooser;
 use crate::session::on_demand::OnDemand;
 use crate::session::statements::StatementCopies;
 use crate::session::transaction::{aborted_message, reject_message};
+use base::wire::backend::TxStatus;
 use base::wire::frame::{self, Header};
 use base::wire::{frontend, sqlstate};
+use sql::ParsedQuery;
 
 pub(super) use batch::{BatchBuilder, BatchedStatement};
 pub(super) use events::ListenerEvent;
@@ -128,6 +123,15 @@ impl Balanced {
             + self.channels.memory()
             + self.cache.memory()
             + self.speculation.as_ref().map_or(0, |it| it.memory())
+    }
+
+    /// Panics if the state of the session is inconsistent. Debug builds call this after each step.
+    pub(crate) fn check_invariants(&self, ctx: &Ctx<'_>) {
+        self.core.check_invariants(
+            ctx,
+            self.speculation.as_ref().map(|it| it.node),
+            self.termination.is_some(),
+        );
     }
 
     #[cfg(test)]
@@ -389,6 +393,28 @@ impl Balanced {
             }
             kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
         }
+    }
+
+    /// Called for a statement with `pg_cancel_backend()` or `pg_terminate_backend()`. If the process ID is that of a session,
+    /// pgbalancer sends the signal itself. `bound` is the ID from the Bind, if the statement has it as a parameter. Safe to repeat.
+    ///
+    /// Returns the ID of the session that has received the signal, or else `bound` if that is the ID of a server process.
+    #[cold]
+    fn signal_session(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        query: &ParsedQuery,
+        text: &[u8],
+        bound: Option<i32>,
+    ) -> Result<Option<i32>, Halt> {
+        let Some(signal) = SessionSignal::of(query, bound) else { return Ok(bound) };
+        // A signal cannot be taken back, so it is sent only when we know that the statement will run.
+        self.core.drain_all(ctx)?;
+        if self.core.state.status() == TxStatus::Failed {
+            return Ok(None);
+        }
+        self.admit_statement(ctx, query, text, false)?;
+        signal.deliver(ctx)
     }
 
     /// Handles Describe, Execute, Close, Flush and Sync, which are short and therefore never streamed.

@@ -20,6 +20,7 @@ use crate::session::core::Core;
 use crate::session::halt::Halt;
 use crate::session::prepared::Prepared;
 use crate::session::statements::new_statement;
+use crate::session::transaction::needs_time_of_primary;
 use base::types::PoolSlot;
 use base::wire::frame::{self, Header};
 use base::wire::frontend;
@@ -184,7 +185,7 @@ impl Balanced {
         let query = ctx.shared.parsed_queries.find(parse.text)?;
         if self.core.state.rules(ctx, &query, parse.text).in_force().next().is_some()
             || query.statements.iter().any(calls_listening_channels)
-            || (self.needs_time_of_primary(ctx) && has_time_keyword(execution.bind_parameters()))
+            || (needs_time_of_primary(ctx, &self.core) && has_time_keyword(execution.bind_parameters()))
         {
             return None;
         }

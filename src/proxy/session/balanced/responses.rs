@@ -10,6 +10,7 @@ use crate::pool::{FatalError, InternalQuery, OutstandingRequest, Reply, ServerCo
 use crate::session::catalog::on_catalog_result;
 use crate::session::channels::is_on_shared_channel;
 use crate::session::client::Ctx;
+use crate::session::commands::{ResultChange, adapt_process_call, missing_signal_result};
 use crate::session::core::servers::{
     begin_copy_in, end_internal_query, on_internal_message, on_shown_setting,
 };
@@ -155,7 +156,7 @@ impl Balanced {
             }
             backend::COMMAND_COMPLETE if !is_internal => {
                 if self.core.requests.has_effects() {
-                    missing_row = self.missing_signal_result(body);
+                    missing_row = missing_signal_result(&self.core, body);
                 }
                 self.on_command_complete(ctx, node, body)
             }
@@ -283,7 +284,10 @@ impl Balanced {
         if kind == backend::DATA_ROW {
             self.core.requests.note_lock_row(body);
         }
-        self.adapt_process_call(ctx, pid, kind, body)
+        adapt_process_call(ctx, &self.core.requests, pid, kind, body).map(|change| match change {
+            ResultChange::ReplaceValue(value) => ResponseAction::ReplaceValue(value),
+            ResultChange::Drop => ResponseAction::Drop,
+        })
     }
 
     /// Counts a completed statement, and records what its command tag tells.

@@ -19,7 +19,10 @@ use crate::session::node_choice::{Placement, cached_route, is_strict_read};
 use crate::session::statements::{
     check_statement_name, is_prepare_outstanding, reject_parameter_count, reserve_name,
 };
-use crate::session::transaction::{report_earlier_reads, wait_for_exclusive_database, would_leave_snapshot};
+use crate::session::transaction::{
+    keep_transaction_time, needs_time_of_primary, report_earlier_reads, wait_for_exclusive_database,
+    would_leave_snapshot,
+};
 use base::types::{NodeId, PoolSlot};
 use base::wire::sqlstate;
 use routing::route::{InfoQuery, WriteKind};
@@ -68,19 +71,12 @@ impl Balanced {
         route: ResolvedRoute,
         query: &ParsedQuery,
     ) -> Rc<RouteEntry> {
-        match ctx.client.route_entry_of(query) {
-            Some(known) if route.is_plain => Rc::clone(known),
-            _ => self.core.state.route_entry(
-                ctx,
-                self.core.state.executed_query(&self.core.requests, query).as_deref().unwrap_or(query),
-            ),
-        }
+        self.core.facts_of(ctx, route.is_plain, query)
     }
 
     /// Waits until all requests are answered, so that pgbalancer can answer the next one itself.
     pub(crate) fn drain(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
-        ctx.may_wait_here()?;
-        self.core.drain(ctx, None)
+        self.core.drain_all(ctx)
     }
 
     /// Returns the plan for a statement. Its node is attached, and has the state of the session.
@@ -142,8 +138,8 @@ impl Balanced {
                 self.core.state.note_read_node(query, node, self.chooser.rule());
             }
             self.check_node(ctx, route, query)?;
-            if self.needs_time_of_primary(ctx) {
-                self.keep_transaction_time(ctx, route, query)?;
+            if needs_time_of_primary(ctx, &self.core) {
+                keep_transaction_time(ctx, &mut self.core, node, route.is_plain, query)?;
             }
             // This precedes the checkout, so that the pool can prefer the connection that has the session's `lastval()`.
             let with_sequences = self.entry_with_sequences(ctx, route, query, text);
@@ -258,7 +254,7 @@ impl Balanced {
             // already.
             self.core.state.await_facts(ctx, &self.core.requests, query)?;
         }
-        self.apply_rules(ctx, query, text, false)?;
+        self.limits.apply_rules(ctx, &mut self.core, &mut self.chooser, query, text, false)?;
         if !is_plain {
             if ctx.client.is_read_only() && query.statements.iter().any(Statement::may_bypass_read_only) {
                 self.drain(ctx)?;

@@ -1,5 +1,7 @@
-//! Console commands (`SHOW POOL_…`, `PGPOOL …`), which pgbalancer answers itself.
+//! Console commands (`SHOW POOL_…`, `PGPOOL …`), which pgbalancer answers itself, and signals to other sessions.
 
+mod messages;
+mod process_id;
 mod stopped_nodes;
 mod superuser;
 mod supervisor;
@@ -21,6 +23,8 @@ use base::wire::backend::{self, TxStatus};
 use base::wire::sqlstate;
 use state::shm::SessionStatus;
 
+pub(super) use messages::{bind_command, describe_command, parse_command};
+pub(super) use process_id::{ResultChange, SessionSignal, adapt_process_call, missing_signal_result};
 pub(super) use supervisor::{CommandProgress, on_command_done, take_command_progress};
 
 /// State of the console in a session.

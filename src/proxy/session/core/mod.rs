@@ -6,6 +6,15 @@ pub(super) mod state;
 
 pub(super) mod servers;
 
+mod invariants;
+mod queued_writes;
+
+use std::rc::Rc;
+
+use crate::session::client::Ctx;
+use routing::statement::route_cache::RouteEntry;
+use sql::ParsedQuery;
+
 /// What a session has asked for, what it has on its servers, and its connections to them.
 ///
 /// This is plain data: each part guards its own fields, and features stay in their modules. A function that needs only one
@@ -16,4 +25,18 @@ pub(crate) struct Core {
     pub(super) requests: requests::Requests,
     pub(super) servers: servers::Servers,
     pub(super) state: state::ServerState,
+}
+
+impl Core {
+    /// Returns what the schema cache knows of a text that was just routed, or of the statements that it runs with EXECUTE.
+    /// `is_plain` is true if the text has followed a cached route, whose entry the client still has.
+    pub(crate) fn facts_of(&self, ctx: &mut Ctx<'_>, is_plain: bool, query: &ParsedQuery) -> Rc<RouteEntry> {
+        match ctx.client.route_entry_of(query) {
+            Some(known) if is_plain => Rc::clone(known),
+            _ => self.state.route_entry(
+                ctx,
+                self.state.executed_query(&self.requests, query).as_deref().unwrap_or(query),
+            ),
+        }
+    }
 }

@@ -1,4 +1,5 @@
-//! Ends statements and transactions that exceed their time limits.
+//! Ends statements and transactions that exceed their time limits. `statement_rules` adds the limits that operators set
+//! for certain statements.
 //!
 //! * A running statement is cancelled on its servers. The client's next messages wait until the cancel request is done,
 //!   as it could cancel the next statement otherwise. The server's error is replaced by that of the limit.
@@ -11,6 +12,7 @@
 
 mod cancelled_commit;
 mod deadline;
+mod statement_rules;
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -29,6 +31,7 @@ use deadline::{Occupation, TimeLimit};
 use state::config::{Timeout, Timeouts};
 
 pub(super) use cancelled_commit::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
+pub(super) use statement_rules::{outline_long_text, release_unused_permits};
 
 /// Time after which a statement that still runs gets another cancel request: a server ignores those that arrive
 /// before the statement.
@@ -249,7 +252,7 @@ impl TimeLimits {
     }
 
     /// Records that a rule has given the next statement a time limit.
-    pub(crate) fn start_rule_limit(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, status: TxStatus) {
+    fn start_rule_limit(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, status: TxStatus) {
         self.update_progress(ctx);
         if requests.is_all_answered() {
             self.restart_request_time(ctx.shared, status);

@@ -60,13 +60,6 @@ impl NodeChooser {
     }
 }
 
-/// True if the session may use and store cached routes. That requires a configuration in which earlier transactions do not
-/// affect routing, and a session without special state, such as temporary tables.
-#[inline(always)]
-pub(crate) fn shares_routes(ctx: &Ctx<'_>, state: &ServerState) -> bool {
-    ctx.routes.is_decided_by_catalog() && state.is_default_state(ctx)
-}
-
 /// True if everything that a text calls is known, and has no effect that the session would have to track, apart from writes.
 pub(super) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effects) -> bool {
     !(effects.lacks_facts
@@ -83,8 +76,7 @@ pub(super) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effec
 pub(crate) fn cached_route(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) -> Option<CachedRoute> {
     // An outstanding statement may be about to change the session state. And a read that a standby has rejected must not
     // follow the route that has sent it there.
-    if !shares_routes(ctx, &core.state) || core.requests.has_effects() || core.requests.is_retrying_rejected()
-    {
+    if !core.state.shares_routes(ctx) || core.requests.has_effects() || core.requests.is_retrying_rejected() {
         return None;
     }
     let cached = core.state.cached_route_entry(ctx, query)?.route()?;

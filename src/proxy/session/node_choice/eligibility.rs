@@ -3,13 +3,13 @@
 //! Each `…_reason` function returns `None` if the statement is eligible. Operators see the reasons in the statistics, and in
 //! `PGPOOL EXPLAIN ROUTE`.
 
-use super::cached_routes::{has_plain_code, shares_routes};
+use super::cached_routes::has_plain_code;
 use super::placement::apply_rule;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::ServerState;
 use routing::catalog::row_choice::RowChoice;
-use routing::route::{self, OnWrite};
+use routing::route;
 use routing::statement::route_cache::RouteEntry;
 use sql::{ParsedQuery, skips_rows};
 use state::shm::{Unbatched, Unprepared};
@@ -38,7 +38,7 @@ pub(crate) fn unbatched_reason_of_statement(
     query: &ParsedQuery,
     text: &[u8],
 ) -> Option<Unbatched> {
-    if !shares_routes(ctx, &core.state) {
+    if !core.state.shares_routes(ctx) {
         return Some(if core.state.is_default_state(ctx) {
             Unbatched::Configuration
         } else {
@@ -53,16 +53,6 @@ pub(crate) fn unbatched_reason_of_statement(
     }
     let group = apply_rule(ctx, core, None, (query, text), route::batch_group);
     group.err().or_else(|| (!has_plain_code(ctx, query, &entry.effects)).then_some(Unbatched::Function))
-}
-
-/// True if pgbalancer should answer a BEGIN itself, and take a connection only for the first statement after it. A pinned
-/// session is excluded: its connection could deliver a notification while the client believes that it is in a transaction,
-/// which PostgreSQL never does.
-pub(crate) fn prefers_deferred_begin(ctx: &Ctx<'_>, core: &Core) -> bool {
-    ctx.routes.defers_begin
-        && ctx.routes.on_write != OnWrite::TransTransaction
-        && !ctx.client.has_own_config()
-        && !core.has_pin_besides_locks()
 }
 
 /// Returns why `auto_prepare` must not prepare the next execution of a statement. Permanent reasons are tested before

@@ -40,11 +40,9 @@ use routing::route::{self, Preference, Reason};
 use state::view::NodeView;
 use strict_reads::Arrival;
 
-pub(super) use cached_routes::{cached_route, shares_routes};
+pub(super) use cached_routes::cached_route;
 pub(super) use conflicting_reads::MarkedRead;
-pub(super) use eligibility::{
-    prefers_deferred_begin, unbatched_reason_of_session, unbatched_reason_of_statement, unprepared_reason,
-};
+pub(super) use eligibility::{unbatched_reason_of_session, unbatched_reason_of_statement, unprepared_reason};
 pub(super) use placement::{Placement, apply_rule};
 pub(super) use strict_reads::is_strict_read;
 

@@ -4,7 +4,7 @@
 //! turns that target into a node. It also handles the cases in which the session has no choice, because a failed
 //! transaction, a portal or an open sync group (extended-protocol messages without a Sync yet) binds it to one node.
 
-use super::cached_routes::{cache_route, shares_routes};
+use super::cached_routes::cache_route;
 use super::positions::Undecided;
 use super::{NodeChooser, log_unbalanced_reason};
 use crate::session::client::Ctx;
@@ -270,7 +270,7 @@ impl NodeChooser {
         let decision = apply_rule(ctx, core, self.session_node, (query, text), route::decide);
         // A route that depends on this session's own state must not be stored for other sessions.
         if let Decision::Route(route) = &decision
-            && shares_routes(ctx, &core.state)
+            && core.state.shares_routes(ctx)
         {
             cache_route(ctx, core, (query, text), route);
         }

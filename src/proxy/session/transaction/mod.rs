@@ -1,10 +1,12 @@
 //! Begins and ends the client's transaction on all its nodes, and applies finished requests to the state of the session.
 
 mod aborted;
+mod deferred_begin;
 mod effects;
 mod exclusive_database;
 mod modes;
 mod reject;
+mod start_time;
 
 use std::time::Instant;
 
@@ -20,12 +22,18 @@ use sql::{BeginOptions, Kind, Name, ParsedQuery, StateChange, Statement};
 pub(super) use aborted::{
     aborted_message, end_aborted, may_be_savepoint_command, roll_back_aborted, savepoint_loss_error,
 };
+pub(super) use deferred_begin::{
+    defer_begin, deferrable_begin, is_worth_deferring, may_defer_begin, prefers_deferred_begin,
+};
 pub(super) use effects::apply_request;
 pub(super) use exclusive_database::{
     close_blocking_connections, find_rights_query, wait_for_exclusive_database,
 };
 pub(super) use modes::report_earlier_reads;
 pub(super) use reject::{fail_transaction, reject_message, reject_query, reject_until_sync};
+pub(super) use start_time::{
+    begin_before_cached_read, binds_transaction_time, keep_transaction_time, needs_time_of_primary,
+};
 
 /// Begins an explicit transaction. `write_node`: the node that has received its BEGIN, if any.
 pub(crate) fn start_transaction(

@@ -183,6 +183,12 @@ impl Core {
         Ok(ctx.client.skip_or_stream(header, rest, Some(node)))
     }
 
+    /// Waits until all requests are answered, so that pgbalancer can answer the next one itself without overtaking them.
+    pub(crate) fn drain_all(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
+        ctx.may_wait_here()?;
+        self.drain(ctx, None)
+    }
+
     /// Waits for what must finish before a statement goes to `node`, or to none.
     /// That is a sync group on another node, which is ended here, or responses of other nodes, which would
     /// otherwise get out of order. Nothing is pipelined after a simple query, since it may be a COPY, or after a

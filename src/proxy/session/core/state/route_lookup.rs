@@ -55,6 +55,12 @@ impl OwnChanges {
 }
 
 impl ServerState {
+    /// True if the session may use and store cached routes, which all sessions of the worker share.
+    #[inline(always)]
+    pub(crate) fn shares_routes(&self, ctx: &Ctx<'_>) -> bool {
+        ctx.routes.is_decided_by_catalog() && self.is_default_state(ctx)
+    }
+
     /// The fast path: returns the current entry of a text, if the route cache has one that can be used without a wait.
     /// Otherwise the caller must route the statement by the rules.
     ///

@@ -1,31 +1,36 @@
-//! The rules that hold for a balanced session between its steps. Debug builds check them after each step.
+//! The rules that hold for the requests, connections and waits of a balanced session between two of its steps. Debug builds
+//! check them after each step, so that a test fails where the state goes wrong, and not later when a session hangs.
 
-use super::Balanced;
+use super::Core;
 use crate::pool::{OutstandingRequest, Phase, ServerConn};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
+use base::types::NodeId;
 
-impl Balanced {
+impl Core {
     /// Panics if the session breaks a rule.
-    pub(crate) fn check_invariants(&self, ctx: &Ctx<'_>) {
+    ///
+    /// `speculation` is the node of the running speculative execution, if there is one. `is_loss_pending` is true while the
+    /// session has lost a connection, but does not know yet whether it must end. Its requests and its wait still refer to that
+    /// connection then, so they are not checked.
+    pub(crate) fn check_invariants(&self, ctx: &Ctx<'_>, speculation: Option<NodeId>, is_loss_pending: bool) {
         self.check_links(ctx);
-        self.check_idle_state(ctx);
-        // While a login tests the server of a lost connection, the requests and the wait still refer to that connection.
-        if self.termination.is_none() {
-            self.check_requests(ctx);
+        self.check_idle_state(ctx, speculation);
+        if !is_loss_pending {
+            self.check_requests(ctx, speculation);
             self.check_wait(ctx);
         }
     }
 
     /// Returns the attached connections that are open.
     fn open_connections<'a>(&'a self, ctx: &'a Ctx<'_>) -> impl Iterator<Item = &'a ServerConn> {
-        let open = self.core.servers.links().iter().filter(|link| !link.opening());
+        let open = self.servers.links().iter().filter(|link| !link.opening());
         open.filter_map(|link| ctx.pool.peek(link.pool_slot()))
     }
 
-    /// The session has at most one connection to each node, and holds it in the pool.
+    /// Checks that the session has at most one connection to each node, and that the pool names the session as its holder.
     fn check_links(&self, ctx: &Ctx<'_>) {
-        let links = self.core.servers.links();
+        let links = self.servers.links();
         for link in links {
             let node = link.node();
             assert_eq!(links.iter().filter(|it| it.node() == node).count(), 1, "links to node {node}");
@@ -40,9 +45,10 @@ impl Balanced {
         }
     }
 
-    /// One connection owes each ReadyForQuery that the client expects.
-    fn check_requests(&self, ctx: &Ctx<'_>) {
-        let requests = &self.core.requests;
+    /// Checks that a connection owes each ReadyForQuery that the client expects. All of them must come from the same node, or
+    /// the responses could reach the client out of order.
+    fn check_requests(&self, ctx: &Ctx<'_>, speculation: Option<NodeId>) {
+        let requests = &self.requests;
         let mut busy_node = requests.sync_group_node();
         let mut owed = 0;
         for connection in self.open_connections(ctx) {
@@ -56,9 +62,10 @@ impl Balanced {
             }
             owed += count;
             if connection.outstanding.contains(&OutstandingRequest::Speculation) {
-                assert!(
-                    self.speculation.as_ref().is_some_and(|it| it.node == connection.node),
-                    "no attempt takes the held replies"
+                assert_eq!(
+                    speculation,
+                    Some(connection.node),
+                    "no speculative execution takes the held replies"
                 );
             }
         }
@@ -74,11 +81,11 @@ impl Balanced {
         }
     }
 
-    /// Something is under way that will end the wait.
+    /// Checks that a waiting session has something under way that will wake it. Otherwise it would hang forever.
     fn check_wait(&self, ctx: &Ctx<'_>) {
         let Some(reason) = ctx.client.wait() else { return };
-        let requests = &self.core.requests;
-        let servers = &self.core.servers;
+        let requests = &self.requests;
+        let servers = &self.servers;
         let rare = &ctx.client.message().rare;
         let awaits_catalog = ctx.shared.catalog_waiters.contains(&ctx.client.slot());
         let awaits_connection = servers.is_queued() || servers.links().iter().any(|link| link.opening());
@@ -104,20 +111,21 @@ impl Balanced {
         assert!(will_end, "nothing will end the wait for {reason:?}");
     }
 
-    /// A session keeps nothing for messages and requests that it does not have.
-    fn check_idle_state(&self, ctx: &Ctx<'_>) {
+    /// Checks that nothing is left of consumed messages and answered requests. It would waste memory in an idle session, and the
+    /// next message could inherit it.
+    fn check_idle_state(&self, ctx: &Ctx<'_>, speculation: Option<NodeId>) {
         if ctx.client.input().is_empty() {
             assert!(ctx.client.message().is_empty(), "the state of a message has outlived the message");
-            assert!(!self.core.servers.is_queued(), "the session is queued without a message");
+            assert!(!self.servers.is_queued(), "the session is queued without a message");
             assert_eq!(ctx.client.input_memory(), 0, "the empty input keeps a buffer");
             // During a COPY, the session stops reading before the next message arrives.
             let wait = ctx.client.wait();
             assert!(matches!(wait, None | Some(WaitFor::Output)), "no message waits for {wait:?}");
         }
-        if self.core.requests.is_all_answered() {
-            assert!(self.core.requests.has_released_buffers(), "answered requests keep a buffer");
-            assert!(self.speculation.is_none(), "an attempt has outlived its request");
-            assert!(!self.core.requests.has_effects(), "answered requests keep an effect");
+        if self.requests.is_all_answered() {
+            assert!(self.requests.has_released_buffers(), "answered requests keep a buffer");
+            assert!(speculation.is_none(), "a speculative execution has outlived its request");
+            assert!(!self.requests.has_effects(), "answered requests keep an effect");
         }
     }
 }
