@@ -43,6 +43,8 @@ mod cache;
 
 mod channels;
 
+mod sequences;
+
 mod commands;
 
 mod limits;

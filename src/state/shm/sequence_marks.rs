@@ -1,4 +1,4 @@
-//! The texts after which clients have called `lastval()` or `currval()`, for all workers (`proxy/session/balanced/sequences.rs`).
+//! The texts after which clients have called `lastval()` or `currval()`, for all workers (`proxy/session/sequences/prediction.rs`).
 //!
 //! Nothing is ever removed or displaced. Texts with the same cell share the highest mark, which only makes them slower.
 

@@ -24,8 +24,8 @@ impl Balanced {
         if has_tables_to_offer(&self.core) {
             watch_temporary_tables(ctx, &mut self.core);
         }
-        if self.sequences.used().is_some_and(|it| it.is_holding()) {
-            self.review_hold(ctx);
+        if self.sequences.is_holding() {
+            self.sequences.review_hold(ctx, &mut self.core);
         }
         if !self.channels.is_awaiting_notifications() {
             self.core.release_at_rest(ctx);

@@ -64,7 +64,7 @@ impl Balanced {
 
     /// True if the session needs the timer: a time limit is running, or a held connection may have to be released.
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
-        self.sequences.used().is_some_and(|it| it.is_holding())
+        self.sequences.is_holding()
             || self.core.requests.described_sync_group().is_some()
             || self.speculation.is_some()
             || self.overdue_read.is_some()
@@ -120,8 +120,8 @@ impl Balanced {
     }
 
     fn check_time_limits(&mut self, ctx: &mut Ctx<'_>) {
-        if self.sequences.used().is_some_and(|it| it.is_holding()) {
-            self.review_hold(ctx);
+        if self.sequences.is_holding() {
+            self.sequences.review_hold(ctx, &mut self.core);
         }
         if self.termination.is_some() {
             return self.limits.schedule_check(ctx.shared);
@@ -174,7 +174,7 @@ impl Balanced {
                 self.sequences.on_proof(&value)
             }
             Some(CatalogAnswer::Value(InfoQuery::SequenceValues(requested), value, _)) => {
-                self.on_sequence_values(ctx, &requested, &value)
+                self.sequences.on_values(ctx, &mut self.core, &requested, &value)
             }
             Some(CatalogAnswer::Value(InfoQuery::SignalRights { .. }, value, _)) => {
                 self.commands.on_signal_rights(ctx, &self.core.state, &value)
@@ -266,7 +266,7 @@ impl Handler for Balanced {
     fn end(&mut self, ctx: &mut Ctx<'_>) {
         self.channels.leave_channels(ctx);
         self.decide_termination(ctx, false);
-        self.end_sequences(ctx);
+        self.sequences.end(ctx, &mut self.core);
         if !self.core.requests.is_all_answered() {
             // A running write may still commit after the client has gone, and no session would invalidate its cached
             // results.

@@ -156,7 +156,7 @@ impl Balanced {
         if teaches_statement
             || self.core.requests.outstanding() > 0
             || ctx.query_cache().is_some()
-            || self.may_need_saved_sequences(ctx, &request.query)
+            || self.sequences.may_rewrite(ctx, &request.query)
             || (needs_time_of_primary(ctx, &self.core) && has_time_keyword(execution.bind_parameters()))
         {
             return Ok(None);
@@ -187,7 +187,7 @@ impl Balanced {
         request: &mut Decoded<'_>,
         is_plain: bool,
     ) -> Result<ResolvedRoute, Halt> {
-        self.expect_sequence_read(request.input);
+        self.sequences.look_ahead(&self.core.requests, request.input);
         let (node, write) = match &request.protocol {
             Protocol::Known(execution, prepared) if execution.parse.is_none() => {
                 self.node_for_statement(ctx, Some(prepared))?

@@ -52,7 +52,7 @@ impl Balanced {
         let whole = rest.get(..header.length).ok_or(Halt::Incomplete)?;
         let parse = frontend::parse(frame::body(whole))?;
         check_statement_name(parse.name)?;
-        self.expect_sequence_read(rest);
+        self.sequences.look_ahead(&self.core.requests, rest);
         let is_taken = !parse.name.is_empty() && self.core.state.prepared().statements().contains(parse.name);
         if self.core.requests.outstanding() > 0
             && (is_taken || self.core.state.prepared().is_closing(&self.core.requests, parse.name))
@@ -227,7 +227,7 @@ impl Balanced {
             ctx.client.count(SessionCount::Binds, 1);
         }
         let has_saved_values =
-            prepared.as_ref().is_some_and(|it| self.parse_with_saved_sequences(ctx, node, it));
+            prepared.as_ref().is_some_and(|it| self.sequences.parse_rewritten(ctx, &self.core, node, it));
         self.core
             .state
             .prepared_mut()

@@ -71,7 +71,7 @@ impl Balanced {
         let query = &request.query;
         // The text may need a rewrite: saved values replace `lastval()` and `currval()`, or added statements restore
         // settings.
-        let with_values = self.with_saved_sequences(ctx, query, request.text());
+        let with_values = self.sequences.rewrite_text(ctx, &self.core, query, request.text());
         ctx.may_wait_here()?;
         let restoring = if route.is_plain {
             None

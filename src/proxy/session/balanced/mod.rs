@@ -23,8 +23,6 @@ mod remembered;
 mod request;
 mod responses;
 mod route;
-mod sequence_hold;
-mod sequences;
 mod settings;
 mod slow_speculation;
 mod speculation;
@@ -43,7 +41,7 @@ use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
 use crate::session::handler::Handler;
 use crate::session::limits::TimeLimits;
 use crate::session::node_choice::NodeChooser;
-use crate::session::on_demand::OnDemand;
+use crate::session::sequences::Sequences;
 use crate::session::statements::StatementCopies;
 use crate::session::transaction::{aborted_message, reject_message};
 use base::wire::backend::TxStatus;
@@ -97,7 +95,7 @@ pub(crate) struct Balanced {
     copies: StatementCopies,
     commands: Commands,
     failover: Failover,
-    sequences: OnDemand<sequences::Sequences>,
+    sequences: Sequences,
     speculation: Option<Box<speculation::Speculation>>,
     new_answer: Option<Box<remembered::NewAnswer>>,
     termination: Option<Box<termination::Termination>>,
@@ -201,7 +199,14 @@ impl Balanced {
         {
             return Err(WaitFor::Responses.into());
         }
-        if self.termination.is_some() || (self.sequences.used().is_some() && self.is_saving_sequences(ctx)) {
+        if self.termination.is_some() {
+            return Err(WaitFor::InternalQuery.into());
+        }
+        // A connection that was held for `lastval()` goes back to the pool before the next message can take it again.
+        if self.sequences.take_release() {
+            self.update_shared_pooling(ctx);
+        }
+        if self.sequences.is_saving(&self.core.servers) {
             return Err(WaitFor::InternalQuery.into());
         }
         // In the middle of a long message, `rest` does not begin with a header.

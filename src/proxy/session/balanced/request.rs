@@ -12,6 +12,7 @@ use crate::session::client::Ctx;
 use crate::session::code::note_code;
 use crate::session::core::requests::{PendingEffect, Source};
 use crate::session::core::state::{RequestOutcome, Transaction, changes_session};
+use crate::session::sequences::SequenceStatement;
 use crate::session::statements::note_executes;
 use crate::session::transaction::{apply_request, close_blocking_connections, note_used_cursors};
 use base::types::{NodeId, PoolSlot};
@@ -54,8 +55,8 @@ impl Balanced {
         text: &[u8],
     ) {
         let ResolvedRoute { node, write, is_plain } = route;
-        if let Some(known) = self.entry_with_sequences(ctx, route, query, text) {
-            self.note_sequences(ctx, node, &known, query, text);
+        if let Some(known) = SequenceStatement::of(ctx, &self.core, node, route.is_plain, query, text) {
+            self.sequences.on_statement_sent(ctx, &mut self.core, node, &known);
         }
         if self.core.state.status() != TxStatus::Idle {
             self.note_in_transaction(ctx, route);
@@ -293,9 +294,7 @@ impl Balanced {
                 }
             }
         }
-        if let Some(sequences) = self.sequences.used_mut() {
-            sequences.note_status(status);
-        }
+        self.sequences.on_request_finished(status);
         ctx.update_status(self.core.state.status());
     }
 }

@@ -411,7 +411,7 @@ impl Balanced {
         }
 
         ctx.count_error(node, &fields);
-        self.note_missing_sequence_value(ctx, &fields);
+        self.sequences.on_error(ctx, &fields);
 
         // Errors of pgbalancer's own messages are not for the client.
         let backend = ctx.pool.held(slot);

@@ -12,10 +12,11 @@ use std::rc::Rc;
 use super::Balanced;
 use crate::pool::{InternalQuery, OutstandingRequest};
 use crate::session::client::Ctx;
-use crate::session::core::servers::{Attach, wait_to_begin};
+use crate::session::core::servers::{Attach, recovery_sql, wait_to_begin};
 use crate::session::core::state::{ServerState, starts_with_transaction_end};
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::node_choice::{Placement, cached_route, is_strict_read};
+use crate::session::sequences::SequenceStatement;
 use crate::session::statements::{
     check_statement_name, is_prepare_outstanding, reject_parameter_count, reserve_name,
 };
@@ -27,7 +28,7 @@ use base::types::{NodeId, PoolSlot};
 use base::wire::sqlstate;
 use routing::route::{InfoQuery, WriteKind};
 use routing::statement::route_cache::{CachedRoute, RouteEntry};
-use sql::{Kind, ParsedQuery, Statement, quote_ident};
+use sql::{Kind, ParsedQuery, Statement};
 
 /// How a statement runs.
 #[derive(Clone, Copy)]
@@ -142,9 +143,9 @@ impl Balanced {
                 keep_transaction_time(ctx, &mut self.core, node, route.is_plain, query)?;
             }
             // This precedes the checkout, so that the pool can prefer the connection that has the session's `lastval()`.
-            let with_sequences = self.entry_with_sequences(ctx, route, query, text);
+            let with_sequences = SequenceStatement::of(ctx, &self.core, node, route.is_plain, query, text);
             if let Some(known) = &with_sequences {
-                self.find_own_sequences(ctx, node, known, query, text)?;
+                self.sequences.before_checkout(ctx, &mut self.core, node, known)?;
             }
             ctx.may_wait_here()?;
             // Only a complete request can join a batch while it waits for a connection.
@@ -158,7 +159,7 @@ impl Balanced {
             match self.attach_for_statement(ctx, route, query, text, messages)? {
                 Attach::Ready(slot) => {
                     if let Some(known) = with_sequences {
-                        self.prepare_sequences(ctx, slot, &known, query, text)?;
+                        self.sequences.after_checkout(ctx, &mut self.core, slot, &known)?;
                     }
                     return self
                         .prepare_node(ctx, route, (query, text), messages)
@@ -356,7 +357,7 @@ impl Balanced {
         (query, text): (&ParsedQuery, &[u8]),
         may_describe: bool,
     ) -> bool {
-        let with_values = self.executed_with_saved_sequences(ctx, query, text);
+        let with_values = self.sequences.rewrite_executed(ctx, &self.core, query, text);
         let Balanced { core, copies, .. } = self;
         let mut recovery = None;
         // A failed transaction accepts no PREPARE. Copies matter only if the text first ends the failure: `ROLLBACK; EXECUTE
@@ -481,23 +482,4 @@ fn in_order_of_execution<'a>(
         statements.extend(inner.iter().flat_map(|inner| &inner.statements));
     }
     statements
-}
-
-/// Returns the SQL that lets a server prepare statements in a failed transaction. The caller must then fail the transaction
-/// again.
-///
-/// `None`: the text does not begin with COMMIT, ROLLBACK or ROLLBACK TO, or has no further statement, so it executes
-/// nothing.
-pub(super) fn recovery_sql(query: &ParsedQuery) -> Option<String> {
-    if query.statements.len() < 2 {
-        return None;
-    }
-    match &query.statements[0].kind {
-        // With a savepoint, AND CHAIN of the text keeps the options of the transaction.
-        Kind::Commit { .. } | Kind::Rollback { .. } => {
-            Some("ROLLBACK AND CHAIN; SAVEPOINT pgbalancer_prepare".to_owned())
-        }
-        Kind::RollbackTo(name) => Some(format!("ROLLBACK TO {}", quote_ident(name))),
-        _ => None,
-    }
 }

@@ -1,0 +1,81 @@
+//! Sends a DISCARD ahead of a statement, to remove the plans or sequence values that other sessions have left on its connection.
+
+//! Removes what other sessions have left on a shared connection, right before a statement that would notice it: cached
+//! plans (`DISCARD PLANS`), or the values of `lastval()` and `currval()` (`DISCARD SEQUENCES`).
+
+use std::rc::Rc;
+
+use crate::pool::{InternalQuery, Leftover};
+use crate::session::client::{Ctx, log_internal};
+use crate::session::core::Core;
+use crate::session::halt::{Halt, WaitFor};
+use base::types::NodeId;
+use sql::{Kind, ParsedQuery, quote_ident};
+
+impl Core {
+    /// Sends DISCARD to an attached node, ahead of the client's `query`. Returns false, and sends nothing, if the
+    /// server will not run that query anyway.
+    #[cold]
+    pub(crate) fn send_discard(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        node: NodeId,
+        leftover: Leftover,
+        query: &ParsedQuery,
+    ) -> Result<bool, Halt> {
+        let sql = leftover.discard_sql();
+        let purpose = InternalQuery::Discard(leftover);
+        let has_joined = match (self.servers.attached_server(node), self.state.transaction()) {
+            (Some(link), Some(tx)) => link.has_transaction(tx),
+            _ => false,
+        };
+        if has_joined && self.state.still_failed_on(&self.requests).is_some() {
+            // A failed transaction rejects DISCARD, and also the query unless that first ends the failure. In that
+            // case, leave the failed state, discard, and fail again, so that the query finds the state that it expects.
+            let Some(recovery) = recovery_sql(query) else { return Ok(false) };
+            self.drain_all(ctx)?;
+            self.run_on(ctx, node, &format!("{recovery}; {sql}"), purpose);
+            self.servers.fail_on(ctx, node);
+        } else if self.requests.outstanding() > 0 {
+            // An earlier request may still fail the transaction, which would need the branch above.
+            return Err(WaitFor::Responses.into());
+        } else if self.requests.sync_group_node().is_some() && !self.await_sync_group_answers(ctx, node)? {
+            // After an error the server skips the statement.
+            return Ok(false);
+        } else {
+            // Without a Sync, the statement would be the second one of its transaction, which REINDEX CONCURRENTLY refuses. But
+            // a Sync must not commit what the sync group has bound or executed.
+            let requests = &self.requests;
+            let may_sync = requests.sync_group_node().is_none() || requests.described_sync_group().is_some();
+            let config = Rc::clone(&ctx.config);
+            self.servers.send_own(ctx, node, |backend, out| {
+                log_internal(&config, node, backend.pid, sql);
+                // A simple query would drop the unnamed statement and portal of the client.
+                backend.put_hidden_execution(out, sql.as_bytes(), None);
+                if may_sync {
+                    backend.put_hidden_sync(out, purpose);
+                }
+            });
+        }
+        Ok(true)
+    }
+}
+
+/// Returns the SQL that takes a connection out of its failed state, so that it can run internal commands ahead of
+/// `query`. The caller must then fail the transaction again.
+///
+/// Returns `None` unless the query begins with COMMIT, ROLLBACK or ROLLBACK TO and has further statements. Any other
+/// query executes nothing in a failed transaction, and so needs no preparation.
+pub(crate) fn recovery_sql(query: &ParsedQuery) -> Option<String> {
+    if query.statements.len() < 2 {
+        return None;
+    }
+    match &query.statements[0].kind {
+        // With a savepoint, AND CHAIN of the text keeps the options of the transaction.
+        Kind::Commit { .. } | Kind::Rollback { .. } => {
+            Some("ROLLBACK AND CHAIN; SAVEPOINT pgbalancer_prepare".to_owned())
+        }
+        Kind::RollbackTo(name) => Some(format!("ROLLBACK TO {}", quote_ident(name))),
+        _ => None,
+    }
+}
