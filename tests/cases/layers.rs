@@ -58,6 +58,9 @@ fn no_export_crosses_a_boundary() {
 /// Kinds of sessions, which never use each other.
 const KINDS: [&str; 6] = ["login", "balanced", "replicated", "walsender", "console", "abandoned"];
 
+/// The part of LISTEN that `worker_state` contains. It shares its folder with the part that needs a session.
+const WORKER_PART: &str = "listen::connections";
+
 /// Returns the modules of `session` in their order, each with its code.
 fn session_modules() -> Vec<(String, String)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proxy/session");
@@ -77,12 +80,24 @@ fn session_modules() -> Vec<(String, String)> {
 #[test]
 fn parts_of_a_session_use_only_those_above_them() {
     let modules = session_modules();
-    let position = |name: &str| modules.iter().position(|(known, _)| known == name);
-    for (at, (module, code)) in modules.iter().enumerate() {
-        for used in code.split("crate::session::").skip(1).map(|rest| first_name(rest).unwrap_or_default()) {
+    let mut order: Vec<&str> = modules.iter().map(|(name, _)| name.as_str()).collect();
+    order.insert(order.iter().position(|name| *name == "worker_state").unwrap(), WORKER_PART);
+    // A lower layer is found before the module that contains it.
+    let position =
+        |path: &str| order.iter().position(|part| format!("{path}::").starts_with(&format!("{part}::")));
+
+    for (file, text) in sources("proxy/session") {
+        let name = file.trim_end_matches(".rs").trim_end_matches("/mod");
+        let module: Vec<&str> = name.split('/').skip(1).collect();
+        let Some(at) = position(&module[1..].join("::")) else { continue };
+        for path in uses(&module, &text) {
+            let Some(used) = path.strip_prefix("session::") else { continue };
             // The items of `proxy/session/mod.rs` come after the kinds.
-            assert!(position(&used).or(position("events")) <= Some(at), "{module} uses {used}");
-            assert!(!(KINDS.contains(&&**module) && KINDS.contains(&&*used)), "{module} uses {used}");
+            let used_at = position(used).or(position("events")).unwrap();
+            assert!(used_at <= at, "{file} uses {used}");
+            let is_other_kind =
+                used_at != at && KINDS.contains(&order[at]) && KINDS.contains(&order[used_at]);
+            assert!(!is_other_kind, "{file} uses {used}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use crate::pool::{Failure, FailureKind, Pool};
-use crate::session::balanced::{Balanced, ListenerEvent};
+use crate::session::balanced::Balanced;
 use crate::session::client::{Client, Ctx, Ending};
 use crate::session::commands::on_command_done;
 use crate::session::core::servers::{LostConnection, Servers};
@@ -269,12 +269,6 @@ impl Session {
         }
     }
 
-    pub(super) fn on_listener_event(&mut self, ctx: &mut Ctx<'_>, event: ListenerEvent<'_>) {
-        if let Some(session) = self.balanced() {
-            session.on_listener_event(ctx, event);
-        }
-    }
-
     /// Cancels the running statements: returns the cancel requests to send to the servers. A statement that still waits gets an
     /// error instead.
     pub fn cancel(&mut self, ctx: &mut Ctx<'_>) -> Vec<CancelTarget> {
@@ -377,7 +371,9 @@ impl Session {
         if ctx.client.is_blocked() {
             ctx.client.wake();
         }
-        self.on_listener_event(ctx, ListenerEvent::ClientDrained);
+        if let Some(session) = self.balanced() {
+            session.deliver_notifications(ctx);
+        }
     }
 
     #[inline]

@@ -17,8 +17,6 @@ mod halt;
 
 mod message_state;
 
-mod listeners;
-
 mod worker_state;
 
 mod client;
@@ -41,7 +39,7 @@ mod node_choice;
 
 mod cache;
 
-mod channels;
+mod listen;
 
 mod sequences;
 

@@ -108,7 +108,7 @@ pub(crate) struct BatchBuilder {
 impl Balanced {
     /// Returns why the session must run its statements alone now, whatever their tables and functions are.
     fn unbatched_reason_of_session(&self, ctx: &Ctx<'_>) -> Option<Unbatched> {
-        let is_special = self.channels.used().is_some()
+        let is_special = self.channels.is_used()
             || self.core.requests.is_replaying()
             || ctx.shared.rules.is_limited(ctx.client.slot());
         unbatched_reason_of_session(ctx, &self.core.state).or(is_special.then_some(Unbatched::Session))

@@ -1,13 +1,10 @@
 //! The events of a balanced session that do not come from its client.
 
-use std::rc::Rc;
-
 use super::Balanced;
 use super::reader::has_completed_statement;
 use crate::pool::Failure;
 use crate::session::cache::on_fetched;
 use crate::session::catalog::CatalogAnswer;
-use crate::session::channels::{on_listener_unavailable, open_listener};
 use crate::session::client::{Client, Ctx};
 use crate::session::code::{has_tables_to_offer, on_found_state, watch_temporary_tables};
 use crate::session::commands::on_command_done;
@@ -16,29 +13,13 @@ use crate::session::core::servers::LostConnection;
 use crate::session::core::state::Aborted;
 use crate::session::handler::{Handler, SessionEvent};
 use crate::session::limits::{IGNORED_CANCEL, Overdue};
-use crate::session::listeners::Notification;
+use crate::session::listen::connections::ListenerEvent;
 use crate::session::transaction::{roll_back_aborted, savepoint_loss_error};
 use crate::session::worker_state::{WorkerState, WorkerTask};
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::TxStatus;
 use routing::route::InfoQuery;
 use state::view::ClusterView;
-
-/// What the shared listening connection tells a session, or needs from it.
-pub(crate) enum ListenerEvent<'a> {
-    /// With the process ID of the listening connection.
-    Notification(&'a Rc<Notification>, i32),
-    /// All notifications before the session's request have arrived.
-    Synced,
-    /// Notifications may have been lost.
-    Lost,
-    /// No server could be found in time.
-    Unavailable,
-    /// The connection must be opened with the login of this session.
-    Open,
-    /// The client can take more notifications.
-    ClientDrained,
-}
 
 impl Balanced {
     /// True if the client has no open statement, sync group or transaction on any server.
@@ -192,18 +173,16 @@ impl Balanced {
         }
     }
 
-    pub(crate) fn on_listener_event(&mut self, ctx: &mut Ctx<'_>, event: ListenerEvent<'_>) {
-        match event {
-            ListenerEvent::Notification(notification, pid) => {
-                self.channels.on_shared_notification(ctx, &self.core, notification, pid)
-            }
-            ListenerEvent::Synced => {
-                self.channels.on_notifications_synced(ctx, &self.core.state, &mut self.cache)
-            }
-            ListenerEvent::Lost => self.channels.on_notifications_lost(ctx, &self.core),
-            ListenerEvent::Unavailable => on_listener_unavailable(ctx, &self.core.state),
-            ListenerEvent::Open => open_listener(ctx, &self.core.state),
-            ListenerEvent::ClientDrained => self.channels.deliver_notifications(ctx, &self.core),
+    /// Handles an event of the connection that listens for this session.
+    pub(crate) fn on_listener_event(&mut self, ctx: &mut Ctx<'_>, event: &ListenerEvent) {
+        self.channels.on_event(ctx, &self.core, &mut self.cache, event);
+    }
+
+    /// Sends the notifications that have waited for the end of a transaction or for a slow client, if they may be sent now.
+    #[inline(always)]
+    pub(crate) fn deliver_notifications(&mut self, ctx: &mut Ctx<'_>) {
+        if self.channels.is_used() {
+            self.channels.deliver_notifications(ctx, &self.core);
         }
     }
 

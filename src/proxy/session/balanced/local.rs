@@ -71,8 +71,7 @@ impl Balanced {
         }
         if let Some(options) = deferrable_begin(ctx, &self.core, &request.query)
             && self.can_complete_command(request)
-            && (!request.is_simple()
-                || is_worth_deferring(ctx, &self.core, options, self.channels.used().is_some()))
+            && (!request.is_simple() || is_worth_deferring(ctx, &self.core, options, self.channels.is_used()))
             && let Some(node) = may_defer_begin(ctx, &mut self.core, &request.query, request.text())?
         {
             return Ok(Some(LocalAnswer::Begin(options, node)));
@@ -133,7 +132,7 @@ impl Balanced {
             && !state.history(&ctx.routes).unknown_setting
             && state.write_node(ctx).is_some()
             && !self.core.must_wait_to_begin(ctx)
-            && self.channels.used().is_none()
+            && !self.channels.is_used()
             && ctx.query_cache().is_none()
             && !is_timed
     }

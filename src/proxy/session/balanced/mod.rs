@@ -32,7 +32,6 @@ mod updatable_portal;
 use crate::pool::OutstandingRequest;
 use crate::session::cache::ResultCache;
 use crate::session::catalog::query_catalog;
-use crate::session::channels::Channels;
 use crate::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded};
 use crate::session::commands::{Commands, SessionSignal};
 use crate::session::core::Core;
@@ -40,6 +39,7 @@ use crate::session::failover::Failover;
 use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
 use crate::session::handler::Handler;
 use crate::session::limits::TimeLimits;
+use crate::session::listen::Channels;
 use crate::session::node_choice::NodeChooser;
 use crate::session::sequences::Sequences;
 use crate::session::statements::StatementCopies;
@@ -50,7 +50,6 @@ use base::wire::{frontend, sqlstate};
 use sql::ParsedQuery;
 
 pub(super) use batch::{BatchBuilder, BatchedStatement};
-pub(super) use events::ListenerEvent;
 pub(super) use held::{Held, HeldAnswers};
 
 /// Pattern for the messages that work on a statement or portal: all but Sync, Flush, Terminate and the messages of COPY.
@@ -135,7 +134,7 @@ impl Balanced {
     #[cfg(test)]
     pub(crate) fn has_rare_components(&self) -> bool {
         self.cache.used().is_some()
-            || self.channels.used().is_some()
+            || self.channels.is_used()
             || self.copies.used().is_some()
             || self.commands.used().is_some()
     }
@@ -169,17 +168,13 @@ impl Balanced {
                 ctx.wire.pause(ctx.client.conn());
             }
         }
-        if self.channels.used().is_some() {
-            // The client may have ended a transaction that no server knows of.
-            self.channels.deliver_notifications(ctx, &self.core);
-        }
+        // The client may have ended a transaction that no server knows of.
+        self.deliver_notifications(ctx);
     }
 
     /// Continues after the waiting input was retried.
     pub(crate) fn after_retry(&mut self, ctx: &mut Ctx<'_>) {
-        if self.channels.used().is_some() {
-            self.channels.deliver_notifications(ctx, &self.core);
-        }
+        self.deliver_notifications(ctx);
         if self.core.requests.outstanding() == 0 && !ctx.client.is_woken() {
             self.update_shared_pooling(ctx);
         }

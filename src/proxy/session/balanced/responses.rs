@@ -8,13 +8,13 @@ use std::rc::Rc;
 use super::Balanced;
 use crate::pool::{FatalError, InternalQuery, OutstandingRequest, Reply, ServerConn};
 use crate::session::catalog::on_catalog_result;
-use crate::session::channels::is_on_shared_channel;
 use crate::session::client::Ctx;
 use crate::session::commands::{ResultChange, adapt_process_call, missing_signal_result};
 use crate::session::core::servers::{
     begin_copy_in, end_internal_query, on_internal_message, on_shown_setting,
 };
 use crate::session::failover::{is_recovery_conflict, on_recovery_conflict};
+use crate::session::listen::is_on_shared_channel;
 use crate::session::statements::{CHANGED_TYPES, on_statement_closed};
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::{self, ErrorFields, TxStatus};
@@ -64,7 +64,7 @@ impl Balanced {
         bytes: &[u8],
     ) -> bool {
         if !self.core.requests.expects_plain_response()
-            || self.channels.used().is_some()
+            || self.channels.is_used()
             || self.new_answer.is_some()
             || ctx.config.log_backend_messages != LogBackendMessages::None
         {

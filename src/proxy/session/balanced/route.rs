@@ -199,7 +199,7 @@ impl Balanced {
             }
             // This precedes a deferred BEGIN: DISCARD takes a snapshot, after which the text could not set the isolation level.
             self.discard_foreign_plans(ctx, route.node, query, &statement)?;
-        } else if !route.is_plain && messages != Messages::PartOfSyncGroup && self.channels.used().is_none() {
+        } else if !route.is_plain && messages != Messages::PartOfSyncGroup && !self.channels.is_used() {
             // A request that only repeats a SET can use a connection that has the setting already.
             return Ok(self.core.attach_for_query(ctx, route.node, query, text));
         }
@@ -275,7 +275,7 @@ impl Balanced {
                 self.core.take_unused_connection(ctx);
             }
         }
-        if !is_plain || self.channels.used().is_some() {
+        if !is_plain || self.channels.is_used() {
             self.channels.prepare_channels(ctx, &mut self.core, query)?;
         }
         Ok(())
@@ -325,7 +325,7 @@ impl Balanced {
             return Err(WaitFor::InternalQuery.into());
         }
         ctx.may_wait_here()?;
-        if self.channels.used().is_some()
+        if self.channels.is_used()
             && self.channels.must_sync_notifications(ctx, &self.core.servers, node, query, write)
         {
             return Err(WaitFor::Listener.into());

@@ -605,7 +605,7 @@ impl SessionTable {
             for outcome in outcomes {
                 match outcome {
                     Outcome::Ready { holder: Holder::Listener(id), pool_slot } => {
-                        self.on_listener_ready(wire, id, pool_slot)
+                        self.shared.listeners.on_opened(&mut self.pool, wire, id, pool_slot)
                     }
                     Outcome::Failed { holder: Holder::Listener(id), failure, .. } => {
                         self.on_listener_failed(wire, id, &failure)

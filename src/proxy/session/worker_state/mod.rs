@@ -19,7 +19,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use self::endpoint::EndpointKey;
-use crate::session::listeners::Listeners;
+use crate::session::listen::connections::Listeners;
 use auth::hba::Hba;
 use auth::pgclient::user_record::UserCache;
 use auth::pool_passwd::PoolPasswd;

@@ -1,4 +1,7 @@
-//! One shared listening connection: its channels, the queries sent and the messages received. No I/O.
+//! The protocol state of one listening connection: its channels, the sessions that subscribe to each, and its unanswered queries.
+//!
+//! This file does no I/O. Queries are appended to `out`, and `on_data` turns received bytes into events. The subscriptions outlive
+//! the socket, so that a new connection can listen on the same channels again.
 
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
@@ -27,13 +30,13 @@ enum Request {
     Listen(Box<str>),
     /// Nothing waits for the response.
     Ignored,
-    /// An empty query for the session in this slot.
+    /// An empty query for the session in this slot. Its response follows all notifications that were committed before it.
     Sync(SessionSlot),
 }
 
 /// What a session learns from received messages.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Event {
+pub(super) enum Event {
     Notification {
         notification: Rc<Notification>,
         sessions: Vec<SessionSlot>,
@@ -58,7 +61,7 @@ struct Channel {
 
 /// State of the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Connection {
+pub(super) enum Connection {
     Closed,
     Opening,
     Open { pool_slot: PoolSlot, node: NodeId, pid: i32 },
@@ -66,7 +69,7 @@ pub(crate) enum Connection {
 
 /// The shared connection of one user to one database.
 #[derive(Debug)]
-pub(crate) struct Listener {
+pub(super) struct Listener {
     user: String,
     pub(super) database: String,
     /// Name of the database on the servers.
@@ -77,7 +80,7 @@ pub(crate) struct Listener {
     reader: ResponseReader,
     /// Bytes to send.
     pub(super) out: Vec<u8>,
-    /// Notifications may have been lost since the last `Recovered`.
+    /// A connection with active channels was lost, and its successor does not listen on all channels yet.
     pub(super) was_lost: bool,
 }
 
@@ -101,14 +104,6 @@ impl Notification {
 }
 
 impl Listener {
-    pub(crate) fn database(&self) -> &str {
-        &self.database
-    }
-
-    pub(crate) fn connection(&self) -> Connection {
-        self.connection
-    }
-
     pub(super) fn new(key: &Key) -> Listener {
         Listener {
             user: key.user.clone(),
@@ -144,7 +139,7 @@ impl Listener {
     }
 
     /// Removes a session from a channel.
-    pub(crate) fn unsubscribe(&mut self, name: &str, session: SessionSlot) {
+    pub(super) fn unsubscribe(&mut self, name: &str, session: SessionSlot) {
         let Some(channel) = self.channels.get_mut(name) else { return };
         channel.sessions.retain(|known| *known != session);
         if channel.sessions.is_empty() {
@@ -168,7 +163,7 @@ impl Listener {
         for name in names.iter() {
             self.unsubscribe(name, session);
         }
-        // Another session may get the slot.
+        // Another session may get the slot, and must not take the response for that of its own sync query.
         for request in &mut self.requests {
             if matches!(request, Request::Sync(slot) if *slot == session) {
                 *request = Request::Ignored;
@@ -177,7 +172,7 @@ impl Listener {
     }
 
     /// True if a query is not answered yet.
-    pub(crate) fn is_busy(&self) -> bool {
+    pub(super) fn is_busy(&self) -> bool {
         !self.requests.is_empty()
     }
 
@@ -186,14 +181,14 @@ impl Listener {
         self.channels.is_empty() && !self.requests.iter().any(|it| matches!(it, Request::Sync(_)))
     }
 
-    /// Returns a session that listens; `number` selects one of them.
-    pub(super) fn member(&self, number: usize) -> Option<SessionSlot> {
+    /// Returns one of the sessions that listen. Consecutive numbers go through all of them in turn.
+    pub(super) fn nth_session(&self, number: usize) -> Option<SessionSlot> {
         let sessions = self.sessions();
         sessions.get(number % sessions.len().max(1)).copied()
     }
 
     /// Returns the sessions that listen.
-    pub(crate) fn sessions(&self) -> Vec<SessionSlot> {
+    pub(super) fn sessions(&self) -> Vec<SessionSlot> {
         let mut sessions: Vec<SessionSlot> =
             self.channels.values().flat_map(|channel| channel.sessions.iter().copied()).collect();
         sessions.sort_unstable();
@@ -202,7 +197,7 @@ impl Listener {
     }
 
     /// Sends an empty query for a session: `Event::Synced` follows. Returns false without a connection.
-    pub(crate) fn request_sync(&mut self, session: SessionSlot) -> bool {
+    pub(super) fn request_sync(&mut self, session: SessionSlot) -> bool {
         let is_open = matches!(self.connection, Connection::Open { .. });
         if is_open {
             frontend::put_query(&mut self.out, b"");
@@ -241,8 +236,8 @@ impl Listener {
         self.requests.push_back(Request::Listen(name.into()));
     }
 
-    /// Handles received bytes.
-    pub(crate) fn on_data(&mut self, mut bytes: &[u8]) -> Vec<Event> {
+    /// Handles bytes from the server. `Event::Failed` is always the last event.
+    pub(super) fn on_data(&mut self, mut bytes: &[u8]) -> Vec<Event> {
         let mut events = Vec::new();
         loop {
             match self.reader.next_whole(&mut bytes, MAX_MESSAGE) {
@@ -293,7 +288,8 @@ impl Listener {
             Request::Ignored => None,
             Request::Sync(session) => Some(Event::Synced(session)),
             Request::Listen(name) => {
-                // After an UNLISTEN and another LISTEN, only the last one counts.
+                // If an UNLISTEN and another LISTEN follow, the server will stop listening for a moment, so the channel counts as
+                // active only after the last LISTEN.
                 let is_repeated = self
                     .requests
                     .iter()
