@@ -50,7 +50,7 @@ pub(super) fn current_problems(segment: &Segment) -> Vec<IncidentReport> {
 
 /// Only the supervisor records events, so each report must look for this incident.
 fn silent_supervisor(segment: &Segment) -> Option<IncidentReport> {
-    let silence = segment.life_signs.supervisor_silence()?;
+    let silence = segment.heartbeats.supervisor_silence()?;
     Some(IncidentReport {
         id: 0,
         kind: EventKind::ProcessSilent.name(),

@@ -2,13 +2,13 @@
 
 use auth::pgclient::same_server::POOLER;
 use base::types::NodeId;
-use state::shm::{NodeRow, PgRole, PgStatus, Segment, Standing};
+use state::shm::{NodeRow, PgRole, PgStatus, Segment, TimelineState};
 
 /// The most serious fault of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeFault {
     /// The server's data does not match the primary's.
-    Diverged(Standing),
+    Diverged(TimelineState),
     /// The server is configured twice, and the other node is used.
     Duplicate,
     /// Its address leads to a pooler in transaction mode, so it is not used.
@@ -31,27 +31,28 @@ impl NodeFault {
         let probe = &row.probe;
         let is_silent =
             segment.nodes.is_suspect(id) || probe.has_timed_out || probe.pg_status == PgStatus::Down;
-        let fault = if probe.standing.needs_rebuild() || probe.standing == Standing::RolledBack {
-            NodeFault::Diverged(probe.standing)
-        } else if probe.standing == Standing::Duplicate {
-            NodeFault::Duplicate
-        } else if !row.status.is_used() {
-            return None;
-        } else if probe.is_pooler {
-            NodeFault::Pooler
-        } else if is_silent {
-            NodeFault::NoAnswer
-        } else if probe.diverged && probe.pg_role == PgRole::Primary {
-            NodeFault::FalsePrimary
-        } else if probe.diverged {
-            NodeFault::NotFollowing
-        } else if probe.is_stalled {
-            NodeFault::DiskStalled
-        } else if segment.nodes.has_full_disk(id) {
-            NodeFault::DiskFull
-        } else {
-            return None;
-        };
+        let fault =
+            if probe.timeline_state.needs_rebuild() || probe.timeline_state == TimelineState::RolledBack {
+                NodeFault::Diverged(probe.timeline_state)
+            } else if probe.timeline_state == TimelineState::Duplicate {
+                NodeFault::Duplicate
+            } else if !row.status.is_used() {
+                return None;
+            } else if probe.is_pooler {
+                NodeFault::Pooler
+            } else if is_silent {
+                NodeFault::NoAnswer
+            } else if probe.diverged && probe.pg_role == PgRole::Primary {
+                NodeFault::FalsePrimary
+            } else if probe.diverged {
+                NodeFault::NotFollowing
+            } else if probe.is_stalled {
+                NodeFault::DiskStalled
+            } else if segment.nodes.has_full_disk(id) {
+                NodeFault::DiskFull
+            } else {
+                return None;
+            };
         Some(fault)
     }
 
@@ -71,8 +72,8 @@ impl NodeFault {
     /// Returns a description, worded to follow "node N".
     pub fn describe(self) -> &'static str {
         match self {
-            NodeFault::Diverged(standing) => standing.describe(),
-            NodeFault::Duplicate => Standing::Duplicate.describe(),
+            NodeFault::Diverged(timeline_state) => timeline_state.describe(),
+            NodeFault::Duplicate => TimelineState::Duplicate.describe(),
             NodeFault::FalsePrimary => "accepts writes, but is not the primary",
             NodeFault::Pooler => POOLER,
             NodeFault::NoAnswer => "does not answer",
@@ -98,7 +99,7 @@ mod tests {
         let shown = || (nodes(&context)[1].state, overview(&context).healthy_nodes);
         let good = segment.nodes.get(1).probe;
         for (probe, state) in [
-            (Probe { standing: Standing::Foreign, ..good }, "diverged"),
+            (Probe { timeline_state: TimelineState::Foreign, ..good }, "diverged"),
             (Probe { diverged: true, pg_role: PgRole::Primary, ..good }, "diverged"),
             (Probe { diverged: true, ..good }, "not_following"),
             (Probe { has_timed_out: true, ..good }, "no_answer"),

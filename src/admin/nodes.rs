@@ -13,7 +13,7 @@ use base::types::NodeId;
 use cluster::failover;
 use cluster::probe::seconds_text;
 use state::config::{Backend, ClusteringMode, Config, ShowRow};
-use state::shm::{NodeRow, NodeStatus, PgRole, PgStatus, Segment, Standing};
+use state::shm::{NodeRow, NodeStatus, PgRole, PgStatus, Segment, TimelineState};
 
 /// Number of check periods, plus seconds, after which a result of the replication check is outdated.
 ///
@@ -216,15 +216,15 @@ fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
         application_name: backend.application_name.clone(),
         timeline: (probe.timeline != 0).then_some(probe.timeline),
         diverged: probe.diverged,
-        needs_rebuild: probe.standing.needs_rebuild(),
-        replaced: probe.standing == Standing::Superseded
+        needs_rebuild: probe.timeline_state.needs_rebuild(),
+        replaced: probe.timeline_state == TimelineState::Superseded
             && probe.rewind_as_primary
             && probe.rewind_timeline == probe.timeline,
         rewind_timeline: (probe.rewind_timeline != 0).then_some(probe.rewind_timeline),
         rewind_as_primary: probe.rewind_as_primary,
         recorded_timeline: (probe.recorded_timeline != 0).then_some(probe.recorded_timeline),
         started_at: probe.server,
-        parted_by_restore: probe.standing.is_from_restore(),
+        parted_by_restore: probe.timeline_state.is_from_restore(),
         status: row.status,
         state: match fault {
             Some(fault) if row.status.is_used() => fault.name(),

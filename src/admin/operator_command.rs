@@ -375,7 +375,7 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
         }
         Command::Recover { node } => {
             find(context, node)?;
-            recovery::plan_unless_searching(context.segment, context.config, node)
+            recovery::prepare_unless_searching(context.segment, context.config, node)
                 .transpose()
                 .map(drop)
                 .map_err(AdminError::Recovery)

@@ -5,7 +5,7 @@ use super::nodes::{self, node_names, node_row};
 use super::{Context, NodeFault, lease_wait, process_workers, status_text, workers};
 use base::report::report;
 use base::types::NodeId;
-use cluster::succession::Refusal;
+use cluster::promotion::Refusal;
 use state::config::{Backend, Config};
 use state::shm::{QueryHold, RefusalRow, Segment};
 use state::view::ClusterView;
@@ -152,7 +152,7 @@ pub fn primary(context: &Context<'_>) -> Option<NodeId> {
 /// The reason why it would not be served.
 pub fn readiness(context: &Context<'_>) -> Result<(), String> {
     service_readiness(context.segment)?;
-    if context.segment.life_signs.are_workers_silent() {
+    if context.segment.heartbeats.are_workers_silent() {
         return Err("no worker gives a sign of life".to_owned());
     }
     // In a pause the servers may restart. Clients must still reach this instance, in order to wait here.
@@ -179,9 +179,9 @@ pub fn readiness(context: &Context<'_>) -> Result<(), String> {
 pub fn service_readiness(segment: &Segment) -> Result<(), String> {
     if segment.pause.is_draining() {
         Err("draining: this instance is shutting down".to_owned())
-    } else if segment.life_signs.supervisor_silence().is_some() {
+    } else if segment.heartbeats.supervisor_silence().is_some() {
         Err("the supervisor gives no sign of life".to_owned())
-    } else if segment.life_signs.is_gateway_silent() {
+    } else if segment.heartbeats.is_gateway_silent() {
         Err("the gateway gives no sign of life".to_owned())
     } else {
         Ok(())

@@ -14,7 +14,7 @@ use base::sys::process::{ProcessId, is_alive, send_signal};
 use base::sys::signals::Signal;
 use base::types::exit;
 use daemon::doctor;
-use daemon::supervisor::{self, ClusterProblems, Launch, PidFile, UPGRADE_PATIENCE};
+use daemon::supervisor::{self, ClusterProblems, Launch, PidFile, UPGRADE_TIMEOUT};
 use state::config::{self, InvalidConfig, Loaded, log_settings};
 
 /// Interval after which the stop signal is sent again.
@@ -172,7 +172,7 @@ pub(super) fn upgrade(path: &Path) -> u8 {
 
 /// Waits until a pid file names another process than `old`. `before`: its inode before the upgrade.
 fn wait_for_successor(file: &PidFile, old: ProcessId, before: Option<u64>) -> u8 {
-    let end = Instant::now() + UPGRADE_PATIENCE;
+    let end = Instant::now() + UPGRADE_TIMEOUT;
     let mut keep_waiting = true;
     while keep_waiting {
         // Check before reading the file: an old process without sessions exits as soon as it is replaced.

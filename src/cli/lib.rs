@@ -19,7 +19,7 @@
 //! | How do I add a command to `bctl`? | `cli/bctl/args.rs`, `cli/bctl/help.rs`, and `cli/bctl/report.rs` or `cli/bctl/action.rs` |
 //! | How does `--migrate` convert the files of another pooler? | `cli/migrate/mod.rs` |
 //! | How do the variables of a container become a configuration? | `cli/container/mod.rs` |
-//! | Does `rejoin` start an old primary, wait, or rebuild it? | `cli/rejoin/plan.rs` |
+//! | Does `rejoin` start an old primary, wait, or rebuild it? | `cli/rejoin/decision.rs` |
 //! | Where are `pcp_*`, `wd_cli`, `pg_md5` and `pg_enc`? | `cli/pcp/tool.rs`, `cli/wd_cli/mod.rs`, `cli/encode/mod.rs` |
 #![forbid(unsafe_code)]
 #![warn(clippy::missing_errors_doc)]

@@ -13,8 +13,8 @@
 //! | Question | File |
 //! |---|---|
 //! | When does a node count as failed? | `cluster/health/mod.rs`, `cluster/health/outcome.rs` |
-//! | Which server is the primary? | `cluster/probe/primary.rs`, `cluster/succession/mod.rs` |
-//! | Why does a replaced primary get no writes when it returns? | `cluster/succession/mod.rs`, `cluster/succession/proof.rs` |
+//! | Which server is the primary? | `cluster/probe/primary.rs`, `cluster/promotion/mod.rs` |
+//! | Why does a replaced primary get no writes when it returns? | `cluster/promotion/mod.rs`, `cluster/promotion/proof.rs` |
 //! | How far does a standby lag, and does it follow the primary? | `cluster/probe/delay.rs`, `cluster/probe/following.rs` |
 //! | How do nodes come from Patroni, etcd, DNS or Aurora? | `cluster/discovery/mod.rs` |
 //!
@@ -23,13 +23,13 @@
 //! | Question | File |
 //! |---|---|
 //! | Is a failed node detached? | `cluster/failover/detach.rs` |
-//! | Which standby is promoted, and when is a promotion refused? | `cluster/succession/promotion.rs` |
+//! | Which standby is promoted, and when is a promotion refused? | `cluster/promotion/election.rs` |
 //! | Which SQL steps promote the standby? | `cluster/server_control/replace.rs` |
 //! | When does `failover_command` run, and with which arguments? | `cluster/failover/scripts.rs`, `cluster/failover/command.rs` |
 //! | When is a failover finished? | `cluster/failover/choose_primary.rs` |
-//! | Which standbys are re-pointed, and which are synchronous? | `cluster/succession/repair.rs`, `cluster/succession/membership.rs` |
+//! | Which standbys are re-pointed, and which are synchronous? | `cluster/promotion/repair.rs`, `cluster/promotion/membership.rs` |
 //! | When is a node attached again? | `cluster/failover/failback.rs` |
-//! | What are the steps of a switchover, and of an online recovery? | `cluster/failover/switchover.rs`, `cluster/recovery/plan.rs` |
+//! | What are the steps of a switchover, and of an online recovery? | `cluster/failover/switchover.rs`, `cluster/recovery/procedure.rs` |
 //! | How do replication slots follow the primary? | `cluster/slots/mod.rs` |
 //!
 //! # Several instances
@@ -38,7 +38,7 @@
 //! |---|---|
 //! | Which member is the leader? | `cluster/watchdog/election.rs`; with etcd or Kubernetes, `cluster/watchdog/lease/roster.rs` |
 //! | Do enough members agree that a node has failed? | `cluster/watchdog/consensus.rs` |
-//! | What prevents commits on two primaries (split brain)? | `cluster/watchdog/lease/mod.rs`, `cluster/failover/mandate.rs` |
+//! | What prevents commits on two primaries (split brain)? | `cluster/watchdog/lease/mod.rs`, `cluster/failover/promotion_permit.rs` |
 //! | How does a read see the writes through other members? | `cluster/watchdog/member_writes.rs` |
 #![forbid(unsafe_code)]
 #![warn(clippy::missing_errors_doc)]
@@ -49,9 +49,9 @@ pub mod down_request;
 pub mod failover;
 pub mod health;
 pub mod probe;
+pub mod promotion;
 pub mod recovery;
 pub mod server_control;
 pub mod slots;
 pub mod status_file;
-pub mod succession;
 pub mod watchdog;

@@ -14,7 +14,7 @@
 //! |---|---|
 //! | What happens at the start, a reload and a shutdown? | `daemon/supervisor/start.rs`, `daemon/supervisor/reload.rs`, `daemon/supervisor/shutdown.rs` |
 //! | When is a crashed child replaced? | `daemon/supervisor/process_table.rs` |
-//! | How is a hanging child noticed? | `daemon/supervisor/roll_call.rs` |
+//! | How is a hanging child noticed? | `daemon/supervisor/liveness_check.rs` |
 //! | Where is a failover executed? | `daemon/supervisor/failover.rs`; `cluster/README.md` lists the stages |
 //! | Where is the command of an operator executed? | `daemon/supervisor/operator_commands.rs` |
 //! | What happens if `work_dir` is full or read-only? | `daemon/supervisor/unsaved_state.rs` |

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use cluster::succession::Record;
+use cluster::promotion::Record;
 
 use super::failover::status_file;
 use super::safe_failover::{Trial, assert_contains, prepare_failover};

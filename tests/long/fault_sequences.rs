@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use state::shm::Standing;
+use state::shm::TimelineState;
 
 use crate::harness::history::LEDGER;
 use crate::harness::seeds::run_fault_sequences;
@@ -79,9 +79,9 @@ fn run_sequence(seed: u64) {
             serde_json::from_str(&trial.bctl(&format!("-j nodes {node}"))).unwrap();
         report["fault"].as_str().unwrap().to_owned()
     };
-    let is_replaced = |node: usize| fault(node) == Standing::Superseded.describe();
+    let is_replaced = |node: usize| fault(node) == TimelineState::Superseded.describe();
     // A promotion that was given up can still take place when the host returns.
-    let has_diverged = |node: usize| fault(node) == Standing::Diverged.describe();
+    let has_diverged = |node: usize| fault(node) == TimelineState::Diverged.describe();
     let is_reported = |node: usize| is_replaced(node) || has_diverged(node);
     let is_settled = |node: usize| match is_replaced(node) {
         true => trial.ask(node, "SHOW transaction_read_only").as_deref() == Some("on"),

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cluster::watchdog::lease::{Contact, LeaseVote, Observation, Participant, ReceivedVote, Roster, Update};
-use cluster::watchdog::member_writes::{Changes, Question, WriteExchange};
+use cluster::watchdog::member_writes::{Changes, ChangesRequest, WriteExchange};
 use state::shm::{NameMask, Segment, Sizes, TableId, Written};
 
 use super::rng::Rng;
@@ -30,7 +30,7 @@ struct Link {
     /// The channel process at its other end.
     process: Option<u64>,
     seen: Vec<u64>,
-    question: Option<Question>,
+    changes_request: Option<ChangesRequest>,
     reply: Option<(Changes, LeaseVote)>,
 }
 
@@ -92,8 +92,8 @@ impl Member {
         next
     }
 
-    fn question(&self, now: u64) -> Question {
-        Question { number: self.segment.commit_log.next_commit_number(), asked_at: now }
+    fn changes_request(&self, now: u64) -> ChangesRequest {
+        ChangesRequest { number: self.segment.commit_log.next_commit_number(), asked_at: now }
     }
 
     /// Takes a turn of the watchdog process.
@@ -181,18 +181,18 @@ impl World {
 
     /// Moves each call of a member one step further.
     fn run_channel(&mut self, member: &mut Member) {
-        let (now, next) = (self.now, member.question(self.now));
+        let (now, next) = (self.now, member.changes_request(self.now));
         for (name, (number, link)) in member.links.iter_mut().filter(|_| self.rng.chance(85)) {
             let other = self.members.iter().flatten().find(|other| other.name == *name);
             let other = other.filter(|other| now >= other.cuts[1].max(member.cuts[1]).max(member.cuts[2]));
             let is_broken = other.is_some_and(|it| *link.process.get_or_insert(it.process) != it.process);
-            let question = *link.question.get_or_insert(next);
+            let changes_request = *link.changes_request.get_or_insert(next);
             if let Some((changes, vote)) = link.reply.take_if(|_| now >= member.cuts[1]) {
-                member.exchange.on_answer(&member.segment, name, question, &changes);
-                let asked_at = Duration::from_micros(question.asked_at);
+                member.exchange.on_answer(&member.segment, name, changes_request, &changes);
+                let asked_at = Duration::from_micros(changes_request.asked_at);
                 member.heard.insert(*number, ReceivedVote { vote, asked_at });
-                link.question = Some(next);
-            } else if is_broken || now >= question.asked_at + 3 * SECOND {
+                link.changes_request = Some(next);
+            } else if is_broken || now >= changes_request.asked_at + 3 * SECOND {
                 member.exchange.on_failure(name);
                 *link = Link::default();
             } else if let Some(other) = other {

@@ -39,7 +39,7 @@ impl LagDetector {
         }
         for (id, NodeRow { probe, .. }) in checked {
             if probe.pg_role == PgRole::Standby
-                && !probe.standing.needs_rebuild()
+                && !probe.timeline_state.needs_rebuild()
                 && let Some(lag) = self.long_lag(probe)
             {
                 let longest = self.episodes.observe(*id, lag, now);

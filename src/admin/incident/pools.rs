@@ -11,11 +11,11 @@ use state::shm::{EventKind, IncidentNote, Segment, SessionStatus};
 const LONG_WAIT: u64 = 1000;
 
 /// Looks with a long wait that make an incident. One longer limit would miss clients that give up early.
-const MIN_LOOKS: u32 = 4;
+const MIN_PROBES: u32 = 4;
 
 #[derive(Default)]
 struct Blockage {
-    looks: u32,
+    probes: u32,
     clients: usize,
     longest_wait: u64,
 }
@@ -36,14 +36,14 @@ impl PoolDetector {
     pub fn update(&mut self, segment: &Segment, now: Now) -> Vec<IncidentNote> {
         for (pool, (clients, longest_wait)) in long_waits(segment, now) {
             let blockage = self.episodes.observe(pool, longest_wait, now);
-            blockage.looks = blockage.looks.saturating_add(1);
+            blockage.probes = blockage.probes.saturating_add(1);
             blockage.clients = blockage.clients.max(clients);
             blockage.longest_wait = blockage.longest_wait.max(longest_wait);
         }
         self.episodes.notes(now, |pool, blockage| {
             let clients = plural(blockage.clients, "client");
             let wait = duration_text(blockage.longest_wait);
-            (blockage.looks >= MIN_LOOKS).then(|| IncidentNote {
+            (blockage.probes >= MIN_PROBES).then(|| IncidentNote {
                 kind: EventKind::BlockedPool,
                 subject: pool.clone(),
                 summary: format!("pool {pool} blocked: {clients} waited up to {wait}"),

@@ -4,7 +4,7 @@ use super::Now;
 use super::episodes::Episodes;
 use super::lag::MAX_PROBE_AGE;
 use base::types::NodeId;
-use state::shm::{EventKind, IncidentNote, NodeRow, PgRole, Standing};
+use state::shm::{EventKind, IncidentNote, NodeRow, PgRole, TimelineState};
 
 /// Detector for second primaries.
 #[derive(Default)]
@@ -21,7 +21,7 @@ impl SecondPrimaryDetector {
         });
         if let Some((primary, used)) = primaries.clone().find(|(_, row)| row.is_primary) {
             for (id, NodeRow { probe, .. }) in primaries {
-                if probe.timeline > used.probe.timeline && probe.standing != Standing::Superseded {
+                if probe.timeline > used.probe.timeline && probe.timeline_state != TimelineState::Superseded {
                     *self.episodes.observe(*id, 0, now) = *primary;
                 }
             }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::Now;
 use super::episodes::Episodes;
 use base::sys::clock;
-use state::shm::{EventKind, IncidentNote, LifeSigns};
+use state::shm::{EventKind, Heartbeats, IncidentNote};
 
 /// The silent processes of one kind. A cluster of another version may read it during an upgrade.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ impl SilentGroup {
 
     /// False if a later roll call should have repeated this result.
     pub fn is_current(&self) -> bool {
-        clock::monotonic_micros().saturating_sub(self.seen_at) < clock::micros(2 * LifeSigns::INTERVAL)
+        clock::monotonic_micros().saturating_sub(self.seen_at) < clock::micros(2 * Heartbeats::INTERVAL)
     }
 }
 

@@ -17,7 +17,7 @@ const MIN_FACTOR: f32 = 3.0;
 const MIN_DELAY_MICROS: f32 = 40_000.0;
 
 /// Looks with only slow reads that make an incident, if no fast read lies between them.
-const MIN_SLOW_LOOKS: u32 = 4;
+const MIN_SLOW_PROBES: u32 = 4;
 
 /// Milliseconds for which a slow read counts. An avoided node gets reads only rarely.
 const MAX_READ_AGE: u64 = 60_000;
@@ -42,7 +42,7 @@ impl SlowRead {
 /// Slow reads without a fast one between them.
 #[derive(Clone, Copy, Default)]
 struct Streak {
-    looks: u32,
+    probes: u32,
     started_at: u64,
     seen_at: u64,
     last: SlowRead,
@@ -79,7 +79,7 @@ impl NodePast {
             self.usual_share = self.share;
         } else if let Some(last) = slow_read {
             let old = self.streak.unwrap_or(Streak { started_at: now.monotonic, ..Streak::default() });
-            self.streak = Some(Streak { looks: old.looks + 1, seen_at: now.monotonic, last, ..old });
+            self.streak = Some(Streak { probes: old.probes + 1, seen_at: now.monotonic, last, ..old });
         }
         if self.streak.is_none() {
             let former = std::mem::replace(&mut self.usual, speed.means.clone());
@@ -128,7 +128,7 @@ impl SlowNodeDetector {
         self.update_shares(reads);
         for (&node, past) in &mut self.nodes {
             past.streak = past.streak.filter(|streak| now.since(streak.seen_at) < MAX_READ_AGE);
-            let streak = past.streak.filter(|streak| streak.looks >= MIN_SLOW_LOOKS);
+            let streak = past.streak.filter(|streak| streak.probes >= MIN_SLOW_PROBES);
             let micros = past.streak.map(|streak| streak.last.micros);
             model.set_slowdown(node, micros, streak.map(|streak| streak.last.factor()));
             if let Some(streak) = streak {

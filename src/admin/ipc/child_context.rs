@@ -18,7 +18,7 @@ pub use base::sys::socket::ListenerKind;
 use base::tls::TicketKeys;
 use routing::catalog::request::CatalogSocket;
 use state::config::{self, Config, TlsContexts};
-use state::shm::{Pulse, Segment};
+use state::shm::{HeartbeatSlot, Segment};
 
 /// Time after which a child reads valid TLS files again that it could not load.
 const CERTIFICATE_RETRY: Duration = Duration::from_secs(3);
@@ -34,7 +34,7 @@ pub struct ChildContext {
     /// Shared memory segment.
     pub segment: Segment,
     /// Takes the signs of life of this process.
-    pub pulse: Pulse,
+    pub heartbeat_slot: HeartbeatSlot,
     /// Listening sockets of the role, non-blocking; empty for roles without any.
     pub listeners: Vec<Listener>,
     /// Connection to the supervisor.

@@ -20,7 +20,7 @@ use base::sys::socket::{receive_packet, send_packet};
 use base::types::NodeId;
 pub use base::types::Ticket;
 use cluster::failover;
-use cluster::succession::{Record, SharedRecord};
+use cluster::promotion::{Record, SharedRecord};
 use cluster::watchdog::ClusterCommand;
 use routing::catalog::confirmation::PoolQuery;
 use state::shm::{Cause, EventNote, IncidentNote};

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::message::{RequestId, SharedCommand, Ticket};
 use crate::ipc::idle_filter::IdleFilter;
 use base::types::NodeId;
-use cluster::succession::SharedRecord;
+use cluster::promotion::SharedRecord;
 use cluster::watchdog::ClusterCommand;
 use cluster::watchdog::payload::Proposal;
 

@@ -11,8 +11,8 @@ use super::servers::FoundServer;
 use auth::pgclient::conninfo;
 use base::sys::host::is_own_address;
 use base::sys::names::host_name;
+use cluster::promotion::Quorum;
 use cluster::server_control::choose_name;
-use cluster::succession::Quorum;
 
 /// Maximum number of names of one certificate that are looked up.
 const MAX_NAMES: usize = 10;

@@ -12,9 +12,9 @@ use base::http_client::HttpClient;
 use base::net::join_port;
 use base::sys::host;
 use cluster::discovery::patroni::Cluster;
+use cluster::promotion::Quorum;
 use cluster::server_control::MAY_PROMOTE_SQL;
 use cluster::server_control::privileges::promotion_grants;
-use cluster::succession::Quorum;
 
 const PATRONI_PORT: u16 = 8008;
 const PATRONI_TIMEOUT: Duration = Duration::from_secs(2);

@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
-use super::plan::Role;
+use super::decision::Role;
 use super::saved::{self, list, remove};
 use super::server::{LocalServer, Segment};
 use super::{Result, failed, say};
 use base::sys::shell::quote_word;
-use cluster::succession::{Branch, Fork};
+use cluster::promotion::{Branch, Fork};
 
 /// The directory beside the saved WAL, with one in it for each system identifier. It is never pruned.
 const DIRECTORY: &str = "unarchived";
@@ -224,7 +224,7 @@ fn run(server: &LocalServer, line: &str, until: Instant) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::succession::parse_history;
+    use cluster::promotion::parse_history;
 
     #[test]
     fn only_complete_files_from_before_the_fork_are_archived() {

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::plan::{Node, Report};
+use super::decision::{Node, Report};
 use super::primary::Primary;
 use super::server::LocalServer;
 use super::{
-    Options, POLL_INTERVAL, Result, ask_instances, failed, is_own_address, others, saved, say, usage,
+    Options, POLL_INTERVAL, Result, failed, is_own_address, others, query_instances, saved, say, usage,
 };
 use auth::pgclient::same_server::SERVER_START_SQL;
 use base::sys::{host, interfaces};
@@ -143,11 +143,11 @@ pub(super) fn prove<'a>(
 
 /// Returns a report to [`prove`] the server with. Until its next check, pgbalancer reports the start before a restart, which looks like
 /// another server. So this waits for a report that has the running server, but at most for [`CHECK_TIME`].
-pub(super) fn ask_after_check(options: &Options, server: &LocalServer) -> Result<Report> {
+pub(super) fn query_after_check(options: &Options, server: &LocalServer) -> Result<Report> {
     let until = Instant::now() + CHECK_TIME;
     let mut has_waited = false;
     loop {
-        let report = ask_instances(options, server)?;
+        let report = query_instances(options, server)?;
         let is_missing =
             server.postmaster()?.is_some() && matches!(prove(options, server, &report), Ok(None));
         if !is_missing || Instant::now() >= until {

@@ -6,7 +6,7 @@
 use std::fs;
 
 use super::binding::Identity;
-use super::plan::Role;
+use super::decision::Role;
 use super::server::{LocalServer, lsn_text};
 use super::wal::OwnCommits;
 use super::{Options, Result, failed, find_cluster, saved, say};

@@ -7,7 +7,7 @@
 use std::fs;
 
 use super::archive::history_timeline;
-use super::plan::Role;
+use super::decision::Role;
 use super::server::{AUTO_CONF, LocalServer, output};
 use super::{Options, Result, binding, rebuild, saved, say, waiting_standby};
 use auth::pgclient::conninfo::Fence;
@@ -113,7 +113,7 @@ pub(super) fn declare_copy(options: &Options, server: &LocalServer) -> Result<()
     // A copy need not reach pgbalancer, so only a proof speaks against the person.
     if pid.is_some()
         && !server.is_held()
-        && let Ok(report) = binding::ask_after_check(options, server)
+        && let Ok(report) = binding::query_after_check(options, server)
         && let Ok(Some(node)) = binding::prove(options, server, &report)
         && ["up", "waiting"].contains(&node.state.as_str())
     {

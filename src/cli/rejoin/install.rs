@@ -17,7 +17,7 @@ use nix::unistd::{Pid, User, fchownat};
 use serde::{Deserialize, Serialize};
 
 use super::binding::{self, Identity};
-use super::plan::Report;
+use super::decision::Report;
 use super::server::{AUTO_CONF, LocalServer, default_save_root, find_data_directory, find_save_root, output};
 use super::{Options, Result, failed, hold, own_command, saved, say};
 use super::{others, primary::Primary};
@@ -158,7 +158,7 @@ fn bind_running(options: &Options, server: &LocalServer) -> Result<(Report, usiz
     if hold::is_copy(server) {
         return Err("this server is a declared copy; to make it a node again, use --as-node".to_owned());
     }
-    let report = binding::ask_after_check(options, server).map_err(|why| format!("{NO_ANSWER}: {why}"))?;
+    let report = binding::query_after_check(options, server).map_err(|why| format!("{NO_ANSWER}: {why}"))?;
     let node = match binding::prove(options, server, &report) {
         Ok(node) => node.ok_or("pgbalancer reaches this server at the address of no node: see bctl nodes")?,
         Err(why) => Identity::find(options, server, &report).proven().ok_or(why)?,

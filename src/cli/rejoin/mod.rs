@@ -5,8 +5,8 @@
 //!
 //! | Module | Content |
 //! |---|---|
-//! | [`plan`], [`consent`] | the decisions, without I/O: what the server needs, and whether that may happen without a person |
-//! | `look`, `binding`, `wal` | their input: from the cluster, from this host, and from the WAL |
+//! | [`decision`], [`rewind_permit`] | the decisions, without I/O: what the server needs, and whether that may happen without a person |
+//! | `probe`, `binding`, `wal` | their input: from the cluster, from this host, and from the WAL |
 //! | `rebuild`, `events` | the order of the changes, and their report |
 //! | `hold` | keeps a server in doubt, or a copy, apart from the cluster |
 //! | `server`, `saved`, `archive` | the server on this host, the copies of its files, and its WAL that waits for the archive |
@@ -17,17 +17,17 @@
 
 mod archive;
 mod binding;
-pub mod consent;
+pub mod decision;
 mod events;
 mod hold;
 mod install;
 mod login;
-mod look;
 mod others;
-pub mod plan;
 mod primary;
+mod probe;
 mod readiness;
 mod rebuild;
+pub mod rewind_permit;
 mod saved;
 mod server;
 mod usage;
@@ -54,10 +54,10 @@ use base::sys::process::{become_user, own_program};
 use base::sys::shell::quote_word;
 use base::types::exit;
 use binding::{Binding, Identity};
+use decision::{Finding, Method, Report, Role, StartGate, Verdict};
 pub(super) use install::Setup;
-use look::{Question, Step, look};
-use plan::{Finding, Gate, Method, Report, Role, Verdict};
 use primary::{Primary, Replication};
+use probe::{OperatorPrompt, Step, probe};
 use server::LocalServer;
 use waiting_standby::WaitingStandby;
 
@@ -235,7 +235,7 @@ fn rejoin(options: &Options) -> Result<u8> {
         }
         // A refused command must leave no binding, which could let the next start rewind the server.
         if options.as_node && options.primary.is_none() {
-            binding::find_declared(&options, &server, &binding::ask_after_check(&options, &server)?)?;
+            binding::find_declared(&options, &server, &binding::query_after_check(&options, &server)?)?;
         }
         match run_pass(&options, &server)? {
             Pass::Done => return Ok(exit::OK),
@@ -255,7 +255,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         return Err(rebuild::UNFINISHED.to_owned());
     }
     let mut standby = WaitingStandby::new(server)?;
-    let mut gate = Gate::new(server.role, server.branch.timeline, server.is_fenced());
+    let mut gate = StartGate::new(server.role, server.branch.timeline, server.is_fenced());
     let mut last = String::new();
     let leave = |why: &str| {
         if options.as_node {
@@ -268,7 +268,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         if hold::has_fence(server, Fence::Held) {
             say(&format!(
                 "the server stays a standby without a source: {}",
-                Question::new(why, server.role).describe(options)
+                OperatorPrompt::new(why, server.role).describe(options)
             ));
             return Ok(Pass::Done);
         }
@@ -284,7 +284,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     while !standby.is_promoted() {
         // `--install` may bring the token for which this start waits.
         let options = &options.with_stored_setup(server)?;
-        let finding = match look(options, server, &mut gate, standby.is_running()) {
+        let finding = match probe(options, server, &mut gate, standby.is_running()) {
             Ok(Step::Leave(why)) => return leave(&why),
             // It accepts no writes, and its timeline may show pgbalancer that the record is outdated.
             Ok(Step::Refuse(why)) if options.before_start && server.role == Role::Standby => {
@@ -292,15 +292,15 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
             }
             Ok(Step::Refuse(why)) => return Err(format!("{why}\nnothing was changed")),
             // It cannot start, and the address of its host may still come up.
-            Ok(Step::Hold(question)) if server.role == Role::Incomplete => Finding::Unusable(format!(
+            Ok(Step::Hold(prompt)) if server.role == Role::Incomplete => Finding::Unusable(format!(
                 "{}; to replace its incomplete data, stop this start, and run: {} --as-node --full-copy",
-                question.why,
+                prompt.why,
                 options.command_line()
             )),
-            Ok(Step::Hold(question)) => {
+            Ok(Step::Hold(prompt)) => {
                 let was_waiting = standby.is_running();
                 standby.stop("immediate")?;
-                return if was_waiting { Ok(Pass::Again) } else { hold_server(options, server, &question) };
+                return if was_waiting { Ok(Pass::Again) } else { hold_server(options, server, &prompt) };
             }
             Ok(Step::Rebuild(method, primary, replication)) => {
                 standby.stop("immediate")?;
@@ -327,7 +327,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         };
         if verdict == Verdict::Start
             && gate.needs_permit(&finding)
-            && let Err(denial) = ask_permits(options, server, &gate)
+            && let Err(denial) = request_start_permits(options, server, &gate)
         {
             verdict = Verdict::Wait;
             why = denial;
@@ -336,7 +336,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
             Verdict::Start => return leave(&why),
             Verdict::Wait if is_late => return Ok(Pass::TimedOut(why)),
             Verdict::Wait => {}
-            Verdict::Answer => standby.keep_running()?,
+            Verdict::RunAsStandby => standby.keep_running()?,
         }
         if why != last {
             say(&format!("waiting: {why}"));
@@ -349,7 +349,8 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     let is_accepted = |report: Report| {
         Identity::find(options, server, &report).presumed().is_some_and(|it| report.is_primary(it))
     };
-    while !ask_instances(options, server).is_ok_and(is_accepted) && promoted_at.elapsed() < ACCEPTANCE_TIME {
+    while !query_instances(options, server).is_ok_and(is_accepted) && promoted_at.elapsed() < ACCEPTANCE_TIME
+    {
         std::thread::sleep(POLL_INTERVAL);
     }
     say("the server was promoted: stopping it for its usual start");
@@ -360,15 +361,15 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
 fn declare_node(options: &Options, server: &LocalServer) -> Result<()> {
     // With `--primary`, the watch binds the server later.
     if options.primary.is_none() {
-        let report = ask_instances(options, server)?;
+        let report = query_instances(options, server)?;
         binding::bind(server, &report, binding::find_declared(options, server, &report)?)?;
     }
     hold::forget_copy(server)
 }
 
 /// Lets a server in doubt start without a risk for its data or for the cluster.
-fn hold_server(options: &Options, server: &LocalServer, question: &Question) -> Result<Pass> {
-    let text = question.describe(options);
+fn hold_server(options: &Options, server: &LocalServer, prompt: &OperatorPrompt) -> Result<Pass> {
+    let text = prompt.describe(options);
     hold::begin(server)?;
     say(&format!("nothing is rewound, and the server starts as a standby without a source: {text}"));
     Ok(Pass::Done)
@@ -398,9 +399,9 @@ fn wants_copy(options: &Options, server: &LocalServer) -> bool {
 }
 
 /// Returns the report of the instance that knows the latest primary. An unverified answer is an error.
-fn ask_instances(options: &Options, server: &LocalServer) -> Result<Report> {
-    let ask = |instance| find_cluster(options, server, instance).map(|(_, report)| report);
-    let mut reports: Vec<_> = options.addresses().into_iter().map(ask).collect();
+fn query_instances(options: &Options, server: &LocalServer) -> Result<Report> {
+    let query = |instance| find_cluster(options, server, instance).map(|(_, report)| report);
+    let mut reports: Vec<_> = options.addresses().into_iter().map(query).collect();
     reports.sort_by_key(|report| report.as_ref().ok().map(Report::rank));
     let mut latest = reports.pop().ok_or("no instance is known")??;
     reports.iter().flatten().for_each(|other| latest.add_detaches(other));
@@ -420,11 +421,11 @@ fn find_cluster(
         None => options.instance(instance, None)?.list_clusters()?,
     };
     if listed.is_empty() {
-        return Ok((options.cluster.clone(), ask_instance(options, instance, options.cluster.as_deref())?));
+        return Ok((options.cluster.clone(), query_instance(options, instance, options.cluster.as_deref())?));
     }
     let running = listed.iter().filter(|it| !it["nodes"].is_null()).filter_map(|it| it["name"].as_str());
     let mut found: Vec<_> = running
-        .filter_map(|name| Some((Some(name.to_owned()), ask_instance(options, instance, Some(name)).ok()?)))
+        .filter_map(|name| Some((Some(name.to_owned()), query_instance(options, instance, Some(name)).ok()?)))
         .collect();
     let binding = Binding::load(server).ok().flatten();
     let has_address = |report: &Report| {
@@ -447,7 +448,7 @@ fn find_cluster(
     })
 }
 
-fn ask_instance(options: &Options, instance: Option<&str>, cluster: Option<&str>) -> Result<Report> {
+fn query_instance(options: &Options, instance: Option<&str>, cluster: Option<&str>) -> Result<Report> {
     let [status, mut nodes] = options.instance(instance, cluster)?.get(["/status", "/nodes"])?;
     let nodes = nodes.get_mut("nodes").map(serde_json::Value::take);
     serde_json::from_value(serde_json::json!({ "status": status, "nodes": nodes }))
@@ -455,7 +456,7 @@ fn ask_instance(options: &Options, instance: Option<&str>, cluster: Option<&str>
 }
 
 /// Gets the promise of each instance that answers to promote no standby while the server starts.
-fn ask_permits(options: &Options, server: &LocalServer, gate: &Gate) -> Result<()> {
+fn request_start_permits(options: &Options, server: &LocalServer, gate: &StartGate) -> Result<()> {
     // The wait for a silent instance would use up the permits of the others.
     let instances: Vec<_> = options
         .addresses()
@@ -470,7 +471,7 @@ fn ask_permits(options: &Options, server: &LocalServer, gate: &Gate) -> Result<(
         let permit = options.instance(instance, cluster.as_deref())?.post("/start-permit", None)?;
         // A promotion may have ended just before the permit, so the report is read after it.
         if permit.is_some_and(|it| it["granted"] != true)
-            || gate.has_successor(&ask_instance(options, instance, cluster.as_deref())?)
+            || gate.has_successor(&query_instance(options, instance, cluster.as_deref())?)
         {
             return Err(
                 "pgbalancer does not permit the start now, since a standby may be promoted".to_owned()

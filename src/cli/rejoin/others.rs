@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use super::plan::{Finding, Node, Report, Role};
+use super::decision::{Finding, Node, Report, Role};
 use super::primary::Primary;
 use super::server::LocalServer;
 use super::{Address, Options, is_own_address, saved, say};
@@ -35,7 +35,7 @@ pub(super) fn remember(server: &LocalServer, report: &Report) {
 }
 
 /// Returns what the other servers show. `why`: the reason why no pgbalancer has answered.
-pub(super) fn ask_timelines(options: &Options, server: &LocalServer, mut why: String) -> Finding {
+pub(super) fn query_timelines(options: &Options, server: &LocalServer, mut why: String) -> Finding {
     if !options.before_start || !matches!(server.role, Role::Primary | Role::StoppedPrimary) {
         return Finding::Unreachable(why);
     }

@@ -10,8 +10,8 @@ use super::server::LocalServer;
 use super::{Address, Result, say};
 use auth::pgclient::conninfo::{self, Fence};
 use base::sys::terminal;
+use cluster::promotion::{Branch, Quorum, parse_history};
 use cluster::server_control::constant;
-use cluster::succession::{Branch, Quorum, parse_history};
 
 /// Returns [`State`]. The control file has a new timeline only after a checkpoint, so the names of the WAL files tell it.
 const STATE: &str = "SELECT json_build_object('system_id', system_identifier, 'timeline', ('x' || name)::bit(32)::int8, \

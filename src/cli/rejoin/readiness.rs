@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::binding::Identity;
-use super::plan::{Node, Report};
+use super::decision::{Node, Report};
 use super::primary::Primary;
 use super::server::{LocalServer, output};
 use super::{Options, Result, Setup, find_cluster, hold, install, is_own_address, others, saved, say};

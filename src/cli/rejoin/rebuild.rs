@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
-use super::plan::{Method, Role};
+use super::decision::{Method, Role};
 use super::primary::{Primary, Replication};
 use super::saved::{self, INCOMING, list, remove};
 use super::server::{LocalServer, PARKED_SIGNAL, Segment, lsn_text, output};

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use super::plan::{Comparison, Relation, Role};
+use super::decision::{Comparison, Relation, Role};
 use super::primary::Primary;
 use super::saved::{self, Saved};
 use super::{Options, Result, failed, hold, say, waiting_standby, wal};
 use auth::pgclient::conninfo::{Fence, Source};
 use base::sys::other_process;
 use base::sys::shell::quote_word;
+use cluster::promotion::{Branch, parse_history};
 use cluster::server_control::RECOVERY_TARGETS;
-use cluster::succession::{Branch, parse_history};
 use state::position::{Lsn, parse_lsn};
 
 /// Start of `PG_VERSION` while the data is being changed. Version, system identifier and timeline follow.

@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::plan::Role;
+use super::decision::Role;
 use super::server::LocalServer;
 use super::{Result, rebuild, saved, say};
 

@@ -3,7 +3,7 @@
 //! | cause | the server is stopped by |
 //! |---|---|
 //! | a switchover, or a rejoin by hand: a server in a service cannot be started otherwise | that command |
-//! | a failover has left a primary, or a standby past the fork, running; its next start rewinds it | the watch, with `consent` |
+//! | a failover has left a primary, or a standby past the fork, running; its next start rewinds it | the watch, with `rewind_permit` |
 //!
 //! The watch also renews the `binding`, and sends the `events` that are left.
 
@@ -13,11 +13,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::binding::{self, Binding, Identity};
-use super::consent::Doubt;
-use super::look::{Question, Step, look};
-use super::plan::{Gate, Method, Report, Role};
+use super::decision::{Method, Report, Role, StartGate};
+use super::probe::{OperatorPrompt, Step, probe};
+use super::rewind_permit::HoldReason;
 use super::server::LocalServer;
-use super::{Options, POLL_INTERVAL, Result, ask_instances, events, failed, hold, rebuild, saved, say};
+use super::{Options, POLL_INTERVAL, Result, events, failed, hold, query_instances, rebuild, saved, say};
 use auth::pgclient::conninfo::Fence;
 use cluster::server_control::{RESTART_FILE, WATCH_FILE};
 
@@ -30,7 +30,7 @@ const LONG_PAUSE: Duration = Duration::from_secs(15);
 /// What a look at the running server has done.
 enum Outcome {
     Running,
-    InDoubt(Question),
+    InDoubt(OperatorPrompt),
     Stopped,
 }
 
@@ -40,16 +40,16 @@ pub(super) fn run(options: &Options, server: &Arc<LocalServer>) -> Result<()> {
     let take_request = || fs::remove_file(server.data.join(RESTART_FILE)).is_ok();
     discard_served_request(server)?;
     // A silent instance must not delay the restart after a switchover.
-    let attendant = {
+    let checker = {
         let options = options.clone();
         let server = Arc::clone(server);
-        thread::Builder::new().spawn(move || attend_until_stop(&options, &server))
+        thread::Builder::new().spawn(move || check_until_stop(&options, &server))
     };
-    let attendant = attendant.map_err(|error| format!("could not start a thread: {error}"))?;
+    let checker = checker.map_err(|error| format!("could not start a thread: {error}"))?;
     let mut presence = None;
     while !take_request() {
-        if attendant.is_finished() {
-            return attendant.join().map_err(|_| "the watch has failed")?;
+        if checker.is_finished() {
+            return checker.join().map_err(|_| "the watch has failed")?;
         }
         thread::sleep(POLL_INTERVAL);
         if server.postmaster()?.is_some() {
@@ -100,7 +100,7 @@ pub(super) fn request_start(server: &LocalServer) -> Result<()> {
 }
 
 /// Looks at the server regularly, and returns after stopping it.
-fn attend_until_stop(options: &Options, server: &LocalServer) -> Result<()> {
+fn check_until_stop(options: &Options, server: &LocalServer) -> Result<()> {
     let mut due = Instant::now() + SHORT_PAUSE;
     let mut was_fenced = false;
     let mut is_in_doubt = false;
@@ -116,9 +116,9 @@ fn attend_until_stop(options: &Options, server: &LocalServer) -> Result<()> {
         if Instant::now() < due {
             continue;
         }
-        match attend(&options.with_stored_setup(server)?, server, is_fenced, is_in_doubt) {
-            Ok(Outcome::InDoubt(question)) => {
-                say(&format!("the server keeps running: {}", question.describe(options)));
+        match check_server(&options.with_stored_setup(server)?, server, is_fenced, is_in_doubt) {
+            Ok(Outcome::InDoubt(prompt)) => {
+                say(&format!("the server keeps running: {}", prompt.describe(options)));
                 is_in_doubt = true;
             }
             Ok(Outcome::Stopped) => return Ok(()),
@@ -133,8 +133,13 @@ fn attend_until_stop(options: &Options, server: &LocalServer) -> Result<()> {
 }
 
 /// `is_in_doubt`: an earlier look has found that only a person can decide. Another one would compare the WAL in vain.
-fn attend(options: &Options, server: &LocalServer, is_fenced: bool, is_in_doubt: bool) -> Result<Outcome> {
-    let report = ask_instances(options, server)?;
+fn check_server(
+    options: &Options,
+    server: &LocalServer,
+    is_fenced: bool,
+    is_in_doubt: bool,
+) -> Result<Outcome> {
+    let report = query_instances(options, server)?;
     renew_binding(options, server, &report)?;
     let sent = events::send_stored(options, server);
     match check_suggested(options, server, &report) {
@@ -176,7 +181,7 @@ fn renew_binding(options: &Options, watched: &LocalServer, report: &Report) -> R
         hold::begin(&LocalServer::open(options)?)?;
         say(&format!(
             "the standby has lost its source: {}",
-            Question::of(Doubt::Host, Role::Standby).describe(options)
+            OperatorPrompt::of(HoldReason::Host, Role::Standby).describe(options)
         ));
     }
     Ok(())
@@ -195,19 +200,19 @@ fn check_suggested(options: &Options, server: &LocalServer, report: &Report) -> 
 /// Stops the server if its next start would rewind it.
 fn stop_replaced(options: &Options) -> Result<Outcome> {
     let server = LocalServer::open(options)?;
-    let mut gate = Gate::new(server.role, server.branch.timeline, server.is_fenced());
-    match look(options, &server, &mut gate, false)? {
+    let mut gate = StartGate::new(server.role, server.branch.timeline, server.is_fenced());
+    match probe(options, &server, &mut gate, false)? {
         Step::Rebuild(method, primary, replication) => {
             // The start creates it again, and then knows that it must drop it after a failure.
             replication.drop_new_slot(&server);
             let Method::Rewind(fork) = method else { return Err("it needs no rewind".to_owned()) };
             rebuild::check_primary_wal(&server, &primary, fork)?;
             // The look may have waited for a checkpoint of the successor.
-            check_suggested(options, &server, &ask_instances(options, &server)?)?;
+            check_suggested(options, &server, &query_instances(options, &server)?)?;
             say("the server was replaced: stopping it for a rewind");
             server.stop("immediate").map(|()| Outcome::Stopped)
         }
-        Step::Hold(question) => Ok(Outcome::InDoubt(question)),
+        Step::Hold(prompt) => Ok(Outcome::InDoubt(prompt)),
         Step::Leave(why) | Step::Refuse(why) => Err(why),
         Step::Wait(finding) => Err(finding.describe()),
     }

@@ -35,14 +35,14 @@ mod tests {
 
     #[test]
     fn only_checks_and_writes_in_time_count() {
-        let look =
+        let probe =
             |pg_role, asked_at, replay_lsn| Probe { pg_role, asked_at, replay_lsn, ..Probe::default() };
-        let primary = |asked_at, lsn| look(PgRole::Primary, asked_at, lsn);
-        let standby = |asked_at, lsn| look(PgRole::Standby, asked_at, lsn);
+        let primary = |asked_at, lsn| probe(PgRole::Primary, asked_at, lsn);
+        let standby = |asked_at, lsn| probe(PgRole::Standby, asked_at, lsn);
         let mut catch_up = CatchUp::since(1000);
         assert_eq!(catch_up.bytes_behind(&primary(1000, 70), &standby(1001, 70)), None);
         assert_eq!(catch_up.bytes_behind(&primary(1001, 0), &standby(1001, 70)), None);
-        assert_eq!(catch_up.bytes_behind(&look(PgRole::Unknown, 1001, 90), &standby(1001, 70)), None);
+        assert_eq!(catch_up.bytes_behind(&probe(PgRole::Unknown, 1001, 90), &standby(1001, 70)), None);
         assert_eq!(catch_up.bytes_behind(&primary(1001, 90), &standby(1000, 90)), None);
         assert_eq!(catch_up.bytes_behind(&primary(1002, 95), &standby(1002, 80)), Some(10));
         assert_eq!(catch_up.bytes_behind(&primary(1003, 99), &standby(1003, 93)), Some(0));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::manager::{ChangeKind, Manager, unknown_node};
-use super::mandate::Mandate;
+use super::promotion_permit::PromotionPermit;
 use super::request::{Action, Reply};
 use base::log::Level;
 use base::types::NodeId;
@@ -88,7 +88,7 @@ impl Manager {
     pub(super) fn begin_searching(&mut self) {
         // The promotion still waits for the leases of other members. That wait does not count towards the
         // limit.
-        if self.mandate == Mandate::Pending && !self.scripts.postponed.is_empty() {
+        if self.promotion_permit == PromotionPermit::Pending && !self.scripts.postponed.is_empty() {
             return;
         }
 
@@ -130,9 +130,9 @@ impl Manager {
     pub(super) fn finish(&mut self) {
         let Some(change) = self.change.take() else { return };
         // The standbys of a primary that has returned still follow it.
-        if let Some(before) =
-            change.before.filter(|before| before.primary != self.primary && self.mandate != Mandate::Follower)
-        {
+        if let Some(before) = change.before.filter(|before| {
+            before.primary != self.primary && self.promotion_permit != PromotionPermit::Follower
+        }) {
             self.begin_following(before, change.is_promotion);
         }
 

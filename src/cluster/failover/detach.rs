@@ -164,7 +164,7 @@ impl Manager {
             return refused;
         }
         if gracefully {
-            return self.plan_detach(id, by);
+            return self.schedule_detach(id, by);
         }
 
         let replaces_primary = self.rules.streaming && self.primary == Some(id);
@@ -261,7 +261,7 @@ impl Manager {
         let before = self.before_quarantine.filter(|before| before.primary == Some(id));
         let before =
             before.unwrap_or(PreviousRoles { primary: self.primary, main: self.main().or(self.last_main) });
-        let target = target.or_else(|| self.cancel_conflicting_plan(id));
+        let target = target.or_else(|| self.cancel_conflicting_change(id));
 
         let (what, kind) = match to {
             NodeStatus::Quarantine => ("quarantine", ChangeKind::Quarantine),

@@ -6,15 +6,15 @@ use std::time::Duration;
 use super::choose_primary::Search;
 use super::detach::{DETACHED, FAILED_PRIMARY, UNSEEN, is_detached_by_operator};
 use super::failback::FailedPrimary;
-use super::mandate::Mandate;
 use super::node::{Node, Rules};
 use super::planned::Planned;
+use super::promotion_permit::PromotionPermit;
 use super::reconcile::Reconciler;
 use super::renumber::addresses;
 use super::request::{Action, Input, NodeStates, Reply, Request, Ticket};
 use super::scripts::Scripts;
 use super::switchover::Switchover;
-use crate::succession::{Obstacle, Refusal};
+use crate::promotion::{Refusal, RefusalReason};
 use base::log::Level;
 use base::sys::process::ProcessId;
 use base::types::NodeId;
@@ -24,7 +24,7 @@ use state::shm::{FailoverReason, NodeStatus, QueryHold, Renumbering};
 #[derive(Debug)]
 pub struct Manager {
     pub(super) rules: Rules,
-    pub(super) mandate: Mandate,
+    pub(super) promotion_permit: PromotionPermit,
     is_switching_elsewhere: bool,
     pub(super) nodes: Vec<Node>,
     pub(super) primary: Option<NodeId>,
@@ -43,7 +43,7 @@ pub struct Manager {
     /// Why the last attempt has promoted no server.
     pub(super) refusal: Option<Refusal>,
     /// Obstacle of the last attempt, even if it was not reported as a refusal.
-    pub(super) last_obstacle: Option<Obstacle>,
+    pub(super) last_refusal_reason: Option<RefusalReason>,
     pub(super) reconciler: Reconciler,
     /// Nodes that were down when the last one in use failed. This host's network may have been the cause.
     pub(super) lost_together: Vec<NodeId>,
@@ -70,7 +70,7 @@ pub struct Manager {
     /// The switchover in progress, until its result is known.
     pub(super) switchover: Option<Switchover>,
     /// Ticket of the last planned change.
-    pub(super) last_route_entry: Ticket,
+    pub(super) last_ticket: Ticket,
     pub(super) scripts: Scripts,
     /// Nodes to attach as soon as no script is running.
     pub(super) attaches: VecDeque<NodeId>,
@@ -127,7 +127,7 @@ impl Manager {
             rules,
             nodes,
             primary: None,
-            mandate: Mandate::default(),
+            promotion_permit: PromotionPermit::default(),
             is_switching_elsewhere: false,
             started_at: None,
             had_primary: false,
@@ -136,7 +136,7 @@ impl Manager {
             successor: None,
             operator_choice: None,
             refusal: None,
-            last_obstacle: None,
+            last_refusal_reason: None,
             reconciler: Reconciler::default(),
             lost_together: Vec::new(),
             retry_promotion_at: None,
@@ -151,7 +151,7 @@ impl Manager {
             search: None,
             planned: None,
             switchover: None,
-            last_route_entry: 0,
+            last_ticket: 0,
             scripts: Scripts::default(),
             attaches: VecDeque::new(),
             failback_from: BTreeMap::new(),
@@ -181,7 +181,7 @@ impl Manager {
             Input::Time => self.time_passes(),
             Input::Reload(rules, nodes) => self.reload(rules, nodes),
             Input::Import(states) => self.import_states(states),
-            Input::Mandate(mandate) => self.set_mandate(mandate),
+            Input::PromotionPermit(promotion_permit) => self.set_promotion_permit(promotion_permit),
             Input::SwitchoverElsewhere(is_running) => self.is_switching_elsewhere = is_running,
             Input::Retire => self.retire(),
         }
@@ -265,10 +265,10 @@ impl Manager {
 
     /// Returns the reply, or if a planned change was started, the ticket of the later reply.
     fn handle_request(&mut self, request: Request, by: ProcessId) -> Result<Reply, Ticket> {
-        // A handler defers its reply by taking a ticket (`next_ticket`), which changes `last_route_entry`.
-        let last_route_entry = self.last_route_entry;
+        // A handler defers its reply by taking a ticket (`next_ticket`), which changes `last_ticket`.
+        let last_ticket = self.last_ticket;
         let reply = self.reply(request, by);
-        if self.last_route_entry == last_route_entry { Ok(reply) } else { Err(self.last_route_entry) }
+        if self.last_ticket == last_ticket { Ok(reply) } else { Err(self.last_ticket) }
     }
 
     fn reply(&mut self, request: Request, by: ProcessId) -> Reply {
@@ -532,7 +532,7 @@ impl Manager {
             self.scripts.postponed.clear();
             self.last_primary = primary;
             self.successor = None;
-            self.last_obstacle = None;
+            self.last_refusal_reason = None;
             if self.refusal.take().is_some() {
                 self.act(Action::SetRefusal(None));
             }

@@ -9,7 +9,7 @@
 //! # Example: the primary crashes, with `failover_by_sql = on`
 //!
 //! 1. A check or a session sends [`Request::Failed`]. `detach` marks the node as down, and writes begin to wait.
-//! 2. `scripts` starts [`ServerTask::Replace`] as soon as `mandate` allows a promotion. The task runs in its own
+//! 2. `scripts` starts [`ServerTask::Replace`] as soon as `promotion_permit` allows a promotion. The task runs in its own
 //!    process (`server_control::replace`), where it elects a standby and promotes it.
 //! 3. `server_task` passes the result to the replication check ([`Action::AcceptPrimary`]), or retries after a refusal.
 //! 4. The check records the new primary and sends [`Request::Primary`]. `choose_primary` accepts it, and writes go on.
@@ -23,9 +23,9 @@ mod detach;
 mod failback;
 mod follow_primary;
 mod manager;
-mod mandate;
 mod node;
 mod planned;
+mod promotion_permit;
 mod reconcile;
 mod renumber;
 mod request;
@@ -39,8 +39,8 @@ mod tests;
 pub use catch_up::CatchUp;
 pub use detach::{DETACHED, FAILED_PRIMARY, UNSEEN, is_detached_by_operator};
 pub use manager::Manager;
-pub use mandate::Mandate;
 pub use node::{Node, Rules, ServerLogin};
+pub use promotion_permit::PromotionPermit;
 pub use request::{
     Action, Command, Input, NodeStates, Reply, Request, Script, ScriptEnd, ScriptId, SqlPromotion, Ticket,
 };

@@ -149,7 +149,7 @@ impl Manager {
             return Reply::Refused(text);
         }
         if switchover {
-            return self.plan_switchover(id, gracefully, accepts_slot_loss, by);
+            return self.schedule_switchover(id, gracefully, accepts_slot_loss, by);
         }
         // Allowed during a search for a primary, which it may end.
         if let Some(refused) = self.occupied(gracefully) {
@@ -157,14 +157,14 @@ impl Manager {
         }
         self.log_request(format!("received promote backend request for node_id: {id} from pid [{by}]"));
         if gracefully {
-            self.plan(Goal::Promote(id), true)
+            self.schedule(Goal::Promote(id), true)
         } else {
             self.start_promotion(id)
         }
         Reply::Done
     }
 
-    pub(super) fn plan_switchover(
+    pub(super) fn schedule_switchover(
         &mut self,
         id: NodeId,
         gracefully: bool,
@@ -176,7 +176,7 @@ impl Manager {
             return refused;
         }
         self.log_degenerate_request(id, by);
-        self.plan(Goal::Switchover(id), gracefully);
+        self.schedule(Goal::Switchover(id), gracefully);
         if let Some(planned) = &mut self.planned {
             planned.accepts_slot_loss = accepts_slot_loss;
         }
@@ -201,12 +201,12 @@ impl Manager {
         }
     }
 
-    pub(super) fn plan_detach(&mut self, id: NodeId, by: ProcessId) -> Reply {
+    pub(super) fn schedule_detach(&mut self, id: NodeId, by: ProcessId) -> Reply {
         if let Some(refused) = self.occupied(true) {
             return refused;
         }
         self.log_degenerate_request(id, by);
-        self.plan(Goal::Detach(id), true);
+        self.schedule(Goal::Detach(id), true);
         Reply::Done
     }
 
@@ -221,11 +221,11 @@ impl Manager {
 
     /// Returns a ticket, which defers the answer to the current request.
     pub(super) fn next_ticket(&mut self) -> Ticket {
-        self.last_route_entry += 1;
-        self.last_route_entry
+        self.last_ticket += 1;
+        self.last_ticket
     }
 
-    fn plan(&mut self, goal: Goal, gracefully: bool) {
+    fn schedule(&mut self, goal: Goal, gracefully: bool) {
         let ticket = self.next_ticket();
         let until = self.now + self.rules.drain_timeout;
         let wait = Wait::Scripts;
@@ -342,7 +342,7 @@ impl Manager {
 
     /// Cancels a planned change that conflicts with the detach of a node.
     /// Returns the node to promote in its place, if a switchover was planned.
-    pub(super) fn cancel_conflicting_plan(&mut self, failed: NodeId) -> Option<NodeId> {
+    pub(super) fn cancel_conflicting_change(&mut self, failed: NodeId) -> Option<NodeId> {
         let (target, is_done, why) = match self.planned?.goal {
             Goal::Switchover(id) if self.primary == Some(failed) => {
                 (Some(id), true, "the primary is being detached anyway")

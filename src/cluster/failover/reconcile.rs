@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Mandate;
+use super::PromotionPermit;
 use super::manager::{Manager, PreviousRoles, unknown_node};
 use super::node::Node;
 use super::request::{Action, Reply, Ticket};
 use super::server_task::{Replacement, ServerTask};
 use crate::probe::Report;
-use crate::succession::{Change, QuorumChange, Refusal};
+use crate::promotion::{Change, QuorumChange, Refusal};
 use base::log::Level;
 use base::sys::process::ProcessId;
 use base::types::NodeId;
@@ -303,7 +303,7 @@ impl Manager {
         if !repairs || self.scripts.repairing.is_some() {
             return;
         }
-        if !matches!(self.mandate, Mandate::Follower | Mandate::Contested)
+        if !matches!(self.promotion_permit, PromotionPermit::Follower | PromotionPermit::Contested)
             && let Some(change) = self.reconciler.take_quorum_change(self.now)
         {
             return self.scripts.repairing = Some(self.start_task(ServerTask::SetQuorum(change)));
@@ -330,12 +330,13 @@ impl Manager {
         state.interval =
             if is_new { MIN_REPAIR_INTERVAL } else { MAX_REPAIR_INTERVAL.min(state.interval * 2) };
         state.repeat_at = self.now + state.interval;
-        let strays = wanted
+        let misdirected = wanted
             .iter()
             .filter(|(_, change)| *change == Change::Follow(primary))
             .map(|(node, _)| *node)
             .collect();
         state.attempted = wanted;
-        self.scripts.repairing = Some(self.start_task(ServerTask::Repair { nodes, primary, kept, strays }));
+        self.scripts.repairing =
+            Some(self.start_task(ServerTask::Repair { nodes, primary, kept, misdirected }));
     }
 }

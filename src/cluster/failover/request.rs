@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::mandate::Mandate;
 use super::node::{Node, Rules};
+use super::promotion_permit::PromotionPermit;
 use super::server_task::ServerTask;
 use crate::probe::Report;
-use crate::succession::Refusal;
+use crate::promotion::Refusal;
 use base::log::Level;
 use base::sys::process::ProcessId;
 use base::types::NodeId;
@@ -188,7 +188,7 @@ pub enum Input {
     /// State of the nodes as decided by another process.
     Import(NodeStates),
     /// The permission to promote servers has changed.
-    Mandate(Mandate),
+    PromotionPermit(PromotionPermit),
     /// A switchover on another member has begun or ended.
     SwitchoverElsewhere(bool),
     /// Another process manages the nodes from now on, or none does. Drops everything that has not begun.

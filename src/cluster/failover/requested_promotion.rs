@@ -21,7 +21,7 @@ impl Manager {
             return Reply::Refused(format!("node {id} is no standby in use"));
         }
         if self.primary.is_some() && !request.is_primary_silent {
-            return self.plan_switchover(id, request.gracefully, request.accepts_slot_loss, by);
+            return self.schedule_switchover(id, request.gracefully, request.accepts_slot_loss, by);
         }
         let disallowed = self.primary.and_then(|old| self.disallowed(old, by));
         if let Some(refused) = disallowed.or_else(|| self.occupied(false)) {

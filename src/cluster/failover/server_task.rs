@@ -10,7 +10,7 @@ use super::planned::Goal;
 use super::request::{Action, ScriptEnd};
 use super::scripts::{Run, RunKind};
 use super::switchover::Switchover;
-use crate::succession::{Obstacle, QuorumChange, Refusal};
+use crate::promotion::{QuorumChange, Refusal, RefusalReason};
 use base::log::Level;
 use base::types::NodeId;
 
@@ -93,7 +93,7 @@ pub enum ServerTask {
         /// Nodes that keep their source, because an operator or a script is in charge of them.
         kept: Vec<NodeId>,
         /// Standbys that need the primary as their source.
-        strays: Vec<NodeId>,
+        misdirected: Vec<NodeId>,
     },
     /// Sets `synchronous_standby_names`.
     SetQuorum(QuorumChange),
@@ -216,20 +216,20 @@ impl Manager {
     /// Logs and publishes why no standby was promoted. An obstacle that may pass soon gets a second attempt
     /// first.
     pub(super) fn note_refusal(&mut self, refusal: &Refusal) {
-        let earlier = self.last_obstacle.replace(refusal.obstacle.clone());
-        if earlier.is_none() && refusal.obstacle.may_pass_soon() {
-            return self.log(Level::Log, format!("the failover needs another attempt: {}", refusal.obstacle));
+        let earlier = self.last_refusal_reason.replace(refusal.reason.clone());
+        if earlier.is_none() && refusal.reason.may_pass_soon() {
+            return self.log(Level::Log, format!("the failover needs another attempt: {}", refusal.reason));
         }
         if matches!(
-            (&refusal.obstacle, earlier),
-            (Obstacle::PrimaryReachable(_), Some(Obstacle::PrimaryReachable(_)))
+            (&refusal.reason, earlier),
+            (RefusalReason::PrimaryReachable(_), Some(RefusalReason::PrimaryReachable(_)))
         ) {
             self.retry_promotion_at = self.retry_promotion_at.max(Some(self.now + REACHABLE_RETRY_INTERVAL));
         }
         if self.refusal.as_ref() != Some(refusal) {
             // After a fork, the WAL of both servers may keep growing. Each refusal then differs, so only the
             // first is logged.
-            let is_forked = |it: &Refusal| matches!(it.obstacle, Obstacle::Forked(_));
+            let is_forked = |it: &Refusal| matches!(it.reason, RefusalReason::Forked(_));
             if !(is_forked(refusal) && self.refusal.as_ref().is_some_and(is_forked)) {
                 self.log(Level::Warning, format!("no standby is promoted: {refusal}"));
             }
@@ -292,10 +292,10 @@ impl Manager {
     /// Ends tasks without a purpose: the check for a cancelled switchover, and a promotion if another node is
     /// the primary.
     pub(super) fn end_needless_task(&mut self) {
-        let has_plan = self.planned.is_some();
+        let has_planned_change = self.planned.is_some();
         let primary = self.primary;
         let is_needless = |task: &ServerTask| match task {
-            ServerTask::Prepare { .. } => !has_plan,
+            ServerTask::Prepare { .. } => !has_planned_change,
             ServerTask::Promote { node } => primary.is_some_and(|primary| primary != *node),
             // An exclusive task must still remove the fence of its node, since no periodic repair may follow.
             ServerTask::Replace(task) => {

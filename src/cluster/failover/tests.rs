@@ -109,7 +109,7 @@ impl Rig {
             Action::AcceptLoss => "> accept loss".to_owned(),
             Action::AcceptPrimary(node) => format!("> accept {node}"),
             Action::SetRefusal(refusal) => format!("> refusal {}", refusal.is_some()),
-            Action::CheckNodes => "> look".to_owned(),
+            Action::CheckNodes => "> probe".to_owned(),
             Action::CountFailure(failure) => {
                 self.failures.push(failure);
                 return None;
@@ -163,7 +163,7 @@ impl Rig {
             assert!(self.manager.due().is_none_or(|next| next > self.now), "due() did not move forward");
         }
         self.now = end;
-        lines.retain(|line| line != "> look");
+        lines.retain(|line| line != "> probe");
         lines
     }
 
@@ -221,9 +221,9 @@ fn failed_primary_is_replaced_by_promoted_standby() {
     rig.now += Duration::from_millis(1300);
     let searching = [
         "failover_command for node 0 succeeded after 1.3 s",
-        "> look",
+        "> probe",
         "find_primary_node_repeatedly: waiting for finding a primary node",
-        "> look",
+        "> probe",
     ];
     assert_eq!(rig.end_script(0), searching);
     let found = [
@@ -265,7 +265,7 @@ fn search_starts_at_once_without_failover_command() {
         "> primary None",
         "> file",
         "find_primary_node_repeatedly: waiting for finding a primary node",
-        "> look",
+        "> probe",
     ];
     assert_eq!(lines[lines.len() - 6..], end);
 }
@@ -450,13 +450,13 @@ fn search_without_timeout_continues() {
 fn nodes_are_checked_frequently_during_a_search() {
     let mut rig = Rig::new(rules());
     rig.fail(0);
-    let looks = |rig: &mut Rig| {
+    let probes = |rig: &mut Rig| {
         let due = rig.manager.due().unwrap();
         rig.now = rig.now.max(due);
         rig.step(Input::Time)
     };
     for _ in 0..5 {
-        assert_eq!(looks(&mut rig), ["> look"]);
+        assert_eq!(probes(&mut rig), ["> probe"]);
     }
     assert!(rig.now - seconds(1000) <= seconds(1));
 }
@@ -497,7 +497,7 @@ fn cluster_recovers_after_all_nodes_were_down() {
         "> hold Writes",
         "> node 0 Waiting",
         "> file",
-        "> look",
+        "> probe",
         "execute command: 0 host0 5432 /data/0 0 host0 2 2 5432 /data/0 host2 5432",
         "> run 0 host0 5432 /data/0 0 host0 2 2 5432 /data/0 host2 5432",
     ];
@@ -530,7 +530,7 @@ fn standby_is_attached_while_primary_is_up() {
         "Node 0 is not down (status: 2)",
         "> node 2 Waiting",
         "> file",
-        "> look",
+        "> probe",
         "failover: set new primary node: 0",
         "failover: set new main node: 0",
         "=== Failover done. shutdown host host2(5432) ===",
@@ -676,7 +676,7 @@ fn switchover_waits_for_transactions_and_wal_replay() {
     assert_eq!(lines, expected);
     assert_eq!((rig.manager.awaited_standby(), rig.waiting.len()), (None, 1));
     assert!(rig.step(Input::ReplayLag(Some(0))).is_empty(), "measured before Quiet: ignored");
-    assert_eq!(rig.step(Input::TransactionsEnded), ["> look"]);
+    assert_eq!(rig.step(Input::TransactionsEnded), ["> probe"]);
     assert_eq!(rig.manager.awaited_standby(), Some(2));
     assert!(rig.step(Input::ReplayLag(Some(100))).is_empty());
     let lines = rig.step(Input::ReplayLag(Some(0)));
@@ -896,7 +896,7 @@ fn external_role_changes_take_effect_at_once() {
         "> hold Writes",
         "> primary None",
         "find_primary_node_repeatedly: waiting for finding a primary node",
-        "> look",
+        "> probe",
     ];
     assert_eq!(lines, expected);
     rig.fail(2);

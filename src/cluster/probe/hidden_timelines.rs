@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 
 use super::{CheckedNode, Reply};
-use crate::succession::Branch;
+use crate::promotion::Branch;
 use base::types::NodeId;
 use state::position::Lsn;
 

@@ -34,11 +34,11 @@ use auth::pgclient::same_server::Processes;
 use base::log::{Level, Line};
 use base::types::NodeId;
 use state::config::{Backend, LogStandbyDelay};
-use state::shm::{EventKind, EventNote, Leadership, NodeStatus, PgRole, Probe, ServerStart, Standing};
+use state::shm::{EventKind, EventNote, Leadership, NodeStatus, PgRole, Probe, ServerStart, TimelineState};
 
-use super::succession::{
-    Assessment, Branch, Change, Context, Fork, QuorumChange, QuorumKeeper, Record, Strays, assess,
-    plan_repairs,
+use super::promotion::{
+    Assessment, Branch, Change, Context, Fork, MisdirectedStandbys, QuorumChange, QuorumKeeper, Record,
+    assess, find_repairs,
 };
 pub use delay::{Delays, external_delay_messages, parse_delays, seconds_text};
 use drills::Drills;
@@ -355,9 +355,9 @@ pub struct Rules {
     pub delay_threshold_micros: u64,
     /// `detach_false_primary`.
     pub detach_false_primary: bool,
-    /// See [`super::succession::Policy::is_sole_promoter`].
+    /// See [`super::promotion::Policy::is_sole_promoter`].
     pub is_sole_promoter: bool,
-    /// See [`super::succession::Policy::is_only_instance`].
+    /// See [`super::promotion::Policy::is_only_instance`].
     pub is_only_instance: bool,
     /// See [`state::config::Config::defers_to_site`].
     pub defers_to_site: bool,
@@ -450,7 +450,7 @@ pub struct Tracker {
     following: Following,
     drills: Drills,
     hidden_timelines: HiddenTimelines,
-    strays: Strays,
+    misdirected: MisdirectedStandbys,
     quorum: QuorumKeeper,
     dead_standbys: DeadStandbys,
     positions: PositionHistory,
@@ -536,11 +536,12 @@ impl Tracker {
             self.warnings.note_duplicate(node.id(), &mut findings.lines);
             let mut choice = Choice::only(None);
             choice.unfit.push(node.id());
-            let standing = Standing::Duplicate;
-            let why = Standing::Duplicate.describe().into();
-            findings
-                .probes
-                .push((node.id(), Probe { standing, why, ..row::probe(node, nodes, &choice, rules, now) }));
+            let timeline_state = TimelineState::Duplicate;
+            let why = TimelineState::Duplicate.describe().into();
+            findings.probes.push((
+                node.id(),
+                Probe { timeline_state, why, ..row::probe(node, nodes, &choice, rules, now) },
+            ));
         }
         findings.probes.sort_by_key(|(id, _)| *id);
         findings
@@ -567,7 +568,7 @@ impl Tracker {
         self.note_failures(nodes, &mut findings.lines);
         self.note_roles(nodes, &choice, &mut findings.lines);
         self.note_other_primaries(&choice, rules, &mut findings.lines);
-        self.warnings.note_standings(
+        self.warnings.note_timeline_states(
             nodes,
             &self.record,
             &assessment,
@@ -578,21 +579,23 @@ impl Tracker {
         self.warnings.note_disks(nodes, now, &mut findings.lines);
         self.positions.update(nodes, choice.primary, rules, now);
         for node in nodes {
-            let standing = assessment.standing(node.id());
+            let timeline_state = assessment.timeline_state(node.id());
             let is_stalled = self.warnings.is_stalled(node.id());
             let mut probe = row::probe(node, nodes, &choice, rules, now);
             if probe.pg_role == PgRole::Standby && !probe.diverged {
                 probe.lag_micros = self.positions.delay(node, probe.lag_micros, now);
             }
             probe.recorded_timeline = self.record.recorded_timeline().unwrap_or(0);
-            if let Some(consent) = self.record.consent(node, nodes) {
-                probe.rewind_timeline = consent.timeline;
-                probe.rewind_as_primary = consent.was_primary;
+            if let Some(rewind_permit) = self.record.rewind_permit(node, nodes) {
+                probe.rewind_timeline = rewind_permit.timeline;
+                probe.rewind_as_primary = rewind_permit.was_primary;
             }
             let is_guessed_primary = self.guess == Some(node.id());
             let has_failed = matches!(node.reply, Reply::TimedOut | Reply::Failed(_));
             findings.has_fault |= node.is_usable() && (has_failed || probe.diverged);
-            findings.probes.push((node.id(), Probe { standing, is_stalled, is_guessed_primary, ..probe }));
+            findings
+                .probes
+                .push((node.id(), Probe { timeline_state, is_stalled, is_guessed_primary, ..probe }));
         }
         delay::push_delay_messages(&findings.probes, choice.primary, rules, &mut findings.lines);
         findings.responding_nodes = responding_nodes(nodes, &choice, rules);
@@ -679,7 +682,7 @@ impl Tracker {
         if let Some(primary) = choice.primary
             && has_timelines
         {
-            self.record.give_consent(nodes, primary, self.chosen == Some(primary));
+            self.record.grant_rewind_permits(nodes, primary, self.chosen == Some(primary));
             self.record.note_primary(nodes, primary, now);
             if self.chosen.take_if(|id| *id == primary && answering.is_some()).is_some() {
                 self.record.end_disputes(nodes);
@@ -688,7 +691,7 @@ impl Tracker {
         let assessment = judge(&self.record, Context { current: choice.primary, ..context });
         let kept = if choice.primary == current { answering.map(CheckedNode::id) } else { None };
         self.record.note_rivals(nodes, &assessment, kept);
-        self.record.end_consents(nodes, &assessment, &self.detached);
+        self.record.end_rewind_permits(nodes, &assessment, &self.detached);
         (choice, assessment)
     }
 
@@ -697,7 +700,7 @@ impl Tracker {
         let id = primary.id();
         if let Some(doubt) = assessment.doubt(id) {
             let difference = match doubt {
-                Standing::Foreign => "has another system identifier, as after pg_upgrade",
+                TimelineState::Foreign => "has another system identifier, as after pg_upgrade",
                 _ => "lacks WAL of the last primary, as after a restore",
             };
             let line =
@@ -705,7 +708,7 @@ impl Tracker {
             findings
                 .lines
                 .push(line.hint("If its data is right, rebuild the standbys from it. Otherwise stop it."));
-        } else if assessment.standing(id).needs_rebuild() {
+        } else if assessment.timeline_state(id).needs_rebuild() {
             let reason = self.record.describe_loss(primary);
             let text = format!("node {id} is the primary by a decision of the site: {reason}");
             findings.lines.push(Line::new(Level::Warning, text));
@@ -753,21 +756,23 @@ impl Tracker {
         rules: &Rules,
         now: u64,
     ) -> Option<Report> {
-        let is_rival =
-            |node: &&CheckedNode| node.claims_primary() && assessment.standing(node.id()).needs_rebuild();
-        let rival = |node: &CheckedNode| (node.id(), assessment.standing(node.id()).describe().to_owned());
+        let is_rival = |node: &&CheckedNode| {
+            node.claims_primary() && assessment.timeline_state(node.id()).needs_rebuild()
+        };
+        let rival =
+            |node: &CheckedNode| (node.id(), assessment.timeline_state(node.id()).describe().to_owned());
         let answering = nodes.iter().find(|node| Some(node.id()) == primary && node.claims_primary());
-        let mut repairs = self.strays.plan(nodes, assessment, answering, now);
-        repairs.extend(answering.into_iter().flat_map(|primary| plan_repairs(nodes, assessment, primary)));
+        let mut repairs = self.misdirected.find_due_changes(nodes, assessment, answering, now);
+        repairs.extend(answering.into_iter().flat_map(|primary| find_repairs(nodes, assessment, primary)));
         repairs.sort_by_key(|(id, _)| *id);
         repairs.dedup();
         let managed = if rules.is_sole_promoter { answering } else { None };
         let last_primary =
             if primary.is_none() { self.record.primary_node(nodes).map(CheckedNode::id) } else { None };
         let changed_primary = nodes.iter().find(|node| Some(node.id()) == last_primary).and_then(|node| {
-            let standing = assessment.standing(node.id());
-            let advice = self.record.advise(node, standing, None, rules.defers_to_site)?;
-            (standing == Standing::RolledBack || self.record.is_upgraded(node))
+            let timeline_state = assessment.timeline_state(node.id());
+            let advice = self.record.advise(node, timeline_state, None, rules.defers_to_site)?;
+            (timeline_state == TimelineState::RolledBack || self.record.is_upgraded(node))
                 .then(|| advice.cause.to_owned())
         });
         let report = Report {
@@ -784,7 +789,8 @@ impl Tracker {
                 && nodes.iter().any(|node| is_rival(&node))
                 && self.record.is_primary_gone(nodes, assessment),
             repairs,
-            quorum: managed.and_then(|primary| self.quorum.plan(nodes, primary, &mut self.record, now)),
+            quorum: managed
+                .and_then(|primary| self.quorum.next_change(nodes, primary, &mut self.record, now)),
         };
         let before = std::mem::replace(&mut self.last_report, report.clone());
         (report != Report::default() || before != report).then_some(report)

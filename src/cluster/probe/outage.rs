@@ -21,7 +21,7 @@
 use std::collections::VecDeque;
 
 use super::{Answer, CheckedNode};
-use crate::succession::{Election, Policy, Record, Successor};
+use crate::promotion::{Election, Policy, Record, Successor};
 use state::position::Lsn;
 
 /// Number of positions that are kept of each source; a round adds one.

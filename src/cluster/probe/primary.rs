@@ -1,7 +1,7 @@
 //! Chooses the primary if several nodes, or none, claim that role.
 
 use super::{Answer, CheckedNode, Replica, Reply};
-use crate::succession::{Assessment, Context};
+use crate::promotion::{Assessment, Context};
 use base::types::NodeId;
 use state::config::Backend;
 use state::shm::{Leadership, NodeStatus};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{Answer, ConnectionCount, Replica, SettingOrigin, StartupWait, Upstream};
+use crate::promotion::{Fork, parse_history};
 use crate::slots::{self, Slots};
-use crate::succession::{Fork, parse_history};
 use auth::pgclient::client::{Client, ClientError, Row};
 use auth::pgclient::conninfo::Source;
 use auth::pgclient::repeated_queries::RepeatedQueries;

@@ -2,7 +2,7 @@
 
 use super::primary::{Choice, root};
 use super::{Answer, CheckedNode, Reply, Rules, delay};
-use crate::succession::Quorum;
+use crate::promotion::Quorum;
 use base::types::NodeId;
 use state::shm::{FixedStr, PgRole, PgStatus, Probe};
 

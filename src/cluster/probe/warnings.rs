@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::{CheckedNode, Rules};
-use crate::succession::{Advice, Assessment, Record, Refusal, Sides, rebuild_commands};
+use crate::promotion::{Advice, Assessment, ForkSides, Record, Refusal, rebuild_commands};
 use base::log::{Level, Line};
 use base::types::NodeId;
 use state::position::Lsn;
-use state::shm::Standing;
+use state::shm::TimelineState;
 
 /// Time without progress after which a disk counts as stalled.
 const STALL_SECONDS: u64 = 5;
@@ -16,7 +16,7 @@ const STALL_SECONDS: u64 = 5;
 #[derive(Debug, Default)]
 pub(super) struct Warnings {
     /// The standing that was logged last, and the primary at that time.
-    standings: BTreeMap<NodeId, (Standing, Option<NodeId>)>,
+    timeline_states: BTreeMap<NodeId, (TimelineState, Option<NodeId>)>,
     /// Primaries that have waited for their disk in each round: the flushed position, and since when (Unix seconds).
     waiting: BTreeMap<NodeId, (Option<Lsn>, u64)>,
     stalled: Vec<NodeId>,
@@ -55,7 +55,7 @@ impl Warnings {
         if was_behind || !self.was_behind {
             return;
         }
-        let reason = Standing::RolledBack.describe();
+        let reason = TimelineState::RolledBack.describe();
         let line = Line::new(Level::Warning, format!("node {} {reason}", node.id()))
             .detail("It lacks WAL that it had flushed, so acknowledged commits may be missing.")
             .hint("Standbys with that WAL cannot follow it; see doc/copies.md.");
@@ -63,14 +63,14 @@ impl Warnings {
     }
 
     pub(super) fn note_duplicate(&mut self, id: NodeId, lines: &mut Vec<Line>) {
-        let now = (Standing::Duplicate, None);
-        if self.standings.insert(id, now) != Some(now) {
+        let now = (TimelineState::Duplicate, None);
+        if self.timeline_states.insert(id, now) != Some(now) {
             let line = Line::new(Level::Warning, format!("node {id} {}: it is not used", now.0.describe()));
             lines.push(line.hint(format!("Remove backend_hostname{id}.")));
         }
     }
 
-    pub(super) fn note_standings(
+    pub(super) fn note_timeline_states(
         &mut self,
         nodes: &[CheckedNode],
         record: &Record,
@@ -81,26 +81,26 @@ impl Warnings {
     ) {
         for node in nodes.iter().filter(|node| node.answer().is_some()) {
             let id = node.id();
-            let standing = assessment.standing(node.id());
-            let now = (standing, primary);
-            let is_unused =
-                standing.needs_rebuild() || matches!(standing, Standing::Unproven | Standing::RolledBack);
-            if self.standings.insert(id, now) == Some(now) || !is_unused {
+            let timeline_state = assessment.timeline_state(node.id());
+            let now = (timeline_state, primary);
+            let is_unused = timeline_state.needs_rebuild()
+                || matches!(timeline_state, TimelineState::Unproven | TimelineState::RolledBack);
+            if self.timeline_states.insert(id, now) == Some(now) || !is_unused {
                 continue;
             }
             let primary = nodes.iter().find(|node| Some(node.id()) == primary);
             if let Some(Advice { cause, remedy }) =
-                record.advise(node, standing, primary.map(|it| &it.backend), rules.defers_to_site)
+                record.advise(node, timeline_state, primary.map(|it| &it.backend), rules.defers_to_site)
             {
                 let line = Line::new(Level::Warning, format!("node {id} {cause}: it is not used"));
                 lines.push(line.hint(format!("Solution: {remedy}")));
                 continue;
             }
             let line =
-                Line::new(Level::Warning, format!("node {id} {}: it is not used", standing.describe()));
+                Line::new(Level::Warning, format!("node {id} {}: it is not used", timeline_state.describe()));
             lines.push(match primary {
-                Some(primary) if standing == Standing::Unproven => line
-                    .detail(format!("{}.", Sides::of(node, primary)))
+                Some(primary) if timeline_state == TimelineState::Unproven => line
+                    .detail(format!("{}.", ForkSides::of(node, primary)))
                     .hint("Compare the data of both servers before you rebuild one."),
                 Some(primary) => {
                     let commands = rebuild_commands(&node.backend, &primary.backend);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use super::plan::Stage;
+use super::procedure::Stage;
 use base::types::NodeId;
 
 /// `Display` gives the message only; see also `detail` and `hint`.

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::error::RecoveryError;
-use super::plan::{Plan, Stage, Step};
+use super::procedure::{Procedure, Stage, Step};
 use super::server_functions::{self, Functions};
 use super::traits::{RecoveryConnection, Servers, Supervisor};
 use auth::pgclient::client::{ClientError, Row, Target};
@@ -29,14 +29,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// # Errors
 /// The source cannot be used, a step fails, or the clients cannot be unblocked.
 pub fn run<S: Servers>(
-    plan: &Plan,
+    procedure: &Procedure,
     servers: &mut S,
     supervisor: &mut impl Supervisor,
 ) -> Result<(), RecoveryError> {
-    log!(Log, "starting recovering node {}", plan.target.id);
-    let (source, functions) = connect(plan, servers)?;
-    let mut recovery = Recovery { plan, servers, supervisor, source, functions, holding: false };
-    let done = plan.steps.iter().try_for_each(|step| recovery.step(*step));
+    log!(Log, "starting recovering node {}", procedure.target.id);
+    let (source, functions) = connect(procedure, servers)?;
+    let mut recovery = Recovery { procedure, servers, supervisor, source, functions, holding: false };
+    let done = procedure.steps.iter().try_for_each(|step| recovery.step(*step));
     let let_in = recovery.unblock_clients();
     done?;
     let_in?;
@@ -45,7 +45,7 @@ pub fn run<S: Servers>(
 }
 
 struct Recovery<'a, S: Servers, V> {
-    plan: &'a Plan,
+    procedure: &'a Procedure,
     servers: &'a mut S,
     supervisor: &'a mut V,
     source: S::Connection,
@@ -55,24 +55,27 @@ struct Recovery<'a, S: Servers, V> {
 }
 
 /// Connects to the source node, in a database that has the functions.
-fn connect<S: Servers>(plan: &Plan, servers: &mut S) -> Result<(S::Connection, Functions), RecoveryError> {
-    let with_stage = plan.steps.iter().any(|step| matches!(step, Step::Script(_)));
+fn connect<S: Servers>(
+    procedure: &Procedure,
+    servers: &mut S,
+) -> Result<(S::Connection, Functions), RecoveryError> {
+    let with_stage = procedure.steps.iter().any(|step| matches!(step, Step::Script(_)));
     let mut error = None;
-    for database in &plan.databases {
-        let target = Target::of(&plan.source, &plan.user, database);
-        let found = servers.connect(&target, plan.connect).and_then(|mut server| {
-            let functions = Functions::of(&server.rows(server_functions::FIND_FUNCTIONS, plan.timeout)?);
+    for database in &procedure.databases {
+        let target = Target::of(&procedure.source, &procedure.user, database);
+        let found = servers.connect(&target, procedure.connect).and_then(|mut server| {
+            let functions = Functions::of(&server.rows(server_functions::FIND_FUNCTIONS, procedure.timeout)?);
             Ok((server, functions))
         });
         match found {
             Ok((server, functions)) => match functions.missing(with_stage) {
                 None => return Ok((server, functions)),
                 // Reported rather than a failed connection to the other database.
-                Some(function) => error = Some(no_function(plan, function)),
+                Some(function) => error = Some(no_function(procedure, function)),
             },
             Err(reason) => {
                 error.get_or_insert(RecoveryError::Connect {
-                    node: plan.source.id,
+                    node: procedure.source.id,
                     reason: reason.to_string(),
                 });
             }
@@ -81,9 +84,10 @@ fn connect<S: Servers>(plan: &Plan, servers: &mut S) -> Result<(S::Connection, F
     Err(error.unwrap_or(RecoveryError::NoSource))
 }
 
-fn no_function(plan: &Plan, function: &'static str) -> RecoveryError {
-    let databases: Vec<String> = plan.databases.iter().map(|database| format!("\"{database}\"")).collect();
-    RecoveryError::NoFunction { function, node: plan.source.id, databases: databases.join(" and ") }
+fn no_function(procedure: &Procedure, function: &'static str) -> RecoveryError {
+    let databases: Vec<String> =
+        procedure.databases.iter().map(|database| format!("\"{database}\"")).collect();
+    RecoveryError::NoFunction { function, node: procedure.source.id, databases: databases.join(" and ") }
 }
 
 impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
@@ -108,16 +112,16 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
     }
 
     fn script(&mut self, stage: Stage) -> Result<(), RecoveryError> {
-        let command = self.plan.command(stage);
+        let command = self.procedure.command(stage);
         let failed = |reason: String| RecoveryError::Script { stage, command: command.to_owned(), reason };
         let sql = self
             .functions
-            .stage(command, &self.plan.source, &self.plan.target)
-            .ok_or_else(|| no_function(self.plan, server_functions::RECOVERY_FUNCTION))?;
+            .stage(command, &self.procedure.source, &self.procedure.target)
+            .ok_or_else(|| no_function(self.procedure, server_functions::RECOVERY_FUNCTION))?;
         log("executing recovery", format!("starting recovery command: \"{sql}\""));
         // Each query of pgbalancer begins with that.
         log("executing recovery", "disabling statement_timeout");
-        succeeded(self.run_sql(stage, &sql, command), self.plan.timeout).map_err(failed)?;
+        succeeded(self.run_sql(stage, &sql, command), self.procedure.timeout).map_err(failed)?;
         log!(Log, "node recovery, {} is done", stage.name());
         Ok(())
     }
@@ -125,7 +129,7 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
     /// Runs SQL on the source node; `what` describes it in the log.
     fn run_sql(&mut self, stage: Stage, sql: &str, what: &str) -> Result<Vec<Row>, ClientError> {
         if stage == Stage::Second {
-            return self.source.rows(sql, self.plan.timeout);
+            return self.source.rows(sql, self.procedure.timeout);
         }
         let mut beats = 0;
         self.source.rows_without_limit(sql, PROGRESS_INTERVAL, &mut || {
@@ -146,7 +150,7 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
                 return Ok(());
             }
             if self.servers.now() >= deadline {
-                return Err(RecoveryError::ClientsStay { clients, limit: self.plan.timeout });
+                return Err(RecoveryError::ClientsStay { clients, limit: self.procedure.timeout });
             }
             self.servers.pause(POLL_INTERVAL);
         }
@@ -162,10 +166,10 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
     fn remote_start(&mut self) -> Result<(), RecoveryError> {
         let sql = self
             .functions
-            .remote_start(&self.plan.target)
-            .ok_or_else(|| no_function(self.plan, server_functions::REMOTE_START_FUNCTION))?;
+            .remote_start(&self.procedure.target)
+            .ok_or_else(|| no_function(self.procedure, server_functions::REMOTE_START_FUNCTION))?;
         log("executing remote start", "start pgpool_remote_start");
-        let limit = self.plan.timeout;
+        let limit = self.procedure.timeout;
         succeeded(self.source.rows(&sql, limit), limit).map_err(RecoveryError::RemoteStart)?;
         log("executing remote start", "finish pgpool_remote_start");
         Ok(())
@@ -174,20 +178,21 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
     /// Waits until the node accepts a connection, and checks that it is a standby if required.
     fn wait_for_server(&mut self) -> Result<(), RecoveryError> {
         let deadline = self.deadline();
-        let node = &self.plan.target;
+        let node = &self.procedure.target;
         let mut tries = 0;
         loop {
             // A database may be missing on the node; a connection to any of them shows that the server is up.
-            let databases = &self.plan.databases;
+            let databases = &self.procedure.databases;
             let database = databases.get(tries % databases.len().max(1)).map_or("postgres", String::as_str);
-            let place = format!("hostname:{} database:{database} user:{}", node.hostname, self.plan.user);
+            let place =
+                format!("hostname:{} database:{database} user:{}", node.hostname, self.procedure.user);
             log(
                 "checking if postmaster is started",
                 format!("trying to connect to postmaster on {place} (retry {tries} times)"),
             );
             let left = deadline.saturating_duration_since(self.servers.now());
-            let limit = left.min(self.plan.connect).max(POLL_INTERVAL);
-            let target = Target::of(node, &self.plan.user, database);
+            let limit = left.min(self.procedure.connect).max(POLL_INTERVAL);
+            let target = Target::of(node, &self.procedure.user, database);
             let reason = match self.servers.connect(&target, limit) {
                 Ok(server) => return self.check_standby(server),
                 Err(error) => error.to_string(),
@@ -198,9 +203,9 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
             );
             if self.servers.now() >= deadline {
                 let host = node.hostname.clone();
-                let user = self.plan.user.clone();
+                let user = self.procedure.user.clone();
                 let database = database.to_owned();
-                let limit = self.plan.timeout;
+                let limit = self.procedure.timeout;
                 return Err(RecoveryError::NotStarted { host, database, user, limit, reason });
             }
             let pause = RETRY_DELAYS.get(tries).or(RETRY_DELAYS.last()).copied().unwrap_or(POLL_INTERVAL);
@@ -210,9 +215,9 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
     }
 
     fn check_standby(&mut self, mut server: S::Connection) -> Result<(), RecoveryError> {
-        let node = self.plan.target.id;
-        if self.plan.standby {
-            let rows = server.rows(server_functions::IS_STANDBY, self.plan.timeout);
+        let node = self.procedure.target.id;
+        if self.procedure.standby {
+            let rows = server.rows(server_functions::IS_STANDBY, self.procedure.timeout);
             let rows = rows.map_err(|error| RecoveryError::Attach { node, reason: error.to_string() })?;
             if single(&rows) != Some("t") {
                 return Err(RecoveryError::NoStandby(node));
@@ -223,13 +228,13 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
     }
 
     fn attach(&mut self) -> Result<(), RecoveryError> {
-        let node = self.plan.target.id;
+        let node = self.procedure.target.id;
         let failed = |reason| RecoveryError::Attach { node, reason };
         self.supervisor.attach(node).map_err(failed)?;
         let deadline = self.deadline();
         while !self.supervisor.is_attached(node) {
             if self.servers.now() >= deadline {
-                let seconds = self.plan.timeout.as_secs();
+                let seconds = self.procedure.timeout.as_secs();
                 return Err(failed(format!(
                     "The server is running, but the node was not attached within {seconds} seconds."
                 )));
@@ -240,7 +245,7 @@ impl<S: Servers, V: Supervisor> Recovery<'_, S, V> {
     }
 
     fn deadline(&self) -> Instant {
-        self.servers.now() + self.plan.timeout
+        self.servers.now() + self.procedure.timeout
     }
 }
 

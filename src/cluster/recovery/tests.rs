@@ -171,8 +171,8 @@ fn backend(id: NodeId, hostname: &str, port: u16) -> Backend {
     }
 }
 
-fn streaming() -> Plan {
-    Plan {
+fn streaming() -> Procedure {
+    Procedure {
         target: backend(2, "target", 5434),
         source: backend(0, "source", 5432),
         steps: vec![Step::Script(Stage::First), Step::RemoteStart, Step::WaitForServer, Step::Attach],
@@ -185,7 +185,7 @@ fn streaming() -> Plan {
     }
 }
 
-fn native() -> Plan {
+fn native() -> Procedure {
     let steps = vec![
         Step::Checkpoint(Stage::First),
         Step::Script(Stage::First),
@@ -196,13 +196,13 @@ fn native() -> Plan {
         Step::WaitForServer,
         Step::Attach,
     ];
-    Plan { steps, standby: false, ..streaming() }
+    Procedure { steps, standby: false, ..streaming() }
 }
 
 /// Returns the result, the record of the requests and the time passed.
-fn recover(plan: &Plan, world: World) -> (Result<(), RecoveryError>, Vec<String>, Duration) {
+fn recover(procedure: &Procedure, world: World) -> (Result<(), RecoveryError>, Vec<String>, Duration) {
     let world = Rc::new(RefCell::new(world));
-    let result = run(plan, &mut Hosts(Rc::clone(&world), Instant::now()), &mut Boss(Rc::clone(&world)));
+    let result = run(procedure, &mut Hosts(Rc::clone(&world), Instant::now()), &mut Boss(Rc::clone(&world)));
     let world = world.take();
     (result, world.happened, world.passed)
 }
@@ -278,8 +278,9 @@ fn only_the_first_stage_has_no_time_limit() {
     let (result, happened, _) = recover(&streaming(), slow("'one'"));
     assert_eq!(result, Ok(()));
     assert!(happened.contains(&"at last".to_owned()), "{happened:?}");
-    for (plan, what) in [(native(), "'two'"), (native(), "remote_start"), (streaming(), "remote_start")] {
-        let (result, _, passed) = recover(&plan, slow(what));
+    for (procedure, what) in [(native(), "'two'"), (native(), "remote_start"), (streaming(), "remote_start")]
+    {
+        let (result, _, passed) = recover(&procedure, slow(what));
         let error = result.unwrap_err();
         let text = format!("{error} {}", error.detail());
         assert!(text.contains("no answer within 30 s; the script may still run"), "{text}");
@@ -345,8 +346,8 @@ fn failure_is_described_and_unblocks_clients() {
             "was not attached within 30 seconds",
         ),
     ];
-    for (plan, world, message, detail) in cases {
-        let (result, happened, passed) = recover(&plan, world);
+    for (procedure, world, message, detail) in cases {
+        let (result, happened, passed) = recover(&procedure, world);
         let error = result.unwrap_err();
         assert!(error.to_string().contains(message), "{error}");
         assert!(error.detail().contains(detail), "{error}: {}", error.detail());

@@ -100,9 +100,9 @@ impl ServerControl {
 
     /// Makes sure that the server, as a standby, does not stop at the target of an earlier point-in-time recovery.
     fn clear_recovery_targets(&self, client: &mut Client, node: NodeId) -> Result<(), Failure> {
-        let obstacle = value(client, &recovery_targets::obstacle_sql())?;
-        if !obstacle.is_empty() {
-            return Err(format!("node {node} would not stay a standby: {obstacle}").into());
+        let problem = value(client, &recovery_targets::problem_sql())?;
+        if !problem.is_empty() {
+            return Err(format!("node {node} would not stay a standby: {problem}").into());
         }
         for name in recovery_targets::clear(client)? {
             self.say(&format!("node {node}: cleared {name}, which an earlier recovery has left"));

@@ -87,11 +87,15 @@ fn service_file(options: &Options, name: &str) -> Option<String> {
     lines.iter().all(is_plain).then(|| format!("[rehearsal]\n{}", lines.join("\n")))
 }
 
-/// Connects from the host of `client`, a superuser's connection, to the server of `witness`.
+/// Connects from the host of `client`, a superuser's connection, to the server of `source_client`.
 ///
 /// # Errors
 /// One of these two connections fails, so the result is unknown.
-pub fn test_link(client: &mut Client, witness: &mut Client, options: &Options) -> Result<Link, ClientError> {
+pub fn test_link(
+    client: &mut Client,
+    source_client: &mut Client,
+    options: &Options,
+) -> Result<Link, ClientError> {
     let mut nonce = [0; 8];
     random::fill(&mut nonce);
     let name = format!("pgbalancer_rehearsal_{:x}", u64::from_le_bytes(nonce));
@@ -125,7 +129,7 @@ pub fn test_link(client: &mut Client, witness: &mut Client, options: &Options) -
             let running = thread::Builder::new().spawn_scoped(scope, || run_psql(client, &name, hold))?;
             while !is_seen && !running.is_finished() {
                 thread::sleep(POLL_INTERVAL);
-                is_seen = !value(witness, &is_listed)?.is_empty();
+                is_seen = !value(source_client, &is_listed)?.is_empty();
             }
             running.join().unwrap_or(Err(ClientError::Closed))
         })?;

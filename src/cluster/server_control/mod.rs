@@ -4,10 +4,10 @@
 //! (`supervisor::server_task`). Its output is logged line by line; the last line is the result.
 
 mod demote;
-mod life_check;
 pub mod link_check;
 mod permission;
 mod prepare;
+mod primary_liveness;
 pub mod privileges;
 mod quorum;
 mod reconcile;
@@ -28,7 +28,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::failover::{ServerLogin, ServerTask};
-use crate::succession::{Policy, Record, Refusal};
+use crate::promotion::{Policy, Record, Refusal};
 use auth::pgclient::client::{Client, ClientError, Limits, Target};
 use auth::pool_passwd::Secret;
 use base::types::NodeId;
@@ -138,11 +138,17 @@ impl ServerControl {
             ServerTask::Restore { old, new } => self.restore(servers, *old, *new).map(done),
             ServerTask::Follow { nodes, primary } => self.reconcile(
                 servers,
-                Reconciliation { nodes, primary: *primary, kept: &[], strays: &[], is_new_primary: true },
+                Reconciliation {
+                    nodes,
+                    primary: *primary,
+                    kept: &[],
+                    misdirected: &[],
+                    is_new_primary: true,
+                },
             ),
-            ServerTask::Repair { nodes, primary, kept, strays } => self.reconcile(
+            ServerTask::Repair { nodes, primary, kept, misdirected } => self.reconcile(
                 servers,
-                Reconciliation { nodes, primary: *primary, kept, strays, is_new_primary: false },
+                Reconciliation { nodes, primary: *primary, kept, misdirected, is_new_primary: false },
             ),
         });
         let (text, code) = match result {

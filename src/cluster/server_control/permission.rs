@@ -23,12 +23,12 @@ impl ServerControl {
         };
         let mut client = self.connect(node)?;
         let has_grants = client.major_version() >= FIRST_VERSION;
-        let mut ask = |query| value(&mut client, query).map_err(|error| format!("node {node}: {error}"));
-        let manager = ask(MANAGER)?;
+        let mut query = |sql| value(&mut client, sql).map_err(|error| format!("node {node}: {error}"));
+        let manager = query(MANAGER)?;
         if !manager.is_empty() {
             return Err(format!("{manager} manages node {node}: use that program to promote a server"));
         }
-        if ask(IS_SUPERUSER)? == "t" || (has_grants && !ask(MAY_PROMOTE_SQL)?.is_empty()) {
+        if query(IS_SUPERUSER)? == "t" || (has_grants && !query(MAY_PROMOTE_SQL)?.is_empty()) {
             return Ok(());
         }
         Err(format!(

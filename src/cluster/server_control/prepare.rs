@@ -9,7 +9,7 @@ use super::slots::read_slots;
 use super::sql_servers::{CONNINFO, RELOAD};
 use super::{LIMIT, MIN_VERSION, POLL_INTERVAL, ServerControl, TaskError, constant, recovery_targets, value};
 use crate::probe::query::query_node;
-use crate::succession::Quorum;
+use crate::promotion::Quorum;
 use auth::pgclient::client::{Client, ClientError};
 use auth::pgclient::conninfo::Fence;
 use base::types::NodeId;
@@ -21,11 +21,11 @@ pub(super) const IS_SUPERUSER: &str = "SELECT rolsuper FROM pg_catalog.pg_roles 
 const IS_STREAMING: &str =
     "SELECT count(*) > 0 FROM pg_catalog.pg_stat_wal_receiver WHERE status = 'streaming'";
 /// Returns why clients would wait for the replay, even if the standby has all WAL now.
-const REPLAY_OBSTACLE: &str = "SELECT CASE WHEN pg_catalog.pg_is_wal_replay_paused() THEN 'its replay is paused' \
+const REPLAY_PROBLEM: &str = "SELECT CASE WHEN pg_catalog.pg_is_wal_replay_paused() THEN 'its replay is paused' \
     WHEN pg_catalog.current_setting('recovery_min_apply_delay')::interval > '3 s' \
     THEN 'recovery_min_apply_delay delays its replay' END";
 /// Returns the first reason why the server would not start as a standby that accepts connections.
-const START_OBSTACLE: &str = "SELECT pg_catalog.concat_ws(': ', sourcefile, name, error) \
+const START_PROBLEM: &str = "SELECT pg_catalog.concat_ws(': ', sourcefile, name, error) \
     FROM pg_catalog.pg_file_settings f WHERE error IS NOT NULL AND NOT EXISTS \
     (SELECT FROM pg_catalog.pg_settings s WHERE pg_catalog.lower(f.name) = s.name AND context = 'postmaster') \
     UNION ALL SELECT 'hot_standby is off' FROM pg_catalog.pg_settings \
@@ -91,9 +91,9 @@ impl ServerControl {
             standby.value(RELOAD)?;
             standby.wait(IS_STREAMING, "it does not stream; its log has the reason")?;
         }
-        standby.refuse(REPLAY_OBSTACLE, "would not catch up")?;
-        primary.refuse(START_OBSTACLE, "would not start again")?;
-        primary.refuse(&recovery_targets::obstacle_sql(), "would not stay a standby")?;
+        standby.refuse(REPLAY_PROBLEM, "would not catch up")?;
+        primary.refuse(START_PROBLEM, "would not start again")?;
+        primary.refuse(&recovery_targets::problem_sql(), "would not stay a standby")?;
         self.check_logical_slots(primary, standby, accepts_slot_loss)?;
         self.check_return(primary, standby)?;
         // This is no reason to refuse, since a receiver may well create its slot again by itself.
@@ -196,9 +196,9 @@ impl ServerControl {
     /// Fails if a server is proven unable to stream from the new primary.
     fn test_login(&self, server: &mut NodeConnection, conninfo: &str, new: NodeId) -> Result<(), String> {
         let id = server.id;
-        let witness = &mut self.connect(new)?;
+        let source_client = &mut self.connect(new)?;
         let link = match options_towards(conninfo, self.backend(new)?) {
-            Some(options) => server.run(|client| match test_link(client, witness, &options) {
+            Some(options) => server.run(|client| match test_link(client, source_client, &options) {
                 // For example, a full disk has no room for the message.
                 Err(error) if error.is_connection_usable() => Ok(Link::Unknown(error.to_string())),
                 result => result,

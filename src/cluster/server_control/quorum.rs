@@ -1,10 +1,10 @@
-//! Sets `synchronous_standby_names`. `cluster/succession/membership.rs` plans the changes, and explains them.
+//! Sets `synchronous_standby_names`. `cluster/promotion/membership.rs` plans the changes, and explains them.
 
 use super::sql_servers::{Failure, RELOAD};
 use super::standby::SIGNAL_TIME;
 use super::{LIMIT, ServerControl, WRITE_WAL_RECORD, constant, is_in_recovery, value};
 use crate::probe::query::query_origin;
-use crate::succession::QuorumChange;
+use crate::promotion::QuorumChange;
 use auth::pgclient::client::Client;
 
 const APPLICATION_NAME: &str = "pgbalancer quorum";

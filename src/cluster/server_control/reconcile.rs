@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::POLL_INTERVAL;
 use super::servers::{Observations, Servers};
 use crate::probe::{CheckedNode, follows};
-use crate::succession::{Change, Context, Record, assess, find_needed_standbys, plan_repairs};
+use crate::promotion::{Change, Context, Record, assess, find_needed_standbys, find_repairs};
 use base::types::NodeId;
-use state::shm::Standing;
+use state::shm::TimelineState;
 
 /// Time in which a standby must stream from a new primary, including its restart.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(30);
@@ -26,12 +26,12 @@ pub struct Reconciliation<'a> {
     /// Nodes that keep their source, because an operator or a script is in charge of them.
     pub kept: &'a [NodeId],
     /// Standbys that get the primary as their source.
-    pub strays: &'a [NodeId],
+    pub misdirected: &'a [NodeId],
     /// The primary has just changed: all standbys follow it directly, also cascading ones and those still starting.
     pub is_new_primary: bool,
 }
 
-/// Makes the changes that [`plan_repairs`] asks for, until no node needs another one.
+/// Makes the changes that [`find_repairs`] asks for, until no node needs another one.
 ///
 /// # Errors
 /// The nodes that have not reached the wanted state, each with the reason.
@@ -57,10 +57,10 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
         };
         let context = Context { current: Some(primary), accepted: Some(primary), ..Context::default() };
         let assessment = assess(&seen.nodes, &record, context);
-        let is_standby = |node: &CheckedNode| assessment.standing(node.id()) == Standing::Standby;
-        let mut changes = plan_repairs(&seen.nodes, &assessment, leader);
+        let is_standby = |node: &CheckedNode| assessment.timeline_state(node.id()) == TimelineState::Standby;
+        let mut changes = find_repairs(&seen.nodes, &assessment, leader);
         let standbys =
-            seen.select(|node| is_standby(node) && (is_new_primary || task.strays.contains(&node.id())));
+            seen.select(|node| is_standby(node) && (is_new_primary || task.misdirected.contains(&node.id())));
         changes.retain(|(node, _)| !standbys.contains(node));
         changes.extend(standbys.into_iter().map(|node| (node, Change::Follow(primary))));
         // Commits on the primary wait for these standbys, which justifies ending the queries that block their
@@ -69,13 +69,13 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
             find_needed_standbys(&seen.nodes, leader).into_iter().map(CheckedNode::id).collect();
         needed.retain(|node| open.contains(node) && seen.servers.now() >= unblock_at);
         changes.retain(|(node, change)| !(change.repoints() && task.kept.contains(node)));
-        // One change per node and pass. `plan_repairs` lists the most thorough change first.
+        // One change per node and pass. `find_repairs` lists the most thorough change first.
         changes.dedup_by_key(|(node, _)| *node);
         changes.retain(|change| open.contains(&change.0) && !made.contains(change));
         let mut results = Vec::new();
         for node in seen.nodes.iter().filter(|node| open.contains(&node.id())) {
             let id = node.id();
-            let standing = assessment.standing(node.id());
+            let timeline_state = assessment.timeline_state(node.id());
             let must_follow = (id != primary && is_new_primary)
                 || made.iter().any(|(node, change)| *node == id && change.repoints());
             let has_joined = is_standby(node) && follows(node, leader, &seen.nodes) == Some(true);
@@ -88,8 +88,8 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
                 Ok(false)
             } else if has_joined && node.is_receiving() {
                 Ok(true)
-            } else if standing.needs_rebuild() && !is_rejoining {
-                Err(format!("it {}", standing.describe()))
+            } else if timeline_state.needs_rebuild() && !is_rejoining {
+                Err(format!("it {}", timeline_state.describe()))
             } else if seen.servers.now() < until {
                 continue;
             } else if node.answer().is_none() {

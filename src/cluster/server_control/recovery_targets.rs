@@ -33,7 +33,7 @@ pub fn recovery_targets_sql() -> String {
 }
 
 /// Returns a query for the reason why the targets cannot be cleared. It has no row if they can.
-pub(super) fn obstacle_sql() -> String {
+pub(super) fn problem_sql() -> String {
     format!(
         "SELECT name || ' is on its command line; restart it without that option' \
          FROM ({}) AS target (name, is_fixed) WHERE is_fixed",

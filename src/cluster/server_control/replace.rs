@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use super::POLL_INTERVAL;
-use super::life_check::SILENT_TEST_TIME;
+use super::primary_liveness::SILENT_TEST_TIME;
 use super::servers::{Observations, Servers};
 use crate::failover::Replacement;
 use crate::probe::{Answer, CheckedNode, Reply, StartupWait};
-use crate::succession::{Change, Election, Obstacle, Policy, Record, Refusal, Successor};
+use crate::promotion::{Change, Election, Policy, Record, Refusal, RefusalReason, Successor};
 use auth::pgclient::conninfo::Fence;
 use base::types::NodeId;
 
@@ -54,11 +54,11 @@ pub fn replace_primary(
     let result = failover.run();
     let guarded = if result.is_err() { failover.guard_standbys() } else { Vec::new() };
     // Queries on these standbys may block the replay. Ending those queries lets the next attempt succeed.
-    match result.as_ref().map_err(|refusal| &refusal.obstacle) {
-        Err(Obstacle::StillStreaming(node) | Obstacle::StillReplaying(node)) => {
+    match result.as_ref().map_err(|refusal| &refusal.reason) {
+        Err(RefusalReason::StillStreaming(node) | RefusalReason::StillReplaying(node)) => {
             failover.seen.unblock(&[*node])
         }
-        Err(Obstacle::NoQuorum { nodes, .. }) => failover.seen.unblock(nodes),
+        Err(RefusalReason::NoQuorum { nodes, .. }) => failover.seen.unblock(nodes),
         _ => {}
     }
 
@@ -154,7 +154,7 @@ impl Failover<'_> {
             let has_started =
                 self.record.primary_node(&self.seen.nodes).is_some_and(CheckedNode::claims_primary);
             if !self.seen.servers.claim_promotion() && !has_started {
-                return Err(Obstacle::PrimaryStarts.into());
+                return Err(RefusalReason::PrimaryStarts.into());
             }
             self.stop_receivers();
             return promote(self.seen.servers, node, true).map(|()| node).map_err(promotion_failed);
@@ -163,9 +163,9 @@ impl Failover<'_> {
         let forecast = forecast?;
         let isolation = self.isolate_standbys();
         if let Successor::Elected { node, loss } = forecast
-            && let Err(obstacle) = isolation
+            && let Err(reason) = isolation
         {
-            return Err(Refusal { obstacle, candidate: Some(node), loss: Some(loss) });
+            return Err(Refusal { reason, candidate: Some(node), loss: Some(loss) });
         }
 
         // The WAL receivers were told to stop, so the election can use final positions. If a promotion fails,
@@ -174,7 +174,7 @@ impl Failover<'_> {
         loop {
             self.catch_up();
             if failure.is_none() {
-                self.look_last()?;
+                self.probe_before_promotion()?;
             }
             let (node, loss) = match self.decide(true) {
                 Ok(Successor::Running(node)) if Some(node) == self.old_primary() => {
@@ -182,14 +182,14 @@ impl Failover<'_> {
                 }
                 Ok(Successor::Running(node)) => return Ok(node),
                 Ok(Successor::Elected { node, loss }) => (node, loss),
-                Err(Refusal { obstacle: Obstacle::NoCandidate, .. }) if let Some(why) = &failure => {
+                Err(Refusal { reason: RefusalReason::NoCandidate, .. }) if let Some(why) = &failure => {
                     return Err(promotion_failed(why.clone()));
                 }
                 Err(refusal) => return Err(refusal),
             };
             if self.task.is_exclusive && self.task.preferred != Some(node) {
-                let obstacle = Obstacle::BetterCandidate(node);
-                let refusal = Refusal { obstacle, candidate: self.task.preferred, loss: None };
+                let reason = RefusalReason::BetterCandidate(node);
+                let refusal = Refusal { reason, candidate: self.task.preferred, loss: None };
                 return Err(failure.map_or(refusal, promotion_failed));
             }
 
@@ -227,9 +227,9 @@ impl Failover<'_> {
     }
 
     /// Forbids the start of the old primary, and then asks it and the standbys once more.
-    fn look_last(&mut self) -> Result<(), Obstacle> {
+    fn probe_before_promotion(&mut self) -> Result<(), RefusalReason> {
         if !self.seen.servers.claim_promotion() {
-            return Err(Obstacle::PrimaryStarts);
+            return Err(RefusalReason::PrimaryStarts);
         }
         let mut nodes = self.standbys();
         nodes.extend(self.old_primary().filter(|old| !nodes.contains(old)));
@@ -315,5 +315,5 @@ impl Failover<'_> {
 }
 
 fn promotion_failed(why: String) -> Refusal {
-    Obstacle::PromotionFailed(why).into()
+    RefusalReason::PromotionFailed(why).into()
 }

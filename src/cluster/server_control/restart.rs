@@ -7,7 +7,7 @@
 //! For example, a shutdown begins at 0 s and writes its checkpoint until 8 s. With a grace time of 10 s, the server must
 //! be started by 18 s. Its start may take longer, because a server that refuses logins is never replaced.
 //!
-//! A host that reboots is silent, so the standbys must test it (`life_check`). That test runs in the last seconds of the wait.
+//! A host that reboots is silent, so the standbys must test it (`primary_liveness`). That test runs in the last seconds of the wait.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use super::POLL_INTERVAL;
 use super::replace::Failover;
 use crate::probe::{CheckedNode, Reply};
-use crate::succession::{Change, Obstacle};
+use crate::promotion::{Change, RefusalReason};
 use base::sys::clock;
 use base::types::NodeId;
 use state::config::Config;
@@ -67,7 +67,7 @@ impl Failover<'_> {
     ///
     /// # Errors
     /// Its shutdown or its start takes long.
-    pub(super) fn await_restart(&mut self, lead: Duration) -> Result<(), Obstacle> {
+    pub(super) fn await_restart(&mut self, lead: Duration) -> Result<(), RefusalReason> {
         let time = self.seen.servers.restart_time();
         let Some(old) = self.old_primary() else { return Ok(()) };
         if time.is_zero() {
@@ -79,7 +79,7 @@ impl Failover<'_> {
             match self.seen.node(old).map(|node| &node.reply) {
                 Some(Reply::Answered(_)) => break,
                 Some(Reply::Refused(_)) if self.seen.servers.now() >= until => {
-                    return Err(Obstacle::PrimaryRuns(old));
+                    return Err(RefusalReason::PrimaryRuns(old));
                 }
                 Some(Reply::TimedOut) if left <= lead => break,
                 _ if left.is_zero() => break,

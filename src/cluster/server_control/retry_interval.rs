@@ -6,7 +6,7 @@
 //!
 //! The interval is not made as short as possible, because each failed attempt is logged, and runs `restore_command`. If that command
 //! takes longer than the interval, the standby never pauses. A failover by SQL counts these pauses in order to recognise refused
-//! connections (`life_check`), and it wakes the standbys of a restarted primary anyway (`restart`). So with `failover_by_sql`, a
+//! connections (`primary_liveness`), and it wakes the standbys of a restarted primary anyway (`restart`). So with `failover_by_sql`, a
 //! server that has a `restore_command` keeps its interval.
 
 use super::value;

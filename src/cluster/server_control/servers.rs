@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::probe::CheckedNode;
-use crate::succession::{Change, Record};
+use crate::promotion::{Change, Record};
 use base::types::NodeId;
 
 /// Why a change is not known to be done.

@@ -9,7 +9,7 @@ use super::servers::{ChangeError, Servers};
 use super::{ServerControl, constant, is_in_recovery, standby, value};
 use crate::probe::query::query_node_with_history;
 use crate::probe::{Answer, CheckedNode, Reply, Unreachable};
-use crate::succession::Change;
+use crate::promotion::Change;
 use auth::pgclient::client::{Client, ClientError, Limits};
 use auth::pgclient::conninfo::{self, Fence};
 use auth::server_login::LoginError;

@@ -3,8 +3,8 @@
 use super::slots::read_slots;
 use super::sql_servers::{CONNINFO, Failure, rewrite_conninfo};
 use super::{ServerControl, constant, value};
+use crate::promotion::Quorum;
 use crate::slots::default_name;
-use crate::succession::Quorum;
 use auth::pgclient::client::Client;
 use auth::pgclient::conninfo::{self, Fence, Source};
 use base::types::NodeId;

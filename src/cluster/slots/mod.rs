@@ -2,7 +2,7 @@
 //!
 //! PostgreSQL does not replicate physical slots, so a promoted standby would keep no WAL for the other servers.
 //! Therefore each server has a slot for each other node. The *original* is the one through which the node streams, and
-//! only PostgreSQL moves it. All others are *copies*, which [`Planner`] advances. With node 0 as the primary:
+//! only PostgreSQL moves it. All others are *copies*, which [`SlotKeeper`] advances. With node 0 as the primary:
 //!
 //! | slot | on node 0 | on node 1 | on node 2 |
 //! |---|---|---|---|
@@ -21,10 +21,10 @@
 //! primary names slots that are missing or inactive, which stops all consumers of failover slots.
 
 mod memory;
-mod plan;
 mod receivers;
 #[cfg(test)]
 mod tests;
+mod work;
 
 use serde::Deserialize;
 
@@ -34,8 +34,8 @@ use state::config::Backend;
 use state::position::Lsn;
 
 pub use memory::{LeftCopies, SlotMemory};
-pub use plan::{Plan, Planner, SlotChange};
 pub use receivers::{LeftSlot, Receivers};
+pub use work::{SlotChange, SlotKeeper, SlotWork};
 
 /// Returns [`Slots`] in JSON, for any login. `to_jsonb` hides that the columns depend on the version.
 pub const QUERY: &str = "SELECT pg_catalog.json_build_object(\

@@ -10,7 +10,7 @@ use crate::probe::{Answer, Reply};
 struct Rig {
     answers: Vec<Option<Answer>>,
     memory: SlotMemory,
-    planner: Planner,
+    keeper: SlotKeeper,
     now: Duration,
 }
 
@@ -51,9 +51,9 @@ impl Rig {
                 ..Answer::default()
             })
         };
-        let (memory, planner, now) = Default::default();
-        let mut rig = Rig { answers: (0..3).map(answer).collect(), memory, planner, now };
-        (0..3).for_each(|id| assert_eq!(rig.plan(id), Plan::default()));
+        let (memory, keeper, now) = Default::default();
+        let mut rig = Rig { answers: (0..3).map(answer).collect(), memory, keeper, now };
+        (0..3).for_each(|id| assert_eq!(rig.find_work(id), SlotWork::default()));
         rig
     }
 
@@ -74,7 +74,7 @@ impl Rig {
         self.answers[id].take()
     }
 
-    fn plan(&mut self, id: usize) -> Plan {
+    fn find_work(&mut self, id: usize) -> SlotWork {
         let replies = self.answers.iter().cloned().map(|it| it.map_or(Reply::TimedOut, Reply::Answered));
         let mut nodes: Vec<CheckedNode> = replies.enumerate().map(|(id, reply)| node(id, reply)).collect();
         nodes.iter_mut().for_each(|node| node.backend.priority = 1);
@@ -82,7 +82,7 @@ impl Rig {
         let standbys = nodes.iter().filter(|node| node.answer().is_some_and(|it| it.in_recovery));
         let standbys: Vec<usize> = standbys.map(CheckedNode::id).collect();
         self.memory.note(&nodes, primary, 0);
-        self.planner.plan(&nodes, (primary, &standbys), &self.memory, self.now).remove(&id).unwrap()
+        self.keeper.find_work(&nodes, (primary, &standbys), &self.memory, self.now).remove(&id).unwrap()
     }
 }
 
@@ -91,16 +91,16 @@ fn copy_stays_at_its_node_until_the_limit() {
     let mut rig = Rig::new();
     rig.answer(1).lsn = Some(1200);
     rig.answer(2).lsn = Some(1100);
-    assert_eq!(rig.plan(1).changes, [Advance("s2".into(), 1100)]);
+    assert_eq!(rig.find_work(1).changes, [Advance("s2".into(), 1100)]);
     rig.stop(2);
-    assert_eq!(rig.plan(1), Plan::default());
+    assert_eq!(rig.find_work(1), SlotWork::default());
     for id in 0..2 {
         rig.answer(id).lsn = Some(2000);
         rig.slots(id).redo = 1900;
     }
-    assert_eq!(rig.plan(1).changes, [Advance("s0".into(), 1900), Advance("s2".into(), 1600)]);
-    assert_eq!(rig.plan(1).warnings.len(), 1);
-    assert_eq!(rig.plan(0), Plan::default(), "the original has no limit");
+    assert_eq!(rig.find_work(1).changes, [Advance("s0".into(), 1900), Advance("s2".into(), 1600)]);
+    assert_eq!(rig.find_work(1).warnings.len(), 1);
+    assert_eq!(rig.find_work(0), SlotWork::default(), "the original has no limit");
 }
 
 #[test]
@@ -108,11 +108,11 @@ fn slot_of_a_lost_primary_has_a_limit() {
     let mut rig = Rig::new();
     rig.answers[0] = None;
     rig.answer(1).in_recovery = false;
-    assert_eq!(rig.plan(1), Plan::default());
+    assert_eq!(rig.find_work(1), SlotWork::default());
     rig.slot(1, "s2").is_active = true;
     rig.answer(1).lsn = Some(2000);
     rig.slots(1).redo = 1900;
-    assert_eq!(rig.plan(1).changes, [Advance("s0".into(), 1600), Await(vec!["s2".into()])]);
+    assert_eq!(rig.find_work(1).changes, [Advance("s0".into(), 1600), Await(vec!["s2".into()])]);
 }
 
 #[test]
@@ -120,12 +120,12 @@ fn copies_end_with_their_node_or_original() {
     let mut rig = Rig::new();
     rig.stop(2);
     rig.slots(0).list.pop();
-    assert_eq!((rig.plan(0).changes, rig.plan(1).changes), (vec![], vec![Drop("s2".into())]));
+    assert_eq!((rig.find_work(0).changes, rig.find_work(1).changes), (vec![], vec![Drop("s2".into())]));
     let mut rig = Rig::new();
     rig.stop(2);
     rig.answers.pop();
-    assert_eq!(rig.plan(0).changes, [Await(vec!["s1".into()])]);
-    assert_eq!(rig.plan(1).changes, [Drop("s2".into())]);
+    assert_eq!(rig.find_work(0).changes, [Await(vec!["s1".into()])]);
+    assert_eq!(rig.find_work(1).changes, [Drop("s2".into())]);
 }
 
 #[test]
@@ -133,8 +133,8 @@ fn invalid_copy_is_replaced_and_foreign_slot_reported() {
     let mut rig = Rig::new();
     rig.slot(1, "s2").is_invalid = true;
     rig.slots(1).list.push(Slot { name: "backup".into(), restart: Some(1), ..Slot::default() });
-    let plan = rig.plan(1);
-    assert_eq!((plan.changes, plan.warnings.len()), (vec![Drop("s2".into()), Create("s2".into())], 1));
+    let work = rig.find_work(1);
+    assert_eq!((work.changes, work.warnings.len()), (vec![Drop("s2".into()), Create("s2".into())], 1));
 }
 
 #[test]
@@ -143,43 +143,43 @@ fn copies_leave_room_for_failover_slots() {
     rig.slots(0).list.push(Slot { is_failover: true, ..logical("feed") });
     rig.slots(1).list = Vec::new();
     rig.slots(1).capacity = 2;
-    assert_eq!(rig.plan(1).changes, [Create("s0".into())]);
+    assert_eq!(rig.find_work(1).changes, [Create("s0".into())]);
 }
 
 #[test]
 fn awaited_slots_follow_the_standbys_but_never_end() {
     let mut rig = Rig::new();
     let stopped = rig.stop(2);
-    assert_eq!(rig.plan(0).changes, []);
+    assert_eq!(rig.find_work(0).changes, []);
     rig.now += Duration::from_secs(10);
-    assert_eq!(rig.plan(0).changes, [Await(vec!["s1".into()])]);
+    assert_eq!(rig.find_work(0).changes, [Await(vec!["s1".into()])]);
     rig.slots(0).awaited = "s1".into();
     rig.stop(1);
     for _ in 0..2 {
         rig.now += Duration::from_secs(10);
-        assert_eq!(rig.plan(0).changes, []);
+        assert_eq!(rig.find_work(0).changes, []);
     }
     rig.answers[2] = stopped;
     rig.slot(0, "s2").is_active = true;
-    assert_eq!(rig.plan(0).changes, [Await(vec!["s2".into()])]);
+    assert_eq!(rig.find_work(0).changes, [Await(vec!["s2".into()])]);
     rig.slots(0).awaited.clear();
-    assert_eq!(rig.plan(0).changes, []);
+    assert_eq!(rig.find_work(0).changes, []);
 }
 
 #[test]
 fn old_logical_slot_needs_a_copy_or_consent() {
     let mut rig = Rig::new();
     rig.slots(0).list.extend(["copied", "recreated"].map(logical));
-    rig.plan(0);
+    rig.find_work(0);
     rig.answer(0).in_recovery = true;
     rig.answer(1).in_recovery = false;
     rig.slots(0).list.push(logical("of_standby"));
     let later = |name, is_synced| Slot { confirmed: Some(990), is_synced, ..logical(name) };
     rig.slots(1).list.extend([later("copied", true), later("recreated", false), logical("of_standby")]);
-    let plan = rig.plan(0);
-    assert_eq!((plan.changes, plan.warnings.len()), (vec![DropLogical("copied".into())], 1));
+    let work = rig.find_work(0);
+    assert_eq!((work.changes, work.warnings.len()), (vec![DropLogical("copied".into())], 1));
     rig.memory.give_up("host0", 5432);
-    assert_eq!(rig.plan(0).changes, ["copied", "recreated"].map(|name| DropLogical(name.into())));
+    assert_eq!(rig.find_work(0).changes, ["copied", "recreated"].map(|name| DropLogical(name.into())));
 }
 
 #[test]
@@ -188,8 +188,12 @@ fn forgotten_slots_of_the_primary_are_reported() {
     let physical = Slot { name: "old".into(), restart: Some(10), ..Slot::default() };
     let feed = |name, restart| Slot { restart: Some(restart), has_xmin: true, ..logical(name) };
     rig.slots(0).list.extend([physical, feed("stuck", 10), feed("polled", 900)]);
-    let names =
-        rig.plan(0).warnings.iter().map(|it| it.split('"').nth(1).unwrap().to_owned()).collect::<Vec<_>>();
+    let names = rig
+        .find_work(0)
+        .warnings
+        .iter()
+        .map(|it| it.split('"').nth(1).unwrap().to_owned())
+        .collect::<Vec<_>>();
     assert_eq!(names, ["old", "stuck"]);
 }
 
@@ -199,20 +203,20 @@ impl Rig {
         let slot =
             Slot { name: "archive".into(), is_active: true, restart: Some(restart), ..Slot::default() };
         self.slots(id).list.push(slot);
-        self.plan(0);
+        self.find_work(0);
     }
 
     /// Makes node 1 the primary. The receiver on node 0 is disconnected a round earlier.
     fn switch_over_with_receiver(&mut self) {
         self.slot(0, "archive").is_active = false;
-        self.plan(0);
+        self.find_work(0);
         assert_eq!(self.memory.receivers.left_behind().count(), 0);
         self.answer(0).in_recovery = true;
         self.answer(1).in_recovery = false;
     }
 
     fn drops_archive(&mut self) -> bool {
-        self.plan(0).changes.contains(&Drop("archive".into()))
+        self.find_work(0).changes.contains(&Drop("archive".into()))
     }
 }
 
@@ -226,7 +230,7 @@ fn left_slot_is_reported_until_its_receiver_moves() {
     rig.start_receiver(1, 800);
     assert_eq!(rig.memory.receivers.left_behind().count(), 1, "that WAL may be gone");
     rig.slot(1, "archive").restart = Some(990);
-    rig.plan(0);
+    rig.find_work(0);
     assert_eq!(rig.memory.receivers.left_behind().count(), 0);
     assert!(!rig.drops_archive(), "the receiver has not confirmed more WAL yet");
     rig.slot(1, "archive").restart = Some(1000);

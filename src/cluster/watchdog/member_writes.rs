@@ -7,7 +7,7 @@
 //!
 //! # Questions
 //!
-//! A read that is drawn for a standby waits until each other member has answered a [`Question`] that was sent after the arrival
+//! A read that is drawn for a standby waits until each other member has answered a [`ChangesRequest`] that was sent after the arrival
 //! of the read. The answer names the tables written since the last one, and these get a commit number here. The read is then
 //! planned again, and routed as with `global`. All waiting reads share one question. If an answer is late or incomplete, the
 //! read is routed as with `strict`. Writes wait for no message.
@@ -79,7 +79,7 @@ pub struct Changes {
 
 /// The moment before a request for [`Changes`].
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Question {
+pub struct ChangesRequest {
     /// A new commit number. The answer counts for reads that have arrived before it.
     pub number: u64,
     /// Read after the number was taken (CLOCK_MONOTONIC in microseconds).
@@ -89,13 +89,13 @@ pub struct Question {
 /// The last answer of a member; the default if its connection has failed.
 #[derive(Clone, Copy, Default)]
 struct Answer {
-    question: Question,
+    request: ChangesRequest,
     is_complete: bool,
 }
 
 /// Why reads are strict.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
+pub enum StrictReason {
     #[error("read_after_write is not members")]
     Configuration,
     #[error("an upgrade is in progress")]
@@ -143,10 +143,10 @@ impl WriteExchange {
     }
 
     /// Enters the changes of a member into the commit log and the catalog epochs.
-    pub fn on_answer(&mut self, segment: &Segment, name: &str, question: Question, changes: &Changes) {
+    pub fn on_answer(&mut self, segment: &Segment, name: &str, request: ChangesRequest, changes: &Changes) {
         let Changes { format, markers, is_complete } = changes;
         let Some(answer) = self.answers.get_mut(name) else { return };
-        let before = std::mem::replace(answer, Answer { question, is_complete: *is_complete });
+        let before = std::mem::replace(answer, Answer { request, is_complete: *is_complete });
         let is_unreadable = !markers.is_empty() && *format != segment.peers.marker_format();
         // The first marker stands for all databases, and so for roles and their defaults.
         if markers.contains(&0) {
@@ -156,7 +156,7 @@ impl WriteExchange {
             return segment.peers.apply_unknown_changes();
         }
         segment.peers.apply_changes(markers);
-        if self.takes_part && !markers.is_empty() && before.question.asked_at < self.ddl_at + DDL_TIME {
+        if self.takes_part && !markers.is_empty() && before.request.asked_at < self.ddl_at + DDL_TIME {
             segment.peers.apply_unknown_writes();
         }
     }
@@ -168,18 +168,18 @@ impl WriteExchange {
 
     /// True if a read waits for the next answer of this member.
     pub fn is_awaited(&self, segment: &Segment, name: &str) -> bool {
-        self.answers.get(name).is_some_and(|it| segment.member_writes.has_read_after(it.question.number))
+        self.answers.get(name).is_some_and(|it| segment.member_writes.has_read_after(it.request.number))
     }
 
     /// Publishes which reads are answered, and whether later ones should wait.
     ///
     /// # Errors
     /// Reads are strict.
-    pub fn publish(&mut self, segment: &Segment, now: Question) -> Result<(), Obstacle> {
+    pub fn publish(&mut self, segment: &Segment, now: ChangesRequest) -> Result<(), StrictReason> {
         let shared = &segment.member_writes;
         let incomplete = self.answers.iter().find(|(_, answer)| !answer.is_complete);
         self.check_own_knowledge(segment, now.asked_at)
-            .and_then(|()| incomplete.map_or(Ok(()), |(name, _)| Err(Obstacle::Incomplete(name.clone()))))
+            .and_then(|()| incomplete.map_or(Ok(()), |(name, _)| Err(StrictReason::Incomplete(name.clone()))))
             .inspect_err(|_| shared.expect_answers_until(0))?;
         if self.term != self.answered_in.0 {
             segment.peers.apply_unknown_changes();
@@ -190,21 +190,21 @@ impl WriteExchange {
             segment.peers.apply_unknown_writes();
             self.ddl_at = now.asked_at;
         }
-        let questions = self.answers.values().map(|answer| answer.question);
-        let oldest = questions.min_by_key(|question| question.number).unwrap_or(now);
+        let requests = self.answers.values().map(|answer| answer.request);
+        let oldest = requests.min_by_key(|request| request.number).unwrap_or(now);
         shared.set_answered(oldest.number);
         shared.expect_answers_until(oldest.asked_at + WAIT_TIME);
         Ok(())
     }
 
     /// Checks that this member knows its own writes, all other members, and their DDL.
-    fn check_own_knowledge(&self, segment: &Segment, now: u64) -> Result<(), Obstacle> {
-        let silent = self.answers.iter().find(|(_, answer)| now >= answer.question.asked_at + SILENCE);
+    fn check_own_knowledge(&self, segment: &Segment, now: u64) -> Result<(), StrictReason> {
+        let silent = self.answers.iter().find(|(_, answer)| now >= answer.request.asked_at + SILENCE);
         match silent {
-            _ if !self.takes_part => Err(Obstacle::Configuration),
-            _ if !segment.member_writes.is_only_program() => Err(Obstacle::Upgrade),
-            _ if now >= segment.member_writes.complete_until(self.term) => Err(Obstacle::List),
-            Some((name, _)) => Err(Obstacle::Silent(name.clone())),
+            _ if !self.takes_part => Err(StrictReason::Configuration),
+            _ if !segment.member_writes.is_only_program() => Err(StrictReason::Upgrade),
+            _ if now >= segment.member_writes.complete_until(self.term) => Err(StrictReason::List),
+            Some((name, _)) => Err(StrictReason::Silent(name.clone())),
             None => Ok(()),
         }
     }

@@ -24,7 +24,7 @@ use base::types::NodeId;
 use cluster::health;
 use cluster::probe::query::{query_history, query_isolation, query_node_again, query_origin, query_server};
 use cluster::probe::{Answer, Reply, SettingOrigin, Unreachable};
-use cluster::succession::{Branch, QuorumChange, QuorumKeeper};
+use cluster::promotion::{Branch, QuorumChange, QuorumKeeper};
 use state::shm::ServerStart;
 
 /// Pause after the first rejected login.

@@ -1,6 +1,6 @@
 //! Keeps the record of the primary in its file, and in the store of the members.
 //!
-//! A thread writes the file, so that a slow disk delays no check. `succession::sharing` describes the way to the store.
+//! A thread writes the file, so that a slow disk delays no check. `promotion::sharing` describes the way to the store.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -9,7 +9,7 @@ use std::{io, thread};
 
 use base::log;
 use base::sys::{clock, twin_file};
-use cluster::succession::{Record, SharedRecord};
+use cluster::promotion::{Record, SharedRecord};
 
 /// How long a new primary waits for its record. A disk that hangs must not prevent a failover.
 const WRITE_LIMIT: Duration = Duration::from_secs(2);

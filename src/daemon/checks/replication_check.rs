@@ -32,7 +32,7 @@ use cluster::probe::{
     Answer, CheckInterval, CheckedNode, CommitPositions, Findings, Reply, Round, Rules, Tracker,
     external_delay_messages,
 };
-use cluster::succession::{Policy, Record};
+use cluster::promotion::{Policy, Record};
 use state::config::{
     Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay, ReadAfterWrite, WorkFile, is_template,
 };
@@ -466,7 +466,7 @@ impl Check {
         self.schedule_next_round(&nodes, &findings, now);
         self.save_record();
         // `synchronous_standby_names` may change only after the record is stored. Otherwise a failover after
-        // a restart could overlook a standby that has confirmed commits (see `succession::membership`).
+        // a restart could overlook a standby that has confirmed commits (see `promotion::membership`).
         let is_stored =
             self.record_writer.as_ref().is_some_and(|writer| writer.is_stored(self.tracker.record()));
         let withheld = match &mut findings.report {

@@ -20,7 +20,7 @@ use base::log;
 use base::types::NodeId;
 use cluster::probe::CheckedNode;
 use state::position::{Lsn, parse_lsn};
-use state::shm::{ServerStart, Standing};
+use state::shm::{ServerStart, TimelineState};
 
 /// Time for a restartpoint.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -77,7 +77,7 @@ impl PrimaryRun {
             .iter()
             .filter(|it| it.id() != self.node && (it.status.is_used() || self.standbys.contains(&it.id())))
         {
-            let is_standby = segment.nodes.get(node.id()).probe.standing == Standing::Standby;
+            let is_standby = segment.nodes.get(node.id()).probe.timeline_state == TimelineState::Standby;
             positions.push((node.answer().filter(|it| is_standby && it.in_recovery)?.lsn?, node));
         }
         let (replayed, standby) = positions.into_iter().max_by_key(|(lsn, _)| *lsn)?;

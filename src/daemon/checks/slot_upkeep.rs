@@ -17,9 +17,9 @@ use cluster::failover::ServerLogin;
 use cluster::probe::CheckedNode;
 use cluster::probe::query::query_node;
 use cluster::server_control::change_slot;
-use cluster::slots::{LeftCopies, Plan, Planner, SlotChange, SlotMemory};
+use cluster::slots::{LeftCopies, SlotChange, SlotKeeper, SlotMemory, SlotWork};
 use state::config::{Backend, Config};
-use state::shm::{QueryHold, Standing};
+use state::shm::{QueryHold, TimelineState};
 use state::view::ClusterView;
 
 /// Time after which changes are repeated that have failed, or had no effect.
@@ -33,7 +33,7 @@ const RECEIVER_GRACE_SECONDS: u64 = 10;
 
 /// The planner, and the work on each server.
 pub(super) struct SlotUpkeep {
-    planner: Planner,
+    keeper: SlotKeeper,
     started: Instant,
     servers: BTreeMap<NodeId, NodeUpkeep>,
     /// The last attempt for each server that has left the configuration, by address.
@@ -61,7 +61,7 @@ struct NodeUpkeep {
 impl SlotUpkeep {
     pub(super) fn new() -> SlotUpkeep {
         SlotUpkeep {
-            planner: Planner::default(),
+            keeper: SlotKeeper::default(),
             started: Instant::now(),
             servers: BTreeMap::new(),
             departed: BTreeMap::new(),
@@ -77,20 +77,20 @@ impl SlotUpkeep {
         nodes: &[CheckedNode],
         memory: &SlotMemory,
     ) {
-        let mut plans = self.plan(context, nodes, memory);
+        let mut work_by_node = self.find_work(context, nodes, memory);
         let primary = context.segment.nodes.primary();
-        if let Some(plan) = primary.and_then(|id| plans.get_mut(&id)) {
+        if let Some(work) = primary.and_then(|id| work_by_node.get_mut(&id)) {
             let left = memory.receivers.left_behind();
             let overdue = left
                 .filter(|slot| clock::unix_seconds().saturating_sub(slot.since) >= RECEIVER_GRACE_SECONDS);
-            plan.warnings.extend(overdue.map(|slot| format!("{}; {}", slot.describe(), slot.advise())));
+            work.warnings.extend(overdue.map(|slot| format!("{}; {}", slot.describe(), slot.advise())));
         }
 
-        for (node, plan) in nodes.iter().filter_map(|node| Some((node, plans.remove(&node.id())?))) {
+        for (node, work) in nodes.iter().filter_map(|node| Some((node, work_by_node.remove(&node.id())?))) {
             let server = self.servers.entry(node.id()).or_default();
             server
-                .advance(node.id(), plan.changes, |changes| start(&context.config, passwords, node, changes));
-            let problems = [plan.warnings, server.errors.clone()].concat();
+                .advance(node.id(), work.changes, |changes| start(&context.config, passwords, node, changes));
+            let problems = [work.warnings, server.errors.clone()].concat();
             for problem in problems.iter().filter(|problem| !server.reported.contains(problem)) {
                 log!(Warning, "node {}: {problem}", node.id());
             }
@@ -98,24 +98,29 @@ impl SlotUpkeep {
         }
     }
 
-    fn plan(
+    fn find_work(
         &mut self,
         context: &ChildContext,
         nodes: &[CheckedNode],
         memory: &SlotMemory,
-    ) -> BTreeMap<NodeId, Plan> {
+    ) -> BTreeMap<NodeId, SlotWork> {
         if !context.config.keeps_slots() {
             let answering = nodes.iter().filter(|node| node.answer().is_some());
-            return answering.map(|node| (node.id(), Plan::of_unused_slots(node, nodes, memory))).collect();
+            return answering
+                .map(|node| (node.id(), SlotWork::of_unused_slots(node, nodes, memory)))
+                .collect();
         }
-        let standing = |id| context.segment.nodes.get(id).probe.standing;
-        let primary = primary_in_charge(context).filter(|id| standing(*id) == Standing::Primary);
+        let timeline_state = |id| context.segment.nodes.get(id).probe.timeline_state;
+        let primary = primary_in_charge(context).filter(|id| timeline_state(*id) == TimelineState::Primary);
         let Some(primary) = nodes.iter().find(|node| Some(node.id()) == primary) else {
             return BTreeMap::new();
         };
-        let standbys: Vec<NodeId> =
-            nodes.iter().map(CheckedNode::id).filter(|id| standing(*id) == Standing::Standby).collect();
-        self.planner.plan(nodes, (primary, &standbys), memory, self.started.elapsed())
+        let standbys: Vec<NodeId> = nodes
+            .iter()
+            .map(CheckedNode::id)
+            .filter(|id| timeline_state(*id) == TimelineState::Standby)
+            .collect();
+        self.keeper.find_work(nodes, (primary, &standbys), memory, self.started.elapsed())
     }
 
     /// Drops the copies on servers that have left the configuration. Returns the addresses of those that have none any more.

@@ -11,8 +11,8 @@ use crate::supervisor::Launch;
 use admin::NodeFault;
 use base::sys::{clock, host, state_file};
 use base::types::NodeId;
+use cluster::promotion::Record;
 use cluster::status_file::{self, SavedStatus};
-use cluster::succession::Record;
 use state::config::{Config, WorkFile};
 
 /// Parts of the REST API's responses, with facts that one query of the servers cannot show.

@@ -9,10 +9,12 @@ use admin::incident::FEEDBACK_ADVICE;
 use base::sys::{clock, host};
 use base::types::NodeId;
 use cluster::probe::{Answer, CheckedNode, Reply, Rules, Tracker};
+use cluster::promotion::{
+    Advice, Election, ForkSides, Policy, Refusal, RefusalReason, Successor, rebuild_commands,
+};
 use cluster::server_control::retry_interval;
-use cluster::succession::{Advice, Election, Obstacle, Policy, Refusal, Sides, Successor, rebuild_commands};
 use state::config::{Backend, ClusteringMode, Config, LogStandbyDelay};
-use state::shm::{EventKind, Leadership, NodeStatus, PgRole, Probe, Standing};
+use state::shm::{EventKind, Leadership, NodeStatus, PgRole, Probe, TimelineState};
 
 /// Replication delay that is a problem even without `delay_threshold`: one WAL segment.
 const MAX_DELAY_BYTES: u64 = 16 << 20;
@@ -52,7 +54,7 @@ pub(super) fn problems(
         let is_rival = probe.pg_role == PgRole::Primary && probe.diverged && primary.is_some();
         problems.extend(match (primary, astray) {
             _ if let Some(Advice { cause, remedy }) =
-                tracker.record().advise(node, probe.standing, primary, config.defers_to_site()) =>
+                tracker.record().advise(node, probe.timeline_state, primary, config.defers_to_site()) =>
             {
                 Some(Problem::of_node(
                     *id,
@@ -60,19 +62,19 @@ pub(super) fn problems(
                     remedy,
                 ))
             }
-            _ if probe.standing == Standing::Duplicate => {
+            _ if probe.timeline_state == TimelineState::Duplicate => {
                 let fix = format!("remove backend_hostname{id} from {}", launch.config_path.display());
-                Some(Problem::of_node(*id, format!("it {}", probe.standing.describe()), fix))
+                Some(Problem::of_node(*id, format!("it {}", probe.timeline_state.describe()), fix))
             }
-            (Some(primary), _) if probe.standing == Standing::Unproven => {
+            (Some(primary), _) if probe.timeline_state == TimelineState::Unproven => {
                 unwatched_rival(&nodes, *id, primary.id)
             }
             (None, _) if config.defers_to_site() && probe.pg_role == PgRole::Primary && probe.diverged => {
                 let fix =
                     format!("start the last primary; or go on without its commits: pcp_attach_node -n {id}");
-                Some(Problem::of_node(*id, format!("the server {}", probe.standing.describe()), fix))
+                Some(Problem::of_node(*id, format!("the server {}", probe.timeline_state.describe()), fix))
             }
-            _ if probe.standing.needs_rebuild() || is_rival => {
+            _ if probe.timeline_state.needs_rebuild() || is_rival => {
                 Some(diverged(backend, probe, primary, is_recorded))
             }
             (Some(primary), Some(event)) => Some(not_following(backend, primary, &event.reason)),
@@ -207,8 +209,10 @@ pub(super) fn rules(config: &Config) -> Rules {
 /// A server that another instance may have promoted. It is unknown which side has the right data.
 fn unwatched_rival(nodes: &[CheckedNode], id: NodeId, primary: NodeId) -> Option<Problem> {
     let [rival, primary] = [id, primary].map(|id| nodes.iter().find(|node| node.id() == id));
-    let text =
-        format!("the server was promoted while pgbalancer did not watch: {}", Sides::of(rival?, primary?));
+    let text = format!(
+        "the server was promoted while pgbalancer did not watch: {}",
+        ForkSides::of(rival?, primary?)
+    );
     Some(Problem::of_node(id, text, "compare the data of both servers before you rebuild one"))
 }
 
@@ -231,7 +235,7 @@ fn waiting_consumers(backend: &Backend, answer: &Answer) -> Option<Problem> {
 /// A server that must be rebuilt. `is_recorded`: it is known which server has received the writes of the clients.
 fn diverged(backend: &Backend, probe: &Probe, primary: Option<&Backend>, is_recorded: bool) -> Problem {
     let id = backend.id;
-    let why = probe.standing.describe();
+    let why = probe.timeline_state.describe();
     let Some(primary) = primary else {
         let fix = "keep its data until there is a primary again, then repeat this check";
         return Problem::of_node(id, format!("the server {why}"), fix);
@@ -298,7 +302,7 @@ fn no_primary(config: &Config, nodes: &[CheckedNode], instance: &Instance) -> Op
             return Some(refused_failover(&refusal.explain(), refusal.candidate, nodes));
         }
         // The advice for that node has the command.
-        Err(Refusal { obstacle: Obstacle::Upgraded(_), .. }) => return None,
+        Err(Refusal { reason: RefusalReason::Upgraded(_), .. }) => return None,
         Err(refusal) => refusal.candidate?,
         Ok(Successor::Running(node) | Successor::Elected { node, .. }) => node,
     };

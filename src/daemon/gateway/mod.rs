@@ -51,7 +51,7 @@ use greeting::{Greeting, Refusal, Step, choose_cluster};
 use places::{OpenFiles, Place};
 use queue::{Queue, Waiting};
 use state::config::{Config, MAIN_CLUSTER};
-use state::shm::LifeSign;
+use state::shm::Heartbeat;
 use state::view::ClusterView;
 
 /// Interval for checking time limits.
@@ -161,8 +161,8 @@ impl Service for Gateway {
     /// Relays without the system calls of a turn, until there is other work.
     fn sleep(&mut self, limit: Option<Duration>) -> io::Result<()> {
         let end = Instant::now() + limit.unwrap_or(TICK);
-        let pulse = self.context.pulse;
-        let note_life = || pulse.note(LifeSign::Awake);
+        let heartbeat_slot = self.context.heartbeat_slot;
+        let note_life = || heartbeat_slot.note(Heartbeat::Awake);
         while !std::mem::take(&mut self.needs_turn)
             && let Some(first) = self.relays.run_until(&mut self.net, end, &note_life)?
         {

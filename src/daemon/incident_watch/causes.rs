@@ -23,7 +23,7 @@ const FIRST_RETRY: Duration = Duration::from_secs(2);
 enum Cause {
     Unknown {
         since: Instant,
-        next_question: Instant,
+        next_query: Instant,
     },
     Known(String),
     /// A standby without reads is delayed on purpose, which is no incident.
@@ -33,37 +33,37 @@ enum Cause {
 /// The causes of the open incidents, by kind and subject.
 pub(super) struct Causes {
     causes: BTreeMap<(&'static str, String), Cause>,
-    question: BackgroundTasks<Activity>,
-    is_asking: bool,
+    query: BackgroundTasks<Activity>,
+    is_querying: bool,
 }
 
 impl Causes {
     pub(super) fn new() -> Causes {
-        Causes { causes: BTreeMap::new(), question: BackgroundTasks::new(), is_asking: false }
+        Causes { causes: BTreeMap::new(), query: BackgroundTasks::new(), is_querying: false }
     }
 
     /// Adds the causes to the notes, and removes the notes that must not be sent now.
     pub(super) fn explain(&mut self, context: &ChildContext, notes: &mut Vec<IncidentNote>) {
         let now = Instant::now();
-        let answer = self.question.next_result();
-        self.is_asking &= answer.is_none();
+        let answer = self.query.next_result();
+        self.is_querying &= answer.is_none();
         let mut former = std::mem::take(&mut self.causes);
-        let mut must_ask = false;
+        let mut must_query = false;
         notes.retain_mut(|note| {
             let key = (note.kind.name(), note.subject.clone());
             let mut cause = match (former.remove(&key), &answer) {
                 (Some(unknown @ Cause::Unknown { .. }), Some(answer)) => {
                     find(context, note, answer).unwrap_or(unknown)
                 }
-                (cause, _) => cause.unwrap_or(Cause::Unknown { since: now, next_question: now }),
+                (cause, _) => cause.unwrap_or(Cause::Unknown { since: now, next_query: now }),
             };
             let text = match &mut cause {
                 Cause::Known(text) => Some(text.clone()),
                 Cause::Intended => None,
-                Cause::Unknown { since, next_question } => {
-                    if now >= *next_question {
-                        must_ask = true;
-                        *next_question = now + FIRST_RETRY.max(now - *since);
+                Cause::Unknown { since, next_query } => {
+                    if now >= *next_query {
+                        must_query = true;
+                        *next_query = now + FIRST_RETRY.max(now - *since);
                     }
                     (now - *since >= ANSWER_TIME).then(|| "The cause is unknown.".to_owned())
                 }
@@ -75,16 +75,16 @@ impl Causes {
             note.cause = text;
             true
         });
-        if must_ask && !self.is_asking {
+        if must_query && !self.is_querying {
             let config = context.config.clone();
             let segment = context.segment;
             let files = context.files.clone();
-            let ask = move || {
+            let run_query = move || {
                 // In the thread, because the disk may hang.
                 let passwords = pool_passwd::load(files.pool_passwd.as_deref(), &files.key).0;
                 server_activity::query_all(&server_activity::logins(&config, &segment, &passwords))
             };
-            self.is_asking = self.question.start("causes".to_owned(), ask).is_ok();
+            self.is_querying = self.query.start("causes".to_owned(), run_query).is_ok();
         }
     }
 }

@@ -14,7 +14,7 @@ pub(super) struct GatewayWatch {
 impl GatewayWatch {
     pub(super) fn update(&mut self, segment: &Segment, now: Now) -> Vec<IncidentNote> {
         let report = read_report().filter(SilentGroup::is_current);
-        segment.life_signs.set_gateway_silent(report.as_ref().is_some_and(SilentGroup::is_outage));
+        segment.heartbeats.set_gateway_silent(report.as_ref().is_some_and(SilentGroup::is_outage));
         self.detector.update(report.as_slice(), now)
     }
 }

@@ -34,7 +34,7 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 pub fn run(context: ChildContext) -> ! {
     service::run("incident watch", || {
         Ok(Watch {
-            next_look: Instant::now(),
+            next_probe: Instant::now(),
             reads: 0,
             active_at: Instant::now(),
             gateway: GatewayWatch::default(),
@@ -54,7 +54,7 @@ pub fn run(context: ChildContext) -> ! {
 
 struct Watch {
     context: ChildContext,
-    next_look: Instant,
+    next_probe: Instant,
     /// Reads of all nodes until the last look.
     reads: u64,
     /// The last look that has found new reads, or waiting clients.
@@ -79,12 +79,12 @@ impl Service for Watch {
     }
 
     fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
-        if now >= self.next_look {
+        if now >= self.next_probe {
             self.file.save_if_due(now, &self.context.supervisor);
-            self.look();
-            self.next_look = now + self.choose_interval(now);
+            self.probe();
+            self.next_probe = now + self.choose_interval(now);
         }
-        Ok(Some(self.next_look - now))
+        Ok(Some(self.next_probe - now))
     }
 
     fn on_stop(&mut self, mode: StopMode) -> Flow {
@@ -107,7 +107,7 @@ impl Watch {
         if now < self.active_at + IDLE_TIME { INTERVAL } else { 2 * INTERVAL }
     }
 
-    fn look(&mut self) {
+    fn probe(&mut self) {
         let ChildContext { segment, config, supervisor, .. } = &self.context;
         let now = Now::read();
         let nodes: Vec<_> = config.backends().iter().map(|it| (it.id, segment.nodes.get(it.id))).collect();

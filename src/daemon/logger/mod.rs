@@ -24,7 +24,7 @@ use base::sys::{clock, process};
 use file::LogFile;
 use rotation::Settings;
 use state::config::Config;
-use state::shm::LifeSign;
+use state::shm::Heartbeat;
 
 /// Maximum bytes per read from the pipe.
 const READ_SIZE: usize = 64 * 1024;
@@ -91,9 +91,9 @@ impl Logger {
                 return 0;
             }
             ending = ending || self.supervisor_is_gone();
-            self.context.pulse.note(LifeSign::Resting);
+            self.context.heartbeat_slot.note(Heartbeat::Resting);
             self.wait(ending);
-            self.context.pulse.note(LifeSign::Awake);
+            self.context.heartbeat_slot.note(Heartbeat::Awake);
             self.handle_signals();
         }
     }

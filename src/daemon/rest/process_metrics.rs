@@ -87,7 +87,7 @@ pub(super) fn process_metrics(page: &mut Page, context: &Context<'_>, recent: &m
     let saturated = context.segment.workers.saturated_after(context.now.saturating_sub(SATURATION_SECONDS));
     let about = "Workers with several clients that use over 80% of a processor.";
     page.metric("saturated_workers", "gauge", about, saturated);
-    let silence = context.segment.life_signs.supervisor_silence().unwrap_or_default().as_secs();
+    let silence = context.segment.heartbeats.supervisor_silence().unwrap_or_default().as_secs();
     let about = "Time since the last sign of life of the supervisor; 0 unless it counts as silent.";
     page.metric("supervisor_silent_seconds", "gauge", about, silence);
     let about = "Start time in unix seconds, if the run before has left its pid file behind; otherwise 0.";

@@ -64,7 +64,7 @@ pub(super) fn start_permit(context: &admin::Context<'_>) -> Permit {
 
 pub(super) fn health(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Health> {
     let overview = admin::overview(&view.admin);
-    let signs = view.admin.segment.life_signs;
+    let signs = view.admin.segment.heartbeats;
     let health = match overview.healthy_nodes {
         0 => "down",
         _ if signs.are_workers_silent() || signs.is_gateway_silent() => "down",

@@ -27,7 +27,7 @@
 //! 3. The frame delivers a reload, then commands and answers, then a stop. Signals and messages travel separately, and
 //!    this order keeps a stop from overtaking a command, such as the one that stops the other members.
 //!
-//! Each turn is a sign of life (`daemon/supervisor/roll_call.rs`), so work that may block for seconds belongs in a thread.
+//! Each turn is a sign of life (`daemon/supervisor/liveness_check.rs`), so work that may block for seconds belongs in a thread.
 //!
 //! # Wake-ups
 //!
@@ -71,7 +71,7 @@ use admin::ipc::message::{Answer, FromSupervisor, RequestId, StopMode};
 use base::net::Net;
 use base::sys::signals::{Signal, Signals, WAKE};
 use base::sys::{async_fd, poll, process};
-use state::shm::LifeSign;
+use state::shm::Heartbeat;
 
 /// Why a service ends.
 pub(super) enum Exit {
@@ -143,7 +143,7 @@ pub(super) fn run<S: Service>(name: &str, start: impl FnOnce() -> io::Result<S>)
     let Err(reason) = serve(&mut service);
     if !matches!(reason, Exit::Failed(_)) {
         // The watchdog waits for its scripts here.
-        service.context().pulse.note(LifeSign::Resting);
+        service.context().heartbeat_slot.note(Heartbeat::Resting);
         service.finish(&reason);
     }
     exit(name, reason)
@@ -183,19 +183,19 @@ async fn serve_async(service: &mut impl Service) -> Flow<Infallible> {
             () = tokio::time::sleep(limit.unwrap_or_default()), if limit.is_some() => {}
         }
         deliver(service)?;
-        service.context().pulse.note(LifeSign::Awake);
+        service.context().heartbeat_slot.note(Heartbeat::Awake);
     }
 }
 
 /// Sleeps at most for `limit`, and delivers the input.
 fn wait(service: &mut impl Service, limit: Option<Duration>) -> Flow {
-    let pulse = service.context().pulse;
+    let heartbeat_slot = service.context().heartbeat_slot;
     // A short sleep is no rest: the gateway works in it.
     if limit.is_none_or(|limit| limit > SLOW_CHECK) {
-        pulse.note(LifeSign::Resting);
+        heartbeat_slot.note(Heartbeat::Resting);
     }
     service.sleep(limit)?;
-    pulse.note(LifeSign::Awake);
+    heartbeat_slot.note(Heartbeat::Awake);
     deliver(service)
 }
 

@@ -84,7 +84,9 @@ impl<T> OnlineRecovery<T> {
     fn start(&self, context: &ChildContext, node: NodeId) -> Result<(), AdminError> {
         let segment = context.segment;
         let config = &context.config;
-        recovery::plan_unless_searching(&segment, config, node).transpose().map_err(AdminError::Recovery)?;
+        recovery::prepare_unless_searching(&segment, config, node)
+            .transpose()
+            .map_err(AdminError::Recovery)?;
         if !segment.recovery.begin(self.by) {
             return Err(AdminError::RecoveryInProgress);
         }
@@ -100,8 +102,8 @@ impl<T> OnlineRecovery<T> {
         let mut supervisor = SupervisorHandle { segment, by: self.by, sender: self.tasks.sender() };
         let config = Config::clone(config);
         let work = move || {
-            let run = |plan| recovery::run(&plan, &mut RealServers::new(secret), &mut supervisor);
-            ThreadMessage::Finished(await_plan(&segment, &config, node).and_then(run))
+            let run = |procedure| recovery::run(&procedure, &mut RealServers::new(secret), &mut supervisor);
+            ThreadMessage::Finished(await_procedure(&segment, &config, node).and_then(run))
         };
         self.tasks.start(format!("recover {node}"), work).map_err(|error| {
             segment.recovery.end(self.by);
@@ -138,13 +140,17 @@ impl<T> OnlineRecovery<T> {
 }
 
 /// Plans a recovery as soon as a running failover has a primary. Waits at most `recovery_timeout`.
-fn await_plan(segment: &Segment, config: &Config, node: NodeId) -> Result<recovery::Plan, RecoveryError> {
+fn await_procedure(
+    segment: &Segment,
+    config: &Config,
+    node: NodeId,
+) -> Result<recovery::Procedure, RecoveryError> {
     let started = Instant::now();
     if segment.nodes.primary().is_none() {
         base::log!(Log, "recovery of node {node} waits for a new primary");
     }
     loop {
-        match recovery::plan_unless_searching(segment, config, node) {
+        match recovery::prepare_unless_searching(segment, config, node) {
             Some(result) => return result,
             None if started.elapsed() >= config.recovery_timeout => return Err(RecoveryError::NoSource),
             None => std::thread::sleep(POLL_INTERVAL),

@@ -95,7 +95,7 @@ impl Supervisor {
             self.adaptive_state.next_save = Some(now + SAVE_INTERVAL);
             self.save_adaptive_state();
         }
-        if self.adaptive_state.next_check.is_some_and(|look| look <= now) {
+        if self.adaptive_state.next_check.is_some_and(|due| due <= now) {
             self.adaptive_state.schedule_check(&self.config);
             self.check_health_scores();
         }

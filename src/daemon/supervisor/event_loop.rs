@@ -15,13 +15,13 @@ use super::failover::Failover;
 use super::file_writer::FileWriter;
 use super::lease::LeaseState;
 use super::listen;
+use super::liveness_check::LivenessCheck;
 use super::log_collector::Collector;
 use super::nodes::Nodes;
 use super::pause::PauseState;
 use super::pidfile::PidFile;
 use super::process_table::{Child, ProcessTable, State, log_ending};
 use super::replies::{DeferredRequest, Outcome, Wait};
-use super::roll_call::RollCall;
 use super::script::Scripts;
 use super::settings::SettingsState;
 use super::shutdown::Stopping;
@@ -48,7 +48,7 @@ use base::types::{NodeId, exit};
 use cluster::failover::Input;
 use routing::catalog::request::CatalogSocket;
 use state::config::Config;
-use state::shm::{EventKind, IncidentNote, LifeSign, Segment};
+use state::shm::{EventKind, Heartbeat, IncidentNote, Segment};
 
 /// Requests of one child that are handled before the other children get their turn.
 const MAX_REQUESTS_PER_TURN: usize = 32;
@@ -68,7 +68,7 @@ pub(super) struct Supervisor {
     pub(super) skipped_addresses: Vec<IncidentNote>,
     pub(super) pid_file: PidFile,
     pub(super) processes: ProcessTable,
-    pub(super) roll_call: RollCall,
+    pub(super) liveness_check: LivenessCheck,
     pub(super) clusters: Clusters,
     pub(super) stopping: Option<Stopping>,
     /// Only with `logging_collector = on`.
@@ -163,7 +163,7 @@ impl Supervisor {
             skipped_addresses: Vec::new(),
             pid_file,
             processes,
-            roll_call: RollCall::new(Instant::now()),
+            liveness_check: LivenessCheck::new(Instant::now()),
             clusters: Clusters::default(),
             stopping: None,
             lease: LeaseState::default(),
@@ -236,7 +236,7 @@ impl Supervisor {
             self.notify_watchdog();
             self.update_adaptive_state();
             self.announce_primary();
-            self.call_roll();
+            self.check_liveness();
             self.expire_incidents();
             self.log_events();
             self.processes.wake_watchers(&self.segment);
@@ -316,7 +316,7 @@ impl Supervisor {
             self.next_derivation,
             self.next_reply_check(),
         ];
-        let next = times.into_iter().flatten().fold(self.roll_call.due, Instant::min);
+        let next = times.into_iter().flatten().fold(self.liveness_check.due, Instant::min);
         // One millisecond more, so that the deadline has passed when poll returns.
         let wait = next.saturating_duration_since(Instant::now()).saturating_add(Duration::from_millis(1));
         PollTimeout::try_from(wait).unwrap_or(PollTimeout::MAX)
@@ -459,15 +459,15 @@ impl Supervisor {
             Ok(false) => return 0,
             Err(error) => base::log!(Warning, "could not set up the process: {error}"),
         }
-        let pulse = self.segment.life_signs.pulse(place);
+        let heartbeat_slot = self.segment.heartbeats.heartbeat_slot(place);
         // The former child in this slot may have left `Resting`.
-        pulse.note(LifeSign::Awake);
+        heartbeat_slot.note(Heartbeat::Awake);
         (role.run)(ChildContext {
             index,
             config: self.config.clone(),
             config_path: self.launch.config_path.clone(),
             segment: self.segment,
-            pulse,
+            heartbeat_slot,
             listeners: std::mem::take(&mut self.listeners),
             supervisor: ToSupervisor::new(theirs),
             catalog,

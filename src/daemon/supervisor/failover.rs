@@ -13,7 +13,7 @@ use base::log::{Level, Line};
 use base::sys::clock;
 use base::sys::process::{Ending, ProcessId};
 use cluster::failover::{self, Action, CatchUp, Input, Manager, Node, Rules, ScriptEnd};
-use cluster::succession::{Record, Refusal};
+use cluster::promotion::{Record, Refusal};
 use state::config::Config;
 use state::shm::{EventKind, FixedStr, QueryHold, RefusalRow, Segment, StartPermit};
 

@@ -8,7 +8,7 @@ use admin::LeaseDemand;
 use base::log::{Level, Line};
 use base::sys::clock;
 use base::types::NodeId;
-use cluster::failover::{Input, Mandate};
+use cluster::failover::{Input, PromotionPermit};
 use state::shm::{PgRole, QueryHold, WriteLease};
 use state::view::{ClusterView, NO_LEASE};
 
@@ -90,9 +90,9 @@ impl Supervisor {
             }
             self.lease.wait = wait;
         }
-        let mandate = self.find_mandate();
-        if mandate != self.failover.manager.mandate() {
-            if mandate == Mandate::Contested {
+        let promotion_permit = self.find_promotion_permit();
+        if promotion_permit != self.failover.manager.promotion_permit() {
+            if promotion_permit == PromotionPermit::Contested {
                 let result = if self.config.defers_to_site() {
                     "two instances may promote different standbys"
                 } else {
@@ -102,7 +102,7 @@ impl Supervisor {
                     .hint("Set use_watchdog on all instances, so that they elect a leader.")
                     .emit();
             }
-            self.step_manager(Input::Mandate(mandate));
+            self.step_manager(Input::PromotionPermit(promotion_permit));
         }
     }
 
@@ -140,17 +140,17 @@ impl Supervisor {
         own == 0 || others.iter().all(|[_, drained]| *drained == own)
     }
 
-    fn find_mandate(&mut self) -> Mandate {
+    fn find_promotion_permit(&mut self) -> PromotionPermit {
         if !self.config.use_watchdog && self.config.promotes() && self.is_contested() {
-            Mandate::Contested
+            PromotionPermit::Contested
         } else if admin::lease_demand(&self.segment, &self.config) == LeaseDemand::Absent {
-            Mandate::Granted
+            PromotionPermit::Granted
         } else if !self.segment.watchdog.get().leads() {
-            Mandate::Follower
+            PromotionPermit::Follower
         } else if self.segment.lease.may_promote() && self.segment.nodes.primary().is_none() {
-            Mandate::Granted
+            PromotionPermit::Granted
         } else {
-            Mandate::Pending
+            PromotionPermit::Pending
         }
     }
 

@@ -4,7 +4,6 @@
 //! passes in; children talk to it through `ipc::message`.
 
 mod adaptive_state;
-mod attendance;
 mod clusters;
 mod config_files;
 mod event_loop;
@@ -13,6 +12,8 @@ mod failover;
 mod file_writer;
 mod lease;
 mod listen;
+mod liveness;
+mod liveness_check;
 mod log_collector;
 mod nodes;
 mod operator_commands;
@@ -23,7 +24,6 @@ mod promotion;
 mod reload;
 mod renumber;
 mod replies;
-mod roll_call;
 mod scram_salts;
 mod script;
 mod script_files;
@@ -45,4 +45,4 @@ pub use process_table::Role;
 pub(crate) use process_table::SLOW_CHECK;
 pub use script_files::check_script_files;
 pub use start::{DerivedFiles, Launch, check, files, start};
-pub use upgrade::{Program, READY_TIMEOUT as UPGRADE_PATIENCE};
+pub use upgrade::{Program, READY_TIMEOUT as UPGRADE_TIMEOUT};

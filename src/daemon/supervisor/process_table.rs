@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use super::attendance::Attendance;
+use super::liveness::Liveness;
 use super::spare_workers::workers_at_start;
 use admin::ipc::child_context::{ChildContext, ListenerPurpose};
 use admin::ipc::exit_code::{NO_RESTART, RESTART};
@@ -99,12 +99,12 @@ pub(super) struct Child {
     pub(super) since: Instant,
     /// Replies for which its socket had no room.
     pub(super) replies: VecDeque<FromSupervisor>,
-    pub(super) attendance: Attendance,
+    pub(super) liveness: Liveness,
 }
 
 impl Child {
     pub(super) fn new(pid: ProcessId, socket: Option<OwnedFd>, since: Instant) -> Child {
-        Child { pid, socket, since, replies: VecDeque::new(), attendance: Attendance::default() }
+        Child { pid, socket, since, replies: VecDeque::new(), liveness: Liveness::default() }
     }
 }
 

@@ -145,7 +145,7 @@ impl Supervisor {
             // The failover manager refuses all promotions, and names the reason.
             return Ok(());
         }
-        let Some(why) = find_sql_obstacle(&self.config).or((!may_use_sql).then_some(NOT_PERMITTED)) else {
+        let Some(why) = reason_against_sql(&self.config).or((!may_use_sql).then_some(NOT_PERMITTED)) else {
             return Ok(());
         };
         Err(Answer::Refused(format!(
@@ -168,7 +168,7 @@ impl Supervisor {
         } else if config.failover_by_sql {
             line("pgbalancer promotes a standby by SQL")
         } else {
-            let alternative = match find_sql_obstacle(config) {
+            let alternative = match reason_against_sql(config) {
                 Some(_) => "",
                 None => " An operator who has logged in can run \"bctl nodes promote ID\".",
             };
@@ -180,7 +180,7 @@ impl Supervisor {
 }
 
 /// Returns why the parameters allow no promotion by SQL at an operator's command.
-fn find_sql_obstacle(config: &Config) -> Option<&'static str> {
+fn reason_against_sql(config: &Config) -> Option<&'static str> {
     let has_members = config.has_member_store() || (config.use_watchdog && config.hostname.ids().count() > 1);
     if has_members && !config.needs_write_lease() {
         Some("the other watchdog members have no write leases, and could still write to the old primary")

@@ -6,8 +6,8 @@ use super::event_loop::Supervisor;
 use auth::pool_passwd;
 use base::sys::{shell, title};
 use cluster::failover::{ScriptId, ServerLogin, ServerTask};
+use cluster::promotion::Policy;
 use cluster::server_control::{RestartGrace, ServerControl};
-use cluster::succession::Policy;
 
 impl Supervisor {
     pub(super) fn start_server_task(&mut self, id: ScriptId, task: &ServerTask) -> io::Result<()> {

@@ -45,7 +45,7 @@ use resumption::Resumptions;
 use routing::catalog::request::CatalogMessage;
 use routing::parser::ParserPool;
 use state::config::ProcessManagementMode;
-use state::shm::{LifeSign, UpgradeStage, WorkerRow};
+use state::shm::{Heartbeat, UpgradeStage, WorkerRow};
 
 // Numbers of the watched descriptors other than sockets.
 const SIGNALS: usize = 0;
@@ -164,7 +164,7 @@ impl Worker {
                 }
                 timeout = self.timeout();
                 if self.is_unused() {
-                    self.context.pulse.note(LifeSign::Resting);
+                    self.context.heartbeat_slot.note(Heartbeat::Resting);
                 }
             }
             let listens = if is_steady { Ok(()) } else { self.listen() };
@@ -175,12 +175,12 @@ impl Worker {
                 base::log!(Fatal, "worker could not wait for events: {}", e);
                 return FAILED;
             }
-            self.context.pulse.note(LifeSign::Awake);
+            self.context.heartbeat_slot.note(Heartbeat::Awake);
             // The state is refreshed before the events, so that new statements are routed by the current roles of
             // the nodes.
             is_steady = !self.refresh_state() && timeout.is_none() && !self.sessions.must_quiesce();
             while let Some(event) = self.net.next_event() {
-                self.context.pulse.note(LifeSign::Awake);
+                self.context.heartbeat_slot.note(Heartbeat::Awake);
                 is_steady &= matches!(event, Event::Received(..));
                 if let Some(code) = self.handle_safely(event) {
                     return code;

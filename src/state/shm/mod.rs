@@ -21,10 +21,10 @@ mod failures;
 mod fixed_str;
 mod former;
 mod gain;
+mod heartbeats;
 mod host_names;
 mod incidents;
 mod lease;
-mod life_signs;
 mod member_writes;
 mod memory_use;
 mod nodes;
@@ -72,9 +72,9 @@ pub use failures::{CountedFailure, FailureCounts};
 pub use fixed_str::FixedStr;
 pub use former::{Directory, FormerSegment, UpgradeRegion};
 pub use gain::{Cost, GainStats, GainTime, Purpose};
+pub use heartbeats::{Heartbeat, HeartbeatSlot, Heartbeats};
 pub use incidents::{IncidentNote, IncidentRow};
 pub use lease::{LeaseRegion, PromotionNeed, UpgradeStage, WriteLease};
-pub use life_signs::{LifeSign, LifeSigns, Pulse};
 pub use member_writes::MemberWrites;
 pub use memory_use::{MAX_PARSERS, MemoryRegion, MemoryUse, ParserReservation};
 pub use nodes::{Leadership, NodeRegion, RefusalRow};
@@ -95,7 +95,7 @@ pub use routing_stats::{RULES, RoutingStats};
 pub use rows::{
     Admission, CancelKey, EventKind, EventNote, EventRow, FailoverReason, HealthRow, MqttRow, NodeRow,
     NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring, SchemaCacheRow,
-    ServerChange, SessionRow, SessionStatus, Standing, WaitRow, WorkerRow, database_id,
+    ServerChange, SessionRow, SessionStatus, TimelineState, WaitRow, WorkerRow, database_id,
 };
 pub use scram_keys::ScramKeyCache;
 pub use segment::{Regions, Segment, Sizes};

@@ -27,7 +27,7 @@ pub enum Leadership {
 }
 
 row! {
-    /// Why no standby is promoted (`cluster::succession::Refusal`).
+    /// Why no standby is promoted (`cluster::promotion::Refusal`).
     pub struct RefusalRow {
         /// The obstacle and the estimated loss; empty unless a promotion is refused.
         pub reason: FixedStr<256>,

@@ -249,8 +249,8 @@ row! {
 }
 
 code! {
-    /// Relation of a server's data to that of the primary (`cluster::succession`).
-    pub enum Standing {
+    /// Relation of a server's data to that of the primary (`cluster::promotion`).
+    pub enum TimelineState {
         /// The server does not answer, or does not tell its timeline.
         Unknown = 0,
         /// The server is not in recovery, and may be the primary.
@@ -278,35 +278,41 @@ code! {
     }
 }
 
-impl Standing {
+impl TimelineState {
     /// True if the server can be neither the primary nor a standby as it is.
     pub fn needs_rebuild(self) -> bool {
         matches!(
             self,
-            Standing::Superseded | Standing::Diverged | Standing::Foreign | Standing::Held | Standing::Parted
+            TimelineState::Superseded
+                | TimelineState::Diverged
+                | TimelineState::Foreign
+                | TimelineState::Held
+                | TimelineState::Parted
         )
     }
 
     /// True if the server or the primary was restored, so that a rewind cannot repair the server.
     pub fn is_from_restore(self) -> bool {
-        matches!(self, Standing::RolledBack | Standing::Parted)
+        matches!(self, TimelineState::RolledBack | TimelineState::Parted)
     }
 
     /// Returns a description, worded to follow "node N".
     pub fn describe(self) -> &'static str {
         match self {
-            Standing::Unknown => "has an unknown timeline",
-            Standing::Primary => "may be the primary",
-            Standing::Unproven => "runs as a primary, but may have been replaced",
-            Standing::Standby => "is a standby on the timeline of the primary",
-            Standing::Ahead => "is on a later timeline than the last primary",
-            Standing::Superseded => "runs as a primary, but was replaced by a failover",
-            Standing::Diverged => "has WAL that contradicts that of the primary",
-            Standing::RolledBack => "has returned with older data, as from a snapshot or a backup",
-            Standing::Parted => "contradicts the primary, since one of them has returned with older data",
-            Standing::Foreign => "has the data of another cluster",
-            Standing::Held => "is held by rejoin, since a person may have restored or kept its data",
-            Standing::Duplicate => "has the same server as another node",
+            TimelineState::Unknown => "has an unknown timeline",
+            TimelineState::Primary => "may be the primary",
+            TimelineState::Unproven => "runs as a primary, but may have been replaced",
+            TimelineState::Standby => "is a standby on the timeline of the primary",
+            TimelineState::Ahead => "is on a later timeline than the last primary",
+            TimelineState::Superseded => "runs as a primary, but was replaced by a failover",
+            TimelineState::Diverged => "has WAL that contradicts that of the primary",
+            TimelineState::RolledBack => "has returned with older data, as from a snapshot or a backup",
+            TimelineState::Parted => {
+                "contradicts the primary, since one of them has returned with older data"
+            }
+            TimelineState::Foreign => "has the data of another cluster",
+            TimelineState::Held => "is held by rejoin, since a person may have restored or kept its data",
+            TimelineState::Duplicate => "has the same server as another node",
         }
     }
 }
@@ -386,7 +392,7 @@ row! {
         /// `default_transaction_isolation` of the server; empty if it is unknown.
         pub default_isolation: FixedStr<24>,
         /// Relation of its data to that of the primary.
-        pub standing: Standing,
+        pub timeline_state: TimelineState,
         /// The server has waited for its disk for seconds, without flushing any WAL.
         pub is_stalled: bool,
         /// The node is a primary, and its commits wait because too few synchronous standbys stream.

@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::error_groups::ErrorGroups;
 use super::former::{Directory, FormerSegment, WithFormer};
 use super::gain::GainStats;
+use super::heartbeats::Heartbeats;
 use super::host_names::HostNames;
 use super::incidents::OpenIncidents;
-use super::life_signs::LifeSigns;
 use super::peers::ChangeMarkers;
 use super::processes::ProcessRegion;
 use super::region::Allocator;
@@ -89,7 +89,7 @@ pub struct Regions {
     pub memory: MemoryRegion,
     pub pause: PauseRegion,
     pub lease: LeaseRegion,
-    pub life_signs: LifeSigns,
+    pub heartbeats: Heartbeats,
     pub recovery: RecoveryRegion,
     pub snapshot_turns: SnapshotTurns,
     pub failures: FailureCounts,
@@ -156,7 +156,7 @@ impl Regions {
             memory: MemoryRegion::declare(memory, memory_table),
             pause: PauseRegion::declare(memory, generation),
             lease: LeaseRegion::declare(memory, generation),
-            life_signs: LifeSigns::declare(memory),
+            heartbeats: Heartbeats::declare(memory),
             recovery: RecoveryRegion::declare(memory, generation),
             snapshot_turns: SnapshotTurns::declare(memory, generation),
             failures: FailureCounts::declare(memory),

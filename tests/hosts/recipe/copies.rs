@@ -153,7 +153,7 @@ impl Day {
         let flushed: u64 =
             self.on_node(self.primary, "SELECT pg_current_wal_flush_lsn() - '0/0'").parse().unwrap();
         wait::until_true("the record of that position", || {
-            let record = cluster::succession::Record::load(&self.recipe.path("pgbalancer_primary.json"));
+            let record = cluster::promotion::Record::load(&self.recipe.path("pgbalancer_primary.json"));
             let record: serde_json::Value = serde_json::from_slice(&record.unwrap().to_bytes()).unwrap();
             record["primary"]["samples"].as_array().unwrap().iter().any(|it| it[0].as_u64() >= Some(flushed))
         });

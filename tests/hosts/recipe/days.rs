@@ -308,7 +308,7 @@ fn clones_keep_their_data_and_do_not_stream() {
 }
 
 #[test]
-fn consent_to_a_rewind_is_used_once() {
+fn rewind_permit_is_used_once() {
     roll_back_after_rewind(&mut Recipe::follow(2, ""));
 }
 

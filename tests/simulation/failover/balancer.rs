@@ -6,8 +6,8 @@ use std::time::Duration;
 use base::types::NodeId;
 use cluster::failover::{Action, Input, Manager, Node, Request, Rules};
 use cluster::probe::{self, CheckedNode, Reply, Tracker, Unreachable};
+use cluster::promotion::{Policy, Record, Refusal};
 use cluster::status_file;
-use cluster::succession::{Policy, Record, Refusal};
 use state::config::LogStandbyDelay;
 use state::shm::{Cause, Leadership, NodeStatus, Probe, QueryHold, StartPermit};
 
@@ -108,7 +108,7 @@ impl World {
                 Action::SetRefusal(refusal) => {
                     balancer.refusal.clone_from(&refusal);
                     if let Some(refusal) = refusal {
-                        let kind: String = format!("{:?}", refusal.obstacle)
+                        let kind: String = format!("{:?}", refusal.reason)
                             .chars()
                             .take_while(char::is_ascii_alphabetic)
                             .collect();

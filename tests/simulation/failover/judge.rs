@@ -3,7 +3,7 @@
 use auth::pgclient::conninfo::Fence;
 use base::types::NodeId;
 use cluster::probe::CheckedNode;
-use cluster::succession::{Change, Obstacle};
+use cluster::promotion::{Change, RefusalReason};
 use state::shm::Probe;
 
 use super::super::schedule::{Micros, SECOND};
@@ -198,14 +198,14 @@ impl World {
     }
 
     /// Judges a server that a rewind would repair. Only an operator or a lost record may withhold the consent.
-    pub(super) fn judge_consent(&mut self, id: NodeId, has_consent: bool) {
+    pub(super) fn judge_rewind_permit(&mut self, id: NodeId, has_permit: bool) {
         let is_detached = self.balancer.as_ref().is_some_and(|it| it.manager.nodes()[id].is_detached);
-        if has_consent && is_detached {
+        if has_permit && is_detached {
             self.fail(format!("node {id} is rebuilt while it is detached"));
         }
         let server = &self.cluster.servers[id];
         let was_primary = self.judge.primaries.contains(&(id, server.timeline()));
-        if !has_consent && was_primary && !self.judge.detached.contains(&id) && !self.was_record_replaced() {
+        if !has_permit && was_primary && !self.judge.detached.contains(&id) && !self.was_record_replaced() {
             self.fail(format!("node {id} was replaced by a failover, but needs an operator"));
         }
     }
@@ -257,8 +257,10 @@ impl World {
             // The standbys of a replaced primary must stay stopped.
             let is_former = |id: NodeId| self.is_replaced(id) || cluster.servers[id].is_former_primary();
             let is_stranded = |server: &Server| server.source.is_none_or(is_former);
-            let cannot_commit =
-                balancer.refusal.as_ref().is_some_and(|it| matches!(it.obstacle, Obstacle::CannotCommit(_)));
+            let cannot_commit = balancer
+                .refusal
+                .as_ref()
+                .is_some_and(|it| matches!(it.reason, RefusalReason::CannotCommit(_)));
             return match others.find(|(_, it)| it.is_standby && it.fence.is_some() && !is_stranded(it)) {
                 _ if balancer.refusal.is_none() => Err("there is no primary and no refusal".to_owned()),
                 _ if cluster.scenario.is_plain && !cannot_commit => {

@@ -19,7 +19,7 @@ use std::time::Instant;
 
 use base::types::NodeId;
 use cluster::failover::Request;
-use cluster::succession::Change;
+use cluster::promotion::Change;
 use state::config::{Backend, Config};
 use state::shm::Cause;
 

@@ -2,13 +2,13 @@
 //! pgbalancer.
 
 use cluster::probe::{SettingOrigin, StartupWait, Unreachable};
-use cluster::succession::QuorumChange;
+use cluster::promotion::QuorumChange;
 use std::collections::BTreeMap;
 
 use auth::pgclient::conninfo::{Fence, Source};
 use base::types::NodeId;
 use cluster::probe::{Answer, Replica, Reply, Upstream};
-use cluster::succession::{Branch, Change, Fork};
+use cluster::promotion::{Branch, Change, Fork};
 use state::position::Lsn;
 
 use super::super::rng::Rng;

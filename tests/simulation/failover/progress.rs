@@ -2,7 +2,7 @@
 //! under "When an operator must decide".
 
 use base::types::NodeId;
-use cluster::succession::Obstacle;
+use cluster::promotion::RefusalReason;
 
 use super::super::schedule::{Micros, SECOND};
 use super::postgres::Server;
@@ -13,8 +13,8 @@ const PROGRESS_LIMIT: Micros = 60 * SECOND;
 impl World {
     /// Returns the kind of the final state, or why it is a stall.
     pub(super) fn judge_progress(&self) -> Result<&'static str, String> {
-        let (cluster, obstacle) =
-            (&self.cluster, self.balancer.as_ref().and_then(|it| it.refusal.as_ref()).map(|it| &it.obstacle));
+        let (cluster, reason) =
+            (&self.cluster, self.balancer.as_ref().and_then(|it| it.refusal.as_ref()).map(|it| &it.reason));
         let all = || 0..cluster.servers.len();
         if let Some(primary) = self.announced_primary() {
             // `judge_end` has found that each server follows that can.
@@ -47,28 +47,33 @@ impl World {
             && !is_primary_lost
             && !self.was_record_replaced()
             && cluster.servers.iter().all(|it| it.timeline() <= timeline);
-        match obstacle {
-            Some(Obstacle::Unproven(_)) if must_trust_record => {
+        match reason {
+            Some(RefusalReason::Unproven(_)) if must_trust_record => {
                 Err("the only instance distrusts its record".to_owned())
             }
-            Some(Obstacle::CannotCommit(node)) if is_primary_lost && self.lacks_standbys(*node) => {
+            Some(RefusalReason::CannotCommit(node)) if is_primary_lost && self.lacks_standbys(*node) => {
                 Ok("end: an operator decides, since too few standbys are left")
             }
-            Some(Obstacle::NoQuorum { nodes, .. })
+            Some(RefusalReason::NoQuorum { nodes, .. })
                 if is_primary_lost && nodes.iter().any(is_lost_as_standby) =>
             {
                 Ok("end: an operator decides, since a lost server may have a commit")
             }
             Some(
-                Obstacle::LossLimit | Obstacle::BehindQuorum | Obstacle::Unwatched | Obstacle::NeverObserved,
+                RefusalReason::LossLimit
+                | RefusalReason::BehindQuorum
+                | RefusalReason::Unwatched
+                | RefusalReason::NeverObserved,
             ) if is_primary_lost => Ok("end: an operator decides, since the loss is too large or unknown"),
-            Some(Obstacle::NoCandidate) if is_primary_lost => {
+            Some(RefusalReason::NoCandidate) if is_primary_lost => {
                 Ok("end: an operator decides, since no standby may be promoted")
             }
-            Some(Obstacle::Unproven(_) | Obstacle::LaterTimeline(_) | Obstacle::Unwatched) if is_any_lost => {
+            Some(RefusalReason::Unproven(_) | RefusalReason::LaterTimeline(_) | RefusalReason::Unwatched)
+                if is_any_lost =>
+            {
                 Ok("end: an operator decides, since a lost server may have been the primary")
             }
-            Some(Obstacle::Forked(_)) if may_have_forked => {
+            Some(RefusalReason::Forked(_)) if may_have_forked => {
                 Ok("end: an operator decides between two histories")
             }
             other => Err(format!("the writes stall: {other:?}")),

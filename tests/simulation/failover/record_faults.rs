@@ -1,6 +1,6 @@
 //! Loses the record of the primary, or brings an old one back, while pgbalancer is stopped.
 
-use cluster::succession::Record;
+use cluster::promotion::Record;
 
 use super::super::schedule::SECOND;
 use super::World;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use auth::pgclient::conninfo::Fence;
 use base::types::NodeId;
-use cli::rejoin::consent::{self, Doubt};
-use cli::rejoin::plan::{
-    Comparison, Finding, Gate, Method, Node, Relation, Report, Role, Verdict, choose_method,
+use cli::rejoin::decision::{
+    Comparison, Finding, Method, Node, Relation, Report, Role, StartGate, Verdict, choose_method,
 };
+use cli::rejoin::rewind_permit::{self, HoldReason};
 use serde_json::json;
 use state::shm::{PgRole, QueryHold};
 
@@ -20,8 +20,8 @@ const POLL_INTERVAL: Micros = 500 * MILLISECOND;
 
 /// A run of the command.
 pub(super) struct Rejoin {
-    gate: Gate,
-    next_look: Micros,
+    gate: StartGate,
+    next_probe: Micros,
     /// The source of the rewind or copy that ends at the next look.
     source: Option<NodeId>,
 }
@@ -43,15 +43,15 @@ impl World {
                 continue;
             }
             let (role, server) = (self.role(id), &self.cluster.servers[id]);
-            let gate = Gate::new(role, server.timeline(), server.fence == Some(Fence::Writes));
-            let mut run = self.rejoins.remove(&id).unwrap_or(Rejoin { gate, next_look: now, source: None });
-            if now < run.next_look || self.cluster.has_fault(FaultKind::Hang, id) {
+            let gate = StartGate::new(role, server.timeline(), server.fence == Some(Fence::Writes));
+            let mut run = self.rejoins.remove(&id).unwrap_or(Rejoin { gate, next_probe: now, source: None });
+            if now < run.next_probe || self.cluster.has_fault(FaultKind::Hang, id) {
                 self.rejoins.insert(id, run);
             } else if let Some(source) = run.source {
                 self.finish_rebuild(id, source);
             } else {
-                run.next_look = now + POLL_INTERVAL;
-                self.look(id, &mut run);
+                run.next_probe = now + POLL_INTERVAL;
+                self.probe(id, &mut run);
                 self.rejoins.insert(id, run);
             }
         }
@@ -93,10 +93,10 @@ impl World {
                 "id": id, "replication_host": "", "replication_port": 0, "application_name": "",
                 "timeline": Some(probe.timeline).filter(|it| *it > 0),
                 "pg_role": match probe.pg_role { PgRole::Standby => "standby", PgRole::Primary => "primary", _ => "" },
-                "diverged": probe.diverged, "needs_rebuild": probe.standing.needs_rebuild(),
+                "diverged": probe.diverged, "needs_rebuild": probe.timeline_state.needs_rebuild(),
                 "rewind_timeline": Some(probe.rewind_timeline).filter(|it| *it > 0), "rewind_as_primary": probe.rewind_as_primary,
                 "recorded_timeline": probe.recorded_timeline,
-                "parted_by_restore": probe.standing.is_from_restore(),
+                "parted_by_restore": probe.timeline_state.is_from_restore(),
                 "state": if balancer.manager.nodes()[id].is_detached { "detached" } else { "" },
             })
         };
@@ -112,7 +112,7 @@ impl World {
         self.cluster.is_running(other) && self.cluster.connects(id, other)
     }
 
-    fn look(&mut self, id: NodeId, run: &mut Rejoin) {
+    fn probe(&mut self, id: NodeId, run: &mut Rejoin) {
         let (role, timeline) = (self.role(id), self.cluster.servers[id].timeline());
         let finding = match self.report(id) {
             Some(report) => match run.gate.find_source(&report, report.nodes.get(id)).map(|node| node.id) {
@@ -125,9 +125,9 @@ impl World {
                 Ok(_) => Finding::Unusable(String::new()),
                 Err(_)
                     if run.gate.has_seen_later_timeline()
-                        && consent::check_waiting(report.nodes.get(id), role, timeline).is_err() =>
+                        && rewind_permit::check_waiting(report.nodes.get(id), role, timeline).is_err() =>
                 {
-                    self.judge_consent(id, false);
+                    self.judge_rewind_permit(id, false);
                     return self.cluster.servers[id].hold();
                 }
                 Err(finding) => finding,
@@ -157,8 +157,8 @@ impl World {
             }
             Verdict::Start => self.cluster.servers[id].start = Start::Allowed,
             Verdict::Wait => {}
-            Verdict::Answer if self.cluster.servers[id].start == Start::Answering => {}
-            Verdict::Answer => {
+            Verdict::RunAsStandby if self.cluster.servers[id].start == Start::Answering => {}
+            Verdict::RunAsStandby => {
                 self.count("a former primary answers as a standby");
                 self.cluster.servers[id].start_as_former_primary();
             }
@@ -179,12 +179,14 @@ impl World {
         };
         let mut method = choose_method(&comparison, role == Role::Incomplete);
         if let Ok(Some(chosen)) = method {
-            let consent = consent::check(Some(node), &comparison, own.timeline(), chosen);
-            if consent == Err(Doubt::Unrecorded) && node.recorded_timeline != Some(other.timeline()) {
+            let rewind_permit = rewind_permit::check(Some(node), &comparison, own.timeline(), chosen);
+            if rewind_permit == Err(HoldReason::Unrecorded)
+                && node.recorded_timeline != Some(other.timeline())
+            {
                 return;
             }
-            self.judge_consent(id, consent.is_ok());
-            if consent.is_err() {
+            self.judge_rewind_permit(id, rewind_permit.is_ok());
+            if rewind_permit.is_err() {
                 method = Err("no consent");
             }
         }
@@ -197,7 +199,7 @@ impl World {
                     "a server is rewound"
                 });
                 self.cluster.servers[id].begin_rebuild();
-                (run.source, run.next_look) =
+                (run.source, run.next_probe) =
                     (Some(source), self.schedule.now + self.dice.between(100, 3000) * MILLISECOND);
                 if self.dice.chance(self.cluster.scenario.ambush_chance * 2) {
                     self.plan_ambush(source);

@@ -4,8 +4,8 @@
 
 use base::types::NodeId;
 use cluster::failover::Request;
-use cluster::succession::Obstacle;
-use state::shm::Standing;
+use cluster::promotion::RefusalReason;
+use state::shm::TimelineState;
 
 use super::super::schedule::{MILLISECOND, Micros, SECOND};
 use super::postgres::{Receiver, Start};
@@ -89,13 +89,15 @@ impl World {
         let balancer = self.balancer.as_ref().expect("a pgbalancer that has restarted");
         let is_sound = |id: NodeId| {
             let (_, probe) = balancer.probes[id];
-            probe.standing == Standing::Standby && !probe.diverged && self.cluster.servers[id].fence.is_some()
+            probe.timeline_state == TimelineState::Standby
+                && !probe.diverged
+                && self.cluster.servers[id].fence.is_some()
         };
         if !(0..self.backends.len()).all(|id| id == restored || is_sound(id)) {
             return self
                 .fail("a standby of the restored primary serves no reads, or may get its WAL".to_owned());
         }
-        let refusal = balancer.refusal.as_ref().filter(|it| it.obstacle == Obstacle::RolledBack(restored));
+        let refusal = balancer.refusal.as_ref().filter(|it| it.reason == RefusalReason::RolledBack(restored));
         let Some(node) = refusal.and_then(|it| it.candidate) else {
             return self.fail("no refusal names the older data".to_owned());
         };

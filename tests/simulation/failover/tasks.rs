@@ -3,7 +3,7 @@
 //! A procedure blocks, so the world advances inside its calls, and a killed one is unwound. A task that starts meanwhile
 //! runs inside such a call, as if the process of the first one got no CPU.
 
-use cluster::succession::QuorumChange;
+use cluster::promotion::QuorumChange;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
@@ -11,8 +11,8 @@ use std::time::Duration;
 use base::types::NodeId;
 use cluster::failover::{Input, ScriptEnd, ScriptId, ServerTask};
 use cluster::probe::{CheckedNode, Reply};
+use cluster::promotion::{Change, Policy, Record};
 use cluster::server_control::{ChangeError, Reconciliation, Servers, reconcile, replace_primary};
-use cluster::succession::{Change, Policy, Record};
 
 use super::super::schedule::{MILLISECOND, Micros, SECOND};
 use super::World;
@@ -78,10 +78,10 @@ impl World {
                     .map_or_else(ScriptEnd::Refused, ScriptEnd::Chose);
             }
             ServerTask::Follow { nodes, primary } => {
-                Reconciliation { nodes, primary: *primary, kept: &[], strays: &[], is_new_primary: true }
+                Reconciliation { nodes, primary: *primary, kept: &[], misdirected: &[], is_new_primary: true }
             }
-            ServerTask::Repair { nodes, primary, kept, strays } => {
-                Reconciliation { nodes, primary: *primary, kept, strays, is_new_primary: false }
+            ServerTask::Repair { nodes, primary, kept, misdirected } => {
+                Reconciliation { nodes, primary: *primary, kept, misdirected, is_new_primary: false }
             }
             ServerTask::SetQuorum(change) => return self.set_quorum(change),
             other => panic!("unexpected task: {other}"),

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::probe::Report;
-use crate::succession::{Change, Obstacle, Refusal};
+use crate::promotion::{Change, Refusal, RefusalReason};
 
 const REPLACE: &str = "task Replace None false";
 
@@ -119,9 +119,9 @@ fn promotion_ends_when_another_node_is_the_primary() {
 }
 
 #[test]
-fn passing_obstacle_is_a_refusal_only_if_it_stays() {
+fn passing_problem_is_a_refusal_only_if_it_stays() {
     let mut rig = Rig::new(by_sql());
-    let refusal = Refusal { obstacle: Obstacle::PrimaryReachable(2), candidate: Some(2), loss: None };
+    let refusal = Refusal { reason: RefusalReason::PrimaryReachable(2), candidate: Some(2), loss: None };
     rig.fail(0);
     for is_published in [false, true] {
         rig.pass(seconds(1));
@@ -134,7 +134,7 @@ fn passing_obstacle_is_a_refusal_only_if_it_stays() {
 #[test]
 fn refusal_is_published_once_and_can_be_overruled() {
     let mut rig = Rig::new(by_sql());
-    let refusal = Refusal { obstacle: Obstacle::LossLimit, candidate: Some(2), loss: None };
+    let refusal = Refusal { reason: RefusalReason::LossLimit, candidate: Some(2), loss: None };
     rig.fail(0);
     for is_new in [true, false] {
         rig.pass(seconds(1));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::roster::{Claim, Contact, Decision, Entry, Roster, Update};
 use super::{EXPIRY_TIME, Grant, LEASE_TIME, LeaseVote, Observation, Primary, ReceivedVote};
-use crate::succession::SharedRecord;
+use crate::promotion::SharedRecord;
 use base::types::NodeId;
 use state::shm::{PromotionNeed, WriteLease};
 

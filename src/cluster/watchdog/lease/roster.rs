@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Observation, Primary};
-use crate::succession::SharedRecord;
+use crate::promotion::SharedRecord;
 use state::shm::{AddressHashes, MAX_MEMBERS, Renumbering};
 
 /// Members, leader and primary.

@@ -47,7 +47,7 @@ fn test(login: &Login, cluster: &Cluster, follower: &SurveyedServer, source: &Su
         Link::Unknown("a test from host to host needs a superuser in recovery_user".to_owned())
     };
     let Link::Unknown(_) = tried else { return tried };
-    let refusal = find_tls_obstacle(source, &options)
+    let refusal = find_tls_problem(source, &options)
         .or_else(|| find_missing_rule(login, cluster, follower, source, &options));
     refusal.map_or(tried, Link::Fails)
 }
@@ -59,7 +59,7 @@ fn next_options(follower: &SurveyedServer, source: &SurveyedServer) -> Option<Op
     options_towards(old, &source.backend)
 }
 
-fn find_tls_obstacle(source: &SurveyedServer, options: &Options) -> Option<String> {
+fn find_tls_problem(source: &SurveyedServer, options: &Options) -> Option<String> {
     let host = options.get("host").filter(|host| !host.starts_with('/'))?;
     match options.get("sslmode")?.as_str() {
         "require" | "verify-ca" | "verify-full" if !source.is_on("ssl") => {

@@ -27,10 +27,10 @@ use crate::supervisor::Launch;
 use base::sys::clock;
 use base::types::NodeId;
 use cluster::probe::{CheckedNode, Tracker};
+use cluster::promotion::Record;
 use cluster::server_control::link_check::Link;
-use cluster::succession::Record;
 use state::config::{ClusteringMode, Config};
-use state::shm::Standing;
+use state::shm::TimelineState;
 use survey::{Login, SurveyedServer};
 
 /// What happens if one server fails now.
@@ -128,7 +128,10 @@ pub(super) fn run(launch: &Launch, config: &Config, instance: &Instance) -> Vec<
     let mut tracker = Tracker::with_record(instance.record.clone());
     let findings = tracker.round(&nodes, None, &replication::rules(config), clock::unix_seconds());
     let is_standby = |server: &&SurveyedServer| {
-        findings.probes.iter().any(|(id, probe)| *id == server.id() && probe.standing == Standing::Standby)
+        findings
+            .probes
+            .iter()
+            .any(|(id, probe)| *id == server.id() && probe.timeline_state == TimelineState::Standby)
     };
     let primary = servers.iter().find(|server| Some(server.id()) == findings.new_primary.flatten());
     let cluster = primary.map(|primary| {

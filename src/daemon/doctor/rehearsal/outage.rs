@@ -4,8 +4,8 @@ use super::survey::SurveyedServer;
 use super::{Cluster, Forecast};
 use crate::doctor::Problem;
 use cluster::probe::{CheckedNode, Reply, node_with_address};
+use cluster::promotion::{Election, Policy, Refusal, RefusalReason, Successor};
 use cluster::server_control::link_check::Link;
-use cluster::succession::{Election, Obstacle, Policy, Refusal, Successor};
 
 /// Parameters that a failover changes with ALTER SYSTEM.
 const CHANGED_PARAMETERS: [&str; 3] =
@@ -80,10 +80,11 @@ impl Cluster<'_> {
             _ if !self.primary.backend.allow_to_failover => {
                 ("backend_flag has DISALLOW_TO_FAILOVER".to_owned(), "remove that flag")
             }
-            _ if !self.config.use_watchdog && self.primary.setup.instances > Some(1) => {
-                (Obstacle::OtherInstance.to_string(), "let the instances elect a leader: see doc/watchdog.md")
-            }
-            Err(Refusal { obstacle: Obstacle::CannotCommit(node), .. }) => (
+            _ if !self.config.use_watchdog && self.primary.setup.instances > Some(1) => (
+                RefusalReason::OtherInstance.to_string(),
+                "let the instances elect a leader: see doc/watchdog.md",
+            ),
+            Err(Refusal { reason: RefusalReason::CannotCommit(node), .. }) => (
                 format!("node {node} would have too few synchronous standbys to commit"),
                 "add a standby, or be ready to decide by hand: see doc/failover.md",
             ),

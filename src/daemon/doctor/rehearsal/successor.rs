@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use super::survey::SurveyedServer;
 use super::{Cluster, Forecast};
 use auth::pgclient::conninfo::{self, Source};
+use cluster::promotion::Quorum;
 use cluster::server_control::choose_name;
 use cluster::slots::default_name;
-use cluster::succession::Quorum;
 
 impl Cluster<'_> {
     pub(super) fn check_successor(&self, successor: &SurveyedServer, forecast: &mut Forecast) {

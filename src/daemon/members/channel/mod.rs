@@ -32,7 +32,7 @@ use admin::ipc::service_command::ChannelCommand;
 use admin::operator::Versions;
 use base::sys::process;
 use base::tls::SharedKey;
-use cluster::watchdog::member_writes::{Obstacle, WriteExchange};
+use cluster::watchdog::member_writes::{StrictReason, WriteExchange};
 pub use link::{Call, receive};
 use peers::Peer;
 pub use peers::Status;
@@ -65,7 +65,7 @@ struct Channel {
     usage: RefCell<Option<BTreeMap<UsageKey, u32>>>,
     writes: RefCell<WriteExchange>,
     /// Why reads are strict, as last logged.
-    obstacle: RefCell<Option<Obstacle>>,
+    strict_reason: RefCell<Option<StrictReason>>,
     /// Tells the tasks of the members that a read may wait.
     new_reads: Notify,
     settings: RefCell<Versions>,
@@ -152,7 +152,7 @@ impl Channel {
             busy_until: Cell::default(),
             usage: RefCell::default(),
             writes: RefCell::default(),
-            obstacle: RefCell::new(Some(Obstacle::Configuration)),
+            strict_reason: RefCell::new(Some(StrictReason::Configuration)),
             new_reads: Notify::new(),
             settings: RefCell::default(),
             numbering: RefCell::new(Numbering::of(&context)),

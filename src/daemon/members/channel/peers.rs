@@ -209,7 +209,7 @@ impl Channel {
 
     async fn follow(self: Rc<Self>, member: Instance) {
         loop {
-            let Err(error) = self.ask_repeatedly(&member).await;
+            let Err(error) = self.poll_member(&member).await;
             self.writes.borrow_mut().on_failure(member.name.as_str());
             self.release_reads();
             if let Some(peer) = self.peers.borrow_mut().get_mut(member.name.as_str())
@@ -229,18 +229,18 @@ impl Channel {
         }
     }
 
-    async fn ask_repeatedly(&self, member: &Instance) -> io::Result<Infallible> {
+    async fn poll_member(&self, member: &Instance) -> io::Result<Infallible> {
         let mut link = Link::connect(&self.key(), member).await?;
         self.segment.peers.apply_unknown_changes();
         let calls = if self.segment.cache.results().is_some() { CACHE_CALLS } else { 1 };
         let name = member.name.as_str();
         loop {
             let asked_at = clock::monotonic_micros();
-            self.ask_for_changes(name, &mut link).await?;
+            self.request_changes(name, &mut link).await?;
             self.on_status(member, link.call(&Call::Status).await?, asked_at);
             for _ in 1..calls {
                 self.serve_reads(name, &mut link, INTERVAL / calls).await?;
-                self.ask_for_changes(name, &mut link).await?;
+                self.request_changes(name, &mut link).await?;
             }
             self.serve_reads(name, &mut link, INTERVAL / calls).await?;
         }

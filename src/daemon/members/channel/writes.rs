@@ -8,18 +8,18 @@ use tokio::time::{Instant, timeout_at};
 use super::Channel;
 use super::link::{Call, Link};
 use base::sys::{clock, process, signals};
-use cluster::watchdog::member_writes::{Obstacle, Question};
+use cluster::watchdog::member_writes::{ChangesRequest, StrictReason};
 
 impl Channel {
-    fn next_question(&self) -> Question {
+    fn next_request(&self) -> ChangesRequest {
         let number = self.segment.commit_log.next_commit_number();
-        Question { number, asked_at: clock::monotonic_micros() }
+        ChangesRequest { number, asked_at: clock::monotonic_micros() }
     }
 
-    pub(super) async fn ask_for_changes(&self, name: &str, link: &mut Link) -> io::Result<()> {
-        let question = self.next_question();
+    pub(super) async fn request_changes(&self, name: &str, link: &mut Link) -> io::Result<()> {
+        let request = self.next_request();
         let changes = link.call(&Call::Changes).await?;
-        self.writes.borrow_mut().on_answer(&self.segment, name, question, &changes);
+        self.writes.borrow_mut().on_answer(&self.segment, name, request, &changes);
         self.release_reads();
         Ok(())
     }
@@ -29,7 +29,7 @@ impl Channel {
         let end = Instant::now() + time;
         while Instant::now() < end {
             if self.writes.borrow().is_awaited(&self.segment, name) {
-                self.ask_for_changes(name, link).await?;
+                self.request_changes(name, link).await?;
             } else {
                 _ = timeout_at(end, self.new_reads.notified()).await;
             }
@@ -39,17 +39,17 @@ impl Channel {
 
     /// Wakes the workers whose reads are answered, or must not wait any longer.
     pub(super) fn release_reads(&self) {
-        let now = self.next_question();
-        let obstacle = self.writes.borrow_mut().publish(&self.segment, now).err();
+        let now = self.next_request();
+        let strict_reason = self.writes.borrow_mut().publish(&self.segment, now).err();
         for worker in self.segment.member_writes.end_waits(now.asked_at) {
             // A worker that has exited needs no signal.
             _ = process::send_signal(self.segment.workers.get(worker).pid, signals::WAKE);
         }
-        if self.obstacle.replace(obstacle.clone()) != obstacle {
-            match obstacle {
+        if self.strict_reason.replace(strict_reason.clone()) != strict_reason {
+            match strict_reason {
                 None => base::log!(Log, "reads follow the writes of all members"),
-                Some(Obstacle::Configuration) => {}
-                Some(obstacle) => base::log!(Log, "reads are strict, because {obstacle}"),
+                Some(StrictReason::Configuration) => {}
+                Some(strict_reason) => base::log!(Log, "reads are strict, because {strict_reason}"),
             }
         }
     }

@@ -9,7 +9,7 @@ use admin::ipc::message::{Request, wake_supervisor};
 use base::sys::clock;
 use base::types::NodeId;
 use cluster::failover::{NodeStates, is_detached_by_operator};
-use cluster::succession::Policy;
+use cluster::promotion::Policy;
 use cluster::watchdog::QuorumRules;
 use cluster::watchdog::lease::{Grant, LeaseVote, Observation, Primary, ReceivedVote, Voter};
 use state::shm::{Membership, NodeStatus, PgRole, PgStatus, QueryHold, Segment, UpgradeStage, WriteLease};

@@ -190,7 +190,7 @@ impl Predecessor {
 impl Supervisor {
     /// Starts the program that is to take over (SIGUSR2).
     pub(super) fn upgrade(&mut self) {
-        if let Some(reason) = self.upgrade_obstacle() {
+        if let Some(reason) = self.reason_against_upgrade() {
             base::log!(Warning, "could not upgrade: {reason}");
             return self.rewrite_pid_file();
         }
@@ -210,7 +210,7 @@ impl Supervisor {
         self.publish_other_programs();
     }
 
-    fn upgrade_obstacle(&self) -> Option<&'static str> {
+    fn reason_against_upgrade(&self) -> Option<&'static str> {
         if process::own_id() == 1 {
             return Some("this is process 1 of a container, which ends with it: start a new container");
         }

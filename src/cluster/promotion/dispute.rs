@@ -20,7 +20,7 @@ use std::fmt::{self, Display, Formatter};
 use serde::{Deserialize, Serialize};
 
 use super::quorum::Quorum;
-use super::{Case, Record, differ};
+use super::{Assessor, Record, differ};
 use crate::probe::{Answer, CheckedNode};
 use auth::pgclient::conninfo::Fence;
 use base::types::NodeId;
@@ -70,7 +70,7 @@ impl Record {
     }
 }
 
-impl Case<'_> {
+impl Assessor<'_> {
     /// True if a failover that the record lacks may have given this timeline to the node.
     pub(super) fn is_unwatched(&self, node: &CheckedNode, timeline: u32) -> bool {
         let Some(primary) = self.primary.filter(|it| timeline > it.branch.timeline) else { return false };
@@ -158,7 +158,7 @@ pub(super) fn is_unfinished(node: &CheckedNode) -> bool {
 
 /// Two nodes of which each may have commits that the other one lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sides {
+pub struct ForkSides {
     compared: [Side; 2],
     /// Further nodes that run as primaries.
     other_primaries: Vec<NodeId>,
@@ -171,9 +171,9 @@ struct Side {
     own_wal: Option<u64>,
 }
 
-impl Sides {
+impl ForkSides {
     /// Compares the answers of two nodes.
-    pub fn of(one: &CheckedNode, other: &CheckedNode) -> Sides {
+    pub fn of(one: &CheckedNode, other: &CheckedNode) -> ForkSides {
         let branches = [one, other].map(|node| node.answer().and_then(Answer::branch));
         let fork = match &branches {
             // Two promotions at the same position have equal histories.
@@ -190,7 +190,7 @@ impl Sides {
                 .map(|(end, fork)| end.saturating_sub(fork)),
         });
         sides.sort_by_key(|side| side.node);
-        Sides { compared: sides, other_primaries: Vec::new() }
+        ForkSides { compared: sides, other_primaries: Vec::new() }
     }
 
     /// Names a running primary, unless it is one of the two. An operator must not rebuild it unseen.
@@ -201,7 +201,7 @@ impl Sides {
     }
 }
 
-impl Display for Sides {
+impl Display for ForkSides {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let [one, other] = self.compared.map(|Side { node, own_wal }| match own_wal {
             Some(bytes) => format!("{bytes} bytes of WAL exist only on node {node}"),

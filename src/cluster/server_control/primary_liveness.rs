@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::replace::Failover;
 use crate::probe::{Answer, CheckedNode, Reply, StartupWait, follows, streams_from_standby};
-use crate::succession::{Change, Obstacle};
+use crate::promotion::{Change, RefusalReason};
 use base::types::NodeId;
 
 /// Time in which a receiver notices that its source has closed the connection.
@@ -52,7 +52,7 @@ type Messages = BTreeMap<NodeId, Option<String>>;
 
 impl Failover<'_> {
     /// Stops the WAL receivers, after a test that none of them reaches the primary.
-    pub(super) fn isolate_standbys(&mut self) -> Result<(), Obstacle> {
+    pub(super) fn isolate_standbys(&mut self) -> Result<(), RefusalReason> {
         let old = self.record.primary_node(&self.seen.nodes);
         // The host reports that no server runs, or the server answers and the election has not accepted it as
         // the primary. A timeout proves nothing, because the network may be the cause.
@@ -74,7 +74,7 @@ impl Failover<'_> {
             let before = self.messages();
             self.await_restart(Duration::ZERO)?;
             if self.record.primary_node(&self.seen.nodes).is_some_and(CheckedNode::claims_primary) {
-                return Err(Obstacle::PrimaryStarts);
+                return Err(RefusalReason::PrimaryStarts);
             }
             self.listen(&before)?;
         }
@@ -96,14 +96,14 @@ impl Failover<'_> {
     }
 
     /// Queries the standbys again, and fails if one has received a message or a connection.
-    fn listen(&mut self, before: &Messages) -> Result<(), Obstacle> {
+    fn listen(&mut self, before: &Messages) -> Result<(), RefusalReason> {
         self.poll();
         let heard = self.messages().into_iter().find(|(node, last)| before.get(node) != Some(last));
-        heard.map_or(Ok(()), |(node, _)| Err(Obstacle::PrimaryReachable(node)))
+        heard.map_or(Ok(()), |(node, _)| Err(RefusalReason::PrimaryReachable(node)))
     }
 
     /// Steps 1 and 2. Returns whether a receiver has given up.
-    fn ping(&mut self, before: &Messages) -> Result<bool, Obstacle> {
+    fn ping(&mut self, before: &Messages) -> Result<bool, RefusalReason> {
         self.listen(before)?;
         let mut pinged: Vec<NodeId> = self.messages().into_keys().collect();
         self.change_receivers(&mut pinged, Change::Ping);
@@ -116,7 +116,11 @@ impl Failover<'_> {
 
     /// Step 3, for stopped receivers. `has_evidence`: an earlier step already indicates that the primary is
     /// down.
-    fn test_connections(&mut self, mut before: Messages, mut has_evidence: bool) -> Result<(), Obstacle> {
+    fn test_connections(
+        &mut self,
+        mut before: Messages,
+        mut has_evidence: bool,
+    ) -> Result<(), RefusalReason> {
         let mut tested = self.seen.select(|node| node.answer().is_some_and(Answer::is_receiver_stopped));
         before.retain(|node, _| !tested.contains(node));
         tested.retain(|node| !self.stranded.contains(node));
@@ -159,17 +163,17 @@ impl Failover<'_> {
                 .for_each(|(_, it)| it.woken_at = self.seen.servers.now());
             // A standby with WAL to replay is not waited for: it may be delayed on purpose.
             let awaited = open.keys().find(|id| !self.answer(**id).is_some_and(Answer::has_backlog));
-            let obstacle = match (awaited, open.keys().next()) {
+            let reason = match (awaited, open.keys().next()) {
                 (Some(_), _) if asked_at < begun + START_TIME * factor => continue,
                 (None, Some(_)) if asked_at < begun + CONNECT_TIME => continue,
-                (Some(node), _) => Some(Obstacle::Untested(*node)),
-                (None, Some(node)) => Some(Obstacle::StillReplaying(*node)),
-                (None, None) => self.messages().into_keys().next().map(Obstacle::StillStreaming),
+                (Some(node), _) => Some(RefusalReason::Untested(*node)),
+                (None, Some(node)) => Some(RefusalReason::StillReplaying(*node)),
+                (None, None) => self.messages().into_keys().next().map(RefusalReason::StillStreaming),
             };
             // No standby has reached the primary. Untested standbys prevent the failover only if nothing
             // shows that the primary is down.
-            return match obstacle {
-                Some(obstacle) if !has_evidence => Err(obstacle),
+            return match reason {
+                Some(reason) if !has_evidence => Err(reason),
                 _ => Ok(()),
             };
         }

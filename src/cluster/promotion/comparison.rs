@@ -11,10 +11,10 @@
 //!
 //! This applies only where pgbalancer alone promotes.
 
-use super::{Assessment, Election, Loss, Obstacle, Refusal, Sides, Successor};
+use super::{Assessment, Election, ForkSides, Loss, Refusal, RefusalReason, Successor};
 use crate::probe::{Answer, CheckedNode};
 use base::types::NodeId;
-use state::shm::Standing;
+use state::shm::TimelineState;
 
 impl Election<'_> {
     /// Reviews a refusal that a later timeline has caused.
@@ -26,10 +26,10 @@ impl Election<'_> {
         refusal: Refusal,
         assessment: &Assessment,
     ) -> Result<Successor, Refusal> {
-        let is_about_timeline = match refusal.obstacle {
-            Obstacle::LaterTimeline(_) | Obstacle::Unproven(_) | Obstacle::Forked(_) => true,
-            Obstacle::NoCandidate => !assessment.maybe_used.is_empty(),
-            Obstacle::NeverObserved => {
+        let is_about_timeline = match refusal.reason {
+            RefusalReason::LaterTimeline(_) | RefusalReason::Unproven(_) | RefusalReason::Forked(_) => true,
+            RefusalReason::NoCandidate => !assessment.maybe_used.is_empty(),
+            RefusalReason::NeverObserved => {
                 return Err(self.refuse_unrecorded_fork(assessment).unwrap_or(refusal));
             }
             _ => false,
@@ -39,18 +39,21 @@ impl Election<'_> {
         }
         let later = self.nodes.iter().filter(|node| {
             node.timeline() > self.record.recorded_timeline()
-                && matches!(assessment.standing(node.id()), Standing::Ahead | Standing::Unproven)
+                && matches!(
+                    assessment.timeline_state(node.id()),
+                    TimelineState::Ahead | TimelineState::Unproven
+                )
         });
         let complete = later
             .clone()
             .find(|node| self.is_eligible(node, assessment) && self.find_other_side(node).is_none());
         if let Some(node) = complete {
             return match self.nodes.iter().find(|other| !self.is_settled(other)) {
-                Some(other) => Err(Obstacle::StillStreaming(other.id()).into()),
+                Some(other) => Err(RefusalReason::StillStreaming(other.id()).into()),
                 None => Ok(Successor::Elected { node: node.id(), loss: Loss::NONE }),
             };
         }
-        if matches!(refusal.obstacle, Obstacle::Forked(_)) {
+        if matches!(refusal.reason, RefusalReason::Forked(_)) {
             return Err(refusal);
         }
         let latest = later.max_by_key(|node| (node.timeline(), node.claims_primary(), !node.is_receiving()));
@@ -61,7 +64,7 @@ impl Election<'_> {
         };
         let Some(latest) = latest else { return Err(refusal) };
         let Some(other) = other_side(latest) else { return Err(refusal) };
-        Err(Obstacle::Forked(Sides::of(latest, other)).into())
+        Err(RefusalReason::Forked(ForkSides::of(latest, other)).into())
     }
 
     /// Names both sides of a fork if there is no record. The later timeline may be an accident, so it is not recommended.
@@ -77,7 +80,7 @@ impl Election<'_> {
                 other.timeline() < latest.timeline() && self.has_wal_of(latest, other) != Some(true)
             })
             .max_by_key(|other| (other.timeline(), other.claims_primary()))?;
-        Some(Obstacle::Forked(Sides::of(latest, other)).into())
+        Some(RefusalReason::Forked(ForkSides::of(latest, other)).into())
     }
 
     /// True if no instance has used the timeline of this standby, and `best` has WAL of the recorded primary beyond its fork.
@@ -88,8 +91,8 @@ impl Election<'_> {
         self.sees_all_servers(assessment)
             && !self.record.may_be_outdated()
             && assessment.disputing.is_empty()
-            && old.is_some_and(|old| assessment.standing(old.id()) == Standing::Standby)
-            && assessment.reach(standby).is_some_and(|fork| Some(fork) < assessment.reach(best))
+            && old.is_some_and(|old| assessment.timeline_state(old.id()) == TimelineState::Standby)
+            && assessment.shared_lsn(standby).is_some_and(|fork| Some(fork) < assessment.shared_lsn(best))
     }
 
     /// True if all nodes answer, and no later timeline comes from a server that is no node.
@@ -100,7 +103,7 @@ impl Election<'_> {
                 || self.nodes.iter().any(|source| answer.is_pointed_at(&source.backend))
         };
         let is_seen = |node: &CheckedNode| {
-            !matches!(assessment.standing(node.id()), Standing::Unknown | Standing::Foreign)
+            !matches!(assessment.timeline_state(node.id()), TimelineState::Unknown | TimelineState::Foreign)
                 && (node.timeline() <= self.record.recorded_timeline()
                     || node.answer().is_some_and(has_known_source))
         };
@@ -119,7 +122,7 @@ impl Election<'_> {
                 .record
                 .primary
                 .as_ref()
-                .is_some_and(|it| assessment.reach(node.id()) >= Some(it.position()))
+                .is_some_and(|it| assessment.shared_lsn(node.id()) >= Some(it.position()))
     }
 
     /// Returns a node that may have commits which `node` lacks. Timelines that a recorded failover has ended do not count.

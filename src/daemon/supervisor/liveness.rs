@@ -3,75 +3,75 @@
 use std::time::Duration;
 
 use base::sys::run_state::RunState;
-use state::shm::{LifeSign, LifeSigns};
+use state::shm::{Heartbeat, Heartbeats};
 
 /// Time without an answer after which a child is silent.
-const SILENT_AFTER: Duration = LifeSigns::INTERVAL.saturating_mul(2);
+const SILENT_AFTER: Duration = Heartbeats::INTERVAL.saturating_mul(2);
 
 /// Time in which a child could have answered, after which it is lost: a minute, rounded to roll calls.
-const LOST_AFTER: Duration = LifeSigns::INTERVAL.saturating_mul(17);
+const LOST_AFTER: Duration = Heartbeats::INTERVAL.saturating_mul(17);
 
 /// What has happened since the last sign of a child. Each roll call counts as one interval, however late it is.
 #[derive(Default)]
-pub(super) struct Attendance {
+pub(super) struct Liveness {
     is_resting: bool,
-    since_sign: Duration,
+    since_heartbeat: Duration,
     /// `None` until the child is asked.
-    since_question: Option<Duration>,
+    since_ping: Option<Duration>,
     /// The part of that time for which the host is not to blame.
-    unexcused: Duration,
+    time_to_answer: Duration,
     state: Option<RunState>,
 }
 
-impl Attendance {
+impl Liveness {
     /// Takes the result of a roll call.
-    pub(super) fn note_call(&mut self, sign: Option<LifeSign>) {
-        if let Some(sign) = sign {
-            *self = Attendance { is_resting: sign == LifeSign::Resting, ..Attendance::default() };
+    pub(super) fn note_check(&mut self, heartbeat: Option<Heartbeat>) {
+        if let Some(heartbeat) = heartbeat {
+            *self = Liveness { is_resting: heartbeat == Heartbeat::Resting, ..Liveness::default() };
         } else {
-            self.since_sign += LifeSigns::INTERVAL;
-            self.since_question = self.since_question.map(|time| time + LifeSigns::INTERVAL);
+            self.since_heartbeat += Heartbeats::INTERVAL;
+            self.since_ping = self.since_ping.map(|time| time + Heartbeats::INTERVAL);
         }
     }
 
-    pub(super) fn note_question(&mut self) {
+    pub(super) fn note_ping(&mut self) {
         self.is_resting = false;
-        self.since_question.get_or_insert(Duration::ZERO);
+        self.since_ping.get_or_insert(Duration::ZERO);
     }
 
     /// Takes the state of a late child, and the load of the host per processor.
     pub(super) fn note_state(&mut self, state: RunState, load: f64) {
-        let unexcused = match (self.state.replace(state), state) {
-            (_, RunState::Blocked | RunState::Stopped) => LifeSigns::INTERVAL,
-            (_, RunState::Unknown) if load < 1.0 => LifeSigns::INTERVAL,
+        let time_to_answer = match (self.state.replace(state), state) {
+            (_, RunState::Blocked | RunState::Stopped) => Heartbeats::INTERVAL,
+            (_, RunState::Unknown) if load < 1.0 => Heartbeats::INTERVAL,
             (Some(RunState::Runnable(before)), RunState::Runnable(now)) => now.saturating_sub(before),
             _ => Duration::ZERO,
         };
-        self.unexcused += unexcused.min(LifeSigns::INTERVAL);
+        self.time_to_answer += time_to_answer.min(Heartbeats::INTERVAL);
     }
 
     /// Returns how long the child has rested, unless it was asked since.
     pub(super) fn rest(&self) -> Option<Duration> {
-        self.is_resting.then_some(self.since_sign)
+        self.is_resting.then_some(self.since_heartbeat)
     }
 
     /// True if the last roll call should have found a sign.
     pub(super) fn is_missing(&self) -> bool {
-        !self.is_resting && !self.since_sign.is_zero()
+        !self.is_resting && !self.since_heartbeat.is_zero()
     }
 
     /// True if the question of an earlier roll call has no answer.
     pub(super) fn is_late(&self) -> bool {
-        self.since_question.is_some_and(|time| !time.is_zero())
+        self.since_ping.is_some_and(|time| !time.is_zero())
     }
 
     /// Returns the length of the silence and the last state, if the child is silent.
     pub(super) fn silence(&self) -> Option<(Duration, RunState)> {
-        self.since_question.filter(|time| *time >= SILENT_AFTER).zip(self.state)
+        self.since_ping.filter(|time| *time >= SILENT_AFTER).zip(self.state)
     }
 
     pub(super) fn is_lost(&self) -> bool {
-        self.unexcused >= LOST_AFTER
+        self.time_to_answer >= LOST_AFTER
     }
 }
 
@@ -80,18 +80,18 @@ mod tests {
     use super::*;
 
     /// Returns the seconds after which a child that hangs just after a roll call is silent, and lost; `None`: not in ten minutes.
-    fn fate(last: LifeSign, load: f64, state_after: fn(Duration) -> RunState) -> [Option<u64>; 2] {
-        let mut child = Attendance::default();
-        child.note_call(Some(last));
+    fn fate(last: Heartbeat, load: f64, state_after: fn(Duration) -> RunState) -> [Option<u64>; 2] {
+        let mut child = Liveness::default();
+        child.note_check(Some(last));
         let mut times = [None, None];
         for call in 2..172 {
-            let time = LifeSigns::INTERVAL * call;
-            child.note_call(None);
+            let time = Heartbeats::INTERVAL * call;
+            child.note_check(None);
             if child.is_late() {
                 child.note_state(state_after(time), load);
             }
             if child.is_missing() {
-                child.note_question();
+                child.note_ping();
             }
             if child.silence().is_some() {
                 times[0].get_or_insert(time.as_secs());
@@ -100,28 +100,28 @@ mod tests {
                 times[1].get_or_insert(time.as_secs());
             }
         }
-        child.note_call(Some(last));
+        child.note_check(Some(last));
         assert!(child.silence().is_none() && !child.is_lost());
         times
     }
 
     #[test]
     fn hanging_child_is_silent_and_then_lost() {
-        assert_eq!(fate(LifeSign::Awake, 9.0, |_| RunState::Stopped), [Some(14), Some(66)]);
-        assert_eq!(fate(LifeSign::Awake, 9.0, |_| RunState::Blocked), [Some(14), Some(66)]);
-        assert_eq!(fate(LifeSign::Awake, 0.5, |_| RunState::Unknown), [Some(14), Some(66)]);
-        assert_eq!(fate(LifeSign::Awake, 9.0, RunState::Runnable), [Some(14), Some(70)]);
+        assert_eq!(fate(Heartbeat::Awake, 9.0, |_| RunState::Stopped), [Some(14), Some(66)]);
+        assert_eq!(fate(Heartbeat::Awake, 9.0, |_| RunState::Blocked), [Some(14), Some(66)]);
+        assert_eq!(fate(Heartbeat::Awake, 0.5, |_| RunState::Unknown), [Some(14), Some(66)]);
+        assert_eq!(fate(Heartbeat::Awake, 9.0, RunState::Runnable), [Some(14), Some(70)]);
     }
 
     #[test]
     fn starved_child_is_only_silent() {
-        assert_eq!(fate(LifeSign::Awake, 0.5, |time| RunState::Runnable(time / 100)), [Some(14), None]);
-        assert_eq!(fate(LifeSign::Awake, 0.5, |_| RunState::InDiskWait), [Some(14), None]);
-        assert_eq!(fate(LifeSign::Awake, 9.0, |_| RunState::Unknown), [Some(14), None]);
+        assert_eq!(fate(Heartbeat::Awake, 0.5, |time| RunState::Runnable(time / 100)), [Some(14), None]);
+        assert_eq!(fate(Heartbeat::Awake, 0.5, |_| RunState::InDiskWait), [Some(14), None]);
+        assert_eq!(fate(Heartbeat::Awake, 9.0, |_| RunState::Unknown), [Some(14), None]);
     }
 
     #[test]
     fn resting_child_owes_no_sign() {
-        assert_eq!(fate(LifeSign::Resting, 0.5, |_| RunState::Blocked), [None, None]);
+        assert_eq!(fate(Heartbeat::Resting, 0.5, |_| RunState::Blocked), [None, None]);
     }
 }

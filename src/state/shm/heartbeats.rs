@@ -1,4 +1,4 @@
-//! Signs of life of all processes. `daemon/supervisor/roll_call.rs` explains them.
+//! Signs of life of all processes. `daemon/supervisor/liveness_check.rs` explains them.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +12,7 @@ const MAX_SERVICES: usize = MAX_NODES + 64;
 
 /// What a child was doing at its last sign of life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LifeSign {
+pub enum Heartbeat {
     /// It works, or will wake up within a second.
     Awake = 1,
     /// It waits for work, perhaps for ever.
@@ -21,56 +21,56 @@ pub enum LifeSign {
 
 /// The place for the signs of one child.
 #[derive(Clone, Copy)]
-pub struct Pulse(Option<&'static Word>);
+pub struct HeartbeatSlot(Option<&'static Word>);
 
-impl Pulse {
+impl HeartbeatSlot {
     /// Gives a sign of life. Only for the event loop of the child.
     #[inline]
-    pub fn note(self, sign: LifeSign) {
+    pub fn note(self, heartbeat: Heartbeat) {
         if let Some(word) = self.0 {
-            word.set(sign as u64);
+            word.set(heartbeat as u64);
         }
     }
 
     /// Returns the last sign since the previous call. Only for the supervisor.
-    pub fn take(self) -> Option<LifeSign> {
+    pub fn take(self) -> Option<Heartbeat> {
         // A child without a place cannot answer, and must not be killed for that.
-        let Some(word) = self.0 else { return Some(LifeSign::Awake) };
+        let Some(word) = self.0 else { return Some(Heartbeat::Awake) };
         let number = word.swap(0, Ordering::AcqRel);
-        [LifeSign::Awake, LifeSign::Resting].into_iter().find(|sign| *sign as u64 == number)
+        [Heartbeat::Awake, Heartbeat::Resting].into_iter().find(|heartbeat| *heartbeat as u64 == number)
     }
 }
 
 region! {
     /// The signs of the children, and the results of the last roll call.
-    pub struct LifeSigns(sizes) {
+    pub struct Heartbeats(sizes) {
         /// CLOCK_MONOTONIC in microseconds; 0: there was none yet.
-        roll_call_at: &'static Word,
+        checked_at: &'static Word,
         are_workers_silent: &'static Word<bool>,
         is_gateway_silent: &'static Word<bool>,
         /// A cache line for each slot of the supervisor, because workers write in each turn.
-        pulses: Table<[Word; 8]> = [sizes.workers.saturating_add(MAX_SERVICES)],
+        slots: Table<[Word; 8]> = [sizes.workers.saturating_add(MAX_SERVICES)],
     }
 }
 
-impl LifeSigns {
+impl Heartbeats {
     /// Time between two roll calls. A hanging child is noticed within four of them.
     pub const INTERVAL: Duration = Duration::from_millis(3500);
 
     /// Returns the place of the child in a slot of the supervisor.
-    pub fn pulse(&self, slot: usize) -> Pulse {
-        Pulse(self.pulses.get(slot).and_then(|line| line.first()))
+    pub fn heartbeat_slot(&self, slot: usize) -> HeartbeatSlot {
+        HeartbeatSlot(self.slots.get(slot).and_then(|line| line.first()))
     }
 
     /// Records a roll call, which is the supervisor's own sign of life.
-    pub fn note_roll_call(&self, are_workers_silent: bool) {
+    pub fn note_liveness_check(&self, are_workers_silent: bool) {
         self.are_workers_silent.set(are_workers_silent);
-        self.roll_call_at.set(clock::monotonic_micros());
+        self.checked_at.set(clock::monotonic_micros());
     }
 
     /// Returns the time since the last roll call, if the supervisor counts as silent.
     pub fn supervisor_silence(&self) -> Option<Duration> {
-        let last = self.roll_call_at.get();
+        let last = self.checked_at.get();
         let age = Duration::from_micros(clock::monotonic_micros().saturating_sub(last));
         (last != 0 && age >= 4 * Self::INTERVAL).then_some(age)
     }

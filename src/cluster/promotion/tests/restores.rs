@@ -1,7 +1,7 @@
 //! A primary that was restored or upgraded.
 
 use super::*;
-use Standing::{Parted, Primary, RolledBack, Standby};
+use TimelineState::{Parted, Primary, RolledBack, Standby};
 
 /// A standby that reports streaming from node 0, with a checkpoint of this time.
 fn follower(lsn: Lsn, checkpoint_time: u64) -> Option<Answer> {
@@ -25,9 +25,9 @@ fn rollback_lasts_until_all_standbys_are_rebuilt() {
     ] {
         let answers = [Some(primary(&[], 200)), one, two];
         record.note_rollback(&cluster(answers.clone()), true, 40);
-        assert_eq!(standings(&record, answers), expected);
+        assert_eq!(timeline_states(&record, answers), expected);
     }
-    assert_eq!(elect(&rolled_back(), follower(100, 5), None), Err(Obstacle::RolledBack(0)));
+    assert_eq!(elect(&rolled_back(), follower(100, 5), None), Err(RefusalReason::RolledBack(0)));
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn standby_that_has_only_lagged_is_not_rebuilt() {
         let mut record = record("", &[]);
         let answers = [Some(primary(&[], 50)), follower(50, checkpoint_time)];
         record.note_rollback(&cluster(answers.clone()), true, 20);
-        assert_eq!(standings(&record, answers)[0], expected);
+        assert_eq!(timeline_states(&record, answers)[0], expected);
     }
 }
 
@@ -45,9 +45,9 @@ fn older_data_is_used_alone_or_where_others_promote() {
     let record = record("", &[]);
     for restored in [primary(&[], 50), primary(&[50], 200)] {
         let answers = [Some(restored.clone()), follower(100, 5)];
-        assert_eq!(standings(&record, answers.clone())[0], RolledBack);
-        assert_eq!(assess(&cluster(answers), &record, Context::default()).standing(0), Primary);
-        assert_eq!(standings(&record, [Some(restored)]), [Primary]);
+        assert_eq!(timeline_states(&record, answers.clone())[0], RolledBack);
+        assert_eq!(assess(&cluster(answers), &record, Context::default()).timeline_state(0), Primary);
+        assert_eq!(timeline_states(&record, [Some(restored)]), [Primary]);
     }
 }
 
@@ -59,11 +59,11 @@ fn members_share_the_finding_and_its_end() {
     let mut leader = rolled_back();
     let mut member = record("", &[]);
     member.merge(&leader, &backends, 11);
-    assert_eq!(standings(&member, [Some(primary(&[], 200)), None, None])[0], RolledBack);
+    assert_eq!(timeline_states(&member, [Some(primary(&[], 200)), None, None])[0], RolledBack);
     leader.note_primary(&nodes, 0, 21);
     leader.merge(&member, &backends, 21);
     member.merge(&leader, &backends, 21);
-    assert_eq!(standings(&member, answers)[..2], [Primary, Parted]);
+    assert_eq!(timeline_states(&member, answers)[..2], [Primary, Parted]);
 }
 
 #[test]
@@ -74,8 +74,8 @@ fn only_an_upgrade_keeps_a_foreign_primary_from_its_failover() {
         let foreign = Answer { system_id: Some(8), version: Some(version), ..primary(&[], lsn) };
         elect_among(&record, [Some(foreign), Some(standby("a", &[], 100)), None])
     };
-    assert_eq!(decide(200, 15), Err(Obstacle::Upgraded(0)));
-    assert_eq!(decide(5, 18), Err(Obstacle::Upgraded(0)));
+    assert_eq!(decide(200, 15), Err(RefusalReason::Upgraded(0)));
+    assert_eq!(decide(5, 18), Err(RefusalReason::Upgraded(0)));
     assert_eq!(decide(5, 15), Ok(1), "the server has run initdb on an empty disk");
 }
 
@@ -92,7 +92,7 @@ fn member_without_a_store_keeps_the_finding_until_a_choice() {
     ] {
         let findings =
             tracker.round(&cluster([Some(primary(&[], lsn)), follower(100, 5)]), current, &rules, now);
-        assert_eq!(findings.probes[0].1.standing, expected, "second {now}");
+        assert_eq!(findings.probes[0].1.timeline_state, expected, "second {now}");
     }
 }
 

@@ -27,11 +27,11 @@ use serde::{Deserialize, Serialize};
 
 use super::dispute::is_unfinished;
 use super::record::{Excluded, RecordedPrimary};
-use super::{Case, Record, differ};
+use super::{Assessor, Record, differ};
 use crate::probe::{Answer, CheckedNode, follows};
 use base::types::NodeId;
 use state::position::Lsn;
-use state::shm::Standing;
+use state::shm::TimelineState;
 
 /// The finding that the recorded primary has lost WAL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -242,7 +242,7 @@ impl Record {
     }
 }
 
-impl Case<'_> {
+impl Assessor<'_> {
     /// True for a primary with older data and for its followers, until the finding ends. They need not answer.
     pub(super) fn is_rolled_back(&self, node: &CheckedNode) -> bool {
         let Some(primary) = self.primary else { return false };
@@ -254,15 +254,20 @@ impl Case<'_> {
     }
 
     /// Corrects a standing that only the timeline history has given.
-    pub(super) fn judge_restore(&self, node: &CheckedNode, answer: &Answer, standing: Standing) -> Standing {
-        if self.primary.is_none() || matches!(standing, Standing::Foreign | Standing::Held) {
-            return standing;
+    pub(super) fn classify_restore(
+        &self,
+        node: &CheckedNode,
+        answer: &Answer,
+        timeline_state: TimelineState,
+    ) -> TimelineState {
+        if self.primary.is_none() || matches!(timeline_state, TimelineState::Foreign | TimelineState::Held) {
+            return timeline_state;
         }
         if self.is_rolled_back(node) {
-            return Standing::RolledBack;
+            return TimelineState::RolledBack;
         }
         if self.nodes.len() == 1 && self.record.is_behind(node) {
-            return Standing::Primary;
+            return TimelineState::Primary;
         }
         let is_parted = if answer.in_recovery {
             let primary = self.record.primary_node(self.nodes);
@@ -271,10 +276,10 @@ impl Case<'_> {
         } else {
             self.record.is_restored(node) && self.context.is_sole_promoter
         };
-        if standing != Standing::Primary && (is_parted || self.record.is_left_behind(node)) {
-            Standing::Parted
+        if timeline_state != TimelineState::Primary && (is_parted || self.record.is_left_behind(node)) {
+            TimelineState::Parted
         } else {
-            standing
+            timeline_state
         }
     }
 }

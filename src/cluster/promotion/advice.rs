@@ -4,7 +4,7 @@ use super::{Record, Refusal, differ, rebuild_commands};
 use crate::probe::CheckedNode;
 use base::sys::shell::quote_word;
 use state::config::Backend;
-use state::shm::Standing;
+use state::shm::TimelineState;
 
 /// The cause for [`Record::is_upgraded`], worded to follow "node N".
 pub(super) const UPGRADED: &str = "has a new system identifier, as after pg_upgrade";
@@ -41,7 +41,7 @@ impl Record {
     pub fn advise(
         &self,
         node: &CheckedNode,
-        standing: Standing,
+        timeline_state: TimelineState,
         primary: Option<&Backend>,
         defers_to_site: bool,
     ) -> Option<Advice> {
@@ -49,41 +49,41 @@ impl Record {
         // A file of pgpool-II turns no REST API on.
         let choose = if defers_to_site { format!("pcp_attach_node -n {id}") } else { Refusal::command(id) };
         let is_upgraded = self.is_upgraded(node);
-        let remedy = match (standing, primary) {
-            (Standing::RolledBack, _) => format!(
+        let remedy = match (timeline_state, primary) {
+            (TimelineState::RolledBack, _) => format!(
                 "choose one side (doc/copies.md); to go on with the older data, and give up the later commits, run: {choose}"
             ),
-            (Standing::Held, _) => "save the rows that only it has; then run the command that its start has printed on its host, \
+            (TimelineState::Held, _) => "save the rows that only it has; then run the command that its start has printed on its host, \
                  pgbalancer rejoin with --as-node or --as-copy (doc/rejoin.md)"
                 .to_owned(),
-            (Standing::Parted, Some(primary)) => format!(
+            (TimelineState::Parted, Some(primary)) => format!(
                 "save the rows that only it has; then replace its data, on its host: {} --full-copy",
                 rebuild_commands(&node.backend, primary)
             ),
-            (Standing::Foreign, Some(primary)) if is_upgraded => format!(
+            (TimelineState::Foreign, Some(primary)) if is_upgraded => format!(
                 "keep its data; node {0} has replaced it, and may have later commits (doc/copies.md); to give those up, stop \
                  the standbys, then node {0}, and run: {choose}",
                 primary.id
             ),
-            (Standing::Foreign, Some(primary)) => format!(
+            (TimelineState::Foreign, Some(primary)) => format!(
                 "correct backend_hostname{id} and backend_port{id}, or copy the primary into an empty directory on its host, as \
                  each standby needs after pg_upgrade (doc/copies.md): {}",
                 self.copy_command(&node.backend, primary)
             ),
-            (Standing::Foreign, None) if is_upgraded => {
+            (TimelineState::Foreign, None) if is_upgraded => {
                 format!("keep its data (doc/copies.md); to go on with it, run: {choose}")
             }
-            (Standing::Foreign, None) if node.claims_primary() => format!(
+            (TimelineState::Foreign, None) if node.claims_primary() => format!(
                 "correct backend_hostname{id} and backend_port{id}; or, if it has the right data, as after pg_upgrade, run: {choose}"
             ),
-            (Standing::Foreign, None) => {
+            (TimelineState::Foreign, None) => {
                 format!(
                     "check backend_hostname{id} and backend_port{id}, and keep its data until there is a primary"
                 )
             }
             _ => return None,
         };
-        Some(Advice { cause: if is_upgraded { UPGRADED } else { standing.describe() }, remedy })
+        Some(Advice { cause: if is_upgraded { UPGRADED } else { timeline_state.describe() }, remedy })
     }
 
     /// Returns the command that makes a new standby. `rejoin` never replaces the data of another cluster.

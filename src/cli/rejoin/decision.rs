@@ -18,7 +18,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use cluster::succession::Branch;
+use cluster::promotion::Branch;
 use state::position::Lsn;
 
 /// Time in which pgbalancer notices a crash.
@@ -128,8 +128,8 @@ impl Report {
     /// Orders the reports of several instances: one that is cut off knows an earlier primary, or none.
     pub(super) fn rank(&self) -> (Option<u32>, bool, bool) {
         // An instance that was stopped during a failover has no consent for it.
-        let has_consent = self.nodes.iter().any(|node| node.rewind_as_primary);
-        (self.primary().and_then(|node| node.timeline), self.status.failover_in_progress, has_consent)
+        let has_permit = self.nodes.iter().any(|node| node.rewind_as_primary);
+        (self.primary().and_then(|node| node.timeline), self.status.failover_in_progress, has_permit)
     }
 
     /// Adds the nodes that an operator has detached on another instance.
@@ -169,12 +169,12 @@ pub enum Verdict {
     /// The server stays stopped.
     Wait,
     /// The server answers as a standby, and goes on waiting.
-    Answer,
+    RunAsStandby,
 }
 
 /// The wait of one server before its start. Times may count from any origin.
 #[derive(Debug)]
-pub struct Gate {
+pub struct StartGate {
     role: Role,
     timeline: u32,
     /// There was a later primary. That stays true if pgbalancer or that primary then fail.
@@ -185,10 +185,10 @@ pub struct Gate {
     last: Option<(Discriminant<Finding>, Duration)>,
 }
 
-impl Gate {
+impl StartGate {
     /// `is_fenced`: pgbalancer has made the server read-only as a former primary.
-    pub fn new(role: Role, timeline: u32, is_fenced: bool) -> Gate {
-        Gate { role, timeline, is_replaced: is_fenced, is_held_back: false, last: None }
+    pub fn new(role: Role, timeline: u32, is_fenced: bool) -> StartGate {
+        StartGate { role, timeline, is_replaced: is_fenced, is_held_back: false, last: None }
     }
 
     /// Returns the node from which the server gets its data. `own`: its node.
@@ -257,19 +257,19 @@ impl Gate {
         self.last.take_if(|(kind, _)| *kind != discriminant(finding));
         let (_, since) = *self.last.get_or_insert((discriminant(finding), now));
         self.is_held_back |= matches!(finding, Finding::LaterTimeline(_));
-        let patience = match (finding, self.role) {
+        let grace_time = match (finding, self.role) {
             // A standby accepts no writes, and a failover may need it.
             (_, Role::Standby) => Duration::ZERO,
             (_, Role::Incomplete) => return Verdict::Wait,
             (_, Role::FormerPrimary) | (Finding::Unjudged, _) => {
                 self.role = Role::FormerPrimary;
-                return Verdict::Answer;
+                return Verdict::RunAsStandby;
             }
             (Finding::NoFailover, _)
                 if self.is_replaced || (self.is_held_back && now >= since + DETECTION_TIME) =>
             {
                 self.role = Role::FormerPrimary;
-                return Verdict::Answer;
+                return Verdict::RunAsStandby;
             }
             _ if self.is_replaced || self.is_held_back => return Verdict::Wait,
             (Finding::Unreachable(_), _) => BOOT_TIME,
@@ -283,7 +283,7 @@ impl Gate {
                 return Verdict::Wait;
             }
         };
-        if is_late || now >= since + patience { Verdict::Start } else { Verdict::Wait }
+        if is_late || now >= since + grace_time { Verdict::Start } else { Verdict::Wait }
     }
 }
 
@@ -375,19 +375,19 @@ pub fn choose_method(server: &Comparison, wants_copy: bool) -> Result<Option<Met
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::succession::parse_history;
+    use cluster::promotion::parse_history;
 
     /// Returns the verdicts at the first finding, and a minute later. `other`: node 1.
     fn verdicts(role: Role, status: Status, other: Node) -> [Verdict; 2] {
         let report = Report { status, nodes: vec![Node::default(), Node { id: 1, ..other }] };
-        let mut gate = Gate::new(role, 1, false);
+        let mut gate = StartGate::new(role, 1, false);
         let finding = gate.find_source(&report, report.nodes.first()).unwrap_err();
         [0, 60].map(|seconds| gate.decide(&finding, Duration::from_secs(seconds), false))
     }
 
     #[test]
     fn crashed_primary_starts_only_if_no_failover_comes() {
-        use Verdict::{Answer, Start, Wait};
+        use Verdict::{RunAsStandby, Start, Wait};
         let on = |timeline| Node { timeline: Some(timeline), ..Node::default() };
         let current = Status { primary: Some(0), ..Status::default() };
         let deciding = || Status { failover_in_progress: true, ..Status::default() };
@@ -395,8 +395,8 @@ mod tests {
         assert_eq!(verdicts(Role::Primary, current, on(2)), [Wait, Start]);
         assert_eq!(verdicts(Role::Primary, deciding(), on(1)), [Wait, Wait]);
         assert_eq!(verdicts(Role::Primary, refused(), on(1)), [Wait, Start]);
-        assert_eq!(verdicts(Role::Primary, refused(), on(2)), [Answer, Answer]);
-        assert_eq!(verdicts(Role::FormerPrimary, refused(), on(1)), [Answer, Answer]);
+        assert_eq!(verdicts(Role::Primary, refused(), on(2)), [RunAsStandby, RunAsStandby]);
+        assert_eq!(verdicts(Role::FormerPrimary, refused(), on(1)), [RunAsStandby, RunAsStandby]);
         assert_eq!(verdicts(Role::Standby, refused(), on(2)), [Start, Start]);
         let drill = Node { needs_rebuild: true, ..on(2) };
         assert_eq!(verdicts(Role::StoppedPrimary, deciding(), drill), [Start, Start]);
@@ -423,7 +423,7 @@ mod tests {
     #[test]
     fn disputed_primary_is_no_source() {
         for (role, verdict) in [
-            (Role::FormerPrimary, Verdict::Answer),
+            (Role::FormerPrimary, Verdict::RunAsStandby),
             (Role::StoppedPrimary, Verdict::Wait),
             (Role::Incomplete, Verdict::Wait),
         ] {
@@ -435,7 +435,7 @@ mod tests {
 
     #[test]
     fn later_timeline_holds_the_start_back_until_pgbalancer_has_judged_it() {
-        let mut gate = Gate::new(Role::Primary, 1, false);
+        let mut gate = StartGate::new(Role::Primary, 1, false);
         let now = Duration::ZERO;
         for finding in [Finding::LaterTimeline(String::new()), Finding::Unreachable(String::new())] {
             assert_eq!(gate.decide(&finding, now, true), Verdict::Wait);

@@ -138,20 +138,21 @@ pub struct QuorumKeeper {
 }
 
 impl QuorumKeeper {
-    /// True if [`QuorumKeeper::plan`] needs [`Answer::standby_names_origin`].
+    /// True if [`QuorumKeeper::next_change`] needs [`Answer::standby_names_origin`].
     pub fn needs_origin(answer: &Answer) -> bool {
         !answer.in_recovery && !answer.synchronous_standby_names.is_empty()
     }
 
     /// Evaluates a round that the record has noted, and returns the next change. `now`: Unix seconds.
-    pub fn plan(
+    pub fn next_change(
         &mut self,
         nodes: &[CheckedNode],
         primary: &CheckedNode,
         record: &mut Record,
         now: u64,
     ) -> Option<QuorumChange> {
-        self.plan_primary(nodes, primary, record, now).or_else(|| nodes.iter().find_map(restore_on_standby))
+        self.next_change_on_primary(nodes, primary, record, now)
+            .or_else(|| nodes.iter().find_map(restore_on_standby))
     }
 
     /// Returns the position that k listed standbys have flushed, apart from the missing ones.
@@ -171,7 +172,7 @@ impl QuorumKeeper {
         senders.get(quorum.size - 1)?.flushed
     }
 
-    fn plan_primary(
+    fn next_change_on_primary(
         &mut self,
         nodes: &[CheckedNode],
         primary: &CheckedNode,

@@ -42,58 +42,58 @@ impl Display for SlotChange {
 
 /// The result for one server.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct SlotWork {
     pub changes: Vec<SlotChange>,
     /// Problems that need an operator. A text stays the same while its problem lasts.
     pub warnings: Vec<String>,
 }
 
-impl Plan {
+impl SlotWork {
     /// Returns only the warnings about slots of a server that belong to no node, and keep WAL or rows.
-    pub fn of_unused_slots(server: &CheckedNode, nodes: &[CheckedNode], memory: &SlotMemory) -> Plan {
-        let mut plan = Plan::default();
-        let Some(slots) = server.slots() else { return plan };
+    pub fn of_unused_slots(server: &CheckedNode, nodes: &[CheckedNode], memory: &SlotMemory) -> SlotWork {
+        let mut work = SlotWork::default();
+        let Some(slots) = server.slots() else { return work };
         let has_owner = |slot: &Slot| {
             nodes
                 .iter()
                 .filter_map(|node| memory.physical.get(&node.address()))
                 .any(|it| it.name == slot.name)
         };
-        // `plan_logical` reports the logical slots of a standby.
+        // `change_logical` reports the logical slots of a standby.
         let is_unused = |slot: &&Slot| !slot.is_active && (!slot.is_logical() || server.claims_primary());
         for slot in slots.list.iter().filter(is_unused).filter(|slot| !has_owner(slot)) {
             // A logical slot always keeps the rows of the catalog, and its consumer may only poll.
             let keeps_rows = slot.has_xmin && !slot.is_logical();
             if keeps_rows || slot.restart.is_some_and(|at| at < oldest_kept(server, slots)) {
-                plan.warnings.push(format!(
+                work.warnings.push(format!(
                     "unused slot \"{}\" keeps WAL or dead rows; {}",
                     slot.name,
                     advice(slot)
                 ));
             }
         }
-        plan
+        work
     }
 }
 
 /// Plans the changes of each round.
 #[derive(Debug, Default)]
-pub struct Planner {
+pub struct SlotKeeper {
     /// Time since which each name in `synchronized_standby_slots` of a primary has no active slot. If it is unknown,
     /// the time starts again.
     inactive_since: BTreeMap<(NodeId, String), Duration>,
 }
 
-impl Planner {
+impl SlotKeeper {
     /// Returns a plan for the primary and for each of `standbys` that has answered.
     /// `standbys`: the nodes whose WAL is that of the primary. `now`: time since any origin.
-    pub fn plan(
+    pub fn find_work(
         &mut self,
         nodes: &[CheckedNode],
         (primary, standbys): (&CheckedNode, &[NodeId]),
         memory: &SlotMemory,
         now: Duration,
-    ) -> BTreeMap<NodeId, Plan> {
+    ) -> BTreeMap<NodeId, SlotWork> {
         let Some(on_primary) = primary.slots() else { return BTreeMap::new() };
         let before = std::mem::take(&mut self.inactive_since);
         let mut overdue = Vec::new();
@@ -105,14 +105,14 @@ impl Planner {
             }
             self.inactive_since.insert(key, since);
         }
-        let case = Case { nodes, primary, on_primary, standbys, memory, overdue };
-        let servers = nodes.iter().filter(|node| case.is_primary(node) || standbys.contains(&node.id()));
-        servers.filter_map(|node| Some((node.id(), case.plan(node, node.slots()?)))).collect()
+        let round = SlotRound { nodes, primary, on_primary, standbys, memory, overdue };
+        let servers = nodes.iter().filter(|node| round.is_primary(node) || standbys.contains(&node.id()));
+        servers.filter_map(|node| Some((node.id(), round.find_work(node, node.slots()?)))).collect()
     }
 }
 
 /// The input of a round.
-struct Case<'a> {
+struct SlotRound<'a> {
     nodes: &'a [CheckedNode],
     primary: &'a CheckedNode,
     on_primary: &'a Slots,
@@ -122,29 +122,29 @@ struct Case<'a> {
     overdue: Vec<String>,
 }
 
-impl Case<'_> {
-    fn plan(&self, server: &CheckedNode, slots: &Slots) -> Plan {
-        let mut plan = Plan::default();
+impl SlotRound<'_> {
+    fn find_work(&self, server: &CheckedNode, slots: &Slots) -> SlotWork {
+        let mut work = SlotWork::default();
         let names: BTreeSet<&String> = self.owners().map(|(_, slot)| &slot.name).collect();
         for name in names.iter().copied().chain(self.memory.retired.keys()) {
-            self.plan_physical(server, slots, name, &mut plan);
+            self.change_physical(server, slots, name, &mut work);
         }
-        plan.warnings.extend(Plan::of_unused_slots(server, self.nodes, self.memory).warnings);
+        work.warnings.extend(SlotWork::of_unused_slots(server, self.nodes, self.memory).warnings);
         if self.is_primary(server) {
-            self.plan_awaited(&mut plan);
-            return plan;
+            self.change_awaited(&mut work);
+            return work;
         }
-        self.plan_logical(server, slots, &mut plan);
+        self.change_logical(server, slots, &mut work);
         // Nothing advances such a slot, so after a switchover it would fill the disk of the old primary.
         let is_outdated = |slot: &&Slot| self.memory.receivers.is_outdated(slot, server, self.on_primary);
-        plan.changes
+        work.changes
             .extend(slots.list.iter().filter(is_outdated).map(|slot| SlotChange::Drop(slot.name.clone())));
         // The setting has no effect on a standby. Without it, consumers would wait for no standby after a promotion.
         if slots.synchronises && slots.awaited.is_empty() && !self.on_primary.awaited.is_empty() {
             let own = self.memory.physical.get(&self.primary.address());
-            plan.changes.extend(own.map(|slot| SlotChange::Await(vec![slot.name.clone()])));
+            work.changes.extend(own.map(|slot| SlotChange::Await(vec![slot.name.clone()])));
         }
-        plan
+        work
     }
 
     fn is_primary(&self, node: &CheckedNode) -> bool {
@@ -178,7 +178,7 @@ impl Case<'_> {
         }
     }
 
-    fn plan_physical(&self, server: &CheckedNode, slots: &Slots, name: &str, plan: &mut Plan) {
+    fn change_physical(&self, server: &CheckedNode, slots: &Slots, name: &str, work: &mut SlotWork) {
         // Cascading standbys of different servers may use the same name.
         let users: Vec<_> = self
             .owners()
@@ -191,10 +191,10 @@ impl Case<'_> {
             if users.is_empty() {
                 return;
             }
-            if self.has_room(slots, plan) {
-                plan.changes.push(create);
+            if self.has_room(slots, work) {
+                work.changes.push(create);
             } else {
-                plan.warnings.push(format!("max_replication_slots is too low for slot \"{name}\""));
+                work.warnings.push(format!("max_replication_slots is too low for slot \"{name}\""));
             }
             return;
         };
@@ -202,13 +202,13 @@ impl Case<'_> {
         let restart = if slot.is_invalid || slot.has_xmin { None } else { slot.restart };
         match restart {
             _ if slot.is_active || slot.is_logical() => {}
-            _ if is_original && slot.is_invalid && is_needed_now => plan.changes.extend([drop, create]),
+            _ if is_original && slot.is_invalid && is_needed_now => work.changes.extend([drop, create]),
             _ if is_original => {}
-            _ if users.is_empty() => plan.changes.push(drop),
+            _ if users.is_empty() => work.changes.push(drop),
             // A standby has used it between two rounds, or while pgbalancer could not reach that standby.
             None if self.is_primary(server) && slot.is_usable() => {}
             // Nothing else removes the xmin of a former original.
-            None => plan.changes.extend([drop, create]),
+            None => work.changes.extend([drop, create]),
             Some(restart) => {
                 let need = users.iter().map(|(node, slot)| self.need(node, slot, slots)).min().flatten();
                 let need = need.unwrap_or(restart);
@@ -219,7 +219,7 @@ impl Case<'_> {
                 let oldest = if is_awaited { 0 } else { oldest_kept(server, slots) };
                 if oldest > 0 && need <= oldest {
                     let limit = slots.copy_limit() >> 20;
-                    plan.warnings.push(format!(
+                    work.warnings.push(format!(
                         "slot \"{name}\" has reached its limit of {limit} MB; its node may need the archive or a new copy"
                     ));
                 }
@@ -227,24 +227,24 @@ impl Case<'_> {
                 let target = need.max(oldest).min(position(server));
                 let file = slots.file_size.max(1);
                 if target / file > restart / file {
-                    plan.changes.push(SlotChange::Advance(name.to_owned(), target));
+                    work.changes.push(SlotChange::Advance(name.to_owned(), target));
                 }
             }
         }
     }
 
     /// True if another physical slot leaves room for the copies of the failover slots.
-    fn has_room(&self, slots: &Slots, plan: &Plan) -> bool {
+    fn has_room(&self, slots: &Slots, work: &SlotWork) -> bool {
         let is_due = |slot: &&Slot| slots.synchronises && slot.is_failover && slots.get(&slot.name).is_none();
         let is_new =
             |change: &&SlotChange| matches!(change, SlotChange::Create(it) if slots.get(it).is_none());
         let coming =
-            self.on_primary.logical().filter(is_due).count() + plan.changes.iter().filter(is_new).count();
+            self.on_primary.logical().filter(is_due).count() + work.changes.iter().filter(is_new).count();
         slots.list.len() + coming < slots.capacity
     }
 
     /// Handles the logical slots that a standby had as the primary. Slots that were created on a standby stay.
-    fn plan_logical(&self, server: &CheckedNode, slots: &Slots, plan: &mut Plan) {
+    fn change_logical(&self, server: &CheckedNode, slots: &Slots, work: &mut SlotWork) {
         let remembered = self.memory.logical.get(&server.address());
         for slot in slots.logical() {
             let is_remembered = remembered.is_some_and(|names| names.contains(&slot.name));
@@ -252,9 +252,9 @@ impl Case<'_> {
             let is_old = is_remembered || (slot.is_failover && !slot.is_synced);
             let is_given_up = is_remembered && self.memory.given_up.contains(&server.address());
             if is_given_up || (is_old && self.on_primary.has_copy_of(slot)) {
-                plan.changes.push(SlotChange::DropLogical(slot.name.clone()));
+                work.changes.push(SlotChange::DropLogical(slot.name.clone()));
             } else if is_old {
-                plan.warnings.push(format!(
+                work.warnings.push(format!(
                     "logical slot \"{}\" has no valid copy on the new primary, and keeps WAL here; {}",
                     slot.name,
                     advice(slot)
@@ -267,7 +267,7 @@ impl Case<'_> {
     ///
     /// Names are removed only while a listed standby streams. So each row that a consumer gets is on a standby, and the
     /// standby with the most WAL has it. A name that belongs to no node stays.
-    fn plan_awaited(&self, plan: &mut Plan) {
+    fn change_awaited(&self, work: &mut SlotWork) {
         let slots = self.on_primary;
         let listed = self.on_primary.awaited_names();
         let is_gone = |name: &String| match self.owners().find(|(_, slot)| slot.name == *name) {
@@ -292,9 +292,9 @@ impl Case<'_> {
             }
         }
         if !listed.is_empty() && wanted != listed && wanted.iter().any(|name| slots.is_active(name)) {
-            plan.changes.push(SlotChange::Await(wanted));
+            work.changes.push(SlotChange::Await(wanted));
         } else if slots.logical().any(|slot| slot.is_failover) {
-            plan.warnings.extend(self.overdue.iter().map(|name| {
+            work.warnings.extend(self.overdue.iter().map(|name| {
                 format!("the consumers of failover slots wait for \"{name}\" in synchronized_standby_slots")
             }));
         }

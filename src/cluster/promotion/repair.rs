@@ -13,7 +13,7 @@ use base::net::join_port;
 use base::sys::shell::quote_word;
 use base::types::NodeId;
 use state::config::Backend;
-use state::shm::Standing;
+use state::shm::TimelineState;
 
 /// A change of a server. Each one may be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,30 +45,31 @@ impl Change {
 
 /// Returns the changes that the nodes need, the most thorough one of each node first. A caller that must not re-point a
 /// node takes its next one. `assessment` must be relative to `primary`.
-pub(crate) fn plan_repairs(
+pub(crate) fn find_repairs(
     nodes: &[CheckedNode],
     assessment: &Assessment,
     primary: &CheckedNode,
 ) -> Vec<(NodeId, Change)> {
     let mut repairs = Vec::new();
     for (node, answer) in nodes.iter().filter_map(|node| Some((node, node.answer()?))) {
-        let standing = assessment.standing(node.id());
+        let timeline_state = assessment.timeline_state(node.id());
         let fence = answer.fence();
-        let changes = match standing {
+        let changes = match timeline_state {
             _ if answer.is_held() => continue,
-            Standing::Parted if answer.in_recovery => [
+            TimelineState::Parted if answer.in_recovery => [
                 (fence.is_none() && assessment.left_behind.contains(&node.id()))
                     .then_some(Change::StopReceiver),
                 None,
             ],
-            Standing::Superseded | Standing::Parted if fence != Some(Fence::Writes) => {
+            TimelineState::Superseded | TimelineState::Parted if fence != Some(Fence::Writes) => {
                 [Some(Change::StopWrites), None]
             }
-            Standing::Superseded => {
+            TimelineState::Superseded => {
                 [assessment.can_rejoin(node.id()).then_some(Change::Rejoin(primary.id())), None]
             }
             _ => {
-                let must_follow = standing == Standing::Standby && is_astray(node, answer, primary, nodes);
+                let must_follow =
+                    timeline_state == TimelineState::Standby && is_astray(node, answer, primary, nodes);
                 // The login of the replication check may be unable to see a fence.
                 let may_be_fenced =
                     fence.is_some() || (answer.source.is_none() && answer.is_receiving == Some(false));
@@ -84,7 +85,7 @@ pub(crate) fn plan_repairs(
 }
 
 /// True if a standby does not follow the primary, and its source is the primary or certainly wrong.
-/// A cascading standby keeps its source, and so does one whose source is no node, until they are [`Strays`].
+/// A cascading standby keeps its source, and so does one whose source is no node, until they are [`MisdirectedStandbys`].
 fn is_astray(node: &CheckedNode, answer: &Answer, primary: &CheckedNode, nodes: &[CheckedNode]) -> bool {
     let timeline = |answer: &Answer| Some(answer.branch()?.timeline);
     let source = nodes.iter().find(|source| answer.is_pointed_at(&source.backend));
@@ -95,14 +96,14 @@ fn is_astray(node: &CheckedNode, answer: &Answer, primary: &CheckedNode, nodes: 
 
 /// Standbys with another source than the primary that is of no use, each with the time since when (Unix seconds).
 #[derive(Debug, Default)]
-pub(crate) struct Strays(BTreeMap<NodeId, u64>);
+pub(crate) struct MisdirectedStandbys(BTreeMap<NodeId, u64>);
 
-impl Strays {
+impl MisdirectedStandbys {
     /// Time in which a source may restart.
     const GRACE_SECONDS: u64 = 10;
 
     /// Evaluates a round, and returns the changes that re-point these standbys. `primary`: if it has answered.
-    pub(crate) fn plan(
+    pub(crate) fn find_due_changes(
         &mut self,
         nodes: &[CheckedNode],
         assessment: &Assessment,
@@ -121,14 +122,14 @@ impl Strays {
                 answer.is_pointed_at(&source.backend) && source.preference() < node.preference()
             };
             if has_other_source
-                && assessment.standing(node.id()) == Standing::Standby
+                && assessment.timeline_state(node.id()) == TimelineState::Standby
                 && (is_cut_off || nodes.iter().any(is_worse) || is_awaited(answer, primary))
             {
                 self.0.insert(node.id(), before.get(&node.id()).copied().unwrap_or(now));
             }
         }
 
-        let due = self.0.iter().filter(|(_, since)| now >= *since + Strays::GRACE_SECONDS);
+        let due = self.0.iter().filter(|(_, since)| now >= *since + MisdirectedStandbys::GRACE_SECONDS);
         due.map(|(id, _)| (*id, Change::Follow(primary.id()))).collect()
     }
 }

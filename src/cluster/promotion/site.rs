@@ -9,27 +9,29 @@
 //! | was replaced | by an attach or a promote, unless its successor runs as a primary |
 //! | was promoted beside the primary | in the same way; a promote also works while the primary runs |
 
-use super::{Assessment, Case, Record, differ};
+use super::{Assessment, Assessor, Record, differ};
 use crate::probe::{CheckedNode, Reply, follows};
 use base::types::NodeId;
-use state::shm::{NodeStatus, Standing};
+use state::shm::{NodeStatus, TimelineState};
 
-impl Case<'_> {
+impl Assessor<'_> {
     /// Turns the objections to a primary that was never replaced into doubts.
     pub(super) fn defer_to_site(&self, assessment: &mut Assessment) {
         for (node, answer) in self.standbys() {
             // An older timeline in the control file is no reason for a rebuild. The standby still gets no reads.
             if answer.may_have_later_timeline
                 && answer.timeline < self.primary.map(|it| it.branch.timeline)
-                && assessment.standing(node.id()) == Standing::Diverged
+                && assessment.timeline_state(node.id()) == TimelineState::Diverged
             {
-                assessment.standings.insert(node.id(), Standing::Unknown);
+                assessment.timeline_states.insert(node.id(), TimelineState::Unknown);
             }
         }
-        let shows_other_primary = |node: &CheckedNode| match assessment.standing(node.id()) {
-            Standing::Primary => true,
+        let shows_other_primary = |node: &CheckedNode| match assessment.timeline_state(node.id()) {
+            TimelineState::Primary => true,
             // An operator may have given up that timeline.
-            Standing::Ahead => self.record.excluded.values().all(|it| Some(it.timeline) != node.timeline()),
+            TimelineState::Ahead => {
+                self.record.excluded.values().all(|it| Some(it.timeline) != node.timeline())
+            }
             _ => false,
         };
         if self.nodes.iter().any(shows_other_primary) {
@@ -37,22 +39,22 @@ impl Case<'_> {
         }
         for node in self.nodes.iter().filter(|node| node.claims_primary()) {
             let id = node.id();
-            let standing = assessment.standing(id);
-            if standing.needs_rebuild() && self.is_primary_of_site(node, standing) {
-                assessment.doubts.insert(id, standing);
-                assessment.standings.insert(id, Standing::Primary);
+            let timeline_state = assessment.timeline_state(id);
+            if timeline_state.needs_rebuild() && self.is_primary_of_site(node, timeline_state) {
+                assessment.doubts.insert(id, timeline_state);
+                assessment.timeline_states.insert(id, TimelineState::Primary);
                 assessment.unfit.retain(|unfit| *unfit != id);
             }
         }
     }
 
-    fn is_primary_of_site(&self, node: &CheckedNode, standing: Standing) -> bool {
+    fn is_primary_of_site(&self, node: &CheckedNode, timeline_state: TimelineState) -> bool {
         if self.record.excluded.contains_key(&node.address()) || self.context.drills.contains(&node.id()) {
             return false;
         }
         if self.primary.is_none() {
             // Without a record, the only other objection is a server with the timeline of a successor.
-            return standing == Standing::Foreign;
+            return timeline_state == TimelineState::Foreign;
         }
         match self.record.primary_node(self.nodes) {
             // The primary has a new address.
@@ -68,7 +70,7 @@ impl Case<'_> {
 
 impl Assessment {
     /// Returns the standing that a primary would have if the site did not decide.
-    pub fn doubt(&self, node: NodeId) -> Option<Standing> {
+    pub fn doubt(&self, node: NodeId) -> Option<TimelineState> {
         self.doubts.get(&node).copied()
     }
 }
@@ -91,7 +93,7 @@ impl Record {
 
     /// True if a failover or an operator has put another primary in the place of this one.
     pub fn is_former_primary(&self, node: &CheckedNode, assessment: &Assessment) -> bool {
-        assessment.standing(node.id()) == Standing::Superseded
+        assessment.timeline_state(node.id()) == TimelineState::Superseded
             || self.excluded.get(&node.address()).is_some_and(|it| it.is_former)
     }
 
@@ -105,7 +107,7 @@ impl Record {
             Reply::Failed(_) => node.status == NodeStatus::Quarantine,
         };
         !self.primary_node(nodes).is_some_and(may_run)
-            && nodes.iter().all(|node| assessment.standing(node.id()) != Standing::Primary)
+            && nodes.iter().all(|node| assessment.timeline_state(node.id()) != TimelineState::Primary)
     }
 
     /// Describes what is lost if this node takes the place of the recorded primary.
@@ -114,8 +116,9 @@ impl Record {
             return "commits that only other servers have are lost".to_owned();
         };
         let answer = node.answer().filter(|it| !differ(it.system_id, last.system_id));
-        let reach = answer.and_then(|it| Some(last.branch.shared_with(&it.branch()?)?.min(it.wal_end()?)));
-        let amount = match reach.map(|reach| last.loss(reach).bytes) {
+        let shared_lsn =
+            answer.and_then(|it| Some(last.branch.shared_with(&it.branch()?)?.min(it.wal_end()?)));
+        let amount = match shared_lsn.map(|shared_lsn| last.loss(shared_lsn).bytes) {
             Some(bytes @ 1..) => format!("at least {bytes} bytes"),
             _ => "an unknown amount".to_owned(),
         };

@@ -12,12 +12,12 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::branch::Branch;
-use super::consent::Consent;
 use super::dispute::Unwatched;
-use super::expiry::Watch;
+use super::expiry::MonitoringGaps;
 use super::membership::Transition;
 use super::proof::Trust;
 use super::quorum::Quorum;
+use super::rewind_permit::RewindPermit;
 use super::rollback::Rollback;
 use super::{Assessment, Loss};
 use crate::probe::follows;
@@ -27,7 +27,7 @@ use base::sys::twin_file;
 use base::types::NodeId;
 use state::config::Backend;
 use state::position::Lsn;
-use state::shm::Standing;
+use state::shm::TimelineState;
 
 /// Number of stored positions. Older ones are further apart.
 const MAX_SAMPLES: usize = 32;
@@ -48,8 +48,8 @@ pub struct Record {
     #[serde(default)]
     pub(super) unwatched: BTreeMap<String, Unwatched>,
     /// The data that may be rewound without a person.
-    #[serde(default)]
-    pub(super) consents: BTreeMap<String, Consent>,
+    #[serde(default, rename = "consents")]
+    pub(super) rewind_permits: BTreeMap<String, RewindPermit>,
     /// Cascading standbys that follow a drill (`site`).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) drill_followers: BTreeSet<String>,
@@ -74,7 +74,7 @@ pub(super) struct RecordedPrimary {
     /// Last time at which the server ran, even if it refused the login of the check (Unix seconds).
     pub(super) running_at: u64,
     #[serde(default)]
-    pub(super) watch: Watch,
+    pub(super) watch: MonitoringGaps,
     pub(super) synchronous: Synchronous,
     /// Major version of PostgreSQL.
     pub(super) version: Option<u32>,
@@ -126,18 +126,18 @@ impl RecordedPrimary {
         self.samples.last().map_or(0, |(lsn, _)| *lsn)
     }
 
-    /// Estimates the loss if a server with WAL up to `reach` replaces this primary.
-    pub(super) fn loss(&self, reach: Lsn) -> Loss {
-        let complete_at = self.samples.iter().rev().find(|(lsn, _)| *lsn <= reach);
+    /// Estimates the loss if a server with WAL up to `shared_lsn` replaces this primary.
+    pub(super) fn loss(&self, shared_lsn: Lsn) -> Loss {
+        let complete_at = self.samples.iter().rev().find(|(lsn, _)| *lsn <= shared_lsn);
         let seconds = complete_at.map(|(_, at)| self.running_at.saturating_sub(*at));
-        Loss { bytes: self.position().saturating_sub(reach), seconds }
+        Loss { bytes: self.position().saturating_sub(shared_lsn), seconds }
     }
 
     fn add_sample(&mut self, lsn: Lsn, now: u64) {
         self.samples.retain(|(earlier, _)| *earlier < lsn);
         self.samples.push((lsn, now));
         self.running_at = now;
-        self.watch = Watch::default();
+        self.watch = MonitoringGaps::default();
         if self.samples.len() > MAX_SAMPLES {
             // The gap that the removal leaves is small compared with its age.
             let gap = |at: &usize| {
@@ -199,7 +199,7 @@ impl Record {
             || self.excluded != other.excluded
             || self.names != other.names
             || self.drill_followers != other.drill_followers
-            || self.consents != other.consents
+            || self.rewind_permits != other.rewind_permits
             || self.left_behind != other.left_behind
             || self.unwatched != other.unwatched
     }
@@ -302,7 +302,7 @@ impl Record {
             address,
             system_id,
             branch: branch.clone(),
-            watch: Watch::default(),
+            watch: MonitoringGaps::default(),
             samples: Vec::new(),
             running_at: now,
             synchronous: Synchronous { since: lsn, ..Synchronous::default() },
@@ -373,9 +373,9 @@ impl Record {
             is_node || (!is_renamed && !self.aliases.contains_key(address))
         });
         self.unwatched.retain(|address, _| {
-            nodes
-                .iter()
-                .any(|node| node.address() == *address && assessment.standing(node.id()) != Standing::Standby)
+            nodes.iter().any(|node| {
+                node.address() == *address && assessment.timeline_state(node.id()) != TimelineState::Standby
+            })
         });
         nodes
             .iter()
@@ -385,9 +385,9 @@ impl Record {
             let Some(timeline) = node.answer().and_then(Answer::branch).map(|it| it.timeline) else {
                 continue;
             };
-            let standing = assessment.standing(node.id());
+            let timeline_state = assessment.timeline_state(node.id());
             // The timelines of another cluster tell nothing, and the entry of an upgraded primary must stay.
-            if standing == Standing::Foreign && self.excluded.contains_key(&node.address()) {
+            if timeline_state == TimelineState::Foreign && self.excluded.contains_key(&node.address()) {
                 continue;
             }
             // A primary with a later timeline is no lasting proof, unlike its standby: it may be an accident.
@@ -395,12 +395,14 @@ impl Record {
                 |it: &Answer| it.in_recovery && it.branch().is_some_and(|it| it.timeline > timeline);
             let is_proven = nodes.iter().filter_map(CheckedNode::answer).any(is_later);
             let is_rival = kept.is_some()
-                || standing == Standing::Diverged
-                || (standing == Standing::Superseded && is_proven);
+                || timeline_state == TimelineState::Diverged
+                || (timeline_state == TimelineState::Superseded && is_proven);
             // A known rival that only waits in `rejoin` still has its own WAL.
             let is_rebuilt =
                 !node.claims_primary() && (node.is_receiving() || self.exclusion(node).is_none());
-            if standing == Standing::Standby || (standing == Standing::Ahead && is_rebuilt) {
+            if timeline_state == TimelineState::Standby
+                || (timeline_state == TimelineState::Ahead && is_rebuilt)
+            {
                 self.excluded.remove(&node.address());
             } else if node.claims_primary() && is_rival && self.exclusion(node).is_none() {
                 self.excluded.insert(node.address(), Excluded { timeline, ..Excluded::default() });

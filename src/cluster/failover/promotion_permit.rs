@@ -6,7 +6,7 @@ use super::manager::Manager;
 use super::request::{Action, Command};
 use super::scripts::Work;
 use super::server_task::ServerTask;
-use crate::succession::{Obstacle, Refusal};
+use crate::promotion::{Refusal, RefusalReason};
 use base::types::NodeId;
 use state::shm::PromotionNeed;
 
@@ -15,7 +15,7 @@ const CHOICE_TIME: Duration = Duration::from_secs(5);
 
 /// Whether this instance may promote a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Mandate {
+pub enum PromotionPermit {
     #[default]
     Granted,
     /// This instance is the leader, but other members may still hold write leases for the old primary.
@@ -29,8 +29,8 @@ pub enum Mandate {
 
 impl Manager {
     /// Returns whether this instance may promote a server.
-    pub fn mandate(&self) -> Mandate {
-        self.mandate
+    pub fn promotion_permit(&self) -> PromotionPermit {
+        self.promotion_permit
     }
 
     /// Returns why the leases of the members must end.
@@ -55,9 +55,10 @@ impl Manager {
         }
     }
 
-    pub(super) fn set_mandate(&mut self, mandate: Mandate) {
-        self.mandate = mandate;
-        let is_forbidden = |task: &ServerTask| mandate == Mandate::Follower && task.promotes();
+    pub(super) fn set_promotion_permit(&mut self, promotion_permit: PromotionPermit) {
+        self.promotion_permit = promotion_permit;
+        let is_forbidden =
+            |task: &ServerTask| promotion_permit == PromotionPermit::Follower && task.promotes();
         if let Some(id) = self.scripts.take_task(is_forbidden) {
             self.act(Action::End(id));
             self.retry_promotion_later();
@@ -71,8 +72,8 @@ impl Manager {
             Work::Script(job) => job.command == Command::Failover,
             Work::Task(task) => task.promotes(),
         };
-        let is_permitted = self.mandate == Mandate::Granted
-            || (self.mandate == Mandate::Contested && self.rules.defers_to_site);
+        let is_permitted = self.promotion_permit == PromotionPermit::Granted
+            || (self.promotion_permit == PromotionPermit::Contested && self.rules.defers_to_site);
         if !promotes || self.primary.is_some() || is_permitted {
             return Some(work);
         }
@@ -87,12 +88,12 @@ impl Manager {
 
         // No election will grant the mandate. An operator's command proceeds, and an automatic failover is
         // reported as refused.
-        if self.mandate == Mandate::Contested {
+        if self.promotion_permit == PromotionPermit::Contested {
             if self.promotion_need() == PromotionNeed::Operator {
                 return self.scripts.postponed.pop();
             }
             let candidate = if self.rules.failover_by_sql { self.main() } else { None };
-            self.note_refusal(&Refusal { obstacle: Obstacle::OtherInstance, candidate, loss: None });
+            self.note_refusal(&Refusal { reason: RefusalReason::OtherInstance, candidate, loss: None });
         }
         None
     }

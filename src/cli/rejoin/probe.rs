@@ -1,39 +1,39 @@
 //! One look at the cluster: finds the primary, compares the server with it, and asks for consent. No data is changed.
 
 use super::binding::{Binding, Identity, runs_elsewhere};
-use super::consent::{self, Doubt};
-use super::plan::{self, Comparison, Finding, Gate, Method, Node, Relation, Role};
+use super::decision::{self, Comparison, Finding, Method, Node, Relation, Role, StartGate};
 use super::primary::{Primary, Replication};
+use super::rewind_permit::{self, HoldReason};
 use super::server::LocalServer;
 use super::wal::OwnCommits;
-use super::{Options, Result, archive, ask_instances, hold, is_own_address, others, usage, wants_copy};
+use super::{Options, Result, archive, hold, is_own_address, others, query_instances, usage, wants_copy};
 
-/// Result of [`look`].
+/// Result of [`probe`].
 pub(super) enum Step {
     Leave(String),
     Wait(Finding),
     Refuse(String),
     /// A person must decide.
-    Hold(Question),
+    Hold(OperatorPrompt),
     Rebuild(Method, Box<Primary>, Box<Replication>),
 }
 
 /// Why the server is in doubt, and what its declaration as the node would do.
-pub(super) struct Question {
+pub(super) struct OperatorPrompt {
     pub(super) why: String,
     /// The option that `--as-node` needs in addition, and the data that it removes.
     removal: Option<(&'static str, String)>,
 }
 
-impl Question {
-    pub(super) fn of(doubt: Doubt, role: Role) -> Question {
-        Question::new(doubt.describe(), role)
+impl OperatorPrompt {
+    pub(super) fn of(hold_reason: HoldReason, role: Role) -> OperatorPrompt {
+        OperatorPrompt::new(hold_reason.describe(), role)
     }
 
     /// For a server that was not compared with a primary.
-    pub(super) fn new(why: &str, role: Role) -> Question {
+    pub(super) fn new(why: &str, role: Role) -> OperatorPrompt {
         let removal = (role != Role::Standby).then(|| ("--accept-loss", "what only it has".to_owned()));
-        Question { why: why.to_owned(), removal }
+        OperatorPrompt { why: why.to_owned(), removal }
     }
 
     /// Returns the reason, and the two commands that end the doubt.
@@ -52,10 +52,10 @@ impl Question {
 /// Returns the next step. An error may be gone at the next attempt.
 ///
 /// `is_own_start`: the server runs only because this command has started it.
-pub(super) fn look(
+pub(super) fn probe(
     options: &Options,
     server: &LocalServer,
-    gate: &mut Gate,
+    gate: &mut StartGate,
     is_own_start: bool,
 ) -> Result<Step> {
     let is_recovery = server.data.join("recovery.signal").exists() && !options.full_copy;
@@ -68,7 +68,7 @@ pub(super) fn look(
     if needs_declaration
         && (hold::is_copy(server) || Binding::load(server)?.is_some_and(|it| !it.fits(server)))
     {
-        return Ok(Step::Refuse(Question::of(Doubt::Host, server.role).describe(options)));
+        return Ok(Step::Refuse(OperatorPrompt::of(HoldReason::Host, server.role).describe(options)));
     }
     if let Some(address) = &options.primary {
         if is_own_address(server, &address.host, address.port) {
@@ -78,9 +78,9 @@ pub(super) fn look(
         return choose_step(options, server, primary, Identity::Unknown, is_own_start);
     }
 
-    let report = match ask_instances(options, server) {
+    let report = match query_instances(options, server) {
         Ok(report) => report,
-        Err(why) => return Ok(Step::Wait(others::ask_timelines(options, server, why))),
+        Err(why) => return Ok(Step::Wait(others::query_timelines(options, server, why))),
     };
     others::remember(server, &report);
     let identity = match server.postmaster()? {
@@ -92,7 +92,7 @@ pub(super) fn look(
         let is_removed = matches!(identity, Identity::Unknown)
             && Binding::load(server).is_ok_and(|it| it.is_some_and(|it| it.fits(server)));
         if identity.proven().is_none() && !is_removed {
-            return Ok(Step::Hold(Question::of(Doubt::Host, server.role)));
+            return Ok(Step::Hold(OperatorPrompt::of(HoldReason::Host, server.role)));
         }
         // A standby is held only for its host.
         hold::end(server)?;
@@ -112,11 +112,11 @@ pub(super) fn look(
             let is_clone =
                 || matches!(identity, Identity::Presumed(node) if runs_elsewhere(options, server, node));
             if options.before_start
-                && let Err(doubt) =
-                    consent::check_waiting(identity.proven(), server.role, server.branch.timeline)
+                && let Err(hold_reason) =
+                    rewind_permit::check_waiting(identity.proven(), server.role, server.branch.timeline)
                 && (gate.has_seen_later_timeline() || is_clone())
             {
-                return Ok(Step::Hold(Question::of(doubt, server.role)));
+                return Ok(Step::Hold(OperatorPrompt::of(hold_reason, server.role)));
             }
             return Ok(Step::Wait(finding));
         }
@@ -135,7 +135,7 @@ fn choose_step(
 ) -> Result<Step> {
     let mut comparison = server.compare(&primary)?;
     comparison.is_running &= !is_own_start;
-    let Some(method) = plan::choose_method(&comparison, wants_copy(options, server)).transpose() else {
+    let Some(method) = decision::choose_method(&comparison, wants_copy(options, server)).transpose() else {
         archive::save_waiting(server, &primary.branch)?;
         return Ok(Step::Leave(format!("this standby has no WAL that {} lacks", primary.address)));
     };
@@ -196,13 +196,13 @@ fn find_objection(
         }
         Err(_) if server.role == Role::Standby => return Ok(None),
         Err(why) => {
-            let why = if own.is_some() { why } else { Doubt::Host.describe() };
+            let why = if own.is_some() { why } else { HoldReason::Host.describe() };
             let removal = Some(("--full-copy", "all its data".to_owned()));
-            return Ok(Some(Step::Hold(Question { why: why.to_owned(), removal })));
+            return Ok(Some(Step::Hold(OperatorPrompt { why: why.to_owned(), removal })));
         }
     };
-    let Err(doubt) = consent::check(own, comparison, timeline, method) else { return Ok(None) };
-    if doubt == Doubt::Unrecorded
+    let Err(hold_reason) = rewind_permit::check(own, comparison, timeline, method) else { return Ok(None) };
+    if hold_reason == HoldReason::Unrecorded
         && own.is_some_and(|it| it.recorded_timeline != Some(primary.branch.timeline))
     {
         return Err(format!(
@@ -215,10 +215,10 @@ fn find_objection(
         Method::Copy => Some(("--full-copy", "all its data".to_owned())),
         Method::Follow => None,
     };
-    let question = Question { why: doubt.describe().to_owned(), removal };
+    let prompt = OperatorPrompt { why: hold_reason.describe().to_owned(), removal };
     // Such a standby cannot stream, so it needs no hold.
     if server.role == Role::Standby {
-        return Ok(Some(Step::Refuse(question.describe(options))));
+        return Ok(Some(Step::Refuse(prompt.describe(options))));
     }
-    Ok(Some(Step::Hold(question)))
+    Ok(Some(Step::Hold(prompt)))
 }

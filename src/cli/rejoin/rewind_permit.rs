@@ -6,16 +6,16 @@
 //! | question | answered by | excludes |
 //! |---|---|---|
 //! | Is this the host of the node? | `binding` | a clone, a restore elsewhere |
-//! | Has a failover left this timeline on the node, which has not streamed since? | `cluster/succession/consent.rs` | a later restore, a drill, a detached node |
+//! | Has a failover left this timeline on the node, which has not streamed since? | `cluster/promotion/rewind_permit.rs` | a later restore, a drill, a detached node |
 //! | Does the WAL lead to the promotion? | `wal` | an older backup that was restored before the node had rejoined |
 //!
 //! Without consent, the server is kept apart until a person decides (`hold`).
 
-use super::plan::{Comparison, Method, Node, Role};
+use super::decision::{Comparison, Method, Node, Role};
 
 /// Why a server is not changed without a person.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Doubt {
+pub enum HoldReason {
     /// The host is not proven to be that of a node.
     Host,
     /// An operator has detached the node.
@@ -26,15 +26,15 @@ pub enum Doubt {
     OtherWal,
 }
 
-impl Doubt {
+impl HoldReason {
     pub(super) fn describe(self) -> &'static str {
         match self {
-            Doubt::Host => "this host is not bound to a node, so the server may be a copy",
-            Doubt::Detached => "an operator has detached this node",
-            Doubt::Unrecorded => {
+            HoldReason::Host => "this host is not bound to a node, so the server may be a copy",
+            HoldReason::Detached => "an operator has detached this node",
+            HoldReason::Unrecorded => {
                 "no recorded failover has left this data here, so a person may have restored or kept it"
             }
-            Doubt::OtherWal => {
+            HoldReason::OtherWal => {
                 "the WAL of this server does not lead to the failover, so it may have been restored"
             }
         }
@@ -45,18 +45,23 @@ impl Doubt {
 ///
 /// # Errors
 /// A person must decide.
-pub fn check(own: Option<&Node>, server: &Comparison, timeline: u32, method: Method) -> Result<(), Doubt> {
-    let node = own.ok_or(Doubt::Host)?;
+pub fn check(
+    own: Option<&Node>,
+    server: &Comparison,
+    timeline: u32,
+    method: Method,
+) -> Result<(), HoldReason> {
+    let node = own.ok_or(HoldReason::Host)?;
     if node.state == "detached" {
-        return Err(Doubt::Detached);
+        return Err(HoldReason::Detached);
     }
     match method {
         Method::Follow => Ok(()),
         // The interrupted rewind had consent, and has left nothing of value.
         Method::Copy if server.role == Role::Incomplete => Ok(()),
-        Method::Copy => Err(Doubt::Unrecorded),
-        Method::Rewind(_) if !is_recorded(node, server.role, timeline) => Err(Doubt::Unrecorded),
-        Method::Rewind(_) if server.leads_to_fork != Some(true) => Err(Doubt::OtherWal),
+        Method::Copy => Err(HoldReason::Unrecorded),
+        Method::Rewind(_) if !is_recorded(node, server.role, timeline) => Err(HoldReason::Unrecorded),
+        Method::Rewind(_) if server.leads_to_fork != Some(true) => Err(HoldReason::OtherWal),
         Method::Rewind(_) => Ok(()),
     }
 }
@@ -66,11 +71,11 @@ pub fn check(own: Option<&Node>, server: &Comparison, timeline: u32, method: Met
 ///
 /// # Errors
 /// A person must decide.
-pub fn check_waiting(own: Option<&Node>, role: Role, timeline: u32) -> Result<(), Doubt> {
-    let node = own.ok_or(Doubt::Host)?;
+pub fn check_waiting(own: Option<&Node>, role: Role, timeline: u32) -> Result<(), HoldReason> {
+    let node = own.ok_or(HoldReason::Host)?;
     let was_primary = !matches!(role, Role::Standby | Role::Incomplete);
     if was_primary && node.recorded_timeline > Some(timeline) && !is_recorded(node, role, timeline) {
-        return Err(Doubt::Unrecorded);
+        return Err(HoldReason::Unrecorded);
     }
     Ok(())
 }
@@ -86,7 +91,7 @@ fn is_recorded(node: &Node, role: Role, timeline: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::plan::Relation;
+    use super::super::decision::Relation;
     use super::*;
 
     #[test]
@@ -104,15 +109,15 @@ mod tests {
                 is_stranded: false,
                 logs_hints: true,
             };
-            assert_eq!(check(None, &server, timeline, Method::Rewind(9)), Err(Doubt::Host));
-            assert_eq!(check(Some(&node), &server, timeline, Method::Copy), Err(Doubt::Unrecorded));
+            assert_eq!(check(None, &server, timeline, Method::Rewind(9)), Err(HoldReason::Host));
+            assert_eq!(check(Some(&node), &server, timeline, Method::Copy), Err(HoldReason::Unrecorded));
             check(Some(&node), &server, timeline, Method::Rewind(9))
         };
         assert_eq!(judge(true, Role::Primary, 2, Some(true)), Ok(()));
         assert_eq!(judge(false, Role::Standby, 3, Some(true)), Ok(()));
-        assert_eq!(judge(false, Role::Primary, 2, Some(true)), Err(Doubt::Unrecorded));
-        assert_eq!(judge(true, Role::Primary, 3, Some(true)), Err(Doubt::Unrecorded));
-        assert_eq!(judge(true, Role::Standby, 1, Some(true)), Err(Doubt::Unrecorded));
-        assert_eq!(judge(true, Role::Primary, 2, None), Err(Doubt::OtherWal));
+        assert_eq!(judge(false, Role::Primary, 2, Some(true)), Err(HoldReason::Unrecorded));
+        assert_eq!(judge(true, Role::Primary, 3, Some(true)), Err(HoldReason::Unrecorded));
+        assert_eq!(judge(true, Role::Standby, 1, Some(true)), Err(HoldReason::Unrecorded));
+        assert_eq!(judge(true, Role::Primary, 2, None), Err(HoldReason::OtherWal));
     }
 }

@@ -8,11 +8,11 @@
 //! identifier, timeline history, positions and synchronous standbys. The record also lists the servers that were replaced.
 //!
 //! [`assess`] compares each server with the record. The replication check, the failover, attaching and `doctor` all start
-//! from its result. An [`Election`] then names a successor or an [`Obstacle`]. This module uses no socket or clock.
+//! from its result. An [`Election`] then names a successor or an [`RefusalReason`]. This module uses no socket or clock.
 //!
 //! # States
 //!
-//! | [`Standing`] | The server | In an election |
+//! | [`TimelineState`] | The server | In an election |
 //! |---|---|---|
 //! | `Primary` | is not in recovery, and nothing speaks against it | stays the primary |
 //! | `Standby` | is in recovery on the history of the recorded primary | is a candidate |
@@ -33,7 +33,7 @@
 //! 1. A check records position 100. Node 0 writes up to 130, and its host fails.
 //! 2. The failover stops both WAL receivers (`cluster/server_control/replace.rs`). Node 1 has WAL up to 120, and node 2 up to 110.
 //! 3. No commit beyond 120 was acknowledged, so node 1 is elected. If node 1 were silent, the result would be
-//!    [`Obstacle::NoQuorum`], although node 2 has all WAL that the record knows of.
+//!    [`RefusalReason::NoQuorum`], although node 2 has all WAL that the record knows of.
 //! 4. Node 1 begins timeline 2. The record names it as the primary, and excludes node 0.
 //! 5. Node 0 starts again on timeline 1. It is `Superseded`, even while node 1 does not answer.
 //!
@@ -82,16 +82,16 @@
 mod advice;
 mod branch;
 mod comparison;
-mod consent;
 mod dispute;
 mod duplicates;
+mod election;
 mod expiry;
 mod membership;
-mod promotion;
 mod proof;
 mod quorum;
 mod record;
 mod repair;
+mod rewind_permit;
 mod rollback;
 mod sharing;
 mod site;
@@ -105,19 +105,19 @@ use super::probe::{Answer, CheckedNode};
 use auth::pgclient::conninfo::Fence;
 use base::types::NodeId;
 use state::position::Lsn;
-use state::shm::Standing;
+use state::shm::TimelineState;
 
 pub use advice::Advice;
 pub use branch::{Branch, Fork, parse_history};
-pub use consent::Consent;
-pub use dispute::Sides;
+pub use dispute::ForkSides;
+pub use election::{Election, Loss, Policy, Refusal, RefusalReason, Successor};
 pub use membership::{QuorumChange, QuorumKeeper};
-pub use promotion::{Election, Loss, Obstacle, Policy, Refusal, Successor};
 pub use quorum::Quorum;
 pub use record::Record;
 use record::RecordedPrimary;
 pub use repair::{Change, rebuild_commands};
-pub(crate) use repair::{Strays, find_needed_standbys, plan_repairs};
+pub(crate) use repair::{MisdirectedStandbys, find_needed_standbys, find_repairs};
+pub use rewind_permit::RewindPermit;
 
 pub use sharing::SharedRecord;
 
@@ -143,9 +143,9 @@ pub struct Context<'a> {
 /// Result of [`assess`].
 #[derive(Debug, Clone, Default)]
 pub struct Assessment {
-    standings: BTreeMap<NodeId, Standing>,
+    timeline_states: BTreeMap<NodeId, TimelineState>,
     /// Position up to which each node has the WAL of the recorded primary, if it is known.
-    reaches: BTreeMap<NodeId, Lsn>,
+    shared_lsns: BTreeMap<NodeId, Lsn>,
     /// Nodes that lack commits of the recorded primary or have others, as far as it is known.
     unfit: Vec<NodeId>,
     /// Nodes without an answer that are not the primary, because no failover has chosen them.
@@ -160,18 +160,19 @@ pub struct Assessment {
     /// Successors of the recorded primary that may have acknowledged commits while no check has watched.
     maybe_used: Vec<NodeId>,
     /// Objections to primaries that are only warnings.
-    doubts: BTreeMap<NodeId, Standing>,
+    doubts: BTreeMap<NodeId, TimelineState>,
 }
 
 impl Assessment {
     /// Returns the relation of a node to the primary.
-    pub fn standing(&self, node: NodeId) -> Standing {
-        self.standings.get(&node).copied().unwrap_or_default()
+    pub fn timeline_state(&self, node: NodeId) -> TimelineState {
+        self.timeline_states.get(&node).copied().unwrap_or_default()
     }
 
     /// True unless the node's answer or the record shows that it must not be the primary.
     pub fn may_be_primary(&self, node: NodeId) -> bool {
-        matches!(self.standing(node), Standing::Primary | Standing::Unknown) && !self.unchosen.contains(&node)
+        matches!(self.timeline_state(node), TimelineState::Primary | TimelineState::Unknown)
+            && !self.unchosen.contains(&node)
     }
 
     /// True if the node must serve no reads. This lasts while it does not answer.
@@ -179,8 +180,8 @@ impl Assessment {
         self.unfit.contains(&node)
     }
 
-    fn reach(&self, node: NodeId) -> Option<Lsn> {
-        self.reaches.get(&node).copied()
+    fn shared_lsn(&self, node: NodeId) -> Option<Lsn> {
+        self.shared_lsns.get(&node).copied()
     }
 
     /// True for a former primary that has written nothing after the position at which it was replaced.
@@ -196,58 +197,67 @@ pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -
             || (context.is_sole_promoter && record.is_overtaken(nodes))
     };
     let primary = record.primary.as_ref().filter(|primary| !is_void(primary));
-    let case = Case { nodes, record, primary, context };
+    let assessor = Assessor { nodes, record, primary, context };
     let left_behind = nodes.iter().filter(|node| record.is_left_behind(node)).map(CheckedNode::id).collect();
     let mut assessment = Assessment { left_behind, ..Assessment::default() };
     for node in nodes {
         let Some((answer, branch)) = node.answer().and_then(|answer| Some((answer, answer.branch()?))) else {
             // The node has not told its timeline, so its standing stays `Unknown`. Only the record can speak
             // against it.
-            if case.is_rolled_back(node) {
-                assessment.standings.insert(node.id(), Standing::RolledBack);
+            if assessor.is_rolled_back(node) {
+                assessment.timeline_states.insert(node.id(), TimelineState::RolledBack);
             }
-            if record.exclusion(node).is_some() || record.is_left_behind(node) || case.is_rolled_back(node) {
+            if record.exclusion(node).is_some()
+                || record.is_left_behind(node)
+                || assessor.is_rolled_back(node)
+            {
                 assessment.unfit.push(node.id());
             }
             let is_other = primary.is_some_and(|primary| primary.address != node.address());
             // Servers that all refuse the login of the check are left to the sessions. Otherwise a refusal
             // must not spare a server the proof that it would need with an answer.
-            let lacks_proof = case.needs_proof() || !case.is_proven(node);
+            let lacks_proof = assessor.needs_proof() || !assessor.is_proven(node);
             let is_unproven =
-                case.is_disputed(node) || (lacks_proof && !nodes.iter().all(CheckedNode::is_running));
+                assessor.is_disputed(node) || (lacks_proof && !nodes.iter().all(CheckedNode::is_running));
             if ((is_other && context.is_sole_promoter) || is_unproven) && node.is_silent() {
                 assessment.unchosen.push(node.id());
             }
             continue;
         };
-        let standing = if !answer.in_recovery && context.accepted == Some(node.id()) {
-            Standing::Primary
-        } else if case.is_foreign(answer) {
-            Standing::Foreign
+        let timeline_state = if !answer.in_recovery && context.accepted == Some(node.id()) {
+            TimelineState::Primary
+        } else if assessor.is_foreign(answer) {
+            TimelineState::Foreign
         } else if answer.is_held() {
-            Standing::Held
+            TimelineState::Held
         } else if answer.in_recovery {
-            case.judge_standby(node, answer, &branch)
+            assessor.classify_standby(node, answer, &branch)
         } else {
-            match case.judge_primary(node, &branch) {
-                Standing::Primary if !case.is_proven(node) || case.is_disputed(node) => Standing::Unproven,
-                Standing::Ahead | Standing::Diverged if case.is_unexplained(node) => Standing::Unproven,
-                standing => standing,
+            match assessor.classify_primary(node, &branch) {
+                TimelineState::Primary if !assessor.is_proven(node) || assessor.is_disputed(node) => {
+                    TimelineState::Unproven
+                }
+                TimelineState::Ahead | TimelineState::Diverged if assessor.is_unexplained(node) => {
+                    TimelineState::Unproven
+                }
+                timeline_state => timeline_state,
             }
         };
-        let standing = case.judge_restore(node, answer, standing);
-        if standing == Standing::Primary && record.is_behind(node) {
-            assessment.doubts.insert(node.id(), Standing::RolledBack);
+        let timeline_state = assessor.classify_restore(node, answer, timeline_state);
+        if timeline_state == TimelineState::Primary && record.is_behind(node) {
+            assessment.doubts.insert(node.id(), TimelineState::RolledBack);
         }
         // The position at which this server's history leaves the history of the recorded primary; `Lsn::MAX`
         // if it never does.
         let shared = match primary.map(|primary| primary.branch.shared_with(&branch)) {
             // The position of the fork is unknown.
-            _ if standing.is_from_restore() => Some(0),
+            _ if timeline_state.is_from_restore() => Some(0),
             // Two standbys that are promoted at the same position get equal histories, but write different
             // WAL. So only the WAL before this timeline is shared.
             // A waiting twin may just have been rebuilt and have confirmed commits, so all its WAL counts.
-            Some(Some(Lsn::MAX)) if standing.needs_rebuild() && !case.is_waiting_twin(node, answer) => {
+            Some(Some(Lsn::MAX))
+                if timeline_state.needs_rebuild() && !assessor.is_waiting_twin(node, answer) =>
+            {
                 branch.start()
             }
             Some(shared) => shared,
@@ -258,7 +268,7 @@ pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -
         // Another promotion at the same position has an equal history, so only the record can tell an ancestor.
         let is_no_twin = branch.timeline == 1 || record.exclusion(node).is_some_and(|it| it.is_former);
         // A server that ends before the fork was restored, since the replaced primary has written all that WAL.
-        if standing == Standing::Superseded
+        if timeline_state == TimelineState::Superseded
             && is_ancestor
             && is_no_twin
             && !record.is_restored(node)
@@ -266,35 +276,35 @@ pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -
         {
             assessment.rejoinable.push(node.id());
         }
-        let reach = shared.zip(answer.wal_end()).map(|(shared, end)| shared.min(end));
-        if let Some(reach) = reach
-            && !matches!(standing, Standing::Foreign | Standing::Held)
+        let shared_lsn = shared.zip(answer.wal_end()).map(|(shared, end)| shared.min(end));
+        if let Some(shared_lsn) = shared_lsn
+            && !matches!(timeline_state, TimelineState::Foreign | TimelineState::Held)
         {
-            assessment.reaches.insert(node.id(), reach);
+            assessment.shared_lsns.insert(node.id(), shared_lsn);
         }
-        assessment.standings.insert(node.id(), standing);
-        if standing != Standing::Primary && case.is_disputing(node) {
+        assessment.timeline_states.insert(node.id(), timeline_state);
+        if timeline_state != TimelineState::Primary && assessor.is_disputing(node) {
             assessment.disputing.push(node.id());
         }
-        if record.is_pointed_at_former(answer) || standing == Standing::Parted {
+        if record.is_pointed_at_former(answer) || timeline_state == TimelineState::Parted {
             assessment.stranded.push(node.id());
         }
-        let is_rival = standing == Standing::Ahead && !answer.in_recovery;
-        if is_rival && case.may_have_been_used(node) {
+        let is_rival = timeline_state == TimelineState::Ahead && !answer.in_recovery;
+        if is_rival && assessor.may_have_been_used(node) {
             assessment.maybe_used.push(node.id());
         }
         // If scripts or other programs promote, a standby may follow a new primary before the check has seen
         // the promotion.
-        let is_astray = is_rival || (standing == Standing::Ahead && context.is_sole_promoter);
-        if standing.needs_rebuild()
-            || matches!(standing, Standing::Unproven | Standing::RolledBack)
-            || (is_astray && (context.current.is_some() || case.contradicts(&branch)))
+        let is_astray = is_rival || (timeline_state == TimelineState::Ahead && context.is_sole_promoter);
+        if timeline_state.needs_rebuild()
+            || matches!(timeline_state, TimelineState::Unproven | TimelineState::RolledBack)
+            || (is_astray && (context.current.is_some() || assessor.contradicts(&branch)))
         {
             assessment.unfit.push(node.id());
         }
     }
     if context.defers_to_site {
-        case.defer_to_site(&mut assessment);
+        assessor.defer_to_site(&mut assessment);
     }
     assessment
 }
@@ -314,14 +324,14 @@ fn differ(one: Option<u64>, other: Option<u64>) -> bool {
 }
 
 /// The input of [`assess`].
-struct Case<'a> {
+struct Assessor<'a> {
     nodes: &'a [CheckedNode],
     record: &'a Record,
     primary: Option<&'a RecordedPrimary>,
     context: Context<'a>,
 }
 
-impl Case<'_> {
+impl Assessor<'_> {
     fn standbys(&self) -> impl Iterator<Item = (&CheckedNode, &Answer)> {
         self.nodes.iter().filter_map(|node| Some((node, node.answer().filter(|answer| answer.in_recovery)?)))
     }
@@ -383,8 +393,8 @@ impl Case<'_> {
         !self.needs_proof() && self.contradicts(branch) && self.nodes.iter().all(is_explained)
     }
 
-    fn judge_standby(&self, node: &CheckedNode, answer: &Answer, branch: &Branch) -> Standing {
-        let Some(primary) = self.primary else { return Standing::Standby };
+    fn classify_standby(&self, node: &CheckedNode, answer: &Answer, branch: &Branch) -> TimelineState {
+        let Some(primary) = self.primary else { return TimelineState::Standby };
         let recorded = &primary.branch;
         // Two promotions at the same position have equal histories: only the source tells them apart.
         let source = self.nodes.iter().find(|node| answer.is_pointed_at(&node.backend));
@@ -405,27 +415,28 @@ impl Case<'_> {
         let is_past_fork =
             || recorded.shared_with(branch).zip(answer.lsn).is_some_and(|(end, lsn)| lsn > end);
         if is_twin || is_known_rival || self.is_waiting_twin(node, answer) {
-            Standing::Diverged
+            TimelineState::Diverged
         } else if branch.timeline > recorded.timeline && branch.continues(recorded) {
-            Standing::Ahead
+            TimelineState::Ahead
         } else if recorded.continues(branch) && !is_past_fork() {
-            Standing::Standby
+            TimelineState::Standby
         } else {
-            Standing::Diverged
+            TimelineState::Diverged
         }
     }
 
     /// Returns the standing of a server that is not in recovery.
-    fn judge_primary(&self, node: &CheckedNode, branch: &Branch) -> Standing {
-        let unless_succeeded =
-            || if self.is_succeeded(node, branch) { Standing::Superseded } else { Standing::Primary };
+    fn classify_primary(&self, node: &CheckedNode, branch: &Branch) -> TimelineState {
+        let unless_succeeded = || {
+            if self.is_succeeded(node, branch) { TimelineState::Superseded } else { TimelineState::Primary }
+        };
         let excluded = if self.primary.is_some() || self.record.primary.is_none() {
             self.record.exclusion(node)
         } else {
             None
         };
         let Some(primary) = self.primary else {
-            return if excluded.is_some() { Standing::Superseded } else { unless_succeeded() };
+            return if excluded.is_some() { TimelineState::Superseded } else { unless_succeeded() };
         };
         let is_later = branch.timeline > primary.branch.timeline;
         // A takeover without a promotion was undone: the recorded primary streams from this server on the same timeline.
@@ -437,20 +448,24 @@ impl Case<'_> {
         if is_outdated && self.feeds_all_others(node, branch) {
             // This case comes first, because it overrides an exclusion: an operator has rebuilt the cluster
             // from this server.
-            Standing::Primary
+            TimelineState::Primary
         } else if excluded.is_some_and(|it| it.is_former || !is_later) && !is_reinstated {
-            Standing::Superseded
+            TimelineState::Superseded
         } else if !branch.continues(&primary.branch) && is_later {
-            Standing::Diverged
+            TimelineState::Diverged
         } else if !branch.continues(&primary.branch) {
-            Standing::Superseded
+            TimelineState::Superseded
         } else if is_later {
-            self.judge_promoted(node, branch, excluded.is_some())
+            self.classify_promoted(node, branch, excluded.is_some())
         } else if self.record.primary_node(self.nodes).is_some_and(|recorded| recorded.id() != node.id()) {
             // Another server with the same WAL may have taken over the disk, or the address has changed.
             let is_behind =
                 node.answer().and_then(Answer::wal_end).is_some_and(|end| end < primary.position());
-            if self.context.is_sole_promoter || is_behind { Standing::Superseded } else { unless_succeeded() }
+            if self.context.is_sole_promoter || is_behind {
+                TimelineState::Superseded
+            } else {
+                unless_succeeded()
+            }
         } else {
             unless_succeeded()
         }
@@ -474,29 +489,29 @@ impl Case<'_> {
     }
 
     /// Judges a primary on a timeline that descends from the recorded timeline.
-    fn judge_promoted(&self, node: &CheckedNode, branch: &Branch, is_excluded: bool) -> Standing {
+    fn classify_promoted(&self, node: &CheckedNode, branch: &Branch, is_excluded: bool) -> TimelineState {
         let recorded = self.record.primary_node(self.nodes).filter(|recorded| recorded.id() != node.id());
         let running = recorded.filter(|recorded| recorded.claims_primary());
         if self.context.is_sole_promoter {
             let is_follower = |old: &CheckedNode| follows(old, node, self.nodes) == Some(true);
             return if is_excluded {
-                Standing::Diverged
+                TimelineState::Diverged
             } else if recorded.is_some_and(is_follower) {
                 // Only the old primary counts as a follower: a cascading standby also follows an accidental
                 // promotion.
-                Standing::Primary
+                TimelineState::Primary
             } else {
                 // The election applies the same loss limits to this server as to a standby.
-                Standing::Ahead
+                TimelineState::Ahead
             };
         }
         let is_intended = self.context.promoted.contains(&node.id()) || self.is_followed(node);
         let is_doubtful =
             is_excluded || (running.is_some_and(CheckedNode::is_usable) && self.contradicts(branch));
         if (is_doubtful && !is_intended) || self.context.drills.contains(&node.id()) {
-            Standing::Diverged
+            TimelineState::Diverged
         } else {
-            Standing::Primary
+            TimelineState::Primary
         }
     }
 
@@ -511,7 +526,7 @@ impl Case<'_> {
                 return false;
             }
             if answer.in_recovery {
-                self.judge_standby(other, answer, &branch) != Standing::Diverged
+                self.classify_standby(other, answer, &branch) != TimelineState::Diverged
             } else if self.context.is_sole_promoter && self.primary.is_some() {
                 // The record names each primary before its use, so this promotion was an accident or was given up.
                 false

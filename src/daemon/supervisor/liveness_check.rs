@@ -33,7 +33,7 @@ use base::sys::run_state::{self, RunState};
 use base::sys::signals::{Number, WAKE};
 use base::sys::{clock, host};
 use state::config::MAIN_CLUSTER;
-use state::shm::LifeSigns;
+use state::shm::Heartbeats;
 
 /// Rest after which a service is asked.
 const MAX_SERVICE_REST: Duration = Duration::from_secs(140);
@@ -43,47 +43,47 @@ const WORKER: &str = "worker";
 const GATEWAY: &str = "gateway";
 
 /// State between two roll calls.
-pub(super) struct RollCall {
+pub(super) struct LivenessCheck {
     pub(super) due: Instant,
     /// Every second call asks the worker that has rested longest.
-    asks_resting_worker: bool,
+    pings_resting_worker: bool,
     detector: SilentProcessDetector,
 }
 
-impl RollCall {
-    pub(super) fn new(now: Instant) -> RollCall {
-        RollCall { due: now, asks_resting_worker: true, detector: SilentProcessDetector::default() }
+impl LivenessCheck {
+    pub(super) fn new(now: Instant) -> LivenessCheck {
+        LivenessCheck { due: now, pings_resting_worker: true, detector: SilentProcessDetector::default() }
     }
 }
 
 impl Supervisor {
     /// Holds a roll call if one is due.
-    pub(super) fn call_roll(&mut self) {
-        if Instant::now() < self.roll_call.due {
+    pub(super) fn check_liveness(&mut self) {
+        if Instant::now() < self.liveness_check.due {
             return;
         }
-        let signs = self.segment.life_signs;
+        let heartbeats = self.segment.heartbeats;
         let mut children: Vec<(&Role, &mut Child)> = Vec::new();
         for (place, slot) in self.processes.slots.iter_mut().enumerate() {
             // The services of a program that stops may wait for their last work. The shutdown limits that.
             if (self.stopping.is_none() || slot.role.has_clients())
                 && let State::Running(child) = &mut slot.state
             {
-                child.attendance.note_call(signs.pulse(place).take());
-                if child.attendance.is_late() {
+                child.liveness.note_check(heartbeats.heartbeat_slot(place).take());
+                if child.liveness.is_late() {
                     examine(slot.role, child);
                 }
                 children.push((slot.role, child));
             }
         }
-        self.roll_call.asks_resting_worker = !self.roll_call.asks_resting_worker;
-        if self.roll_call.asks_resting_worker {
-            ask_resting_worker(&mut children);
+        self.liveness_check.pings_resting_worker = !self.liveness_check.pings_resting_worker;
+        if self.liveness_check.pings_resting_worker {
+            ping_resting_worker(&mut children);
         }
-        ask_doubtful(&mut children);
+        ping_suspects(&mut children);
         let groups = silent_groups(&children);
         self.report_silence(groups);
-        self.roll_call.due = Instant::now() + LifeSigns::INTERVAL;
+        self.liveness_check.due = Instant::now() + Heartbeats::INTERVAL;
     }
 
     fn report_silence(&mut self, mut groups: Vec<SilentGroup>) {
@@ -93,14 +93,14 @@ impl Supervisor {
                 group.name.insert_str(0, "old ");
             }
         }
-        for note in self.roll_call.detector.update(&groups, Now::read()) {
+        for note in self.liveness_check.detector.update(&groups, Now::read()) {
             self.note_silence(note);
         }
-        let signs = self.segment.life_signs;
-        signs.note_roll_call(groups.iter().any(|group| group.name == WORKER && group.is_outage()));
+        let heartbeats = self.segment.heartbeats;
+        heartbeats.note_liveness_check(groups.iter().any(|group| group.name == WORKER && group.is_outage()));
         if self.config.has_gateway() {
             let gateway = groups.iter().find(|group| group.name == GATEWAY);
-            signs.set_gateway_silent(gateway.is_some_and(SilentGroup::is_outage));
+            heartbeats.set_gateway_silent(gateway.is_some_and(SilentGroup::is_outage));
             if let Some(group) = gateway
                 && let Some(inboxes) = Inboxes::get()
                 && let Ok(text) = serde_json::to_string(group)
@@ -120,8 +120,8 @@ impl Supervisor {
 /// Finds out why a child owes an answer, and kills it if that is due.
 fn examine(role: &Role, child: &mut Child) {
     let state = RunState::of(child.pid);
-    child.attendance.note_state(state, host::load());
-    if role.has_clients() && child.attendance.is_lost() {
+    child.liveness.note_state(state, host::load());
+    if role.has_clients() && child.liveness.is_lost() {
         base::log!(
             Warning,
             "killing {} {}: it has given no sign of life for a minute",
@@ -133,28 +133,28 @@ fn examine(role: &Role, child: &mut Child) {
     }
 }
 
-fn ask_resting_worker(children: &mut [(&Role, &mut Child)]) {
+fn ping_resting_worker(children: &mut [(&Role, &mut Child)]) {
     let workers = children.iter_mut().filter(|(role, _)| role.serves_clients());
-    if let Some((_, child)) = workers.max_by_key(|(_, child)| child.attendance.rest())
-        && child.attendance.rest().is_some()
+    if let Some((_, child)) = workers.max_by_key(|(_, child)| child.liveness.rest())
+        && child.liveness.rest().is_some()
     {
-        ask(child);
+        ping(child);
     }
 }
 
-fn ask_doubtful(children: &mut [(&Role, &mut Child)]) {
-    let asks_all = run_state::has_stopped_child()
-        || children.iter().any(|(role, child)| role.serves_clients() && child.attendance.is_late());
+fn ping_suspects(children: &mut [(&Role, &mut Child)]) {
+    let pings_all = run_state::has_stopped_child()
+        || children.iter().any(|(role, child)| role.serves_clients() && child.liveness.is_late());
     for (role, child) in children {
-        let has_rested_long = !role.serves_clients() && child.attendance.rest() >= Some(MAX_SERVICE_REST);
-        if asks_all || has_rested_long || child.attendance.is_missing() {
-            ask(child);
+        let has_rested_long = !role.serves_clients() && child.liveness.rest() >= Some(MAX_SERVICE_REST);
+        if pings_all || has_rested_long || child.liveness.is_missing() {
+            ping(child);
         }
     }
 }
 
-fn ask(child: &mut Child) {
-    child.attendance.note_question();
+fn ping(child: &mut Child) {
+    child.liveness.note_ping();
     // A child that has exited is reaped next.
     let _ = send_signal(child.pid, WAKE);
 }
@@ -162,7 +162,7 @@ fn ask(child: &mut Child) {
 fn silent_groups(children: &[(&Role, &mut Child)]) -> Vec<SilentGroup> {
     let mut groups: Vec<SilentGroup> = Vec::new();
     for (role, child) in children {
-        let Some((silence, state)) = child.attendance.silence() else { continue };
+        let Some((silence, state)) = child.liveness.silence() else { continue };
         let name = name_of(role);
         if let Some(group) = groups.iter_mut().find(|group| group.name == name) {
             group.silent += 1;

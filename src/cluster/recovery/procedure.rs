@@ -86,7 +86,7 @@ impl Step {
 
 /// Recovery that can start.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Plan {
+pub struct Procedure {
     /// Node to recover.
     pub target: Backend,
     /// Node that it is copied from.
@@ -106,7 +106,7 @@ pub struct Plan {
     pub connect: Duration,
 }
 
-impl Plan {
+impl Procedure {
     /// Script of a stage.
     pub fn command(&self, stage: Stage) -> &str {
         match stage {
@@ -120,7 +120,7 @@ impl Plan {
 ///
 /// # Errors
 /// The node is unknown, in use or the primary; no node can be the source; or the configuration allows no recovery.
-pub fn plan(config: &Config, seen: &NodeStatuses, node: NodeId) -> Result<Plan, RecoveryError> {
+pub fn prepare(config: &Config, seen: &NodeStatuses, node: NodeId) -> Result<Procedure, RecoveryError> {
     let backends = config.backends();
     let find = |id: NodeId| backends.iter().find(|backend| backend.id == id);
     if node >= seen.statuses.len() {
@@ -151,7 +151,7 @@ pub fn plan(config: &Config, seen: &NodeStatuses, node: NodeId) -> Result<Plan, 
     let timeout = config.recovery_timeout.max(Duration::from_secs(1));
     let mut databases = vec![config.recovery_database.clone(), OLD_DATABASE.to_owned()];
     databases.dedup();
-    Ok(Plan {
+    Ok(Procedure {
         target: target.clone(),
         source: source.clone(),
         steps,
@@ -165,15 +165,15 @@ pub fn plan(config: &Config, seen: &NodeStatuses, node: NodeId) -> Result<Plan, 
 }
 
 /// Plans a recovery for the present nodes; `None` if it only lacks the primary that a failover is searching for.
-pub fn plan_unless_searching(
+pub fn prepare_unless_searching(
     segment: &Segment,
     config: &Config,
     node: NodeId,
-) -> Option<Result<Plan, RecoveryError>> {
+) -> Option<Result<Procedure, RecoveryError>> {
     // The hold begins before the loss of the primary and ends after the next one is set, so it is read twice.
     let is_searching = || segment.pause.hold().0 == QueryHold::Writes;
     let was_searching = is_searching();
-    match plan(config, &NodeStatuses::of(segment), node) {
+    match prepare(config, &NodeStatuses::of(segment), node) {
         Err(RecoveryError::NoSource) if was_searching || is_searching() => None,
         result => Some(result),
     }
@@ -254,8 +254,12 @@ mod tests {
             ("backend_clustering_mode = snapshot_isolation", "WD-U", None, 1, Ok(0)),
         ];
         for (text, statuses, primary, node, expected) in cases {
-            let found = plan(&config(text), &seen(statuses, primary), node);
-            assert_eq!(found.map(|plan| plan.source.id), expected, "{text} {statuses} {primary:?} {node}");
+            let found = prepare(&config(text), &seen(statuses, primary), node);
+            assert_eq!(
+                found.map(|procedure| procedure.source.id),
+                expected,
+                "{text} {statuses} {primary:?} {node}"
+            );
         }
     }
 
@@ -289,21 +293,21 @@ mod tests {
         ];
         for (mode, commands, steps, standby) in cases {
             let config = config(&format!("backend_clustering_mode = {mode}\n{commands}"));
-            let plan = plan(&config, &seen("UD-U", Some(0)), 1).unwrap();
-            assert_eq!((plan.steps, plan.standby), (steps, standby), "{mode} {commands}");
+            let procedure = prepare(&config, &seen("UD-U", Some(0)), 1).unwrap();
+            assert_eq!((procedure.steps, procedure.standby), (steps, standby), "{mode} {commands}");
         }
     }
 
     #[test]
-    fn plan_takes_parameters_from_the_configuration() {
+    fn procedure_takes_parameters_from_the_configuration() {
         let text = "recovery_1st_stage_command = 'one'\nrecovery_timeout = 7\nconnect_timeout = 500ms";
-        let found = plan(&config(text), &seen("UD-U", Some(0)), 1).unwrap();
+        let found = prepare(&config(text), &seen("UD-U", Some(0)), 1).unwrap();
         assert_eq!((found.command(Stage::First), found.command(Stage::Second)), ("one", ""));
         assert_eq!(found.databases, ["postgres", "template1"]);
         assert_eq!((found.timeout, found.connect), (Duration::from_secs(7), Duration::from_millis(500)));
 
         let text = "recovery_database = 'template1'\nrecovery_timeout = 0\nconnect_timeout = 0";
-        let found = plan(&config(text), &seen("UD-U", Some(0)), 1).unwrap();
+        let found = prepare(&config(text), &seen("UD-U", Some(0)), 1).unwrap();
         assert_eq!(found.databases, ["template1"]);
         assert_eq!((found.timeout, found.connect), (Duration::from_secs(1), Duration::from_secs(1)));
     }

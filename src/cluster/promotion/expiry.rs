@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::proof::Trust;
 use super::quorum::Quorum;
 use super::record::{Record, RecordedPrimary};
-use super::{Election, Obstacle};
+use super::{Election, RefusalReason};
 use crate::probe::{Answer, CheckedNode, Reply};
 use state::position::Lsn;
 
@@ -37,7 +37,7 @@ const SYNCHRONOUS_SECONDS: u64 = 600;
 
 /// How the servers were watched since the last observation of the primary.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Watch {
+pub(super) struct MonitoringGaps {
     /// Time up to which the counters are complete (Unix seconds); `None`: the time of the observation.
     until: Option<u64>,
     /// The last round that reached a server has not found the primary running.
@@ -50,7 +50,7 @@ pub(super) struct Watch {
     seconds_down: u64,
 }
 
-impl Watch {
+impl MonitoringGaps {
     /// Returns the seconds in which the primary may have acknowledged commits without a check.
     pub(super) fn unwatched(&self) -> u64 {
         self.seconds_up.saturating_add(if self.seconds_down > DOWN_SECONDS { self.seconds_down } else { 0 })
@@ -101,14 +101,14 @@ impl Record {
 }
 
 impl Election<'_> {
-    /// Returns why the record is too old for a successor with WAL up to `reach`.
+    /// Returns why the record is too old for a successor with WAL up to `shared_lsn`.
     /// `is_covered`: true if a node has no more WAL than that, and gets none.
     pub(super) fn find_expiry(
         &self,
         primary: &RecordedPrimary,
-        reach: Lsn,
+        shared_lsn: Lsn,
         is_covered: impl Fn(&CheckedNode) -> bool,
-    ) -> Option<Obstacle> {
+    ) -> Option<RefusalReason> {
         // A primary that was seen down is usually assumed to stay down during a restart of pgbalancer. But if later records
         // could not be saved, we may have used that primary again ourselves, so all time since this record counts.
         let unwatched = match self.record.trust {
@@ -123,21 +123,21 @@ impl Election<'_> {
             let is_in_doubt = self.policy.is_sole_promoter && self.record.may_be_outdated();
             // That includes nodes that were silent before: this promotion could get the number of their timeline, and hide it.
             let has_silent = self.nodes.iter().any(|node| node.answer().is_none());
-            return (is_in_doubt && has_silent).then_some(Obstacle::Unwatched);
+            return (is_in_doubt && has_silent).then_some(RefusalReason::Unwatched);
         }
         let others: Vec<_> = self.nodes.iter().filter(|node| node.address() != primary.address).collect();
         if have_changed_primary(&others) {
             return None;
         }
         let is_synchronous = Quorum::parse(&primary.synchronous.standby_names).is_some();
-        let lost = primary.loss(reach).seconds.unwrap_or(0);
+        let lost = primary.loss(shared_lsn).seconds.unwrap_or(0);
         let lifetime = if is_synchronous && !primary.synchronous.is_optional {
             limit.max(SYNCHRONOUS_SECONDS)
         } else {
             limit.saturating_sub(lost)
         };
         if unwatched > lifetime {
-            return Some(Obstacle::Unwatched);
+            return Some(RefusalReason::Unwatched);
         }
         // A node without an answer may have become a synchronous standby, or even the primary.
         let needs_all = unwatched > limit || self.record.trust == Trust::Unreliable;
@@ -146,9 +146,9 @@ impl Election<'_> {
         if !needs_all || nodes.is_empty() {
             None
         } else if is_synchronous {
-            Some(Obstacle::NoQuorum { nodes, others: 0 })
+            Some(RefusalReason::NoQuorum { nodes, others: 0 })
         } else {
-            Some(Obstacle::Unwatched)
+            Some(RefusalReason::Unwatched)
         }
     }
 }

@@ -18,11 +18,11 @@ use serde::{Deserialize, Serialize};
 
 use super::dispute::is_unfinished;
 use super::record::RecordedPrimary;
-use super::{Branch, Case, Record, differ};
+use super::{Assessor, Branch, Record, differ};
 use crate::probe::follows;
 use crate::probe::{Answer, CheckedNode};
 use auth::pgclient::conninfo::Fence;
-use state::shm::Standing;
+use state::shm::TimelineState;
 
 /// Whether a failover may be missing in a record. The next observation of a primary in use ends the doubt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ impl Record {
     }
 }
 
-impl Case<'_> {
+impl Assessor<'_> {
     /// True if only the servers can tell the primary.
     pub(super) fn needs_proof(&self) -> bool {
         self.context.is_sole_promoter && (self.primary.is_none() || self.record.trust == Trust::Unreliable)
@@ -116,7 +116,9 @@ impl Case<'_> {
             // A cascading standby follows such a promotion by itself.
             let has_unknown_primary = |(standby, answer): (&CheckedNode, &Answer)| {
                 let is_source = |it: &CheckedNode| it.claims_primary() && it.timeline() == standby.timeline();
-                answer.branch().is_some_and(|it| self.judge_standby(standby, answer, &it) == Standing::Ahead)
+                answer
+                    .branch()
+                    .is_some_and(|it| self.classify_standby(standby, answer, &it) == TimelineState::Ahead)
                     && !self.is_foreign(answer)
                     && !self.nodes.iter().any(is_source)
             };

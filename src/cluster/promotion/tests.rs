@@ -93,21 +93,21 @@ fn election<'a>(record: &'a Record, nodes: &'a [CheckedNode]) -> Election<'a> {
     Election { nodes, record, policy: POLICY, detached: &[], preferred: None, abandoned: &[], is_final: true }
 }
 
-fn elect(record: &Record, one: Option<Answer>, two: Option<Answer>) -> Result<NodeId, Obstacle> {
+fn elect(record: &Record, one: Option<Answer>, two: Option<Answer>) -> Result<NodeId, RefusalReason> {
     elect_among(record, [None, one, two])
 }
 
-fn elect_among(record: &Record, answers: [Option<Answer>; 3]) -> Result<NodeId, Obstacle> {
+fn elect_among(record: &Record, answers: [Option<Answer>; 3]) -> Result<NodeId, RefusalReason> {
     match election(record, &cluster(answers)).decide() {
         Ok(Successor::Running(node) | Successor::Elected { node, .. }) => Ok(node),
-        Err(refusal) => Err(refusal.obstacle),
+        Err(refusal) => Err(refusal.reason),
     }
 }
 
-fn standings<const N: usize>(record: &Record, answers: [Option<Answer>; N]) -> [Standing; N] {
+fn timeline_states<const N: usize>(record: &Record, answers: [Option<Answer>; N]) -> [TimelineState; N] {
     let assessment =
         assess(&cluster(answers), record, Context { is_sole_promoter: true, ..Context::default() });
-    std::array::from_fn(|id| assessment.standing(id))
+    std::array::from_fn(|id| assessment.timeline_state(id))
 }
 
 #[test]
@@ -116,15 +116,19 @@ fn asynchronous_loss_is_limited_in_bytes_and_time() {
     let at = |lsn| Some(standby("a", &[], lsn));
     assert_eq!(elect(&record, at(80), at(90)), Ok(2));
     assert_eq!(elect(&record, at(80), None), Ok(1), "20 bytes and 3 s");
-    assert_eq!(elect(&record, at(79), None), Err(Obstacle::LossLimit), "21 bytes and 10 s");
-    assert_eq!(elect(&record, None, None), Err(Obstacle::NoCandidate));
-    assert_eq!(elect(&Record::default(), at(100), at(100)), Err(Obstacle::NeverObserved));
+    assert_eq!(elect(&record, at(79), None), Err(RefusalReason::LossLimit), "21 bytes and 10 s");
+    assert_eq!(elect(&record, None, None), Err(RefusalReason::NoCandidate));
+    assert_eq!(elect(&Record::default(), at(100), at(100)), Err(RefusalReason::NeverObserved));
     let mut burst = record.clone();
     burst.note_primary(&cluster([Some(primary(&[], 200))]), 0, 11);
-    assert_eq!(elect(&burst, at(149), None), Err(Obstacle::LossLimit), "51 bytes and 1 s");
+    assert_eq!(elect(&burst, at(149), None), Err(RefusalReason::LossLimit), "51 bytes and 1 s");
     let mut unobserved = record.clone();
     unobserved.note_primary(&[node(0, Reply::Refused(String::new()))], 0, 60);
-    assert_eq!(elect(&unobserved, at(100), None), Err(Obstacle::LossLimit), "it has served clients for 50 s");
+    assert_eq!(
+        elect(&unobserved, at(100), None),
+        Err(RefusalReason::LossLimit),
+        "it has served clients for 50 s"
+    );
 }
 
 #[test]
@@ -133,7 +137,7 @@ fn refusal_does_not_recommend_an_accidental_promotion_that_lacks_commits() {
     nodes[2].backend.priority = 0;
     for record in [record("", &[]), record("ANY 1 (a, b)", &["a", "b"])] {
         let refusal = election(&record, &nodes).decide().unwrap_err();
-        assert_eq!((refusal.obstacle, refusal.candidate), (Obstacle::NoCandidate, Some(2)));
+        assert_eq!((refusal.reason, refusal.candidate), (RefusalReason::NoCandidate, Some(2)));
         let by_hand = Election { preferred: Some(2), ..election(&record, &nodes) };
         assert_eq!(by_hand.decide(), Ok(Successor::Elected { node: 2, loss: Loss::NONE }));
     }
@@ -152,7 +156,7 @@ fn refusal_names_each_of_three_primaries() {
 fn synchronous_failover_needs_a_quorum_of_stopped_standbys() {
     let a = |lsn| standby("a", &[], lsn);
     let b = |lsn| standby("b", &[], lsn);
-    let missing = |nodes: &[NodeId], others| Err(Obstacle::NoQuorum { nodes: nodes.to_vec(), others });
+    let missing = |nodes: &[NodeId], others| Err(RefusalReason::NoQuorum { nodes: nodes.to_vec(), others });
     let any = record("ANY 1 (a, b)", &["a", "b"]);
     assert_eq!(elect(&any, Some(a(20)), Some(b(30))), Ok(2), "later commits were never confirmed");
     assert_eq!(elect(&any, Some(a(100)), None), missing(&[2], 0));
@@ -162,13 +166,13 @@ fn synchronous_failover_needs_a_quorum_of_stopped_standbys() {
         missing(&[2], 0),
         "restarted"
     );
-    assert_eq!(elect(&any, Some(a(9)), Some(b(9))), Err(Obstacle::BehindQuorum));
+    assert_eq!(elect(&any, Some(a(9)), Some(b(9))), Err(RefusalReason::BehindQuorum));
     for names in ["FIRST 2 (a, b)", "a"] {
         assert_eq!(elect(&record(names, &["a", "b"]), Some(a(20)), None), Ok(1), "{names}");
     }
     let mut optional = any.clone();
     optional.primary.as_mut().unwrap().synchronous.is_optional = true;
-    assert_eq!(elect(&optional, Some(a(20)), Some(b(30))), Err(Obstacle::LossLimit));
+    assert_eq!(elect(&optional, Some(a(20)), Some(b(30))), Err(RefusalReason::LossLimit));
     assert_eq!(elect(&optional, Some(a(100)), None), missing(&[2], 0));
     let with_archiver = record("ANY 1 (*)", &["a", "b", "pg_receivewal"]);
     assert_eq!(elect(&with_archiver, Some(a(100)), Some(b(100))), missing(&[], 1));
@@ -180,8 +184,8 @@ fn promoted_standby_counts_up_to_its_fork() {
     let promoted = |fork| Some(primary(&[fork], 500));
     assert_eq!(elect(&record, promoted(100), Some(standby("b", &[], 100))), Ok(1));
     assert_eq!(elect(&record, promoted(90), Some(standby("b", &[], 100))), Ok(2));
-    assert_eq!(elect(&record, promoted(10), None), Err(Obstacle::LossLimit));
-    assert_eq!(elect(&record, None, Some(standby("b", &[100], 200))), Err(Obstacle::LaterTimeline(2)));
+    assert_eq!(elect(&record, promoted(10), None), Err(RefusalReason::LossLimit));
+    assert_eq!(elect(&record, None, Some(standby("b", &[100], 200))), Err(RefusalReason::LaterTimeline(2)));
 }
 
 #[test]
@@ -200,10 +204,10 @@ fn accidental_promotion_with_less_wal_prevents_no_catch_up() {
 
 #[test]
 fn servers_are_judged_by_their_histories() {
-    use Standing::{Diverged, Foreign, Primary, Standby, Superseded};
+    use TimelineState::{Diverged, Foreign, Primary, Standby, Superseded};
     let mut record = record("", &[]);
     record.note_primary(&cluster([None, Some(primary(&[100], 200)), None]), 1, 20);
-    let with = |other| standings(&record, [None, Some(primary(&[100], 200)), Some(other)]);
+    let with = |other| timeline_states(&record, [None, Some(primary(&[100], 200)), Some(other)]);
     for (other, expected) in [
         (standby("b", &[], 100), Standby),
         (standby("b", &[], 101), Diverged),
@@ -216,22 +220,26 @@ fn servers_are_judged_by_their_histories() {
         assert_eq!(with(other.clone())[1..], [Primary, expected], "{other:?}");
     }
     let restarted = Record::parse(&record.to_bytes()).unwrap();
-    assert_eq!(standings(&restarted, [Some(primary(&[], 300)), None, None])[0], Superseded);
+    assert_eq!(timeline_states(&restarted, [Some(primary(&[], 300)), None, None])[0], Superseded);
     let later = Some(standby("b", &[100], 200));
-    assert_eq!(standings(&Record::default(), [Some(primary(&[], 300)), None, later])[0], Superseded);
+    assert_eq!(timeline_states(&Record::default(), [Some(primary(&[], 300)), None, later])[0], Superseded);
 }
 
 #[test]
 fn primary_that_has_lost_data_is_not_used() {
     let record = record("", &[]);
     let full = || Some(standby("a", &[], 100));
-    assert_eq!(standings(&record, [Some(primary(&[], 50)), full()])[0], Standing::RolledBack);
+    assert_eq!(timeline_states(&record, [Some(primary(&[], 50)), full()])[0], TimelineState::RolledBack);
     let empty = || Some(Answer { system_id: Some(8), ..primary(&[], 5) });
     for record in [&record, &Record::default()] {
-        assert_eq!(standings(record, [empty(), full()])[0], Standing::Foreign);
+        assert_eq!(timeline_states(record, [empty(), full()])[0], TimelineState::Foreign);
     }
-    assert_eq!(standings(&record, [empty(), None])[0], Standing::Foreign);
-    assert_eq!(standings(&record, [empty()])[0], Standing::Primary, "the whole cluster is a new one");
+    assert_eq!(timeline_states(&record, [empty(), None])[0], TimelineState::Foreign);
+    assert_eq!(
+        timeline_states(&record, [empty()])[0],
+        TimelineState::Primary,
+        "the whole cluster is a new one"
+    );
 }
 
 #[test]
@@ -241,7 +249,7 @@ fn repairs_lead_to_one_primary_with_standbys() {
     record.note_primary(&cluster([None, new(), None]), 1, 20);
     let repairs = |old, other| {
         let nodes = cluster([old, new(), other]);
-        plan_repairs(&nodes, &assess(&nodes, &record, Context::default()), &nodes[1])
+        find_repairs(&nodes, &assess(&nodes, &record, Context::default()), &nodes[1])
     };
     let stopped = |lsn| {
         let source = Some(Source { address: None, name: String::new(), fence: Some(Fence::Writes) });
@@ -269,33 +277,33 @@ fn record_stays_small_and_keeps_recent_positions() {
 
 #[test]
 fn former_primary_returns_if_its_successor_follows_it() {
-    let standing = |forks: &[Lsn], lsn, successor: Option<Answer>| {
+    let timeline_state = |forks: &[Lsn], lsn, successor: Option<Answer>| {
         let mut record = record("", &[]);
         record.note_primary(&cluster([None, Some(primary(forks, 110))]), 1, 11);
-        assess(&cluster([Some(primary(&[], lsn)), successor]), &record, Context::default()).standing(0)
+        assess(&cluster([Some(primary(&[], lsn)), successor]), &record, Context::default()).timeline_state(0)
     };
     let follower = |lsn| Some(streaming(0, standby("a", &[], lsn)));
-    assert_eq!(standing(&[], 110, follower(110)), Standing::Primary);
-    assert_eq!(standing(&[], 110, None), Standing::Superseded);
-    assert_eq!(standing(&[], 110, Some(standby("a", &[], 110))), Standing::Superseded);
-    assert_eq!(standing(&[], 100, follower(100)), Standing::Primary, "the successor was rebuilt");
+    assert_eq!(timeline_state(&[], 110, follower(110)), TimelineState::Primary);
+    assert_eq!(timeline_state(&[], 110, None), TimelineState::Superseded);
+    assert_eq!(timeline_state(&[], 110, Some(standby("a", &[], 110))), TimelineState::Superseded);
+    assert_eq!(timeline_state(&[], 100, follower(100)), TimelineState::Primary, "the successor was rebuilt");
 }
 
 #[test]
 fn replaced_primary_returns_only_if_all_nodes_stream_from_it() {
     let mut record = record("", &[]);
     record.note_primary(&cluster([None, Some(primary(&[100], 110)), None]), 1, 11);
-    let standing = |one, two| standings(&record, [Some(primary(&[], 120)), one, two])[0];
+    let timeline_state = |one, two| timeline_states(&record, [Some(primary(&[], 120)), one, two])[0];
     let follower = |forks: &[Lsn]| Some(streaming(0, standby("a", forks, 120)));
-    assert_eq!(standing(follower(&[]), follower(&[])), Standing::Primary);
+    assert_eq!(timeline_state(follower(&[]), follower(&[])), TimelineState::Primary);
     for other in [None, Some(standby("b", &[], 120)), follower(&[100]), Some(primary(&[100], 110))] {
-        assert_eq!(standing(follower(&[]), other.clone()), Standing::Superseded);
-        assert_eq!(standing(other, follower(&[])), Standing::Superseded);
+        assert_eq!(timeline_state(follower(&[]), other.clone()), TimelineState::Superseded);
+        assert_eq!(timeline_state(other, follower(&[])), TimelineState::Superseded);
     }
     let mut nodes = cluster([Some(primary(&[], 120)), None, follower(&[])]);
     nodes.remove(1);
     let assessment = assess(&nodes, &record, Context::default());
-    assert_eq!(assessment.standing(0), Standing::Superseded, "the successor is no node");
+    assert_eq!(assessment.timeline_state(0), TimelineState::Superseded, "the successor is no node");
 }
 
 #[test]
@@ -308,7 +316,7 @@ fn time_without_any_server_counts_despite_the_store() {
         record.note_round(&silent, now);
     }
     let at = |name| Some(standby(name, &[], 100));
-    assert_eq!(elect(&record, at("a"), at("b")), Err(Obstacle::Unwatched));
+    assert_eq!(elect(&record, at("a"), at("b")), Err(RefusalReason::Unwatched));
 }
 
 #[test]
@@ -318,7 +326,7 @@ fn replaced_primary_may_have_returned_unseen() {
     let promoted = Answer { synchronous_standby_names: names.to_owned(), ..primary(&[100], 110) };
     let other = Some(standby("b", &[100], 110));
     record.note_primary(&cluster([None, Some(promoted), other.clone()]), 1, 11);
-    assert_eq!(elect(&record, None, other), Err(Obstacle::NoQuorum { nodes: vec![0], others: 0 }));
+    assert_eq!(elect(&record, None, other), Err(RefusalReason::NoQuorum { nodes: vec![0], others: 0 }));
 }
 
 #[test]
@@ -327,7 +335,7 @@ fn standby_of_a_twin_has_diverged_from_the_first_round() {
     let answers = [promoted(), promoted(), Some(standby("b", &[100], 110))];
     let mut record = Record::default();
     record.note_primary(&cluster(answers.clone()), 1, 11);
-    assert_eq!(standings(&record, answers)[2], Standing::Diverged);
+    assert_eq!(timeline_states(&record, answers)[2], TimelineState::Diverged);
 }
 
 #[test]
@@ -339,24 +347,24 @@ fn detached_standby_would_confirm_no_commit() {
     let nodes = cluster([None, waiting("a"), waiting("b")]);
     let decide = |detached| Election { detached, ..election(&record, &nodes) }.decide_failover();
     assert!(decide(&[]).is_ok());
-    assert_eq!(decide(&[2]), Err(Obstacle::CannotCommit(1).into()));
+    assert_eq!(decide(&[2]), Err(RefusalReason::CannotCommit(1).into()));
 }
 
 #[test]
-fn consent_needs_a_failover_that_was_watched_or_made_here() {
-    let has_consent = |old: Option<Answer>, now, is_chosen| {
+fn rewind_permit_needs_a_failover_watched_or_made_here() {
+    let has_permit = |old: Option<Answer>, now, is_chosen| {
         let nodes = cluster([old, Some(primary(&[100], 110)), None]);
         let mut record = record("", &[]);
         record.note_time(now);
-        record.give_consent(&nodes, 1, is_chosen);
-        record.consent(&nodes[0], &nodes) == Some(Consent { timeline: 1, was_primary: true })
+        record.grant_rewind_permits(&nodes, 1, is_chosen);
+        record.rewind_permit(&nodes[0], &nodes) == Some(RewindPermit { timeline: 1, was_primary: true })
     };
     let running = || Some(primary(&[], 120));
-    assert!(has_consent(None, 11, false));
-    assert!(has_consent(running(), 11, true));
-    assert!(!has_consent(running(), 11, false));
+    assert!(has_permit(None, 11, false));
+    assert!(has_permit(running(), 11, true));
+    assert!(!has_permit(running(), 11, false));
     // After an outage.
-    assert!(has_consent(None, 99, true));
-    assert!(!has_consent(None, 99, false));
-    assert!(!has_consent(running(), 99, true));
+    assert!(has_permit(None, 99, true));
+    assert!(!has_permit(None, 99, false));
+    assert!(!has_permit(running(), 99, true));
 }

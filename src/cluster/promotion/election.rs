@@ -1,6 +1,6 @@
 //! Chooses the server that replaces a lost primary, or refuses because acknowledged commits would be lost.
 //!
-//! Start at [`Election::decide`]. `rank` orders the candidates, and `find_obstacle` checks the best candidate.
+//! Start at [`Election::decide`]. `rank` orders the candidates, and `find_refusal_reason` checks the best candidate.
 
 use std::cmp::Reverse;
 use std::fmt::{self, Display, Formatter};
@@ -12,12 +12,12 @@ use super::advice::UPGRADED;
 use super::proof::may_be_past_fork;
 use super::quorum::Quorum;
 use super::record::{Record, RecordedPrimary};
-use super::{Assessment, Context, Sides, assess};
+use super::{Assessment, Context, ForkSides, assess};
 use crate::probe::{Answer, CheckedNode, Reply, StartupWait};
 use base::types::NodeId;
 use state::config::Config;
 use state::position::Lsn;
-use state::shm::Standing;
+use state::shm::TimelineState;
 
 /// Standbys whose replay differs by less than about this many bytes are equal: a promotion replays them in a moment.
 const REPLAY_STEP: u64 = 16 << 20;
@@ -81,7 +81,7 @@ impl Display for Loss {
 
 /// Why no server is promoted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Obstacle {
+pub enum RefusalReason {
     /// No standby with the data of the primary answers, except those that an operator has detached or given priority 0.
     NoCandidate,
     /// There is no record of the primary.
@@ -91,7 +91,7 @@ pub enum Obstacle {
     /// This node runs as a primary, but neither the record nor the other servers show that it is the right one.
     Unproven(NodeId),
     /// No check has watched these nodes part, so either one may have been the primary in use.
-    Forked(Sides),
+    Forked(ForkSides),
     /// This primary has returned with older data. That may be an accident, or what an operator wants.
     RolledBack(NodeId),
     /// This primary was upgraded, so its standbys have the old version.
@@ -126,12 +126,12 @@ pub enum Obstacle {
     BetterCandidate(NodeId),
 }
 
-impl Obstacle {
+impl RefusalReason {
     /// True if the obstacle is normal right after a primary has failed: its server is still shutting down, or
     /// the standbys are still reading its last messages. The refusal is reported only if the next attempt
     /// fails, too.
     pub(crate) fn may_pass_soon(&self) -> bool {
-        use Obstacle::{
+        use RefusalReason::{
             PrimaryReachable, PrimaryRuns, PrimaryStarts, StillReplaying, StillStreaming, Untested,
         };
         matches!(
@@ -146,61 +146,61 @@ impl Obstacle {
     }
 }
 
-impl Display for Obstacle {
+impl Display for RefusalReason {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Obstacle::NoCandidate => {
+            RefusalReason::NoCandidate => {
                 f.write_str("no attached standby with the data of the primary answers and may be promoted")
             }
-            Obstacle::NeverObserved => f.write_str("the primary was never observed, so the loss is unknown"),
-            Obstacle::Unwatched => {
+            RefusalReason::NeverObserved => f.write_str("the primary was never observed, so the loss is unknown"),
+            RefusalReason::Unwatched => {
                 f.write_str("the primary was not watched for too long, so the loss is unknown")
             }
-            Obstacle::Unproven(node) => write!(f, "node {node} {}", Standing::Unproven.describe()),
-            Obstacle::Forked(sides) => write!(
+            RefusalReason::Unproven(node) => write!(f, "node {node} {}", TimelineState::Unproven.describe()),
+            RefusalReason::Forked(sides) => write!(
                 f,
                 "the servers have parted unwatched: {sides}; keep them until you have compared their data, then choose one \
                  with: {}", Refusal::command("ID")
             ),
-            Obstacle::RolledBack(node) => write!(f, "node {node} {}", Standing::RolledBack.describe()),
-            Obstacle::Upgraded(node) => write!(f, "node {node} {UPGRADED}"),
-            Obstacle::PrimaryRuns(node) => {
+            RefusalReason::RolledBack(node) => write!(f, "node {node} {}", TimelineState::RolledBack.describe()),
+            RefusalReason::Upgraded(node) => write!(f, "node {node} {UPGRADED}"),
+            RefusalReason::PrimaryRuns(node) => {
                 write!(f, "the server of node {node} is running, but refuses the login")
             }
-            Obstacle::PrimaryStarts => f.write_str("the server of the primary is starting; a promotion is possible in a few seconds if that start fails"),
-            Obstacle::CannotCommit(node) => write!(
+            RefusalReason::PrimaryStarts => f.write_str("the server of the primary is starting; a promotion is possible in a few seconds if that start fails"),
+            RefusalReason::CannotCommit(node) => write!(
                 f,
                 "node {node} could not commit, since too few synchronous standbys are left; to go on without them, run there: \
                  psql -c \"ALTER SYSTEM SET synchronous_standby_names = ''\" -c \"SELECT pg_reload_conf()\""
             ),
-            Obstacle::PrimaryReachable(node) => write!(f, "node {node} still reaches the primary"),
-            Obstacle::StillStreaming(node) => write!(f, "could not stop the WAL receiver of node {node}"),
-            Obstacle::StillReplaying(node) => {
+            RefusalReason::PrimaryReachable(node) => write!(f, "node {node} still reaches the primary"),
+            RefusalReason::StillStreaming(node) => write!(f, "could not stop the WAL receiver of node {node}"),
+            RefusalReason::StillReplaying(node) => {
                 write!(f, "node {node} must replay its WAL before it can test the primary")
             }
-            Obstacle::Untested(node) => write!(f, "node {node} has not tried to connect to the primary"),
-            Obstacle::LaterTimeline(node) => {
+            RefusalReason::Untested(node) => write!(f, "node {node} has not tried to connect to the primary"),
+            RefusalReason::LaterTimeline(node) => {
                 write!(f, "node {node} has WAL of a later primary, which does not answer")
             }
-            Obstacle::NoQuorum { nodes, others } => {
+            RefusalReason::NoQuorum { nodes, others } => {
                 let nodes = nodes.iter().map(|node| format!("node {node}"));
                 let others = (*others > 0).then(|| "a standby that is no node".to_owned());
                 let all: Vec<String> = nodes.chain(others).collect();
                 write!(f, "synchronous commits may exist only on {}", all.join(" or "))
             }
-            Obstacle::BehindQuorum => {
+            RefusalReason::BehindQuorum => {
                 f.write_str("the best standby has not caught up with the synchronous commits")
             }
-            Obstacle::LossLimit => {
+            RefusalReason::LossLimit => {
                 f.write_str("the loss exceeds failover_max_loss_bytes or failover_max_loss_time")
             }
-            Obstacle::OtherInstance => {
+            RefusalReason::OtherInstance => {
                 f.write_str("another instance uses the same servers, and use_watchdog is off")
             }
-            Obstacle::BetterCandidate(node) => {
+            RefusalReason::BetterCandidate(node) => {
                 write!(f, "node {node} may have commits that the named node lacks: promote node {node}")
             }
-            Obstacle::PromotionFailed(why) => f.write_str(why),
+            RefusalReason::PromotionFailed(why) => f.write_str(why),
         }
     }
 }
@@ -208,28 +208,29 @@ impl Display for Obstacle {
 /// The decision to promote no server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
-    pub obstacle: Obstacle,
+    #[serde(rename = "obstacle")]
+    pub reason: RefusalReason,
     /// The best server, which an operator can promote nevertheless.
     pub candidate: Option<NodeId>,
     /// The WAL that the candidate lacks, if known.
     pub loss: Option<Loss>,
 }
 
-impl From<Obstacle> for Refusal {
-    fn from(obstacle: Obstacle) -> Refusal {
-        Refusal { obstacle, candidate: None, loss: None }
+impl From<RefusalReason> for Refusal {
+    fn from(reason: RefusalReason) -> Refusal {
+        Refusal { reason, candidate: None, loss: None }
     }
 }
 
 impl Refusal {
     /// Returns the obstacle and the estimated loss as text.
     pub fn explain(&self) -> String {
-        let obstacle = &self.obstacle;
+        let reason = &self.reason;
         match self.candidate.zip(self.loss) {
             Some((node, loss)) => {
-                format!("{obstacle}; at the last observation of the primary, node {node} lacks {loss}")
+                format!("{reason}; at the last observation of the primary, node {node} lacks {loss}")
             }
-            None => obstacle.to_string(),
+            None => reason.to_string(),
         }
     }
 
@@ -290,15 +291,15 @@ impl Election<'_> {
         let used = self.nodes.iter().find(|node| assessment.maybe_used.contains(&node.id()));
         let mut decision = self.choose(assessment, used).or_else(|refusal| {
             let refusal = match used.map(|it| self.refuse_unproven(it, assessment)) {
-                Some(forked @ Refusal { obstacle: Obstacle::Forked(_), .. }) => forked,
+                Some(forked @ Refusal { reason: RefusalReason::Forked(_), .. }) => forked,
                 _ => refusal,
             };
             self.compare_all(refusal, assessment)
         });
 
-        if let Err(Refusal { obstacle: Obstacle::Forked(sides), .. }) = &mut decision {
+        if let Err(Refusal { reason: RefusalReason::Forked(sides), .. }) = &mut decision {
             for node in self.nodes {
-                if node.claims_primary() && assessment.standing(node.id()) != Standing::Foreign {
+                if node.claims_primary() && assessment.timeline_state(node.id()) != TimelineState::Foreign {
                     sides.add_primary(node.id());
                 }
             }
@@ -309,14 +310,14 @@ impl Election<'_> {
     /// Refuses if a person has restored or upgraded the primary. A promotion would overrule that.
     fn refuse_changed_primary(&self, assessment: &Assessment) -> Option<Refusal> {
         let old = self.record.primary_node(self.nodes)?;
-        let standing = |node: &CheckedNode| assessment.standing(node.id());
-        if self.nodes.iter().any(|node| standing(node) == Standing::Primary) {
+        let timeline_state = |node: &CheckedNode| assessment.timeline_state(node.id());
+        if self.nodes.iter().any(|node| timeline_state(node) == TimelineState::Primary) {
             return None;
         }
 
         if self.record.is_upgraded(old) {
             return Some(Refusal {
-                obstacle: Obstacle::Upgraded(old.id()),
+                reason: RefusalReason::Upgraded(old.id()),
                 candidate: Some(old.id()),
                 loss: None,
             });
@@ -329,18 +330,27 @@ impl Election<'_> {
         let best = self
             .nodes
             .iter()
-            .filter(|node| matches!(standing(node), Standing::Standby | Standing::Ahead))
+            .filter(|node| matches!(timeline_state(node), TimelineState::Standby | TimelineState::Ahead))
             .max_by_key(|node| self.rank(node, assessment))
             .map(CheckedNode::id);
-        let reach = best.and_then(|id| assessment.reach(id));
-        let loss = self.record.primary.as_ref().zip(reach).map(|(primary, reach)| primary.loss(reach));
-        Some(Refusal { obstacle: Obstacle::RolledBack(old.id()), candidate: best.or(Some(old.id())), loss })
+        let shared_lsn = best.and_then(|id| assessment.shared_lsn(id));
+        let loss = self
+            .record
+            .primary
+            .as_ref()
+            .zip(shared_lsn)
+            .map(|(primary, shared_lsn)| primary.loss(shared_lsn));
+        Some(Refusal {
+            reason: RefusalReason::RolledBack(old.id()),
+            candidate: best.or(Some(old.id())),
+            loss,
+        })
     }
 
     /// As [`Election::decide`], for a promotion: the successor must also be able to commit, unless an operator has named one.
     ///
     /// # Errors
-    /// Also [`Obstacle::CannotCommit`].
+    /// Also [`RefusalReason::CannotCommit`].
     pub fn decide_failover(&self) -> Result<Successor, Refusal> {
         let assessment = self.assess();
         let successor = self.decide_with(&assessment)?;
@@ -350,7 +360,7 @@ impl Election<'_> {
         let is_stuck =
             |it: &CheckedNode| it.id() == node && !it.claims_primary() && !self.could_commit(it, &assessment);
         if may_return && self.preferred.is_none() && self.nodes.iter().any(is_stuck) {
-            return Err(Obstacle::CannotCommit(node).into());
+            return Err(RefusalReason::CannotCommit(node).into());
         }
         Ok(successor)
     }
@@ -370,7 +380,8 @@ impl Election<'_> {
             // A node that an operator has detached keeps its source.
             let gets_source = !self.detached.contains(&id)
                 || other.answer().is_some_and(|it| it.in_recovery && it.is_pointed_at(&node.backend));
-            let can_follow = assessment.standing(id) == Standing::Standby || assessment.can_rejoin(id);
+            let can_follow =
+                assessment.timeline_state(id) == TimelineState::Standby || assessment.can_rejoin(id);
             let would_follow = gets_source && (can_follow || other.answer().is_some_and(awaits_rewind));
             would_follow
                 && id != node.id()
@@ -381,30 +392,34 @@ impl Election<'_> {
     }
 
     fn choose(&self, assessment: &Assessment, used: Option<&CheckedNode>) -> Result<Successor, Refusal> {
-        let nodes_with =
-            |standing| self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing);
+        let nodes_with = |timeline_state| {
+            self.nodes.iter().filter(move |node| assessment.timeline_state(node.id()) == timeline_state)
+        };
 
         // Servers that may be the primary already are examined first: a promotion beside them would split the
         // data.
         if let Some(node) =
-            nodes_with(Standing::Primary).max_by_key(|node| (node.timeline(), Reverse(node.id())))
+            nodes_with(TimelineState::Primary).max_by_key(|node| (node.timeline(), Reverse(node.id())))
         {
             return Ok(Successor::Running(node.id()));
         }
-        if let Some(node) = nodes_with(Standing::Unproven).max_by_key(|node| node.timeline()) {
+        if let Some(node) = nodes_with(TimelineState::Unproven).max_by_key(|node| node.timeline()) {
             return Err(self.refuse_unproven(node, assessment));
         }
         if let Some(node) = self.record.find_dispute(self.nodes) {
             let old = self.record.primary_node(self.nodes).filter(|old| old.answer().is_some());
-            let obstacle =
-                old.map_or(Obstacle::LaterTimeline(node.id()), |old| Obstacle::Forked(Sides::of(old, node)));
-            return Err(Refusal { obstacle, candidate: None, loss: None });
+            let reason = old.map_or(RefusalReason::LaterTimeline(node.id()), |old| {
+                RefusalReason::Forked(ForkSides::of(old, node))
+            });
+            return Err(Refusal { reason, candidate: None, loss: None });
         }
 
         // A promoted server competes with the standbys, because an interrupted failover may have promoted it.
-        let promoted = nodes_with(Standing::Ahead).filter(|node| node.claims_primary());
-        let mut candidates: Vec<&CheckedNode> =
-            nodes_with(Standing::Standby).chain(promoted).filter(|node| self.may_promote(node)).collect();
+        let promoted = nodes_with(TimelineState::Ahead).filter(|node| node.claims_primary());
+        let mut candidates: Vec<&CheckedNode> = nodes_with(TimelineState::Standby)
+            .chain(promoted)
+            .filter(|node| self.may_promote(node))
+            .collect();
         let has_candidates = !candidates.is_empty();
         candidates.retain(|node| {
             used.is_none_or(|used| node.id() == used.id() && assessment.maybe_used.len() == 1)
@@ -422,50 +437,56 @@ impl Election<'_> {
                 && !has_primary(node)
                 && !best.is_some_and(|best| self.may_pass_over(node.id(), best, assessment))
         };
-        if let Some(node) = nodes_with(Standing::Ahead).find(is_orphan).map(CheckedNode::id) {
+        if let Some(node) = nodes_with(TimelineState::Ahead).find(is_orphan).map(CheckedNode::id) {
             return Err(Refusal {
-                obstacle: Obstacle::LaterTimeline(node),
+                reason: RefusalReason::LaterTimeline(node),
                 candidate: Some(node),
                 loss: None,
             });
         }
 
-        let refuse = |obstacle, loss| Err(Refusal { obstacle, candidate: best, loss });
+        let refuse = |reason, loss| Err(Refusal { reason, candidate: best, loss });
         let Some(node) = best else {
             return match used {
                 // Only this server keeps the others from their promotion.
-                Some(used) if has_candidates => refuse(Obstacle::Unproven(used.id()), None),
-                _ => refuse(Obstacle::NoCandidate, None),
+                Some(used) if has_candidates => refuse(RefusalReason::Unproven(used.id()), None),
+                _ => refuse(RefusalReason::NoCandidate, None),
             };
         };
         // A detached node can win by having the most WAL, but only if some candidate is not detached.
         if candidates.iter().all(|node| self.detached.contains(&node.id())) {
-            return refuse(Obstacle::NoCandidate, None);
+            return refuse(RefusalReason::NoCandidate, None);
         }
 
         // A forecast assumes that the catch-up succeeds, so `node` is judged by the WAL of `source`.
         let catch_up = if self.is_final { None } else { self.find_catch_up() };
         let (node, source) = catch_up.unwrap_or((node, node));
-        let Some((primary, reach)) = self.record.primary.as_ref().zip(assessment.reach(source)) else {
-            return refuse(Obstacle::NeverObserved, None);
+        let Some((primary, shared_lsn)) = self.record.primary.as_ref().zip(assessment.shared_lsn(source))
+        else {
+            return refuse(RefusalReason::NeverObserved, None);
         };
 
         // Judge what this promotion would lose.
-        let loss =
-            if self.has_all_wal(primary, reach, assessment) { Loss::NONE } else { primary.loss(reach) };
-        let expiry = || self.find_expiry(primary, reach, |node| self.is_covered(node, reach, assessment));
-        match self.find_obstacle(primary, (reach, loss), assessment).or_else(expiry) {
-            Some(Obstacle::Unwatched) => refuse(Obstacle::Unwatched, None),
-            Some(Obstacle::NoQuorum { .. } | Obstacle::BehindQuorum | Obstacle::LossLimit)
-                if let Some((reach, standby)) = self.find_standby_past(node, assessment) =>
+        let loss = if self.has_all_wal(primary, shared_lsn, assessment) {
+            Loss::NONE
+        } else {
+            primary.loss(shared_lsn)
+        };
+        let expiry =
+            || self.find_expiry(primary, shared_lsn, |node| self.is_covered(node, shared_lsn, assessment));
+        match self.find_refusal_reason(primary, (shared_lsn, loss), assessment).or_else(expiry) {
+            Some(RefusalReason::Unwatched) => refuse(RefusalReason::Unwatched, None),
+            Some(RefusalReason::NoQuorum { .. } | RefusalReason::BehindQuorum | RefusalReason::LossLimit)
+                if let Some((shared_lsn, standby)) = self.find_standby_past(node, assessment) =>
             {
-                let loss = Some(primary.loss(reach));
-                Err(Refusal { obstacle: Obstacle::NoCandidate, candidate: Some(standby), loss })
+                let loss = Some(primary.loss(shared_lsn));
+                Err(Refusal { reason: RefusalReason::NoCandidate, candidate: Some(standby), loss })
             }
-            Some(obstacle) => refuse(obstacle, Some(loss)),
+            Some(reason) => refuse(reason, Some(loss)),
             None => {
                 debug_assert!(
-                    !self.is_final || candidates.iter().all(|it| assessment.reach(it.id()) <= Some(reach)),
+                    !self.is_final
+                        || candidates.iter().all(|it| assessment.shared_lsn(it.id()) <= Some(shared_lsn)),
                     "no candidate has more WAL than the successor"
                 );
                 debug_assert!(
@@ -473,7 +494,7 @@ impl Election<'_> {
                     "asynchronous loss is limited"
                 );
                 debug_assert!(
-                    !assessment.standing(node).needs_rebuild(),
+                    !assessment.timeline_state(node).needs_rebuild(),
                     "a replaced or diverged server is never elected"
                 );
                 Ok(Successor::Elected { node, loss })
@@ -485,16 +506,18 @@ impl Election<'_> {
     ///
     /// Such a node cannot fetch that WAL any more. So an operator should choose the standby, although it has priority 0.
     fn find_standby_past(&self, node: NodeId, assessment: &Assessment) -> Option<(Lsn, NodeId)> {
-        if assessment.standing(node) != Standing::Ahead || !assessment.maybe_used.is_empty() {
+        if assessment.timeline_state(node) != TimelineState::Ahead || !assessment.maybe_used.is_empty() {
             return None;
         }
-        let fork = assessment.reach(node)?;
+        let fork = assessment.shared_lsn(node)?;
         self.nodes
             .iter()
             .map(CheckedNode::id)
-            .filter(|id| assessment.standing(*id) == Standing::Standby && !self.abandoned.contains(id))
-            .filter_map(|id| Some((assessment.reach(id)?, id)))
-            .filter(|(reach, _)| *reach > fork)
+            .filter(|id| {
+                assessment.timeline_state(*id) == TimelineState::Standby && !self.abandoned.contains(id)
+            })
+            .filter_map(|id| Some((assessment.shared_lsn(id)?, id)))
+            .filter(|(shared_lsn, _)| *shared_lsn > fork)
             .max()
     }
 
@@ -502,7 +525,7 @@ impl Election<'_> {
     fn refuse_unproven(&self, node: &CheckedNode, assessment: &Assessment) -> Refusal {
         let is_other_side = |other: &&CheckedNode| {
             other.id() != node.id()
-                && assessment.standing(other.id()) != Standing::Foreign
+                && assessment.timeline_state(other.id()) != TimelineState::Foreign
                 && (other.claims_primary()
                     || other.timeline() > node.timeline()
                     || may_be_past_fork(other, node))
@@ -513,11 +536,13 @@ impl Election<'_> {
             .filter(is_other_side)
             .max_by_key(|other| (other.claims_primary(), other.timeline()))
         {
-            Some(other) => {
-                Refusal { obstacle: Obstacle::Forked(Sides::of(node, other)), candidate: None, loss: None }
-            }
+            Some(other) => Refusal {
+                reason: RefusalReason::Forked(ForkSides::of(node, other)),
+                candidate: None,
+                loss: None,
+            },
             None => {
-                Refusal { obstacle: Obstacle::Unproven(node.id()), candidate: Some(node.id()), loss: None }
+                Refusal { reason: RefusalReason::Unproven(node.id()), candidate: Some(node.id()), loss: None }
             }
         }
     }
@@ -529,26 +554,29 @@ impl Election<'_> {
     /// before the election.
     pub(crate) fn find_catch_up(&self) -> Option<(NodeId, NodeId)> {
         let assessment = self.assess();
-        let nodes_with = |standing| {
+        let nodes_with = |timeline_state| {
             let assessment = &assessment;
-            self.nodes.iter().filter(move |node| assessment.standing(node.id()) == standing)
+            self.nodes.iter().filter(move |node| assessment.timeline_state(node.id()) == timeline_state)
         };
 
-        let standbys = || nodes_with(Standing::Standby).filter(|node| !self.abandoned.contains(&node.id()));
+        let standbys =
+            || nodes_with(TimelineState::Standby).filter(|node| !self.abandoned.contains(&node.id()));
         let source = standbys().max_by_key(|node| self.rank(node, &assessment))?;
         let wanted = standbys()
             .filter(|node| self.may_promote(node) && !self.detached.contains(&node.id()))
             .max_by_key(|node| (node.preference(), self.rank(node, &assessment)))?;
 
         let is_better = wanted.preference() > source.preference() && self.preferred != Some(source.id());
-        let is_behind = assessment.reach(wanted.id()) < assessment.reach(source.id());
+        let is_behind = assessment.shared_lsn(wanted.id()) < assessment.shared_lsn(source.id());
         // A later timeline may win or stop the election, unless it is an unused promotion with less WAL than the source.
         let is_beaten = |node: &CheckedNode| {
             node.claims_primary()
                 && !assessment.maybe_used.contains(&node.id())
-                && assessment.reach(node.id()).is_some_and(|own| Some(own) < assessment.reach(source.id()))
+                && assessment
+                    .shared_lsn(node.id())
+                    .is_some_and(|own| Some(own) < assessment.shared_lsn(source.id()))
         };
-        (is_better && is_behind && nodes_with(Standing::Ahead).all(is_beaten))
+        (is_better && is_behind && nodes_with(TimelineState::Ahead).all(is_beaten))
             .then(|| (wanted.id(), source.id()))
     }
 
@@ -579,7 +607,7 @@ impl Election<'_> {
 
         (
             timeline,
-            assessment.reach(id),
+            assessment.shared_lsn(id),
             node.claims_primary(),
             self.preferred == Some(id),
             (
@@ -594,37 +622,37 @@ impl Election<'_> {
         )
     }
 
-    /// Returns why a successor with WAL up to `reach` must not be promoted.
-    fn find_obstacle(
+    /// Returns why a successor with WAL up to `shared_lsn` must not be promoted.
+    fn find_refusal_reason(
         &self,
         primary: &RecordedPrimary,
-        (reach, loss): (Lsn, Loss),
+        (shared_lsn, loss): (Lsn, Loss),
         assessment: &Assessment,
-    ) -> Option<Obstacle> {
+    ) -> Option<RefusalReason> {
         let old = self.record.primary_node(self.nodes);
         // A server that refuses the login is running, and may still accept writes from other clients.
         if let Some(old) = old.filter(|old| matches!(old.reply, Reply::Refused(_))) {
-            return Some(Obstacle::PrimaryRuns(old.id()));
+            return Some(RefusalReason::PrimaryRuns(old.id()));
         }
 
         let quorum = Quorum::parse(&primary.synchronous.standby_names);
         // Another standby may show that the primary wrote more than was observed.
-        let known = self.nodes.iter().filter_map(|node| assessment.reach(node.id())).max().unwrap_or(0);
+        let known = self.nodes.iter().filter_map(|node| assessment.shared_lsn(node.id())).max().unwrap_or(0);
         let is_allowed =
-            self.policy.allows(loss) && known.saturating_sub(reach) <= self.policy.max_loss_bytes;
+            self.policy.allows(loss) && known.saturating_sub(shared_lsn) <= self.policy.max_loss_bytes;
         if !is_allowed && (quorum.is_none() || primary.synchronous.is_optional) {
-            return Some(Obstacle::LossLimit);
+            return Some(RefusalReason::LossLimit);
         }
 
         // With asynchronous replication, the loss limits are the only condition.
         let quorum = quorum?;
         // The count below covers only commits after `since`. Other standbys may have confirmed the earlier
         // commits.
-        if reach < primary.synchronous.since {
-            return Some(Obstacle::BehindQuorum);
+        if shared_lsn < primary.synchronous.since {
+            return Some(RefusalReason::BehindQuorum);
         }
-        let is_covered = |node: &CheckedNode| self.is_covered(node, reach, assessment);
-        if self.has_all_wal(primary, reach, assessment) {
+        let is_covered = |node: &CheckedNode| self.is_covered(node, shared_lsn, assessment);
+        if self.has_all_wal(primary, shared_lsn, assessment) {
             return None;
         }
 
@@ -639,28 +667,28 @@ impl Election<'_> {
         let others = primary.synchronous.other_standbys;
         // Each acknowledged commit is on `quorum.size` standbys. If fewer standbys are uncovered, a covered
         // standby has the commit, and so has the successor.
-        (nodes.len() + others >= quorum.size).then_some(Obstacle::NoQuorum { nodes, others })
+        (nodes.len() + others >= quorum.size).then_some(RefusalReason::NoQuorum { nodes, others })
     }
 
-    /// True if the old primary has started as a standby, and shows that it has written nothing beyond `reach`.
-    fn has_all_wal(&self, primary: &RecordedPrimary, reach: Lsn, assessment: &Assessment) -> bool {
+    /// True if the old primary has started as a standby, and shows that it has written nothing beyond `shared_lsn`.
+    fn has_all_wal(&self, primary: &RecordedPrimary, shared_lsn: Lsn, assessment: &Assessment) -> bool {
         self.record.primary_node(self.nodes).is_some_and(|old| {
             !old.claims_primary()
-                && self.is_covered(old, reach, assessment)
-                && assessment.reach(old.id()) >= Some(primary.position())
+                && self.is_covered(old, shared_lsn, assessment)
+                && assessment.shared_lsn(old.id()) >= Some(primary.position())
         })
     }
 
-    /// True if the node has confirmed no commit beyond `reach`, and cannot confirm one any more.
-    fn is_covered(&self, node: &CheckedNode, reach: Lsn, assessment: &Assessment) -> bool {
+    /// True if the node has confirmed no commit beyond `shared_lsn`, and cannot confirm one any more.
+    fn is_covered(&self, node: &CheckedNode, shared_lsn: Lsn, assessment: &Assessment) -> bool {
         // Without a readable history, only the end of its WAL is known.
         let own = || {
             let answer = node.answer()?;
-            let is_standby = assessment.standing(node.id()) == Standing::Standby;
+            let is_standby = assessment.timeline_state(node.id()) == TimelineState::Standby;
             let wal_end = if is_standby { answer.wal_end() } else { None };
-            assessment.reach(node.id()).or(wal_end)
+            assessment.shared_lsn(node.id()).or(wal_end)
         };
-        self.is_settled(node) && own().is_some_and(|own| own <= reach)
+        self.is_settled(node) && own().is_some_and(|own| own <= shared_lsn)
     }
 
     /// True if the node has told the end of its WAL, and receives no more. A forecast assumes that.

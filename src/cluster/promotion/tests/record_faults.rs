@@ -28,9 +28,9 @@ fn position_expires_only_in_unwatched_time() {
         assert_eq!(after(rounds, at_100("a")), Ok(1));
     }
     for rounds in [&[16][..], &[16, 17], &[11, 72], &[1]] {
-        assert_eq!(after(rounds, at_100("a")), Err(Obstacle::Unwatched), "{rounds:?}");
+        assert_eq!(after(rounds, at_100("a")), Err(RefusalReason::Unwatched), "{rounds:?}");
     }
-    assert_eq!(after(&hour, None), Err(Obstacle::Unwatched), "cut off from all servers");
+    assert_eq!(after(&hour, None), Err(RefusalReason::Unwatched), "cut off from all servers");
 }
 
 #[test]
@@ -40,17 +40,17 @@ fn unreliable_record_does_not_prove_that_the_primary_stayed_down() {
     record.note_time(40);
     assert_eq!(elect(&record, at_100("a"), at_100("b")), Ok(1));
     record.distrust();
-    assert_eq!(elect(&record, at_100("a"), at_100("b")), Err(Obstacle::Unwatched));
+    assert_eq!(elect(&record, at_100("a"), at_100("b")), Err(RefusalReason::Unwatched));
 }
 
 #[test]
 fn old_list_of_synchronous_standbys_proves_less() {
     let mut record = record("a", &["a"]);
     record.note_time(100);
-    assert_eq!(elect(&record, at_100("a"), None), Err(Obstacle::NoQuorum { nodes: vec![2], others: 0 }));
+    assert_eq!(elect(&record, at_100("a"), None), Err(RefusalReason::NoQuorum { nodes: vec![2], others: 0 }));
     assert_eq!(elect(&record, at_100("a"), at_100("b")), Ok(1));
     record.note_time(1000);
-    assert_eq!(elect(&record, at_100("a"), at_100("b")), Err(Obstacle::Unwatched));
+    assert_eq!(elect(&record, at_100("a"), at_100("b")), Err(RefusalReason::Unwatched));
     assert_eq!(elect(&record, Some(primary(&[150], 200)), Some(standby("b", &[150], 200))), Ok(1));
 }
 
@@ -64,7 +64,7 @@ fn replaced_server_is_remembered_while_it_is_no_node() {
 
 #[test]
 fn servers_prove_the_primary_without_a_reliable_record() {
-    use Standing::{Primary, Unproven};
+    use TimelineState::{Primary, Unproven};
     let old = || Some(primary(&[], 100));
     let new = || Some(primary(&[100], 200));
     let follower = || at_100("a").map(|it| streaming(0, it));
@@ -72,22 +72,22 @@ fn servers_prove_the_primary_without_a_reliable_record() {
     let mut unreliable = restored.clone();
     unreliable.distrust();
     for record in [&Record::default(), &unreliable] {
-        assert_eq!(standings(record, [old()])[0], Primary);
-        assert_eq!(standings(record, [old(), at_100("a")])[0], Primary);
-        assert_eq!(standings(record, [old(), follower(), None])[0], Unproven);
-        assert_eq!(standings(record, [old(), None])[0], Unproven);
-        assert_eq!(standings(record, [old(), follower(), None, None])[0], Unproven);
-        assert!(!standings(record, [old(), follower(), new()]).contains(&Primary));
-        assert!(!standings(record, [old(), new()]).contains(&Primary));
+        assert_eq!(timeline_states(record, [old()])[0], Primary);
+        assert_eq!(timeline_states(record, [old(), at_100("a")])[0], Primary);
+        assert_eq!(timeline_states(record, [old(), follower(), None])[0], Unproven);
+        assert_eq!(timeline_states(record, [old(), None])[0], Unproven);
+        assert_eq!(timeline_states(record, [old(), follower(), None, None])[0], Unproven);
+        assert!(!timeline_states(record, [old(), follower(), new()]).contains(&Primary));
+        assert!(!timeline_states(record, [old(), new()]).contains(&Primary));
         assert_eq!(
-            assess(&cluster([old(), None]), record, Context::default()).standing(0),
+            assess(&cluster([old(), None]), record, Context::default()).timeline_state(0),
             Primary,
             "scripts"
         );
     }
-    assert_eq!(elect(&Record::default(), old(), at_100("b")), Err(Obstacle::Unproven(1)));
+    assert_eq!(elect(&Record::default(), old(), at_100("b")), Err(RefusalReason::Unproven(1)));
     let past_fork = Some(standby("b", &[], 101));
-    assert_eq!(standings(&Record::default(), [new(), past_fork])[0], Unproven, "it may be an accident");
+    assert_eq!(timeline_states(&Record::default(), [new(), past_fork])[0], Unproven, "it may be an accident");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn server_that_another_instance_may_have_used_is_not_passed_over() {
     assert_eq!(elect(&record, promoted(), at_100("b")), Ok(2));
     record.note_time(100);
     let result = elect(&record, promoted(), at_100("b"));
-    assert!(matches!(result, Err(Obstacle::Forked(_))), "{result:?}");
+    assert!(matches!(result, Err(RefusalReason::Forked(_))), "{result:?}");
 }
 
 /// Returns the record that a process finds which starts at this second.
@@ -109,22 +109,25 @@ fn restored_at(record: &Record, now: u64) -> Record {
 
 #[test]
 fn restored_record_needs_a_witness_after_a_long_break() {
-    use Standing::{Primary, Unproven};
+    use TimelineState::{Primary, Unproven};
     let old = || Some(primary(&[], 100));
     let new = || Some(primary(&[100], 200));
     let mut record = record("", &[]);
     let brief = restored_at(&record, 18);
     let long = restored_at(&record, 100);
-    assert_eq!(standings(&brief, [old(), None, None])[0], Primary);
-    assert_eq!(standings(&brief, [old(), new(), None])[0], Primary, "an interrupted promotion");
-    assert_eq!(standings(&long, [old(), None, None])[0], Unproven);
-    assert_eq!(standings(&long, [old(), at_100("a"), None])[0], Unproven);
-    assert_eq!(standings(&long, [old(), at_100("a").map(|it| streaming(0, it)), None])[0], Primary);
-    assert_eq!(standings(&long, [old(), new(), at_100("b")]), [Unproven, Unproven, Standing::Standby]);
+    assert_eq!(timeline_states(&brief, [old(), None, None])[0], Primary);
+    assert_eq!(timeline_states(&brief, [old(), new(), None])[0], Primary, "an interrupted promotion");
+    assert_eq!(timeline_states(&long, [old(), None, None])[0], Unproven);
+    assert_eq!(timeline_states(&long, [old(), at_100("a"), None])[0], Unproven);
+    assert_eq!(timeline_states(&long, [old(), at_100("a").map(|it| streaming(0, it)), None])[0], Primary);
+    assert_eq!(
+        timeline_states(&long, [old(), new(), at_100("b")]),
+        [Unproven, Unproven, TimelineState::Standby]
+    );
     let synchronous = new().map(|it| Answer { synchronous_standby_names: "b".to_owned(), ..it });
-    assert_eq!(standings(&long, [old(), synchronous, at_100("b")])[0], Primary, "it has no commit");
+    assert_eq!(timeline_states(&long, [old(), synchronous, at_100("b")])[0], Primary, "it has no commit");
     record.note_primary(&cluster([old(), None, None]), 0, 11);
-    assert_eq!(standings(&restored_at(&record, 100), [old(), None, None])[0], Primary);
+    assert_eq!(timeline_states(&restored_at(&record, 100), [old(), None, None])[0], Primary);
 }
 
 #[test]
@@ -133,10 +136,10 @@ fn servers_prove_a_primary_that_was_promoted_again_unwatched() {
     let again = || Some(primary(&[100, 150], 200));
     let follower = || Some(streaming(0, standby("b", &[100, 150], 200)));
     let former = standby("a", &[100], 150);
-    assert_eq!(standings(&spare, [again(), Some(former), follower()])[0], Standing::Primary);
-    assert_eq!(standings(&spare, [again(), None, follower()])[0], Standing::Unproven);
+    assert_eq!(timeline_states(&spare, [again(), Some(former), follower()])[0], TimelineState::Primary);
+    assert_eq!(timeline_states(&spare, [again(), None, follower()])[0], TimelineState::Unproven);
     let sibling = Some(standby("a", &[100, 160], 300));
-    assert_ne!(standings(&spare, [again(), sibling, follower()])[0], Standing::Primary);
+    assert_ne!(timeline_states(&spare, [again(), sibling, follower()])[0], TimelineState::Primary);
 }
 
 #[test]
@@ -161,14 +164,14 @@ fn former_primary_is_not_promoted_on_an_outdated_record_while_a_node_is_silent()
         }
         .decide()
         .map(drop)
-        .map_err(|it| it.obstacle)
+        .map_err(|it| it.reason)
     };
     let mut watched = record("", &[]);
     let spare = restored_at(&watched, 100);
     assert_eq!(elect(&watched, None), Ok(()));
     watched.note_primary(&cluster([Some(primary(&[], 100)), at_100("a"), None]), 0, 11);
-    assert_eq!(elect(&restored_at(&watched, 100), None), Err(Obstacle::Unwatched), "silent before");
-    assert_eq!(elect(&spare, None), Err(Obstacle::Unwatched));
+    assert_eq!(elect(&restored_at(&watched, 100), None), Err(RefusalReason::Unwatched), "silent before");
+    assert_eq!(elect(&spare, None), Err(RefusalReason::Unwatched));
     assert_eq!(elect(&spare, at_100("b")), Ok(()));
 }
 
@@ -191,18 +194,24 @@ fn only_an_unwatched_fork_with_a_follower_stops_the_writes() {
         let nodes = cluster(answers);
         let assessment = assess(&nodes, record, context);
         record.note_rivals(&nodes, &assessment, Some(0));
-        [0, 1].map(|id| assessment.standing(id))
+        [0, 1].map(|id| assessment.timeline_state(id))
     };
     let mut watched = record("", &[]);
     round(&mut watched, [old(), at_100("a"), at_100("b")]);
     let mut spare = restored_at(&watched, 100);
     spare.note_primary(&cluster([old(), None, None]), 0, 100);
-    assert_eq!(round(&mut watched, [old(), new(), follower()]), [Standing::Primary, Standing::Ahead]);
-    assert_eq!(round(&mut spare, [old(), new(), None]), [Standing::Primary, Standing::Unproven]);
-    assert_eq!(round(&mut spare, [old(), new(), follower()]), [Standing::Unproven; 2]);
-    assert_eq!(round(&mut spare, [old(), None, None])[0], Standing::Unproven);
+    assert_eq!(
+        round(&mut watched, [old(), new(), follower()]),
+        [TimelineState::Primary, TimelineState::Ahead]
+    );
+    assert_eq!(round(&mut spare, [old(), new(), None]), [TimelineState::Primary, TimelineState::Unproven]);
+    assert_eq!(round(&mut spare, [old(), new(), follower()]), [TimelineState::Unproven; 2]);
+    assert_eq!(round(&mut spare, [old(), None, None])[0], TimelineState::Unproven);
     spare.end_disputes(&cluster([old(), new(), follower()]));
-    assert_eq!(round(&mut spare, [old(), new(), follower()]), [Standing::Primary, Standing::Diverged]);
+    assert_eq!(
+        round(&mut spare, [old(), new(), follower()]),
+        [TimelineState::Primary, TimelineState::Diverged]
+    );
 }
 
 #[test]
@@ -213,7 +222,7 @@ fn file_of_an_earlier_version_is_read_and_expires() {
     let mut record = Record::parse(text).unwrap();
     assert_eq!(elect(&record, at_100("a"), None), Ok(1));
     record.note_time(100);
-    assert_eq!(elect(&record, at_100("a"), None), Err(Obstacle::Unwatched));
+    assert_eq!(elect(&record, at_100("a"), None), Err(RefusalReason::Unwatched));
 }
 
 #[test]
@@ -235,7 +244,7 @@ fn merge_keeps_the_later_primary_and_the_better_watch() {
     for merged in [merge(&old, &watched), merge(&watched, &old)] {
         assert_eq!(elect(&merged, at_100("a"), None), Ok(1));
     }
-    assert_eq!(elect(&merge(&Record::default(), &old), at_100("a"), None), Err(Obstacle::Unwatched));
+    assert_eq!(elect(&merge(&Record::default(), &old), at_100("a"), None), Err(RefusalReason::Unwatched));
 }
 
 #[test]
@@ -262,12 +271,12 @@ fn known_rival_stops_no_election_after_a_power_failure() {
     assert_eq!(elect_among(&record, [at_100("old"), at_100("a"), rival()]), Ok(0));
     assert_eq!(elect_among(&record, [Some(primary(&[], 100)), at_100("a"), rival()]), Ok(0));
     let with = |other| elect_among(&record, [at_100("old"), other, rival()]);
-    assert_eq!(with(None), Err(Obstacle::LaterTimeline(2)));
+    assert_eq!(with(None), Err(RefusalReason::LaterTimeline(2)));
     let result = with(Some(standby("a", &[90], 95)));
-    assert!(matches!(result, Err(Obstacle::Forked(_))), "{result:?}");
+    assert!(matches!(result, Err(RefusalReason::Forked(_))), "{result:?}");
     record.distrust();
     let result = elect_among(&record, [at_100("old"), at_100("a"), rival()]);
-    assert!(matches!(result, Err(Obstacle::Forked(_))), "{result:?}");
+    assert!(matches!(result, Err(RefusalReason::Forked(_))), "{result:?}");
 }
 
 #[test]
@@ -280,8 +289,8 @@ fn later_timeline_with_the_wal_of_all_nodes_is_elected() {
         let with = |third| elect_among(record, [at_100("old"), later(), third]);
         assert_eq!(with(at_100("b")), Ok(1));
         assert_eq!(with(Some(primary(&[100, 200], 300))), Ok(2));
-        assert!(matches!(with(None), Err(Obstacle::LaterTimeline(1) | Obstacle::Forked(_))));
-        assert_eq!(with(at_100("b").map(|it| streaming(0, it))), Err(Obstacle::StillStreaming(2)));
+        assert!(matches!(with(None), Err(RefusalReason::LaterTimeline(1) | RefusalReason::Forked(_))));
+        assert_eq!(with(at_100("b").map(|it| streaming(0, it))), Err(RefusalReason::StillStreaming(2)));
     }
     assert_eq!(elect_among(&disputed, [at_100("old"), Some(primary(&[100], 200)), at_100("b")]), Ok(1));
 }
@@ -296,7 +305,7 @@ fn later_timeline_that_may_lack_commits_is_a_fork() {
         Answer { history: None, ..standby("b", &[100, 200], 300) },
     ] {
         let result = elect_among(&spare, [at_100("old"), Some(standby("a", &[100], 200)), Some(third)]);
-        assert!(matches!(result, Err(Obstacle::Forked(_))), "{result:?}");
+        assert!(matches!(result, Err(RefusalReason::Forked(_))), "{result:?}");
     }
 }
 
@@ -305,7 +314,7 @@ fn unused_timeline_yields_to_the_wal_of_the_old_primary() {
     let answers = || [Some(standby("old", &[], 120)), Some(standby("a", &[100], 200)), at_100("b")];
     let watched = record("", &[]);
     assert_eq!(elect_among(&watched, answers()), Ok(0));
-    assert!(matches!(elect_among(&restored_at(&watched, 100), answers()), Err(Obstacle::Forked(_))));
+    assert!(matches!(elect_among(&restored_at(&watched, 100), answers()), Err(RefusalReason::Forked(_))));
 }
 
 #[test]
@@ -313,13 +322,13 @@ fn later_timeline_that_cannot_win_is_shown_as_a_fork() {
     let spare = restored_at(&record("", &[]), 100);
     let mut nodes = cluster([at_100("old"), at_100("a"), Some(primary(&[100], 200))]);
     nodes[2].backend.priority = 0;
-    let sides = Sides::of(&nodes[0], &nodes[2]);
-    assert_eq!(election(&spare, &nodes).decide(), Err(Obstacle::Forked(sides).into()));
+    let sides = ForkSides::of(&nodes[0], &nodes[2]);
+    assert_eq!(election(&spare, &nodes).decide(), Err(RefusalReason::Forked(sides).into()));
 }
 
 #[test]
 fn fork_without_a_record_gets_no_recommendation() {
     let nodes = cluster([Some(primary(&[], 100)), at_100("a"), Some(standby("b", &[20], 30))]);
-    let sides = Sides::of(&nodes[0], &nodes[2]);
-    assert_eq!(election(&Record::default(), &nodes).decide(), Err(Obstacle::Forked(sides).into()));
+    let sides = ForkSides::of(&nodes[0], &nodes[2]);
+    assert_eq!(election(&Record::default(), &nodes).decide(), Err(RefusalReason::Forked(sides).into()));
 }
