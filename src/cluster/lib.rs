@@ -1,5 +1,7 @@
 //! Decides which servers are in use, which server is the primary, and which standby replaces a lost primary.
 //!
+//! A *node* is a configured PostgreSQL server. A *member* is one of several pgbalancer instances that use the same nodes.
+//!
 //! The decisions are pure: observations and the time go in, actions come out. The processes of `daemon` observe the servers
 //! and execute the actions. `server_control` and `recovery` change servers by SQL, and block.
 //!
@@ -24,10 +26,12 @@
 //! |---|---|
 //! | Is a failed node detached? | `cluster/failover/detach.rs` |
 //! | Which standby is promoted, and when is a promotion refused? | `cluster/promotion/election.rs` |
+//! | Is the primary really dead, or is only pgbalancer cut off? | `cluster/server_control/primary_liveness.rs` |
 //! | Which SQL steps promote the standby? | `cluster/server_control/replace.rs` |
 //! | When does `failover_command` run, and with which arguments? | `cluster/failover/scripts.rs`, `cluster/failover/command.rs` |
 //! | When is a failover finished? | `cluster/failover/choose_primary.rs` |
 //! | Which standbys are re-pointed, and which are synchronous? | `cluster/promotion/repair.rs`, `cluster/promotion/membership.rs` |
+//! | Which data may be rewound automatically? | `cluster/promotion/rewind_permit.rs` |
 //! | When is a node attached again? | `cluster/failover/failback.rs` |
 //! | What are the steps of a switchover, and of an online recovery? | `cluster/failover/switchover.rs`, `cluster/recovery/procedure.rs` |
 //! | How do replication slots follow the primary? | `cluster/slots/mod.rs` |

@@ -201,7 +201,7 @@ fn former_primary_tells_its_position_and_stays_no_primary() {
     trial.balancer.start_again(&["-D"]);
     let messages = trial.boot(second);
     assert_contains(&messages, "the server answers as a standby");
-    // The consent to a rewind was in the record, too.
+    // The rewind permit was in the record, too.
     assert_contains(&messages, "no recorded failover has left this data here");
     tools::run(&mut cluster.nodes[second].rejoin(&format!("--as-node --accept-loss {}", trial.api_option())))
         .succeeded();

@@ -15,7 +15,7 @@ const MANY: u64 = 10;
 /// In milliseconds.
 const WINDOW: u64 = 30_000;
 
-/// The refusals with one reason between two looks.
+/// The refusals with one reason between two probes.
 struct Refusals {
     at: u64,
     reason: LoginRefusal,

@@ -10,7 +10,7 @@ use state::shm::{EventKind, IncidentNote, Segment, SessionStatus};
 /// Wait in milliseconds that counts. Shorter waits are the normal work of a pool.
 const LONG_WAIT: u64 = 1000;
 
-/// Looks with a long wait that make an incident. One longer limit would miss clients that give up early.
+/// Probes with a long wait that make an incident. One longer limit would miss clients that give up early.
 const MIN_PROBES: u32 = 4;
 
 #[derive(Default)]

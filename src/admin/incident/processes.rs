@@ -1,4 +1,4 @@
-//! Turns the silent processes of a roll call into incidents, one for each kind of process.
+//! Turns the silent processes of a liveness check into incidents, one for each kind of process.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ pub struct SilentGroup {
     pub cause: String,
     /// How long that one has been silent.
     pub silent_millis: u64,
-    /// Time of the roll call (CLOCK_MONOTONIC in microseconds).
+    /// Time of the liveness check (CLOCK_MONOTONIC in microseconds).
     pub seen_at: u64,
 }
 
@@ -30,7 +30,7 @@ impl SilentGroup {
         self.silent >= self.total
     }
 
-    /// False if a later roll call should have repeated this result.
+    /// False if a later liveness check should have repeated this result.
     pub fn is_current(&self) -> bool {
         clock::monotonic_micros().saturating_sub(self.seen_at) < clock::micros(2 * Heartbeats::INTERVAL)
     }

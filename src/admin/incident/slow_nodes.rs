@@ -1,6 +1,6 @@
 //! Finds nodes that have become slow.
 //!
-//! Each look judges only the fastest read of a node, because a busy host delays some reads but not all. That read is
+//! Each probe judges only the fastest read of a node, because a busy host delays some reads but not all. That read is
 //! compared with its own class of statements, so their mix does not matter. It must be much slower than the class was on this
 //! node, which excludes a distant node. It must also be much slower than on another node, which excludes a bad plan.
 
@@ -16,13 +16,13 @@ use state::shm::{EventKind, IncidentNote};
 const MIN_FACTOR: f32 = 3.0;
 const MIN_DELAY_MICROS: f32 = 40_000.0;
 
-/// Looks with only slow reads that make an incident, if no fast read lies between them.
+/// Probes with only slow reads that make an incident, if no fast read lies between them.
 const MIN_SLOW_PROBES: u32 = 4;
 
 /// Milliseconds for which a slow read counts. An avoided node gets reads only rarely.
 const MAX_READ_AGE: u64 = 60_000;
 
-/// Factor by which a usual time may rise with each look. The first slow reads must not become the usual ones.
+/// Factor by which a usual time may rise with each probe. The first slow reads must not become the usual ones.
 const MAX_USUAL_GROWTH: f32 = 1.01;
 
 /// A slow read, and the time of its class on the best other node.
@@ -56,7 +56,7 @@ struct NodePast {
     streak: Option<Streak>,
     is_fast: bool,
     total_reads: u64,
-    /// Number of reads, halved with each look.
+    /// Number of reads, halved with each probe.
     recent_reads: f64,
     /// Share of the reads in percent: now, and before the streak.
     share: f64,

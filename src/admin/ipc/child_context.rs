@@ -33,7 +33,7 @@ pub struct ChildContext {
     pub config_path: PathBuf,
     /// Shared memory segment.
     pub segment: Segment,
-    /// Takes the signs of life of this process.
+    /// Takes the heartbeats of this process.
     pub heartbeat_slot: HeartbeatSlot,
     /// Listening sockets of the role, non-blocking; empty for roles without any.
     pub listeners: Vec<Listener>,

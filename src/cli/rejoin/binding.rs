@@ -1,11 +1,14 @@
-//! Tells a node from its copies.
+//! Tells the server that really is a node from its clones, so that a clone is never rewound, and never
+//! streams in the node's place.
 //!
-//! A clone has all files of its original, and behind NAT no host has the address that pgbalancer knows. So the proof needs a running
-//! server: pgbalancer reports the microsecond at which the server at each node's address has started, and only one server has that start.
+//! A clone has all the files of its original, and behind NAT no host has the address that pgbalancer knows.
+//! So the proof needs a running server: pgbalancer reports the microsecond at which the server at each node's
+//! address has started, and only one server has that start time.
 //!
-//! A start needs the answer while the server is stopped. So the proof is stored as a [`Binding`], with what differs on a clone: name
-//! and machine ID, data directory, and the IP and hardware address towards the other servers. If one of these changes on the real
-//! host, the server starts without a source. Then it runs, and the watch proves it again.
+//! But before a start, we need the answer while the server is stopped. So the proof is stored as a
+//! [`Binding`], together with what would differ on a clone: the host's name and machine ID, the data
+//! directory, and the IP and hardware address towards the other servers. If one of these changes on the real
+//! host, the server starts without a source. Once it runs, the watch proves it again.
 
 use std::fs;
 use std::net::IpAddr;
@@ -62,7 +65,7 @@ impl Binding {
     }
 }
 
-/// What a server is to the cluster.
+/// Which node the server on this host is, and how sure we are of that.
 #[derive(Clone, Copy)]
 pub(super) enum Identity<'a> {
     /// It is this node, by its binding.
@@ -75,6 +78,8 @@ pub(super) enum Identity<'a> {
 }
 
 impl<'a> Identity<'a> {
+    /// Identifies the server by its binding, or else by its address or name. A binding that is unreadable or
+    /// was made on another host suggests a clone, so the result is then at most `Presumed`.
     pub(super) fn find(options: &Options, server: &LocalServer, report: &'a Report) -> Identity<'a> {
         let loaded = Binding::load(server);
         let binding = loaded.as_ref().ok().and_then(Option::as_ref);
@@ -92,7 +97,8 @@ impl<'a> Identity<'a> {
         }
     }
 
-    /// As `find` for a stopped server, which cannot be a node that answers. That reveals even a clone with equal hardware.
+    /// Like `find`, for a stopped server. If the node answers while this server is stopped, this server
+    /// cannot be the node. That reveals even a clone with identical hardware addresses.
     pub(super) fn find_stopped(options: &Options, server: &LocalServer, report: &'a Report) -> Identity<'a> {
         match Identity::find(options, server, report) {
             Identity::Bound(node) if runs_elsewhere(options, server, node) => Identity::Presumed(node),
@@ -100,6 +106,7 @@ impl<'a> Identity<'a> {
         }
     }
 
+    /// Returns the node that this server is, or is a copy of.
     pub(super) fn presumed(self) -> Option<&'a Node> {
         match self {
             Identity::Bound(node) | Identity::Addressed(node) | Identity::Presumed(node) => Some(node),
@@ -107,6 +114,7 @@ impl<'a> Identity<'a> {
         }
     }
 
+    /// Returns the node only if this server is known not to be a copy of it.
     pub(super) fn proven(self) -> Option<&'a Node> {
         match self {
             Identity::Bound(node) | Identity::Addressed(node) => Some(node),
@@ -115,7 +123,8 @@ impl<'a> Identity<'a> {
     }
 }
 
-/// Debian maps the name of a host to 127.0.1.1 in `/etc/hosts`, and a clone has that line, too.
+/// True if the node's host name leads to this host only through `/etc/hosts`, which proves nothing. Debian
+/// maps the name of a host to 127.0.1.1 there, and a clone has that line, too.
 fn is_alias_of_loopback(node: &Node) -> bool {
     let name = &node.replication_host;
     !host::is_own_address(name) && host::source_address(name).is_none()
@@ -123,7 +132,8 @@ fn is_alias_of_loopback(node: &Node) -> bool {
 
 /// True if a server answers at the address of the node. The server on this host must be stopped.
 pub(super) fn runs_elsewhere(options: &Options, server: &LocalServer, node: &Node) -> bool {
-    // The report may be from before the stop, so it only spares the attempt.
+    // The report may be from before our server stopped, so we connect ourselves. The report only saves us
+    // from trying a node that is known to be down.
     node.started_at.is_some()
         && !is_own_address(server, &node.replication_host, node.replication_port)
         && Primary::connect(server, others::address_of(node), &options.login, true).is_ok()

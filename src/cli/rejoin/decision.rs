@@ -62,12 +62,13 @@ pub struct Node {
     pub(super) rewind_timeline: Option<u32>,
     #[serde(default)]
     pub(super) rewind_as_primary: bool,
-    /// The consent to a rewind is outdated unless this is the timeline of the primary.
+    /// The timeline in pgbalancer's record. The rewind permit is outdated unless this is the primary's
+    /// timeline.
     pub recorded_timeline: Option<u32>,
     pub(super) started_at: Option<u64>,
 }
 
-/// The role in which a server would start.
+/// The role in which the server on this host would start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// The server has `standby.signal`.
@@ -76,7 +77,8 @@ pub enum Role {
     StoppedPrimary,
     /// The server has crashed, or still runs.
     Primary,
-    /// The server has answered as a standby, and still has the WAL of its time as the primary.
+    /// The server was a primary, and `rejoin` has started it as a standby. It still has the WAL of its time
+    /// as the primary.
     FormerPrimary,
     /// The server cannot start, since a rewind or a copy was interrupted.
     Incomplete,
@@ -91,7 +93,8 @@ pub enum Finding {
     LaterTimeline(String),
     /// pgbalancer names another primary, but using that primary failed with this error.
     Unusable(String),
-    /// This server has a later timeline than the primary, and pgbalancer has not seen that. Both may have commits.
+    /// This server has a later timeline than the primary, and pgbalancer has not seen that yet. Both may have
+    /// commits of their own.
     Unjudged,
     /// pgbalancer still takes this server for the primary.
     Current,
@@ -125,9 +128,10 @@ impl Report {
         self.nodes.iter().find(|node| Some(node.id) == self.status.primary)
     }
 
-    /// Orders the reports of several instances: one that is cut off knows an earlier primary, or none.
+    /// Returns a key that orders the reports of several instances; the highest is the best informed. An
+    /// instance that is cut off knows an earlier primary, or none.
     pub(super) fn rank(&self) -> (Option<u32>, bool, bool) {
-        // An instance that was stopped during a failover has no consent for it.
+        // An instance that was stopped during a failover has no rewind permit for it.
         let has_permit = self.nodes.iter().any(|node| node.rewind_as_primary);
         (self.primary().and_then(|node| node.timeline), self.status.failover_in_progress, has_permit)
     }
@@ -145,7 +149,8 @@ impl Report {
         }
     }
 
-    /// True if this running node is unusable, may have consent to a rewind, and can be stopped without disturbing a failover or a pause.
+    /// True if the watch should consider stopping this running node for a rewind: pgbalancer cannot use it,
+    /// has a rewind permit for it, and is neither paused nor in a failover.
     pub fn suggests_rewind(&self, node: &Node) -> bool {
         let Status { paused, failover_in_progress, .. } = self.status;
         node.needs_rebuild
@@ -161,25 +166,27 @@ impl Report {
     }
 }
 
-/// What a server without a source does before its start.
+/// What to do before a start, while there is no primary to follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// The server starts unchanged.
     Start,
     /// The server stays stopped.
     Wait,
-    /// The server answers as a standby, and goes on waiting.
+    /// The server runs as a standby without a source, so that pgbalancer can query it, and the wait goes on.
     RunAsStandby,
 }
 
-/// The wait of one server before its start. Times may count from any origin.
+/// Decides when a server may start while there is no primary to follow. It remembers the signs that the
+/// server was replaced, because they may vanish when other hosts fail. Times may count from any origin.
 #[derive(Debug)]
 pub struct StartGate {
     role: Role,
     timeline: u32,
     /// There was a later primary. That stays true if pgbalancer or that primary then fail.
     is_replaced: bool,
-    /// Another server has shown a later timeline, and no pgbalancer has judged it since.
+    /// Another server has shown a later timeline while no pgbalancer answered, and no pgbalancer has assessed
+    /// that since.
     is_held_back: bool,
     /// The kind of the last finding, and when that kind began.
     last: Option<(Discriminant<Finding>, Duration)>,
@@ -191,24 +198,30 @@ impl StartGate {
         StartGate { role, timeline, is_replaced: is_fenced, is_held_back: false, last: None }
     }
 
-    /// Returns the node from which the server gets its data. `own`: its node.
+    /// Returns the node from which this server should get its data. `own` is this server's node, if it is
+    /// known.
     ///
-    /// That is the primary. Without one, an incomplete server copies a standby: it has confirmed no commit since it diverged, and
-    /// the failover needs it to tell that.
+    /// The source is normally the primary. If there is none, a server with incomplete data may copy another
+    /// node on a later timeline. It cannot answer at all until it has data, and the failover may be waiting
+    /// for its answer.
     ///
     /// # Errors
-    /// There is no such node.
+    /// There is no such node, for the reason in the [`Finding`].
     pub fn find_source<'a>(&mut self, report: &'a Report, own: Option<&Node>) -> Result<&'a Node, Finding> {
         let Status { paused, failover_in_progress, failover_refusal, .. } = report.status;
         let timeline = Some(self.timeline);
         let later = || report.nodes.iter().filter(|node| node.timeline > timeline && !node.needs_rebuild);
-        // A pgbalancer that has just started, or is cut off, knows less than the command.
+
+        // If we have seen a later timeline ourselves, we keep that in mind until pgbalancer knows it, too, or
+        // has a primary. A pgbalancer that has just started, or is cut off, may know less than we do.
         self.is_held_back &=
             report.primary().is_none() && report.nodes.iter().all(|it| it.timeline <= timeline);
         match report.primary() {
             Some(primary) if own.is_none_or(|own| own.id != primary.id) => {
                 self.is_replaced |= primary.timeline > timeline;
-                // The check publishes a dispute in the nodes a moment before the status loses its primary.
+
+                // When the primary becomes disputed, the node list shows that a moment before the status
+                // does. We must not rewind to a server that may turn out to be the wrong side.
                 if primary.diverged {
                     return Err(Finding::Unusable(format!("node {} is a disputed primary", primary.id)));
                 }
@@ -216,7 +229,9 @@ impl StartGate {
             }
             Some(_) => return Err(if paused { Finding::NoFailover } else { Finding::Current }),
             None => {
-                // A primary that only lacked a proof at its last answer is unfit, too. So is one with older data.
+                // There is no primary now, but there may have been a later one. `diverged` alone does not
+                // show that: it is also set for a primary that only lacked a proof at its last answer, or
+                // that has older data.
                 let is_excluded = |own: &Node| {
                     own.needs_rebuild || (own.diverged && own.pg_role != "primary" && !own.parted_by_restore)
                 };
@@ -226,7 +241,10 @@ impl StartGate {
         if failover_in_progress && failover_refusal.is_none() && !paused {
             return Err(Finding::Deciding);
         }
-        // A copy of a primary would count as its standby, and so as a proof against its rivals.
+
+        // A copy of an unconfirmed primary would stream from it, and pgbalancer would take that as evidence
+        // for this primary against others. So we copy a standby, or a primary only if all other nodes are
+        // standbys.
         let is_alone = |node: &Node| {
             let is_other = |it: &&Node| it.id != node.id && own.is_none_or(|own| own.id != it.id);
             report.nodes.iter().filter(is_other).all(|it| it.pg_role == "standby")
@@ -242,7 +260,8 @@ impl StartGate {
         self.is_replaced || self.is_held_back || self.role == Role::FormerPrimary
     }
 
-    /// True if [`Verdict::Start`] counts only with a [`state::shm::StartPermit`].
+    /// True if [`Verdict::Start`] also needs a [`state::shm::StartPermit`]. A standby needs none, because it
+    /// cannot become a second primary, and none can be had if no pgbalancer answers.
     pub fn needs_permit(&self, finding: &Finding) -> bool {
         self.role != Role::Standby && !matches!(finding, Finding::Unreachable(_))
     }
@@ -252,19 +271,29 @@ impl StartGate {
         report.primary().is_some_and(|primary| primary.timeline > Some(self.timeline))
     }
 
-    /// Decides about a server for which no source was found. `is_late`: the command's time limit has passed.
+    /// Decides whether a server for which no source was found starts, waits, or runs as a standby. `is_late`
+    /// is true once the command's time limit has passed; that ends a grace time, but never lets a replaced
+    /// primary start.
     pub fn decide(&mut self, finding: &Finding, now: Duration, is_late: bool) -> Verdict {
+        // Each grace time counts from when the present kind of finding began.
         self.last.take_if(|(kind, _)| *kind != discriminant(finding));
         let (_, since) = *self.last.get_or_insert((discriminant(finding), now));
         self.is_held_back |= matches!(finding, Finding::LaterTimeline(_));
         let grace_time = match (finding, self.role) {
             // A standby accepts no writes, and a failover may need it.
             (_, Role::Standby) => Duration::ZERO,
+            // Incomplete data cannot start at all.
             (_, Role::Incomplete) => return Verdict::Wait,
+            // A server that has run as a standby becomes a primary again only by a promotion. A server with a
+            // later timeline than the primary must show itself, so that pgbalancer learns of the fork.
             (_, Role::FormerPrimary) | (Finding::Unjudged, _) => {
                 self.role = Role::FormerPrimary;
                 return Verdict::RunAsStandby;
             }
+
+            // The server was replaced, so it must not start as a primary. But no failover is making progress,
+            // perhaps because pgbalancer needs this server's position. Running as a standby ends that mutual
+            // wait.
             (Finding::NoFailover, _)
                 if self.is_replaced || (self.is_held_back && now >= since + DETECTION_TIME) =>
             {
@@ -272,11 +301,16 @@ impl StartGate {
                 return Verdict::RunAsStandby;
             }
             _ if self.is_replaced || self.is_held_back => return Verdict::Wait,
+            // Nothing shows that the server was replaced. After a power failure, pgbalancer's host may only
+            // be slower to boot, so we give it some time.
             (Finding::Unreachable(_), _) => BOOT_TIME,
-            // pgbalancer waits for a primary that restarts.
+            // After a clean shutdown, pgbalancer waits for the primary to restart, so there is no reason to
+            // delay.
             (Finding::Current | Finding::NoFailover | Finding::Deciding, Role::StoppedPrimary) => {
                 Duration::ZERO
             }
+            // After a crash, pgbalancer may not have noticed yet, or may be about to retry a refused
+            // failover.
             (Finding::Current, _) => DETECTION_TIME,
             (Finding::NoFailover, _) => RETRY_TIME,
             (Finding::Deciding | Finding::LaterTimeline(_) | Finding::Unusable(_), _) => {
@@ -335,35 +369,48 @@ pub struct Comparison {
     pub is_past_fork: bool,
     /// The server has the WAL of the primary up to the fork; `None` if that is unknown or does not matter.
     pub leads_to_fork: Option<bool>,
-    /// A standby has yet to become consistent after a rewind or a copy, and its source is another server.
+    /// The server is a standby that has not become consistent since a rewind or a copy, and its source is not
+    /// the primary. It accepts no connections, so pgbalancer cannot re-point it.
     pub is_stranded: bool,
     /// `wal_log_hints` or data checksums were on.
     pub logs_hints: bool,
 }
 
-/// Chooses how the server gets the primary's data; `None` for a standby that needs no repair.
+/// Chooses how the server gets the primary's data. Returns `None` for a standby that can follow the primary
+/// as it is.
 ///
 /// # Errors
-/// An operator must decide.
+/// No method is both safe and possible, so an operator must decide. The text says why, and speaks of the
+/// primary as "it".
 pub fn choose_method(server: &Comparison, wants_copy: bool) -> Result<Option<Method>, &'static str> {
     let is_standby = server.role == Role::Standby;
     let is_in_recovery = is_standby || server.role == Role::FormerPrimary;
     match server.relation {
+        // The data of another cluster is never replaced, not even with `--full-copy`: the directory or the
+        // address is probably a mistake.
         Relation::Foreign => Err("it belongs to another cluster"),
+        // A running primary that the other server has not replaced may be the one with the right data.
         Relation::Same | Relation::Other if server.is_running && !is_in_recovery => Err(
             "it is no successor of this server, which runs as a primary; to discard the data here, stop the server \
              and add --full-copy",
         ),
         _ if wants_copy => Ok(Some(Method::Copy)),
+        // A standby that has not passed the fork can switch to the new timeline by itself.
         Relation::Same | Relation::Ancestor(_) if is_standby && !server.is_past_fork => {
             Ok(server.is_stranded.then_some(Method::Follow))
         }
+        // Such a standby is past the fork but not consistent, so it cannot finish the recovery that pg_rewind
+        // needs.
         Relation::Ancestor(_) if server.is_stranded => Err(
             "this server needs WAL of its last source to become consistent, and that is lost; add --full-copy",
         ),
+        // Without a promotion that leads from this server to the primary, no failover explains the
+        // difference.
         Relation::Same | Relation::Other => {
             Err("it is no successor of this server; to discard the data here, add --full-copy")
         }
+        // pg_rewind takes the fork from the timeline history, and assumes that both servers have the same WAL
+        // before it. After a restore that is not true, and the result would be corrupt.
         Relation::Ancestor(_) if server.leads_to_fork == Some(false) => Err(
             "this server lacks WAL from before the failover, as after a restore; to discard the data here, add --full-copy",
         ),

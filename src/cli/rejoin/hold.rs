@@ -1,8 +1,10 @@
-//! Keeps a server apart from the cluster: in doubt until a person decides, or for good as a copy.
+//! Keeps a server apart from the cluster: either until a person decides what it is, or for good as a declared
+//! copy.
 //!
-//! A *held* server is a standby without a source. It accepts no writes, and its rows can be read. The hold consists of lines at the end of
-//! `postgresql.auto.conf` that contain [`Fence::Held`]. So it applies however the server is started, pgbalancer sees it and leaves the
-//! server alone, and it ends with the data. The earlier lines stay, so removing these ones restores the settings.
+//! A *held* server is a standby without a source. It accepts no writes, and its rows can still be read. The
+//! hold consists of lines at the end of `postgresql.auto.conf` that contain [`Fence::Held`]. So it applies
+//! however the server is started, pgbalancer can see it and leaves the server alone, and it disappears when
+//! the data is replaced. The earlier lines of the file stay, so removing ours restores the settings.
 
 use std::fs;
 
@@ -28,22 +30,30 @@ pub(super) fn has_fence(server: &LocalServer, fence: Fence) -> bool {
         .is_ok_and(|it| String::from_utf8_lossy(&it).contains(fence.prefix()))
 }
 
-/// Holds the server. Only a standby may be running.
+/// Holds the server, so that it neither accepts writes nor replays WAL from the cluster. The server must be
+/// stopped, unless it is a standby.
 pub(super) fn begin(server: &LocalServer) -> Result<()> {
     if server.is_held() {
         return Ok(());
     }
     let fence = Fence::Held.prefix();
     let mut settings = vec![("primary_conninfo", format!("{fence}{}", Fence::split(&server.conninfo).1))];
-    // A standby may need the archive to become consistent, and is meant to replay it.
+
+    // A former primary must not replay WAL from the archive over its data. A standby keeps its
+    // `restore_command`, because it may need the archive to become consistent, and is meant to replay it.
     if server.role != Role::Standby {
         settings.push(("restore_command", format!("{FAILURE}{fence}{}", server.setting("restore_command")?)));
     }
+
+    // With `archive_mode = always` even a standby archives, and a copy must not write into the archive of its
+    // original.
     if server.setting("archive_mode")? == "always" {
         settings.push(("archive_command", format!("{FAILURE}{fence}{}", server.setting("archive_command")?)));
     }
     let is_primary = matches!(server.role, Role::Primary | Role::StoppedPrimary);
-    // The data itself stays, so a full disk is no reason to keep the server down.
+
+    // Save the WAL and the settings for a later rewind. The data itself stays, so a failure here, such as a
+    // full disk, is no reason to keep the server down.
     if is_primary && let Err(why) = server.saved().seal().and_then(|()| rebuild::save(server, None)) {
         say(&format!("warning: {why}"));
     }
@@ -54,7 +64,9 @@ pub(super) fn begin(server: &LocalServer) -> Result<()> {
     if server.role != Role::Standby {
         server.clear_recovery_targets()?;
     }
-    // In this order, the server is never a standby with a source.
+
+    // The fence is written before `standby.signal`, so that an interruption never leaves a former primary as
+    // a standby with a source.
     server.change_settings(|_| false, &settings)?;
     let mark = match server.role {
         Role::Standby => String::new(),
@@ -110,7 +122,9 @@ pub(super) fn declare_copy(options: &Options, server: &LocalServer) -> Result<()
         return Err(rebuild::UNFINISHED.to_owned());
     }
     let pid = server.postmaster()?;
-    // A copy need not reach pgbalancer, so only a proof speaks against the person.
+
+    // Refuse to turn a node that is in use into a copy. A real copy may be unable to reach pgbalancer, so we
+    // refuse only if we can prove that this is the node.
     if pid.is_some()
         && !server.is_held()
         && let Ok(report) = binding::query_after_check(options, server)
@@ -124,7 +138,8 @@ pub(super) fn declare_copy(options: &Options, server: &LocalServer) -> Result<()
     }
     let restart = pid.map(|pid| rebuild::stop(server, pid, "fast")).transpose()?;
 
-    // Its commits would wait for the standbys of the original, and its WAL would enter their archive.
+    // Cut all ties to the original cluster. Otherwise the copy's commits would wait for the standbys of the
+    // original, and its WAL would enter their archive.
     let settings = [
         ("primary_conninfo", String::new()),
         ("primary_slot_name", String::new()),

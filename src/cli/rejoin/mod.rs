@@ -11,7 +11,7 @@
 //! | `hold` | keeps a server in doubt, or a copy, apart from the cluster |
 //! | `server`, `saved`, `archive` | the server on this host, the copies of its files, and its WAL that waits for the archive |
 //! | `waiting_standby` | runs that server as a standby while there is no primary |
-//! | `login`, `primary`, `others` | logins; the server that is followed; the questions to all other ones |
+//! | `login`, `primary`, `others` | logins; the server that is followed; the queries to all other ones |
 //! | `install`, `watch`, `readiness` | the setup of a server; the wait beside a running one; its reports for `doctor` |
 //! | `usage` | who uses a running server |
 
@@ -248,7 +248,9 @@ fn rejoin(options: &Options) -> Result<u8> {
     }
 }
 
-/// Waits until the server may start, or rebuilds it.
+/// Probes the cluster again and again, until the server may start as it is, has been rebuilt, or is held for
+/// a person to decide. Before a start of PostgreSQL this may wait for a failover; a run by hand mostly fails
+/// instead of waiting.
 fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     let started = Instant::now();
     if server.role == Role::Incomplete && !wants_copy(options, server) {
@@ -257,6 +259,9 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     let mut standby = WaitingStandby::new(server)?;
     let mut gate = StartGate::new(server.role, server.branch.timeline, server.is_fenced());
     let mut last = String::new();
+
+    // Ends the pass without changing the data. `--as-node` and the end of a hold are recorded first, and WAL
+    // that an earlier run has saved is archived if there is time for that.
     let leave = |why: &str| {
         if options.as_node {
             declare_node(options, server)?;
@@ -272,7 +277,8 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
             ));
             return Ok(Pass::Done);
         }
-        // A failover may begin while a primary waits for the archive.
+
+        // A primary must not delay its start for the archive, because a failover may begin meanwhile.
         if options.before_start && server.role != Role::Standby {
             archive::report_saved(server, "a primary does not wait for the archive")
         } else {
@@ -286,18 +292,22 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         let options = &options.with_stored_setup(server)?;
         let finding = match probe(options, server, &mut gate, standby.is_running()) {
             Ok(Step::Leave(why)) => return leave(&why),
-            // It accepts no writes, and its timeline may show pgbalancer that the record is outdated.
+            // A standby may start even if it cannot follow. It accepts no writes, and its timeline may show
+            // pgbalancer that the record of the primary is outdated.
             Ok(Step::Refuse(why)) if options.before_start && server.role == Role::Standby => {
                 return leave(&why);
             }
             Ok(Step::Refuse(why)) => return Err(format!("{why}\nnothing was changed")),
-            // It cannot start, and the address of its host may still come up.
+            // A server with incomplete data cannot start, not even as a held standby. So we keep waiting: the
+            // address that identifies this host may still come up.
             Ok(Step::Hold(prompt)) if server.role == Role::Incomplete => Finding::Unusable(format!(
                 "{}; to replace its incomplete data, stop this start, and run: {} --as-node --full-copy",
                 prompt.why,
                 options.command_line()
             )),
             Ok(Step::Hold(prompt)) => {
+                // If the server ran as our waiting standby, its role has changed since we read it. So the
+                // next pass reads it again before it holds the server.
                 let was_waiting = standby.is_running();
                 standby.stop("immediate")?;
                 return if was_waiting { Ok(Pass::Again) } else { hold_server(options, server, &prompt) };
@@ -309,6 +319,9 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
             Ok(Step::Wait(finding)) => finding,
             Err(why) => Finding::Unusable(why),
         };
+
+        // There is no primary to follow. Before a start, the gate decides how long to wait for one. A person
+        // gets an error instead, unless a failover is running or `--as-node` only declares the server.
         let mut why = finding.describe();
         let is_late = started.elapsed().as_secs() >= options.timeout;
         let mut verdict = match finding {
@@ -325,6 +338,9 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
             Finding::Deciding => Verdict::Wait,
             _ => return Err(format!("{why}\nnothing was changed")),
         };
+
+        // pgbalancer could begin a promotion just as this primary starts. The start permit makes sure that
+        // only one of the two happens.
         if verdict == Verdict::Start
             && gate.needs_permit(&finding)
             && let Err(denial) = request_start_permits(options, server, &gate)
@@ -344,7 +360,10 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    // A server that stops before pgbalancer has accepted it would count as a failed promotion.
+
+    // pgbalancer has promoted our waiting standby, which must now restart in the usual way. We first wait
+    // until pgbalancer has accepted it, because a server that stops earlier would count as a failed
+    // promotion.
     let promoted_at = Instant::now();
     let is_accepted = |report: Report| {
         Identity::find(options, server, &report).presumed().is_some_and(|it| report.is_primary(it))
@@ -367,7 +386,8 @@ fn declare_node(options: &Options, server: &LocalServer) -> Result<()> {
     hold::forget_copy(server)
 }
 
-/// Lets a server in doubt start without a risk for its data or for the cluster.
+/// Holds a server that we may not rewind: it starts as a standby without a source, which risks neither its
+/// data nor the cluster's.
 fn hold_server(options: &Options, server: &LocalServer, prompt: &OperatorPrompt) -> Result<Pass> {
     let text = prompt.describe(options);
     hold::begin(server)?;
@@ -375,6 +395,8 @@ fn hold_server(options: &Options, server: &LocalServer, prompt: &OperatorPrompt)
     Ok(Pass::Done)
 }
 
+/// Rewinds, copies or re-points the server, and reports that to pgbalancer. If the primary fails meanwhile
+/// during a start, the next pass looks for its successor instead of giving up.
 fn rebuild_server(
     options: &Options,
     server: &LocalServer,
@@ -393,12 +415,15 @@ fn rebuild_server(
     Err(why)
 }
 
-/// True if the data is replaced. What an interrupted rewind has left has no value, so that needs no operator.
+/// True if the data should be replaced by a base backup. A person must normally ask for that, but what an
+/// interrupted rewind has left has no value.
 fn wants_copy(options: &Options, server: &LocalServer) -> bool {
     options.full_copy || (options.before_start && server.has_broken_rewind)
 }
 
-/// Returns the report of the instance that knows the latest primary. An unverified answer is an error.
+/// Queries all pgbalancer instances, and returns the report of the one that knows the latest primary, because
+/// another one may be cut off. A detach on any instance counts. An answer that cannot be verified is an
+/// error.
 fn query_instances(options: &Options, server: &LocalServer) -> Result<Report> {
     let query = |instance| find_cluster(options, server, instance).map(|(_, report)| report);
     let mut reports: Vec<_> = options.addresses().into_iter().map(query).collect();
@@ -455,9 +480,11 @@ fn query_instance(options: &Options, instance: Option<&str>, cluster: Option<&st
         .map_err(|error| format!("invalid answer: {error}"))
 }
 
-/// Gets the promise of each instance that answers to promote no standby while the server starts.
+/// Gets a start permit from each instance that answers: its promise to promote no standby while this server
+/// starts.
 fn request_start_permits(options: &Options, server: &LocalServer, gate: &StartGate) -> Result<()> {
-    // The wait for a silent instance would use up the permits of the others.
+    // Find the instances that answer first. A permit is short-lived, and waiting for a silent instance in
+    // between would use up the permits of the others.
     let instances: Vec<_> = options
         .addresses()
         .into_iter()

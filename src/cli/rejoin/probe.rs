@@ -1,4 +1,5 @@
-//! One look at the cluster: finds the primary, compares the server with it, and asks for consent. No data is changed.
+//! Probes the cluster once: finds the primary, compares the server on this host with it, and checks whether
+//! the server may be changed. The result is the next [`Step`]. No data is removed here.
 
 use super::binding::{Binding, Identity, runs_elsewhere};
 use super::decision::{self, Comparison, Finding, Method, Node, Relation, Role, StartGate};
@@ -8,17 +9,22 @@ use super::server::LocalServer;
 use super::wal::OwnCommits;
 use super::{Options, Result, archive, hold, is_own_address, others, query_instances, usage, wants_copy};
 
-/// Result of [`probe`].
+/// What to do with the server, as the result of a [`probe`].
 pub(super) enum Step {
+    /// The server needs no change, for this reason.
     Leave(String),
+    /// There is no primary to follow yet.
     Wait(Finding),
+    /// The server cannot or must not be changed, for this reason.
     Refuse(String),
-    /// A person must decide.
+    /// The server may be a copy or a backup, so it is kept apart from the cluster until a person decides.
     Hold(OperatorPrompt),
+    /// The server is to become a standby of this primary.
     Rebuild(Method, Box<Primary>, Box<Replication>),
 }
 
-/// Why the server is in doubt, and what its declaration as the node would do.
+/// What we tell the operator about a server that we will not change by ourselves: the reason, and what it
+/// would lose if the operator declared it to be the node.
 pub(super) struct OperatorPrompt {
     pub(super) why: String,
     /// The option that `--as-node` needs in addition, and the data that it removes.
@@ -49,9 +55,9 @@ impl OperatorPrompt {
     }
 }
 
-/// Returns the next step. An error may be gone at the next attempt.
+/// Finds the primary, and returns what to do with the server. An error may be gone at the next attempt.
 ///
-/// `is_own_start`: the server runs only because this command has started it.
+/// `is_own_start` is true if the server runs only because this command has started it as a waiting standby.
 pub(super) fn probe(
     options: &Options,
     server: &LocalServer,
@@ -60,16 +66,24 @@ pub(super) fn probe(
 ) -> Result<Step> {
     let is_recovery = server.data.join("recovery.signal").exists() && !options.full_copy;
     let leave_recovery = || Ok(Step::Leave("recovery.signal asks for the recovery of a backup".to_owned()));
-    // With both signal files, the server streams. So a copy must be recognized first.
+
+    // `recovery.signal` means that a person is restoring a backup, so we leave the server alone. But with
+    // `standby.signal` as well, the server will stream. Before such a start we must first check that it is
+    // not a copy.
     if is_recovery && (server.role != Role::Standby || !options.before_start) {
         return leave_recovery();
     }
+
+    // A person may have run the command on the wrong host. For a declared copy, or a host other than the
+    // bound one, they must confirm with `--as-node` that this is the node.
     let needs_declaration = !options.is_automatic() && !options.as_node;
     if needs_declaration
         && (hold::is_copy(server) || Binding::load(server)?.is_some_and(|it| !it.fits(server)))
     {
         return Ok(Step::Refuse(OperatorPrompt::of(HoldReason::Host, server.role).describe(options)));
     }
+
+    // With `--primary`, the operator has named the source, so pgbalancer is not needed.
     if let Some(address) = &options.primary {
         if is_own_address(server, &address.host, address.port) {
             return Ok(Step::Wait(Finding::Current));
@@ -78,6 +92,8 @@ pub(super) fn probe(
         return choose_step(options, server, primary, Identity::Unknown, is_own_start);
     }
 
+    // If no pgbalancer answers, the other servers can still show by their timelines that this one was
+    // replaced.
     let report = match query_instances(options, server) {
         Ok(report) => report,
         Err(why) => return Ok(Step::Wait(others::query_timelines(options, server, why))),
@@ -87,6 +103,9 @@ pub(super) fn probe(
         None if !is_own_start => Identity::find_stopped(options, server, &report),
         _ => Identity::find(options, server, &report),
     };
+
+    // A clone of a standby would stream under the name of its original, and could confirm synchronous commits
+    // in its place. So a standby keeps its source only on a host that is proven to be the node's.
     if options.before_start && server.role == Role::Standby {
         // A standby that was removed from the configuration is still on the host to which it was bound, so it is no copy.
         let is_removed = matches!(identity, Identity::Unknown)
@@ -94,7 +113,8 @@ pub(super) fn probe(
         if identity.proven().is_none() && !is_removed {
             return Ok(Step::Hold(OperatorPrompt::of(HoldReason::Host, server.role)));
         }
-        // A standby is held only for its host.
+
+        // The host is the only reason to hold a standby, and that is settled now.
         hold::end(server)?;
         if is_removed {
             let why = "it is no node of pgbalancer any more, so it keeps its source, and follows no change of the primary";
@@ -104,6 +124,9 @@ pub(super) fn probe(
     if is_recovery {
         return leave_recovery();
     }
+
+    // Without a primary to follow, the server usually waits. It is held instead if it may not even run as a
+    // waiting standby, and there is a sign that it was replaced or is a clone.
     let source = match gate.find_source(&report, identity.presumed()) {
         Ok(node) if report.is_primary(node) || server.has_broken_rewind => node,
         other => {
@@ -126,6 +149,8 @@ pub(super) fn probe(
     choose_step(options, server, primary, identity, is_own_start)
 }
 
+/// Compares the server with the primary, chooses the method, and checks that the method is allowed: by the
+/// rewind permit in an automatic run, or by the options in a run by hand.
 fn choose_step(
     options: &Options,
     server: &LocalServer,
@@ -151,12 +176,16 @@ fn choose_step(
         Err(why) => return Ok(Step::Refuse(why)),
     };
 
-    // pgbalancer uses no fenced or held server, and a stranded one accepts no connections.
+    // Do not stop a server that may still have clients without checking. pgbalancer uses no fenced or held
+    // server, and a stranded one accepts no connections, so those need no check.
     let may_be_used =
         comparison.is_running && !server.is_fenced() && !server.is_held() && !comparison.is_stranded;
     if may_be_used && let Err(why) = usage::confirm_stop(options, server, &primary) {
         return Ok(Step::Refuse(why));
     }
+
+    // A person must confirm with `--accept-loss` that the rewind may remove commits. A primary that is still
+    // writable can commit at any moment, so its commits cannot be counted.
     if let Method::Rewind(fork) = method
         && !options.is_automatic()
         && !options.accept_loss
@@ -175,7 +204,8 @@ fn choose_step(
     Ok(Step::Rebuild(method, Box::new(primary), Box::new(replication)))
 }
 
-/// Returns the step that takes the place of an automatic change without consent. `own`: the node to which the host is bound.
+/// Checks an automatic change. Returns `None` if the caller may go on with `method`, including its error, and
+/// otherwise the step to take instead. `own` is the node that this host is proven to be.
 fn find_objection(
     options: &Options,
     server: &LocalServer,
@@ -186,11 +216,17 @@ fn find_objection(
 ) -> Result<Option<Step>> {
     let timeline = server.branch.timeline;
     let is_later = comparison.relation == Relation::Other && timeline > primary.branch.timeline;
+
+    // If no method is possible, the start must still end in a safe state. A standby or incomplete data cannot
+    // accept writes, so the error is enough. A primary is held, so that it does not start as a second
+    // primary.
     let method = match method {
         Ok(method) => *method,
         Err(_) if server.role == Role::Incomplete => return Ok(None),
         // It is no replaced primary, and pgbalancer does not use it. `pg_upgrade` leaves such a server.
         Err(why) if comparison.relation == Relation::Foreign => return Ok(Some(Step::Leave(why.clone()))),
+        // This server was promoted after the primary, and pgbalancer does not know that yet. It may have the
+        // right data.
         Err(_) if is_later && own.is_some_and(|node| !node.diverged) => {
             return Ok(Some(Step::Wait(Finding::Unjudged)));
         }
@@ -202,6 +238,9 @@ fn find_objection(
         }
     };
     let Err(hold_reason) = rewind_permit::check(own, comparison, timeline, method) else { return Ok(None) };
+
+    // A permit is granted only when pgbalancer records the new primary. If that has not happened yet, we try
+    // again later instead of holding the server.
     if hold_reason == HoldReason::Unrecorded
         && own.is_some_and(|it| it.recorded_timeline != Some(primary.branch.timeline))
     {
@@ -216,7 +255,8 @@ fn find_objection(
         Method::Follow => None,
     };
     let prompt = OperatorPrompt { why: hold_reason.describe().to_owned(), removal };
-    // Such a standby cannot stream, so it needs no hold.
+
+    // A standby that needs a rewind is past the fork and cannot stream, so it needs no hold.
     if server.role == Role::Standby {
         return Ok(Some(Step::Refuse(prompt.describe(options))));
     }

@@ -1,7 +1,7 @@
 //! The regular report of the watch: whether this server could rejoin after a failover.
 //!
 //! A rejoin is needed once in months, and meanwhile a new token or `pg_upgrade` can break it. The report takes the same way as
-//! the questions before a start, so `bctl doctor` notices such a change by its absence. A stopped server and a copy send none.
+//! the queries before a start, so `bctl doctor` notices such a change by its absence. A stopped server and a copy send none.
 
 use std::collections::BTreeMap;
 use std::process::Command;

@@ -31,6 +31,7 @@ pub(super) fn run(
     primary: &Primary,
     replication: &Replication,
 ) -> Result<()> {
+    // First do everything that can fail without harm, while the server is still untouched.
     saved::create_directory(&server.save_root)?;
     if let Method::Rewind(fork) = method {
         let address = &primary.address;
@@ -41,6 +42,8 @@ pub(super) fn run(
     if method != Method::Follow {
         report_lost_slots(server, primary)?;
     }
+
+    // Stop the server without a checkpoint, which could remove WAL that pg_rewind needs.
     let restart = server.postmaster()?.map(|pid| stop(server, pid, "immediate")).transpose()?;
     hold::end(server)?;
     match method {
@@ -80,18 +83,23 @@ pub(super) fn check_primary_wal(server: &LocalServer, primary: &Primary, fork: L
         .map_err(|why| format!("{why}; add --full-copy\nnothing was changed"))
 }
 
-/// Rewinds the stopped server to `fork`, or else copies the primary.
+/// Rewinds the stopped server to `fork`, or replaces its data by a copy of the primary if there is no `fork`.
 fn replace_data(
     server: &LocalServer,
     fork: Option<Lsn>,
     primary: &Primary,
     replication: &Replication,
 ) -> Result<()> {
+    // Both methods overwrite the configuration files and `pg_wal`. So save the settings and the WAL first,
+    // and archive the files that the server had not archived yet.
     if server.role != Role::Incomplete {
         save(server, Some(primary))?;
         archive::save_waiting(server, &primary.branch)?;
     }
     archive::archive_saved(server);
+
+    // A rewind that fails halfway leaves data that cannot start. The dry run finds most problems while the
+    // data is still intact.
     if let Some(fork) = fork {
         recover(server, fork)?;
         say("testing the rewind");
@@ -106,10 +114,13 @@ fn replace_data(
             ));
         }
     }
-    // From here on, even an interrupted run has removed data.
+
+    // From here on, even an interrupted run has removed data. The mark keeps PostgreSQL from starting on a
+    // half-changed directory, and tells the next run that only a copy helps.
     events::note_removal(server, fork)?;
     server.mark_incomplete(fork.is_some())?;
     let changed = match fork {
+        // Somebody may have started the server just before the mark was set. Nothing has been changed yet.
         _ if server.postmaster()?.is_some() => {
             if server.role != Role::Incomplete {
                 server.mark_complete()?;
@@ -132,7 +143,7 @@ pub(super) enum Restart {
     Log(PathBuf),
 }
 
-/// Stops the server with this mode of `pg_ctl`. A checkpoint would remove WAL that pg_rewind needs.
+/// Stops the server with this mode of `pg_ctl`, and returns how to start it again in the same way.
 pub(super) fn stop(server: &LocalServer, pid: i32, mode: &str) -> Result<Restart> {
     let unit = other_process::service(pid).filter(|name| name.contains("postgres"));
     let log = other_process::error_file(pid);
@@ -145,7 +156,8 @@ pub(super) fn stop(server: &LocalServer, pid: i32, mode: &str) -> Result<Restart
     })
 }
 
-/// Both methods remove all slots of the server.
+/// Warns about the replication slots that will be lost, because both pg_rewind and a copy remove all slots of
+/// the server.
 fn report_lost_slots(server: &LocalServer, primary: &Primary) -> Result<()> {
     let kept =
         "SELECT slot_name::text FROM pg_replication_slots UNION SELECT current_setting('primary_slot_name')";
@@ -186,7 +198,11 @@ fn restore_wal(server: &LocalServer, end: Lsn) -> Result<()> {
     saved::copy_entries(&from, &to, &names)
 }
 
-/// Runs the crash recovery, without connections. pg_rewind's own recovery would remove the WAL that it needs next.
+/// Runs the crash recovery in single-user mode, because pg_rewind needs a server that was shut down cleanly.
+///
+/// pg_rewind can do that by itself, but the checkpoint at the end would remove the WAL that it needs next. So
+/// we run the recovery with a huge `wal_keep_size`. Single-user mode refuses `standby.signal`, so that file
+/// is moved aside meanwhile.
 fn recover(server: &LocalServer, fork: Lsn) -> Result<()> {
     if !server.control()?.is_clean {
         say("running the crash recovery");
@@ -199,7 +215,9 @@ fn recover(server: &LocalServer, fork: Lsn) -> Result<()> {
         let recovered = output(&mut postgres);
         server.restore_signal()?;
         recovered.map_err(|why| format!("the crash recovery failed: {why}"))?;
-        // pg_rewind would take the new checkpoint for WAL of the primary, and find no difference.
+
+        // If the WAL ended before the fork, the recovery has written its checkpoint where the primary has
+        // other WAL. pg_rewind would take that for shared WAL, and find no difference.
         if server.control()?.checkpoint < fork {
             return Err(
                 "the WAL of the server ends before the failover; to discard its data, add --full-copy"
@@ -227,6 +245,8 @@ fn sync_option(server: &LocalServer) -> Result<Option<&'static str>> {
     Ok((server.setting("fsync")? == "off").then_some("--no-sync"))
 }
 
+/// Runs pg_rewind, and then makes sure that the server has its own settings, and the WAL that it needs to
+/// become consistent.
 fn rewind(server: &LocalServer, primary: &Primary, replication: &Replication, fork: Lsn) -> Result<()> {
     say("rewinding");
     let start = parse_lsn(&primary.login.query(server, "SELECT pg_current_wal_flush_lsn()")?);
@@ -249,8 +269,9 @@ fn rewind(server: &LocalServer, primary: &Primary, replication: &Replication, fo
 
 /// Fetches the WAL that the primary has written since `start`, up to the end of the rewind.
 ///
-/// The server accepts no connections until it has replayed that. If the primary died first, pgbalancer could neither ask the server
-/// nor give it another source, and a failover would wait for it for good.
+/// The server accepts no connections until it has replayed that WAL. If the primary died before streaming it,
+/// pgbalancer could neither query the server nor give it another source, and a failover would wait for it for
+/// ever.
 fn fetch_last_wal(
     server: &LocalServer,
     primary: &Primary,

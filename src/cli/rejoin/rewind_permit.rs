@@ -1,15 +1,17 @@
-//! The one rule by which the start and the watch may destroy data. Uses no file, socket or clock.
+//! Decides whether `rejoin` may destroy data when no person has asked for it, that is, before a start or in
+//! the watch. Uses no file, socket or clock.
 //!
-//! A replaced primary, its clone for staging, and last week's backup all have an earlier timeline than the primary. Only the first one
-//! may be rewound. Each of these questions excludes a kind of data that a person has put or kept somewhere:
+//! A replaced primary, its clone for staging, and last week's backup all have an earlier timeline than the
+//! primary, but only the first one may be rewound. Each of three checks excludes a kind of data that a person
+//! has put or kept somewhere on purpose:
 //!
-//! | question | answered by | excludes |
+//! | Check | Made by | Excludes |
 //! |---|---|---|
-//! | Is this the host of the node? | `binding` | a clone, a restore elsewhere |
-//! | Has a failover left this timeline on the node, which has not streamed since? | `cluster/promotion/rewind_permit.rs` | a later restore, a drill, a detached node |
-//! | Does the WAL lead to the promotion? | `wal` | an older backup that was restored before the node had rejoined |
+//! | This is the host of the node. | `binding` | a clone, or a restore on another host |
+//! | pgbalancer has a *rewind permit*: a failover has left this timeline on the node, which has not streamed since. | `cluster/promotion/rewind_permit.rs` | a later restore, a failover drill, a detached node |
+//! | The WAL leads up to the promotion. | `wal` | an older backup that was restored before the node had rejoined |
 //!
-//! Without consent, the server is kept apart until a person decides (`hold`).
+//! If a check fails, the server is kept apart from the cluster until a person decides (`hold`).
 
 use super::decision::{Comparison, Method, Node, Role};
 
@@ -20,7 +22,7 @@ pub enum HoldReason {
     Host,
     /// An operator has detached the node.
     Detached,
-    /// The record has no consent for this timeline and role.
+    /// The record has no rewind permit for this timeline and role.
     Unrecorded,
     /// The WAL is not known to lead to the promotion.
     OtherWal,
@@ -41,7 +43,8 @@ impl HoldReason {
     }
 }
 
-/// Checks that a server on this `timeline` may be changed by `method`. `own`: the node to which the host is bound.
+/// Checks that a server on this `timeline` may be changed by `method` without asking a person. `own` is the
+/// node that this host is proven to be, if any.
 ///
 /// # Errors
 /// A person must decide.
@@ -56,18 +59,26 @@ pub fn check(
         return Err(HoldReason::Detached);
     }
     match method {
+        // This changes only the standby's source, and destroys nothing.
         Method::Follow => Ok(()),
-        // The interrupted rewind had consent, and has left nothing of value.
+        // Incomplete data comes from an interrupted rewind, which was permitted, and has no value. Any other
+        // data is never replaced by a copy automatically.
         Method::Copy if server.role == Role::Incomplete => Ok(()),
         Method::Copy => Err(HoldReason::Unrecorded),
+        // A rewind needs the permit, and positive evidence from the WAL. If the WAL cannot be checked, a
+        // person decides.
         Method::Rewind(_) if !is_recorded(node, server.role, timeline) => Err(HoldReason::Unrecorded),
         Method::Rewind(_) if server.leads_to_fork != Some(true) => Err(HoldReason::OtherWal),
         Method::Rewind(_) => Ok(()),
     }
 }
 
-/// Checks that a server which may have been replaced can answer as a standby while there is no primary. pgbalancer may then let it
-/// replay WAL, and it may stream under the name of the node.
+/// Checks that a server which may have been replaced can run as a standby while there is no primary. That is
+/// not harmless: pgbalancer may then let it replay WAL over its data, and it may stream under the name of the
+/// node.
+///
+/// So the host must be that of the node. If the record has a later timeline, a former primary also needs a
+/// rewind permit, because it could otherwise be a restored backup.
 ///
 /// # Errors
 /// A person must decide.
@@ -80,10 +91,12 @@ pub fn check_waiting(own: Option<&Node>, role: Role, timeline: u32) -> Result<()
     Ok(())
 }
 
+/// True if the node's rewind permit covers a server with this role and timeline. A primary must be exactly
+/// the one that the failover has replaced.
 fn is_recorded(node: &Node, role: Role, timeline: u32) -> bool {
     match node.rewind_timeline {
         None => false,
-        // It may have followed a later primary without a check seeing that.
+        // A standby may have followed a later primary without a check seeing that.
         Some(left) if role == Role::Standby => timeline >= left,
         Some(left) => node.rewind_as_primary && timeline == left,
     }

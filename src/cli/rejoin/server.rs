@@ -29,7 +29,7 @@ const REWIND_MARK: &str = "rewind";
 pub(super) const AUTO_CONF: &str = "postgresql.auto.conf";
 /// Name of `standby.signal` during the crash recovery before a rewind.
 pub(super) const PARKED_SIGNAL: &str = "standby.signal.rejoin";
-/// Time to wait for the lock, which the watch holds during a look.
+/// Time to wait for the lock, which the watch holds during a probe.
 const LOCK_TIME: Duration = Duration::from_secs(15);
 /// First version with `wal_keep_size`.
 const MIN_VERSION: u32 = 13;

@@ -21,13 +21,13 @@ use super::{Options, POLL_INTERVAL, Result, events, failed, hold, query_instance
 use auth::pgclient::conninfo::Fence;
 use cluster::server_control::{RESTART_FILE, WATCH_FILE};
 
-/// Pause before the first look at a server that has just started or is fenced. In it, pgbalancer checks the server, and itself
-/// restarts a former primary that needs no rewind.
+/// Pause before the first probe of a server that has just started or was fenced. In this time pgbalancer
+/// checks the server, and restarts a former primary by itself if it needs no rewind.
 const SHORT_PAUSE: Duration = Duration::from_secs(3);
-/// Pause between the looks at other servers.
+/// Pause between the probes of a server that is not fenced.
 const LONG_PAUSE: Duration = Duration::from_secs(15);
 
-/// What a look at the running server has done.
+/// The result of one check of the running server.
 enum Outcome {
     Running,
     InDoubt(OperatorPrompt),
@@ -99,7 +99,8 @@ pub(super) fn request_start(server: &LocalServer) -> Result<()> {
     saved::write(&server.data, RESTART_FILE, b"")
 }
 
-/// Looks at the server regularly, and returns after stopping it.
+/// Checks the running server regularly, and returns after it has stopped the server for a rewind. A fenced
+/// server is checked more often, because pgbalancer has already found it to be a replaced primary.
 fn check_until_stop(options: &Options, server: &LocalServer) -> Result<()> {
     let mut due = Instant::now() + SHORT_PAUSE;
     let mut was_fenced = false;
@@ -132,7 +133,11 @@ fn check_until_stop(options: &Options, server: &LocalServer) -> Result<()> {
     }
 }
 
-/// `is_in_doubt`: an earlier look has found that only a person can decide. Another one would compare the WAL in vain.
+/// Checks the running server once: renews its binding, sends stored events, and stops the server if it should
+/// be rewound.
+///
+/// `is_in_doubt` is true if an earlier probe has found that only a person can decide. Another one would
+/// compare the WAL in vain.
 fn check_server(
     options: &Options,
     server: &LocalServer,
@@ -142,6 +147,9 @@ fn check_server(
     let report = query_instances(options, server)?;
     renew_binding(options, server, &report)?;
     let sent = events::send_stored(options, server);
+
+    // A primary is stopped only after pgbalancer has fenced it, so that the watch does not stop a primary
+    // that is still in use.
     match check_suggested(options, server, &report) {
         Ok(()) if !is_in_doubt && (is_fenced || server.data.join("standby.signal").exists()) => {
             stop_replaced(options)
@@ -151,7 +159,8 @@ fn check_server(
     }
 }
 
-/// Binds a server that is not bound yet, or has another address or host now. A standby is held unless it is its node.
+/// Binds a server that is not bound yet, or has another address or host now. A standby that turns out to be a
+/// copy is held, and a held one that turns out to be the node gets its source back.
 fn renew_binding(options: &Options, watched: &LocalServer, report: &Report) -> Result<()> {
     let identity = Identity::find(options, watched, report);
     let mut is_node = identity.proven().is_some();
@@ -165,7 +174,9 @@ fn renew_binding(options: &Options, watched: &LocalServer, report: &Report) -> R
             Ok(None) | Err(_) => {}
         }
     }
-    // A former primary has a mark in this file.
+
+    // The rest applies only to ordinary standbys, whose `standby.signal` is empty. A former primary has a
+    // mark in that file.
     if !fs::read(watched.data.join("standby.signal")).is_ok_and(|it| it.is_empty()) {
         return Ok(());
     }
@@ -175,7 +186,10 @@ fn renew_binding(options: &Options, watched: &LocalServer, report: &Report) -> R
         hold::end(&LocalServer::open(options)?)?;
         say("the standby has its source again");
     }
-    // Such a copy has started while no pgbalancer answered. A server that was never bound may only be out of reach.
+
+    // A copy may have started while no pgbalancer answered. We hold it only on evidence, namely that the
+    // original runs or the binding is from another host. A server that was never bound may just be out of
+    // pgbalancer's reach.
     let has_original = identity.presumed().is_some_and(|node| node.started_at.is_some());
     if !is_node && !is_held && (has_original || Binding::load(watched)?.is_some_and(|it| !it.fits(watched))) {
         hold::begin(&LocalServer::open(options)?)?;
@@ -187,6 +201,7 @@ fn renew_binding(options: &Options, watched: &LocalServer, report: &Report) -> R
     Ok(())
 }
 
+/// Fails unless this server is proven to be a node, and pgbalancer's report suggests rewinding that node now.
 fn check_suggested(options: &Options, server: &LocalServer, report: &Report) -> Result<()> {
     if Identity::find(options, server, report).proven().is_some_and(|node| report.suggests_rewind(node)) {
         return Ok(());
@@ -197,17 +212,21 @@ fn check_suggested(options: &Options, server: &LocalServer, report: &Report) -> 
     ))
 }
 
-/// Stops the server if its next start would rewind it.
+/// Stops the server if its next start would rewind it. All checks of that start are made here first, so that
+/// a server which could not be rewound keeps running, and its rows can still be read.
 fn stop_replaced(options: &Options) -> Result<Outcome> {
     let server = LocalServer::open(options)?;
     let mut gate = StartGate::new(server.role, server.branch.timeline, server.is_fenced());
     match probe(options, &server, &mut gate, false)? {
         Step::Rebuild(method, primary, replication) => {
-            // The start creates it again, and then knows that it must drop it after a failure.
+            // The probe may have created a replication slot. The next start creates it again, and only then
+            // knows that it must drop the slot after a failure.
             replication.drop_new_slot(&server);
             let Method::Rewind(fork) = method else { return Err("it needs no rewind".to_owned()) };
             rebuild::check_primary_wal(&server, &primary, fork)?;
-            // The look may have waited for a checkpoint of the successor.
+
+            // The probe may have waited for a checkpoint of the successor, and an operator may have detached
+            // the node or paused pgbalancer meanwhile.
             check_suggested(options, &server, &query_instances(options, &server)?)?;
             say("the server was replaced: stopping it for a rewind");
             server.stop("immediate").map(|()| Outcome::Stopped)

@@ -1,4 +1,7 @@
-//! Searches for a new primary, and finishes a change when nothing is left to do.
+//! Waits for a new primary after the old one was lost, and finishes the change when nothing is left to do.
+//!
+//! The manager does not examine servers itself. During a *search* it only triggers the replication check more
+//! often, and accepts the primary that the check reports (`probe::primary`).
 
 use std::time::Duration;
 
@@ -33,7 +36,8 @@ impl Search {
 }
 
 impl Manager {
-    /// Handles the result of the replication check.
+    /// Takes over the primary that the replication check has found. The report may be older than a detach, so
+    /// a node that is no longer in use is refused.
     pub(super) fn on_primary_reported(&mut self, found: Option<NodeId>) -> Reply {
         match found {
             Some(id) if self.node(id).is_none() => return unknown_node(id),
@@ -46,6 +50,8 @@ impl Manager {
         Reply::Done
     }
 
+    /// Makes this node the primary, which ends the search and lets the waiting writes continue. An operator's
+    /// promotion that has not begun is cancelled, because it was meant for the former primary.
     fn accept_primary(&mut self, id: NodeId) {
         if self.primary == Some(id) {
             return;
@@ -63,6 +69,8 @@ impl Manager {
         self.end_switchover(id);
     }
 
+    /// Starts a search because the primary no longer has that role, although it has not failed. For example,
+    /// another program may have restarted it as a standby.
     fn on_no_primary(&mut self) {
         let Some(before) = self.primary else { return };
         let text = format!("node {before} is no longer the primary: searching for the new one");
@@ -108,6 +116,8 @@ impl Manager {
         self.act(Action::CheckNodes);
     }
 
+    /// Triggers the next check of a search, or gives the search up after `search_primary_node_timeout`.
+    /// Sessions then stop waiting, but a primary that is found later is still accepted.
     pub(super) fn continue_search(&mut self) {
         let Some(search) = &mut self.search else { return };
         if search.until.is_some_and(|until| until <= self.now) {
@@ -129,7 +139,9 @@ impl Manager {
     /// Finishes the change: lets the other nodes follow a new primary, and logs the result.
     pub(super) fn finish(&mut self) {
         let Some(change) = self.change.take() else { return };
-        // The standbys of a primary that has returned still follow it.
+
+        // The other nodes must be re-pointed only if the primary is a different one now: the standbys of a
+        // primary that has returned still follow it. Among watchdog members, only the leader does this.
         if let Some(before) = change.before.filter(|before| {
             before.primary != self.primary && self.promotion_permit != PromotionPermit::Follower
         }) {

@@ -31,10 +31,10 @@ pub fn is_detached_by_operator(status: NodeStatus, reason: &str) -> bool {
 const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Manager {
-    /// Detaches a node that a check or a session reports as failed. With the watchdog, it only asks the members.
+    /// Handles the report of a check or a session that a node has failed. Most failovers begin here.
     ///
-    /// Refuses at startup, if the configuration forbids it, or for a false primary while `follow_primary_command` runs.
-    /// Most failovers begin here.
+    /// The node is detached, unless pgbalancer has only just started or the configuration forbids it. With
+    /// the watchdog, this only starts a vote among the members.
     pub(super) fn on_node_failure(&mut self, id: NodeId, reason: &str, cause: Cause, by: ProcessId) -> Reply {
         let Some(node) = self.node(id) else { return unknown_node(id) };
         if matches!(node.status, NodeStatus::Down | NodeStatus::Unused) {
@@ -45,7 +45,8 @@ impl Manager {
             return refused;
         }
 
-        // Look for a reason to keep the node.
+        // As in pgpool-II, the operator can forbid that an error in a single session, or a server's shutdown
+        // message, detaches a node. These two parameters do not apply to the checks.
         let switched_off = match cause {
             Cause::Session => (!self.rules.failover_on_backend_error).then_some("failover_on_backend_error"),
             Cause::Shutdown => {
@@ -57,11 +58,16 @@ impl Manager {
             self.log(Level::Debug1, format!("node {id} failed ({reason}) but is kept: {parameter} is off"));
             return Reply::Refused(format!("{parameter} is off"));
         }
+
+        // Detaching the only node would be final if no check can log in to see it come back.
         if self.rules.keeps_only_node {
             let text = format!("node {id} failed ({reason}) but is kept: no check would notice its return");
             self.log_denial(id, &text);
             return Reply::Refused(text);
         }
+
+        // While `follow_primary_command` is converting the other nodes, one of them may still run as a
+        // primary. That is expected, and the script is about to correct it.
         if cause == Cause::FalsePrimary && self.scripts.is_following() {
             return Reply::Refused("follow_primary_command is running".to_owned());
         }
@@ -79,7 +85,8 @@ impl Manager {
         self.on_confirmed_failure(id, reason, cause, by)
     }
 
-    /// Detaches a failed node after the watchdog members have agreed, or if there are none to ask.
+    /// Detaches a failed node after the watchdog members have agreed, or at once without a watchdog. The
+    /// conditions are tested again, because the vote takes time, and may have been started by another member.
     pub(super) fn on_confirmed_failure(
         &mut self,
         id: NodeId,
@@ -107,8 +114,9 @@ impl Manager {
         if cause == Cause::Differs { None } else { self.disallowed(id, by) }
     }
 
-    /// Returns the refusal while the servers may still be starting: `failover_command` could promote a standby
-    /// although the primary is about to start.
+    /// Refuses to detach a node until a first primary was found, or `search_primary_node_timeout` has passed
+    /// since the start. After a reboot of all hosts the servers may still be starting, and `failover_command`
+    /// could promote a standby although the primary is about to come up.
     fn refuse_before_first_primary(&mut self, id: NodeId, reason: &str) -> Option<Reply> {
         let limit = self.rules.search_primary_node_timeout;
         debug_assert!(self.started_at.is_some(), "the first step notes the start");
@@ -150,8 +158,10 @@ impl Manager {
         self.log(Level::Log, "Pgpool-II parent process has received failover request");
     }
 
+    /// Handles an operator's command to detach a node. With `gracefully`, open transactions may end first.
     pub(super) fn detach(&mut self, id: NodeId, gracefully: bool, by: ProcessId) -> Reply {
-        // This keeps a failed primary from being rewound when it wakes.
+        // The node is down already because it has failed. Marking it as detached by the operator ends its
+        // rewind permit, so the operator can keep a failed primary from being rewound when it comes back.
         let has_failed =
             self.node(id).is_some_and(|node| node.status == NodeStatus::Down && !node.is_detached);
         if has_failed && self.rules.promotes_by_sql() && self.primary.is_some() {
@@ -167,6 +177,8 @@ impl Manager {
             return self.schedule_detach(id, by);
         }
 
+        // Detaching the primary makes `failover_command` promote another node. The reply waits for that
+        // result, and the old primary is attached again if the promotion fails.
         let replaces_primary = self.rules.streaming && self.primary == Some(id);
         if replaces_primary && let Some(refused) = self.occupied(true) {
             return refused;
@@ -181,8 +193,9 @@ impl Manager {
         Reply::Done
     }
 
-    /// Detaches a node like `pcp_detach_node` of pgpool-II, also if no other node takes its place. A promotion by SQL
-    /// requires that the old primary does not run.
+    /// Detaches a node like `pcp_detach_node` of pgpool-II, even if no other node takes its place. If we
+    /// promote by SQL, the usual checks apply instead, because such a promotion is refused while the old
+    /// primary runs.
     pub(super) fn force_detach(&mut self, id: NodeId, by: ProcessId) -> Reply {
         if self.rules.promotes_by_sql() {
             return self.detach(id, false, by);
@@ -219,8 +232,9 @@ impl Manager {
         self.act(Action::AnswerDeferred(ticket, refused.unwrap_or(Reply::Done)));
     }
 
-    /// Returns the refusal if no other node would become the primary, so that all writes would fail. A promotion by
-    /// SQL requires that the old primary does not run.
+    /// Refuses to detach the primary if no other node would take over, so that all writes would fail. Only
+    /// `failover_command` can do that here, because a failover by SQL does not replace a primary that still
+    /// runs.
     fn refuse_detach_of_primary(&self, id: NodeId) -> Option<Reply> {
         if !self.rules.streaming || self.primary != Some(id) {
             return None;
@@ -236,6 +250,8 @@ impl Manager {
         Some(Reply::Refused(text))
     }
 
+    /// Takes a node out of use on this member only, because the other members have not confirmed its failure.
+    /// No script runs, and no standby is promoted.
     pub(super) fn quarantine(&mut self, id: NodeId, reason: &str) -> Reply {
         let Some(node) = self.node(id) else { return unknown_node(id) };
         if node.is_usable() {
@@ -247,7 +263,11 @@ impl Manager {
         Reply::Done
     }
 
-    /// Detaches a node. `target`: the node to promote in its place, if an operator named one.
+    /// Takes a node out of use, and starts what follows from that: the search for a new primary, and
+    /// `failover_command` or a promotion by SQL.
+    ///
+    /// `to` is `Down` or `Quarantine`. `target` is the node to promote in its place, if an operator has named
+    /// one.
     pub(super) fn detach_node(
         &mut self,
         id: NodeId,
@@ -290,7 +310,8 @@ impl Manager {
                 _ => self.change().before = Some(before),
             }
         } else if self.primary.is_none() && self.had_primary {
-            // The script may promote one of the remaining nodes.
+            // There is no primary, and the script for this node may promote one of the remaining nodes. So
+            // search again.
             self.lose_primary();
         }
 

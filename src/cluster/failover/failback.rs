@@ -40,18 +40,24 @@ impl Manager {
         }
     }
 
-    /// Attaches the last primary if it has restarted and no other node was promoted, or a detached node that was
-    /// promoted later. Nothing else could serve writes, so this does not depend on `auto_failback`.
+    /// Handles the report that a detached node runs as the only primary. It is attached if it is the failed
+    /// primary and no other node was promoted, or if it was promoted later (`is_latest`). Nothing else could
+    /// serve writes, so this does not depend on `auto_failback`.
     pub(super) fn on_primary_returned(&mut self, id: NodeId, is_latest: bool, by: ProcessId) -> Reply {
         let Some(node) = self.node(id) else { return unknown_node(id) };
         let is_down = node.status == NodeStatus::Down;
         let is_detached = node.is_detached;
         let is_known = self.failed_primary.is_some_and(|failed| failed.node == id);
         let is_free = self.primary.is_none() && self.switchover.is_none();
+
+        // We may not have seen this node fail, for example if that happened before our start. It still
+        // qualifies, unless an operator has detached it, or a switchover is replacing it.
         if (is_latest || self.unseen.contains(&id)) && !is_detached && !is_known && is_free {
             self.note_failed_primary(id);
         }
-        // A script may be promoting another node.
+
+        // While a script runs, it may be promoting another node, and attaching this one would give us two
+        // primaries.
         let may_attach =
             is_down && self.primary.is_none() && self.scripts.are_all_idle() && self.attaches.is_empty();
         let Some(failed) = self.failed_primary.as_mut().filter(|failed| failed.node == id) else {
@@ -66,6 +72,9 @@ impl Manager {
         self.attach(id, by)
     }
 
+    /// Handles the report that a node answers which is not in normal use. A node in quarantine returns at
+    /// once, because the cluster has never detached it. A detached node returns only if it `streams` from the
+    /// primary, so that it cannot serve data that has diverged.
     pub(super) fn on_node_responding(&mut self, id: NodeId, streams: bool, by: ProcessId) -> Reply {
         let Some(node) = self.node(id) else { return unknown_node(id) };
         match node.status {
@@ -103,8 +112,9 @@ impl Manager {
             && !(has_script && self.scripts.is_following())
     }
 
-    /// True if a failed standby returns by itself. A failover by SQL needs its standbys, so it implies `auto_failback`.
-    /// Not while a change is in progress or scripts set up nodes.
+    /// True if a failed standby may be attached without an operator. A failover by SQL needs its standbys, so
+    /// it implies `auto_failback`. Nothing is attached while a change is in progress or scripts are setting
+    /// up nodes.
     fn can_auto_failback(&self, id: NodeId) -> bool {
         (self.rules.auto_failback || self.rules.promotes_by_sql() || self.lost_together.contains(&id))
             && self.rules.streaming
@@ -114,6 +124,7 @@ impl Manager {
             && self.failback_from.get(&id).is_none_or(|from| self.now >= *from)
     }
 
+    /// Queues the node to be attached as soon as no failover or failback script runs.
     pub(super) fn attach(&mut self, id: NodeId, by: ProcessId) -> Reply {
         if self.node(id).is_none() {
             return unknown_node(id);
@@ -125,6 +136,7 @@ impl Manager {
         Reply::Done
     }
 
+    /// Puts a detached or quarantined node into use again. `failback_command` runs only for a detached one.
     pub(super) fn fail_back(&mut self, id: NodeId) {
         let Some(node) = self.node(id) else { return };
         let status = node.status;

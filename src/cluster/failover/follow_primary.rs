@@ -9,13 +9,15 @@ use base::types::NodeId;
 use state::shm::NodeStatus;
 
 impl Manager {
-    /// Detaches all other nodes, which do not follow the new primary until the script has set them up. Nodes that an
-    /// operator has detached are left alone.
+    /// Starts to make the other nodes follow a new primary, by SQL or with `follow_primary_command`.
+    /// `is_promotion` is true if an operator has named the primary.
     pub(super) fn begin_following(&mut self, before: PreviousRoles, is_promotion: bool) {
         let has_command = !self.rules.follow_primary_command.is_empty();
         if !self.rules.streaming {
             return;
         }
+
+        // Re-pointing by SQL needs no restart, so the standbys stay attached.
         if !has_command && (self.repairs_servers() || self.returning.is_some()) {
             if let Some(primary) = self.primary {
                 self.follow_by_sql(primary);
@@ -25,6 +27,9 @@ impl Manager {
         if !has_command && !is_promotion {
             return;
         }
+
+        // As in pgpool-II, all other nodes are detached, because they serve stale data until the script has
+        // set them up. Nodes that an operator has detached are left alone.
         let others: Vec<NodeId> = match self.primary {
             Some(primary) => {
                 let others = self.nodes.iter().filter(|node| node.id != primary && !node.is_detached);

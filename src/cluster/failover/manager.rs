@@ -42,7 +42,7 @@ pub struct Manager {
     pub(super) operator_choice: Option<(NodeId, Duration)>,
     /// Why the last attempt has promoted no server.
     pub(super) refusal: Option<Refusal>,
-    /// Obstacle of the last attempt, even if it was not reported as a refusal.
+    /// Why the last attempt has promoted no server, even if that was not reported as a refusal yet.
     pub(super) last_refusal_reason: Option<RefusalReason>,
     pub(super) reconciler: Reconciler,
     /// Nodes that were down when the last one in use failed. This host's network may have been the cause.
@@ -69,7 +69,7 @@ pub struct Manager {
     pub(super) planned: Option<Planned>,
     /// The switchover in progress, until its result is known.
     pub(super) switchover: Option<Switchover>,
-    /// Ticket of the last planned change.
+    /// The last ticket that was given out for a deferred reply.
     pub(super) last_ticket: Ticket,
     pub(super) scripts: Scripts,
     /// Nodes to attach as soon as no script is running.
@@ -354,6 +354,8 @@ impl Manager {
         }
     }
 
+    /// Returns what sessions must hold back: all new transactions during a planned change here or a
+    /// switchover on another member, and writes while the primary is unknown.
     fn wanted_hold(&self) -> QueryHold {
         if self.planned.as_ref().is_some_and(Planned::holds)
             || (self.is_switching_elsewhere && self.primary.is_some())
@@ -463,7 +465,8 @@ impl Manager {
         }
     }
 
-    /// Returns the failed primary that another process has reported, or whose failure follows from its report.
+    /// Returns the node that has failed as the primary, according to the node states of another process. We
+    /// need to know it in order to attach it again if it returns before a promotion.
     fn failed_primary_of(&self, states: &NodeStates) -> Option<NodeId> {
         if states.primary.is_some() {
             return None;
@@ -477,6 +480,8 @@ impl Manager {
         down.find(is_it).map(|(id, ..)| *id)
     }
 
+    /// Stops managing the nodes, for example because the new program of an upgrade takes over. Work that has
+    /// not begun is dropped, so that two processes never run the same failover.
     fn retire(&mut self) {
         self.retired = true;
         self.change = None;

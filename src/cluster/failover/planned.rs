@@ -1,5 +1,8 @@
-//! Changes planned by an operator: promotion, switchover, graceful detach.
-//! They wait until open transactions have ended.
+//! Changes that an operator has requested: a promotion, a switchover, or a graceful detach.
+//!
+//! Unlike a failover, such a change can wait for a good moment. It first waits for running scripts, then
+//! holds back new transactions until the open ones have ended, and for a switchover also until the standby
+//! has replayed all WAL. `switchover` continues from there.
 
 use std::time::Duration;
 
@@ -108,6 +111,11 @@ impl Manager {
         }
     }
 
+    /// Handles an operator's command to make a node the primary.
+    ///
+    /// With `switchover`, the current primary is replaced, and the node is promoted. Without it, the command
+    /// only records that the node is the primary, as `pcp_promote_node` does in pgpool-II; somebody else
+    /// promotes the server.
     pub(super) fn promote(
         &mut self,
         id: NodeId,
@@ -116,6 +124,7 @@ impl Manager {
         accepts_slot_loss: bool,
         by: ProcessId,
     ) -> Reply {
+        // With a file of pgpool-II, the operator may name a second primary that we have kept out of use.
         if self.rules.defers_to_site
             && !switchover
             && let Some(refused) = self.admit_rival(id)
@@ -141,6 +150,9 @@ impl Manager {
             let text = format!("invalid promote backend request, node id : {id} status: [{code}] not valid");
             return Reply::Refused(text);
         }
+
+        // A switchover detaches the primary. If nothing would then promote the node, the cluster would be
+        // left without one.
         let has_promoter = !self.rules.failover_command.is_empty() || self.rules.failover_by_sql;
         if switchover && self.primary.is_some() && !has_promoter {
             let text = format!(
@@ -164,6 +176,9 @@ impl Manager {
         Reply::Done
     }
 
+    /// Accepts a switchover to this node, unless there is no primary, it must not be detached, or another
+    /// change is in progress. If we have a login for it, the servers are checked first, while clients still
+    /// work.
     pub(super) fn schedule_switchover(
         &mut self,
         id: NodeId,
@@ -292,8 +307,10 @@ impl Manager {
     }
 
     /// Handles the timeout of the planned change.
-    /// Unless `gracefully` is set it continues and aborts open transactions, but it never loses committed
-    /// ones.
+    ///
+    /// If only open transactions are in the way, a change without `gracefully` goes on and aborts them. In
+    /// all other cases it is given up. In particular, a switchover never goes on while the standby lacks WAL,
+    /// because that would lose commits.
     fn on_planned_timeout(&mut self) {
         let Some(planned) = self.planned else { return };
         let (goes_on, why) = match planned.wait {
@@ -340,8 +357,10 @@ impl Manager {
         self.act(Action::AnswerDeferred(planned.ticket, Reply::Done));
     }
 
-    /// Cancels a planned change that conflicts with the detach of a node.
-    /// Returns the node to promote in its place, if a switchover was planned.
+    /// Cancels a planned change that the detach of the node `failed` makes impossible or needless.
+    ///
+    /// If the primary fails while a switchover waits, the switchover turns into a failover. Its target is
+    /// then returned as the preferred node, and the operator's request is answered with the result.
     pub(super) fn cancel_conflicting_change(&mut self, failed: NodeId) -> Option<NodeId> {
         let (target, is_done, why) = match self.planned?.goal {
             Goal::Switchover(id) if self.primary == Some(failed) => {

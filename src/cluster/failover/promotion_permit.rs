@@ -1,4 +1,9 @@
-//! Postpones promotions while another instance may still write to the old primary.
+//! Postpones promotions while another pgbalancer instance may still write to the old primary.
+//!
+//! If one watchdog member promoted a standby while another still confirmed commits on the old primary, those
+//! commits would be lost. So the supervisor works out a [`PromotionPermit`] from the election and the write
+//! leases (`watchdog::lease`), and passes it to the manager. Work that promotes waits until the permit is
+//! granted, while all other work goes on.
 
 use std::time::Duration;
 
@@ -16,14 +21,15 @@ const CHOICE_TIME: Duration = Duration::from_secs(5);
 /// Whether this instance may promote a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PromotionPermit {
+    /// No other instance can be writing to the old primary.
     #[default]
     Granted,
     /// This instance is the leader, but other members may still hold write leases for the old primary.
     Pending,
     /// This instance is not the leader.
     Follower,
-    /// Another instance uses the servers, and there is no election. Only an operator may promote, or the script in a
-    /// file of pgpool-II.
+    /// Another instance uses the same servers, and there is no watchdog to elect a leader. Only an operator
+    /// may promote, or `failover_command` if the configuration is a file of pgpool-II.
     Contested,
 }
 
@@ -33,7 +39,9 @@ impl Manager {
         self.promotion_permit
     }
 
-    /// Returns why the leases of the members must end.
+    /// Tells the watchdog process whether this instance wants to replace the primary, so that the members'
+    /// write leases must end. An operator's command counts for more than a failure, because it also applies
+    /// to a primary that the other members still reach.
     pub fn promotion_need(&self) -> PromotionNeed {
         let is_waiting = !self.scripts.postponed.is_empty();
         let is_detached = self.last_primary.and_then(|id| self.node(id)).is_some_and(|node| node.is_detached);
@@ -47,16 +55,21 @@ impl Manager {
         }
     }
 
-    /// Notes that an operator has chosen a running primary. The members grant leases for an earlier timeline only then, and the
-    /// change itself is over before the watchdog process looks.
+    /// Remembers for a few seconds that an operator has chosen a running primary. The members grant leases
+    /// for an earlier timeline only on an operator's command, and the change itself is over before the
+    /// watchdog process would notice it.
     pub(super) fn note_operator_choice(&mut self, id: NodeId) {
         if self.rules.has_leases {
             self.operator_choice = Some((id, self.now + CHOICE_TIME));
         }
     }
 
+    /// Takes a new permit from the supervisor, and lets the postponed work try again.
     pub(super) fn set_promotion_permit(&mut self, promotion_permit: PromotionPermit) {
         self.promotion_permit = promotion_permit;
+
+        // If this instance has lost the leadership, the new leader may promote another standby. So our own
+        // promotion by SQL is ended.
         let is_forbidden =
             |task: &ServerTask| promotion_permit == PromotionPermit::Follower && task.promotes();
         if let Some(id) = self.scripts.take_task(is_forbidden) {
@@ -66,8 +79,11 @@ impl Manager {
         self.scripts.resume_postponed();
     }
 
-    /// Returns the work if it may start now. Postponed work delays nothing else, so the old primary can still return.
+    /// Returns the work if it may start now. Otherwise the work is postponed until the permit changes.
+    /// Postponed work blocks nothing else, so the old primary can still be attached again if it returns.
     pub(super) fn admit(&mut self, work: Work) -> Option<Work> {
+        // `failover_command` also runs when a standby fails. It is expected to promote only if there is no
+        // primary.
         let promotes = match &work {
             Work::Script(job) => job.command == Command::Failover,
             Work::Task(task) => task.promotes(),
@@ -86,8 +102,8 @@ impl Manager {
         });
         postponed.push(work);
 
-        // No election will grant the mandate. An operator's command proceeds, and an automatic failover is
-        // reported as refused.
+        // Without a watchdog, no election will ever grant the permit. An operator's command proceeds anyway,
+        // and an automatic failover is reported as refused, so that somebody notices.
         if self.promotion_permit == PromotionPermit::Contested {
             if self.promotion_need() == PromotionNeed::Operator {
                 return self.scripts.postponed.pop();

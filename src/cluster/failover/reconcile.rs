@@ -1,5 +1,10 @@
-//! Compares the reports of the replication check with the wanted state, and starts the tasks that are missing.
-//! So a failover continues after a restart of the program, and a server that returns later is corrected, too.
+//! Compares the reports of the replication check with the wanted state, and starts the tasks that are
+//! missing. In this way a failover continues after a restart of the program, and a server that returns later
+//! is corrected, too.
+//!
+//! This file also handles an operator who attaches a *rival*: a server that runs as a primary, but was
+//! replaced or has diverged. Normally that is refused. With a file of pgpool-II, it makes the rival the
+//! primary if no sound primary runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -71,6 +76,8 @@ impl Reconciler {
         Some(change)
     }
 
+    /// Returns why this node must not simply be attached, if the last report lists it as a rival, or as a
+    /// primary that was restored or upgraded.
     fn rivalry(&self, node: NodeId) -> Option<&str> {
         if self.report.last_primary == Some(node) && self.report.changed_primary.is_some() {
             return self.report.changed_primary.as_deref();
@@ -106,6 +113,9 @@ impl Manager {
         Reply::Done
     }
 
+    /// Answers the attach requests that wait for a fresh report. A node that is no longer a rival is attached
+    /// at once. One that still is at the time limit either becomes the primary, if rivals may return, or is
+    /// refused.
     pub(super) fn answer_attaches(&mut self, by: ProcessId) {
         for (id, ticket, until) in std::mem::take(&mut self.reconciler.attaches) {
             let reply = match self.reconciler.rivalry(id) {
@@ -146,6 +156,8 @@ impl Manager {
         }
     }
 
+    /// True if an attach may make a rival the primary: the report allows it, and no other node is about to be
+    /// promoted.
     fn may_rivals_return(&self) -> bool {
         self.reconciler.report.may_rivals_return
             && !self.scripts.is_failing_over()
@@ -199,10 +211,11 @@ impl Manager {
             && self.reconciler.report.lacks_primary
     }
 
-    /// Starts a failover that no failure of a node has started: the primary was lost before the start of the program,
-    /// or answers with the wrong data.
+    /// Starts a failover although no node was reported as failed: the primary was lost before the program
+    /// started, or it answers but has the wrong data or role.
     fn begin_missed_failover(&mut self) {
-        // The failover will be refused. But it stops the WAL receivers, before a restored primary can feed them.
+        // If the primary was restored or upgraded, the failover will be refused. It must still run at once,
+        // because it stops the WAL receivers before a restored primary can overwrite the standbys' WAL.
         let is_urgent = self.reconciler.report.changed_primary.is_some();
         // True if the primary's server may still be starting, as after a reboot of all hosts.
         let may_start = !self.had_primary
@@ -212,6 +225,9 @@ impl Manager {
         let is_handled =
             self.retry_promotion_at.is_some() || self.switchover.is_some() || !self.scripts.is_idle();
         let is_lost = self.reconciler.report.lacks_primary && self.primary.is_none();
+
+        // Watchdog members without write leases agree on a failover only by voting on a failed node. There
+        // has been no such vote here, so another member may still be using the primary.
         let lacks_votes = self.rules.use_watchdog && !self.rules.has_leases;
         if !self.rules.promotes_by_sql() || lacks_votes || !is_lost || may_start || is_handled {
             return;
@@ -238,8 +254,11 @@ impl Manager {
         self.lose_primary();
     }
 
-    /// Makes a node the primary although it may lack acknowledged commits. The reply waits for the result.
-    /// `by_sql`: a standby is promoted by SQL.
+    /// Handles `--accept-loss`: makes a node the primary although it may lack acknowledged commits. This is
+    /// allowed only while there is no primary, because otherwise a switchover does the same without a loss.
+    /// The reply waits for the result.
+    ///
+    /// With `by_sql`, the node is promoted by SQL. Otherwise it must be running as a primary already.
     pub(super) fn accept_loss(&mut self, id: NodeId, by_sql: bool) -> Reply {
         if self.node(id).is_none() {
             return unknown_node(id);
@@ -303,11 +322,17 @@ impl Manager {
         if !repairs || self.scripts.repairing.is_some() {
             return;
         }
+
+        // Only one instance may change the synchronous standbys, because each change must be in the record
+        // that a later election uses.
         if !matches!(self.promotion_permit, PromotionPermit::Follower | PromotionPermit::Contested)
             && let Some(change) = self.reconciler.take_quorum_change(self.now)
         {
             return self.scripts.repairing = Some(self.start_task(ServerTask::SetQuorum(change)));
         }
+
+        // A node keeps its source if `follow_primary_command` is in charge of that, or an operator has
+        // detached it. It still gets the other repairs, such as being made read-only.
         let may_repoint = |id: NodeId| {
             self.rules.follow_primary_command.is_empty()
                 && self.node(id).is_some_and(|node| !node.is_detached)

@@ -9,8 +9,9 @@ use base::types::NodeId;
 use state::shm::{FailoverReason, NodeStatus};
 
 impl Manager {
-    /// Starts a switchover, or one attempt to replace a lost primary with the proofs of a failover. The reply waits for
-    /// the result.
+    /// Handles an operator's command to promote a standby by SQL, while `failover_by_sql` is off. If the
+    /// primary answers, this is a switchover. Otherwise it is a single attempt at a failover, with all the
+    /// usual safety checks. The reply waits for the result.
     pub(super) fn promote_by_sql(&mut self, request: SqlPromotion, by: ProcessId) -> Reply {
         let id = request.node;
         if request.accepts_loss {
@@ -46,7 +47,8 @@ impl Manager {
         self.unconfirmed_change.is_some()
     }
 
-    /// Notes that this node is about to become the primary.
+    /// Remembers the former roles when the primary changes without a switchover, in case a command confirms
+    /// the change later (`confirm_primary`).
     pub(super) fn note_next_primary(&mut self, id: NodeId) {
         if self.last_primary != Some(id) {
             let before = PreviousRoles { primary: self.last_primary, main: self.main() };
@@ -55,8 +57,11 @@ impl Manager {
         }
     }
 
-    /// Answers the command to promote the primary. A program that has promoted the server sends it, and pgpool-II would
-    /// not have noticed the promotion before.
+    /// Answers a command to promote the node that is the primary already.
+    ///
+    /// Tools that promote a server themselves send `pcp_promote_node` afterwards, because pgpool-II would not
+    /// notice the promotion otherwise. We usually have noticed it by then. So the first such command
+    /// succeeds, and runs `follow_primary_command` as the tool expects.
     pub(super) fn confirm_primary(&mut self, id: NodeId) -> Reply {
         let Some(before) = self.unconfirmed_change.take() else {
             return Reply::Refused(format!(

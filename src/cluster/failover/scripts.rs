@@ -27,7 +27,7 @@ const MAX_ABANDONED: usize = 8;
 pub(super) struct Scripts {
     last: ScriptId,
     waiting: VecDeque<Work>,
-    /// Work that waits for the mandate to promote.
+    /// Work that waits for the promotion permit.
     pub(super) postponed: Vec<Work>,
     running: Option<Run>,
     /// Abandoned scripts, which exceeded their time limit and are still running.
@@ -223,8 +223,10 @@ impl Manager {
             let Some(work) = self.admit(work) else { continue };
             self.scripts.running = match work {
                 Work::Script(job) => self.start_job(job),
+                // A failover by SQL may have waited in the queue. It is dropped if a primary was found
+                // meanwhile, or if earlier work has promoted a node that the replication check has yet to
+                // confirm.
                 Work::Task(ServerTask::Replace(_)) if self.primary.is_some() => None,
-                // Work that was postponed with it has promoted a node.
                 Work::Task(ServerTask::Replace(task)) if self.successor.is_some() && !task.accepts_loss => {
                     None
                 }

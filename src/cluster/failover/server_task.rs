@@ -117,15 +117,18 @@ impl Display for ServerTask {
 }
 
 impl Manager {
-    /// Returns the task that replaces `failover_command`; `None` if no node must be promoted.
-    /// `target`: node to promote, if it is still usable.
+    /// Returns the task that promotes a standby in the place of `failover_command`, or `None` if no promotion
+    /// is needed or allowed. `target` is the node that an operator has named.
     pub(super) fn sql_failover(&self, target: Option<NodeId>) -> Option<ServerTask> {
-        // Only an operator's command names a target.
+        // Without `failover_by_sql`, only an operator's command may promote. We also never promote a second
+        // node while the result of an earlier promotion still waits for the replication check.
         let is_allowed = self.rules.failover_by_sql || target.is_some();
         if !is_allowed || !self.had_primary || self.primary.or(self.successor).is_some() {
             return None;
         }
-        // In a switchover, a standby that has all WAL of the old primary needs no election.
+
+        // In a switchover, the old primary has stopped cleanly, and the target has replayed all its WAL. So
+        // it needs no election, unless it has been detached since.
         let complete = self.switchover.as_ref().and_then(Switchover::complete_standby);
         Some(match target.filter(|id| self.is_usable(*id) && complete == Some(*id)) {
             Some(node) => ServerTask::Promote { node },
@@ -154,7 +157,10 @@ impl Manager {
         self.node(id).is_some_and(Node::is_usable)
     }
 
+    /// Starts a task in a process of its own, and returns the entry with which the caller tracks it.
     pub(super) fn start_task(&mut self, task: ServerTask) -> Run {
+        // A task that is about to replace the primary first ends the re-pointing and repairs. They would go
+        // on pointing standbys at the old primary, and remove the new fences.
         match task {
             ServerTask::Prepare { .. } => self.await_check(),
             ServerTask::Replace(_) | ServerTask::Demote { .. } => self.stop_following(),
@@ -184,6 +190,8 @@ impl Manager {
         }
     }
 
+    /// Handles the result of a failover by SQL: passes the chosen node to the replication check, or publishes
+    /// the refusal.
     fn on_replaced(&mut self, task: &Replacement, end: &ScriptEnd, problem: Option<String>) {
         // After a refusal, the servers may be left to another program.
         self.reconciler.is_completing_promotion &= problem.is_none();
@@ -191,9 +199,12 @@ impl Manager {
             return;
         }
         self.retry_promotion_later();
-        // The retry above is scheduled for every result. `set_primary` cancels it once there is a primary.
+
+        // The retry above is scheduled for every result, because even a promoted node may fail before it is
+        // used. `set_primary` cancels the retry once there is a primary.
         match end {
-            // An operator has detached the primary, and its server still runs.
+            // The task has found the old primary running, but an operator has detached it. We must not undo
+            // that.
             ScriptEnd::Chose(node)
                 if self.last_primary == Some(*node) && task.detached.contains(node) && !task.accepts_loss => {
             }
@@ -213,13 +224,16 @@ impl Manager {
         }
     }
 
-    /// Logs and publishes why no standby was promoted. An obstacle that may pass soon gets a second attempt
-    /// first.
+    /// Logs and publishes why no standby was promoted. A reason that is normal right after a failure gets a
+    /// second attempt first, so that it raises no alarm.
     pub(super) fn note_refusal(&mut self, refusal: &Refusal) {
         let earlier = self.last_refusal_reason.replace(refusal.reason.clone());
         if earlier.is_none() && refusal.reason.may_pass_soon() {
             return self.log(Level::Log, format!("the failover needs another attempt: {}", refusal.reason));
         }
+
+        // The standbys keep reaching the primary, so probably only we are cut off. Each test may disturb
+        // their replication for a moment, so it is repeated less often.
         if matches!(
             (&refusal.reason, earlier),
             (RefusalReason::PrimaryReachable(_), Some(RefusalReason::PrimaryReachable(_)))
@@ -238,7 +252,8 @@ impl Manager {
         }
     }
 
-    /// Lets the replication check record a node that runs as a primary, and announce it. It may have been detached.
+    /// Tells the replication check to accept this running server as the next primary. The node is attached
+    /// first if necessary, because even a detached node can win the election.
     pub(super) fn announce_successor(&mut self, node: NodeId) {
         if self.primary.is_some() {
             return;
@@ -289,8 +304,8 @@ impl Manager {
         }
     }
 
-    /// Ends tasks without a purpose: the check for a cancelled switchover, and a promotion if another node is
-    /// the primary.
+    /// Ends a running task that has lost its purpose: the check for a cancelled switchover, or a promotion
+    /// after a primary was found. Such a promotion could otherwise create a second primary.
     pub(super) fn end_needless_task(&mut self) {
         let has_planned_change = self.planned.is_some();
         let primary = self.primary;

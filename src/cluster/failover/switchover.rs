@@ -1,5 +1,10 @@
-//! Result of a switchover, or of a detach of the primary: another node is promoted, or else the old primary is used
-//! again.
+//! Carries out a switchover from the moment at which the old primary is detached, and answers the operator's
+//! request.
+//!
+//! `planned` has already waited for open transactions and for the standby's replay. Here the old primary is
+//! restarted as a standby, if that is possible, and the new one is promoted. If that fails, the old primary
+//! is used again. The same state also tracks other commands that wait for a promotion, such as a detach of
+//! the primary.
 
 use std::time::Duration;
 
@@ -84,6 +89,9 @@ impl Manager {
         if let Some(switchover) = &mut self.switchover {
             switchover.accepts_slot_loss = accepts_slot_loss;
         }
+
+        // The demotion is queued before `detach_node` queues the promotion. So the old primary has stopped
+        // accepting writes before the new one starts to.
         if demotes {
             if let Some(switchover) = &mut self.switchover {
                 switchover.stage = Stage::Demotion;
@@ -130,11 +138,15 @@ impl Manager {
             + LEASE_WAIT * u32::from(self.rules.has_leases)
     }
 
-    /// Continues after the restart of the old primary as a standby.
+    /// Continues with the promotion after the old primary was restarted as a standby. If that has failed, the
+    /// new node may lack WAL, so its promotion is cancelled.
     pub(super) fn on_demoted(&mut self, old: NodeId, problem: Option<String>) {
         let until = self.promotion_limit();
         let Some(switchover) = &mut self.switchover else { return };
         switchover.stage = Stage::Promotion;
+
+        // Even after a failure the server may be a standby by now, so going back requires a promotion of the
+        // old primary.
         switchover.is_demoted = true;
         switchover.until = until;
         self.returning = Some(old);
@@ -183,7 +195,9 @@ impl Manager {
         }
     }
 
-    /// Shortens the wait: if the node is not promoted by now, it never will be.
+    /// Notes that the promotion has probably failed, and shortens the wait for it. We still wait for a
+    /// moment, because a script can fail after it has promoted the node, and the replication check must get
+    /// the chance to see that.
     pub(super) fn expect_failure(&mut self, why: String) {
         let soon = self.now + CONFIRMATION_TIME;
         if let Some(switchover) = &mut self.switchover {
@@ -200,6 +214,9 @@ impl Manager {
         let Some((old, has_failed)) = due.map(|switchover| (switchover.old, switchover.has_failed)) else {
             return;
         };
+
+        // A script that is still running could promote the node after we have gone back to the old primary.
+        // So we terminate it first, and then give the replication check time to see what it has done.
         if !has_failed && self.stop_failover_script(old) {
             self.expect_failure("failover_command has not finished in time".to_owned());
             let until = now + CONFIRMATION_TIME;
@@ -211,9 +228,13 @@ impl Manager {
         self.fail_switchover();
     }
 
+    /// Gives up the switchover, and goes back to the old primary if that is safe.
     fn fail_switchover(&mut self) {
         let Some(switchover) = self.switchover.take() else { return };
         let Switchover { ticket, old, new, .. } = switchover;
+
+        // A promotion that still waits for its permit must not start after we have gone back. Only if the old
+        // primary has really failed is `failover_command` still needed.
         self.scripts.postponed.retain(|work| switchover.has_failed && matches!(work, Work::Script(_)));
         let why = switchover.problem.unwrap_or_else(|| {
             if self.rules.promotes_by_sql() {
@@ -234,6 +255,8 @@ impl Manager {
         } else if switchover.has_failed {
             self.log(Level::Warning, text.as_str());
         } else if switchover.is_demoted {
+            // The old primary is a standby now, and must be promoted first. `on_restored` answers the
+            // request.
             let stage = Stage::Return;
             let problem = Some(text);
             self.switchover = Some(Switchover { stage, problem, ..switchover });
@@ -244,7 +267,8 @@ impl Manager {
         self.act(Action::AnswerDeferred(ticket, Reply::Refused(text)));
     }
 
-    /// Answers the request after the old primary has become writable again, or has not.
+    /// Answers the request after the attempt to promote the old primary again. If that has failed, too, the
+    /// cluster may have no primary, so an ordinary failover follows.
     pub(super) fn on_restored(&mut self, old: NodeId, problem: Option<String>) {
         let Some(switchover) = self.switchover.take_if(|switchover| switchover.stage == Stage::Return) else {
             return;

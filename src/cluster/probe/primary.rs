@@ -40,9 +40,12 @@ impl Choice {
     }
 }
 
-/// Accepts the leader that an external manager has named, as soon as its server accepts writes. Writes to any other
-/// server would be lost. The current primary is suspended one round later, when sessions hold their writes back: otherwise
-/// they would send them to a standby.
+/// Chooses the primary if a cluster manager such as Patroni names it. The manager's leader is accepted as
+/// soon as its server accepts writes, and no other server is, because writes there would be lost.
+///
+/// If there is no such leader, servers that still accept writes are suspended. For the current primary that
+/// happens one round later, when sessions already hold back their writes; otherwise they would send them to a
+/// standby.
 pub(super) fn accept_leader(
     nodes: &[CheckedNode],
     current: Option<NodeId>,
@@ -64,10 +67,11 @@ pub(super) fn accept_leader(
     }
 }
 
-/// Chooses the primary among the nodes that may be it.
-/// The order of precedence is: a node with ALWAYS_PRIMARY; the accepted node; the successor of the current primary; the
-/// current primary if it still is one; the node that all standbys follow; the one promoted last; the first one. If none
-/// claims to be a primary, the current one is kept while it is only silent: its failure is decided elsewhere.
+/// Chooses the primary among the nodes that the assessment allows.
+///
+/// The order of precedence is: a node with ALWAYS_PRIMARY; the node that a failover has chosen; a server that
+/// has visibly replaced the current primary; the current primary; the node that all standbys follow; the one
+/// with the latest timeline; the one with the lowest ID.
 pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Assessment) -> Choice {
     let Context { current, accepted, promoted, .. } = context;
     let usable = || nodes.iter().filter(|node| node.is_usable());
@@ -77,7 +81,8 @@ pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Asses
     }
     let has_no_login = |node: &&CheckedNode| matches!(node.reply, Reply::NotQueried | Reply::Refused(_));
     if nodes.iter().all(|node| node.answer().is_none()) && nodes.iter().any(|node| has_no_login(&node)) {
-        // Sessions find the primary when they write (`session::failover::primary_search`).
+        // The check can log in nowhere, so no role is known. Keep the current primary, or guess the first
+        // node. Sessions find the real primary when they write (`session::failover::primary_search`).
         let known = current.filter(|id| usable().any(|node| node.id() == *id));
         let guesses = usable().filter(has_no_login).map(CheckedNode::id);
         let primary = known.or_else(|| guesses.filter(|id| assessment.may_be_primary(*id)).min());
@@ -90,6 +95,9 @@ pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Asses
     let may_be = |id: NodeId| assessment.may_be_primary(id) && awaited.is_none_or(|awaited| awaited == id);
     let candidates: Vec<&CheckedNode> = primaries.iter().copied().filter(|node| may_be(node.id())).collect();
     let owner = if primaries.len() > 1 { owner(nodes).filter(|id| may_be(*id)) } else { None };
+
+    // If no node qualifies, a current primary that is merely silent keeps its role. Whether it has failed is
+    // for the health check to decide, and one slow answer must not start a failover.
     let silent = current.filter(|id| usable().any(|node| node.id() == *id && node.answer().is_none()));
     let newest = || {
         let timeline = |node: &CheckedNode| node.answer().and_then(|answer| answer.timeline);
@@ -111,9 +119,11 @@ pub(super) fn choose(nodes: &[CheckedNode], context: Context, assessment: &Asses
 }
 
 /// True if `newest` has replaced the current primary, so that writes to the current one would be lost.
-/// It has a newer timeline, and the standbys follow it. Right after its promotion it is enough that no standby
-/// follows the current primary any more: there may be no others, or they may need pg_rewind. Later that proves
-/// nothing, because the current primary may have lost its standbys for another reason.
+///
+/// A later timeline alone may be an accident, so the standbys must have moved, too: none follows the current
+/// primary, and one follows `newest`. Right after the promotion it is enough that all have left the current
+/// primary, because there may be no others, or they may need pg_rewind first. Later that proves nothing,
+/// because the current primary may have lost its standbys for another reason.
 fn has_superseded(
     newest: &CheckedNode,
     current: &CheckedNode,
@@ -186,11 +196,12 @@ impl Choice {
     }
 }
 
-/// Returns the detached node that was promoted last and runs as a primary while none is in use, for example
-/// after a crash and restart. A standby must have returned to it: others may be about to be promoted. That does not apply to
-/// the `unseen` nodes, which have not answered at the start: there, a primary needs no standby either.
+/// Returns a detached node that should be attached as the primary, for example after a crash and restart. No
+/// primary may be in use, and the node must be the only eligible primary on the latest timeline.
 ///
-/// If an external manager names the leader, only that one can return.
+/// If there are standbys, one of them must stream from it again, because otherwise one of them may be about
+/// to be promoted. That does not apply to the `unseen` nodes, which have not answered at the start. If a
+/// cluster manager names the leader, only that node can return.
 pub(super) fn returned_primary(
     nodes: &[CheckedNode],
     choice: &Choice,

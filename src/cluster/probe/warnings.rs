@@ -15,7 +15,7 @@ const STALL_SECONDS: u64 = 5;
 /// State kept between rounds, so that only changes are logged.
 #[derive(Debug, Default)]
 pub(super) struct Warnings {
-    /// The standing that was logged last, and the primary at that time.
+    /// The timeline state that was logged last, and the primary at that time.
     timeline_states: BTreeMap<NodeId, (TimelineState, Option<NodeId>)>,
     /// Primaries that have waited for their disk in each round: the flushed position, and since when (Unix seconds).
     waiting: BTreeMap<NodeId, (Option<Lsn>, u64)>,

@@ -1,7 +1,9 @@
-//! Decides about a timeline that the record lacks, once all nodes answer.
+//! Decides about a timeline that the record lacks by comparing the WAL of all nodes, once all of them answer.
 //!
-//! Such a timeline stops an election, because a silent server may have its commits. If no server is silent, waiting gains nothing.
-//! Example: node 1 is promoted, and reboots before the record names it. `rejoin` starts it and the old primary as standbys.
+//! Such a timeline normally stops an election, because a silent server may have commits on it. But if no
+//! server is silent, waiting gains nothing. For example, node 1 is promoted, and reboots before the record
+//! names it. `rejoin` then starts both it and the old primary as standbys, and only a comparison of their WAL
+//! shows that node 1 may be elected.
 //!
 //! | The servers | Result |
 //! |---|---|
@@ -17,7 +19,8 @@ use base::types::NodeId;
 use state::shm::TimelineState;
 
 impl Election<'_> {
-    /// Reviews a refusal that a later timeline has caused.
+    /// Reviews a refusal that a later timeline has caused. It elects a node that provably has all WAL, and
+    /// otherwise makes the refusal more precise by naming the two sides of the fork.
     ///
     /// # Errors
     /// A server is missing, or no server provably has all WAL.
@@ -26,6 +29,8 @@ impl Election<'_> {
         refusal: Refusal,
         assessment: &Assessment,
     ) -> Result<Successor, Refusal> {
+        // Refusals for other reasons, such as the loss limits, stand. So does any refusal while a server is
+        // missing.
         let is_about_timeline = match refusal.reason {
             RefusalReason::LaterTimeline(_) | RefusalReason::Unproven(_) | RefusalReason::Forked(_) => true,
             RefusalReason::NoCandidate => !assessment.maybe_used.is_empty(),
@@ -37,6 +42,9 @@ impl Election<'_> {
         if !is_about_timeline || self.record.primary.is_none() || !self.sees_all_servers(assessment) {
             return Err(refusal);
         }
+
+        // Look for a node on a later timeline that has the WAL of all others. Electing it loses nothing,
+        // provided that no standby can still receive more.
         let later = self.nodes.iter().filter(|node| {
             node.timeline() > self.record.recorded_timeline()
                 && matches!(
@@ -53,6 +61,9 @@ impl Election<'_> {
                 None => Ok(Successor::Elected { node: node.id(), loss: Loss::NONE }),
             };
         }
+
+        // No node has everything, so an operator must compare the data. Name the latest timeline and its
+        // counterpart.
         if matches!(refusal.reason, RefusalReason::Forked(_)) {
             return Err(refusal);
         }
@@ -83,9 +94,11 @@ impl Election<'_> {
         Some(RefusalReason::Forked(ForkSides::of(latest, other)).into())
     }
 
-    /// True if no instance has used the timeline of this standby, and `best` has WAL of the recorded primary beyond its fork.
+    /// True if `best` may be promoted although this standby is on a later timeline. No instance can have used
+    /// that timeline, because the checks had no break and all servers answer.
     ///
-    /// A promotion at the fork itself would get an equal history, which hides that the standby has diverged.
+    /// `best` must also have WAL of the recorded primary beyond the fork. A promotion at the fork itself
+    /// would produce an identical history file, which would hide that the standby has diverged.
     pub(super) fn may_pass_over(&self, standby: NodeId, best: NodeId, assessment: &Assessment) -> bool {
         let old = self.record.primary_node(self.nodes);
         self.sees_all_servers(assessment)
@@ -95,7 +108,8 @@ impl Election<'_> {
             && assessment.shared_lsn(standby).is_some_and(|fork| Some(fork) < assessment.shared_lsn(best))
     }
 
-    /// True if all nodes answer, and no later timeline comes from a server that is no node.
+    /// True if we have the full picture: only pgbalancer promotes, all nodes answer, and no later timeline
+    /// comes from a server that is no node.
     fn sees_all_servers(&self, assessment: &Assessment) -> bool {
         let has_known_source = |answer: &Answer| {
             !answer.in_recovery
@@ -136,7 +150,7 @@ impl Election<'_> {
             .max_by_key(|other| (other.timeline(), other.answer().and_then(Answer::wal_end)))
     }
 
-    /// Returns whether `other` is a standby, and `node` has all its WAL; `None` if that is unknown.
+    /// Returns whether `other` is a standby whose WAL `node` has in full, or `None` if that is unknown.
     fn has_wal_of(&self, node: &CheckedNode, other: &CheckedNode) -> Option<bool> {
         let own = node.answer()?;
         let standby = other.answer()?;
@@ -145,17 +159,23 @@ impl Election<'_> {
             return Some(false);
         }
         let end = standby.wal_end()?;
+
+        // A standby on an earlier timeline must end at or before the fork.
         if other.timeline() < node.timeline() {
             let fork = own.branch()?.shared_with(&branch)?;
             let own_end = own.wal_end()?;
             return Some(end <= fork.min(own_end));
         }
-        // Two promotions at the same position have equal histories, so the standby must stream. The forecast has seen
-        // that before the receivers were stopped.
+
+        // On the same timeline, an equal history proves nothing, because two promotions at the same position
+        // produce that, too. So the standby must stream from a node on this timeline. In the real election
+        // the receivers are stopped, but the forecast has seen them stream.
         let is_source =
             |it: &CheckedNode| standby.is_pointed_at(&it.backend) && it.timeline() == node.timeline();
         let is_fed = (self.is_final || other.is_receiving()) && self.nodes.iter().any(is_source);
-        // A running primary may have written more since its answer.
+
+        // A running primary has all the WAL that it has sent. Its position is not compared, because it may
+        // have written more since its answer.
         if is_fed && own.in_recovery { own.wal_end().map(|own_end| end <= own_end) } else { Some(is_fed) }
     }
 }

@@ -1,16 +1,19 @@
-//! Later timelines that have begun while no check has watched the primary.
+//! Detects a possible split brain: a later timeline that began while no check was watching the primary. While
+//! it is open which side is right, we call the primary *disputed*.
 //!
-//! Example: a spare instance starts with a record from before a failover. It reaches only node 0, the old primary, and a standby that
-//! was down during that failover. So it uses node 0. Then node 1 answers on a later timeline, and node 2 follows it. Both sides may
-//! have acknowledged commits now. Writes stop until an operator has chosen one, and no advice names a side to destroy.
+//! For example, a spare instance starts with a record from before a failover. It reaches only node 0, the old
+//! primary, and a standby that was down during that failover, so it uses node 0. Then node 1 answers on a
+//! later timeline, and node 2 follows it. Both sides may have acknowledged commits by now. Writes stop until
+//! an operator has chosen one, and no message recommends a side to destroy.
 //!
-//! A standby that is promoted for a drill looks the same. But the checks have seen it as a standby since their last interruption, so
-//! no failover can have chosen it. It must be rebuilt, and stops nothing.
+//! A standby that is promoted for a failover drill looks the same. But the checks have seen it as a standby
+//! since their last interruption, so no unknown failover can have chosen it. It must be rebuilt, and stops
+//! nothing.
 //!
 //! | A node with a later timeline that was not watched | Result |
 //! |---|---|
-//! | is a primary without a standby | it is `Unproven`: not used, not replaced, and no failover passes it |
-//! | is a standby, a primary with one, or any primary with `only_instance` | the recorded primary is `Unproven`, too, also while that node is silent |
+//! | is a primary without a standby | it is `Unproven`: it is not used, and it blocks a failover to any other node |
+//! | is a standby, a primary with one, or any primary with `only_instance` | the recorded primary is `Unproven`, too, even while that node is silent |
 //! | provably has acknowledged no commit | as after a drill |
 //!
 //! This applies only where pgbalancer alone promotes.
@@ -48,11 +51,14 @@ impl Record {
         nodes.iter().filter(|node| node.id() != primary).for_each(|node| _ = self.unwatched_entry(node));
     }
 
+    /// Remembers that this node has shown an unknown failover, so that the dispute lasts even if the node
+    /// goes silent.
     pub(super) fn note_dispute(&mut self, node: &CheckedNode) {
         self.unwatched_entry(node).disputed_timeline = node.timeline();
     }
 
-    /// Notes that the primary was chosen against all timelines that are known now.
+    /// Ends all disputes, because a failover or an operator has chosen the primary. The timelines that are
+    /// known now count as explained, so that they do not start the same dispute again.
     pub(crate) fn end_disputes(&mut self, nodes: &[CheckedNode]) {
         for node in nodes {
             if let Some(entry) = self.unwatched.get_mut(&node.address()) {
@@ -71,13 +77,17 @@ impl Record {
 }
 
 impl Assessor<'_> {
-    /// True if a failover that the record lacks may have given this timeline to the node.
+    /// True if the node may have got this timeline from a failover that the record lacks: the timeline is
+    /// later than any that the record explains, and the checks have not seen the node as a standby since
+    /// their last interruption.
     pub(super) fn is_unwatched(&self, node: &CheckedNode, timeline: u32) -> bool {
         let Some(primary) = self.primary.filter(|it| timeline > it.branch.timeline) else { return false };
         let runs = self.record.primary_node(self.nodes).is_some_and(CheckedNode::claims_primary);
         match self.record.unwatched.get(&node.address()) {
             Some(entry) if !primary.watch.is_interrupted() || !runs => timeline > entry.known_timeline,
-            // The entries of the present interruption follow when the primary is used.
+            // The checks have just been interrupted, and the recorded primary runs. The entries for this
+            // interruption are written only once that primary is used, so until then every node counts as
+            // unwatched.
             entry => {
                 let excluded = self.record.excluded.get(&node.address()).map(|it| it.timeline);
                 let known = entry.map(|it| it.known_timeline).or(excluded);
@@ -90,7 +100,9 @@ impl Assessor<'_> {
     pub(super) fn is_unexplained(&self, node: &CheckedNode) -> bool {
         let Some(answer) = node.answer() else { return false };
         let Some(timeline) = node.timeline() else { return false };
-        // A cascading standby follows a drill.
+
+        // A cascading standby follows a drill by itself. If its source is known as such a stray primary, the
+        // standby's timeline is explained, too.
         let is_known_source = |source: &CheckedNode| {
             answer.is_pointed_at(&source.backend)
                 && self.record.exclusion(source).is_some_and(|it| it.timeline == timeline)
@@ -106,14 +118,18 @@ impl Assessor<'_> {
             }
     }
 
-    /// True if the node shows that such a failover has happened.
+    /// True if the node is evidence that such a failover has really happened, so that writes to the recorded
+    /// primary must stop. A lone promoted server may be an accident, but a standby on its timeline suggests a
+    /// complete failover.
     pub(super) fn is_disputing(&self, node: &CheckedNode) -> bool {
-        // The primary may be in use only because of the declaration, and this promotion has broken it.
+        // With `only_instance`, the recorded primary may be in use only because the operator has declared
+        // that nobody else promotes. This promotion shows that the declaration is wrong.
         let breaks_declaration = self.context.is_only_instance && !is_unfinished(node);
         self.is_unexplained(node) && (!node.claims_primary() || self.is_followed(node) || breaks_declaration)
     }
 
-    /// True for the recorded primary if any node shows that, or has shown it.
+    /// True if this is the recorded primary, and some node disputes it now or has done so since the last
+    /// choice.
     pub(super) fn is_disputed(&self, node: &CheckedNode) -> bool {
         self.primary.is_some_and(|it| it.address == node.address())
             && (self.record.find_dispute(self.nodes).is_some()
@@ -125,20 +141,23 @@ impl Assessor<'_> {
         self.context.is_sole_promoter && !self.is_unused_promotion(node) && !self.has_no_commits(node)
     }
 
-    /// True if the record shows that no instance has used this promoted server.
+    /// True if the record shows that no instance has used this promoted server: the checks had no break in
+    /// which a failover could have happened, or the server still has the fence of an unfinished promotion.
     pub(super) fn is_unused_promotion(&self, node: &CheckedNode) -> bool {
         !self.needs_proof()
             && self.primary.is_some_and(|it| !it.watch.is_interrupted() || is_unfinished(node))
     }
 
-    /// True for a promoted server whose commits wait for standbys, while no other node has ever streamed its timeline.
+    /// True if this promoted server cannot have acknowledged a commit: all its commits wait for a synchronous
+    /// standby, none streams from it, and every other node answers and has never had its timeline.
     pub(super) fn has_no_commits(&self, node: &CheckedNode) -> bool {
         let Some((answer, branch)) = node.answer().and_then(|it| Some((it, it.branch()?))) else {
             return false;
         };
         let lacks_timeline = |other: &CheckedNode| {
             other.answer().is_some_and(|it| {
-                // Another promotion at the same position has an equal history.
+                // Another primary with the same timeline number comes from its own promotion, not from this
+                // server.
                 differ(it.system_id, answer.system_id)
                     || (!it.in_recovery && it.timeline == answer.timeline)
                     || it.branch().is_some_and(|own| !own.continues(&branch))
@@ -151,7 +170,8 @@ impl Assessor<'_> {
     }
 }
 
-/// True for a promoted server that no instance has used: a promotion ends with the removal of this fence.
+/// True for a promoted server that no instance has used. A failover stops the WAL receivers with a fence
+/// before it promotes, and removes the new primary's fence as its last step.
 pub(super) fn is_unfinished(node: &CheckedNode) -> bool {
     node.answer().and_then(Answer::fence) == Some(Fence::Receiver)
 }

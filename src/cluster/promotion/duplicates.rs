@@ -11,7 +11,8 @@ use crate::probe::CheckedNode;
 use base::types::NodeId;
 
 impl Record {
-    /// Returns one node for each server, and notes the other addresses. `primary` is never left out.
+    /// Returns one node for each server, and remembers the other addresses as aliases. `primary` is never
+    /// left out.
     pub(crate) fn without_duplicates(
         &mut self,
         nodes: &[CheckedNode],
@@ -19,6 +20,9 @@ impl Record {
     ) -> Vec<CheckedNode> {
         let primary = primary.or(self.primary_node(nodes).map(CheckedNode::id));
         let known = std::mem::take(&mut self.aliases);
+
+        // The first node of a server represents it. Prefer the primary, then an address that was not an alias
+        // before, so that the choice stays the same from round to round.
         let mut ranked: Vec<&CheckedNode> = nodes.iter().collect();
         ranked.sort_by_key(|node| {
             Reverse((Some(node.id()) == primary, !known.contains_key(&node.address()), node.is_usable()))
@@ -26,6 +30,8 @@ impl Record {
         let mut distinct: Vec<CheckedNode> = Vec::new();
         for node in ranked {
             let address = node.address();
+
+            // A known alias stays one until the answers prove that there are two servers.
             let was_same = |other: &&CheckedNode| {
                 known.get(&address) == Some(&other.address()) && share_server(node, other).is_none()
             };
@@ -34,6 +40,9 @@ impl Record {
             if original.is_none() {
                 distinct.push(node.clone());
             }
+
+            // Standbys name their source by its replication address, so that must lead to the same server,
+            // too.
             if let Some((host, port)) = &node.backend.replication {
                 self.aliases.insert(format!("{host}:{port}"), original.as_ref().unwrap_or(&address).clone());
             }
@@ -44,12 +53,14 @@ impl Record {
     }
 }
 
-/// Returns `None` if the answers prove neither.
+/// Returns whether two nodes are the same running server, or `None` if their answers prove neither.
 fn share_server(one: &CheckedNode, other: &CheckedNode) -> Option<bool> {
     let one = one.answer()?;
     let other = other.answer()?;
     let is_proven = one.processes.as_ref()?.share_server(other.processes.as_ref()?);
-    // Short connections, as those of `doctor`, may miss each other.
+
+    // Short connections, such as those of `doctor`, may not see each other on the server. So a missing proof
+    // means "different" only if the start of the server differs or is unknown.
     let has_same_start = one.server.is_some() && one.server == other.server;
     (is_proven || !has_same_start).then_some(is_proven)
 }

@@ -1,6 +1,9 @@
 //! Chooses the server that replaces a lost primary, or refuses because acknowledged commits would be lost.
 //!
-//! Start at [`Election::decide`]. `rank` orders the candidates, and `find_refusal_reason` checks the best candidate.
+//! Start at [`Election::decide`]. `choose` goes through the steps, `rank` orders the candidates, and
+//! `find_refusal_reason` checks what the best one would lose. The page of the parent module has an example,
+//! and defines the terms *shared LSN*, *covered* and *twin*. The election changes no server;
+//! `server_control::replace` does that.
 
 use std::cmp::Reverse;
 use std::fmt::{self, Display, Formatter};
@@ -19,7 +22,8 @@ use state::config::Config;
 use state::position::Lsn;
 use state::shm::TimelineState;
 
-/// Standbys whose replay differs by less than about this many bytes are equal: a promotion replays them in a moment.
+/// The unit in which the replay backlog of candidates is compared. A promotion replays this much WAL in a
+/// moment, so smaller differences do not matter.
 const REPLAY_STEP: u64 = 16 << 20;
 
 /// Parameters of a failover by SQL.
@@ -29,7 +33,9 @@ pub struct Policy {
     pub max_loss_bytes: u64,
     /// `failover_max_loss_time`.
     pub max_loss_time: Duration,
-    /// No script, other program or other instance promotes servers, except for a leader that stores its choice.
+    /// Only pgbalancer promotes servers, and every promotion ends up in this record. There is no
+    /// `failover_command` and no cluster manager, and watchdog members, if any, share the record through a
+    /// store.
     pub is_sole_promoter: bool,
     /// The operator has declared that no spare instance and no person promotes (`only_instance`).
     pub is_only_instance: bool,
@@ -52,6 +58,7 @@ impl Policy {
         }
     }
 
+    /// True if an asynchronous loss is within both limits. An unknown duration counts as too long.
     fn allows(&self, loss: Loss) -> bool {
         loss.bytes <= self.max_loss_bytes
             && loss.seconds.is_some_and(|time| time <= self.max_loss_time.as_secs())
@@ -114,7 +121,8 @@ pub enum RefusalReason {
     LaterTimeline(NodeId),
     /// Synchronous replication: these nodes, and this number of other standbys, may be the only ones with a commit.
     NoQuorum { nodes: Vec<NodeId>, others: usize },
-    /// Synchronous replication: the candidate lacks WAL from before the present standbys confirmed commits.
+    /// Synchronous replication: the candidate has not reached the position since which the recorded list of
+    /// standbys applies, so it may lack commits that other standbys confirmed earlier.
     BehindQuorum,
     /// Asynchronous replication: the loss exceeds a limit.
     LossLimit,
@@ -127,9 +135,9 @@ pub enum RefusalReason {
 }
 
 impl RefusalReason {
-    /// True if the obstacle is normal right after a primary has failed: its server is still shutting down, or
-    /// the standbys are still reading its last messages. The refusal is reported only if the next attempt
-    /// fails, too.
+    /// True if this reason is normal right after a primary has failed: its server is still shutting down or
+    /// starting, or the standbys are still reading its last messages. To avoid a false alarm, such a refusal
+    /// is reported only if the next attempt fails, too.
     pub(crate) fn may_pass_soon(&self) -> bool {
         use RefusalReason::{
             PrimaryReachable, PrimaryRuns, PrimaryStarts, StillReplaying, StillStreaming, Untested,
@@ -223,7 +231,7 @@ impl From<RefusalReason> for Refusal {
 }
 
 impl Refusal {
-    /// Returns the obstacle and the estimated loss as text.
+    /// Returns the reason and the estimated loss as text.
     pub fn explain(&self) -> String {
         let reason = &self.reason;
         match self.candidate.zip(self.loss) {
@@ -257,7 +265,8 @@ pub enum Successor {
     Elected { node: NodeId, loss: Loss },
 }
 
-/// The servers of a cluster that has no primary.
+/// The input for choosing a new primary: the latest answers of all servers, the record, and the operator's
+/// wishes.
 #[derive(Debug, Clone, Copy)]
 pub struct Election<'a> {
     pub nodes: &'a [CheckedNode],
@@ -265,29 +274,41 @@ pub struct Election<'a> {
     pub policy: Policy,
     /// Nodes that an operator has detached. They win only with more WAL than all others.
     pub detached: &'a [NodeId],
-    /// The node that wins among equal ones.
+    /// The node that an operator has named. It wins among candidates with equal WAL, and may be promoted
+    /// despite priority 0.
     pub preferred: Option<NodeId>,
-    /// Nodes whose promotion has failed. Their answers are from before that attempt.
+    /// Nodes whose promotion has failed in this failover. They are no candidates, and their answers are from
+    /// before that attempt.
     pub abandoned: &'a [NodeId],
-    /// Only the positions of standbys with a stopped WAL receiver count. Otherwise the result is a forecast.
+    /// True for the real election, in which only the positions of standbys with a stopped WAL receiver count.
+    /// False for a forecast, which assumes that the receivers can be stopped where they are.
     pub is_final: bool,
 }
 
 impl Election<'_> {
-    /// Returns the next primary.
+    /// Returns the node that is the primary already, or the one that should be promoted.
     ///
     /// # Errors
-    /// It could lack a synchronous commit, or more asynchronous commits than the policy allows.
+    /// The best candidate could lack a synchronous commit, or more asynchronous commits than the policy
+    /// allows. Or the servers leave it open which of them has the latest data.
     pub fn decide(&self) -> Result<Successor, Refusal> {
         self.decide_with(&self.assess())
     }
 
     fn decide_with(&self, assessment: &Assessment) -> Result<Successor, Refusal> {
+        // If a person has restored or upgraded the old primary, a failover would overrule that person's
+        // intent.
         if let Some(refusal) = self.refuse_changed_primary(assessment) {
             return Err(refusal);
         }
 
-        // A server that may have been the primary of another instance is never passed over, and never recommended.
+        // A server may have been promoted while no check was watching, and another instance may have sent
+        // writes to it. Electing any other node would lose those commits, so `choose` considers only that
+        // server.
+        //
+        // If `choose` refuses and another server has competing WAL, the refusal names both sides and
+        // recommends neither. `compare_all` then gets a chance to settle a refusal about timelines from the
+        // WAL itself.
         let used = self.nodes.iter().find(|node| assessment.maybe_used.contains(&node.id()));
         let mut decision = self.choose(assessment, used).or_else(|refusal| {
             let refusal = match used.map(|it| self.refuse_unproven(it, assessment)) {
@@ -297,6 +318,8 @@ impl Election<'_> {
             self.compare_all(refusal, assessment)
         });
 
+        // A fork is described by two servers. List any further running primaries, so that the operator does
+        // not rebuild one without knowing that it may have commits of its own.
         if let Err(Refusal { reason: RefusalReason::Forked(sides), .. }) = &mut decision {
             for node in self.nodes {
                 if node.claims_primary() && assessment.timeline_state(node.id()) != TimelineState::Foreign {
@@ -307,10 +330,13 @@ impl Election<'_> {
         decision
     }
 
-    /// Refuses if a person has restored or upgraded the primary. A promotion would overrule that.
+    /// Refuses the failover if the old primary has come back upgraded, or with older data. Only a person
+    /// knows whether that was intended, and so whether the primary or its standbys have the right data.
     fn refuse_changed_primary(&self, assessment: &Assessment) -> Option<Refusal> {
         let old = self.record.primary_node(self.nodes)?;
         let timeline_state = |node: &CheckedNode| assessment.timeline_state(node.id());
+
+        // A rightful primary is running, so there is nothing to refuse.
         if self.nodes.iter().any(|node| timeline_state(node) == TimelineState::Primary) {
             return None;
         }
@@ -322,11 +348,16 @@ impl Election<'_> {
                 loss: None,
             });
         }
+
+        // If others may promote, too, we rely only on a restore that the replication check has already
+        // recorded.
         if !self.policy.is_sole_promoter && !self.record.has_rollback() {
             return None;
         }
         self.record.find_rolled_back(self.nodes)?;
 
+        // Recommend the best standby, because it still has the commits that the restored primary has lost. If
+        // there is none, the restored primary is the only choice.
         let best = self
             .nodes
             .iter()
@@ -347,15 +378,21 @@ impl Election<'_> {
         })
     }
 
-    /// As [`Election::decide`], for a promotion: the successor must also be able to commit, unless an operator has named one.
+    /// Like [`Election::decide`], but also checks that the successor could commit after its promotion.
+    ///
+    /// A successor without enough synchronous standbys would block all commits, and its promotion would keep
+    /// the old primary from coming back. It is better to wait for the old primary, unless an operator has
+    /// named a node.
     ///
     /// # Errors
-    /// Also [`RefusalReason::CannotCommit`].
+    /// As for [`Election::decide`], and [`RefusalReason::CannotCommit`].
     pub fn decide_failover(&self) -> Result<Successor, Refusal> {
         let assessment = self.assess();
         let successor = self.decide_with(&assessment)?;
         let Successor::Elected { node, .. } = successor else { return Ok(successor) };
-        // An old primary that answers, and has lost the election, does not return by waiting.
+
+        // Waiting helps only while the old primary is silent. If it answers and has lost the election, it
+        // will not become the primary by waiting.
         let may_return = self.record.primary_node(self.nodes).is_some_and(|old| old.answer().is_none());
         let is_stuck =
             |it: &CheckedNode| it.id() == node && !it.claims_primary() && !self.could_commit(it, &assessment);
@@ -365,7 +402,8 @@ impl Election<'_> {
         Ok(successor)
     }
 
-    /// True if enough other nodes answer and would follow this one, for its own `synchronous_standby_names`.
+    /// True if this node could commit as the primary: it needs no synchronous standbys, or enough of those in
+    /// its own `synchronous_standby_names` answer and would follow it.
     fn could_commit(&self, node: &CheckedNode, assessment: &Assessment) -> bool {
         let waiting = node.answer().filter(|it| !it.commits_locally);
         let Some(quorum) = waiting.and_then(|it| Quorum::parse(&it.synchronous_standby_names)) else {
@@ -391,13 +429,16 @@ impl Election<'_> {
         self.nodes.iter().filter(would_confirm).count() >= quorum.size
     }
 
+    /// Picks the best candidate, and checks that promoting it is safe. `used` is a promoted server that
+    /// another instance may have written to; if there is one, no other server may win.
     fn choose(&self, assessment: &Assessment, used: Option<&CheckedNode>) -> Result<Successor, Refusal> {
         let nodes_with = |timeline_state| {
             self.nodes.iter().filter(move |node| assessment.timeline_state(node.id()) == timeline_state)
         };
 
-        // Servers that may be the primary already are examined first: a promotion beside them would split the
-        // data.
+        // First look for servers that are, or may be, the primary already, because a promotion beside them
+        // would cause a split brain. A rightful primary ends the election. An unproven one, or the trace of a
+        // failover that the record lacks, leads to a refusal.
         if let Some(node) =
             nodes_with(TimelineState::Primary).max_by_key(|node| (node.timeline(), Reverse(node.id())))
         {
@@ -414,7 +455,8 @@ impl Election<'_> {
             return Err(Refusal { reason, candidate: None, loss: None });
         }
 
-        // A promoted server competes with the standbys, because an interrupted failover may have promoted it.
+        // Collect the candidates. A server that is promoted already competes with the standbys, because an
+        // interrupted failover may have promoted it. If several servers may have been used, none remains.
         let promoted = nodes_with(TimelineState::Ahead).filter(|node| node.claims_primary());
         let mut candidates: Vec<&CheckedNode> = nodes_with(TimelineState::Standby)
             .chain(promoted)
@@ -430,8 +472,10 @@ impl Election<'_> {
         let has_primary = |standby: &CheckedNode| {
             candidates.iter().any(|node| node.claims_primary() && branch(node) == branch(standby))
         };
+
         // A standby on a later timeline shows that some server was promoted. If that server is no candidate,
-        // it may have commits that all candidates lack.
+        // for example because it is down, it may have commits that all candidates lack. So we refuse, unless
+        // `may_pass_over` can show that nobody has used that timeline.
         let is_orphan = |node: &&CheckedNode| {
             !node.claims_primary()
                 && !has_primary(node)
@@ -458,7 +502,9 @@ impl Election<'_> {
             return refuse(RefusalReason::NoCandidate, None);
         }
 
-        // A forecast assumes that the catch-up succeeds, so `node` is judged by the WAL of `source`.
+        // Before the real election, the preferred standby fetches missing WAL from the most advanced one. A
+        // forecast assumes that this succeeds, so it judges `node` by the WAL of `source`. Without a record,
+        // there is nothing to compare that WAL with, and the loss is unknown.
         let catch_up = if self.is_final { None } else { self.find_catch_up() };
         let (node, source) = catch_up.unwrap_or((node, node));
         let Some((primary, shared_lsn)) = self.record.primary.as_ref().zip(assessment.shared_lsn(source))
@@ -466,7 +512,9 @@ impl Election<'_> {
             return refuse(RefusalReason::NeverObserved, None);
         };
 
-        // Judge what this promotion would lose.
+        // Work out what the promotion would lose. It is refused if that is too much, or if the record is too
+        // old to tell. A refusal names the node that the operator could promote with `--accept-loss`, which
+        // should be the one that loses least.
         let loss = if self.has_all_wal(primary, shared_lsn, assessment) {
             Loss::NONE
         } else {
@@ -502,9 +550,11 @@ impl Election<'_> {
         }
     }
 
-    /// Returns the position and ID of the best standby, if `node` was promoted by accident and lacks some of its WAL.
+    /// If `node` was promoted by accident and a standby has WAL beyond its fork, returns the position and ID
+    /// of the most advanced such standby.
     ///
-    /// Such a node cannot fetch that WAL any more. So an operator should choose the standby, although it has priority 0.
+    /// A promoted server cannot fetch the missing WAL any more. So the refusal should recommend the standby,
+    /// even though it was no candidate because of its priority 0.
     fn find_standby_past(&self, node: NodeId, assessment: &Assessment) -> Option<(Lsn, NodeId)> {
         if assessment.timeline_state(node) != TimelineState::Ahead || !assessment.maybe_used.is_empty() {
             return None;
@@ -521,7 +571,10 @@ impl Election<'_> {
             .max()
     }
 
-    /// Refuses because of a primary without a proof. If there is another side, none is recommended.
+    /// Returns the refusal for a running primary that cannot be proven to be the right one.
+    ///
+    /// If no other server can have commits that it lacks, the refusal recommends it. Otherwise the refusal
+    /// describes both sides and recommends neither, because the wrong advice would destroy data.
     fn refuse_unproven(&self, node: &CheckedNode, assessment: &Assessment) -> Refusal {
         let is_other_side = |other: &&CheckedNode| {
             other.id() != node.id()
@@ -547,11 +600,13 @@ impl Election<'_> {
         }
     }
 
-    /// Returns the preferred standby and the standby with the most WAL, if the preferred standby is behind.
+    /// Returns the standby that should be promoted and the standby with the most WAL, if the first one should
+    /// fetch WAL from the second before the election.
     ///
-    /// The priority decides the preference, and then the copies of the failover slots. Under load, chance
-    /// decides which standby has received the last commit. So the preferred standby fetches the missing WAL
-    /// before the election.
+    /// Under load, it is a matter of chance which standby has received the last commit, and the election
+    /// always prefers more WAL. Without this catch-up, priorities would rarely have an effect. The wanted
+    /// standby is chosen by priority, then by having no apply delay, and then by its copies of the failover
+    /// slots.
     pub(crate) fn find_catch_up(&self) -> Option<(NodeId, NodeId)> {
         let assessment = self.assess();
         let nodes_with = |timeline_state| {
@@ -568,7 +623,9 @@ impl Election<'_> {
 
         let is_better = wanted.preference() > source.preference() && self.preferred != Some(source.id());
         let is_behind = assessment.shared_lsn(wanted.id()) < assessment.shared_lsn(source.id());
-        // A later timeline may win or stop the election, unless it is an unused promotion with less WAL than the source.
+
+        // A server on a later timeline may win or stop the election, which would make the catch-up pointless.
+        // It can be ignored only if it is a promotion that nobody has used, with less WAL than the source.
         let is_beaten = |node: &CheckedNode| {
             node.claims_primary()
                 && !assessment.maybe_used.contains(&node.id())
@@ -586,17 +643,23 @@ impl Election<'_> {
         assess(self.nodes, self.record, context)
     }
 
+    /// True unless the node's promotion has just failed, or it has priority 0 and no operator has named it.
     pub(super) fn may_promote(&self, node: &CheckedNode) -> bool {
         !self.abandoned.contains(&node.id())
             && (node.backend.priority > 0 || self.preferred == Some(node.id()))
     }
 
-    /// Returns the sort key of a candidate; the highest wins. WAL comes before all preferences, so they
-    /// cannot cost a commit.
+    /// Returns the sort key of a candidate; the highest wins. WAL comes before all preferences, so that no
+    /// preference can cost a commit.
     fn rank(&self, node: &CheckedNode, assessment: &Assessment) -> impl Ord + use<> {
         let id = node.id();
-        // Positions are comparable only along the timeline of the recorded primary.
+
+        // With a record, the shared LSN measures all candidates along the same history. Without one,
+        // positions on different timelines cannot be compared, so the later timeline comes first.
         let timeline = if self.record.primary.is_none() { node.timeline() } else { None };
+
+        // A promotion ends only after all received WAL is replayed. So a small backlog is better, and so is a
+        // replay that is neither paused nor blocked by a session.
         let replay = node.answer().map(|it| {
             let backlog = it.wal_end().unwrap_or(0).saturating_sub(it.lsn.unwrap_or(0));
             Reverse((
@@ -605,6 +668,9 @@ impl Election<'_> {
             ))
         });
 
+        // Among nodes with equal WAL, one that is promoted already comes first, because another promotion
+        // would leave two primaries. Then come the operator's choice, the fitness to serve as the primary,
+        // the logical slots that would survive, and the speed of the promotion. The lowest ID breaks a tie.
         (
             timeline,
             assessment.shared_lsn(id),
@@ -622,7 +688,9 @@ impl Election<'_> {
         )
     }
 
-    /// Returns why a successor with WAL up to `shared_lsn` must not be promoted.
+    /// Returns why a successor that has the primary's WAL up to `shared_lsn` must not be promoted, or `None`
+    /// if the promotion keeps the guarantees of the replication mode. `loss` is the recorded WAL that the
+    /// successor lacks.
     fn find_refusal_reason(
         &self,
         primary: &RecordedPrimary,
@@ -630,13 +698,16 @@ impl Election<'_> {
         assessment: &Assessment,
     ) -> Option<RefusalReason> {
         let old = self.record.primary_node(self.nodes);
-        // A server that refuses the login is running, and may still accept writes from other clients.
+
+        // An old primary that refuses our login is still running, and may accept writes from other clients.
         if let Some(old) = old.filter(|old| matches!(old.reply, Reply::Refused(_))) {
             return Some(RefusalReason::PrimaryRuns(old.id()));
         }
 
         let quorum = Quorum::parse(&primary.synchronous.standby_names);
-        // Another standby may show that the primary wrote more than was observed.
+
+        // Apply the loss limits if commits do not wait for standbys, or only some do. The record may be
+        // behind, so a server with more WAL than the successor also shows how much would be lost.
         let known = self.nodes.iter().filter_map(|node| assessment.shared_lsn(node.id())).max().unwrap_or(0);
         let is_allowed =
             self.policy.allows(loss) && known.saturating_sub(shared_lsn) <= self.policy.max_loss_bytes;
@@ -646,16 +717,24 @@ impl Election<'_> {
 
         // With asynchronous replication, the loss limits are the only condition.
         let quorum = quorum?;
-        // The count below covers only commits after `since`. Other standbys may have confirmed the earlier
-        // commits.
+
+        // The recorded list of synchronous standbys holds only for commits after `since`. Earlier commits may
+        // have been confirmed by other standbys, so the successor must have all of those itself.
         if shared_lsn < primary.synchronous.since {
             return Some(RefusalReason::BehindQuorum);
         }
+
+        // If the old primary is a standby now, and has no WAL that the successor lacks, nothing can be lost.
+        // It does not matter then which other standbys are silent.
         let is_covered = |node: &CheckedNode| self.is_covered(node, shared_lsn, assessment);
         if self.has_all_wal(primary, shared_lsn, assessment) {
             return None;
         }
 
+        // Count the standbys that may have confirmed a commit which the successor lacks: those that are
+        // silent, still receive WAL, or have more of it. A standby whose name is unknown must be assumed to
+        // be in the list. So must receivers that are no nodes, such as `pg_receivewal`, because we cannot
+        // query them.
         let may_confirm = |node: &&CheckedNode| {
             let address = node.address();
             address != primary.address
@@ -670,7 +749,9 @@ impl Election<'_> {
         (nodes.len() + others >= quorum.size).then_some(RefusalReason::NoQuorum { nodes, others })
     }
 
-    /// True if the old primary has started as a standby, and shows that it has written nothing beyond `shared_lsn`.
+    /// True if the old primary has started as a standby, and shows that it has written nothing beyond
+    /// `shared_lsn`. It must still have all recorded WAL; otherwise it was restored, and its position proves
+    /// nothing.
     fn has_all_wal(&self, primary: &RecordedPrimary, shared_lsn: Lsn, assessment: &Assessment) -> bool {
         self.record.primary_node(self.nodes).is_some_and(|old| {
             !old.claims_primary()
@@ -679,9 +760,11 @@ impl Election<'_> {
         })
     }
 
-    /// True if the node has confirmed no commit beyond `shared_lsn`, and cannot confirm one any more.
+    /// True if the node cannot have confirmed a commit beyond `shared_lsn`, and cannot confirm one later: its
+    /// position is final, and is not past that LSN.
     fn is_covered(&self, node: &CheckedNode, shared_lsn: Lsn, assessment: &Assessment) -> bool {
-        // Without a readable history, only the end of its WAL is known.
+        // If the login may not read the timeline history, the node may have no shared LSN. For an ordinary
+        // standby, the end of its WAL is a safe upper bound.
         let own = || {
             let answer = node.answer()?;
             let is_standby = assessment.timeline_state(node.id()) == TimelineState::Standby;
@@ -691,7 +774,9 @@ impl Election<'_> {
         self.is_settled(node) && own().is_some_and(|own| own <= shared_lsn)
     }
 
-    /// True if the node has told the end of its WAL, and receives no more. A forecast assumes that.
+    /// True if the node's position is final, because it receives no more WAL. A standby must have a stopped
+    /// WAL receiver, and must have reported how far it has received. A forecast assumes this of every node
+    /// that answers.
     pub(super) fn is_settled(&self, node: &CheckedNode) -> bool {
         node.answer().is_some_and(|answer| {
             !answer.in_recovery

@@ -1,10 +1,13 @@
-//! What a record still proves after a time in which no check has watched the servers.
+//! Decides whether the record is still good enough for a promotion after a time in which no check has watched
+//! the servers.
 //!
-//! The age of a record says little: a primary that is seen down for an hour has written nothing in that hour. The time that
-//! counts is the *unwatched* one since its last observation, in which pgbalancer was stopped or reached no server.
+//! The age of a record says little, because a primary that is seen to be down for an hour has written nothing
+//! in that hour. What counts is the *unwatched* time since its last observation, in which pgbalancer was
+//! stopped or reached no server.
 //!
-//! Example: pgbalancer stops at 10:00, with all servers at the same position. The standbys lose their connection, a job loads
-//! rows, and the primary dies. At 11:00 the standbys have all that the record knows of, and lack the rows.
+//! For example, pgbalancer stops at 10:00, with all servers at the same position. The standbys lose their
+//! connection, a job loads rows, and the primary dies. At 11:00 the standbys have all the WAL that the record
+//! knows of, but they lack the rows.
 //!
 //! | unwatched | asynchronous replication | synchronous replication |
 //! |---|---|---|
@@ -51,7 +54,9 @@ pub(super) struct MonitoringGaps {
 }
 
 impl MonitoringGaps {
-    /// Returns the seconds in which the primary may have acknowledged commits without a check.
+    /// Returns the seconds in which the primary may have acknowledged commits without a check seeing it. A
+    /// short gap while the primary was down does not count, so that a failover can go on after a restart of
+    /// pgbalancer.
     pub(super) fn unwatched(&self) -> u64 {
         self.seconds_up.saturating_add(if self.seconds_down > DOWN_SECONDS { self.seconds_down } else { 0 })
     }
@@ -68,8 +73,11 @@ impl MonitoringGaps {
 }
 
 impl Record {
-    /// Notes a round before its evaluation. `now`: Unix seconds.
+    /// Notes whether this round has watched the servers, and whether the primary was running. It is called
+    /// before the round is evaluated. `now` is in Unix seconds.
     pub fn note_round(&mut self, nodes: &[CheckedNode], now: u64) {
+        // If no host answers at all, pgbalancer itself may be cut off, and the primary may be working
+        // normally. Such a round counts as unwatched time. A closed port is an answer.
         let is_reached = |node: &CheckedNode| {
             node.is_running() || matches!(&node.reply, Reply::Failed(why) if why.is_port_closed)
         };
@@ -101,8 +109,9 @@ impl Record {
 }
 
 impl Election<'_> {
-    /// Returns why the record is too old for a successor with WAL up to `shared_lsn`.
-    /// `is_covered`: true if a node has no more WAL than that, and gets none.
+    /// Returns a reason to refuse if the record is too old to show what a successor with WAL up to
+    /// `shared_lsn` would lose. `is_covered` is true for a node that has no more WAL than that, and receives
+    /// none.
     pub(super) fn find_expiry(
         &self,
         primary: &RecordedPrimary,
@@ -117,7 +126,9 @@ impl Election<'_> {
         };
         let limit = self.policy.max_loss_time.as_secs();
         let old = self.record.primary_node(self.nodes);
-        // As a standby, the old primary tells its final position itself.
+
+        // If the old primary is back as a standby, it reports its final position itself, so the age of the
+        // recorded position does not matter.
         if old.is_some_and(|old| !old.claims_primary() && is_covered(old)) {
             // But a silent node may have replaced it in a failover that the record lacks.
             let is_in_doubt = self.policy.is_sole_promoter && self.record.may_be_outdated();
@@ -125,10 +136,17 @@ impl Election<'_> {
             let has_silent = self.nodes.iter().any(|node| node.answer().is_none());
             return (is_in_doubt && has_silent).then_some(RefusalReason::Unwatched);
         }
+
+        // If all other nodes already form a cluster around one promoted server, a failover is complete.
+        // Refusing it now would protect nothing.
         let others: Vec<_> = self.nodes.iter().filter(|node| node.address() != primary.address).collect();
         if have_changed_primary(&others) {
             return None;
         }
+
+        // With asynchronous replication, all unwatched time may be lost, so it counts against
+        // `failover_max_loss_time` together with the known loss. Synchronous replication loses nothing unless
+        // somebody has turned it off, which we rule out only for a limited time.
         let is_synchronous = Quorum::parse(&primary.synchronous.standby_names).is_some();
         let lost = primary.loss(shared_lsn).seconds.unwrap_or(0);
         let lifetime = if is_synchronous && !primary.synchronous.is_optional {
@@ -139,7 +157,10 @@ impl Election<'_> {
         if unwatched > lifetime {
             return Some(RefusalReason::Unwatched);
         }
-        // A node without an answer may have become a synchronous standby, or even the primary.
+
+        // After a longer gap, the recorded list of synchronous standbys cannot be trusted either. A node that
+        // does not answer may have joined that list, or even become the primary, so all nodes must be
+        // covered.
         let needs_all = unwatched > limit || self.record.trust == Trust::Unreliable;
         let nodes: Vec<_> =
             others.into_iter().filter(|node| !is_covered(node)).map(CheckedNode::id).collect();

@@ -82,11 +82,16 @@ impl Record {
 }
 
 impl Synchronous {
-    /// Takes over what a check has seen. `names`: the standby names of all nodes.
+    /// Takes over the settings that a check has seen on the primary, without forgetting a standby that may
+    /// still have confirmed commits. `names` has the standby names of all nodes.
     pub(super) fn update<'a>(&mut self, seen: Synchronous, names: impl Iterator<Item = &'a String>) {
         let old = Quorum::parse(&self.standby_names);
         let new = Quorum::parse(&seen.standby_names);
         let is_same_list = old.as_ref().map(Quorum::original) == new.as_ref().map(Quorum::original);
+
+        // Look at the standbys that are in the operator's list, but marked as absent. With a list that we
+        // have not seen before, an addition may still be on its way, so they count as joining. One that was
+        // listed at the last check is leaving. The others keep their state.
         let mut transitions = BTreeMap::new();
         for name in names
             .filter(|name| new.as_ref().is_some_and(|it| it.original().includes(name) && !it.includes(name)))
@@ -100,6 +105,9 @@ impl Synchronous {
             };
             transitions.extend(transition.map(|it| (name.clone(), it)));
         }
+
+        // If the operator's list or the meaning of a commit has changed, the invariant holds only from here
+        // on.
         let is_same = is_same_list
             && (self.is_optional, self.other_standbys) == (seen.is_optional, seen.other_standbys);
         *self = Synchronous { since: if is_same { self.since } else { seen.since }, transitions, ..seen };
@@ -119,6 +127,8 @@ struct Presence {
 }
 
 impl Presence {
+    /// Notes one round. A standby counts as present if it is up to date, or if its position has at least
+    /// advanced.
     fn note(&mut self, flushed: Option<Lsn>, is_well: bool, round: (u64, Lsn)) {
         let is_seen = is_well || flushed > self.flushed;
         self.missing_since = (!is_seen).then(|| self.missing_since.unwrap_or(round));
@@ -126,7 +136,8 @@ impl Presence {
     }
 }
 
-/// Plans the changes. Its state only measures times: it begins anew with another primary, setting or process.
+/// Decides when standbys leave and re-enter `synchronous_standby_names`. Everything that safety depends on is
+/// in the record. This state only measures times, and starts afresh with another primary, setting or process.
 #[derive(Debug, Default)]
 pub struct QuorumKeeper {
     key: (NodeId, Option<u32>, String),
@@ -143,7 +154,8 @@ impl QuorumKeeper {
         !answer.in_recovery && !answer.synchronous_standby_names.is_empty()
     }
 
-    /// Evaluates a round that the record has noted, and returns the next change. `now`: Unix seconds.
+    /// Evaluates a round that the record has already noted, and returns the next change of the setting, if
+    /// any. The caller must store the record before it makes the change. `now` is in Unix seconds.
     pub fn next_change(
         &mut self,
         nodes: &[CheckedNode],
@@ -172,6 +184,8 @@ impl QuorumKeeper {
         senders.get(quorum.size - 1)?.flushed
     }
 
+    /// Returns the change that the primary's list needs, and advances the additions and removals in the
+    /// record, in the order that the module page explains.
     fn next_change_on_primary(
         &mut self,
         nodes: &[CheckedNode],
@@ -191,7 +205,8 @@ impl QuorumKeeper {
         let is_as_in_file =
             origin.map(|it| Quorum::parse(&it.configured).is_some_and(|it| it.original() == original));
         if quorum.overrides_file() && is_as_in_file == Some(false) {
-            // The operator has edited the file.
+            // The operator has edited `postgresql.conf`, and our ALTER SYSTEM would hide that edit. Remove
+            // ours.
             return change(primary, None);
         }
         let synchronous =
@@ -205,8 +220,9 @@ impl QuorumKeeper {
         let names: BTreeSet<&str> =
             nodes.iter().filter_map(name_of).filter(|name| original.includes(name)).collect();
         let with_name = |name| nodes.iter().filter(move |node| name_of(node) == Some(name));
-        // Under load, standbys always trail the current position. So they are compared with the position of
-        // the previous round.
+
+        // Find out which standbys are present. Under load they always trail the primary's current position,
+        // so they are compared with its position in the previous round.
         let earlier = self.position.replace(position).unwrap_or(position);
         self.standbys.retain(|name, _| names.contains(name.as_str()));
         for name in &names {
@@ -221,7 +237,9 @@ impl QuorumKeeper {
         }
         let confirmed = self.find_confirmed(answer, &quorum);
         let have_others_flushed = |lsn| confirmed >= Some(lsn);
-        // Otherwise the operator's list could not be restored, or the server takes it from its command line.
+
+        // We may shorten the list only if we can restore it later, so it must come from ALTER SYSTEM or from
+        // `postgresql.conf`. A value on the server's command line cannot be overridden anyway.
         let may_remove = origin.is_some_and(|it| it.altered.is_some()) || is_as_in_file == Some(true);
         let mut absent = Vec::new();
         for (name, presence) in &mut self.standbys {
@@ -235,8 +253,10 @@ impl QuorumKeeper {
                 );
                 continue;
             }
-            // This standby was removed from the list. After catching up, it returns if it answers the check,
-            // or if commits need it.
+
+            // This standby was removed from the list. Once it has caught up, it returns if it answers the
+            // check, or if commits need it. It becomes `Joining` in the record before the setting changes, so
+            // that an election never overlooks it.
             let is_wanted = || {
                 nodes.iter().any(|node| name_of(node) == Some(name) && node.is_running())
                     || !have_others_flushed(earlier)
@@ -261,6 +281,9 @@ impl QuorumKeeper {
             }
             absent.push(name);
         }
+
+        // Build the list that the primary should have. If no standby is absent, that is the operator's own
+        // list.
         let overrides_file = quorum.overrides_file() || origin.is_some_and(|it| it.altered.is_none());
         let connected = answer
             .replicas

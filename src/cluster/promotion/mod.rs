@@ -1,14 +1,24 @@
-//! Decides which server may be the primary, and which standby may be promoted.
+//! Timeline and promotion checks: decides which server may be the primary, and which standby may be promoted.
 //!
 //! # Problem
 //!
-//! A server that is not in recovery need not be the primary. It may have been replaced and then restarted, promoted by
-//! accident, or restored from a backup. Writes to it would split the data. And the best standby that answers may still lack
-//! acknowledged commits. The lost primary can no longer be asked, so the checks keep a [`Record`] of it: address, system
-//! identifier, timeline history, positions and synchronous standbys. The record also lists the servers that were replaced.
+//! A server that is not in recovery need not be the primary. It may have been replaced and then restarted,
+//! promoted by accident, or restored from a backup, and writing to it would cause a split brain. Promoting a
+//! standby is risky, too, because even the best standby that answers may lack commits that clients have seen
+//! acknowledged.
 //!
-//! [`assess`] compares each server with the record. The replication check, the failover, attaching and `doctor` all start
-//! from its result. An [`Election`] then names a successor or an [`RefusalReason`]. This module uses no socket or clock.
+//! A lost primary can no longer be queried, so the replication check keeps a [`Record`] of it while it runs:
+//! its address, system identifier, timeline history, WAL positions and synchronous standbys. The record also
+//! lists the *excluded* servers, which were replaced or have run as a second primary (a *rival*).
+//!
+//! [`assess`] compares each server with the record. The replication check, the failover, attaching a node and
+//! `doctor` all start from its result. If there is no primary, an [`Election`] then names a successor or
+//! gives a [`RefusalReason`]. This module uses no socket or clock.
+//!
+//! Two more terms recur. A *fence* is a mark in `primary_conninfo` with which pgbalancer has stopped a
+//! server's WAL receiver or its writes. *Twins* are two servers that were promoted separately at the same WAL
+//! position: they get the same timeline number and identical history files, but then write different WAL, so
+//! the history alone cannot tell them apart.
 //!
 //! # States
 //!
@@ -39,20 +49,25 @@
 //!
 //! # Why it is safe
 //!
-//! * **Only shared WAL counts.** The *reach* of a server is the end of its WAL, or the position at which its history leaves
-//!   that of the recorded primary. Candidates are ranked by reach first, so WAL of another [`Branch`] wins no election.
-//! * **No synchronous commit is lost.** Each one is on k standbys. A standby is *covered* if its WAL receiver is stopped, and
-//!   its reach is at most that of the successor. The election requires that fewer than k of the standbys that may confirm
-//!   commits are not covered. So each commit is on a covered standby, and thus on the successor. The old primary also has too
-//!   few standbys left for another commit. `membership` keeps this true while the list of standbys changes. The count is
+//! * **Only shared WAL counts.** The *shared LSN* of a server is the position up to which it has the WAL of
+//!   the recorded primary: the end of its WAL, or the point at which its history leaves that of the primary.
+//!   Candidates are ranked by it first, so WAL that was written on another [`Branch`] wins no election.
+//! * **No synchronous commit is lost.** With `ANY k` or `FIRST k`, each commit is on k standbys. A standby is
+//!   *covered* if its WAL receiver is stopped, and its shared LSN is at most that of the successor. The
+//!   election requires that fewer than k of the standbys that may confirm commits are not covered. So each
+//!   commit is on a covered standby, and thus on the successor. The old primary also has too few standbys
+//!   left for another commit. `membership` keeps this true while the list of standbys changes. The count is
 //!   skipped if the old primary is itself a covered standby with all recorded WAL.
-//! * **Asynchronous loss is limited** by the [`Policy`]. The loss is an estimate: WAL that the primary wrote after the last
-//!   check and sent to no standby is unknown.
-//! * **A replaced primary stays replaced.** Its exclusion is stored with the record, and does not expire with time. It ends when
-//!   all other nodes stream from that server: an operator has rebuilt them, so the later commits are on no node any more.
-//! * **Doubt leads to a refusal.** Positions expire while no check watches the servers (`expiry`). Without a reliable record,
-//!   the servers must prove the primary (`proof`). A later timeline that has begun unwatched stops the writes (`dispute`). A second
-//!   address of a server is no further standby (`duplicates`). Once all nodes answer, their WAL can end the doubt (`comparison`).
+//! * **Asynchronous loss is limited** by the [`Policy`]. The loss is only an estimate, because nobody knows
+//!   about WAL that the primary wrote after the last check and sent to no standby.
+//! * **A replaced primary stays replaced.** Its exclusion is stored with the record, and does not expire with
+//!   time. It can become the primary again once all other nodes stream from it: an operator has then rebuilt
+//!   them, so the later commits are on no node any more.
+//! * **Doubt leads to a refusal.** Recorded positions expire while no check watches the servers (`expiry`).
+//!   Without a reliable record, the servers' own answers must prove which one is the primary (`proof`). A
+//!   later timeline that began while nobody watched stops the writes (`dispute`). A second address of a
+//!   server does not count as a further standby (`duplicates`). Once all nodes answer, comparing their WAL
+//!   can end the doubt (`comparison`).
 //!
 //! # Assumptions and limits
 //!
@@ -77,7 +92,7 @@
 //! | `ABSENCE_SECONDS` | 10 s | absence after which a standby leaves the synchronous list |
 //! | `GRACE_SECONDS` | 10 s | time for the source of a standby to restart, before the standby is re-pointed |
 //! | `MAX_SAMPLES` | 32 | stored positions; dropping one can only raise the estimate of the lost time |
-//! | `REPLAY_STEP` | 16 MiB | WAL that a promotion replays in a moment; only orders candidates of equal reach |
+//! | `REPLAY_STEP` | 16 MiB | WAL that a promotion replays in a moment; only orders candidates of equal WAL |
 
 mod advice;
 mod branch;
@@ -124,9 +139,10 @@ pub use sharing::SharedRecord;
 /// What is known besides the answers of the servers and the record.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Context<'a> {
-    /// The primary that is in use.
+    /// The primary that sessions use at present.
     pub current: Option<NodeId>,
-    /// The node that a failover or an operator has made the primary. Its timeline history is not questioned.
+    /// The node that a failover or an operator has made the primary. If it is not in recovery, its timeline
+    /// history is not held against it.
     pub accepted: Option<NodeId>,
     /// Only this program promotes servers, so any other promotion is an accident.
     pub is_sole_promoter: bool,
@@ -136,7 +152,8 @@ pub struct Context<'a> {
     pub promoted: &'a [NodeId],
     /// See [`state::config::Config::defers_to_site`].
     pub defers_to_site: bool,
-    /// Nodes that were promoted while the primary in use has answered throughout.
+    /// Standbys that were promoted while the primary in use kept answering, as in a failover drill. They must
+    /// not take over the writes.
     pub drills: &'a [NodeId],
 }
 
@@ -144,14 +161,17 @@ pub struct Context<'a> {
 #[derive(Debug, Clone, Default)]
 pub struct Assessment {
     timeline_states: BTreeMap<NodeId, TimelineState>,
-    /// Position up to which each node has the WAL of the recorded primary, if it is known.
+    /// For each node, the position up to which it has the WAL of the recorded primary, if that is known.
     shared_lsns: BTreeMap<NodeId, Lsn>,
     /// Nodes that lack commits of the recorded primary or have others, as far as it is known.
     unfit: Vec<NodeId>,
-    /// Nodes without an answer that are not the primary, because no failover has chosen them.
+    /// Nodes that do not answer, and must not be assumed to be the primary: the record names another server,
+    /// or the proof is missing.
     unchosen: Vec<NodeId>,
-    /// Standbys whose source is a replaced primary, or has lost their WAL.
+    /// Standbys whose fence must stay, because their source is a replaced primary, or was restored and lacks
+    /// WAL that they have.
     stranded: Vec<NodeId>,
+    /// Former primaries that can restart as standbys without pg_rewind.
     rejoinable: Vec<NodeId>,
     /// Standbys whose WAL a restored primary would overwrite.
     left_behind: Vec<NodeId>,
@@ -159,7 +179,7 @@ pub struct Assessment {
     disputing: Vec<NodeId>,
     /// Successors of the recorded primary that may have acknowledged commits while no check has watched.
     maybe_used: Vec<NodeId>,
-    /// Objections to primaries that are only warnings.
+    /// Primaries that are used although something speaks against them, each with the state to warn about.
     doubts: BTreeMap<NodeId, TimelineState>,
 }
 
@@ -184,14 +204,21 @@ impl Assessment {
         self.shared_lsns.get(&node).copied()
     }
 
-    /// True for a former primary that has written nothing after the position at which it was replaced.
+    /// True for a former primary that has written nothing after the position at which it was replaced. It can
+    /// restart as a standby of its successor without pg_rewind.
     pub(crate) fn can_rejoin(&self, node: NodeId) -> bool {
         self.rejoinable.contains(&node)
     }
 }
 
-/// Relates each server to the last primary, or without a record to the other servers.
+/// Works out how each server's data relates to that of the recorded primary. Without a record, the servers
+/// are compared with each other.
+///
+/// The result tells callers which node may take writes, which nodes must serve no reads, and how much of the
+/// primary's WAL each candidate for a promotion has.
 pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -> Assessment {
+    // The recorded primary is ignored if it no longer describes these servers: all of them belong to another
+    // cluster now, or that server has since been promoted again, and all others are its standbys.
     let is_void = |primary: &RecordedPrimary| {
         is_cluster_replaced(nodes, record, primary)
             || (context.is_sole_promoter && record.is_overtaken(nodes))
@@ -202,8 +229,8 @@ pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -
     let mut assessment = Assessment { left_behind, ..Assessment::default() };
     for node in nodes {
         let Some((answer, branch)) = node.answer().and_then(|answer| Some((answer, answer.branch()?))) else {
-            // The node has not told its timeline, so its standing stays `Unknown`. Only the record can speak
-            // against it.
+            // The node has not told its timeline, so only the record can speak against it. What the record
+            // knows must still apply, or a replaced primary would become usable just by missing one check.
             if assessor.is_rolled_back(node) {
                 assessment.timeline_states.insert(node.id(), TimelineState::RolledBack);
             }
@@ -214,8 +241,11 @@ pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -
                 assessment.unfit.push(node.id());
             }
             let is_other = primary.is_some_and(|primary| primary.address != node.address());
-            // Servers that all refuse the login of the check are left to the sessions. Otherwise a refusal
-            // must not spare a server the proof that it would need with an answer.
+
+            // A silent node can still be guessed to be the primary, for example if it only refuses the login
+            // of the check. That must not let it skip the proof that it would need if it answered. The
+            // exception is a cluster in which all servers are running: there the sessions are left to find
+            // the primary.
             let lacks_proof = assessor.needs_proof() || !assessor.is_proven(node);
             let is_unproven =
                 assessor.is_disputed(node) || (lacks_proof && !nodes.iter().all(CheckedNode::is_running));
@@ -224,6 +254,9 @@ pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -
             }
             continue;
         };
+
+        // Classify the server by its system identifier and timeline history. A node that a failover or an
+        // operator has just chosen skips these tests, because the record still describes its predecessor.
         let timeline_state = if !answer.in_recovery && context.accepted == Some(node.id()) {
             TimelineState::Primary
         } else if assessor.is_foreign(answer) {
@@ -243,18 +276,22 @@ pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -
                 timeline_state => timeline_state,
             }
         };
+
+        // A restored snapshot has the same history as its original, so the tests above cannot see it. Only
+        // its WAL position gives it away.
         let timeline_state = assessor.classify_restore(node, answer, timeline_state);
         if timeline_state == TimelineState::Primary && record.is_behind(node) {
             assessment.doubts.insert(node.id(), TimelineState::RolledBack);
         }
-        // The position at which this server's history leaves the history of the recorded primary; `Lsn::MAX`
-        // if it never does.
+
+        // Find the position at which this server's history leaves the history of the recorded primary, or
+        // `Lsn::MAX` if it never does. WAL beyond that position must not count in an election.
         let shared = match primary.map(|primary| primary.branch.shared_with(&branch)) {
-            // The position of the fork is unknown.
+            // After a restore, the position of the fork is unknown, so none of the WAL counts.
             _ if timeline_state.is_from_restore() => Some(0),
-            // Two standbys that are promoted at the same position get equal histories, but write different
-            // WAL. So only the WAL before this timeline is shared.
-            // A waiting twin may just have been rebuilt and have confirmed commits, so all its WAL counts.
+            // The history is equal, yet the server has diverged: it is a twin of the primary, and shares only
+            // the WAL before this timeline. A twin that waits as a standby is the exception. It may just have
+            // been rebuilt and have confirmed commits, so all its WAL counts.
             Some(Some(Lsn::MAX))
                 if timeline_state.needs_rebuild() && !assessor.is_waiting_twin(node, answer) =>
             {
@@ -263,11 +300,18 @@ pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -
             Some(shared) => shared,
             None => Some(Lsn::MAX),
         };
+
+        // A replaced primary can become a standby without pg_rewind only if the new primary descends from its
+        // timeline, and its WAL ends exactly at the fork.
         let is_ancestor =
             primary.is_some_and(|it| branch.timeline < it.branch.timeline && it.branch.continues(&branch));
-        // Another promotion at the same position has an equal history, so only the record can tell an ancestor.
+
+        // A twin of a former primary would pass that test with different WAL. So the record must know this
+        // very server as the former primary, unless it is on timeline 1, which no promotion has created.
         let is_no_twin = branch.timeline == 1 || record.exclusion(node).is_some_and(|it| it.is_former);
-        // A server that ends before the fork was restored, since the replaced primary has written all that WAL.
+
+        // If the WAL ends before the fork, the server was restored, because the replaced primary had all that
+        // WAL.
         if timeline_state == TimelineState::Superseded
             && is_ancestor
             && is_no_twin
@@ -293,8 +337,11 @@ pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -
         if is_rival && assessor.may_have_been_used(node) {
             assessment.maybe_used.push(node.id());
         }
-        // If scripts or other programs promote, a standby may follow a new primary before the check has seen
-        // the promotion.
+
+        // Finally, decide whether the node may serve reads. A later timeline is wrong only while another
+        // primary is in use, or if it lacks recorded WAL. If scripts or other programs promote, a standby
+        // gets the benefit of the doubt, because it may follow a new primary before the check has seen the
+        // promotion.
         let is_astray = is_rival || (timeline_state == TimelineState::Ahead && context.is_sole_promoter);
         if timeline_state.needs_rebuild()
             || matches!(timeline_state, TimelineState::Unproven | TimelineState::RolledBack)
@@ -309,7 +356,8 @@ pub(crate) fn assess(nodes: &[CheckedNode], record: &Record, context: Context) -
     assessment
 }
 
-/// True if all servers belong to another cluster than the recorded one, for example after `pg_upgrade`.
+/// True if the nodes belong to another cluster than the recorded one, for example after `pg_upgrade`. A
+/// silent node that the record knows may still have the old cluster, so it keeps the record valid.
 fn is_cluster_replaced(nodes: &[CheckedNode], record: &Record, primary: &RecordedPrimary) -> bool {
     let was_member =
         |node: &CheckedNode| node.address() == primary.address || record.names.contains_key(&node.address());
@@ -323,10 +371,11 @@ fn differ(one: Option<u64>, other: Option<u64>) -> bool {
     one.zip(other).is_some_and(|(one, other)| one != other)
 }
 
-/// The input of [`assess`].
+/// The input of [`assess`], with the tests that classify one server.
 struct Assessor<'a> {
     nodes: &'a [CheckedNode],
     record: &'a Record,
+    /// The recorded primary, unless the record is empty or no longer describes these servers.
     primary: Option<&'a RecordedPrimary>,
     context: Context<'a>,
 }
@@ -336,6 +385,8 @@ impl Assessor<'_> {
         self.nodes.iter().filter_map(|node| Some((node, node.answer().filter(|answer| answer.in_recovery)?)))
     }
 
+    /// True if the server has another system identifier than the recorded primary. Without a record, it must
+    /// differ from all standbys, and at least one standby must answer.
     fn is_foreign(&self, answer: &Answer) -> bool {
         if let Some(primary) = self.primary {
             return differ(answer.system_id, primary.system_id);
@@ -344,6 +395,8 @@ impl Assessor<'_> {
         standbys.peek().is_some() && standbys.all(|(_, standby)| differ(answer.system_id, standby.system_id))
     }
 
+    /// True if some standby streams from this node. A cascading standby that has merely followed a drill does
+    /// not count, because nobody has decided to point it there.
     fn is_followed(&self, node: &CheckedNode) -> bool {
         self.standbys().any(|(standby, _)| {
             follows(standby, node, self.nodes) == Some(true)
@@ -351,13 +404,15 @@ impl Assessor<'_> {
         })
     }
 
-    /// True if the recorded primary was seen beyond the position at which the branch has left it.
+    /// True if the branch lacks WAL of the recorded primary: the checks saw the primary beyond the position
+    /// at which the branch forks off.
     fn contradicts(&self, branch: &Branch) -> bool {
         self.primary.is_some_and(|it| it.branch.shared_with(branch).is_some_and(|end| end < it.position()))
     }
 
-    /// True if this server runs beside the recorded primary, after a promotion to the same timeline number.
-    /// The record excludes such a server only in the second round after a failover.
+    /// True if this server runs as a primary beside the recorded one, after a promotion to the same timeline
+    /// number. The record excludes such a twin only in the second round after a failover, so this test covers
+    /// the first round.
     fn is_running_twin(&self, node: &CheckedNode) -> bool {
         let Some(recorded) = self.record.primary_node(self.nodes) else { return false };
         self.context.is_sole_promoter
@@ -368,8 +423,9 @@ impl Assessor<'_> {
             && node.timeline() == recorded.timeline()
     }
 
-    /// True if this server ran as such a twin, and is a standby now that has not shown a rebuild. `rejoin` starts it so.
-    /// Its history equals that of the primary, so only the record tells that its WAL differs.
+    /// True if this server ran as a twin of the primary, and is now a standby that shows no sign of a
+    /// rebuild. `rejoin` starts a server like that while it waits. Its history equals that of the primary, so
+    /// only the record tells that its WAL differs.
     fn is_waiting_twin(&self, node: &CheckedNode, answer: &Answer) -> bool {
         let Some(primary) = self.primary else { return false };
         let Some(excluded) = self.record.exclusion(node) else { return false };
@@ -383,7 +439,9 @@ impl Assessor<'_> {
             && is_unchanged
     }
 
-    /// True if the checks saw the primary write on after this fork, and no node can have a failover that the record lacks.
+    /// True if this branch is known to be a stray promotion, even though the record may be outdated: the
+    /// checks saw the primary write on after the fork, and every node is either on a known timeline or
+    /// excluded already.
     fn is_lone_watched_fork(&self, branch: &Branch) -> bool {
         let recorded = self.primary.map(|it| it.branch.timeline);
         let is_explained = |node: &CheckedNode| {
@@ -393,25 +451,33 @@ impl Assessor<'_> {
         !self.needs_proof() && self.contradicts(branch) && self.nodes.iter().all(is_explained)
     }
 
+    /// Returns the state of a server that is in recovery: whether it follows the recorded primary's history,
+    /// is ahead of it, or has diverged.
     fn classify_standby(&self, node: &CheckedNode, answer: &Answer, branch: &Branch) -> TimelineState {
         let Some(primary) = self.primary else { return TimelineState::Standby };
         let recorded = &primary.branch;
-        // Two promotions at the same position have equal histories: only the source tells them apart.
+
+        // A standby that streams from a twin of the primary has the right timeline and history, but the wrong
+        // WAL. Only its `primary_conninfo` reveals that.
         let source = self.nodes.iter().find(|node| answer.is_pointed_at(&node.backend));
         let excluded = source.and_then(|source| self.record.exclusion(source));
         let is_twin = excluded
             .is_some_and(|it| it.timeline == branch.timeline && it.timeline >= recorded.timeline)
             || (branch.timeline == recorded.timeline && source.is_some_and(|it| self.is_running_twin(it)));
+
         // This server was seen running as a second primary, and `rejoin` has since started it as a standby
-        // without a source.
+        // without a source. Its later timeline is therefore explained. If it counted as `Ahead`, it would
+        // look like the trace of an unknown failover, and would block elections.
         let is_known_rival = self.context.is_sole_promoter
             && branch.timeline > recorded.timeline
             && self.record.exclusion(node).is_some()
             && !node.is_receiving()
             && (!self.record.may_be_outdated() || self.is_lone_watched_fork(branch))
             && !self.is_unwatched(node, branch.timeline);
-        // The standby may have received part of a WAL record beyond the fork, so the replayed position
-        // counts.
+
+        // A standby on an earlier timeline can follow the primary only if it has not gone past the fork. We
+        // compare the replayed position, because the received one may include an incomplete WAL record beyond
+        // the fork, which does no harm.
         let is_past_fork =
             || recorded.shared_with(branch).zip(answer.lsn).is_some_and(|(end, lsn)| lsn > end);
         if is_twin || is_known_rival || self.is_waiting_twin(node, answer) {
@@ -425,21 +491,31 @@ impl Assessor<'_> {
         }
     }
 
-    /// Returns the standing of a server that is not in recovery.
+    /// Returns the state of a server that is not in recovery: whether it is the rightful primary, has been
+    /// replaced, or comes from a promotion that the record lacks. [`assess`] may still demand a proof
+    /// afterwards.
     fn classify_primary(&self, node: &CheckedNode, branch: &Branch) -> TimelineState {
         let unless_succeeded = || {
             if self.is_succeeded(node, branch) { TimelineState::Superseded } else { TimelineState::Primary }
         };
+
+        // If the recorded primary is ignored as obsolete, so are the exclusions that were recorded with it.
         let excluded = if self.primary.is_some() || self.record.primary.is_none() {
             self.record.exclusion(node)
         } else {
             None
         };
+
+        // Without a recorded primary, only an exclusion or another server's later timeline can show that this
+        // server was replaced.
         let Some(primary) = self.primary else {
             return if excluded.is_some() { TimelineState::Superseded } else { unless_succeeded() };
         };
         let is_later = branch.timeline > primary.branch.timeline;
-        // A takeover without a promotion was undone: the recorded primary streams from this server on the same timeline.
+
+        // Another server may have taken over without a promotion, so on the same timeline. If that server is
+        // now a standby of this one, an operator has undone the takeover, and the exclusion no longer
+        // applies.
         let is_reinstated = branch.timeline == primary.branch.timeline
             && self.record.primary_node(self.nodes).is_some_and(|recorded| {
                 !recorded.claims_primary() && follows(recorded, node, self.nodes) == Some(true)
@@ -450,15 +526,21 @@ impl Assessor<'_> {
             // from this server.
             TimelineState::Primary
         } else if excluded.is_some_and(|it| it.is_former || !is_later) && !is_reinstated {
+            // The record says that this server was replaced, or ran as a second primary without a later
+            // timeline. That holds even while its successor does not answer.
             TimelineState::Superseded
         } else if !branch.continues(&primary.branch) && is_later {
+            // It was promoted from a history that the recorded primary does not have.
             TimelineState::Diverged
         } else if !branch.continues(&primary.branch) {
+            // It is on an earlier timeline, or has the same timeline number with another history.
             TimelineState::Superseded
         } else if is_later {
             self.classify_promoted(node, branch, excluded.is_some())
         } else if self.record.primary_node(self.nodes).is_some_and(|recorded| recorded.id() != node.id()) {
-            // Another server with the same WAL may have taken over the disk, or the address has changed.
+            // The timeline is the recorded one, but the node is not: another server may have taken over the
+            // disk, or the address has changed. That is believable only if it has all recorded WAL, and
+            // somebody other than pgbalancer is allowed to change the primary.
             let is_behind =
                 node.answer().and_then(Answer::wal_end).is_some_and(|end| end < primary.position());
             if self.context.is_sole_promoter || is_behind {
@@ -471,15 +553,17 @@ impl Assessor<'_> {
         }
     }
 
-    /// True if all other nodes, including the recorded primary, were rebuilt from this server and stream from it.
-    /// Then no node has a commit that it lacks.
+    /// True if all other nodes, including the recorded primary, are standbys that stream this server's
+    /// timeline from it. An operator has then rebuilt them, so no node has a commit that this server lacks.
     fn feeds_all_others(&self, node: &CheckedNode, branch: &Branch) -> bool {
         let is_fed = |other: &CheckedNode| {
             other.answer().is_some_and(|it| it.in_recovery && it.timeline == Some(branch.timeline))
                 && other.is_receiving()
                 && follows(other, node, self.nodes) == Some(true)
         };
-        // On the recorded timeline, a standby reports streaming even if it cannot replay the WAL: see `rollback`.
+
+        // After a restore to the recorded timeline, streaming proves nothing: a standby reports that it
+        // streams even if it cannot replay the WAL (see `rollback`).
         let may_only_try = self.record.is_restored(node)
             && self.primary.is_some_and(|it| it.branch.timeline == branch.timeline);
         self.nodes.len() > 1
@@ -488,10 +572,14 @@ impl Assessor<'_> {
             && self.nodes.iter().all(|other| other.id() == node.id() || is_fed(other))
     }
 
-    /// Judges a primary on a timeline that descends from the recorded timeline.
+    /// Returns the state of a primary whose timeline descends from the recorded one. It was promoted after
+    /// the last record, either on purpose or by accident.
     fn classify_promoted(&self, node: &CheckedNode, branch: &Branch, is_excluded: bool) -> TimelineState {
         let recorded = self.record.primary_node(self.nodes).filter(|recorded| recorded.id() != node.id());
         let running = recorded.filter(|recorded| recorded.claims_primary());
+
+        // If only pgbalancer promotes, a promotion that the record lacks is an accident or an interrupted
+        // failover. So it is not simply accepted.
         if self.context.is_sole_promoter {
             let is_follower = |old: &CheckedNode| follows(old, node, self.nodes) == Some(true);
             return if is_excluded {
@@ -505,6 +593,10 @@ impl Assessor<'_> {
                 TimelineState::Ahead
             };
         }
+
+        // Otherwise scripts or other programs are expected to promote, and we normally accept the result. We
+        // refuse it after a drill. We also refuse if the server is excluded or the old primary is still in
+        // use and has written past the fork, unless the promotion is recent or a standby follows it.
         let is_intended = self.context.promoted.contains(&node.id()) || self.is_followed(node);
         let is_doubtful =
             is_excluded || (running.is_some_and(CheckedNode::is_usable) && self.contradicts(branch));
@@ -515,7 +607,8 @@ impl Assessor<'_> {
         }
     }
 
-    /// True if another server shows that a failover has replaced this primary while it was not in use.
+    /// True if another server shows, by its later timeline, that a failover has replaced this primary while
+    /// it was not in use. This catches an old primary that restarts when the record cannot tell.
     fn is_succeeded(&self, node: &CheckedNode, own: &Branch) -> bool {
         let system_id = node.answer().and_then(|answer| answer.system_id);
         let is_evidence = |other: &CheckedNode| {
@@ -539,7 +632,9 @@ impl Assessor<'_> {
                     && !self.is_followed(node)
             }
         };
-        // With a reliable record, `dispute` handles such evidence instead.
+
+        // A primary that is in use is not given up on such evidence here. With a reliable record, `dispute`
+        // handles the evidence instead.
         let has_record = self.context.is_sole_promoter && !self.needs_proof();
         self.context.current != Some(node.id()) && !has_record && self.nodes.iter().any(is_evidence)
     }

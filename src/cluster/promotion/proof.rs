@@ -1,18 +1,23 @@
-//! Lets the servers prove which one is the primary, if the record cannot tell.
+//! Demands evidence from the servers before a primary is used, if the record cannot tell which one it is.
 //!
-//! A replaced primary that has started again looks sound by itself. Example: node 1 has replaced node 0, and pgbalancer starts
-//! with an empty `work_dir` while only node 0 answers. Writes to node 0 would split the data, so it is not used until the others
-//! answer, or an operator accepts it. On an ordinary first start, the first round has the proof.
+//! A replaced primary that has started again looks perfectly sound by itself. For example, node 1 has
+//! replaced node 0, and pgbalancer starts with an empty `work_dir` while only node 0 answers. Writes to node
+//! 0 would cause a split brain, so it is not used until the others answer, or an operator accepts it. On an
+//! ordinary first start all nodes answer, so the first round of the replication check has the proof.
 //!
-//! A majority is no proof. Node 2 may have been down during the failover, and now streams from node 0 as if nothing had happened.
+//! A majority of the servers would not be enough. Node 2 may have been down during the failover, and now
+//! streams from node 0 as if nothing had happened.
 //!
-//! A record from a file may be outdated, too: another instance may have made a failover since. So it is enough only after a brief
-//! restart, if a standby follows its primary, or if all silent nodes were silent at its last observation. The last two can mislead,
-//! if those very nodes have made the failover among themselves. `dispute` stops the writes when they answer again.
+//! A record that was read from a file may be outdated, too, because another instance may have made a failover
+//! since. So it is trusted only after a brief restart, if a standby follows its primary, or if all silent
+//! nodes were already silent at its last observation. The last two conditions can mislead, if those very
+//! nodes have made a failover among themselves. `dispute` then stops the writes when they answer again.
 //!
-//! With `only_instance`, the operator rules such a failover out. A sound record is then enough unless a server contradicts it.
+//! With `only_instance`, the operator rules such a failover out. A sound record is then enough unless a
+//! server contradicts it.
 //!
-//! This applies only where pgbalancer alone promotes. Scripts and other programs are in charge of their old primaries.
+//! All this applies only where pgbalancer alone promotes. Scripts and other programs are in charge of their
+//! own old primaries.
 
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +42,7 @@ pub(super) enum Trust {
 }
 
 impl Record {
-    /// Notes that later records may have been lost.
+    /// Marks the record as unreliable, because later versions of it may not have been saved.
     pub fn distrust(&mut self) {
         self.trust = Trust::Unreliable;
     }
@@ -47,9 +52,11 @@ impl Record {
         self.trust == Trust::Unreliable || self.primary.as_ref().is_none_or(|it| it.watch.is_interrupted())
     }
 
-    /// True if the recorded primary has been replaced and promoted again unwatched, and all other nodes are standbys on its history.
+    /// True if the record is obsolete: while no check was watching, the recorded primary was replaced and
+    /// later promoted again, and all other nodes are now standbys on its history.
     ///
-    /// The record then describes a past with no second side to protect, so the servers prove the primary as without a record.
+    /// No second side is left that the record could protect. So it is ignored, and the servers prove the
+    /// primary as they would without a record.
     pub(super) fn is_overtaken(&self, nodes: &[CheckedNode]) -> bool {
         let Some((recorded, node)) = self.primary.as_ref().zip(self.primary_node(nodes)) else {
             return false;
@@ -59,7 +66,9 @@ impl Record {
                 && it.continues(&recorded.branch)
                 && it.shared_with(&recorded.branch) >= Some(recorded.position())
         };
-        // A timeline with the same number may come from another promotion.
+
+        // A standby with the same timeline number may come from another promotion. So it must stream from
+        // this server, or be on an earlier timeline and not past the fork.
         let is_standby = |it: &CheckedNode| {
             it.answer().is_some_and(|it| it.in_recovery)
                 && (follows(it, node, nodes) == Some(true)
@@ -73,13 +82,16 @@ impl Record {
 }
 
 impl Assessor<'_> {
-    /// True if only the servers can tell the primary.
+    /// True if there is no reliable record, so that only the servers' answers can show which one is the
+    /// primary.
     pub(super) fn needs_proof(&self) -> bool {
         self.context.is_sole_promoter && (self.primary.is_none() || self.record.trust == Trust::Unreliable)
     }
 
-    /// True if the record or the servers show that no failover has replaced this running primary.
+    /// True if the record or the other servers show that no failover has replaced this running primary.
     pub(super) fn is_proven(&self, node: &CheckedNode) -> bool {
+        // No proof is needed if others are in charge of promotions, or if this process has itself seen the
+        // primary in use.
         if !self.context.is_sole_promoter || (self.record.trust == Trust::Current && !self.needs_proof()) {
             return true;
         }
@@ -89,8 +101,9 @@ impl Assessor<'_> {
         let is_other = |it: &&CheckedNode| it.id() != node.id() && !differ(system_id(it), system_id(node));
         let others = || self.nodes.iter().filter(is_other);
         let mut rivals = others().filter(|it| it.claims_primary() && self.record.exclusion(it).is_none());
-        // Only the standbys' own answers count: a primary that was cut off lists its former standbys for a
-        // minute.
+
+        // Only the standbys' own answers count, because a primary that was cut off keeps its former standbys
+        // in `pg_stat_replication` until `wal_sender_timeout`.
         let is_follower =
             |it: &CheckedNode| !it.claims_primary() && follows(it, node, self.nodes) == Some(true);
         let has_followers = others().any(is_follower);
@@ -99,13 +112,17 @@ impl Assessor<'_> {
             branch(rival).zip(branch(node)).is_some_and(|(rival, own)| rival.continues(&own))
                 && self.has_no_commits(rival)
         };
-        // First case: there is a restored record. It is enough unless the servers may have had a failover
-        // that it lacks.
+
+        // First case: the record was read from a file or the store. It is enough, unless the servers show
+        // signs of a failover that it lacks. A server that pgbalancer has made read-only was replaced at some
+        // time, so it needs the full proof below.
         if let Some(RecordedPrimary { watch, .. }) = self.primary
             && !self.needs_proof()
             && !is_fenced(node)
         {
-            // The record names each primary before its use, so a promotion that it lacks was interrupted or an accident.
+            // Another running primary with a later timeline could be the real successor. But the record names
+            // each primary before its first use. So if the checks had no break, that promotion was
+            // interrupted or an accident. The same holds if the server provably has acknowledged no commit.
             let is_harmless = |rival: &CheckedNode| {
                 timeline(rival) <= timeline(node)
                     || (self.is_unused_promotion(rival) && (is_unfinished(rival) || !self.is_followed(rival)))
@@ -113,7 +130,10 @@ impl Assessor<'_> {
             };
             let is_accounted_for =
                 |it: &CheckedNode| it.answer().is_some() || self.record.absent.contains(&it.address());
-            // A cascading standby follows such a promotion by itself.
+
+            // A standby on a later timeline is harmless if we can see the primary of that timeline, because a
+            // cascading standby follows a stray promotion by itself. If we cannot, a successor may be running
+            // out of our sight.
             let has_unknown_primary = |(standby, answer): (&CheckedNode, &Answer)| {
                 let is_source = |it: &CheckedNode| it.claims_primary() && it.timeline() == standby.timeline();
                 answer
@@ -122,6 +142,10 @@ impl Assessor<'_> {
                     && !self.is_foreign(answer)
                     && !self.nodes.iter().any(is_source)
             };
+
+            // After a long break, a failover may also have happened among nodes that are silent now. So we
+            // need some sign that it has not: the operator's declaration, a standby that follows, or no newly
+            // silent node.
             return rivals.all(is_harmless)
                 && !self.standbys().any(has_unknown_primary)
                 && (!watch.is_interrupted()
@@ -129,15 +153,20 @@ impl Assessor<'_> {
                     || has_followers
                     || others().all(is_accounted_for));
         }
-        // Second case: only the servers can give the proof, so all must answer. A later timeline alone proves
-        // nothing, because an accidental promotion begins one, too.
+
+        // Second case: only the servers can give the proof, so all of them must answer. Each other primary
+        // must be ruled out. A later timeline alone does not do that, because an accidental promotion begins
+        // one, too. The standbys must side with this server, or the other primary must be fenced or have no
+        // commits.
         let is_beaten = |rival: &CheckedNode| {
             (timeline(rival) <= timeline(node)
                 && !self.is_followed(rival)
                 && (has_followers || is_fenced(rival)))
                 || is_unused_successor(rival)
         };
-        // Only the later timeline of this server may have excluded it.
+
+        // An excluded primary was skipped above. But it may have been excluded only because this server has a
+        // later timeline. If standbys follow it, it may be the real primary.
         let is_used_rival = |it: &CheckedNode| {
             it.claims_primary()
                 && self.is_followed(it)
@@ -150,7 +179,8 @@ impl Assessor<'_> {
     }
 }
 
-/// True for a standby on an earlier timeline that may have WAL which the primary lacks.
+/// True for a standby on an earlier timeline that may have WAL which the primary lacks. If the history is
+/// unreadable, the fork is unknown, and we assume that it has.
 pub(super) fn may_be_past_fork(standby: &CheckedNode, primary: &CheckedNode) -> bool {
     let branch = |node: &CheckedNode| node.answer()?.branch();
     let fork = branch(standby).zip(branch(primary)).and_then(|(own, other)| own.shared_with(&other));

@@ -1,9 +1,12 @@
-//! The last observation of the primary, and the servers that must not replace it. Outlives restarts in a file.
+//! The record of the primary: its last observation, and the servers that must not replace it. The record is
+//! saved in a file, so that pgbalancer does not write to a replaced primary after a restart.
 //!
 //! Servers are identified by address, because the numbers of the nodes can change with the configuration.
 //!
-//! The position expires (`expiry`). An excluded server stays so until it is seen as a standby or is accepted as the primary, also
-//! while it is no node. Without a record, the servers must prove the primary (`proof`). Members share it (`sharing`).
+//! The recorded position expires while no check runs (`expiry`). An exclusion does not: it lasts until the
+//! server is seen as a standby or is accepted as the primary, even while that server is not configured.
+//! Without a record, the servers must prove which one is the primary (`proof`). Watchdog members can share
+//! the record through their store (`sharing`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -32,7 +35,8 @@ use state::shm::TimelineState;
 /// Number of stored positions. Older ones are further apart.
 const MAX_SAMPLES: usize = 32;
 
-/// All that is remembered about the servers.
+/// Everything that pgbalancer remembers about the servers. This struct is the format of the file, so its
+/// field names must stay.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub(super) primary: Option<RecordedPrimary>,
@@ -47,7 +51,7 @@ pub struct Record {
     pub(super) absent: BTreeSet<String>,
     #[serde(default)]
     pub(super) unwatched: BTreeMap<String, Unwatched>,
-    /// The data that may be rewound without a person.
+    /// For each address, the data that `rejoin` may rewind without asking a person.
     #[serde(default, rename = "consents")]
     pub(super) rewind_permits: BTreeMap<String, RewindPermit>,
     /// Cascading standbys that follow a drill (`site`).
@@ -93,13 +97,15 @@ pub(super) struct Synchronous {
     pub(super) is_optional: bool,
     /// Standbys that can confirm commits and are no nodes, such as `pg_receivewal`.
     pub(super) other_standbys: usize,
-    /// Position at which this state was first seen. Earlier commits may be on other standbys, or on none.
+    /// The primary's position when these settings were first seen. They say nothing about earlier commits,
+    /// which may be on other standbys, or on none.
     pub(super) since: Lsn,
     /// Standbys that the list lacks, but that may have confirmed commits after `since`, by name.
     #[serde(default)]
     pub(super) transitions: BTreeMap<String, Transition>,
 }
 
+/// A server that must not become the primary while it is on this timeline.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Excluded {
     pub(super) timeline: u32,
@@ -126,20 +132,24 @@ impl RecordedPrimary {
         self.samples.last().map_or(0, |(lsn, _)| *lsn)
     }
 
-    /// Estimates the loss if a server with WAL up to `shared_lsn` replaces this primary.
+    /// Estimates the loss if a server that has this primary's WAL up to `shared_lsn` replaces it. The lost
+    /// time runs from the last sample that the server has in full to the last moment at which the primary was
+    /// seen running.
     pub(super) fn loss(&self, shared_lsn: Lsn) -> Loss {
         let complete_at = self.samples.iter().rev().find(|(lsn, _)| *lsn <= shared_lsn);
         let seconds = complete_at.map(|(_, at)| self.running_at.saturating_sub(*at));
         Loss { bytes: self.position().saturating_sub(shared_lsn), seconds }
     }
 
+    /// Adds an observation of the primary, which also resets the count of unwatched time.
     fn add_sample(&mut self, lsn: Lsn, now: u64) {
         self.samples.retain(|(earlier, _)| *earlier < lsn);
         self.samples.push((lsn, now));
         self.running_at = now;
         self.watch = MonitoringGaps::default();
         if self.samples.len() > MAX_SAMPLES {
-            // The gap that the removal leaves is small compared with its age.
+            // Drop the sample whose removal leaves the smallest gap relative to its age. Recent positions
+            // thus stay dense, and a dropped sample can only raise the estimate of the lost time.
             let gap = |at: &usize| {
                 let [before, after] =
                     [at - 1, at + 1].map(|at| self.samples.get(at).map_or(now, |(_, time)| *time));
@@ -210,9 +220,11 @@ impl Record {
         nodes.iter().find(|node| node.address() == primary.address)
     }
 
-    /// True if the node is the recorded primary, or was promoted after it, or feeds it.
+    /// True if the node is the recorded primary, was promoted after it, or now has the recorded primary as
+    /// its standby.
     ///
-    /// The last one happens with addresses that move: that for readers may lead to a new primary for a moment.
+    /// The last case happens with addresses that move between servers: the address for readers may lead to a
+    /// new primary for a moment.
     pub fn is_latest(&self, node: &CheckedNode, nodes: &[CheckedNode]) -> bool {
         let is_fed = |it: &CheckedNode| !it.claims_primary() && follows(it, node, nodes) == Some(true);
         let timeline = node.answer().and_then(|answer| answer.timeline);
@@ -222,13 +234,15 @@ impl Record {
             || self.primary_node(nodes).is_some_and(is_fed)
     }
 
-    /// Returns the entry of a server that still has the timeline with which it was excluded.
+    /// Returns the exclusion of a server, unless the server has moved to another timeline since. A node that
+    /// does not answer stays excluded.
     pub(super) fn exclusion(&self, node: &CheckedNode) -> Option<&Excluded> {
         let timeline = node.answer().and_then(Answer::branch).map(|branch| branch.timeline);
         self.excluded.get(&node.address()).filter(|it| timeline.is_none_or(|own| own == it.timeline))
     }
 
-    /// True for a standby whose source is a replaced primary. Without its fence, it would confirm the commits of that.
+    /// True for a standby whose `primary_conninfo` names a replaced primary. It must keep its fence, because
+    /// otherwise it would confirm that server's synchronous commits, which the new primary lacks.
     pub(crate) fn is_pointed_at_former(&self, answer: &Answer) -> bool {
         let address = answer.source.as_ref().and_then(|source| source.address.as_ref());
         let address = address.map(|(host, port)| format!("{host}:{port}"));
@@ -236,10 +250,14 @@ impl Record {
         answer.in_recovery && source.is_some_and(|it| it.is_former)
     }
 
-    /// Records the primary that is in use. `now`: Unix seconds.
+    /// Records an observation of the primary that is in use. If this is another primary than before, the
+    /// former one is excluded. `now` is in Unix seconds.
     pub fn note_primary(&mut self, nodes: &[CheckedNode], primary: NodeId, now: u64) {
         let Some(node) = nodes.iter().find(|node| node.id() == primary) else { return };
         let address = node.address();
+
+        // Without a full answer, the position stays as it was. But a server that refuses the login may still
+        // commit for other clients, so we note that it runs, which raises the estimate of the lost time.
         let answer = node.answer().filter(|answer| !answer.in_recovery);
         let Some((answer, branch)) = answer.and_then(|answer| Some((answer, answer.branch()?))) else {
             let recorded = self.primary.as_mut().filter(|it| it.address == address);
@@ -253,6 +271,8 @@ impl Record {
         self.note_names(nodes, answer);
         self.slots.note(nodes, node, now);
         self.absent = nodes.iter().filter(|it| it.answer().is_none()).map(CheckedNode::address).collect();
+
+        // After a break in the checks, any other node may have been promoted unseen (see `dispute`).
         if self.may_be_outdated() {
             self.note_interruption(nodes, primary);
         }
@@ -265,6 +285,10 @@ impl Record {
             .as_ref()
             .filter(|it| it.address == address)
             .map_or(0, |it| it.restores.saturating_add(it.rollback.is_some().into()));
+
+        // If the server, its timeline or its cluster has changed, or a restore ends here, the old positions
+        // no longer apply. Exclude the former primary, so that it gets no writes when it returns. Exclusions
+        // from another cluster mean nothing, and are dropped.
         if let Some(former) =
             self.primary.take_if(|it| !is_same(it) || it.system_id != system_id || it.rollback.is_some())
         {
@@ -283,6 +307,9 @@ impl Record {
         }
         self.excluded.remove(&address);
         self.left_behind.remove(&address);
+
+        // Seeing the primary makes the record current again. If it was unreliable, changes of the synchronous
+        // standbys may be missing in it, so what we know about them starts at the present position.
         let trust = std::mem::take(&mut self.trust);
         if let Trust::Unreliable = trust
             && let Some(recorded) = &mut self.primary
@@ -321,6 +348,8 @@ impl Record {
         self.names.get(&format!("{}:{}", backend.hostname, backend.port)).unwrap_or(&backend.application_name)
     }
 
+    /// Remembers the `application_name` with which each node streams. An election needs it to tell whether a
+    /// silent node is in `synchronous_standby_names`.
     fn note_names(&mut self, nodes: &[CheckedNode], primary: &Answer) {
         let quorum = Quorum::parse(&primary.synchronous_standby_names).map(|it| it.original());
         let is_listed = |name: &str| quorum.as_ref().is_some_and(|it| it.lists(name));
@@ -338,7 +367,9 @@ impl Record {
         self.names = nodes.iter().filter_map(name).collect();
     }
 
-    /// Counts the standbys of the primary that can confirm commits and are no nodes.
+    /// Counts the receivers of the primary that can confirm commits but are no nodes, such as
+    /// `pg_receivewal`. An election cannot query them, so each one counts as a standby that may have more WAL
+    /// than the successor.
     fn count_other_standbys(&self, nodes: &[CheckedNode], primary: NodeId, answer: &Answer) -> usize {
         let Some(quorum) = Quorum::parse(&answer.synchronous_standby_names) else { return 0 };
         // A standby that has connected again is listed twice for a while.
@@ -357,14 +388,19 @@ impl Record {
         senders.len()
     }
 
-    /// Remembers the servers that must not become the primary, even while their rivals do not answer.
-    /// `kept`: the primary, if it was in use before this round and has answered.
+    /// Updates the list of excluded servers after a round. A second primary must be remembered, because it
+    /// would look like the right one as soon as the real primary stops answering.
+    ///
+    /// `kept` is the primary, if it was in use before this round and has answered.
     pub(crate) fn note_rivals(
         &mut self,
         nodes: &[CheckedNode],
         assessment: &Assessment,
         kept: Option<NodeId>,
     ) {
+        // An exclusion outlasts the removal of its node from the configuration, because the server may be
+        // added again. It is dropped only if the address was just another name for a server that we still
+        // know.
         let timeline = self.primary.as_ref().map(|it| it.branch.timeline);
         self.excluded.retain(|address, it| {
             let is_node = nodes.iter().any(|node| node.address() == *address);
@@ -372,6 +408,8 @@ impl Record {
             let is_renamed = it.is_former && Some(it.timeline) == timeline;
             is_node || (!is_renamed && !self.aliases.contains_key(address))
         });
+
+        // A node that answers as a standby of the recorded primary cannot have been promoted unseen.
         self.unwatched.retain(|address, _| {
             nodes.iter().any(|node| {
                 node.address() == *address && assessment.timeline_state(node.id()) != TimelineState::Standby
@@ -390,14 +428,19 @@ impl Record {
             if timeline_state == TimelineState::Foreign && self.excluded.contains_key(&node.address()) {
                 continue;
             }
-            // A primary with a later timeline is no lasting proof, unlike its standby: it may be an accident.
+
+            // Exclude a running primary only on lasting evidence: it runs beside the primary in use, it has
+            // diverged, or a standby has a later timeline. Another primary with a later timeline is not
+            // enough, because that promotion may be an accident.
             let is_later =
                 |it: &Answer| it.in_recovery && it.branch().is_some_and(|it| it.timeline > timeline);
             let is_proven = nodes.iter().filter_map(CheckedNode::answer).any(is_later);
             let is_rival = kept.is_some()
                 || timeline_state == TimelineState::Diverged
                 || (timeline_state == TimelineState::Superseded && is_proven);
-            // A known rival that only waits in `rejoin` still has its own WAL.
+
+            // The exclusion ends when the server is a proper standby again. A known second primary that only
+            // waits in `rejoin` is in recovery, too, but still has its own WAL.
             let is_rebuilt =
                 !node.claims_primary() && (node.is_receiving() || self.exclusion(node).is_none());
             if timeline_state == TimelineState::Standby

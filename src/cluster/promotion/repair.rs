@@ -1,4 +1,8 @@
-//! Compares the servers with the wanted state: one primary, and standbys that follow it.
+//! Compares the servers with the wanted state, which is one primary and standbys that follow it, and lists
+//! the changes that are missing. `server_control::reconcile` makes them.
+//!
+//! A *fence* is a mark in `primary_conninfo` with which pgbalancer has stopped a server's WAL receiver or its
+//! writes.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +19,7 @@ use base::types::NodeId;
 use state::config::Backend;
 use state::shm::TimelineState;
 
-/// A change of a server. Each one may be repeated.
+/// A change that pgbalancer makes to a server by SQL. Each one is safe to repeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// Stops the WAL receiver of a standby, also beyond a restart.
@@ -43,8 +47,8 @@ impl Change {
     }
 }
 
-/// Returns the changes that the nodes need, the most thorough one of each node first. A caller that must not re-point a
-/// node takes its next one. `assessment` must be relative to `primary`.
+/// Returns the changes that the nodes need, with the most thorough change of each node first. A caller that
+/// must not re-point a node takes that node's next change. `assessment` must be relative to `primary`.
 pub(crate) fn find_repairs(
     nodes: &[CheckedNode],
     assessment: &Assessment,
@@ -55,22 +59,32 @@ pub(crate) fn find_repairs(
         let timeline_state = assessment.timeline_state(node.id());
         let fence = answer.fence();
         let changes = match timeline_state {
+            // `rejoin` holds this server until a person decides, so we must not touch it.
             _ if answer.is_held() => continue,
+            // The operator has chosen a restored primary. If this standby streamed from it, the new WAL would
+            // overwrite the only copy of the lost commits.
             TimelineState::Parted if answer.in_recovery => [
                 (fence.is_none() && assessment.left_behind.contains(&node.id()))
                     .then_some(Change::StopReceiver),
                 None,
             ],
+            // A replaced primary may still have direct clients, so it is first made read-only. In a later
+            // round it restarts as a standby, if it needs no rewind for that.
             TimelineState::Superseded | TimelineState::Parted if fence != Some(Fence::Writes) => {
                 [Some(Change::StopWrites), None]
             }
             TimelineState::Superseded => {
                 [assessment.can_rejoin(node.id()).then_some(Change::Rejoin(primary.id())), None]
             }
+            // Any other server should follow the primary if it can, and lose a fence that a failover has
+            // left. The fence stays on a stranded standby, which would otherwise stream from the wrong server
+            // again.
             _ => {
                 let must_follow =
                     timeline_state == TimelineState::Standby && is_astray(node, answer, primary, nodes);
-                // The login of the replication check may be unable to see a fence.
+
+                // The login of the replication check may be unable to read `primary_conninfo`, and so to see
+                // a fence.
                 let may_be_fenced =
                     fence.is_some() || (answer.source.is_none() && answer.is_receiving == Some(false));
                 let is_needless =
@@ -84,8 +98,11 @@ pub(crate) fn find_repairs(
     repairs
 }
 
-/// True if a standby does not follow the primary, and its source is the primary or certainly wrong.
-/// A cascading standby keeps its source, and so does one whose source is no node, until they are [`MisdirectedStandbys`].
+/// True if a standby must be re-pointed at once: it does not follow the primary, and it is on an earlier
+/// timeline or is pointed at a server that runs as a primary.
+///
+/// A cascading standby keeps its source for now, and so does one whose source is no node.
+/// [`MisdirectedStandbys`] handles those after a grace period.
 fn is_astray(node: &CheckedNode, answer: &Answer, primary: &CheckedNode, nodes: &[CheckedNode]) -> bool {
     let timeline = |answer: &Answer| Some(answer.branch()?.timeline);
     let source = nodes.iter().find(|source| answer.is_pointed_at(&source.backend));
@@ -94,7 +111,9 @@ fn is_astray(node: &CheckedNode, answer: &Answer, primary: &CheckedNode, nodes: 
             || source.is_some_and(CheckedNode::claims_primary))
 }
 
-/// Standbys with another source than the primary that is of no use, each with the time since when (Unix seconds).
+/// Standbys that should stream from the primary instead of their present source, each with the time since
+/// when that is so (Unix seconds). They are re-pointed only after a grace period, because their source may
+/// just be restarting.
 #[derive(Debug, Default)]
 pub(crate) struct MisdirectedStandbys(BTreeMap<NodeId, u64>);
 
@@ -117,10 +136,15 @@ impl MisdirectedStandbys {
             let has_other_source = answer.source.as_ref().is_some_and(|it| it.address.is_some())
                 && !answer.is_pointed_at(&primary.backend);
             let is_cut_off = follows(node, primary, nodes) != Some(true) && !answer.has_backlog();
-            // An interrupted failover leaves such a source: see `Election::find_catch_up`.
+
+            // A failover lets the preferred standby fetch WAL from a less preferred one
+            // (`Election::find_catch_up`). If the failover is interrupted, that source stays behind.
             let is_worse = |source: &CheckedNode| {
                 answer.is_pointed_at(&source.backend) && source.preference() < node.preference()
             };
+
+            // A cascade is normally the operator's design, and stays. It is given up only if the standby gets
+            // no WAL, if it is such a leftover, or if commits on the primary are waiting for this standby.
             if has_other_source
                 && assessment.timeline_state(node.id()) == TimelineState::Standby
                 && (is_cut_off || nodes.iter().any(is_worse) || is_awaited(answer, primary))

@@ -1,15 +1,15 @@
-//! Which data a failover or switchover has left behind. Only that may be rewound without a person.
+//! Rewind permits: remembers which data a failover or switchover has left behind. Only that data may be
+//! rewound without asking a person.
 //!
-//! Example: node 1 replaces node 0 on timeline 1. Node 0 is rewound, and streams again. A week later, an operator restores a snapshot
-//! of node 0 from the minute after the failover, to rescue its last commits. The data is the same as before the rewind, and so are all
-//! files of its host. Only this record tells that the consent has been used.
+//! For example, node 1 replaces node 0 on timeline 1. Node 0 is rewound, and streams again. A week later, an
+//! operator restores a snapshot of node 0 from the minute after the failover, to rescue its last commits. The
+//! data is the same as before the rewind, and so are all files on its host. Only the record can tell that the
+//! permit has been used up, and that a second rewind would destroy what the operator wants to rescue.
 //!
-//! | | |
-//! |---|---|
-//! | key | the address of a node |
-//! | source | a change of the primary that the checks have watched, or that this program has made |
-//! | end | the node streams the current timeline, is the primary, is detached by an operator, has parted by a restore, or leaves the configuration |
-//! | unknown | no consent, for example after the loss of the record |
+//! A permit belongs to the address of a node. It is granted at a change of the primary that the checks have
+//! watched, or that this program has made. It ends when the node streams the current timeline, becomes the
+//! primary, is detached by an operator, has diverged by a restore, or leaves the configuration. If the record
+//! is lost, there are no permits.
 //!
 //! `cli/rejoin/rewind_permit.rs` has the other half of the rule, which examines the host and the data.
 
@@ -20,7 +20,7 @@ use crate::probe::CheckedNode;
 use base::types::NodeId;
 use state::shm::TimelineState;
 
-/// The data of a node that may be rewound.
+/// Describes the data of a node that may be rewound automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RewindPermit {
     /// The timeline that the change of the primary has ended.
@@ -30,9 +30,10 @@ pub struct RewindPermit {
 }
 
 impl Record {
-    /// Gives consent for all other nodes if `primary` has just replaced the recorded one. Precedes [`Record::note_primary`].
+    /// Grants rewind permits to all other nodes if `primary` has just replaced the recorded primary. This
+    /// must be called before [`Record::note_primary`], which forgets the former one.
     ///
-    /// `is_chosen`: a failover of this program or an operator has chosen it.
+    /// `is_chosen` is true if a failover of this program, or an operator, has chosen the new primary.
     pub(crate) fn grant_rewind_permits(&mut self, nodes: &[CheckedNode], primary: NodeId, is_chosen: bool) {
         let Some(former) = &self.primary else { return };
         let Some(successor) = nodes.iter().find(|node| node.id() == primary && node.claims_primary()) else {
@@ -41,12 +42,15 @@ impl Record {
         let timeline = former.branch.timeline;
         let is_same_cluster = successor.answer().is_some_and(|it| it.system_id == former.system_id);
         if !is_same_cluster || successor.timeline() < Some(timeline) {
-            // The numbers of the timelines get a new meaning.
+            // This is another cluster, or a return to an earlier timeline. Timeline numbers will be used
+            // again with another meaning, so the existing permits could match the wrong data.
             return self.rewind_permits.clear();
         }
         self.rewind_permits.remove(&successor.address());
 
-        // Two running primaries may both have had clients, as after a drill that `pcp_promote_node` confirms.
+        // A rewind destroys commits, so we must be sure that the change was intended. Normally it is enough
+        // that we have watched it or made it. If the old primary is still running, both servers may have had
+        // clients, as after a drill that `pcp_promote_node` confirms. Then we require both.
         let is_watched = !self.may_be_outdated();
         let is_explained =
             if self.primary_node(nodes).is_some_and(|old| old.id() != primary && old.claims_primary()) {
@@ -54,6 +58,9 @@ impl Record {
             } else {
                 is_watched || is_chosen
             };
+
+        // Without a promotion there is nothing to rewind, and while it is disputed which side is right, a
+        // person decides.
         let is_disputed =
             self.unwatched.contains_key(&successor.address()) || self.find_dispute(nodes).is_some();
         if successor.timeline() == Some(timeline) || !is_explained || is_disputed {
@@ -66,9 +73,11 @@ impl Record {
         }
     }
 
-    /// Ends the consent of nodes that have caught up or left, and of those that an operator has `detached`.
+    /// Ends the permits of nodes that have caught up, were affected by a restore, have left the
+    /// configuration, or are `detached` by an operator.
     ///
-    /// An attach does not renew it, so no such command removes a commit.
+    /// Attaching a node does not renew its permit, so that this command can never cause a commit to be
+    /// removed.
     pub(crate) fn end_rewind_permits(
         &mut self,
         nodes: &[CheckedNode],
@@ -92,7 +101,8 @@ impl Record {
         });
     }
 
-    /// Returns the data of a node that may be rewound; none during a dispute.
+    /// Returns the rewind permit of a node. There is none while it is disputed which server is the rightful
+    /// primary.
     pub fn rewind_permit(&self, node: &CheckedNode, nodes: &[CheckedNode]) -> Option<RewindPermit> {
         if self.find_dispute(nodes).is_some() {
             return None;

@@ -1,11 +1,14 @@
-//! A primary that returns with older data, as from a snapshot of its disk.
+//! Detects a primary that returns with older data, for example from a snapshot of its disk. We call that a
+//! *rollback* of the server; it has nothing to do with the SQL command.
 //!
-//! Example: the checks have seen node 0 flush position 100, and its standby has that WAL. Node 0 is rolled back, and answers with
-//! position 60. A crash cannot cause that, even with `synchronous_commit = off`: it loses only WAL that was never flushed.
+//! For example, the checks have seen node 0 flush position 100, and its standby has that WAL. Node 0 is
+//! restored, and answers with position 60. A crash cannot cause that, even with `synchronous_commit = off`,
+//! because a crash loses only WAL that was never flushed.
 //!
-//! Soon node 0 has written other WAL up to 120, on the same timeline. No answer of the servers shows the fork any more. The standby
-//! even reports that it streams, because a WAL receiver starts at the beginning of a file. It replays nothing, but overwrites
-//! the WAL that its next start needs. So the record keeps the finding, and the refused failover stops the WAL receivers.
+//! Soon node 0 has written different WAL up to 120, on the same timeline, and no answer of the servers shows
+//! the fork any more. The standby even reports that it streams, because a WAL receiver starts at the
+//! beginning of a file. It replays nothing, but overwrites the WAL that its next start needs. So the record
+//! keeps this *finding* until somebody chooses a side, and the refused failover stops the WAL receivers.
 //!
 //! | End of the finding | Result |
 //! |---|---|
@@ -68,9 +71,9 @@ fn is_streaming_from(standby: &CheckedNode, primary: &CheckedNode, nodes: &[Chec
 }
 
 impl Record {
-    /// True if this is the recorded primary, and its answer lacks WAL that it has flushed before.
+    /// True if this is the recorded primary, and it now lacks WAL that it had flushed before.
     ///
-    /// The answer must be newer than the record.
+    /// The answer must be newer than the record, because any older answer would look like a restore.
     pub fn is_behind(&self, node: &CheckedNode) -> bool {
         let Some((recorded, answer)) = self.primary.as_ref().zip(node.answer()) else { return false };
         // Only a primary tells a flushed position.
@@ -81,7 +84,10 @@ impl Record {
         if branch.timeline <= recorded.branch.timeline {
             return branch.timeline < recorded.branch.timeline || flushed < recorded.position();
         }
-        // A recovery to a point in time. After a break of the checks, two unseen failovers look the same: see `dispute`.
+
+        // A later timeline that forks off before the recorded position comes from a point-in-time recovery.
+        // We do not conclude that after a break in the checks, when two unseen failovers would look the same
+        // (see `dispute`), or if the promotion is one of our own that has not finished.
         !self.may_be_outdated()
             && !is_unfinished(node)
             && recorded.branch.shared_with(&branch).is_some_and(|fork| fork < recorded.position())
@@ -110,7 +116,8 @@ impl Record {
             .filter(|node| nodes.len() > 1 && (self.rollback().is_some() || self.is_behind(node)))
     }
 
-    /// Returns the standbys that must receive no WAL from a primary with older data.
+    /// Returns the standbys whose WAL receivers must be stopped, because a primary with older data would
+    /// overwrite their WAL. Standbys that were rebuilt from that primary have nothing to lose.
     pub(crate) fn find_endangered_standbys(&self, nodes: &[CheckedNode]) -> Vec<NodeId> {
         if self.find_rolled_back(nodes).is_none() {
             return Vec::new();
@@ -140,12 +147,16 @@ impl Record {
         end
     }
 
-    /// Begins, updates or ends the finding, before the evaluation of a round. `now`: Unix seconds.
+    /// Begins, updates or ends the finding that the primary was restored. This runs before a round is
+    /// evaluated, because the restored server soon writes past its old position and then looks normal. `now`
+    /// is in Unix seconds.
     pub(crate) fn note_rollback(&mut self, nodes: &[CheckedNode], promotes_by_sql: bool, now: u64) {
         self.note_restored_predecessors(nodes);
         self.left_behind.retain(|address, found_at| {
             !nodes.iter().any(|node| node.address() == *address && has_checkpoint_after(node, *found_at))
         });
+
+        // If pgbalancer does not promote, choosing a side is not its job either, so it keeps no finding.
         if !promotes_by_sql {
             self.left_behind.clear();
             if let Some(recorded) = &mut self.primary {
@@ -167,6 +178,9 @@ impl Record {
             followers: BTreeSet::new(),
             rebuilt: BTreeSet::new(),
         });
+
+        // Note which standbys are on the side of the restored primary, because they have exactly its WAL or
+        // are new copies of it. They will need a rebuild if the operator chooses the other side.
         let mut standbys = nodes.iter().filter(|node| node.id() != restored.id());
         for standby in standbys.clone().filter(|it| !it.claims_primary() && it.timeline() == Some(timeline)) {
             let replayed = standby.answer().and_then(|it| it.lsn);
@@ -181,12 +195,16 @@ impl Record {
                 rollback.followers.insert(standby.address());
             }
         }
+
+        // If all standbys are new copies that stream from it, the operator has evidently chosen the restored
+        // primary. No node has the lost commits any more, so the finding ends.
         if standbys.all(|it| rollback.is_rebuilt(it) && is_streaming_from(it, restored, nodes)) {
             self.note_primary(nodes, restored.id(), now);
         }
     }
 
-    /// Ends the finding, because `chosen` becomes the primary. Marks the servers of the other side.
+    /// Ends the finding because `chosen` becomes the primary, and marks the servers on the other side, which
+    /// need a full copy.
     pub(super) fn end_rollback(
         &mut self,
         former: &RecordedPrimary,
@@ -194,6 +212,10 @@ impl Record {
         chosen: &CheckedNode,
     ) {
         let Some(rollback) = &former.rollback else { return };
+
+        // If a standby with the later commits was chosen, the restored server and its followers are the other
+        // side. Otherwise the standbys with the later commits are. The caller removes the mark of `chosen`
+        // itself.
         let restored = Excluded::restored(rollback.timeline);
         self.excluded.insert(former.address.clone(), restored);
         if chosen.address() != former.address && !rollback.is_follower(chosen) {
@@ -207,7 +229,8 @@ impl Record {
         }
     }
 
-    /// Marks the replaced primaries that have returned with older data. New WAL would hide that.
+    /// Marks the replaced primaries that have returned with older data. This must be remembered, because
+    /// their new WAL would soon hide it.
     fn note_restored_predecessors(&mut self, nodes: &[CheckedNode]) {
         for node in nodes {
             if let Some(timeline) = node.timeline()
@@ -218,7 +241,8 @@ impl Record {
         }
     }
 
-    /// True if a replaced primary lacks WAL that it had as the primary, or was seen so.
+    /// True if a replaced primary lacks WAL that it had as the primary, or was seen in that state earlier.
+    /// Somebody has restored it, so it must not be rewound automatically.
     pub fn is_restored(&self, node: &CheckedNode) -> bool {
         let excluded = self.exclusion(node);
         if excluded.is_some_and(|it| it.is_restored) {
@@ -226,8 +250,10 @@ impl Record {
         }
         let Some((primary, answer)) = self.primary.as_ref().zip(node.answer()) else { return false };
         let Some((branch, flushed)) = answer.branch().zip(answer.flushed) else { return false };
-        // The successor has received only flushed WAL. Another promotion at the same position has an equal history, and
-        // may have written less.
+
+        // The old primary must have flushed at least its last recorded position. It must also have flushed
+        // the WAL up to the fork, because its successor received only flushed WAL. That second bound does not
+        // hold for a twin, which has an equal history from another promotion, and may have written less.
         let is_no_twin = branch.timeline == 1 || excluded.is_some_and(|it| it.is_former);
         let fork = if is_no_twin { primary.branch.shared_with(&branch) } else { None };
         node.address() != primary.address
@@ -253,7 +279,7 @@ impl Assessor<'_> {
             && self.record.find_rolled_back(self.nodes).is_some_and(is_on_its_side)
     }
 
-    /// Corrects a standing that only the timeline history has given.
+    /// Corrects a state that was derived from the timeline history alone, which cannot show a restore.
     pub(super) fn classify_restore(
         &self,
         node: &CheckedNode,
@@ -266,6 +292,8 @@ impl Assessor<'_> {
         if self.is_rolled_back(node) {
             return TimelineState::RolledBack;
         }
+
+        // With a single node there is no other side to choose, so the restored server stays the primary.
         if self.nodes.len() == 1 && self.record.is_behind(node) {
             return TimelineState::Primary;
         }

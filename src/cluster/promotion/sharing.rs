@@ -32,7 +32,8 @@ pub struct SharedRecord {
 }
 
 impl SharedRecord {
-    /// Replaces the stored record by this offer of the leader, unless the leader has yet to read it.
+    /// Replaces the stored record by this offer of the leader. The offer is ignored if it is based on another
+    /// epoch, because the leader would then overwrite knowledge of its predecessor that it has not read yet.
     pub fn store(&self, stored: &mut Option<SharedRecord>, leader: &str) {
         if self.record.primary.is_none() || stored.as_ref().is_some_and(|it| it.epoch != self.epoch) {
             return;
@@ -44,7 +45,8 @@ impl SharedRecord {
 }
 
 impl Record {
-    /// Adds the knowledge of the stored record. `now`: Unix seconds.
+    /// Merges the record from the store into this member's own. The later of the two wins, and is completed
+    /// from the other. `now` is in Unix seconds.
     pub fn merge(&mut self, stored: &Record, backends: &[Backend], now: u64) {
         let mut other = Record { trust: stored.trust.max(Trust::Restored), ..stored.clone() };
         other.note_time(now);
@@ -52,11 +54,15 @@ impl Record {
         let Some(theirs) = &other.primary else { return };
         let is_node =
             |address: &str| backends.iter().any(|it| format!("{}:{}", it.hostname, it.port) == address);
+
+        // Decide whether the stored record is the later one. The members' clocks may differ, so they are the
+        // last resort.
         let is_later = match &self.primary {
             // The nodes have moved to another cluster, or this member has other names for them.
             _ if !is_node(&theirs.address) && !other.names.keys().any(|it| is_node(it)) => return,
             None => true,
-            // An operator may have chosen a backup of an earlier timeline.
+            // A restore sets the position back, and perhaps the timeline, too. So for the same server, the
+            // record that knows of more restores is the later one, whatever its position.
             Some(own)
                 if own.address == theirs.address
                     && own.system_id == theirs.system_id
@@ -68,9 +74,12 @@ impl Record {
             Some(own) if own.is_same(theirs) && own.restore_stage() != theirs.restore_stage() => {
                 theirs.restore_stage() > own.restore_stage()
             }
-            // Its own checks are newer than the store.
+            // Both describe the same primary. If this member is watching it right now, its own checks are
+            // newer than the store. Otherwise the higher position wins.
             Some(own) if own.is_same(theirs) && self.is_observing() => false,
             Some(own) if own.is_same(theirs) => theirs.progress() > own.progress(),
+            // The records name different primaries. The one that knows the other's primary as replaced is the
+            // later one. If neither does, the later timeline wins.
             Some(own) => match (other.has_replaced(own), self.has_replaced(theirs)) {
                 (false, false) if own.system_id == theirs.system_id => {
                     theirs.branch.timeline > own.branch.timeline
@@ -87,6 +96,7 @@ impl Record {
         self.add_earlier(other);
     }
 
+    /// True if this process sees the primary running, without a gap since its last observation.
     fn is_observing(&self) -> bool {
         let is_fresh = |it: &RecordedPrimary| !it.watch.is_down && it.watch.unwatched() == 0;
         self.trust == Trust::Current && self.primary.as_ref().is_some_and(is_fresh)
@@ -98,6 +108,8 @@ impl Record {
             .is_some_and(|it| it.is_former && it.timeline >= primary.branch.timeline)
     }
 
+    /// Adds what only the earlier record knows. Forgetting an exclusion could let a replaced primary return,
+    /// and forgetting a synchronous standby could lose commits, so both are kept in case of doubt.
     fn add_earlier(&mut self, other: Record) {
         let is_observing = self.is_observing();
         let Some(own) = self.primary.as_mut() else { return };
@@ -157,7 +169,9 @@ impl RecordedPrimary {
         (self.restores, self.rollback.is_some())
     }
 
-    /// True if the leader uses the primary long after only a follower has seen it behind. No command could end that finding.
+    /// True if only a follower has found the primary restored, and the leader has still used it long
+    /// afterwards. The leader's record must win then, because no command could end a finding that the leader
+    /// does not have.
     fn has_missed_rollback(&self, follower: &RecordedPrimary) -> bool {
         /// Covers the difference between the clocks of the members.
         const SECONDS: u64 = 60;

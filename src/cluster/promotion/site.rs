@@ -1,4 +1,6 @@
-//! Leaves the choice of the primary to the site, as pgpool-II does ([`super::Context::defers_to_site`]).
+//! Leaves the choice of the primary to the *site*, as pgpool-II does ([`super::Context::defers_to_site`]).
+//! The site is whoever runs the servers: its operators, scripts and tools. This mode applies to configuration
+//! files of pgpool-II.
 //!
 //! Example: `pg_upgrade` gives node 0 a new system identifier, while node 1 still has the old one. The record says that node 0 is
 //! foreign. But no server has replaced it, so it serves again, and the log has a warning.
@@ -15,7 +17,8 @@ use base::types::NodeId;
 use state::shm::{NodeStatus, TimelineState};
 
 impl Assessor<'_> {
-    /// Turns the objections to a primary that was never replaced into doubts.
+    /// Lets a running primary serve although it contradicts the record, as long as it was never replaced.
+    /// What spoke against it becomes a warning.
     pub(super) fn defer_to_site(&self, assessment: &mut Assessment) {
         for (node, answer) in self.standbys() {
             // An older timeline in the control file is no reason for a rebuild. The standby still gets no reads.
@@ -26,6 +29,8 @@ impl Assessor<'_> {
                 assessment.timeline_states.insert(node.id(), TimelineState::Unknown);
             }
         }
+
+        // The objections stand if some other server is the primary, or shows that there is a later one.
         let shows_other_primary = |node: &CheckedNode| match assessment.timeline_state(node.id()) {
             TimelineState::Primary => true,
             // An operator may have given up that timeline.
@@ -48,6 +53,9 @@ impl Assessor<'_> {
         }
     }
 
+    /// True if the site evidently means this running server to be the primary: it is the recorded one, the
+    /// recorded one is no node any more, or this server has visibly taken its place. Excluded servers and
+    /// drills never qualify.
     fn is_primary_of_site(&self, node: &CheckedNode, timeline_state: TimelineState) -> bool {
         if self.record.excluded.contains_key(&node.address()) || self.context.drills.contains(&node.id()) {
             return false;
@@ -69,7 +77,7 @@ impl Assessor<'_> {
 }
 
 impl Assessment {
-    /// Returns the standing that a primary would have if the site did not decide.
+    /// Returns the state to warn about, for a primary that is used although something speaks against it.
     pub fn doubt(&self, node: NodeId) -> Option<TimelineState> {
         self.doubts.get(&node).copied()
     }

@@ -40,16 +40,25 @@ const WATCH_START_TIME: Duration = Duration::from_secs(5);
 const UNMARK: &str = "rm -f standby.signal";
 
 impl ServerControl {
-    /// Restarts the primary as a standby, and waits until the new one has replayed all its WAL.
+    /// Restarts the primary as a standby of `new`, and waits until `new` has replayed all its WAL, so that
+    /// the promotion that follows loses nothing. `restart` is the expanded `server_restart_command`; if it is
+    /// empty, the server restarts itself.
     pub(super) fn demote(&self, old: NodeId, new: NodeId, restart: &str) -> Result<(), TaskError> {
         let mut primary = self.connect(old)?;
         let mut standby = self.connect(new)?;
+
+        // Note the current position, so that the coming shutdown checkpoint can be told from an earlier one.
         let written = value(&mut primary, "SELECT pg_catalog.pg_current_wal_insert_lsn()");
         let written = written.map_err(|error| format!("node {old}: {error}"))?;
+
+        // Write the standby settings now, because no SQL is possible once the server stops.
         self.clear_recovery_targets(&mut primary, old).map_err(|failure| failure.text)?;
         super::retry_interval::inherit(&mut primary, &mut standby)
             .map_err(|error| format!("could not copy wal_retrieve_retry_interval to node {old}: {error}"))?;
         self.point_old_primary(&mut primary, old, new, None).map_err(|failure| failure.text)?;
+
+        // A fast shutdown waits for its WAL senders, so a slow consumer could hold up the switchover while
+        // clients wait. Such consumers are disconnected, and kept away until the shutdown has begun.
         let senders = Senders::drain(self.connect(old)?, &mut standby);
         let senders =
             senders.map_err(|error| format!("could not end the WAL senders of node {old}: {error}"))?;
@@ -63,7 +72,8 @@ impl ServerControl {
         })
     }
 
-    /// Makes the old primary writable again, unless the other node was promoted after all.
+    /// Undoes a failed switchover by promoting the old primary again. If the other node answers as a primary,
+    /// its promotion has succeeded after all, and we fail instead of creating a second primary.
     pub(super) fn restore(
         &self,
         servers: &mut dyn Servers,
@@ -81,9 +91,14 @@ impl ServerControl {
         Ok(promote(servers, old, self.policy.is_sole_promoter)?)
     }
 
-    /// Restarts a former primary as a standby. A clean stop would write a checkpoint that the new primary lacks.
+    /// Restarts a replaced primary as a standby of `new`. The caller has checked that it has no WAL beyond
+    /// the fork.
+    ///
+    /// The stop is immediate, because a clean one would write a shutdown checkpoint that the new primary
+    /// lacks, and the server would then need pg_rewind after all.
     pub(super) fn rejoin(&self, client: &mut Client, old: NodeId, new: NodeId) -> Result<(), Failure> {
-        // As a standby, it would never archive these files.
+        // With `archive_mode = on`, a standby archives nothing. WAL files that still wait would be missing in
+        // the archive for ever.
         let waiting = "SELECT count(*) FROM pg_catalog.pg_ls_archive_statusdir() \
             WHERE name LIKE '%.ready' AND pg_catalog.current_setting('archive_mode') = 'on'";
         if value(client, waiting)? != "0" {
@@ -110,6 +125,7 @@ impl ServerControl {
         Ok(())
     }
 
+    /// Restarts the primary as a standby, with the operator's command if there is one.
     fn restart(&self, primary: &mut Client, command: &str) -> Result<(), String> {
         if command.is_empty() {
             return restart_itself(primary, "fast").map_err(|error| error.to_string());
@@ -141,7 +157,8 @@ impl ServerControl {
         }
     }
 
-    /// Lets the primary stay one after its next start, if it is still running.
+    /// Removes `standby.signal` after a failed restart, if the server still runs as a primary. Otherwise its
+    /// next start, perhaps weeks later, would turn it into a standby.
     fn cancel_restart(&self, old: NodeId) {
         let cancelled = self.try_connect(old).and_then(|mut client| {
             if is_in_recovery(&mut client)? { Ok(()) } else { run_on_server(&mut client, UNMARK) }
@@ -182,7 +199,8 @@ impl Restart {
         Ok(Restart { bin, data: paths.remove("data_directory").unwrap_or_default(), options })
     }
 
-    /// Checks that the server can run `pg_ctl`. Returns false if it would only stop.
+    /// Checks that the server can run `pg_ctl`. Returns false if the server could stop but not start again,
+    /// because it runs as a systemd service and no `rejoin --watch` is there to start it.
     pub(super) fn test(&self, client: &mut Client) -> Result<bool, String> {
         let program = self.program();
         run_on_server(client, &format!("{program} --version >/dev/null"))
@@ -260,10 +278,12 @@ pub(super) fn run_on_server(client: &mut Client, line: &str) -> Result<(), Clien
     client.rows(&copy, STOP_LIMIT).map(drop)
 }
 
-/// Waits until the standby has replayed the last record of the old primary, its shutdown checkpoint. `written`:
-/// WAL position of the primary before the stop.
+/// Waits until the standby has replayed the last record of the old primary, which is its shutdown checkpoint.
+/// `written` is the WAL position of the primary before the stop.
 ///
-/// Only a shutdown checkpoint starts at its own redo position. A restartpoint of the standby makes it visible.
+/// The stopped primary cannot tell us its final position, so we recognise that record on the standby. A
+/// shutdown checkpoint starts at its own redo position, which an online checkpoint does not. `CHECKPOINT` on
+/// the standby forces a restartpoint, which makes the record visible in `pg_control_checkpoint()`.
 fn wait_for_all_wal(standby: &mut Client, written: &str) -> Result<(), String> {
     const REPLAYED: &str = "SELECT pg_catalog.pg_last_wal_replay_lsn()";
     let written = constant(written);

@@ -10,7 +10,9 @@ const MANAGER: &str = "SELECT max(substring(lower(application_name) \
     FROM '^(patroni|repmgr|pgautofailover|pg_autoctl|cnpg-instance-manager)')) FROM pg_catalog.pg_stat_activity";
 
 impl ServerControl {
-    /// Fails before the first change of a server if another program manages it, or if the login may not promote it.
+    /// Checks an operator's promotion before the first server is changed, if `failover_by_sql` is off. It
+    /// fails if a cluster manager such as Patroni is connected, which would fight our promotion, or if the
+    /// login lacks a privilege, which would leave the promotion half done.
     pub(super) fn check_permission(&self, task: &ServerTask) -> Result<(), String> {
         let node = match *task {
             ServerTask::Prepare { new: node, .. }

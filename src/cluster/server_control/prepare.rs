@@ -1,4 +1,5 @@
-//! Checks all that can block a switchover, while clients still continue.
+//! Checks everything that could make a switchover fail or hang, before clients are held back and the primary
+//! is stopped.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -75,16 +76,23 @@ impl NodeConnection {
 }
 
 impl ServerControl {
-    /// Checks whether `demote` is possible, and writes the dirty pages of both servers.
+    /// Checks that `demote` can succeed, and runs a checkpoint on both servers, so that the real switchover
+    /// is short.
     pub(super) fn prepare(&self, old: NodeId, new: NodeId, accepts_slot_loss: bool) -> Result<(), TaskError> {
         let primary = &mut NodeConnection { id: old, client: self.connect(old)? };
         let unable = |why: String| Err(TaskError::Unable(why));
+
+        // If we cannot restart the primary by SQL at all, the result is `Unable` and not a failure, because
+        // `failover_command` may still make the switchover.
         if primary.client.major_version() < MIN_VERSION {
             return unable(format!("the server of node {old} is older than PostgreSQL {MIN_VERSION}"));
         }
         if primary.value(IS_SUPERUSER)? != "t" {
             return unable(format!("user \"{}\" is not a superuser: set recovery_user", self.login.user));
         }
+
+        // The standby must stream and replay without delay. Otherwise it would not get the last WAL in time,
+        // and we would find that out only with the primary stopped.
         let standby = &mut NodeConnection { id: new, client: self.connect(new)? };
         if standby.value(IS_STREAMING)? != "t" {
             // It may just have lost the connection.
@@ -92,6 +100,9 @@ impl ServerControl {
             standby.wait(IS_STREAMING, "it does not stream; its log has the reason")?;
         }
         standby.refuse(REPLAY_PROBLEM, "would not catch up")?;
+
+        // The old primary must come back as a working standby, and the switchover must not silently lose
+        // logical slots.
         primary.refuse(START_PROBLEM, "would not start again")?;
         primary.refuse(&recovery_targets::problem_sql(), "would not stay a standby")?;
         self.check_logical_slots(primary, standby, accepts_slot_loss)?;
@@ -100,6 +111,10 @@ impl ServerControl {
         for warning in self.record.slots.receivers.describe_at_risk(&primary.run(read_slots)?) {
             self.say(&warning);
         }
+
+        // Write the dirty pages now, while clients still work, so that the shutdown checkpoint has little to
+        // do. The standby must replay this checkpoint first, because a restartpoint needs a new checkpoint
+        // record.
         primary.run(|client| client.rows("CHECKPOINT", CHECKPOINT_LIMIT))?;
         let written =
             constant(&primary.value("SELECT checkpoint_lsn FROM pg_catalog.pg_control_checkpoint()")?);
@@ -109,6 +124,8 @@ impl ServerControl {
         Ok(standby.run(|client| client.rows("CHECKPOINT", CHECKPOINT_LIMIT)).map(drop)?)
     }
 
+    /// Fails if the primary has logical slots of which the standby has no valid copy, unless the operator
+    /// `accepts` their loss. Their consumers could not continue after the switchover.
     fn check_logical_slots(
         &self,
         primary: &mut NodeConnection,
@@ -156,6 +173,9 @@ impl ServerControl {
         if self.policy.repoints {
             self.test_login(primary, &settings.conninfo, new)?;
         }
+
+        // Count the synchronous standbys that the new primary would lack, because its commits would hang
+        // without them. The old primary can fill one gap, if its name is listed and it starts again.
         let quorum = if self.policy.repoints && !answer.commits_locally {
             Quorum::parse(&answer.synchronous_standby_names)
         } else {
@@ -173,6 +193,9 @@ impl ServerControl {
             let names = &answer.synchronous_standby_names;
             return Err(format!("node {new} would lack synchronous standbys for '{names}': {remedy}"));
         }
+
+        // A stopping server waits for its archiver. That delays clients if their commits need the old primary
+        // as a standby, or if we wait for `server_restart_command` to end.
         if lacking > 0 || self.has_restart_command {
             primary.wait(IS_ARCHIVED, "its archiver is behind, and would delay the restart")?;
         }

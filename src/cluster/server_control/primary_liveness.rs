@@ -1,12 +1,18 @@
-//! Asks the standbys whether the primary lives, since only pgbalancer may be cut off from it.
+//! Tests through the standbys whether the primary is still alive, because it may be only pgbalancer that is
+//! cut off from it.
 //!
-//! A receiver reports `streaming` for a minute after its source went silent, so that proves no life. A standby without a
-//! receiver may be busy with its archive or its replay, so that proves no death. The evidence is taken in this order:
+//! A WAL receiver still reports `streaming` until `wal_receiver_timeout`, by default a minute after its
+//! source went silent, so that status does not prove that the primary lives. A standby without a receiver may
+//! be busy with its archive or its replay, so that does not prove that the primary is dead. We therefore
+//! collect evidence in this order:
 //!
-//! 1. **Messages.** A receiver that gets one has a living source. Under load this ends the test, and has changed nothing.
-//! 2. **A ping.** An idle primary sends nothing, so the receivers are made to ask it. One that gets no answer ends. This uses
-//!    the existing connection, so it also works if the replay is blocked, or if new logins are slow or fail.
-//! 3. **New connections**, since the primary may have restarted. Only attempts count that were observed.
+//! 1. **Messages.** If a receiver gets a message, its source is alive. Under load this ends the test before
+//!    anything was changed.
+//! 2. **A ping.** An idle primary sends nothing, so we make the receivers request a reply, and a receiver
+//!    that gets none exits. This uses the existing connection, so it also works if the replay is blocked, or
+//!    if new logins are slow or fail.
+//! 3. **New connections,** because the primary may have restarted. Only connection attempts that we have
+//!    observed count.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +40,8 @@ const CAUTION: u32 = 4;
 /// Usual time of the test for a silent host without a connected standby.
 pub(super) const SILENT_TEST_TIME: Duration = CONNECT_TIME.saturating_mul(CAUTION + 1);
 
-/// Number of pauses of a standby that enclose two attempts to connect, and the time in which it reacts to a reload.
+/// A standby that was seen pausing this many times has made two attempts to connect in between. [`WAKE_TIME`]
+/// is the time in which it reacts to a reload, so that one pause is not counted twice.
 const PAUSES: u32 = 3;
 const WAKE_TIME: Duration = Duration::from_millis(300);
 
@@ -51,26 +58,36 @@ struct Attempts {
 type Messages = BTreeMap<NodeId, Option<String>>;
 
 impl Failover<'_> {
-    /// Stops the WAL receivers, after a test that none of them reaches the primary.
+    /// Tests that no standby reaches the primary, and then stops the WAL receivers for the election.
+    ///
+    /// # Errors
+    /// The primary is alive or starting, or no standby could test it.
     pub(super) fn isolate_standbys(&mut self) -> Result<(), RefusalReason> {
         let old = self.record.primary_node(&self.seen.nodes);
-        // The host reports that no server runs, or the server answers and the election has not accepted it as
-        // the primary. A timeout proves nothing, because the network may be the cause.
+
+        // We already have evidence that the primary is gone if its host reports that no server runs, or if
+        // the server answers but the election has not accepted it as the primary. A timeout proves nothing,
+        // because the network may be the cause.
         let is_gone = old.is_some_and(|old| matches!(old.reply, Reply::Failed(_)) || old.answer().is_some());
+
+        // After a crash, the receivers need a moment to notice that their connections are closed.
         let until = self.seen.servers.now() + CLOSE_TIME;
         while is_gone && !self.messages().is_empty() && self.seen.servers.now() < until {
             self.poll();
         }
         let before = self.messages();
-        // After a plain crash, the server is gone and no standby streams from it. That case skips the slow
-        // tests.
+
+        // After a plain crash, the server is gone and no standby streams from it, so the slow tests are
+        // skipped. Otherwise we ping the primary, and then restart the receivers to see whether they can
+        // connect again.
         if !is_gone || !before.is_empty() {
             let has_timed_out = self.ping(&before)?;
             self.stop_receivers();
             self.test_connections(before, is_gone || has_timed_out)?;
         }
         if !self.seen.servers.restart_time().is_zero() {
-            // The receivers go on trying, so they also notice a primary that returns unseen by pgbalancer.
+            // The primary still has time left for its restart. Meanwhile the receivers go on trying to
+            // connect, so they also notice a primary that returns where pgbalancer cannot see it.
             let before = self.messages();
             self.await_restart(Duration::ZERO)?;
             if self.record.primary_node(&self.seen.nodes).is_some_and(CheckedNode::claims_primary) {
@@ -82,6 +99,8 @@ impl Failover<'_> {
         Ok(())
     }
 
+    /// Returns the standbys that seem to stream from the lost primary, each with the time of its last
+    /// message. Cascading standbys and those of another primary say nothing about it, and are left out.
     fn messages(&self) -> Messages {
         let nodes = &self.seen.nodes;
         let old = self.old_primary();
@@ -95,14 +114,17 @@ impl Failover<'_> {
         streaming.filter_map(|node| Some((node.id(), node.answer()?.last_message.clone()))).collect()
     }
 
-    /// Queries the standbys again, and fails if one has received a message or a connection.
+    /// Queries the standbys again, and fails if one of them has heard from the primary: it has a newer
+    /// message than in `before`, or has begun to stream.
     fn listen(&mut self, before: &Messages) -> Result<(), RefusalReason> {
         self.poll();
         let heard = self.messages().into_iter().find(|(node, last)| before.get(node) != Some(last));
         heard.map_or(Ok(()), |(node, _)| Err(RefusalReason::PrimaryReachable(node)))
     }
 
-    /// Steps 1 and 2. Returns whether a receiver has given up.
+    /// Steps 1 and 2 of the test: listens for messages, and then makes the receivers request one. Fails if
+    /// the primary answers. Returns true if a receiver has timed out, which is evidence that the primary is
+    /// down.
     fn ping(&mut self, before: &Messages) -> Result<bool, RefusalReason> {
         self.listen(before)?;
         let mut pinged: Vec<NodeId> = self.messages().into_keys().collect();
@@ -114,13 +136,16 @@ impl Failover<'_> {
         Ok(pinged.iter().filter_map(|id| self.answer(*id)).any(|it| it.is_receiving == Some(false)))
     }
 
-    /// Step 3, for stopped receivers. `has_evidence`: an earlier step already indicates that the primary is
-    /// down.
+    /// Step 3 of the test: lets the stopped receivers connect again, and fails if one of them succeeds.
+    /// `has_evidence` is true if an earlier step already indicates that the primary is down; without it, we
+    /// wait longer.
     fn test_connections(
         &mut self,
         mut before: Messages,
         mut has_evidence: bool,
     ) -> Result<(), RefusalReason> {
+        // Release the receivers, so that they try to connect. Standbys of a primary that was replaced earlier
+        // stay stopped, because they would test the wrong server.
         let mut tested = self.seen.select(|node| node.answer().is_some_and(Answer::is_receiver_stopped));
         before.retain(|node, _| !tested.contains(node));
         tested.retain(|node| !self.stranded.contains(node));
@@ -130,11 +155,15 @@ impl Failover<'_> {
         let mut open: BTreeMap<NodeId, Attempts> =
             tested.into_iter().map(|id| (id, Attempts { woken_at: begun, ..Attempts::default() })).collect();
         loop {
-            // A hung server delays the result of a query, so the last one must begin after a limit.
+            // A hung server delays the result of a query. So time limits are compared with the start of the
+            // query, which makes sure that the last answer is from after the limit.
             let asked_at = self.seen.servers.now();
             self.listen(&before)?;
             let now = self.seen.servers.now();
             let mut pausing = Vec::new();
+
+            // A standby has finished its test if it was refused twice, or if one attempt hangs for too long.
+            // Either is evidence that the primary is down.
             open.retain(|id, attempts| {
                 let Some(answer) =
                     self.answer(*id).filter(|it| it.in_recovery && it.is_receiving != Some(true))
@@ -161,7 +190,9 @@ impl Failover<'_> {
             open.iter_mut()
                 .filter(|(id, _)| pausing.contains(id))
                 .for_each(|(_, it)| it.woken_at = self.seen.servers.now());
-            // A standby with WAL to replay is not waited for: it may be delayed on purpose.
+
+            // Go on while a standby may still make its attempt. One that has WAL to replay first gets only a
+            // moment, because it may be delayed on purpose.
             let awaited = open.keys().find(|id| !self.answer(**id).is_some_and(Answer::has_backlog));
             let reason = match (awaited, open.keys().next()) {
                 (Some(_), _) if asked_at < begun + START_TIME * factor => continue,

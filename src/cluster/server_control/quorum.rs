@@ -9,7 +9,8 @@ use auth::pgclient::client::Client;
 
 const APPLICATION_NAME: &str = "pgbalancer quorum";
 
-/// A statement of an earlier change may still be in the network.
+/// Ends the sessions of earlier changes. One of their statements may still be in the network, and must not
+/// take effect after this change.
 const END_EARLIER: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
     WHERE application_name = current_setting('application_name') AND usename = session_user AND pid <> pg_backend_pid()";
 
@@ -20,6 +21,8 @@ impl ServerControl {
     }
 }
 
+/// Changes `synchronous_standby_names`, if the server still has the role and the value for which the change
+/// was decided. An operator may have set another value since, which we must not overwrite.
 fn set(client: &mut Client, change: &QuorumChange) -> Result<String, Failure> {
     let name = QuorumChange::PARAMETER;
     if value(client, END_EARLIER)? != "0" {

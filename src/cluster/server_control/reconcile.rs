@@ -31,7 +31,9 @@ pub struct Reconciliation<'a> {
     pub is_new_primary: bool,
 }
 
-/// Makes the changes that [`find_repairs`] asks for, until no node needs another one.
+/// Makes the changes that [`find_repairs`] lists, and watches their effect, until each node is in the wanted
+/// state or has run out of time. The servers are queried afresh, because the report that caused this task may
+/// be outdated.
 ///
 /// # Errors
 /// The nodes that have not reached the wanted state, each with the reason.
@@ -46,12 +48,15 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
     // predecessor.
     let mut record = record.clone();
     record.note_primary(&seen.nodes, primary, 0);
-    // `open` has the nodes without a result. Each pass plans again from their latest answers, and `made`
-    // keeps a change from being repeated while it takes effect.
+
+    // `open` has the nodes without a result. Each pass works out the changes again from their latest answers,
+    // and `made` keeps a change from being repeated while it takes effect.
     let mut made = Vec::<(NodeId, Change)>::new();
     let mut problems = Vec::new();
     let mut open = seen.select(|_| true);
     loop {
+        // If the primary has changed or failed meanwhile, we must not fence other servers or point them at
+        // it.
         let Some(leader) = seen.node(primary).filter(|node| node.claims_primary()) else {
             return Err(format!("node {primary} does not answer as the primary"));
         };

@@ -1,6 +1,12 @@
-//! Replaces a lost primary: stops the WAL receivers of the standbys, compares their positions, and promotes the best.
+//! Replaces a lost primary: stops the WAL receivers of the standbys, compares their positions, and promotes
+//! the best one.
 //!
-//! The procedure keeps no state, so it may be killed at any point and run again. [`Election`] makes the decisions.
+//! A receiver is stopped with a *fence*, an invalid option in `primary_conninfo` that also outlasts a
+//! restart. That makes the standby's position final, and keeps the old primary from completing synchronous
+//! commits if it is still alive. Removing the fence is called *releasing* the standby.
+//!
+//! The procedure keeps no state outside the servers, so it may be killed at any point and run again.
+//! [`Election`] makes the decisions.
 
 use std::time::Duration;
 
@@ -22,12 +28,15 @@ const SILENCE_TIME: Duration = Duration::from_secs(5);
 /// Interval at which `pg_promote()` is repeated: a restart of the server cancels it.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the node that runs as the rightful primary, after its promotion if that is necessary.
-/// The other standbys stay stopped, so that the old primary completes no synchronous commit until they are re-pointed.
+/// Runs one failover, and returns the node that is the rightful primary afterwards. That may be the old
+/// primary, if it has come back in time.
+///
+/// After a promotion, the other standbys normally stay fenced until they are re-pointed, so that the old
+/// primary can complete no synchronous commit.
 ///
 /// # Errors
-/// No promotion is safe or possible. The WAL receivers run again, unless their source was replaced earlier, or has
-/// returned with older data.
+/// No promotion is safe or possible. The WAL receivers then run again, unless their source was replaced
+/// earlier, or has returned with older data.
 pub fn replace_primary(
     servers: &mut dyn Servers,
     task: &Replacement,
@@ -47,13 +56,16 @@ pub fn replace_primary(
         node.answer()
             .is_some_and(|it| it.fence().is_some_and(|fence| it.in_recovery || fence == Fence::Receiver))
     };
-    // An interrupted attempt may have left fences. This attempt takes them over, so that they are released
+
+    // An interrupted failover may have left fences. This run takes them over, so that they are released
     // below.
     failover.stopped = failover.seen.select(is_stopped);
 
     let result = failover.run();
     let guarded = if result.is_err() { failover.guard_standbys() } else { Vec::new() };
-    // Queries on these standbys may block the replay. Ending those queries lets the next attempt succeed.
+
+    // A standby may have caused the refusal only because a query blocks its replay: it neither stops its
+    // receiver nor connects again until it has caught up. Ending such queries lets the next attempt succeed.
     match result.as_ref().map_err(|refusal| &refusal.reason) {
         Err(RefusalReason::StillStreaming(node) | RefusalReason::StillReplaying(node)) => {
             failover.seen.unblock(&[*node])
@@ -62,8 +74,9 @@ pub fn replace_primary(
         _ => {}
     }
 
-    // After a promotion, the other standbys keep their fence until `ServerTask::Follow` re-points them. They
-    // are released here if no server was promoted, or if `follow_primary_command` re-points them.
+    // Decide which fences to remove. After a promotion, the other standbys keep theirs until
+    // `ServerTask::Follow` re-points them. They are released here if no server was promoted, or if
+    // `follow_primary_command` re-points them, since that script knows nothing of fences.
     let mut released = failover.stopped;
     if result.is_ok() && policy.repoints {
         released.clear();
@@ -83,8 +96,11 @@ pub fn replace_primary(
     result
 }
 
-/// Promotes a standby, and returns when it is a primary. `may_abandon`: gives up if the server stays silent, although it
-/// may be promoted.
+/// Promotes a standby with `pg_promote()`, and returns once it has left recovery. That takes as long as its
+/// replay does.
+///
+/// With `may_abandon`, we give up on a server that stays silent, although its promotion may still succeed.
+/// That is safe only if the caller can make sure that the server is never used afterwards.
 ///
 /// # Errors
 /// The server has refused, has stopped or is silent.
@@ -99,14 +115,17 @@ pub fn promote(servers: &mut dyn Servers, node: NodeId, may_abandon: bool) -> Re
             Reply::Answered(_) if requested_at.is_none_or(|at| now >= at + REPEAT_INTERVAL) => {
                 let is_first = requested_at.replace(now).is_none();
                 answered_at = now;
-                // A repeated request fails if the promotion has just ended.
+
+                // The request is repeated, because a restart of the server cancels it. Only a refusal of the
+                // first request is an error: a repeated one also fails if the promotion has just ended.
                 let error = servers.apply(&[(node, Change::Promote)]).pop();
                 error.filter(|error| error.is_refused && is_first).map(|error| error.text)
             }
             Reply::Answered(answer) => {
                 answered_at = now;
                 if answer.startup_wait == StartupWait::Session {
-                    // If that fails, `max_standby_streaming_delay` still applies.
+                    // A query blocks the replay, and so the promotion, while clients wait for a primary. If
+                    // ending the query fails, `max_standby_streaming_delay` still applies.
                     servers.apply(&[(node, Change::Unblock)]);
                 }
                 None
@@ -122,11 +141,13 @@ pub fn promote(servers: &mut dyn Servers, node: NodeId, may_abandon: bool) -> Re
     }
 }
 
+/// One run of [`replace_primary`].
 pub(super) struct Failover<'a> {
     pub(super) seen: Observations<'a>,
     task: &'a Replacement,
     pub(super) record: &'a Record,
     policy: Policy,
+    /// Nodes whose promotion has failed in this run. The election is repeated without them.
     abandoned: Vec<NodeId>,
     /// Nodes that may have a stopped or pinged WAL receiver.
     stopped: Vec<NodeId>,
@@ -135,22 +156,29 @@ pub(super) struct Failover<'a> {
 }
 
 impl Failover<'_> {
+    /// Waits for a restart, tests that the primary is really gone, and then elects and promotes. The caller
+    /// releases the fences.
     fn run(&mut self) -> Result<NodeId, Refusal> {
-        // `--accept-loss` runs no test that would fill the last seconds of a start permit.
+        // A primary that was shut down cleanly, or has a permit to start, gets time to come back. For a
+        // silent host, the wait ends early, because the liveness test below fills the rest. `--accept-loss`
+        // runs no such test, so it waits for the whole time.
         self.await_restart(if self.task.accepts_loss { Duration::ZERO } else { SILENT_TEST_TIME })?;
 
-        // The forecast changes no server. If it ends in a refusal, replication is not interrupted in vain.
+        // Hold a trial election with the current positions. It changes no server, so if it ends in a refusal,
+        // replication has not been interrupted in vain.
         let forecast = self.decide(false);
         if let Ok(Successor::Running(node)) = forecast {
             return Ok(self.keep(node));
         }
 
-        // `--accept-loss` overrides a refusal, and skips the test whether the standbys still reach the
-        // primary.
+        // With `--accept-loss`, the operator has decided. That overrides a refusal, and skips the test
+        // whether the standbys still reach the primary.
         if let Some(node) = self.task.preferred
             && self.task.accepts_loss
         {
-            // The permit of a primary that is not used outlasts its start.
+            // We must still not promote while the old primary is starting with a permit. But if it is up and
+            // pgbalancer does not use it, its permit has merely not expired yet, and need not delay the
+            // operator.
             let has_started =
                 self.record.primary_node(&self.seen.nodes).is_some_and(CheckedNode::claims_primary);
             if !self.seen.servers.claim_promotion() && !has_started {
@@ -160,6 +188,8 @@ impl Failover<'_> {
             return promote(self.seen.servers, node, true).map(|()| node).map_err(promotion_failed);
         }
 
+        // Perhaps only pgbalancer is cut off from the primary. So the standbys must confirm that they cannot
+        // reach it either, before their receivers are stopped for good.
         let forecast = forecast?;
         let isolation = self.isolate_standbys();
         if let Successor::Elected { node, loss } = forecast
@@ -168,11 +198,14 @@ impl Failover<'_> {
             return Err(Refusal { reason, candidate: Some(node), loss: Some(loss) });
         }
 
-        // The WAL receivers were told to stop, so the election can use final positions. If a promotion fails,
-        // the election is repeated without that node.
+        // The WAL receivers were told to stop, so the real election can use final positions. If a promotion
+        // fails, the election is repeated without that node.
         let mut failure: Option<String> = None;
         loop {
             self.catch_up();
+
+            // The old primary may have come back during the tests, so query it a last time. Once we have
+            // tried a promotion, that server may be a primary, and we no longer go back to the old one.
             if failure.is_none() {
                 self.probe_before_promotion()?;
             }
@@ -187,6 +220,9 @@ impl Failover<'_> {
                 }
                 Err(refusal) => return Err(refusal),
             };
+
+            // Without `failover_by_sql`, we may promote only the node that the operator has named. If another
+            // node has more WAL, we tell the operator instead.
             if self.task.is_exclusive && self.task.preferred != Some(node) {
                 let reason = RefusalReason::BetterCandidate(node);
                 let refusal = Refusal { reason, candidate: self.task.preferred, loss: None };
@@ -206,7 +242,8 @@ impl Failover<'_> {
         }
     }
 
-    /// Stops the WAL receivers if the primary has returned with older data. Returns the standbys that must stay stopped.
+    /// Stops the WAL receivers if the primary has returned with older data, because its new WAL would
+    /// overwrite the commits that only the standbys still have. Returns the standbys that must stay stopped.
     fn guard_standbys(&mut self) -> Vec<NodeId> {
         if !self.policy.is_sole_promoter && !self.record.has_rollback() {
             return Vec::new();
@@ -218,7 +255,8 @@ impl Failover<'_> {
         endangered
     }
 
-    /// Gives the standbys of the rightful primary their WAL receivers back, and returns it.
+    /// Ends the failover without a promotion, because the rightful primary is running. Its standbys are
+    /// released, so that they stream again.
     fn keep(&mut self, primary: NodeId) -> NodeId {
         let mut stopped = std::mem::take(&mut self.stopped);
         stopped.retain(|node| !self.stranded.contains(node));
@@ -226,7 +264,9 @@ impl Failover<'_> {
         primary
     }
 
-    /// Forbids the start of the old primary, and then asks it and the standbys once more.
+    /// Makes sure that `rejoin` gets no permit to start the old primary from now on, and then queries that
+    /// server and the standbys once more. In this order, a primary that has started just before is seen by
+    /// the election.
     fn probe_before_promotion(&mut self) -> Result<(), RefusalReason> {
         if !self.seen.servers.claim_promotion() {
             return Err(RefusalReason::PrimaryStarts);
@@ -268,7 +308,8 @@ impl Failover<'_> {
         self.seen.refresh(&self.standbys());
     }
 
-    /// Makes a change that is released in the end, and keeps the nodes on which it has succeeded.
+    /// Stops, pings or releases the WAL receivers of `nodes`, and remembers to release them at the end. Nodes
+    /// on which the change has failed are removed from `nodes`.
     pub(super) fn change_receivers(&mut self, nodes: &mut Vec<NodeId>, change: Change) {
         // All nodes are noted for the release, because a change without an answer may still take effect.
         self.stopped.retain(|node| !nodes.contains(node));
@@ -295,7 +336,8 @@ impl Failover<'_> {
         self.seen.select(|node| is_standby(node) && !self.abandoned.contains(&node.id()))
     }
 
-    /// Waits until the receivers have stopped, or for [`STOP_TIME`].
+    /// Fences all standbys, and waits until their WAL receivers have stopped, at most for [`STOP_TIME`]. A
+    /// receiver that is still running then is no error here: the election treats its position as unknown.
     pub(super) fn stop_receivers(&mut self) {
         let mut awaited = self.standbys();
         self.change_receivers(&mut awaited, Change::StopReceiver);

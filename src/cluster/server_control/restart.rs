@@ -40,7 +40,8 @@ impl RestartGrace {
         RestartGrace { primary, time: config.failover_wait_timeout / 3, begun_at: clock::monotonic_micros() }
     }
 
-    /// Waits until the replication check can tell a clean shutdown from a crash.
+    /// Waits until the replication check has queried the primary after its failure, because only then can we
+    /// tell a clean shutdown from a crash.
     pub(super) fn await_check(&self, segment: &Segment) {
         let node = self.primary;
         let started = Instant::now();
@@ -63,10 +64,12 @@ impl RestartGrace {
 }
 
 impl Failover<'_> {
-    /// Waits until the old primary answers, or its time is over. The wait for a silent host ends earlier by `lead`.
+    /// Waits until the old primary answers, or its time for a restart is over. For a silent host, the wait
+    /// ends earlier by `lead`, so that the caller can use that time to test the host through the standbys.
     ///
     /// # Errors
-    /// Its shutdown or its start takes long.
+    /// The time is over, but the server is running and refuses logins, as it does during a long shutdown or
+    /// start.
     pub(super) fn await_restart(&mut self, lead: Duration) -> Result<(), RefusalReason> {
         let time = self.seen.servers.restart_time();
         let Some(old) = self.old_primary() else { return Ok(()) };
@@ -87,6 +90,9 @@ impl Failover<'_> {
             }
             self.seen.refresh(&[old]);
         }
+
+        // The answers of the other nodes are old by now. If the primary is back with its data, its standbys
+        // should connect at once.
         self.seen.refresh(&self.seen.select(|node| node.id() != old));
         if self.seen.node(old).is_some_and(CheckedNode::claims_primary)
             && self.record.find_rolled_back(&self.seen.nodes).is_none()

@@ -59,6 +59,7 @@ impl<'a> SqlServers<'a> {
         }
     }
 
+    /// Queries one server, on the connection of the last query if there is one.
     fn query(&self, node: NodeId) -> Result<Answer, ClientError> {
         let kept = self.clients.lock().ok().and_then(|mut clients| clients.remove(&node));
         let is_kept = kept.is_some();
@@ -78,6 +79,8 @@ impl<'a> SqlServers<'a> {
 impl Servers for SqlServers<'_> {
     fn observe(&mut self, nodes: &[NodeId]) -> Vec<CheckedNode> {
         let checked = |(node, result): (NodeId, Result<Answer, ClientError>)| {
+            // The election depends on these distinctions. `Failed` means that the host says no server is
+            // running, `Refused` that a server is running, and `TimedOut` that we know nothing.
             let reply = match result {
                 Ok(answer) => Reply::Answered(answer),
                 Err(error) if error.is_server_stopped() => Reply::Failed(Unreachable::of(&error)),
@@ -149,8 +152,12 @@ impl From<String> for Failure {
 }
 
 impl ServerControl {
+    /// Makes one change on a server, without waiting for its effect.
     fn change(&self, node: NodeId, change: Change) -> Result<(), Failure> {
         let client = &mut self.try_connect(node)?;
+
+        // A server that `rejoin` holds may be a clone or a restored backup. Only a person on its host may
+        // turn it into a node, and the other changes would remove its fence.
         if is_held(client)? {
             if change == Change::Promote || change.repoints() {
                 let command = "pgbalancer rejoin -D DATADIR --as-node --accept-loss";
@@ -198,8 +205,11 @@ fn is_held(client: &mut Client) -> Result<bool, ClientError> {
     Ok(Fence::split(&value(client, sql)?).0 == Some(Fence::Held) && is_in_recovery(client)?)
 }
 
-/// Sets the fence of a server and its connection string, and reloads its configuration.
-/// The fence is noted last, so that an interrupted change is repeated.
+/// Sets or removes the fence of a server, lets `rewrite` change the rest of its `primary_conninfo`, and
+/// reloads the configuration.
+///
+/// `default_transaction_read_only` is changed before the fence that records it. If we are interrupted in
+/// between, the next check still sees the old fence, and the change is repeated.
 pub(super) fn rewrite_conninfo(
     client: &mut Client,
     fence: Option<Fence>,

@@ -14,10 +14,11 @@ const TIMEOUT: &str = "wal_receiver_timeout";
 /// Time in which the processes of a server react to a signal.
 pub(super) const SIGNAL_TIME: Duration = Duration::from_millis(200);
 
-/// Lets the WAL receiver ask its source for a message, and end if that has not come after a second.
+/// Makes the WAL receiver request a reply from its source, and exit if none has come after a second.
 ///
-/// It asks when half of its timeout is over. That counts from the last message, and from version 16 on also from the last
-/// reload. So no reload must follow before the result.
+/// PostgreSQL has no command for that, but a receiver requests a reply when half of `wal_receiver_timeout`
+/// has passed (`WalReceiverMain`). So we shorten that timeout. It counts from the last message, and from
+/// version 16 on also from the last reload, so no reload must follow before the result is known.
 pub(super) fn ping(client: &mut Client) -> Result<(), Failure> {
     let origin = query_origin(client, TIMEOUT, LIMIT)?;
     let origin = origin.ok_or_else(|| "the login may not read pg_file_settings".to_owned())?;

@@ -1,4 +1,10 @@
-//! Consensus on failover: members send proposals to the leader, which counts votes, and apply its decisions.
+//! Lets the watchdog members agree before a node is detached, as pgpool-II's `failover_require_consensus`
+//! does.
+//!
+//! One member that cannot reach a node may itself be the one that is cut off. So it sends a *proposal* to the
+//! leader, which counts it as a vote (`quorum`). With enough votes the leader detaches the node, and the
+//! other members copy its node statuses. Without them, the member puts the node in *quarantine*: it stops
+//! using the node itself, but starts no failover.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,9 +52,8 @@ impl Consensus {
 }
 
 impl Watchdog {
-    /// Handles a proposal of this member: decides on it as leader, or sends it to the leader.
-    ///
-    /// Without a leader the proposal is kept for a while.
+    /// Handles a proposal of this member: decides on it as the leader, or sends it to the leader. During an
+    /// election, the proposal waits for a leader, at most for [`ANSWER_TIMEOUT`].
     pub(super) fn propose(&mut self, proposal: Proposal) {
         let confirmed_leader = if self.is_confirmed { self.leader } else { None };
         match confirmed_leader {
@@ -66,7 +71,8 @@ impl Watchdog {
         }
     }
 
-    /// Returns the list that goes along with node numbers. It is empty for pgpool-II, which sends no start time.
+    /// Returns the hashes of our node addresses, with which another member translates our node numbers to its
+    /// own. The list is empty for a member that is pgpool-II, which we recognise by its missing start time.
     fn address_hashes_for(&self, member: usize) -> AddressHashes {
         let is_pgbalancer = self.peers.get(&member).is_some_and(|peer| peer.info.started_at.is_some());
         if is_pgbalancer { self.consensus.nodes.clone() } else { AddressHashes::new() }
@@ -98,6 +104,8 @@ impl Watchdog {
         }
     }
 
+    /// Decides on the leader's own proposal. A `confirmed` one needs no vote; any other counts like that of a
+    /// member.
     fn decide_own_proposal(&mut self, proposal: Proposal) {
         if proposal.confirmed {
             return self.push_output(Output::Request(proposal.request));
@@ -106,13 +114,17 @@ impl Watchdog {
         self.apply_decision(proposal, verdict);
     }
 
-    /// Counts a vote, and asks the other members for theirs if more are needed.
+    /// Counts a member's vote that a node has failed, and requests the votes of the others if more are
+    /// needed.
     fn count_vote(&mut self, proposal: &Proposal, member: usize) -> Decision {
         let Some(node) = proposal.node() else {
             debug_assert!(false, "each proposal that comes to a vote names a node");
             return Decision::Refused;
         };
         let seen = (self.quorum, self.remote());
+
+        // A member with slow health checks notices the failure late. Votes must last until it can have voted,
+        // too, or a majority would never come together.
         let there = self.peers.values().filter(|peer| peer.is_active());
         let slowest = there.map(|peer| peer.vote_lifetime).max().unwrap_or_default();
         let own = &self.setup.rules;
@@ -155,6 +167,7 @@ impl Watchdog {
         };
 
         match verdict {
+            // Enough members agree, and it is up to us to detach the node.
             Decision::Proceed => {
                 self.consensus.failed.remove(&node);
                 self.push_output(Output::Request(Request::FailureConfirmed { node, reason, cause }));
@@ -162,9 +175,13 @@ impl Watchdog {
             Decision::WillBeDone => {
                 self.consensus.failed.remove(&node);
             }
+            // Keep using the node while the vote is open. If our health check reports the failure again
+            // before a majority agrees, the node goes into quarantine.
             Decision::BuildingConsensus => {
                 self.consensus.failed.insert(node, proposal);
             }
+            // The cluster does not detach the node, but we cannot reach it. Quarantine keeps our sessions
+            // away from it. The proposal is kept, so that it can be repeated when the situation changes.
             Decision::NoQuorum | Decision::ConsensusMayFail | Decision::Refused => {
                 self.consensus.failed.insert(node, proposal);
                 let reason = format!("{reason}; {}", describe_decision(verdict));
@@ -181,12 +198,15 @@ impl Watchdog {
         }
     }
 
-    /// Decides on a proposal of another member.
+    /// Decides on a proposal of another member, and sends the decision back. Only a confirmed leader does
+    /// that.
     pub(super) fn on_proposal(&mut self, id: usize, command: u32, data: &[u8]) {
         if self.state != MemberState::Leader || !self.is_confirmed {
             return self.reply_error(id, command);
         }
 
+        // The sender may number the nodes differently. A proposal about a server that we do not have is
+        // refused.
         let proposal = from_json::<FailoverCommand>(data)
             .and_then(|function| function.renumbered(&self.consensus.nodes))
             .and_then(|function| Proposal::from(&function, &format!("member {id}")));
@@ -215,6 +235,8 @@ impl Watchdog {
         };
 
         self.reply(id, kind::RESULT, command, encode_decision(verdict, command));
+
+        // We may have the same node in quarantine, and our own vote may have expired. Cast it again.
         if verdict == Decision::BuildingConsensus {
             self.repeat_proposals();
         }
@@ -239,7 +261,8 @@ impl Watchdog {
         }
     }
 
-    /// Gives up proposals without an answer; a node that failed here is then quarantined.
+    /// Gives up the proposals that no leader has answered in time. That is treated like a missing quorum, so
+    /// a node that has failed here goes into quarantine.
     pub(super) fn expire_proposals(&mut self) {
         let now = self.now;
         let late = self.consensus.sent.extract_if(.., |_, (_, until)| *until <= now).map(|(_, late)| late.0);
@@ -250,8 +273,9 @@ impl Watchdog {
         }
     }
 
-    /// Takes the node statuses of this member; if they changed on the leader, it notifies the standbys. A standby
-    /// compares them with the leader's, which may have come before.
+    /// Takes this member's node statuses from the supervisor. A leader notifies the other members of a
+    /// change, so that they fetch the new statuses. Any other member compares them with the leader's, which
+    /// may have arrived earlier.
     pub(super) fn update_node_statuses(&mut self, statuses: Vec<NodeStatus>, primary: Option<NodeId>) {
         let of = |statuses: &[NodeStatus], primary| {
             let mut servers = NodeStatusList::of(statuses, primary, "");
@@ -318,8 +342,11 @@ impl Watchdog {
         }
     }
 
-    /// Applies what differs from the leader's statuses. `is_new`: they have just been received. Only then the
-    /// primary counts: this member may find another one later, before the leader does.
+    /// Makes this member's node statuses follow the leader's. `is_new` is true if those have just been
+    /// received.
+    ///
+    /// The leader's primary is taken over only from a new report. Our own check may find the next primary
+    /// before the leader does, and an old report must not undo that.
     fn follow_statuses(&mut self, is_new: bool) {
         let Some(leader) = self.leader else { return };
         let Some(servers) = &self.consensus.reported else { return };
@@ -335,8 +362,12 @@ impl Watchdog {
             return;
         }
 
+        // If the leader has detached our primary and has no new one yet, a failover is running, so writes
+        // wait for it.
         let hold = if next.is_none() && primary.is_some() { QueryHold::Writes } else { QueryHold::Nothing };
-        // The reason keeps this member from attaching the node if it becomes the leader.
+
+        // If an operator has detached the node, keep that reason. It stops this member from attaching the
+        // node automatically if it becomes the leader.
         let why = |node: NodeId| {
             if servers.detached_node_list.contains(&node) {
                 DETACHED.to_owned()

@@ -5,12 +5,14 @@
 //! The commit log (`state/shm/commit_log.rs`) tells which tables a standby has up to date, but only for the writes of one instance.
 //! `strict` needs no such knowledge, but then a standby needs all WAL, and rarely has it under load.
 //!
-//! # Questions
+//! # Requests for changes
 //!
-//! A read that is drawn for a standby waits until each other member has answered a [`ChangesRequest`] that was sent after the arrival
-//! of the read. The answer names the tables written since the last one, and these get a commit number here. The read is then
-//! planned again, and routed as with `global`. All waiting reads share one question. If an answer is late or incomplete, the
-//! read is routed as with `strict`. Writes wait for no message.
+//! A read that is to run on a standby waits until each other member has answered a [`ChangesRequest`] that
+//! was sent after the read arrived. An earlier answer is not enough, because a write could have committed
+//! between that answer and the read. The answer names the tables that were written since the last one, and
+//! these get a commit number here. The read is then routed again, as with `global`. All waiting reads share
+//! one request. If an answer is late or incomplete, the read is routed as with `strict`. Writes wait for no
+//! message.
 //!
 //! | Time | Event |
 //! |---|---|
@@ -33,15 +35,17 @@
 //!
 //! # Why it is safe
 //!
-//! 1. A member marks the tables before it confirms a write. So the answer to any later question has them, or an earlier one had.
-//! 2. They get their number after the commit, so a position of the primary that covers this number covers the write.
-//! 3. A worker takes the number of the last answered question between the steps of its sessions. So the plan of a read and its
-//!    required commit are looked up after the answer was applied.
+//! 1. A member marks the tables before it confirms a write. So the answer to any later request has them, or
+//!    an earlier one had.
+//! 2. They get their number after the commit, so a position of the primary that covers this number covers the
+//!    write.
+//! 3. A worker takes the number of the last answered request between the steps of its sessions. So the route
+//!    of a read and the commit that it requires are looked up after the answer was applied.
 //! 4. After any gap, all tables count as written, so a standby must reach the present position of the primary. Gaps are a new
 //!    connection, an incomplete answer, another term, and the other program of an upgrade.
-//! 5. A member finds the written tables by its model of the catalog, which may lack DDL of another member, such as a new trigger.
-//!    So for `DDL_TIME` after DDL, a write of another member counts for all tables. By then that member has heard of the DDL,
-//!    or its answers are incomplete.
+//! 5. A member finds the written tables with its schema cache, which may lack DDL of another member, such as
+//!    a new trigger. So for `DDL_TIME` after DDL, a write of another member counts for all tables. By then
+//!    that member has heard of the DDL, or its answers are incomplete.
 //!
 //! `tests/simulation/member_writes.rs` checks this with joins, departures, restarts, upgrades and silent members.
 //!
@@ -58,10 +62,10 @@ use serde::{Deserialize, Serialize};
 
 use state::shm::Segment;
 
-/// Microseconds after the last answered question from which reads no longer wait for a member.
+/// If a member has answered no request for this many microseconds, reads stop waiting for it, and are strict.
 const WAIT_TIME: u64 = 500_000;
 
-/// Microseconds after the last answered question from which this member may lack DDL of the other one.
+/// If a member has answered no request for this many microseconds, we may have missed its DDL.
 const SILENCE: u64 = 2_000_000;
 
 /// Microseconds after DDL for which other members may not know of it. Must exceed `SILENCE`.
@@ -77,7 +81,7 @@ pub struct Changes {
     is_complete: bool,
 }
 
-/// The moment before a request for [`Changes`].
+/// Identifies a request for [`Changes`] by the moment just before it was sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ChangesRequest {
     /// A new commit number. The answer counts for reads that have arrived before it.
@@ -93,7 +97,7 @@ struct Answer {
     is_complete: bool,
 }
 
-/// Why reads are strict.
+/// Why reads cannot rely on the members' answers, and are routed as with `read_after_write = strict`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StrictReason {
     #[error("read_after_write is not members")]
@@ -152,10 +156,16 @@ impl WriteExchange {
         if markers.contains(&0) {
             segment.logins.note_change();
         }
+
+        // If we cannot read the markers, or this is the first complete answer after a gap, we may have missed
+        // any write. So all tables count as written.
         if is_unreadable || (*is_complete && !before.is_complete) {
             return segment.peers.apply_unknown_changes();
         }
         segment.peers.apply_changes(markers);
+
+        // Shortly after DDL, the other member may not know of it yet, and may have missed a table that its
+        // write has changed, for example through a new trigger.
         if self.takes_part && !markers.is_empty() && before.request.asked_at < self.ddl_at + DDL_TIME {
             segment.peers.apply_unknown_writes();
         }
@@ -171,16 +181,19 @@ impl WriteExchange {
         self.answers.get(name).is_some_and(|it| segment.member_writes.has_read_after(it.request.number))
     }
 
-    /// Publishes which reads are answered, and whether later ones should wait.
+    /// Tells the workers which waiting reads may go on, and for how long later reads should wait for answers.
+    /// A read may go on once all members have answered a request that was sent after its arrival.
     ///
     /// # Errors
-    /// Reads are strict.
+    /// The members' answers are not sufficient, so reads are strict.
     pub fn publish(&mut self, segment: &Segment, now: ChangesRequest) -> Result<(), StrictReason> {
         let shared = &segment.member_writes;
         let incomplete = self.answers.iter().find(|(_, answer)| !answer.is_complete);
         self.check_own_knowledge(segment, now.asked_at)
             .and_then(|()| incomplete.map_or(Ok(()), |(name, _)| Err(StrictReason::Incomplete(name.clone()))))
             .inspect_err(|_| shared.expect_answers_until(0))?;
+
+        // The list of members has changed, and one that has left may have made writes that it never reported.
         if self.term != self.answered_in.0 {
             segment.peers.apply_unknown_changes();
         }

@@ -34,7 +34,8 @@ impl QuorumRules {
         }
     }
 
-    /// Number of other members that the leader needs.
+    /// Returns how many of the `remote` other members must be alive for the leader to have at least half of
+    /// all members.
     pub fn needed(remote: usize) -> usize {
         remote / 2
     }
@@ -55,7 +56,8 @@ impl QuorumRules {
         }
     }
 
-    /// Number of votes that detach a node.
+    /// Returns the number of votes that detach a node: a majority of all members, or exactly half with
+    /// `enable_consensus_with_half_votes`.
     pub fn votes(&self, remote: usize) -> usize {
         Self::needed(remote) + 1 + usize::from(!remote.is_multiple_of(2) && !self.accept_half_votes)
     }
@@ -68,7 +70,8 @@ pub(super) struct Votes {
 }
 
 impl Votes {
-    /// Counts the vote of a member that a node has failed.
+    /// Counts a member's vote that a node has failed, and returns the leader's decision. `quorum` is the
+    /// result of [`QuorumRules::quorum`], and `remote` the number of other members.
     pub(super) fn vote(
         &mut self,
         rules: &QuorumRules,
@@ -77,6 +80,8 @@ impl Votes {
         member: usize,
         now: Duration,
     ) -> Decision {
+        // A leader without a quorum may be on the minority side of a partition, so it must not detach
+        // anything. The operator can turn off this check, and the vote, as in pgpool-II.
         if !rules.require_quorum {
             return Decision::Proceed;
         }
@@ -86,6 +91,9 @@ impl Votes {
         if !rules.require_consensus {
             return Decision::Proceed;
         }
+
+        // Old votes expire, so that unrelated short failures on different members do not add up to a
+        // majority.
         let given = self.given.entry(node).or_default();
         given.retain(|(_, at)| now.saturating_sub(*at) <= rules.vote_lifetime);
         let again = given.iter_mut().find(|(who, _)| *who == member);
@@ -99,6 +107,9 @@ impl Votes {
             self.given.remove(&node);
             return Decision::Proceed;
         }
+
+        // If a member votes again and there is still no majority, the others probably reach the node. That
+        // answer makes the member put the node in quarantine.
         if is_repeated { Decision::ConsensusMayFail } else { Decision::BuildingConsensus }
     }
 

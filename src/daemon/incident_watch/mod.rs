@@ -24,10 +24,10 @@ use event_file::EventFile;
 use gateway::GatewayWatch;
 use routing::route::{self, adaptive::AdaptiveSettings};
 
-/// Time between two looks.
+/// Time between two probes.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time without a read or a waiting client after which every second look is left out.
+/// Time without a read or a waiting client after which every second probe is left out.
 const IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// Watches until a stop signal or the end of the supervisor.
@@ -55,9 +55,9 @@ pub fn run(context: ChildContext) -> ! {
 struct Watch {
     context: ChildContext,
     next_probe: Instant,
-    /// Reads of all nodes until the last look.
+    /// Reads of all nodes until the last probe.
     reads: u64,
-    /// The last look that has found new reads, or waiting clients.
+    /// The last probe that has found new reads, or waiting clients.
     active_at: Instant,
     gateway: GatewayWatch,
     host_identity: HostIdentityDetector,
@@ -143,7 +143,7 @@ impl Watch {
             notes.push(note);
         }
         for note in notes {
-            // The next look repeats a lost note. Without its last note, an incident expires.
+            // The next probe repeats a lost note. Without its last note, an incident expires.
             let _ = supervisor.send(&Request::NoteIncident(note));
         }
     }

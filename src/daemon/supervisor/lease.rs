@@ -59,7 +59,8 @@ impl Supervisor {
         Some(Instant::now() + waits.fold(SLOW_CHECK, Duration::min))
     }
 
-    /// Announces changes of the lease and of the mandate; called once per loop.
+    /// Announces changes of the write lease to the workers, and changes of the promotion permit to the
+    /// failover manager. It is called once per turn of the event loop.
     pub(super) fn check_lease(&mut self) {
         self.lease.checked = (self.segment.generation.get(), self.segment.lease.get());
         self.lease.checked_at = clock::monotonic_micros();
@@ -140,6 +141,11 @@ impl Supervisor {
         own == 0 || others.iter().all(|[_, drained]| *drained == own)
     }
 
+    /// Decides whether this instance may promote a standby now.
+    ///
+    /// Without a watchdog, it may unless another instance uses the same servers. If no member needs write
+    /// leases, there is nothing to wait for. Otherwise only the leader may promote, and only while the
+    /// watchdog process confirms that all leases have ended, and no primary is in use.
     fn find_promotion_permit(&mut self) -> PromotionPermit {
         if !self.config.use_watchdog && self.config.promotes() && self.is_contested() {
             PromotionPermit::Contested
@@ -154,7 +160,8 @@ impl Supervisor {
         }
     }
 
-    /// True if another instance was noticed. Only the primary can tell that it is gone: both may be cut off together.
+    /// True if another instance was seen on the servers. That stays true until a primary answers without one,
+    /// because the other instance and the primary may be cut off from us together.
     fn is_contested(&mut self) -> bool {
         let rows = self.failover.manager.nodes().iter().map(|node| self.segment.nodes.get(node.id));
         let has_primary = rows.clone().any(|row| row.is_primary && row.probe.pg_role == PgRole::Primary);

@@ -1,30 +1,33 @@
-//! Decides from the roll calls whether one child is silent, and whether it is lost. Does no I/O.
+//! Tracks the heartbeats of one child process, and decides whether it is *silent*, which is reported, or
+//! *lost*, which gets a worker killed. Does no I/O; `liveness_check` feeds it.
 
 use std::time::Duration;
 
 use base::sys::run_state::RunState;
 use state::shm::{Heartbeat, Heartbeats};
 
-/// Time without an answer after which a child is silent.
+/// Time without an answer to a ping after which a child is silent.
 const SILENT_AFTER: Duration = Heartbeats::INTERVAL.saturating_mul(2);
 
-/// Time in which a child could have answered, after which it is lost: a minute, rounded to roll calls.
+/// A child is lost after it has had this much time to answer: a minute, rounded to liveness checks.
 const LOST_AFTER: Duration = Heartbeats::INTERVAL.saturating_mul(17);
 
-/// What has happened since the last sign of a child. Each roll call counts as one interval, however late it is.
+/// What has happened since the last heartbeat of a child. Each liveness check counts as one interval, however
+/// late it runs.
 #[derive(Default)]
 pub(super) struct Liveness {
     is_resting: bool,
     since_heartbeat: Duration,
-    /// `None` until the child is asked.
+    /// Time since the first unanswered ping; `None` until the child is pinged.
     since_ping: Option<Duration>,
-    /// The part of that time for which the host is not to blame.
+    /// The part of that time in which the child could have answered, because it was not waiting for a
+    /// processor or a disk.
     time_to_answer: Duration,
     state: Option<RunState>,
 }
 
 impl Liveness {
-    /// Takes the result of a roll call.
+    /// Takes the heartbeat that a liveness check has found, if any. A heartbeat clears all suspicion.
     pub(super) fn note_check(&mut self, heartbeat: Option<Heartbeat>) {
         if let Some(heartbeat) = heartbeat {
             *self = Liveness { is_resting: heartbeat == Heartbeat::Resting, ..Liveness::default() };
@@ -39,7 +42,11 @@ impl Liveness {
         self.since_ping.get_or_insert(Duration::ZERO);
     }
 
-    /// Takes the state of a late child, and the load of the host per processor.
+    /// Takes the kernel's view of a late child, and the load of the host per processor.
+    ///
+    /// An overloaded host must not get its workers killed. So a runnable child is charged only with the CPU
+    /// time that it has really used, and a child that waits for a disk with nothing. If the state is unknown,
+    /// the load decides.
     pub(super) fn note_state(&mut self, state: RunState, load: f64) {
         let time_to_answer = match (self.state.replace(state), state) {
             (_, RunState::Blocked | RunState::Stopped) => Heartbeats::INTERVAL,
@@ -50,17 +57,17 @@ impl Liveness {
         self.time_to_answer += time_to_answer.min(Heartbeats::INTERVAL);
     }
 
-    /// Returns how long the child has rested, unless it was asked since.
+    /// Returns how long the child has rested, or `None` if it is awake or has been pinged since.
     pub(super) fn rest(&self) -> Option<Duration> {
         self.is_resting.then_some(self.since_heartbeat)
     }
 
-    /// True if the last roll call should have found a sign.
+    /// True if the last liveness check should have found a heartbeat, but has not.
     pub(super) fn is_missing(&self) -> bool {
         !self.is_resting && !self.since_heartbeat.is_zero()
     }
 
-    /// True if the question of an earlier roll call has no answer.
+    /// True if the ping of an earlier liveness check is still unanswered.
     pub(super) fn is_late(&self) -> bool {
         self.since_ping.is_some_and(|time| !time.is_zero())
     }
@@ -79,7 +86,7 @@ impl Liveness {
 mod tests {
     use super::*;
 
-    /// Returns the seconds after which a child that hangs just after a roll call is silent, and lost; `None`: not in ten minutes.
+    /// Returns the seconds after which a child that hangs just after a liveness check is silent, and lost; `None`: not in ten minutes.
     fn fate(last: Heartbeat, load: f64, state_after: fn(Duration) -> RunState) -> [Option<u64>; 2] {
         let mut child = Liveness::default();
         child.note_check(Some(last));

@@ -1,23 +1,28 @@
-//! Finds the children that give no sign of life, and replaces such workers and gateways.
+//! Finds child processes that hang, and replaces such workers and gateways.
 //!
-//! Each turn of a child's event loop leaves a sign in shared memory. At each roll call the supervisor takes these signs, and
-//! *asks* a child without one: it sends a wake-up, which causes a turn. For example, a worker begins to hang at second 0:
+//! In each turn of its event loop, a child writes a heartbeat to shared memory. Every 3.5 s the supervisor
+//! collects these heartbeats in a *liveness check*. It *pings* a child that has left none: it sends a wake-up
+//! signal, which makes a healthy child run one turn. For example, a worker begins to hang at second 0:
 //!
-//! | Second | Roll call |
+//! | Second | Liveness check |
 //! |---|---|
-//! | 2 | takes its last sign, `Awake` |
-//! | 5.5 | finds no sign, and asks |
-//! | 12.5 | misses the answer for the second time: the incident begins |
+//! | 2 | collects the worker's last heartbeat, `Awake` |
+//! | 5.5 | finds no heartbeat, and pings the worker |
+//! | 12.5 | misses the answer for the second time, so an incident begins |
 //! | 65 | kills the worker, which is then replaced as after a crash |
 //!
-//! * **Idle children stay asleep,** since there may be thousands. One whose last sign is `Resting` runs no code that could hang.
-//!   All are asked while the kernel reports a stopped child, or a worker owes an answer. The kernel reports no debugger and no
-//!   frozen cgroup, so resting children are also asked in turn.
-//! * **Silence is counted in roll calls,** and not by the clock. So a freeze of the whole program counts as one.
-//! * **A starved child is never killed.** A wait for a processor or a disk makes an incident, but does not count for the minute.
-//! * **Slow work is no silence.** Workers and gateways also leave a sign for each event: a turn may have a thousand, each of
-//!   which waits for a slow reader of the log.
-//! * **Other services are only reported.** They serve no client, and may be in the middle of a recovery.
+//! * **Idle children stay asleep,** because there may be thousands of them, and a child whose last heartbeat
+//!   is `Resting` runs no code that could hang. All children are pinged while the kernel reports a stopped
+//!   child, or a worker has not answered a ping. The kernel does not report a debugger or a frozen cgroup, so
+//!   resting children are also pinged in turn.
+//! * **Silence is counted in checks,** and not by the clock. If the whole program was frozen, that counts as
+//!   a single check, and no child is blamed for it.
+//! * **A starved child is never killed.** Waiting for a processor or a disk causes an incident, but does not
+//!   count towards the minute.
+//! * **Slow work is not silence.** Workers and gateways also write a heartbeat for each event, because one
+//!   turn may have a thousand events, each of which waits for a slow reader of the log.
+//! * **Other services are only reported.** They serve no client, and may be in the middle of an online
+//!   recovery.
 
 use std::time::{Duration, Instant};
 
@@ -35,17 +40,17 @@ use base::sys::{clock, host};
 use state::config::MAIN_CLUSTER;
 use state::shm::Heartbeats;
 
-/// Rest after which a service is asked.
+/// Time after which a resting service is pinged.
 const MAX_SERVICE_REST: Duration = Duration::from_secs(140);
 
 /// Names of the kinds that readiness depends on.
 const WORKER: &str = "worker";
 const GATEWAY: &str = "gateway";
 
-/// State between two roll calls.
+/// The state that is kept between two liveness checks.
 pub(super) struct LivenessCheck {
     pub(super) due: Instant,
-    /// Every second call asks the worker that has rested longest.
+    /// Every second check pings the worker that has rested longest.
     pings_resting_worker: bool,
     detector: SilentProcessDetector,
 }
@@ -57,7 +62,8 @@ impl LivenessCheck {
 }
 
 impl Supervisor {
-    /// Holds a roll call if one is due.
+    /// Runs a liveness check if one is due: collects the heartbeats, pings the children that need it, and
+    /// reports silent ones.
     pub(super) fn check_liveness(&mut self) {
         if Instant::now() < self.liveness_check.due {
             return;
@@ -86,6 +92,8 @@ impl Supervisor {
         self.liveness_check.due = Instant::now() + Heartbeats::INTERVAL;
     }
 
+    /// Turns silent children into incidents, and publishes in shared memory whether this instance can still
+    /// serve clients.
     fn report_silence(&mut self, mut groups: Vec<SilentGroup>) {
         if self.service_owner == ServiceOwner::New {
             // They accept no clients any more, so readiness does not depend on them.
@@ -117,7 +125,8 @@ impl Supervisor {
     }
 }
 
-/// Finds out why a child owes an answer, and kills it if that is due.
+/// Asks the kernel why a child has not answered its ping, and kills a worker or gateway that has hung for too
+/// long.
 fn examine(role: &Role, child: &mut Child) {
     let state = RunState::of(child.pid);
     child.liveness.note_state(state, host::load());
@@ -133,6 +142,7 @@ fn examine(role: &Role, child: &mut Child) {
     }
 }
 
+/// Pings the worker that has rested longest, so that a frozen idle worker is found sooner or later.
 fn ping_resting_worker(children: &mut [(&Role, &mut Child)]) {
     let workers = children.iter_mut().filter(|(role, _)| role.serves_clients());
     if let Some((_, child)) = workers.max_by_key(|(_, child)| child.liveness.rest())
@@ -142,6 +152,8 @@ fn ping_resting_worker(children: &mut [(&Role, &mut Child)]) {
     }
 }
 
+/// Pings the children whose heartbeat is missing, and services that have rested for long. If a child is
+/// stopped or a worker is late, the cause may affect others, too, so all children are pinged.
 fn ping_suspects(children: &mut [(&Role, &mut Child)]) {
     let pings_all = run_state::has_stopped_child()
         || children.iter().any(|(role, child)| role.serves_clients() && child.liveness.is_late());

@@ -19,7 +19,7 @@ use base::sys::clock;
 use state::config::{Config, WorkFile};
 use state::shm::{EventKind, IncidentNote};
 
-/// Minimum time between two retries. No timer is needed for them, because the roll call wakes the loop every few seconds.
+/// Minimum time between two retries. No timer is needed for them, because the liveness check wakes the loop every few seconds.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The failed writes of children, and the progress of the incident.

@@ -1,4 +1,5 @@
-//! Signs of life of all processes. `daemon/supervisor/liveness_check.rs` explains them.
+//! The heartbeats with which child processes show the supervisor that they do not hang.
+//! `daemon/supervisor/liveness_check.rs` explains how they are used.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use base::types::MAX_NODES;
 /// Room for the children that are no workers: a health check for each node, and the other services.
 const MAX_SERVICES: usize = MAX_NODES + 64;
 
-/// What a child was doing at its last sign of life.
+/// What a child was doing at its last heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heartbeat {
     /// It works, or will wake up within a second.
@@ -19,12 +20,12 @@ pub enum Heartbeat {
     Resting = 2,
 }
 
-/// The place for the signs of one child.
+/// The place in shared memory for the heartbeats of one child.
 #[derive(Clone, Copy)]
 pub struct HeartbeatSlot(Option<&'static Word>);
 
 impl HeartbeatSlot {
-    /// Gives a sign of life. Only for the event loop of the child.
+    /// Writes a heartbeat. Only the event loop of the child may call this.
     #[inline]
     pub fn note(self, heartbeat: Heartbeat) {
         if let Some(word) = self.0 {
@@ -32,7 +33,7 @@ impl HeartbeatSlot {
         }
     }
 
-    /// Returns the last sign since the previous call. Only for the supervisor.
+    /// Returns the last heartbeat since the previous call, and clears it. Only the supervisor may call this.
     pub fn take(self) -> Option<Heartbeat> {
         // A child without a place cannot answer, and must not be killed for that.
         let Some(word) = self.0 else { return Some(Heartbeat::Awake) };
@@ -42,7 +43,7 @@ impl HeartbeatSlot {
 }
 
 region! {
-    /// The signs of the children, and the results of the last roll call.
+    /// The heartbeats of the children, and the results of the last liveness check.
     pub struct Heartbeats(sizes) {
         /// CLOCK_MONOTONIC in microseconds; 0: there was none yet.
         checked_at: &'static Word,
@@ -54,7 +55,7 @@ region! {
 }
 
 impl Heartbeats {
-    /// Time between two roll calls. A hanging child is noticed within four of them.
+    /// Time between two liveness checks. A hanging child is noticed within four of them.
     pub const INTERVAL: Duration = Duration::from_millis(3500);
 
     /// Returns the place of the child in a slot of the supervisor.
@@ -62,13 +63,13 @@ impl Heartbeats {
         HeartbeatSlot(self.slots.get(slot).and_then(|line| line.first()))
     }
 
-    /// Records a roll call, which is the supervisor's own sign of life.
+    /// Records a liveness check, which also serves as the supervisor's own heartbeat.
     pub fn note_liveness_check(&self, are_workers_silent: bool) {
         self.are_workers_silent.set(are_workers_silent);
         self.checked_at.set(clock::monotonic_micros());
     }
 
-    /// Returns the time since the last roll call, if the supervisor counts as silent.
+    /// Returns the time since the last liveness check, if the supervisor counts as silent.
     pub fn supervisor_silence(&self) -> Option<Duration> {
         let last = self.checked_at.get();
         let age = Duration::from_micros(clock::monotonic_micros().saturating_sub(last));

@@ -29,7 +29,7 @@ pub enum Leadership {
 row! {
     /// Why no standby is promoted (`cluster::promotion::Refusal`).
     pub struct RefusalRow {
-        /// The obstacle and the estimated loss; empty unless a promotion is refused.
+        /// The reason and the estimated loss; empty unless a promotion is refused.
         pub reason: FixedStr<256>,
         /// The node that an operator can promote nevertheless.
         pub candidate: Option<u64>,

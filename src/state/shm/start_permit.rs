@@ -1,11 +1,14 @@
-//! Makes the start of a stopped primary and the promotion of a standby one decision.
+//! Makes sure that a stopped primary does not start while a standby is being promoted in its place.
 //!
-//! `pgbalancer rejoin` asks for a permit before a primary starts, and a failover claims the same word before it promotes.
-//! The first one wins. Example: a host is back 11 s after its shutdown. With a permit, its server has until 21 s to open its
-//! port, and a server that refuses logins is never replaced. Without one, it waits for the new primary, and is rewound.
+//! `pgbalancer rejoin` requests a permit before a primary starts, and a failover claims the same word in
+//! shared memory before it promotes. The first one wins. For example, a host is back 11 s after its shutdown.
+//! If it gets the permit, its server has until 21 s to open its port, and from then on it is safe, because a
+//! server that refuses logins is never replaced. If it gets none, it waits for the new primary, and is
+//! rewound.
 //!
-//! Each instance has one permit. It ends when the primary answers, or with its time. A restart of pgbalancer forgets it,
-//! and the failover then relies on its last look at the old primary. Times are microseconds of a monotonic clock.
+//! Each instance has one permit. It ends when the primary answers, or when its time is over. A restart of
+//! pgbalancer forgets it, and the failover then relies on its last probe of the old primary. Times are
+//! microseconds of a monotonic clock.
 
 use std::time::Duration;
 
@@ -26,7 +29,8 @@ impl StartPermit {
         Duration::from_micros(if self == Self::PROMOTING { 0 } else { self.0.saturating_sub(now) })
     }
 
-    /// Returns true if the primary may start. A repeated request does not extend the time.
+    /// Requests the permit, and returns true if the primary may start. A repeated request does not extend the
+    /// time, and is refused once less than half of it is left.
     pub fn grant(&mut self, now: u64) -> bool {
         if self.0 == 0 || now >= self.0.saturating_add(PAUSE_MICROS) {
             self.0 = now + PERMIT_MICROS;

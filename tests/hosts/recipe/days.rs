@@ -247,7 +247,7 @@ fn clone_running_nodes(recipe: &mut Recipe) {
     wait::until_true("the end of the stream", || recipe.senders_to(primary, &twin) == "0");
 }
 
-/// The failover has given consent for this node and timeline, so only the WAL tells the backup from the replaced primary.
+/// The failover has granted a rewind permit for this node and timeline, so only the WAL tells the backup from the replaced primary.
 fn restore_in_place(recipe: &mut Recipe) {
     let primary = recipe.settle();
     let backup = recipe.copy_files(primary);
@@ -267,7 +267,7 @@ fn restore_in_place(recipe: &mut Recipe) {
     recipe.wait_event("a full copy replaces all data");
 }
 
-/// The snapshot has exactly the data that was rewound with consent.
+/// The snapshot has exactly the data that was rewound with a permit.
 fn roll_back_after_rewind(recipe: &mut Recipe) {
     let primary = recipe.settle();
     recipe.lose_commit(primary, "CREATE TABLE rescued AS SELECT 1");

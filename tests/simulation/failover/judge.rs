@@ -197,7 +197,7 @@ impl World {
         }
     }
 
-    /// Judges a server that a rewind would repair. Only an operator or a lost record may withhold the consent.
+    /// Judges a server that a rewind would repair. Only an operator or a lost record may withhold the permit.
     pub(super) fn judge_rewind_permit(&mut self, id: NodeId, has_permit: bool) {
         let is_detached = self.balancer.as_ref().is_some_and(|it| it.manager.nodes()[id].is_detached);
         if has_permit && is_detached {

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Micros = 500 * MILLISECOND;
 pub(super) struct Rejoin {
     gate: StartGate,
     next_probe: Micros,
-    /// The source of the rewind or copy that ends at the next look.
+    /// The source of the rewind or copy that ends at the next probe.
     source: Option<NodeId>,
 }
 

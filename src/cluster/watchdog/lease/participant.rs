@@ -1,6 +1,16 @@
-//! Membership, leadership and leases by a record in a store. Each answered request renews all three.
+//! Write leases with a store: one member's side of the protocol. The members share a [`Roster`] in etcd or
+//! Kubernetes, which holds the list of members, the leader's lock, and the primary for which leases are
+//! granted.
 //!
-//! The store expires nothing: a member measures for how long the entries of the others have not changed.
+//! The caller repeats three steps: [`Participant::grant`] says what this member may do now,
+//! [`Participant::next_request`] returns the next update for the store, and [`Participant::on_answer`] takes
+//! the result. Each answered request renews the membership, the lock and the lease together. The store itself
+//! expires nothing; each member measures on its own clock for how long the entries of the others have not
+//! changed.
+//!
+//! To replace the primary, the leader first *revokes* the leases, waits until they have ended, and only then
+//! chooses the new primary. The page of the parent module explains the terms of the roster, and why this is
+//! safe.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,18 +43,20 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between requests to the store while the primary changes.
 const SHORT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// This member. Times may count from any origin.
+/// The state of this member. Times may count from any origin.
 #[derive(Debug, Default)]
 pub struct Participant {
     contact: Contact,
-    /// Promotions depend on the list, so only a majority may shorten it.
+    /// True if this member may promote servers, so that writes need a lease for the right primary. The list
+    /// then defines the majority, and only a majority may shorten it.
     pub guards_writes: bool,
-    /// Other members ask it for its writes, so it gets no lease before they know it (`watchdog::member_writes`).
+    /// True if other members query this one for its writes (`watchdog::member_writes`). It then gets no lease
+    /// from the store before they know that it exists.
     pub shares_writes: bool,
     /// The record of the primary that it stores while it has the lock.
     pub offer: Option<SharedRecord>,
     seen: Observation,
-    /// The last answer, and the start of its request.
+    /// The roster in the last answer of the store. `renewed_at` is the start of that request.
     roster: Roster,
     renewed_at: Duration,
     /// Time of the first answer with its present entry.
@@ -53,11 +65,13 @@ pub struct Participant {
     admitted_at: Option<Duration>,
     /// Since when all terms before the present one are known to be closed.
     closed_at: Option<Duration>,
-    /// The last answer to an earlier process. Until the first own one, it allows leases that all its members confirm.
+    /// The last roster that an earlier process of this instance has received. Until the store answers us, it
+    /// allows leases that all its members confirm.
     recalled: Roster,
-    /// When the entry of each member was first seen as it is, and whether that was a change.
+    /// For each member, when we first saw its entry as it is now, and whether we were connected just before,
+    /// so that this was a fresh renewal.
     changes: BTreeMap<String, (Duration, bool)>,
-    /// Start of the request without an answer.
+    /// Start of the request that is waiting for its answer, if any.
     asked_at: Option<Duration>,
     next_request: Duration,
     /// When it became known that no lease can be renewed.
@@ -91,7 +105,9 @@ impl Participant {
         if self.roster.term == 0 { &self.recalled } else { &self.roster }
     }
 
-    /// Takes the state of the servers, and returns what this member may do. `heard`: the vote of a member by number.
+    /// Takes what this member has `seen` of the servers, and returns what it may do now: write, promote, or
+    /// follow the members' choice of the primary. `heard` returns the last vote of another member, by its
+    /// number.
     pub fn grant(
         &mut self,
         now: Duration,
@@ -106,6 +122,10 @@ impl Participant {
             self.seen = seen;
             self.next_request = now;
         }
+
+        // A leader may name the next primary by itself only if it knew the stored one, or acts for an
+        // operator. Otherwise it may have missed a failover, and would lead the members back to a replaced
+        // server. For the same reason, only an operator may choose an earlier timeline.
         let is_operator = self.seen.need == PromotionNeed::Operator;
         self.may_choose =
             self.has_lock() && (self.may_choose || is_operator || self.seen.last == self.roster.primary);
@@ -115,8 +135,15 @@ impl Participant {
             |(own, stored): (Primary, Primary)| own.timeline < stored.timeline && !own.may_succeed(stored);
         self.may_choose &=
             self.is_forced || !self.seen.primary.zip(self.roster.primary).is_some_and(is_earlier);
+
+        // A leader with a worse view of the servers than another member hands over. Once it has begun to
+        // resign, it does not turn back, because it may have released the virtual IP already.
         let is_resigning = self.has_lock() && self.is_outranked_for(HANDOVER_TIME, now);
         self.outranked_at = (is_resigning || self.is_outranked()).then(|| self.outranked_at.unwrap_or(now));
+
+        // After a revocation, members that have not heard of it could still renew their leases among
+        // themselves. So the wait for the end of the leases starts only when that is impossible, or when an
+        // operator states that those members are stopped.
         let is_overruled = is_operator && self.seen.are_earlier_stopped;
         let is_closed =
             self.roster.revoked_in.is_some_and(|term| term <= self.roster.oldest_open_term || is_overruled);
@@ -124,9 +151,14 @@ impl Participant {
             self.revoked_at = Some(now);
         }
 
+        // We back a primary only if our own checks and the roster agree on it, and we are in the list.
         let is_granted = self.seen.primary == self.known().granted() && self.number().is_some();
         let backed = if is_granted { self.seen.primary } else { None };
         let vote = LeaseVote { backed, term: self.known().term, ..LeaseVote::default() };
+
+        // A lease has two sources, and the later end counts. One is the last answer of the store. The other
+        // is the agreement of all other members in the same term, which keeps writes going while the store is
+        // down. Both count from the start of the request, so a delayed answer cannot extend a lease.
         let confirmed_until = |agrees: &dyn Fn(LeaseVote) -> bool| {
             let others = self.known().members.values().filter(|entry| Some(entry.number) != self.number());
             let confirmed = others.map(|entry| {
@@ -138,16 +170,21 @@ impl Participant {
         let stored_at = if self.shares_writes { self.admitted_at } else { Some(self.renewed_at) };
         let stored_until = |lifetime| stored_at.map_or(Duration::ZERO, |at| at + lifetime);
         let lease = match self.known().term {
-            // Also without `shares_writes`, so that a reload which turns it on interrupts no write.
+            // This member promotes nothing, so its lease only proves that it is in the list. It is kept up
+            // even without `shares_writes`, so that a reload which turns that on interrupts no write.
             term if !self.guards_writes => {
                 let until = || stored_until(LISTED_TIME).max(confirmed_until(&|other| other.term == term));
                 Some((WriteLease::ANY_NODE, if self.number().is_some() { until() } else { Duration::ZERO }))
             }
-            // The lease of an earlier process lasts until the first answer.
+            // We know no roster yet. A lease from an earlier process is neither extended nor ended.
             0 => self.seen.primary.map(|it| (it.node, Duration::ZERO)),
             _ => backed
                 .map(|it| (it.node, stored_until(LEASE_TIME).max(confirmed_until(&|other| other == vote)))),
         };
+
+        // The leader may promote only after all leases have ended, and only while it sees no primary. A
+        // request of ours that grants leases again may still reach the store, so that must not be outstanding
+        // either.
         let may_promote = self.leads(now)
             && self.seen.primary.is_none()
             && !self.is_choosing
@@ -161,7 +198,11 @@ impl Participant {
         .checked(now)
     }
 
-    /// Returns the request that is due, after the last grant is in force. Its result must be passed to `on_answer`.
+    /// Returns the next request for the store, if one is due and none is outstanding. Its result must be
+    /// passed to `on_answer`.
+    ///
+    /// The last grant must be in force before the request is sent, because the request tells the others that
+    /// we obey the current term.
     pub fn next_request(&mut self, now: Duration) -> Option<Update> {
         if self.asked_at.is_some() || now < self.next_request {
             return None;
@@ -170,6 +211,9 @@ impl Participant {
         let interval = if is_settled || !self.guards_writes { INTERVAL } else { SHORT_INTERVAL };
         self.asked_at = Some(now);
         self.next_request = now + interval;
+
+        // A resigning leader keeps the lock until it has had the time to release the virtual IP. A free or
+        // expired lock is taken only by a member that would not have to hand it over again.
         let is_free = self.roster.leader.as_ref().is_none_or(|leader| self.silence(leader) >= LOCK_TIME);
         let claim = if self.is_outranked_for(HANDOVER_TIME + RELEASE_TIME, now) {
             Claim::Release
@@ -207,7 +251,8 @@ impl Participant {
         }
     }
 
-    /// Handles the record that the last request has stored; `None` if there was no answer.
+    /// Takes the roster that the last request has stored, or `None` if the store has not answered. In that
+    /// case nothing is renewed, and the lease and the lock run out by themselves.
     pub fn on_answer(&mut self, now: Duration, answer: Option<Roster>) {
         let Some(asked_at) = self.asked_at.take() else { return };
         let Some(mut roster) = answer else { return };
@@ -216,6 +261,8 @@ impl Participant {
         for name in roster.members.keys().filter(|name| roster.renewals(name) != self.roster.renewals(name)) {
             self.changes.insert(name.clone(), (now, self.is_connected(now)));
         }
+
+        // The leader may be waiting for us to confirm a new term, so the next request goes out at once.
         if roster.term != self.roster.term {
             self.next_request = now;
         }
@@ -226,7 +273,9 @@ impl Participant {
         self.roster = roster;
         self.renewed_at = asked_at;
         self.is_choosing = false;
-        // Writes wait for that decision.
+
+        // If this answer allows the leader's next decision, send it at once, because writes are waiting for
+        // it.
         if self.leads(now) && self.decide_on_primary(now).is_some() {
             self.next_request = now;
         }
@@ -239,6 +288,9 @@ impl Participant {
         if joined_in != before {
             self.listed_at = now;
         }
+
+        // A new member is admitted once all others have seen a term that includes it, or once any lease that
+        // was granted without knowing it must have expired.
         let is_known = |term| roster.members.values().all(|entry| entry.term.max(entry.joined_in) >= term);
         if joined_in.is_some_and(|term| is_known(term) || now >= self.listed_at + EXPIRY_TIME) {
             self.admitted_at = Some(asked_at);
@@ -247,7 +299,8 @@ impl Participant {
         self.closed_at = (joined_in.is_some() && roster.oldest_open_term >= roster.term).then_some(since);
     }
 
-    /// Returns the version of [`Participant::members`], and the time until which no other member has a lease.
+    /// Returns the version of [`Participant::members`], and the time until which that list is certainly
+    /// complete, so that no member outside it has a lease.
     pub fn complete_list(&self, now: Duration) -> (u64, Duration) {
         let is_complete = self.closed_at.is_some_and(|since| now >= since + EXPIRY_TIME);
         (self.known().term, if is_complete { self.renewed_at + LEASE_TIME } else { Duration::ZERO })
@@ -269,8 +322,15 @@ impl Participant {
         self.asked_at.is_some()
     }
 
+    /// Returns the leader's next step towards another primary: first revoke the leases, then choose the new
+    /// primary once they have ended.
     fn decide_on_primary(&self, now: Duration) -> Option<Decision> {
         let is_revoked = self.roster.revoked_in.is_some();
+
+        // If we see the stored primary, there is nothing to replace, and a revocation can be taken back at
+        // once. Another primary counts if we may choose it, or a majority sees it. If we see none, a majority
+        // must have lost the primary, too, because we alone may be cut off. An operator's command needs no
+        // majority.
         let is_replaced = match (self.seen.primary, self.seen.need) {
             (Some(own), _) if Some(own) == self.roster.primary => {
                 return is_revoked.then_some(Decision::Choose(own));
@@ -289,12 +349,15 @@ impl Participant {
         if self.have_leases_ended(now) { Some(Decision::Choose(primary)) } else { None }
     }
 
-    /// True for a primary that was promoted while no leader knew the stored one.
+    /// True if a majority sees this primary, and it can be a successor of the stored one. This covers a
+    /// promotion that happened while no leader knew the stored primary.
     fn is_found_by_majority(&self, primary: Primary) -> bool {
         self.roster.primary.is_some_and(|stored| primary.may_succeed(stored))
             && self.has_majority(|seen| seen.primary == Some(primary))
     }
 
+    /// Returns the removal of a member that has been silent for long. If leases depend on the list, a removal
+    /// changes the majority. So it needs a majority of living members, and no earlier term may still be open.
     fn decide_on_members(&self) -> Option<Decision> {
         let is_safe = self.has_majority(|_| true) && self.roster.oldest_open_term == self.roster.term;
         if self.guards_writes && !is_safe {
@@ -305,6 +368,9 @@ impl Participant {
         gone.cloned().map(Decision::Remove)
     }
 
+    /// True if no member can have a lease any more after a revocation. Either the leases had time to expire,
+    /// or each member has confirmed the revocation, and has no copy of its lease in the other program of an
+    /// upgrade.
     fn have_leases_ended(&self, now: Duration) -> bool {
         let Some(term) = self.roster.revoked_in else { return false };
         let Some(since) = self.revoked_at else { return false };
@@ -312,7 +378,12 @@ impl Participant {
         now >= since + EXPIRY_TIME || self.roster.members.values().all(has_returned_it)
     }
 
-    /// True if another member knows the stored primary and this one does not, or shares the view of the majority.
+    /// True if another member would be a better leader, because we could not decide on a failover correctly:
+    /// it knows the stored primary and we do not, or it agrees with the majority about that primary's failure
+    /// and we do not.
+    ///
+    /// A leader that is carrying out an operator's command, or has already found the successor, finishes its
+    /// work first.
     fn is_outranked(&self) -> bool {
         let Some(stored) = self.roster.primary else { return false };
         if self.seen.need == PromotionNeed::Operator {
@@ -332,12 +403,13 @@ impl Participant {
         self.outranked_at.is_some_and(|since| now >= since + time)
     }
 
-    /// Returns for how long a member has certainly renewed nothing.
+    /// Returns for how long a member has certainly renewed nothing. The time ends at the start of our own
+    /// last answered request, so that an outage of the store does not make the others look dead.
     fn silence(&self, name: &str) -> Duration {
         self.changes.get(name).map_or(Duration::ZERO, |(at, _)| self.renewed_at.saturating_sub(*at))
     }
 
-    /// Returns the observations that are known to be recent.
+    /// Returns our own view of the servers, and that of each member that has recently renewed its entry.
     fn votes(&self) -> impl Iterator<Item = &Observation> {
         let is_recent = |name| {
             self.changes.get(name).is_some_and(|(_, was_renewed)| *was_renewed)
@@ -351,6 +423,7 @@ impl Participant {
         others.map(|(_, entry)| &entry.seen).chain([&self.seen])
     }
 
+    /// True if more than half of all listed members agree. Silent members count as disagreeing.
     fn has_majority(&self, agrees: impl Fn(&Observation) -> bool) -> bool {
         self.votes().filter(|seen| agrees(seen)).count() > self.roster.members.len() / 2
     }
@@ -360,6 +433,8 @@ impl Participant {
         self.has_majority(|seen| seen.failed.contains(&node))
     }
 
+    /// True if the store has answered so recently that our lock, if we have it, lasts for at least
+    /// `RELEASE_TIME` more.
     fn is_connected(&self, now: Duration) -> bool {
         self.roster.term > 0 && now < self.renewed_at + LOCK_TIME - RELEASE_TIME
     }

@@ -1,4 +1,9 @@
-//! The record that the members share in a store, and its changes. The store needs only compare-and-swap.
+//! The roster that the members share in etcd or Kubernetes: the list of members, the leader's lock, and the
+//! primary for which write leases are granted.
+//!
+//! A member reads the roster, changes it with [`Update::apply`], and writes it back by compare-and-swap,
+//! which is all that the store must offer. A request may be delayed or repeated, so each change first checks
+//! that the facts on which it was based still hold.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +18,8 @@ use state::shm::{AddressHashes, MAX_MEMBERS, Renumbering};
 pub struct Roster {
     /// Increases with each change of the list of members, of the primary, or of `revoked_in`.
     pub(super) term: u64,
-    /// Each earlier term has a member that knows of its end. So its members cannot renew their leases among themselves.
+    /// The oldest term whose members may still renew their leases among themselves. That needs all members of
+    /// a term, and each earlier term has at least one member that knows of its end.
     pub(super) oldest_open_term: u64,
     pub(super) primary: Option<Primary>,
     /// The list of nodes to which the number of `primary` refers.
@@ -44,10 +50,10 @@ pub struct Contact {
 pub(super) struct Entry {
     pub(super) number: usize,
     pub(super) contact: Contact,
-    /// Increases with each request.
+    /// Increases with each request of this member. The others take an unchanged count as silence.
     pub(super) renewals: u64,
     pub(super) joined_in: u64,
-    /// The last term that it obeys.
+    /// The last term that this member has seen and obeys.
     pub(super) term: u64,
     pub(super) seen: Observation,
 }
@@ -123,6 +129,8 @@ impl Roster {
         self.members.get(name).map(|entry| entry.renewals)
     }
 
+    /// Adds a member under the lowest free number, which begins a new term. Nothing happens if the list is
+    /// full.
     fn join(&mut self, name: &str) {
         let is_free = |number: &usize| self.members.values().all(|entry| entry.number != *number);
         let Some(number) = (0..MAX_MEMBERS).find(is_free) else { return };
@@ -130,7 +138,9 @@ impl Roster {
         if self.members.is_empty() {
             self.oldest_open_term = self.term;
         }
-        // Differs from the counts of an earlier membership.
+
+        // Start at a count that no earlier membership under this name has had, so that it cannot be mistaken
+        // for silence.
         let renewals = self.term << 32;
         self.members
             .insert(name.to_owned(), Entry { number, renewals, joined_in: self.term, ..Entry::default() });
@@ -153,11 +163,16 @@ impl Roster {
 }
 
 impl Update {
-    /// Returns the record that replaces the stored one.
+    /// Applies this request to the stored roster, and returns the roster to write back.
     pub fn apply(&self, stored: Option<Roster>) -> Roster {
         let Update { contact, known, .. } = self;
-        // The store may have lost the record, or have an old backup.
+
+        // The store may have lost the roster, or may have been restored from a backup. Terms must never go
+        // back, so we then continue from the last roster that we know.
         let mut roster = stored.filter(|stored| stored.term >= known.term).unwrap_or_else(|| known.clone());
+
+        // If another instance has an entry under our name, we take it over only after it has expired, and has
+        // still not been renewed. Otherwise two instances would count as one member.
         let name = &contact.name;
         if !roster.members.contains_key(name) {
             roster.join(name);
@@ -166,17 +181,24 @@ impl Update {
         {
             return roster;
         }
-        // A request that arrives after a later one must not undo it.
+
+        // A request can arrive after a later one of the same member. It still renews the entry, but must not
+        // use the lock, because its claim and decision may be outdated.
         let is_in_order = self.is_silent(&roster, name) || known.renewals(name).is_none();
         let Some(entry) = roster.members.get_mut(name) else { return roster };
         entry.contact = contact.clone();
         entry.seen = self.seen.clone();
         entry.renewals = entry.renewals.wrapping_add(1);
         entry.term = known.term;
+
+        // A member of the oldest open term closes the earlier terms by confirming a later one, because the
+        // others cannot renew their leases without it. Leaving closes the present term, too.
         if entry.joined_in <= roster.oldest_open_term {
             let left = if self.claim == Claim::Leave && is_in_order { roster.term + 1 } else { known.term };
             roster.oldest_open_term = roster.oldest_open_term.max(left);
         }
+
+        // The first primary needs no decision of the leader, because no lease can exist for another one.
         if let (None, Some(first)) = (roster.primary, self.seen.primary) {
             roster.set_primary(first, &self.seen.nodes);
         }
@@ -187,11 +209,14 @@ impl Update {
         roster
     }
 
-    /// True if the member has renewed nothing since the last answer.
+    /// True if the member with this name has not renewed its entry since the roster on which this request is
+    /// based.
     fn is_silent(&self, roster: &Roster, name: &str) -> bool {
         roster.renewals(name) == self.known.renewals(name)
     }
 
+    /// Applies the parts of the request that concern the leader's lock: storing the record of the primary,
+    /// taking or releasing the lock, and the leader's decision.
     fn use_lock(&self, roster: &mut Roster) {
         let name = &self.contact.name;
         if let Some(offer) = &self.offer
@@ -199,6 +224,9 @@ impl Update {
         {
             offer.store(&mut roster.record, name);
         }
+
+        // The sender has seen the lock free or expired. It gets the lock only if nobody has taken or renewed
+        // it since.
         let is_unchanged = roster.leader == self.known.leader;
         match self.claim {
             Claim::Take
@@ -215,6 +243,9 @@ impl Update {
             roster.decide(&Decision::Remove(name.clone()), &self.seen.nodes);
             return;
         }
+
+        // A decision counts only if the sender is the leader, and the term is still the one in which it
+        // decided.
         let may_decide = roster.leader.as_ref() == Some(name) && roster.term == self.known.term;
         // The primary may outlast many changes of the list, and older versions store no list. So the leader keeps writing the
         // same server in the terms of its present list.

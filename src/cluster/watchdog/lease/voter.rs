@@ -1,6 +1,9 @@
-//! Leases without a store: a member may use a primary while a quorum of the watchdog members backs it.
+//! Write leases without a store: a member may use a primary while a quorum of the watchdog members *backs*
+//! it, that is, names it in their votes.
 //!
-//! A member backs another primary only when no lease can depend on its last vote. Any two quorums share a member.
+//! A member backs another primary only when no lease can depend on its last vote any more. Any two quorums
+//! share a member, so two primaries never have leases at the same time. The page of the parent module has an
+//! example and the full argument.
 
 use std::time::Duration;
 
@@ -16,7 +19,9 @@ const _: () =
 /// This member. Times may count from any origin.
 #[derive(Debug, Default)]
 pub struct Voter {
+    /// The primary that this member votes for now.
     backed: Option<Primary>,
+    /// The primary that it votes for, or else the last one that it has voted for.
     last: Option<Primary>,
     /// The list of nodes to which the numbers of these primaries refer.
     nodes: AddressHashes,
@@ -31,8 +36,11 @@ impl Voter {
         Voter { backed: leased, last: leased, ..Voter::default() }
     }
 
-    /// Returns what this member may do if it leads; otherwise only lease and vote count.
-    /// `is_dropped`: the cluster has given up a node as its primary. `quorum`: number of members that must agree.
+    /// Updates this member's vote from what it has `seen` of the servers, and returns what it may do now. The
+    /// permission to promote counts only if this member is the leader.
+    ///
+    /// `is_dropped` is true for a primary that the cluster has given up. `others` has the last vote of each
+    /// other member, and `quorum` is the number of members that must agree, including this one.
     pub fn grant(
         &mut self,
         now: Duration,
@@ -49,20 +57,36 @@ impl Voter {
         if seen.need == PromotionNeed::Operator {
             self.forced_until = now + FORCE_TIME;
         }
-        // A member that only cannot reach the primary leaves it to the others.
+
+        // Withdraw the vote if we see another primary, or if the cluster has given ours up. If we merely
+        // cannot reach the primary, we keep backing it, because the other members may need our vote for their
+        // leases.
         if self.backed.take_if(|it| seen.primary.map_or(is_dropped(*it), |own| own != *it)).is_some() {
-            // The time counts from the next call, when the last vote is no longer sent.
+            // The waiting time starts at the next call. Only then is it certain that the old vote is no
+            // longer being sent.
             self.changed_at = None;
             return Grant { vote: LeaseVote { last: self.last, ..LeaseVote::default() }, ..Grant::default() };
         }
+
+        // A vote of another member counts only if we requested it after our own last change, and recently. An
+        // older one may describe a state that this member has left since.
         let since = *self.changed_at.get_or_insert(now);
         let recent = || others.iter().filter(|it| it.asked_at > since && now < it.asked_at + LEASE_TIME);
         let count = |agrees: &dyn Fn(&LeaseVote) -> bool| recent().filter(|it| agrees(&it.vote)).count();
+
+        // Leases that rest on our former vote have ended if they had time to expire, or if every other member
+        // reports that it has none except for `next`. That shortcut is closed during an upgrade, when the
+        // other program still has a copy of our own lease.
         let is_free_for = |next: Option<Primary>| {
             let is_clear =
                 |it: &LeaseVote| it.has_no_other_lease && (it.backed.is_none() || it.backed == next);
             now >= since + EXPIRY_TIME || (!seen.shares_lease && count(&is_clear) == others.len())
         };
+
+        // Decide whether to back the primary that we see. Going back to the last one is always safe. Another
+        // one must wait for the old leases to end. It must also look like a successor, so that a replaced
+        // primary cannot win us back, unless an operator has chosen it here or elsewhere, or a quorum of the
+        // others backs it already.
         let is_forced = now < self.forced_until;
         let may_back = |own: &Primary| {
             let is_next = self.last.is_none_or(|last| own.may_succeed(last))
@@ -80,7 +104,9 @@ impl Voter {
         }
         let Voter { backed, last, .. } = *self;
         let is_free = backed.is_none() && is_free_for(None);
-        // Returns the time until which enough others agree.
+
+        // Returns the time until which a quorum agrees. Each vote is good for `LEASE_TIME` from the start of
+        // its request, and ours from now, so the oldest of the `quorum` newest votes decides.
         let agreed_until = |agrees: &dyn Fn(&LeaseVote) -> bool| {
             let times =
                 recent().filter(|it| self.changed_at.is_some() && agrees(&it.vote)).map(|it| it.asked_at);
@@ -88,6 +114,9 @@ impl Voter {
             times.sort();
             times.iter().nth_back(quorum.saturating_sub(1)).map_or(Duration::ZERO, |at| *at + LEASE_TIME)
         };
+
+        // If a quorum has moved on to a later timeline than we know, we have missed a failover, and should
+        // follow them.
         let is_chosen = |primary: &Primary| {
             count(&|it| it.last == Some(*primary)) >= quorum
                 && seen.last.is_none_or(|own| primary.timeline > own.timeline)

@@ -466,7 +466,7 @@ impl Supervisor {
         if self.service_owner != ServiceOwner::New {
             self.note_incident(&note);
         } else if let Some(successor) = &self.successor {
-            // The next roll call repeats a lost note.
+            // The next liveness check repeats a lost note.
             let _ = send_message(&successor.link, &UpgradeMessage::Silence(note));
         }
     }
