@@ -15,7 +15,7 @@ from targets import Targets
 
 HERE = pathlib.Path(__file__).parent
 SCHEMA = HERE.parent / "data" / "grown"
-# Seconds. A cost includes the time after its statements, in which the model may be renewed.
+# Seconds. A cost includes the time after its statements, in which the schema cache may be renewed.
 AFTERMATH, AFTERMATH_OF_LOAD, WATCH_TIME = 1, 5, 12
 NAMES = ("direct", "pgbalancer", "earlier")
 ROWS = {
@@ -105,7 +105,7 @@ def reads(options, servers, name, port, roots):
         if roots:
             busy = shares(servers, roots, run, known, WATCH_TIME)
             found["watch_server"], found["watch_own"] = (more - less for more, less in zip(busy, idle))
-            # Each worker may have a copy of the model.
+            # Each worker may have a copy of the schema cache.
             for _ in range(16):
                 stack.enter_context(session(servers, port, "grown"))(known)
             found["memory"] = (memory(roots) - size) / 1024

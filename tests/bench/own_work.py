@@ -19,7 +19,7 @@ DATABASES, TABLES, ROLES = 300, 20_000, 1000
 TABLE = "CREATE TABLE {} (id serial PRIMARY KEY, name text, amount int)"
 READ = "SELECT name FROM items WHERE id = 1"
 INSERT = "INSERT INTO items (name, amount) VALUES ('a', 1)"
-# Seconds between the requests of one client, and of the longest time for which a model of the catalog is trusted.
+# Seconds between the requests of one client, and of the longest time for which a schema cache is trusted.
 THINKING, MODEL_AGE = 0.02, 11
 
 
@@ -98,7 +98,7 @@ class Roles(Load):
 
 
 class Tenants(Load):
-    """Each database gets two requests in the time for which its model is trusted."""
+    """Each database gets two requests in the time for which its schema cache is trusted."""
     title, name, steps, pause = f"two reads and a write in one of {DATABASES} databases", "tenants", 2 * DATABASES, MODEL_AGE / DATABASES / 2
 
     def prepare(self):

@@ -1,4 +1,8 @@
-//! Whether a schema cache is new enough for a statement, and how long the statement waits for a newer one. No I/O.
+//! Decides whether a schema cache is new enough for a statement, and how long the statement waits for a newer one. No I/O.
+//!
+//! A *check* compares the schema cache with the system catalogs. DDL through pgbalancer raises the *epoch* of its database,
+//! and marks the names that it may have changed. Other DDL can only be found by regular checks. `routing/catalog/mod.rs` has
+//! an example.
 //!
 //! All times are microseconds of CLOCK_MONOTONIC.
 
@@ -69,14 +73,18 @@ impl Freshness {
         if effects.depends_on == NameMask::NONE {
             Freshness::Current
         } else if row.version == 0 || now > due_at.saturating_add(GRACE) {
+            // There is no schema cache, or its checks have been failing for so long that it may be arbitrarily wrong.
             Freshness::Outdated(Moment { epoch: arrival.epoch, ..next })
         } else if is_marked && row.epoch < arrival.epoch {
-            // No time is asked for, so a partial check is enough.
+            // DDL from before the arrival of the statement may have changed one of its objects. The moment demands only an
+            // epoch and no time, so a partial check of the marked objects is enough.
             Freshness::Outdated(Moment { epoch: arrival.epoch, time: 0 })
         } else if effects.has_missing_name && row.checked_at < arrival.time {
             // The object may just have been created over another connection.
             Freshness::Doubtful(arrival)
         } else if arrival.time > due_at.saturating_add(CHECK_TIME) {
+            // The background check is overdue. Waiting for it keeps the promise that DDL which bypasses pgbalancer counts
+            // within two seconds.
             Freshness::Doubtful(next)
         } else if now >= due_at {
             Freshness::Due(next)
@@ -99,7 +107,8 @@ impl Freshness {
         matches!(freshness, Freshness::Current | Freshness::Due(_)) && !row.is_from_standby
     }
 
-    /// Returns what a check must cover, and how long a statement waits for it.
+    /// Returns the moment that the next check must cover, and the microseconds for which the statement waits for that check.
+    /// Returns `None` if no check is needed.
     pub fn demand(self, row: &SchemaCacheRow) -> Option<(Moment, u64)> {
         match self {
             Freshness::Current => None,
@@ -112,7 +121,7 @@ impl Freshness {
     }
 }
 
-/// The checks that one process has asked for, by `SchemaCacheRow::database`.
+/// The checks that one process has requested, by `SchemaCacheRow::database`.
 #[derive(Default)]
 pub struct PendingChecks(BTreeMap<u64, PendingCheck>);
 
@@ -127,14 +136,15 @@ struct PendingCheck {
 
 /// What to do about a needed check.
 pub struct CheckStatus {
-    /// The catalog process must be asked now.
+    /// A request must be sent to the catalog process now.
     pub must_send: bool,
     /// Since when the check is awaited; `None` if it has failed.
     pub since: Option<u64>,
 }
 
 impl PendingChecks {
-    /// Records that a check must cover this moment.
+    /// Records that a statement needs a check that covers `moment`. The result tells whether the caller must send a request
+    /// to the catalog process now, and for how long the check has been awaited.
     pub fn demand(&mut self, row: &SchemaCacheRow, moment: Moment, now: u64) -> CheckStatus {
         let last_success = Moment { epoch: row.epoch, time: row.checked_at };
         let new = || PendingCheck { since: now, last_success, sent: None };
@@ -142,7 +152,7 @@ impl PendingChecks {
         if check.last_success != last_success {
             *check = new();
         }
-        // The end of any check wakes the waiting statements, and they ask again if they need a later one.
+        // The end of any check wakes the waiting statements, and they request another one if they need it.
         let must_send =
             check.sent.is_none_or(|(sent, at)| sent.epoch < moment.epoch || now >= at + RESEND_INTERVAL);
         if must_send {
@@ -151,7 +161,7 @@ impl PendingChecks {
         CheckStatus { must_send, since: (row.failed_at < check.since).then_some(check.since) }
     }
 
-    /// Forgets the checks that no statement has asked for lately, so that the next one waits again.
+    /// Forgets the checks that no statement has needed lately, so that the next one waits again.
     pub fn expire(&mut self, now: u64) {
         self.0.retain(|_, check| check.sent.is_some_and(|(_, at)| now < at + GRACE));
     }
