@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | plans | executions of statements that `auto_prepare` has prepared | `proxy/session/client/statistics.rs` |
 //! | attempts | time of speculative executions that were given up | `proxy/session/balanced/speculation.rs`, read batches |
-//! | logins | client logins minus server logins | `proxy/pool/open.rs` |
+//! | logins | client logins minus server logins | `proxy/pool/on_server.rs` |
 //! | round trips | requests that were answered without a server | `proxy/session/balanced/local.rs` |
 //! | own work | logins and queries of pgbalancer itself | `auth/pgclient/cost.rs`, `Pool::count_own_queries` |
 //!

@@ -4,7 +4,8 @@
 //! connections of a worker.
 //!
 //! * **Main types:** `SessionTable` passes socket events to each `Session`. After its login, the usual session is a
-//!   `Balanced`, and its `NodeChooser` picks the nodes. `Pool` owns each `ServerConn`.
+//!   `Balanced`, and its `NodeChooser` picks the nodes. `Pool` owns each `ServerConn`, and coordinates the parts that
+//!   `proxy/pool/mod.rs` lists.
 //! * **Must not know:** `cluster` and `daemon`. A worker reads node states from shared memory, and reports failures to the
 //!   supervisor (`admin/ipc`). It never detaches or promotes a node itself.
 //! * **Read first:** `proxy/session/balanced/execution_path.rs`. The rules and invariants are in
@@ -32,7 +33,7 @@
 //! | Which copy of a prepared statement does a Bind use? | `proxy/session/statements/shared.rs` |
 //! | Which node runs a statement? | `proxy/session/node_choice/placement.rs`, which applies `routing/route/rules.rs` |
 //! | Has a standby replayed the writes that a read must see? | `proxy/session/node_choice/positions.rs` |
-//! | When are WAL positions queried in the background? | `proxy/pool/position_refresh.rs` |
+//! | When are WAL positions queried in the background? | `proxy/pool/background/position_refresh.rs` |
 //! | When does BEGIN reach a server? | `proxy/session/transaction/deferred_begin.rs`, `proxy/session/transaction/start_time.rs` |
 //! | Which messages of a server reach the client? | `proxy/pool/outstanding.rs`, `proxy/session/balanced/responses.rs` |
 //! | What happens at the start and the end of each request? | `proxy/session/balanced/request.rs` |
@@ -50,13 +51,14 @@
 //! | When does a session return its connection to the pool? | `release_at_rest` in `proxy/session/core/servers/transaction_pooling.rs` |
 //! | Which state pins a session to its connection? | `pin_on` in `proxy/session/core/state/mod.rs` |
 //! | How do settings and prepared statements reach the next connection? | `proxy/session/core/servers/attach.rs`, `proxy/session/statements/mod.rs` |
-//! | Which connection does a session get, and may another be opened? | `proxy/pool/shared.rs`, `proxy/pool/budget.rs` |
-//! | Which waiting session gets the next connection of a full pool? | `checkout_shared` and `release_to` in `proxy/pool/shared.rs`; between pools, `proxy/pool/claims.rs` |
+//! | Which connection does a session get, and may another be opened? | `proxy/pool/checkout.rs`, `proxy/pool/limits/mod.rs` |
+//! | Which waiting session gets the next connection of a full pool? | `checkout` and `pass_on_released` in `proxy/pool/waiting/mod.rs`; between pools, `proxy/pool/waiting/claims.rs` |
 //! | How does a worker apply a reload? | `reload` in `proxy/worker/setup.rs` |
-//! | How many statements run on a node at once? | `proxy/pool/concurrency.rs`; try a change in `proxy/pool/queue_simulation.rs` |
-//! | How does a connection move to another worker? | `proxy/pool/moves.rs` |
-//! | Is a released connection reset, kept or closed? | `proxy/pool/reset.rs` |
-//! | What if a password or the address of a server changes? | `proxy/pool/client_passwords.rs`, `proxy/pool/moved_servers.rs` |
+//! | How many statements run on a node at once? | `proxy/pool/waiting/concurrency.rs`; try a change in `proxy/pool/waiting/queue_simulation.rs` |
+//! | How is a connection opened, and what if that fails? | `proxy/pool/opening/mod.rs`, `proxy/pool/on_server.rs` |
+//! | How does a connection move to another worker? | `proxy/pool/moves/mod.rs` |
+//! | Is a released connection reset, kept or closed? | `proxy/pool/release.rs` |
+//! | What if a password or the address of a server changes? | `proxy/pool/passwords/mod.rs`, `proxy/pool/upkeep.rs` |
 //!
 //! # Failures
 //!

@@ -122,6 +122,30 @@ fn each_part_of_a_session_is_implemented_in_one_module() {
     }
 }
 
+/// The folders of the pool. Each may use only those before it.
+const POOL_PARTS: [&str; 8] =
+    ["connections", "passwords", "limits", "logins", "opening", "waiting", "moves", "background"];
+
+#[test]
+fn parts_of_the_pool_use_only_those_before_them() {
+    let mut wrong = Vec::new();
+    for (at, part) in POOL_PARTS.iter().enumerate() {
+        let files = sources(&format!("proxy/pool/{part}"));
+        assert!(!files.is_empty(), "{part}");
+        for (file, text) in files {
+            let module: Vec<&str> =
+                file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').skip(1).collect();
+            for path in uses(&module, &text) {
+                let used = path.strip_prefix("pool::").and_then(first_name).unwrap_or_default();
+                if used == "Pool" || POOL_PARTS[at + 1..].contains(&used.as_str()) {
+                    wrong.push(format!("{file} uses {path}"));
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
 /// Features that macOS lacks, or `nix` does not offer there.
 const LINUX: &str = "/proc/ SockFlag accept4 epoll:: eventfd getgrouplist memfd os::linux pipe2 \
                      prctl signalfd timerfd";

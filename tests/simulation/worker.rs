@@ -54,8 +54,8 @@ impl Worker {
         let resolver = Resolver::new(Waker::new().expect("a waker"));
         let nonce = Box::new(|| "nonce".to_owned());
         let mut pool = Pool::new(Settings::from_config(config), Rc::default(), resolver, nonce);
-        pool.shared_rows = Some((segment, number));
-        pool.has_mailbox = true;
+        pool.connections.shm.attach(segment, number);
+        pool.connections.shm.enable_mail();
         Worker { number, is_queue_scheduled: false, sessions: SessionTable::new(slots, pool, shared) }
     }
 
@@ -161,7 +161,7 @@ impl Worker {
         if relays {
             self.sessions.pool.recall_relayed(wire);
         }
-        let may_exit = !relays && !self.sessions.pool.has_departures();
+        let may_exit = !relays && !self.sessions.pool.connections.has_departures();
         if may_exit {
             self.sessions.close_all_servers(wire);
         }

@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Key, Limit};
+use super::{Key, Limit, ServerConn, Settings};
 use state::shm::stable_hash;
 
 /// Bit of a connection that was opened with a client's proof, and of a session that has given one.
 const PROOF: u64 = 1;
 /// Set in each class, so that none is 0.
 const PRESENT: u64 = 2;
-/// Bit with which a worker shows an idle connection that it keeps (`own_connections.rs`).
+/// Bit with which a worker shows an idle connection that it keeps (`moves/own_connections.rs`).
 const KEPT: u64 = 4;
 /// The bits for user, database and startup options. The others stand for the defaults of the role.
 const LOGIN: u64 = u64::MAX << 32;
@@ -45,6 +45,25 @@ impl Class {
     /// True if both have the same user, database and startup options.
     pub(super) fn has_login_of(self, connection: Class) -> bool {
         self.0 & LOGIN == connection.0 & LOGIN && connection != Class::BOUND
+    }
+}
+
+impl ServerConn {
+    /// True if the connection must never move to another worker. One with corrected role defaults (`logins/defaults.rs`) or with
+    /// unknown ones must not reach a new client, and only the worker that has opened it makes sure of that.
+    pub(super) fn is_bound_by_login(&self) -> bool {
+        self.login.fit.corrections.is_some() || self.login.stays_unused
+    }
+
+    /// True if the connection can go to a session with other settings: it has none, or `reset_query_list` removes them.
+    pub(super) fn may_change_pool(&self, settings: &Settings) -> bool {
+        settings.can_recycle() || self.shared_pool.as_ref().is_none_or(|pool| pool.has_startup_settings())
+    }
+
+    /// Returns the class with which other workers may get the connection now.
+    pub(super) fn offered_class(&self, settings: &Settings) -> Class {
+        let is_bound = self.is_bound_by_login() || self.attempt.is_outdated || self.attempt.is_retired;
+        if is_bound || !self.may_change_pool(settings) { Class::BOUND } else { self.class }
     }
 }
 

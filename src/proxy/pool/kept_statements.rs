@@ -8,7 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Phase, Pool, ServerConn};
+use super::connections::Connections;
+use super::{Phase, ServerConn};
 use base::sys::random::secret_hash;
 use base::types::NodeId;
 use state::shm::{Segment, catalog_place};
@@ -22,11 +23,12 @@ const MAX_PLAN_BYTES: usize = 16 << 20;
 const PLAN_BYTES_PER_BYTE: usize = 200;
 
 /// The last catalog changes that a worker has noticed, by `catalog_place`.
-pub(super) type CatalogChanges = BTreeMap<usize, CatalogChange>;
+#[derive(Default)]
+pub(crate) struct CatalogChanges(BTreeMap<usize, CatalogChange>);
 
 /// A catalog change for which the connections have dropped their statements.
 #[derive(Default)]
-pub(super) struct CatalogChange {
+struct CatalogChange {
     epoch: u64,
     /// A commit number that covers the change.
     commit: u64,
@@ -34,34 +36,50 @@ pub(super) struct CatalogChange {
     lagging: Vec<NodeId>,
 }
 
-impl Pool {
+impl CatalogChanges {
     /// Drops the kept statements of a database if its catalog has changed.
-    pub(crate) fn renew_statements(&mut self, segment: &Segment, cluster: &ClusterView, dbname: &str) {
-        self.renew_statements_at(segment, cluster, catalog_place(dbname));
+    pub(crate) fn renew_statements(
+        &mut self,
+        table: &mut Connections,
+        segment: &Segment,
+        cluster: &ClusterView,
+        dbname: &str,
+    ) {
+        self.renew_statements_at(table, segment, cluster, catalog_place(dbname));
     }
 
     /// Drops the kept statements of all databases with a changed catalog. Called once a second.
-    pub(crate) fn renew_all_statements(&mut self, segment: &Segment, cluster: &ClusterView) {
-        let places: Vec<usize> = self.catalog_changes.keys().copied().collect();
+    pub(crate) fn renew_all_statements(
+        &mut self,
+        table: &mut Connections,
+        segment: &Segment,
+        cluster: &ClusterView,
+    ) {
+        let places: Vec<usize> = self.0.keys().copied().collect();
         for place in places {
-            self.renew_statements_at(segment, cluster, place);
+            self.renew_statements_at(table, segment, cluster, place);
         }
     }
 
     /// Returns the catalog epoch for which this worker takes the statements of a connection as current. `None` if it does not
     /// watch that catalog, or if the server may still lack the last change.
-    pub(crate) fn epoch_of_statements(&self, connection: &ServerConn) -> Option<u64> {
-        let change = self.catalog_changes.get(&catalog_place(connection.key.dbname()))?;
+    pub(crate) fn epoch_of(&self, connection: &ServerConn) -> Option<u64> {
+        let change = self.0.get(&catalog_place(connection.key.dbname()))?;
         (!change.lagging.contains(&connection.node)).then_some(change.epoch)
     }
 
-    fn renew_statements_at(&mut self, segment: &Segment, cluster: &ClusterView, place: usize) {
+    fn renew_statements_at(
+        &mut self,
+        table: &mut Connections,
+        segment: &Segment,
+        cluster: &ClusterView,
+        place: usize,
+    ) {
         let epoch = segment.catalog.epoch(place);
-        if self.catalog_changes.get(&place).is_some_and(|last| last.epoch == epoch && last.lagging.is_empty())
-        {
+        if self.0.get(&place).is_some_and(|last| last.epoch == epoch && last.lagging.is_empty()) {
             return;
         }
-        let mut change = self.catalog_changes.remove(&place).unwrap_or_default();
+        let mut change = self.0.remove(&place).unwrap_or_default();
         let is_new = change.epoch != epoch;
         if is_new {
             let lagging = cluster.nodes.iter().filter(|node| !node.is_primary).map(|node| node.id).collect();
@@ -69,14 +87,14 @@ impl Pool {
         }
         let commit = change.commit;
         let has_change = |node: &mut NodeId| {
-            cluster.primary == Some(*node) || self.replayed(&segment.commit_log, *node).1 >= commit
+            cluster.primary == Some(*node) || table.replayed(&segment.commit_log, *node).1 >= commit
         };
         let caught_up: Vec<NodeId> = change.lagging.extract_if(.., has_change).collect();
-        self.catalog_changes.insert(place, change);
+        self.0.insert(place, change);
         if !is_new && caught_up.is_empty() {
             return;
         }
-        for connection in self.connections.iter_mut().flatten() {
+        for connection in table.iter_mut() {
             if (is_new || caught_up.contains(&connection.node))
                 && catalog_place(connection.key.dbname()) == place
             {

@@ -6,16 +6,15 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
-use super::catalog_check::CatalogCheck;
+use super::background::PositionQuery;
+use super::background::catalog_check::CatalogCheck;
 use super::class::Class;
-use super::client_passwords::PasswordTrial;
-use super::defaults::Fit;
-use super::login::Login;
-use super::moved_servers::FailedAttempt;
+use super::logins::{Alternatives, Fit};
+use super::moves::Arrival;
+use super::opening::{FailedAttempt, Login};
 use super::outstanding::Outstanding;
+use super::passwords::PasswordTrial;
 use super::plan_origins::PlanOrigins;
-use super::position_refresh::PositionQuery;
-use super::record::Arrival;
 use super::{Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
 use auth::pool_passwd::Secret;
 use auth::server_login::RequestedAuth;
@@ -219,6 +218,8 @@ pub struct ServerLogin {
     /// The client's password or SCRAM keys, kept until the login is complete.
     pub(super) client_secret: Option<Rc<Secret>>,
     pub(super) trial: PasswordTrial,
+    /// Process ID of the old connection that is closed when this login has succeeded (`limits/lifetime.rs`).
+    pub(super) replaces: Option<i32>,
     /// Opened with a client's password or SCRAM keys: only for sessions that have proved a password, too.
     pub(super) requires_proof: bool,
 }
@@ -239,9 +240,9 @@ pub struct ConnectionAttempt {
     /// The server seemed to crash, or the role defaults have changed. The current session may keep the connection,
     /// but no other session gets it.
     pub(super) is_retired: bool,
-    /// The connection exceeds the limits for the time of its login (`unproven_logins.rs`).
+    /// The connection exceeds the limits for the time of its login (`limits/unproven_logins.rs`).
     pub(super) has_extra_place: bool,
-    pub(super) alternatives: super::failing_logins::Alternatives,
+    pub(super) alternatives: Alternatives,
 }
 
 /// When the connection was used.
@@ -255,7 +256,7 @@ pub struct Usage {
     pub(super) created_at: Instant,
     /// Only the limit of the node applies; see `CheckoutRequest::is_exempt`.
     pub is_exempt: bool,
-    /// Below the limits, it stays in this worker (`own_connections.rs`).
+    /// Below the limits, it stays in this worker (`moves/own_connections.rs`).
     pub(super) is_kept: bool,
 }
 
@@ -339,6 +340,7 @@ impl ServerConn {
                 auth_kind: RequestedAuth::Trust,
                 client_secret: None,
                 trial: PasswordTrial::default(),
+                replaces: None,
                 requires_proof: false,
             },
             attempt: ConnectionAttempt::default(),
@@ -376,7 +378,7 @@ impl ServerConn {
         }
     }
 
-    /// True if the connection must be closed instead of reset (`login_triggers.rs`).
+    /// True if the connection must be closed instead of reset (`logins/login_triggers.rs`).
     pub(crate) fn has_login_trigger(&self) -> bool {
         self.login.fit.may_have_trigger || self.key.defaults.has_login_trigger()
     }
@@ -458,6 +460,16 @@ impl ServerConn {
             is_replication: self.key.is_replication(),
             backend_pid: self.pid,
         }
+    }
+
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        matches!(self.phase, Phase::Idle)
+    }
+
+    /// True if it is open, and further sessions may get it after the current one.
+    pub(super) fn is_for_all_sessions(&self) -> bool {
+        !(self.is_opening() || self.usage.is_exempt || self.attempt.is_outdated || self.attempt.is_retired)
     }
 
     /// True until the login is complete.

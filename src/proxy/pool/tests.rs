@@ -8,7 +8,9 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::*;
 use base::net::{Address, ConnId, Owner, Waker};
 use base::tls;
+use base::types::SessionSlot;
 use base::wire::backend::{self, Notice, TxStatus};
+use state::config::Budget;
 
 #[derive(Default)]
 struct FakeTransport {
@@ -419,7 +421,7 @@ fn second_attempt_keeps_the_proved_keys() {
     };
     let connector =
         tls::Connector::new(&tls::ServerTlsConfig { mode: tls::SslMode::Allow, settings }).unwrap();
-    fixture.pool.connectors.insert(0, Rc::new(connector));
+    fixture.pool.opener.set_connectors([(0, Rc::new(connector))].into());
     fixture.client_secret = Secret::parse("pw").map(Rc::new);
     let slot = fixture.start_opening(1);
     let asks = b"R\0\0\0\x08\0\0\0\x03";
@@ -483,9 +485,10 @@ fn pool_key(settings: &[&str]) -> SharedPoolKey {
 #[test]
 fn short_reads_on_local_servers_share_the_processors() {
     let mut fixture = PoolFixture::new("127.0.0.1");
-    fixture.pool.settings.node_addresses = [0, 1].map(|node| address(node, "127.0.0.1", Some(1))).into();
-    fixture.pool.settings.read_batch_size = 64;
-    let members: Vec<_> = (0..9).map(|_| fixture.pool.join(pool_key(&[]))).collect();
+    fixture.pool.connections.settings.node_addresses =
+        [0, 1].map(|node| address(node, "127.0.0.1", Some(1))).into();
+    fixture.pool.connections.settings.read_batch_size = 64;
+    let members: Vec<_> = (0..9).map(|_| fixture.pool.waiting.join(pool_key(&[]))).collect();
     let member = &members[0];
     let slots = [0, 1].map(|node| {
         let Checkout::Opening(slot) = fixture.checkout_on(node, 0) else { panic!("no new connection") };
@@ -531,8 +534,9 @@ fn short_reads_on_local_servers_share_the_processors() {
 #[test]
 fn shared_pool_does_not_take_a_connection_to_another_node_for_a_lost_one() {
     let mut fixture = PoolFixture::new("127.0.0.1");
-    fixture.pool.settings.node_addresses = [0, 1].map(|node| address(node, "127.0.0.1", None)).into();
-    let member = fixture.pool.join(pool_key(&[]));
+    fixture.pool.connections.settings.node_addresses =
+        [0, 1].map(|node| address(node, "127.0.0.1", None)).into();
+    let member = fixture.pool.waiting.join(pool_key(&[]));
     let lost = fixture.open(0);
     fixture.pool.release_shared(&mut fixture.wire, &member, lost, fixture.now);
     fixture.pool.close_connection(&mut fixture.wire, lost);
@@ -551,10 +555,10 @@ fn session_waits_for_a_catalog_check_but_not_for_a_position_query() {
         [(Holder::CatalogCheck, SharedCheckout::Wait), (Holder::PositionQuery, SharedCheckout::None)]
     {
         let mut fixture = PoolFixture::new("127.0.0.1");
-        let member = fixture.pool.join(pool_key(&[]));
+        let member = fixture.pool.waiting.join(pool_key(&[]));
         let slot = fixture.open(0);
         fixture.pool.release_shared(&mut fixture.wire, &member, slot, fixture.now);
-        fixture.pool.borrow_connection(slot, holder, fixture.now);
+        background::borrow_connection(&mut fixture.pool.connections, slot, holder, fixture.now);
 
         let found =
             fixture.pool.checkout_shared(&member, 0, SessionSlot(1), false, Some(fixture.now), fixture.now);
@@ -565,7 +569,7 @@ fn session_waits_for_a_catalog_check_but_not_for_a_position_query() {
 #[test]
 fn shared_pool_prefers_last_released_and_queues_short_work() {
     let mut fixture = PoolFixture::new("127.0.0.1");
-    let member = fixture.pool.join(pool_key(&[]));
+    let member = fixture.pool.waiting.join(pool_key(&[]));
     let first = fixture.open(0);
     let second = fixture.open(1);
     for slot in [first, second] {
@@ -594,7 +598,7 @@ fn shared_pool_prefers_last_released_and_queues_short_work() {
     assert!(matches!(fixture.pool.take_outcomes()[..], [Outcome::MayRetry { session: SessionSlot(9) }]));
 
     // Connections with other settings are not checked out.
-    let dressed = fixture.pool.join(pool_key(&["SET a.x = 1"]));
+    let dressed = fixture.pool.waiting.join(pool_key(&["SET a.x = 1"]));
     fixture.pool.release_shared(&mut fixture.wire, &dressed, second, fixture.now);
     assert_eq!(borrow(&mut fixture, SessionSlot(5), true), SharedCheckout::None);
     assert!(!matches!(fixture.checkout(3), Checkout::Ready(_)));
@@ -604,10 +608,10 @@ fn shared_pool_prefers_last_released_and_queues_short_work() {
 fn session_that_has_left_is_not_woken_by_a_login() {
     let mut pool = PoolFixture::new("127.0.0.1").pool;
     for session in [1, 2] {
-        pool.wait_for_claimed_login(Default::default(), SessionSlot(session));
+        pool.logins.wait_for_claimed_login(Default::default(), SessionSlot(session));
     }
     pool.stop_waiting_outside(SessionSlot(1));
-    pool.wake_login_waiters();
+    pool.logins.wake_waiters(&mut pool.outbox);
     assert!(matches!(
         Vec::from_iter(pool.take_outcomes())[..],
         [Outcome::MayRetry { session: SessionSlot(2) }]

@@ -6,7 +6,7 @@
 //! * The server gets a Terminate behind the statements. Its connection is never used again, so a late cancel request hits nothing.
 //! * Proven reads are cancelled at once. Until they have ended, they count towards the size of their pool.
 //! * Other statements finish, as on a direct connection, unless a time limit or an operator ends them. Their connections may
-//!   exceed the pool by its own size (`proxy/pool/budget.rs`).
+//!   exceed the pool by its own size (`proxy/pool/limits/budget.rs`).
 //! * With `client_connection_check_interval`, the server ends such statements itself, so their connection is closed at once.
 //! * A session with a write in its input first forwards that write (`proxy/session/core/queued_writes.rs`).
 
@@ -72,9 +72,9 @@ impl Abandoned {
             return None;
         }
         core.servers.give_up(pool_slot);
-        ctx.pool.close_when_done(ctx.wire, pool_slot);
+        ctx.pool.connections.close_when_done(ctx.wire, pool_slot);
         if !only_reads {
-            ctx.pool.mark_abandoned(pool_slot);
+            ctx.pool.connections.mark_abandoned(pool_slot);
         }
         Some(abandoned)
     }

@@ -349,7 +349,7 @@ fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
         }
         // A reset would undo the trigger, so the connection is closed at its release.
         link.note_reset(link.guc_version());
-        ctx.pool.retire(ctx.wire, slot);
+        ctx.pool.connections.retire(ctx.wire, slot);
     }
     if link.cleanup().must_restore() && matches!(core.attach_node(ctx, node), Attach::Wait(_)) {
         return true;
@@ -410,7 +410,8 @@ fn offer_temporary_tables(ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
     let now = ctx.shared.now;
     let key = ctx.client.key();
     let is_due = ctx.pool.is_awaited(node)
-        && (ctx.pool.is_at_limit(node, key) || !ctx.pool.has_place_for_login(node, key, Duration::ZERO))
+        && (ctx.pool.is_at_limit(node, key)
+            || !ctx.pool.limits.has_place_for_login(&ctx.pool.connections, node, key, Duration::ZERO))
         && ctx.pool.peek(slot).is_some_and(|backend| backend.has_all_responses())
         && core.state.pinned().kept_tables().is_none_or(|(_, at)| now >= at + OFFER_PAUSE);
     if !is_due {

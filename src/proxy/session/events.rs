@@ -195,7 +195,7 @@ impl Session {
             && !self.is_queued();
         let has_server = self.servers().is_some_and(|servers| !servers.links().is_empty());
         !only_awaits_client
-            || (has_server && pool.settings.shares(client.key()))
+            || (has_server && pool.settings().shares(client.key()))
             || client.is_read_only()
             || client.is_outdated()
             || client.has_expiry()

@@ -198,7 +198,7 @@ impl Worker {
     /// Handles the lookup requests and answers of other workers.
     pub(super) fn process_lookup_mail(&mut self) {
         let queries = &mut self.auth_queries;
-        for (worker, mail) in self.sessions.pool.take_lookup_mail() {
+        for (worker, mail) in self.sessions.pool.moves.take_lookup_mail() {
             match mail {
                 LookupMail::Request(number, ForeignLookup { subject, source, settings_hash }) => {
                     let lookup = Arc::new(UserLookup::new(subject, source, self.sessions.shared.micros()));

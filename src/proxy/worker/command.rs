@@ -117,7 +117,9 @@ impl Worker {
         let is_on_primary = Some(backend.node) == self.sessions.shared.cluster.primary;
         let slots = match user {
             // `pg_backend_pid()` gives such a session this ID, even if its login has reported another one.
-            Some(Holder::Session(slot)) if is_on_primary && !pool.settings.shares(&backend.key) => vec![slot],
+            Some(Holder::Session(slot)) if is_on_primary && !pool.settings().shares(&backend.key) => {
+                vec![slot]
+            }
             _ => self.sessions.find_slots(|client| client.has_process_id(pid)),
         };
         // With pool_mode, another session may use the process now, and was meant.

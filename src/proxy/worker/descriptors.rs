@@ -51,9 +51,13 @@ pub(super) struct Descriptors {
 impl Worker {
     /// Computes the shares, at the start and after a reload.
     pub(super) fn divide_descriptors(&mut self) {
-        let settings = &self.sessions.pool.settings;
+        let settings = self.sessions.pool.settings();
         let sessions = self.sessions.capacity();
-        let workers = if self.sessions.pool.has_mailbox { self.context.segment.sizes().workers } else { 0 };
+        let workers = if self.sessions.pool.connections.shm.has_mailbox() {
+            self.context.segment.sizes().workers
+        } else {
+            0
+        };
         let further_mailboxes = workers.saturating_sub(OWN_MAILBOXES);
         let shares = Shares::new(
             limits::open_files().saturating_sub(further_mailboxes).max(OWN.min(limits::open_files())),
@@ -70,8 +74,9 @@ impl Worker {
     /// Takes the two descriptors of each relay from the shares of the nodes.
     pub(super) fn reserve_relay_descriptors(&mut self) {
         let pool = &mut self.sessions.pool;
-        let relayed = (2 * self.net.relay_count()).div_ceil(pool.settings.node_addresses.len().max(1));
-        pool.descriptors_per_node = self.descriptors.shares.per_node.saturating_sub(relayed).max(1);
+        let relayed = (2 * self.net.relay_count()).div_ceil(pool.settings().node_addresses.len().max(1));
+        pool.connections.descriptors_per_node =
+            self.descriptors.shares.per_node.saturating_sub(relayed).max(1);
     }
 
     /// True if the clients use their whole share. A failed login has its descriptor until its delayed error is sent.

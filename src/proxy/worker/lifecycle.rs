@@ -62,7 +62,7 @@ impl Worker {
     /// True if this worker relays a TLS connection for another worker, or keeps the row of a connection that is
     /// moving.
     pub(super) fn serves_other_workers(&self) -> bool {
-        self.net.relay_count() > 0 || self.sessions.pool.has_departures()
+        self.net.relay_count() > 0 || self.sessions.pool.connections.has_departures()
     }
 
     /// Recalls the relayed connections if nothing else keeps this worker from its end. Called once a second.
@@ -172,7 +172,7 @@ impl Worker {
         if let Some(life) = self.sessions.shared.common.config.connection_life_time {
             self.sessions.pool.drop_unused(&mut self.net, life, true, now);
         }
-        self.sessions.pool.restore_reserves(&mut self.net, now);
+        self.sessions.pool.limits.restore_reserves(&mut self.sessions.pool.connections, &mut self.net, now);
         if let Some(life) = self.sessions.shared.common.config.server_lifetime {
             self.sessions.replace_oldest_server(&mut self.net, life);
         }

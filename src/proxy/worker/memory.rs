@@ -174,7 +174,7 @@ impl Worker {
         if balance.is_exceeded() || (balance.is_tight() && self.memory.freed_at + TICK <= now) {
             self.memory.freed_at = now;
             self.sessions.shared.limit_caches(balance.budget / 8 / balance.workers);
-            self.sessions.pool.drop_idle(&mut self.net, |it| it.memory() > LARGE_CONNECTION);
+            self.sessions.pool.connections.drop_idle(&mut self.net, |it| it.memory() > LARGE_CONNECTION);
             memory::release_freed();
             balance = Balance { own: self.measure(&buffers), ..self.balance() };
         }

@@ -293,7 +293,7 @@ impl Worker {
             return Some(NODES_WAIT_TIMEOUT / 20);
         }
         let quiet = self.is_unused()
-            && !self.sessions.pool.has_proven_passwords()
+            && !self.sessions.pool.passwords.has_proven_passwords()
             && !self.net.is_closing()
             && !self.serves_other_workers()
             && !self.sessions.is_cancelling();
@@ -339,7 +339,7 @@ impl Worker {
             if now >= self.timer.next_tick {
                 self.timer.next_tick = now + TICK;
                 self.sessions.shared.clock.unix_now = sys::clock::unix_seconds();
-                self.sessions.pool.unix_now = self.sessions.shared.clock.unix_now;
+                self.sessions.pool.connections.unix_now = self.sessions.shared.clock.unix_now;
                 self.tick(now);
             }
             self.check_memory();

@@ -57,16 +57,16 @@ impl Worker {
             resolver,
             Box::new(|| scram::nonce(&mut sys::random::fill)),
         );
-        pool.password_fetcher = Some(PasswordFetcher::new(waker.clone()));
+        pool.passwords.set_fetcher(PasswordFetcher::new(waker.clone()));
         gss::wake_for_tickets(waker.clone());
-        pool.unix_now = shared.clock.unix_now;
-        pool.shared_rows = Some((context.segment, context.index));
+        pool.connections.unix_now = shared.clock.unix_now;
+        pool.connections.shm.attach(context.segment, context.index);
         if let Some(mailbox) = context.mailbox.take() {
             net.open_mailbox(mailbox, MAILBOX)?;
-            pool.has_mailbox = true;
+            pool.connections.shm.enable_mail();
         }
         pool.salted_keys = SaltedKeys::shared(context.segment).with_threads(waker.clone());
-        pool.connectors = to_connectors(&context.access_config.tls.servers);
+        pool.opener.set_connectors(to_connectors(&context.access_config.tls.servers));
         pool.roles.configure(&context.config);
         let row = WorkerRow {
             pid: sys::process::own_id(),
@@ -136,7 +136,7 @@ impl Worker {
         let settings = pool::Settings::from_config(&context.config);
         self.sessions.pool.change_settings(&mut self.net, settings, self.sessions.shared.now);
         self.sessions.pool.roles.configure(&context.config);
-        self.sessions.pool.passwords = Rc::clone(&self.sessions.shared.auth.passwords);
+        self.sessions.pool.passwords.set_file(Rc::clone(&self.sessions.shared.auth.passwords));
         self.sessions.on_reload(&mut self.net);
     }
 
@@ -152,7 +152,7 @@ impl Worker {
         self.context.load_certificates();
         let contexts = &self.context.access_config.tls;
         self.sessions.shared.auth.tls = contexts.clients.clone().map(Rc::new);
-        self.sessions.pool.connectors = to_connectors(&contexts.servers);
+        self.sessions.pool.opener.set_connectors(to_connectors(&contexts.servers));
     }
 }
 

@@ -7,7 +7,7 @@
 //! | Step | Where |
 //! |---|---|
 //! | 1. A check is due, and the catalog process has no connection to the database. It sends a [`PoolQuery`] to a worker. | `daemon/catalog/pooled.rs` |
-//! | 2. The worker runs [`SQL`] on an idle connection, in a transaction and with settings of its own. | `proxy/pool/catalog_check.rs` |
+//! | 2. The worker runs [`SQL`] on an idle connection, in a transaction and with settings of its own. | `proxy/pool/background/catalog_check.rs` |
 //! | 3. If the snapshot is that of the last confirmation, no transaction has ended since, and the server reads nothing. Otherwise it returns a fingerprint of each catalog. | |
 //! | 4. If the fingerprints are those of the schema cache, it counts as checked. After any other result, the catalog process logs in. | [`Baseline::confirm`] |
 //!

@@ -1,4 +1,4 @@
-//! The configured limits for server connections (`default_pool_size` and others). `proxy/pool/budget.rs` enforces them.
+//! The configured limits for server connections (`default_pool_size` and others). `proxy/pool/limits/budget.rs` enforces them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -38,7 +38,7 @@
 //! 1. A standby has all commits up to 6. Commit 7 writes `orders` in the database `shop`, and commit 8 is DDL in `blog`.
 //! 2. A read of `items` in `shop` needs neither commit, and runs on the standby.
 //! 3. A read of `orders` needs commit 7, so it runs on the primary. In the background, its worker takes number 9, and the
-//!    primary answers with position 500 (`proxy/pool/position_refresh.rs`).
+//!    primary answers with position 500 (`proxy/pool/background/position_refresh.rs`).
 //! 4. Once the standby reports position 500, it has all commits up to 9, and serves the reads of `orders` again.
 //!
 //! # Why it is safe
@@ -57,7 +57,7 @@
 //!
 //! A service of Kubernetes or a port of HAProxy gives each connection any of its standbys. So a position belongs to the server
 //! that has reported it. The key is the node and the [`ServerStart`], which each connection reads at its login. A restarted
-//! server is a new one, too. A read counts only the position of the server that its connection leads to (`proxy/pool/standbys.rs`).
+//! server is a new one, too. A read counts only the position of the server that its connection leads to (`proxy/pool/connections/servers.rs`).
 //!
 //! A node has room for `SERVERS_PER_NODE` servers. A new one takes the entry of a server that has not reported for
 //! `SERVER_LIFETIME`. Without an entry a server has no position, so reads that need one go to the primary. A connection that may

@@ -1,4 +1,4 @@
-//! Tells the workers which of them have idle server connections, and which of them wait for one (`proxy/pool/moves.rs`).
+//! Tells the workers which of them have idle server connections, and which of them wait for one (`proxy/pool/moves/mod.rs`).
 //!
 //! All of it is a hint. A wrong word causes a useless message or a later one, never a connection for the wrong client: the
 //! receiver of a connection compares its whole key.
@@ -56,7 +56,7 @@ record! {
 }
 
 record! {
-    /// The logins under one limit of a server since the last successful one (`proxy/pool/failing_logins.rs`).
+    /// The logins under one limit of a server since the last successful one (`proxy/pool/limits/eviction.rs`).
     struct FailedLogins {
         /// Time of the last failure; 0: none.
         failed_at: Word,
@@ -73,11 +73,11 @@ region! {
         /// For each node: the time before which no worker tries whether a limit of the server still applies.
         next_probes: Table<Word> = [sizes.nodes],
         failed_logins: Grid<FailedLogins> = [sizes.nodes, REFUSAL_PLACES],
-        /// For each node: the worker whose login exceeds the limits (`proxy/pool/unproven_logins.rs`), plus 1; 0: none.
+        /// For each node: the worker whose login exceeds the limits (`proxy/pool/limits/unproven_logins.rs`), plus 1; 0: none.
         extra_places: Table<Word> = [sizes.nodes],
         workers: Table<WorkerWants> = [sizes.workers],
         wants: Grid<Want> = [sizes.workers, MAX_WANTS],
-        /// A `share_tag` with a number of connections (`proxy/pool/worker_shares.rs`); 0 ends the list.
+        /// A `share_tag` with a number of connections (`proxy/pool/connections/worker_shares.rs`); 0 ends the list.
         shares: Grid<Word> = [sizes.workers, MAX_WANTS],
         /// For each row of `connections`: the class of the connection while it is idle, otherwise 0.
         idle: Cube<AtomicU64> = [sizes.workers, sizes.nodes, sizes.pools_per_worker],

@@ -156,7 +156,7 @@ impl Balanced {
         let settings = self.core.settings_id().ok_or(Unprepared::Session)?;
         let allows_ties = self.core.state.rules(ctx, query, read.text).allows_ties();
         let node = ctx.pool.held(slot).node;
-        let round_trip = ctx.pool.round_trips.get(node);
+        let round_trip = ctx.pool.connections.round_trips.get(node);
         // Servers may differ in their libraries and defaults, so the connection decides.
         let connection = ctx.pool.held(slot);
         if read.request.is_none() && connection.login.path.login.needs_literals {

@@ -266,6 +266,6 @@ impl Balanced {
     /// True if the session has more connections than its running request needs, and other sessions could use them.
     #[inline(always)]
     pub(crate) fn has_spare_connection(&self, ctx: &Ctx<'_>) -> bool {
-        self.core.may_have_spare_connection() && ctx.pool.settings.shares(ctx.client.key())
+        self.core.may_have_spare_connection() && ctx.pool.settings().shares(ctx.client.key())
     }
 }

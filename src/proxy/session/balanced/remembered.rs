@@ -245,7 +245,7 @@ impl Balanced {
         } else if answer.messages.first() == Some(&backend::PARAMETER_DESCRIPTION) {
             // A standby may lack the last DDL.
             let connection = ctx.pool.peek(self.core.servers.link(node).pool_slot());
-            if connection.and_then(|it| ctx.pool.epoch_of_statements(it)) != Some(ctx.catalog_epoch()) {
+            if connection.and_then(|it| ctx.pool.catalog_changes.epoch_of(it)) != Some(ctx.catalog_epoch()) {
                 return;
             }
         }

@@ -731,13 +731,13 @@ impl Balanced {
                     read.entry.batch_limit.note_answer(
                         length,
                         1,
-                        ctx.pool.round_trips.server_time(speculation.node, wait.share()),
+                        ctx.pool.connections.round_trips.server_time(speculation.node, wait.share()),
                     );
                 }
             }
         }
         if !total.is_zero() {
-            ctx.pool.round_trips.note(speculation.node, total);
+            ctx.pool.connections.round_trips.note(speculation.node, total);
         }
     }
 

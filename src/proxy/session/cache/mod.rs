@@ -74,7 +74,7 @@ impl NodeCommits {
             if Some(node) == writer || ctx.routes.mode.replicates() {
                 commit_log.commits()
             } else {
-                ctx.pool.replayed(commit_log, node).1
+                ctx.pool.connections.replayed(commit_log, node).1
             }
         };
         let commits = ctx.view.nodes.iter().map(|node| (node.id, commit(node.id))).collect();

@@ -32,7 +32,7 @@ impl Client {
                 config.max_db_client_connections,
             ),
         ];
-        if !ctx.pool.settings.has_queue(key) {
+        if !ctx.pool.settings().has_queue(key) {
             // Each client has its own server connection.
             let of_servers = [
                 user(

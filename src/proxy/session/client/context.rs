@@ -84,7 +84,8 @@ impl Ctx<'_> {
     /// Lets shared connections drop the statements that they have prepared before a change of the catalog.
     pub(crate) fn renew_kept_statements(&mut self) {
         if self.config.shares_connections() {
-            self.pool.renew_statements(
+            self.pool.catalog_changes.renew_statements(
+                &mut self.pool.connections,
                 &self.shared.segment,
                 &self.shared.cluster,
                 self.client.key().dbname(),

@@ -72,7 +72,7 @@ impl Failover {
         let now = ctx.shared.now;
         let slot = servers.links().iter().find(|link| link.node() == node).map(|link| link.pool_slot());
         if let Some(slot) = slot {
-            ctx.pool.note_role(slot, role, now);
+            ctx.pool.connections.note_role(slot, role, now);
         }
         if let Some(ReadOnlyError::CheckingRole(rejection, check)) = self.read_only_error.as_deref_mut()
             && rejection.node == node

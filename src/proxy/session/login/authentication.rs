@@ -132,7 +132,7 @@ impl Login {
             && ctx.shared.auth.passwords.get(&ctx.client.key().user).is_none()
             && self
                 .first_node(ctx)
-                .and_then(|node| ctx.pool.known_login(node, ctx.client.key()))
+                .and_then(|node| ctx.pool.logins.known_login(node, ctx.client.key()))
                 .is_none_or(|login| login.auth_kind == RequestedAuth::Trust)
     }
 

@@ -94,7 +94,7 @@ impl Login {
             return self.attach_walsender(ctx);
         }
         let Some(node) = self.first_node(ctx) else { return self.wait_for_first_server(ctx) };
-        let known = ctx.pool.known_login(node, ctx.client.key());
+        let known = ctx.pool.logins.known_login(node, ctx.client.key());
         if let Some(login) = &known {
             if self.return_options(ctx, login) {
                 return;
@@ -134,7 +134,7 @@ impl Login {
                 if must_log_in && !ctx.shared.segment.logins.claim(id, last_claim, ctx.shared.micros()) =>
             {
                 self.core.servers.queue_behind_login();
-                return ctx.pool.wait_for_claimed_login(id, ctx.client.slot());
+                return ctx.pool.logins.wait_for_claimed_login(id, ctx.client.slot());
             }
             None if ctx.is_recent_login(id)
                 && self.core.servers.links().is_empty()
@@ -146,14 +146,17 @@ impl Login {
             _ if needs_no_connection
                 && self.core.servers.links().is_empty()
                 && ctx.view.suspects.is_empty()
-                && ctx.pool.wait_for_login(&key, ctx.client.slot()) =>
+                && ctx.pool.logins.wait_for_login(&ctx.pool.connections, &key, ctx.client.slot()) =>
             {
                 return self.core.servers.queue_behind_login();
             }
             _ => {}
         }
         // The login would close a working connection first, and a direct client may take its place.
-        if !is_recent && ctx.pool.is_server_full(node, &key) && self.check_access_by_query(ctx, node, id) {
+        if !is_recent
+            && ctx.pool.limits.is_server_full(&ctx.pool.connections, node, &key)
+            && self.check_access_by_query(ctx, node, id)
+        {
             return;
         }
         let need = if needs_no_connection {
@@ -189,7 +192,7 @@ impl Login {
                     self.on_first_server_ready(ctx, slot);
                 }
             }
-            Attach::Failed => match ctx.pool.server_limit(node, ctx.client.key()) {
+            Attach::Failed => match ctx.pool.limits.server_limit(node, ctx.client.key()) {
                 Some(limit) => self.on_first_server_full(ctx, node, limit, None),
                 None => self.try_next_server(ctx, node),
             },
@@ -205,7 +208,7 @@ impl Login {
     fn on_first_server_full(&mut self, ctx: &mut Ctx<'_>, node: NodeId, limit: Limit, error: Option<&[u8]>) {
         let key = Rc::clone(ctx.client.key());
         let now = ctx.shared.now;
-        let has_queue = ctx.pool.settings.has_queue(ctx.client.key());
+        let has_queue = ctx.pool.settings().has_queue(ctx.client.key());
         let id = ctx.pool.login_id(node, &key, ctx.client.checkout_request(Duration::ZERO));
         if self.check_access_by_query(ctx, node, id) {
             return;
@@ -213,7 +216,7 @@ impl Login {
         if has_queue && error.is_some() {
             ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(limit.idle_filter(node, &key)));
         }
-        if ctx.pool.make_room(ctx.wire, limit, node, &key, now) {
+        if ctx.pool.limits.make_room(&mut ctx.pool.connections, ctx.wire, limit, node, &key, now) {
             self.room = Room::Taken;
             return ctx.client.wake();
         }
@@ -297,7 +300,7 @@ impl Login {
     /// no connection of its own to start.
     pub(super) fn can_start_without_server(&self, ctx: &Ctx<'_>) -> bool {
         let view = &ctx.view;
-        ctx.pool.settings.has_queue(ctx.client.key())
+        ctx.pool.settings().has_queue(ctx.client.key())
             && ctx.client.key().is_poolable(true)
             && view.primary_or_home().is_some_and(|node| self.core.servers.is_node_usable(ctx, node))
     }
@@ -306,7 +309,7 @@ impl Login {
     fn must_verify_database(&self, ctx: &Ctx<'_>) -> bool {
         let view = &ctx.view;
         let primary = view.primary_or_home().filter(|node| !view.paused && !view.is_suspect(*node));
-        primary.is_some_and(|node| !ctx.pool.is_connected_to(node, ctx.client.key()))
+        primary.is_some_and(|node| !ctx.pool.connections.is_connected_to(node, ctx.client.key()))
     }
 
     /// Continues the startup on the session's first server connection.

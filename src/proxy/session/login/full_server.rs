@@ -52,7 +52,7 @@ impl Login {
             return false;
         }
         let Some(subject) = subject_with_kept_connection(ctx, node) else { return false };
-        let Some(known) = ctx.pool.known_login(node, &key) else {
+        let Some(known) = ctx.pool.logins.known_login(node, &key) else {
             // This is the first such client of the worker. A connection of another worker brings the report of its login.
             let is_asked =
                 ctx.pool.ask_for_known_login(ctx.wire, &key, node, ctx.client.slot(), ctx.shared.now);
@@ -151,7 +151,9 @@ impl AccessCheck {
     /// Returns whether the server would accept the password of the session; `None` if that is unknown.
     fn has_current_password(&mut self, ctx: &mut Ctx<'_>, access: &Access) -> Poll<Option<bool>> {
         let key = ctx.client.key();
-        if !self.known.auth_kind.checks_password() || ctx.pool.has_password_command(self.known.node, key) {
+        if !self.known.auth_kind.checks_password()
+            || ctx.pool.settings().has_password_command(self.known.node, key)
+        {
             return Poll::Ready(Some(true));
         }
         // The server may pass a cleartext password to LDAP or PAM.

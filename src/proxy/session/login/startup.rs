@@ -208,7 +208,7 @@ impl Login {
         ctx.write_row(SessionStatus::Connecting, None);
         ctx.set_status(SessionStatus::Connecting);
         if PoolPasswd::refresh_shared(&mut ctx.shared.auth.passwords) {
-            ctx.pool.passwords = Rc::clone(&ctx.shared.auth.passwords);
+            ctx.pool.passwords.set_file(Rc::clone(&ctx.shared.auth.passwords));
         }
         self.apply_hba(ctx);
     }

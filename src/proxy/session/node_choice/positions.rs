@@ -4,7 +4,7 @@
 //! the primary had after the commit, and a replay position of the standby that is at least as high. The commit log
 //! (`state/shm/commit_log.rs`) keeps these proofs, and tells which commits a standby is known to have. If those are not
 //! enough, the read runs on the primary at once, and the WAL positions are refreshed in the background
-//! (`pool/position_refresh.rs`), so that later reads find the proof. Waiting would cost the read two round trips, and would
+//! (`pool/background/position_refresh.rs`), so that later reads find the proof. Waiting would cost the read two round trips, and would
 //! save the primary no work.
 //!
 //! Some reads have no such choice, and query the positions themselves; `must_wait_for_positions` lists them. For example, a
@@ -98,7 +98,13 @@ impl NodeChooser {
             (InfoQuery::ReplayLsn(node, needed), Some(lsn)) => {
                 if let Some(server) = core.servers.server_of(ctx.pool, *node) {
                     let log = &shared.segment.commit_log;
-                    ctx.pool.note_position(ctx.wire, log, (*node, server), (lsn, *needed), shared.now);
+                    ctx.pool.connections.note_position(
+                        ctx.wire,
+                        log,
+                        (*node, server),
+                        (lsn, *needed),
+                        shared.now,
+                    );
                 }
 
                 // `lagging_standbys` suspends position queries to this node for a while, so that busy sessions do not flood
@@ -389,7 +395,13 @@ impl NodeChooser {
         // A primary that is missing or does not respond would delay the read much longer than a query to the standby.
         let Some(primary) = self.primary_for_reads(ctx, core) else { return true };
         // Without refreshes, the reads would stay on the primary for good.
-        !ctx.pool.can_refresh_positions(&ctx.shared.segment.commit_log, primary, standby, ctx.shared.now)
+        !ctx.pool.position_refresh.is_possible(
+            &ctx.pool.connections,
+            &ctx.shared.segment.commit_log,
+            primary,
+            standby,
+            ctx.shared.now,
+        )
     }
 
     /// Called when the standby may lack a write that the read must see. Returns true if the read has to wait for a position

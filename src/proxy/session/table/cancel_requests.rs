@@ -120,7 +120,7 @@ impl SessionTable {
     /// Handles the answer to SSLRequest. The session's connection uses TLS, so the key is only sent over TLS.
     pub(super) fn on_cancel_answer(&mut self, wire: &mut dyn Transport, id: ConnId, answer: &[u8]) {
         let Some(node) = self.cancel_request(id).and_then(|it| it.tls) else { return };
-        match self.pool.new_client_ssl(node) {
+        match self.pool.opener.new_client_ssl(self.pool.settings(), node) {
             Some(ssl) if answer == b"S" => wire.secure(id, Owner::Cancel, ssl, &[]),
             _ => {
                 base::log!(Warning, "could not forward a cancel request: no TLS with backend {}", node);

@@ -69,7 +69,7 @@ struct Occupant {
 impl SessionTable {
     /// Creates a table for this many clients.
     pub fn new(capacity: usize, mut pool: Pool, shared: WorkerState) -> SessionTable {
-        pool.set_clock(shared.now, shared.micros());
+        pool.connections.shm.set_clock(shared.now, shared.micros());
         let slot_count = capacity + shared.segment.sizes().spare_slots();
         SessionTable {
             slots: Vec::new(),
@@ -227,8 +227,12 @@ impl SessionTable {
         let view = &self.shared.cluster;
 
         // Idle connections go first, so that the sessions that are woken below cannot check them out.
-        self.pool.drop_idle(wire, |backend| !view.is_usable(backend.node));
-        self.pool.follow_limit_share(wire, self.shared.segment.peers.limit_share());
+        self.pool.connections.drop_idle(wire, |backend| !view.is_usable(backend.node));
+        self.pool.limits.follow_limit_share(
+            &mut self.pool.connections,
+            wire,
+            self.shared.segment.peers.limit_share(),
+        );
         self.run_steps(
             wire,
             |table, it| it.session.is_affected_by_cluster(&it.client, &table.shared),
@@ -303,7 +307,7 @@ impl SessionTable {
 
     /// Opens the connections of `min_pool_size` for each user and database, with the login of one of their sessions.
     pub(crate) fn open_minimum(&mut self, wire: &mut dyn Transport) {
-        if !self.pool.settings.budget.has_minimum() {
+        if !self.pool.settings().budget.has_minimum() {
             return;
         }
         let balances = self.shared.common.routes.load_balance;
@@ -329,7 +333,12 @@ impl SessionTable {
     /// Replaces often used relayed connections by direct connections, with the credentials of a session with the
     /// same key.
     fn replace_relayed_servers(&mut self, wire: &mut dyn Transport) {
-        for (node, key) in self.pool.end_lasting_relays(wire, self.shared.now) {
+        for (node, key) in self.pool.moves.end_lasting_relays(
+            &mut self.pool.connections,
+            &self.pool.limits,
+            wire,
+            self.shared.now,
+        ) {
             let is_member = |it: &&Occupant| {
                 *it.client.key() == key && it.session.servers().is_some_and(Servers::has_shared_pool)
             };
@@ -360,7 +369,7 @@ impl SessionTable {
             (Some(it), None) if it.client.has_logged_in() => Some(it.client.key()),
             _ => None,
         });
-        self.pool.note_sessions(keys, self.shared.now);
+        self.pool.passwords.note_sessions(&self.pool.connections, keys, self.shared.now);
     }
 
     /// Replaces the oldest server connection if it is older than `life`.
@@ -378,7 +387,7 @@ impl SessionTable {
                 break;
             }
         }
-        if self.pool.mark_oldest_outdated(life, self.shared.now) {
+        if self.pool.limits.mark_oldest_outdated(&mut self.pool.connections, life, self.shared.now) {
             self.leave_outdated_servers(wire);
         }
     }
@@ -392,17 +401,25 @@ impl SessionTable {
 
     /// Handles timeouts and retries waiting sessions. Called once a second.
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
-        self.pool.renew_all_statements(&self.shared.segment, &self.shared.cluster);
+        self.pool.catalog_changes.renew_all_statements(
+            &mut self.pool.connections,
+            &self.shared.segment,
+            &self.shared.cluster,
+        );
         self.pool.tick(wire, now);
         // Such a connection may have been on its way from another worker when the change was published.
         self.end_former_servers(wire);
         if self.shared.segment.nodes.is_asleep() {
-            self.pool.drop_idle(wire, |_| true);
+            self.pool.connections.drop_idle(wire, |_| true);
         }
         self.replace_relayed_servers(wire);
-        self.shared
-            .tasks
-            .extend(self.pool.unserved_limits().into_iter().map(WorkerTask::CloseIdleConnections));
+        self.shared.tasks.extend(
+            self.pool
+                .waiting
+                .unserved_limits(&self.pool.connections)
+                .into_iter()
+                .map(WorkerTask::CloseIdleConnections),
+        );
         self.follow_server_isolation();
         self.shared.event_triggers.expire(self.shared.micros());
         self.shared.catalog_checks.expire(self.shared.micros());
@@ -647,14 +664,16 @@ impl SessionTable {
             }
         }
         self.pool.close_idle_again(wire, self.shared.now);
-        self.pool.refresh_positions(
+        self.pool.position_refresh.send_due(
+            &mut self.pool.connections,
+            &self.pool.limits,
             wire,
             &self.shared.segment.commit_log,
             &self.shared.cluster,
             self.shared.now,
         );
         // The other workers see the result only now, when the sessions of this worker have taken their connections.
-        self.pool.publish_rows(&self.shared.segment, self.shared.worker);
+        self.pool.connections.publish_rows(&self.shared.segment, self.shared.worker);
         self.pool.renew_claims(wire, self.shared.now);
         let awake = self.shared.snapshot_lock.take_workers_to_wake();
         self.shared.tasks.extend(awake.into_iter().map(WorkerTask::Wake));

@@ -35,7 +35,8 @@ impl Run {
     /// Sends the packets. Each one gets its responses before the next one is sent.
     fn new(conf: &str, waits: Option<ForcedWaits>, packets: &[Vec<u8>]) -> Run {
         let mut fixture = SessionFixture::without_login(conf);
-        fixture.pool.settings.transaction_pooling = fixture.shared.common.config.shares_connections();
+        fixture.pool.connections.settings.transaction_pooling =
+            fixture.shared.common.config.shares_connections();
         fixture.log_in();
         fixture.shared.forced_waits = waits;
         let mut run = Run { fixture, servers: HashMap::new(), to_nodes: Default::default(), resumptions: 0 };
@@ -140,7 +141,7 @@ fn compare(conf: &str, packets: &[Vec<u8>]) {
         let case = format!("{waits:?} with {conf:?}: {input:?}");
         let mut forced = Run::new(conf, Some(waits), packets);
         assert_eq!(show(&forced.fixture.client_bytes()), answers, "{case}");
-        if waits == ForcedWaits::UntilWoken && plain.fixture.pool.settings.transaction_pooling {
+        if waits == ForcedWaits::UntilWoken && plain.fixture.pool.settings().transaction_pooling {
             // The session has returned its connections during the waits, and had to restore its state again.
             // Empty queries and Close prefer an attached node, and a change of the node counts as a transaction. So the
             // counters are comparable only with one node.

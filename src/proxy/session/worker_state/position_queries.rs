@@ -121,7 +121,7 @@ impl WaitingRead {
         let WaitingRead { session, standby, .. } = self;
         let node = match shared.position_queries.position_after(self.commit) {
             None => shared.cluster.primary,
-            Some(lsn) if pool.replayed(&shared.segment.commit_log, standby).0 >= lsn => None,
+            Some(lsn) if pool.connections.replayed(&shared.segment.commit_log, standby).0 >= lsn => None,
             Some(_) if shared.observed.lagging_standbys().has(standby, shared.now) => None,
             Some(_) => Some(standby),
         };

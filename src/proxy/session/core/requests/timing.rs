@@ -370,7 +370,7 @@ impl Requests {
             None => {}
         }
         if failed.is_none() && !running.is_batched && !duration.is_zero() {
-            ctx.pool.round_trips.note(running.node, end.saturating_duration_since(running.sent));
+            ctx.pool.connections.round_trips.note(running.node, end.saturating_duration_since(running.sent));
             if ctx.config.auto_prepare {
                 ctx.shared.stalls.note_answer(running.node, Wait { end, total: duration, reads: 1 }, None);
             }
@@ -392,7 +392,9 @@ impl Requests {
                 }
             }
             if !running.is_batched && entry.awaits_batches() {
-                entry.batch_limit.note(1, ctx.pool.round_trips.server_time(running.node, duration));
+                entry
+                    .batch_limit
+                    .note(1, ctx.pool.connections.round_trips.server_time(running.node, duration));
             }
 
             // Speculative executions and batches hold their answers back. A read with large answers stays out of both, and

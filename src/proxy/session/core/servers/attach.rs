@@ -107,6 +107,7 @@ impl Core {
         // statement.
         let borrows_password = ctx
             .pool
+            .passwords
             .newer_secret(ctx.client.key(), ctx.client.checkout_request(std::time::Duration::ZERO))
             .is_some();
         if self.state.transaction().is_some()
@@ -389,7 +390,7 @@ pub(super) fn end_without_password(ctx: &mut Ctx<'_>, detail: &str) {
 
 /// True if the primary has restarted as a standby, as Patroni makes it do, and the replication check will soon report that.
 fn is_demoted_primary(ctx: &Ctx<'_>, link: &AttachedServer) -> bool {
-    ctx.pool.has_found_demotion(link.pool_slot, ctx.shared.now)
+    ctx.pool.connections.has_found_demotion(link.pool_slot, ctx.shared.now)
         && ctx.view.primary == Some(link.node)
         && !ctx.config.sr_check_user.is_empty()
 }

@@ -106,7 +106,7 @@ impl Servers {
     fn is_queued_for(&self, ctx: &Ctx<'_>, node: NodeId) -> bool {
         match &self.shared_pooling.shared_pool {
             Some((_, shared_pool)) => shared_pool.is_waiting(ctx.client.slot(), node),
-            None => ctx.pool.is_waiting_outside(ctx.client.slot(), node),
+            None => ctx.pool.waiting.is_waiting_outside(ctx.client.slot(), node),
         }
     }
 
@@ -184,7 +184,7 @@ impl Core {
         self.servers.check_wait_time(ctx, limit)
     }
 
-    /// True if the session must end, so that its application reconnects with the new password (`proxy/pool/client_passwords.rs`).
+    /// True if the session must end, so that its application reconnects with the new password (`proxy/pool/passwords/mod.rs`).
     fn must_end_for_stall(&self, ctx: &mut Ctx<'_>, waited: Duration) -> bool {
         let key = ctx.client.key();
         let request = ctx.client.checkout_request(waited);

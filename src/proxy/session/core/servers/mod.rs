@@ -112,15 +112,17 @@ impl Servers {
     pub(crate) fn replayed(&self, ctx: &Ctx<'_>, node: NodeId) -> (u64, u64) {
         let log = &ctx.shared.segment.commit_log;
         self.server_of(ctx.pool, node)
-            .map_or_else(|| ctx.pool.replayed(log, node), |server| log.replayed_on(node, server))
+            .map_or_else(|| ctx.pool.connections.replayed(log, node), |server| log.replayed_on(node, server))
     }
 
     /// Returns `CommitLog::replay_epoch` for the server on which a read of this session would run.
     #[inline]
     pub(crate) fn replay_epoch(&self, ctx: &Ctx<'_>, node: NodeId) -> Option<u64> {
         let log = &ctx.shared.segment.commit_log;
-        self.server_of(ctx.pool, node)
-            .map_or_else(|| ctx.pool.replay_epoch(log, node), |server| log.replay_epoch(node, server))
+        self.server_of(ctx.pool, node).map_or_else(
+            || ctx.pool.connections.replay_epoch(log, node),
+            |server| log.replay_epoch(node, server),
+        )
     }
 
     /// Returns the link to an attached node. Panics like [`Self::connection`].

@@ -77,7 +77,7 @@ impl Core {
                 && backend.is_some_and(|backend| self.servers.is_at_rest(link, backend))
         }) {
             let link = self.servers.links.remove(at);
-            ctx.pool.release(ctx.wire, link.pool_slot, ctx.pool.can_recycle(), ctx.shared.now);
+            ctx.pool.release(ctx.wire, link.pool_slot, ctx.pool.settings().can_recycle(), ctx.shared.now);
         }
     }
 }

@@ -239,7 +239,8 @@ impl Core {
             has_proved: ctx.client.secret().is_some(),
             settings: self.state.gucs().all(ctx.catalog_epoch()),
         };
-        self.servers.shared_pooling.shared_pool = Some((self.state.gucs().newest(), ctx.pool.join(pool_key)));
+        self.servers.shared_pooling.shared_pool =
+            Some((self.state.gucs().newest(), ctx.pool.waiting.join(pool_key)));
     }
 
     /// Returns the connections on which the session has no state. They must have the settings of its shared pool.
@@ -312,7 +313,7 @@ pub(crate) fn reason_not_to_share(ctx: &Ctx<'_>, state: &ServerState) -> Option<
 /// True if the reset at the end of the session removes all that it may have left on the connection.
 pub(crate) fn can_reset(ctx: &Ctx<'_>, state: &ServerState, link: &AttachedServer) -> bool {
     let has_state = link.cleanup != Cleanup::default() || link.pin(state).is_some();
-    let is_reset_complete = ctx.pool.can_recycle() || !ctx.config.shares_connections();
+    let is_reset_complete = ctx.pool.settings().can_recycle() || !ctx.config.shares_connections();
     !has_state
         || (is_reset_complete && !link.cleanup.must_look_up && !state.pinned().has(PinCause::ProcessState))
 }

@@ -479,7 +479,7 @@ fn request_check(ctx: &mut Ctx<'_>, freshness: Freshness, row: &SchemaCacheRow) 
     if status.must_send {
         let key = ctx.client.key();
         let login = ctx.client.checkout_request(Duration::ZERO);
-        let newer = ctx.pool.newer_secret(key, login).map(|it| &**it);
+        let newer = ctx.pool.passwords.newer_secret(key, login).map(|it| &**it);
         ctx.shared.tasks.push(WorkerTask::CheckCatalog(Box::new(CheckRequest {
             dbname: key.dbname().to_owned(),
             moment,

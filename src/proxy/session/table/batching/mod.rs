@@ -64,7 +64,7 @@ impl SessionTable {
         if !members.is_empty() {
             self.send_batch(wire, pool_slot, builder, members);
         } else if let Some(first) = others.next() {
-            self.pool.pass_to_session(pool_slot, first);
+            self.pool.connections.pass_to_session(pool_slot, first);
             self.run_step(wire, first, |session, ctx| session.on_shared_connection(ctx, pool_slot));
         } else {
             self.pool.release_batch(wire, pool_slot, None, self.shared.now);

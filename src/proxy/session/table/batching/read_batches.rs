@@ -123,7 +123,7 @@ impl SessionTable {
             }
             let pace = batch.note_answers(
                 batch.answers.count(),
-                self.pool.round_trips.get(batch.node),
+                self.pool.connections.round_trips.get(batch.node),
                 self.shared.now,
             );
             let wait = Wait { end: self.shared.now, total: pace.total, reads: pace.count.max(1) };
@@ -163,7 +163,7 @@ impl SessionTable {
                     let is_complete = batch.members.is_empty();
                     self.abandon(wire, &mut batch, AbandonCause::Failure);
                     let total = self.shared.now.saturating_duration_since(batch.sent);
-                    self.pool.round_trips.note(batch.node, total);
+                    self.pool.connections.round_trips.note(batch.node, total);
                     let read_time = total / batch.size;
                     return self.release_batch_connection(wire, pool_slot, is_complete, read_time);
                 }
