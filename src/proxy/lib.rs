@@ -28,9 +28,9 @@
 //! |---|---|
 //! | Which function handles a message of the client? | `dispatch_message` in `proxy/session/balanced/mod.rs` |
 //! | Which execution path does a request take? | `proxy/session/balanced/execution_path.rs` |
-//! | Where do I add an answer that needs no server? | `proxy/session/balanced/local.rs` |
+//! | Where do I add an answer that needs no server? | `proxy/session/balanced/local.rs`, `proxy/session/balanced/predictable/mod.rs` |
 //! | How are Parse, Bind and Execute forwarded? | `proxy/session/balanced/forward.rs`, `proxy/session/balanced/extended.rs` |
-//! | Which copy of a prepared statement does a Bind use? | `proxy/session/statements/shared.rs` |
+//! | Which copy of a prepared statement does a Bind use? | `proxy/session/prepared/shared.rs` |
 //! | Which node runs a statement? | `proxy/session/node_choice/placement.rs`, which applies `routing/route/rules.rs` |
 //! | Has a standby replayed the writes that a read must see? | `proxy/session/node_choice/positions.rs` |
 //! | When are WAL positions queried in the background? | `proxy/pool/background/position_refresh.rs` |
@@ -50,7 +50,7 @@
 //! |---|---|
 //! | When does a session return its connection to the pool? | `release_at_rest` in `proxy/session/core/servers/transaction_pooling.rs` |
 //! | Which state pins a session to its connection? | `pin_on` in `proxy/session/core/state/mod.rs` |
-//! | How do settings and prepared statements reach the next connection? | `proxy/session/core/servers/attach.rs`, `proxy/session/statements/mod.rs` |
+//! | How do settings and prepared statements reach the next connection? | `proxy/session/settings/mod.rs`, `proxy/session/prepared/mod.rs` |
 //! | Which connection does a session get, and may another be opened? | `proxy/pool/checkout.rs`, `proxy/pool/limits/mod.rs` |
 //! | Which waiting session gets the next connection of a full pool? | `checkout` and `pass_on_released` in `proxy/pool/waiting/mod.rs`; between pools, `proxy/pool/waiting/claims.rs` |
 //! | How does a worker apply a reload? | `reload` in `proxy/worker/setup.rs` |

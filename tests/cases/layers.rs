@@ -61,6 +61,11 @@ const KINDS: [&str; 6] = ["login", "balanced", "replicated", "walsender", "conso
 /// The part of LISTEN that `worker_state` contains. It shares its folder with the part that needs a session.
 const WORKER_PART: &str = "listen::connections";
 
+/// The lower layers of `session`, in their order. `Core` holds the data of some features whose other code needs `Core`. Such a
+/// feature still has one folder, and the submodules with its data count as coming right before the rest of `core`.
+const BELOW_CORE: [&str; 4] =
+    ["prepared::statement", "core::requests", "prepared::registry", "settings::tracked"];
+
 /// Returns the modules of `session` in their order, each with its code.
 fn session_modules() -> Vec<(String, String)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proxy/session");
@@ -82,6 +87,8 @@ fn parts_of_a_session_use_only_those_above_them() {
     let modules = session_modules();
     let mut order: Vec<&str> = modules.iter().map(|(name, _)| name.as_str()).collect();
     order.insert(order.iter().position(|name| *name == "worker_state").unwrap(), WORKER_PART);
+    let core = order.iter().position(|name| *name == "core").unwrap();
+    order.splice(core..core, BELOW_CORE);
     // A lower layer is found before the module that contains it.
     let position =
         |path: &str| order.iter().position(|part| format!("{path}::").starts_with(&format!("{part}::")));

@@ -203,7 +203,9 @@ pub(crate) fn on_catalog_result(
         InfoQuery::Temporary => {
             core.state.temp_tables_mut().set(info_query::temporary(value).unwrap_or_default())
         }
-        InfoQuery::DatabaseRights(actions) => core.state.set_database_rights(actions.clone(), value),
+        InfoQuery::DatabaseRights(actions) => {
+            core.state.prepared_mut().set_database_rights(actions.clone(), value)
+        }
         InfoQuery::Columns(name) => {
             let text = core.state.gucs().encoding().of_text(value).decode(value).unwrap_or("invalid".into());
             return Some(CatalogAnswer::Columns(name.clone(), text.into_owned(), epoch));

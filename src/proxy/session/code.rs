@@ -156,7 +156,8 @@ fn note_left_state(
             core.state.temp_tables_mut().mark_uncertain();
         }
         // Other nodes get the values that the server reports.
-        if !matches!(change, StateChange::Setting(name) if core.state.reported_value(name).is_some()) {
+        if !matches!(change, StateChange::Setting(name) if core.state.settings().reported_value(name).is_some())
+        {
             pin_for(
                 ctx,
                 core,

@@ -8,7 +8,8 @@
 //! stays in the input. When a connection is free, `Client::wake` is called, and `retry` handles the Query again from its
 //! first byte. Only this file retries a message or releases the resources of a session.
 //!
-//! The modules are ordered by dependency: a module uses only those above it.
+//! The modules are ordered by dependency: a module uses only those above it. The exception is the data of `prepared`
+//! and `settings` that `core` holds; `README.md` has the exact order.
 
 #[macro_use]
 mod on_demand;
@@ -21,11 +22,9 @@ mod worker_state;
 
 mod client;
 
-mod prepared;
-
 mod core;
 
-mod statements;
+mod prepared;
 
 mod catalog;
 

@@ -272,7 +272,7 @@ impl Balanced {
             Some(_) => (Form::Parsed, prepared.parameter_types()?),
             // The server must read the literals as it did for the client's Parse.
             None if prepared.literal_settings().is_some_and(|it| {
-                *it != self.core.state.literal_settings() || has_time_keyword(parse.text)
+                *it != self.core.state.settings().literal_settings() || has_time_keyword(parse.text)
             }) =>
             {
                 return None;

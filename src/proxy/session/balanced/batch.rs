@@ -21,8 +21,9 @@ use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::session::core::requests::StatementKind;
 use crate::session::core::state::ServerState;
 use crate::session::node_choice::{unbatched_reason_of_session, unbatched_reason_of_statement};
-use crate::session::prepared::{CUSTOM_PLANS, Prepared};
-use crate::session::statements::{PlanScope, StatementCopy, find_copy, put_with_shared_name, scope_of_bind};
+use crate::session::prepared::{
+    CUSTOM_PLANS, PlanScope, Prepared, StatementCopy, find_copy, put_with_shared_name, scope_of_bind,
+};
 use crate::session::worker_state::discard_measurement;
 use base::types::{NodeId, PoolSlot, SessionSlot};
 use base::wire::backend::{self, TxStatus};
@@ -175,10 +176,9 @@ impl Balanced {
             && self.core.requests.is_all_answered()
             && !self.core.must_wait_to_begin(ctx)
             && self.core.state.transaction().is_none()
-            && ctx
-                .pool
-                .peek(batch.pool_slot)
-                .is_some_and(|it| !self.core.state.lacks_application_name(ctx.client.application_name(), it));
+            && ctx.pool.peek(batch.pool_slot).is_some_and(|it| {
+                !self.core.state.settings().lacks_application_name(ctx.client.application_name(), it)
+            });
         if !can_join {
             return None;
         }
@@ -199,7 +199,7 @@ impl Balanced {
         input: &[u8],
     ) -> Option<BatchedStatement> {
         let header = frame::header(input).ok()??;
-        let request = self.decode(ctx, header, input).ok()??;
+        let request = Decoded::decode(ctx, &self.core, &self.copies, header, input).ok()??;
         let query = &request.query;
         let is_first = batch.group.is_none();
         let messages = match &request.protocol {
@@ -433,7 +433,7 @@ impl Balanced {
     ) {
         for (_, message) in frame::messages(messages) {
             if self.core.servers.is_in_batch(member.number)
-                && self.core.state.on_parameter(ctx, node, frame::body(message), false)
+                && self.core.state.settings_mut().on_parameter(ctx, node, frame::body(message), false)
             {
                 ctx.forward(message);
             }
@@ -563,7 +563,7 @@ impl BatchBuilder {
 /// `standard_conforming_strings`, any backslash causes a warning before the first statement. pg_hint_plan applies a hint to
 /// all statements of a message.
 fn can_share_message(text: &[u8], state: &ServerState) -> bool {
-    let is_standard = std::cell::LazyCell::new(|| state.has_standard_strings());
+    let is_standard = std::cell::LazyCell::new(|| state.settings().has_standard_strings());
     memchr::memchr2_iter(b'\\', b'+', text).all(|at| match text[at] {
         b'+' => !text[..at].ends_with(b"/*"),
         _ => text.get(at + 1) != Some(&b'\'') && *is_standard,

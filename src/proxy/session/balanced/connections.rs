@@ -9,6 +9,7 @@ use crate::session::core::servers::{AttachedServer, LostConnection, is_in_use};
 use crate::session::failover::{can_repeat, lost_state, on_transaction_lost, prepare_to_leave};
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::handler::Handler;
+use crate::session::prepared::watch_described_sync_group;
 use base::types::NodeId;
 use base::wire::backend;
 use base::wire::sqlstate::{self, class};
@@ -39,7 +40,7 @@ impl Balanced {
     /// Returns spare connections. Called after each event of the session.
     #[inline(never)]
     pub(crate) fn return_spare_connections(&mut self, ctx: &mut Ctx<'_>) {
-        self.watch_described_sync_group(ctx);
+        watch_described_sync_group(ctx, &self.core);
         if self.core.state.check().used().is_some()
             || !self.core.servers.links().iter().all(|link| is_in_use(&self.core, link))
         {

@@ -1,21 +1,24 @@
-//! Decodes the request at the head of the input: one type for each way in which drivers send a statement.
+//! Recognizes a whole request at the start of the client's input.
+//!
+//! Drivers send a statement in a few typical shapes, such as one Query message, or `Parse Bind Describe Execute Sync`.
+//! If the messages are seen as one request, pgbalancer can answer it itself, batch it, prepare it, or forward it in one
+//! piece. Anything else is handled message by message (`extended.rs`).
 
 use std::rc::Rc;
 
-use super::Balanced;
 use crate::pool::is_shared_name;
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH};
 use crate::session::core::Core;
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::prepared::Prepared;
-use crate::session::statements::define_statement;
+use crate::session::prepared::{Prepared, StatementCopies, define_statement};
 use admin::console;
 use base::wire::frame::{self, Header};
 use base::wire::frontend::{self, Parse};
 use base::wire::single_execution::SingleExecution;
 use sql::{Kind, ParsedQuery};
 
-/// Parse, Describe, Bind, Describe and Execute. To look further would take quadratic time for a long series of Parse messages.
+/// The longest shape is Parse, Describe, Bind, Describe and Execute. Looking further ahead would take quadratic time
+/// for a long series of Parse messages.
 const MAX_REQUEST_MESSAGES: usize = 5;
 
 /// The messages that execute or describe one statement.
@@ -37,7 +40,7 @@ pub(super) enum Protocol<'a> {
     Parsed(SingleExecution<'a>, Parse<'a>),
     /// An execution of a statement of the session. It may repeat the Parse of the unnamed statement.
     Known(SingleExecution<'a>, Rc<Prepared>),
-    /// `Parse [Describe] Sync`: the first of the two steps of lib/pq.
+    /// `Parse [Describe] Sync`, which drivers such as lib/pq send in a round trip before the execution.
     Described { parse: Parse<'a>, has_describe: bool },
 }
 
@@ -70,18 +73,18 @@ impl<'a> Decoded<'a> {
     pub(super) fn is_last(&self) -> bool {
         self.messages.len() == self.input.len()
     }
-}
 
-impl Balanced {
-    /// Decodes the request that begins with a Query, Parse or Bind. `None`: the messages must be handled one by one.
+    /// Decodes the request that begins with a Query, Parse or Bind. Returns `None` if the messages must be handled one
+    /// by one.
     #[inline(always)]
-    pub(super) fn decode<'a>(
-        &self,
+    pub(super) fn decode(
         ctx: &mut Ctx<'_>,
+        core: &Core,
+        copies: &StatementCopies,
         header: Header,
         input: &'a [u8],
     ) -> Result<Option<Decoded<'a>>, Halt> {
-        let Core { requests, state, .. } = &self.core;
+        let Core { requests, state, .. } = core;
         if header.length > MAX_STATEMENT_LENGTH {
             return Ok(None);
         }
@@ -97,12 +100,14 @@ impl Balanced {
             return Ok(Some(Decoded { query, protocol: Protocol::Simple(text), header, messages, input }));
         }
 
-        // Extended protocol: find the messages that belong together.
+        // Extended protocol: find the messages that belong together. In an open sync group, a new request can begin
+        // only where the server is waiting for the client.
         if requests.sync_group_node().is_some() && !requests.awaits_client() {
             return Ok(None);
         }
         let mut execution = SingleExecution::read_with_optional_sync(input);
-        // No local answer has the description of a statement, so this shape is a unit only for reads that may be prepared.
+        // Some drivers also describe the statement between Parse and Bind. No local answer includes such a description,
+        // so this shape is taken as a unit only for reads that may be prepared automatically.
         if execution.is_none()
             && ctx.config.auto_prepare
             && requests.is_all_answered()
@@ -114,7 +119,9 @@ impl Balanced {
         // Find the statement that they name.
         let (protocol, length) = match execution {
             Some(execution) => match state.prepared().statements().get(execution.statement) {
-                Some(known) if execution.parse.is_none_or(|parse| self.is_repeated(known, parse)) => {
+                Some(known)
+                    if execution.parse.is_none_or(|parse| is_repeated(core, copies, known, parse)) =>
+                {
                     (Protocol::Known(execution, Rc::clone(known)), execution.length)
                 }
                 _ if let Some(parse) = execution.parsed()? => {
@@ -127,7 +134,8 @@ impl Balanced {
             None => return Ok(None),
         };
 
-        // Get its parse result.
+        // Get the parse result. Special cases are left to `extended.rs`: a statement that only one node has, remembered
+        // types that a server must confirm first, a reserved name, and a console command.
         let query = match &protocol {
             Protocol::Known(_, known) if known.can_be_copied(true) => Rc::clone(known.query()),
             Protocol::Parsed(_, parse) if state.prepared().unused_description(parse.text).is_some() => {
@@ -136,7 +144,7 @@ impl Balanced {
             Protocol::Parsed(_, parse) | Protocol::Described { parse, .. }
                 if !is_shared_name(parse.name) && console::parse_console_command(parse.text).is_none() =>
             {
-                ctx.parse(parse.text, state.encoding_of_next_text(requests))?
+                ctx.parse(parse.text, state.settings().encoding_of_next_text(requests))?
             }
             _ => return Ok(None),
         };
@@ -149,25 +157,28 @@ impl Balanced {
         Ok(input.get(..length).map(|messages| Decoded { query, protocol, header, messages, input }))
     }
 
-    /// True if a Parse message leaves the unnamed statement as it is.
-    ///
-    /// Known types may be outdated, unless the same sync group has described them. asyncpg parses a second time there, and
-    /// sends values of these types.
+    /// If the request has its own Parse, makes that the unnamed statement of the session. The request is
+    /// `Protocol::Known` from then on.
     #[inline(always)]
-    fn is_repeated(&self, known: &Prepared, parse: &[u8]) -> bool {
-        known.name().is_empty()
-            && known.strip_parse(parse).is_some()
-            && (known.types().is_none() || self.copies.is_just_parsed(&self.core.requests, known.id()))
-    }
-
-    /// Makes the text of a request the unnamed statement of the session, so that the request is `Protocol::Known`.
-    #[inline(always)]
-    pub(super) fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, request: &mut Decoded<'_>) {
-        if let Protocol::Parsed(execution, parse) = &request.protocol {
-            let prepared = define_statement(ctx, &mut self.core, &request.query, parse);
-            request.protocol = Protocol::Known(*execution, prepared);
+    pub(super) fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) {
+        if let Protocol::Parsed(execution, parse) = &self.protocol {
+            let prepared = define_statement(ctx, core, &self.query, parse);
+            self.protocol = Protocol::Known(*execution, prepared);
         }
     }
+}
+
+/// True if a Parse message only repeats the unnamed statement that the session has, so that the `known` one can be used
+/// again.
+///
+/// If the client knows the types of that statement, they may be outdated, and a new Parse must start afresh. The
+/// exception is a statement that the same sync group has just described: asyncpg parses a second time there, and sends
+/// values of these types.
+#[inline(always)]
+fn is_repeated(core: &Core, copies: &StatementCopies, known: &Prepared, parse: &[u8]) -> bool {
+    known.name().is_empty()
+        && known.strip_parse(parse).is_some()
+        && (known.types().is_none() || copies.is_just_parsed(&core.requests, known.id()))
 }
 
 /// Reads `Parse [Describe] Sync` at the start of `input`, and returns its length, too.
@@ -185,10 +196,11 @@ pub(super) fn read_description(input: &[u8]) -> Option<(Protocol<'_>, usize)> {
     Some((Protocol::Described { parse, has_describe: describe.is_some() }, length))
 }
 
-/// Waits for the rest of a Parse or Bind of up to [`MAX_STATEMENT_LENGTH`], and for the Execute of a short request.
+/// Waits for more input if a Parse or Bind of up to [`MAX_STATEMENT_LENGTH`] is incomplete, or if a short request still
+/// lacks its Execute.
 ///
-/// Otherwise its way would depend on how TCP has split it. For example, asyncpg sends a Parse and its execution in separate packets,
-/// and the values of a Bind can decide its node.
+/// Otherwise the handling of a request would depend on how TCP has split it. For example, asyncpg sends a Parse and its
+/// execution in separate packets, and the values of a Bind can decide its node.
 pub(super) fn await_rest(header: Header, input: &[u8]) -> Result<(), Halt> {
     let is_cut = input.len() < header.length && header.length <= MAX_STATEMENT_LENGTH;
     if is_cut || may_continue(input) { Err(Halt::Incomplete) } else { Ok(()) }

@@ -14,6 +14,7 @@ use crate::session::core::state::Aborted;
 use crate::session::handler::{Handler, SessionEvent};
 use crate::session::limits::{IGNORED_CANCEL, Overdue};
 use crate::session::listen::connections::ListenerEvent;
+use crate::session::prepared::end_described_sync_group;
 use crate::session::transaction::{roll_back_aborted, savepoint_loss_error};
 use crate::session::worker_state::{WorkerState, WorkerTask};
 use base::types::{NodeId, PoolSlot};
@@ -83,7 +84,10 @@ impl Balanced {
             SessionEvent::TimeLimit => {
                 self.check_time_limits(ctx);
                 if !ctx.client.is_closed() {
-                    self.end_described_sync_group(ctx);
+                    if end_described_sync_group(ctx, &mut self.core) {
+                        // The time spent waiting for the client must not count as that of a running statement.
+                        self.limits.restart_request_time(ctx.shared, TxStatus::Idle);
+                    }
                     self.check_slow_speculation(ctx);
                     self.check_overdue_read(ctx);
                     watch_temporary_tables(ctx, &mut self.core);

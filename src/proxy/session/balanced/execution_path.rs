@@ -18,11 +18,11 @@
 use super::Balanced;
 use super::decode::{Decoded, Protocol, await_rest};
 use super::local::LocalAnswer;
-use super::pipeline::is_pipeline;
+use super::pipeline::{can_undo_in_sync_group, is_pipeline};
 use super::route::{Messages, Resolution, ResolvedRoute};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, Step, WaitFor};
-use crate::session::statements::{PlanScope, cause_of_planning, scope_of_bind};
+use crate::session::prepared::{PlanScope, cause_of_planning, scope_of_bind};
 use crate::session::transaction::needs_time_of_primary;
 use base::wire::frame::Header;
 use routing::route::WriteKind;
@@ -55,7 +55,7 @@ impl Balanced {
     /// Handles the request that begins with a Query, Parse or Bind.
     #[inline(always)]
     pub(super) fn on_request(&mut self, ctx: &mut Ctx<'_>, header: Header, input: &[u8]) -> Step {
-        let Some(mut request) = self.decode(ctx, header, input)? else {
+        let Some(mut request) = Decoded::decode(ctx, &self.core, &self.copies, header, input)? else {
             await_rest(header, input)?;
             return self.on_undecoded_message(ctx, header, input);
         };
@@ -102,7 +102,7 @@ impl Balanced {
             None => return Ok(ExecutionPath::Stepwise),
             Some(Messages::PartOfSyncGroup) => self.resolve_in_sync_group(ctx, request, cached.is_some())?,
             Some(messages) => {
-                self.define_unnamed(ctx, request);
+                request.define_unnamed(ctx, &mut self.core);
                 match self.resolve_route_with(ctx, &request.query, request.text(), messages, cached)? {
                     Resolution::Ready(route) => route,
                     Resolution::Queued => return Ok(ExecutionPath::Batch),
@@ -175,7 +175,7 @@ impl Balanced {
         if is_whole {
             return Ok(Some(Messages::SingleExecution));
         }
-        let is_served = self.can_undo_in_sync_group() && (execution.has_sync || is_pipeline(request)?);
+        let is_served = can_undo_in_sync_group(&self.core) && (execution.has_sync || is_pipeline(request)?);
         Ok(is_served.then_some(Messages::PartOfSyncGroup))
     }
 
@@ -194,7 +194,7 @@ impl Balanced {
             }
             _ => self.route_in_sync_group(ctx, &request.query, request.text())?,
         };
-        self.define_unnamed(ctx, request);
+        request.define_unnamed(ctx, &mut self.core);
         Ok(ResolvedRoute { node, write, is_plain })
     }
 

@@ -1,6 +1,10 @@
-//! Sends the messages of a request to its node as the client has sent them. `finish_request` ends the request.
+//! Sends a request to its node as the client has written it. The node has been chosen and attached before.
 //!
-//! The replay buffer always gets the client's own messages, also if the server gets another name or text.
+//! A simple query, or a complete `[Parse] Bind [Describe] Execute Sync`, is sent in one piece. Other messages of the
+//! extended protocol go to `extended.rs` one by one. `finish_request` ends the request when the response has arrived.
+//!
+//! Sometimes the server gets another statement name or text. The replay buffer, which is sent to another node if this
+//! one is lost, always gets the client's own messages.
 
 use std::rc::Rc;
 
@@ -11,15 +15,15 @@ use super::route::{Messages, ResolvedRoute};
 use crate::pool::{CopyUse, OutstandingRequest, Reply};
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::session::code::note_suspended_portal;
+use crate::session::core::Core;
 use crate::session::core::requests::StatementKind;
-use crate::session::core::state::Portal;
 use crate::session::halt::{Step, WaitFor};
 use crate::session::limits::outline_long_text;
-use crate::session::prepared::Prepared;
-use crate::session::statements::{
-    PlanScope, StatementCopy, close_after_use, describe_entry, find_copy, forget_statement,
-    put_with_shared_name, send_copy,
+use crate::session::prepared::{
+    PlanScope, Portal, Prepared, StatementCopy, close_after_use, copy_for_execution, describe_entry,
+    forget_statement, put_with_shared_name, send_copy,
 };
+use crate::session::settings::{note_setting_names, show_repeated_settings, with_restored_settings};
 use base::types::NodeId;
 use base::wire::frame::Header;
 use base::wire::frontend;
@@ -40,7 +44,21 @@ impl Balanced {
         match &request.protocol {
             Protocol::Simple(_) => self.forward_query(ctx, request, routed),
             Protocol::Known(execution, prepared)
-                if let Some(copy) = self.copy_for_execution(ctx, request, execution, prepared, routed) =>
+                if routed.route.is_plain
+                    && let Some(copy) = copy_for_execution(
+                        ctx,
+                        &self.core,
+                        routed.route.node,
+                        execution,
+                        prepared,
+                        routed.scope,
+                        // A rejected execution must leave no trace, and no later request may have been sent behind it.
+                        |ctx| {
+                            request.is_last()
+                                && (self.core.state.transaction().is_some()
+                                    || self.facts_of(ctx, routed.route, &request.query).is_proven_read)
+                        },
+                    ) =>
             {
                 self.forward_execution(ctx, request.messages, execution, prepared, routed, copy);
                 Ok(request.messages.len())
@@ -49,7 +67,8 @@ impl Balanced {
         }
     }
 
-    /// Sends one message on a statement or portal.
+    /// Sends the single message at the start of `input`, which was not taken as part of a whole request. Its node is
+    /// chosen here.
     #[inline(never)]
     pub(super) fn forward_message(&mut self, ctx: &mut Ctx<'_>, header: Header, input: &[u8]) -> Step {
         match header.kind {
@@ -57,14 +76,24 @@ impl Balanced {
             frontend::QUERY | frontend::FUNCTION_CALL if self.core.requests.outstanding() > 0 => {
                 Err(WaitFor::Responses.into())
             }
-            frontend::QUERY => self.long_query(ctx, header, input),
-            frontend::FUNCTION_CALL => self.function_call(ctx, header, input),
+            frontend::QUERY => {
+                // `decode` takes any other query, so this one is too long to be parsed.
+                let (query, outline) = outline_long_text(ctx, &self.core.state, header, input, 0)?;
+                let length = self.send_unparsed(ctx, header, input, query, outline.as_bytes())?;
+                note_setting_names(&mut self.core.state, input.get(..length).unwrap_or_default());
+                Ok(length)
+            }
+            frontend::FUNCTION_CALL => {
+                let query = ParsedQuery::new(ParseOutcome::TooLong, vec![Statement::new(Kind::Call)]);
+                self.send_unparsed(ctx, header, input, query, b"(function call)")
+            }
             frontend::PARSE => self.parse_message(ctx, header, input),
             frontend::BIND => self.bind_message(ctx, header, input),
             _ => self.short_message(ctx, header, input),
         }
     }
 
+    /// Sends a simple query. It begins a new request, or ends an open sync group in place of a Sync.
     #[inline(always)]
     fn forward_query(&mut self, ctx: &mut Ctx<'_>, request: &Decoded<'_>, routed: Routed) -> Step {
         let route = routed.route;
@@ -76,17 +105,17 @@ impl Balanced {
         let restoring = if route.is_plain {
             None
         } else {
-            self.with_restored_settings(ctx, route.node, query, request.text())?
+            with_restored_settings(ctx, &self.core, route.node, query, request.text())?
         };
         if self.core.requests.sync_group_node().is_none() {
             self.begin_request(ctx, Some(route.node));
-        } else if !self.join_sync_group(ctx, route.node)? {
+        } else if !join_sync_group(ctx, &mut self.core, route.node)? {
             return Ok(request.messages.len());
         }
 
         // From here on nothing may wait: a retry would count and send the statement twice.
         if !route.is_plain {
-            self.core.show_repeated_settings(ctx, route.node, query);
+            show_repeated_settings(ctx, &self.core, route.node, query);
         }
         self.record_query(ctx, request, route);
         if let Some(pid) = routed.signaled_pid {
@@ -111,47 +140,8 @@ impl Balanced {
         Ok(request.messages.len())
     }
 
-    /// Returns the copy of the statement that an execution in one piece uses. `None`: it must be sent message by message.
-    #[inline(always)]
-    fn copy_for_execution(
-        &self,
-        ctx: &mut Ctx<'_>,
-        request: &Decoded<'_>,
-        execution: &SingleExecution<'_>,
-        prepared: &Prepared,
-        routed: Routed,
-    ) -> Option<StatementCopy> {
-        if !routed.route.is_plain || !self.core.requests.is_all_answered() {
-            return None;
-        }
-        if execution.parse.is_some() {
-            return Some(StatementCopy::OF_REQUEST);
-        }
-        let backend = self.core.servers.connection(ctx.pool, routed.route.node);
-        let values = execution.bind_parameters();
-        let copy = if routed.scope == PlanScope::Shared {
-            find_copy(&self.core, backend, prepared, values)
-        } else {
-            StatementCopy::own(backend, prepared)
-        };
-        if copy.exists() {
-            return Some(copy);
-        }
-        // If the copy has different columns than the client knows, the execution must leave no trace, and no
-        // request may follow it.
-        let can_be_rejected = request.is_last()
-            && (self.core.state.transaction().is_some()
-                || self.facts_of(ctx, routed.route, &request.query).is_proven_read);
-        let may_travel = prepared.types().is_none_or(|types| {
-            let has_all_values = types
-                .parameter_count()
-                .is_none_or(|count| frontend::bound_parameter_count(values) == Some(count));
-            has_all_values && (can_be_rejected || !types.has_columns())
-        });
-        (may_travel && prepared.parse().is_some()).then_some(copy)
-    }
-
-    /// Sends `[Parse] Bind [Describe] Execute Sync`, behind the Parse of the copy if the connection lacks that.
+    /// Sends `[Parse] Bind [Describe] Execute Sync` in one piece. If the connection lacks the `copy` of the prepared
+    /// statement that the Bind needs, the Parse of that copy goes first.
     #[inline(always)]
     fn forward_execution(
         &mut self,
@@ -175,6 +165,8 @@ impl Balanced {
         let sync = OutstandingRequest::Sync { reply: Reply::Forward };
         self.close_request(&sync);
 
+        // The connection's queue gets an entry for each reply that the session must act on. A Bind that uses a shared
+        // copy is renamed in a scratch buffer.
         let backend = self.core.servers.connection(ctx.pool, node);
         if execution.parse.is_some() {
             backend.statements.insert(b"", prepared.id());
@@ -196,7 +188,7 @@ impl Balanced {
         }
     }
 
-    /// Adds a simple query to the open request.
+    /// Adds a simple query to the open request, without sending it.
     #[inline(always)]
     pub(super) fn record_query(&mut self, ctx: &mut Ctx<'_>, request: &Decoded<'_>, route: ResolvedRoute) {
         // In PostgreSQL, a simple query drops the unnamed prepared statement.
@@ -204,7 +196,8 @@ impl Balanced {
         self.begin_simple_statement(ctx, route, Rc::clone(&request.query), request.text());
     }
 
-    /// Adds an execution to the open request.
+    /// Adds an execution to the open request, without sending it: records its portal, and counts, logs and times its
+    /// statement.
     #[inline(always)]
     pub(super) fn record_execution(
         &mut self,
@@ -239,19 +232,7 @@ impl Balanced {
         }
     }
 
-    /// Lets a Query end the open sync group in place of a Sync, in the same transaction.
-    ///
-    /// Returns false if the group has failed. PostgreSQL would then skip the Query, and send no ReadyForQuery for it.
-    fn join_sync_group(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<bool, WaitFor> {
-        if !self.core.await_sync_group_answers(ctx, node)? {
-            return Ok(false);
-        }
-        // All earlier messages are answered. So the server has ignored any CopyDone or CopyFail that arrived outside a
-        // COPY, and no reply will come.
-        self.core.servers.connection(ctx.pool, node).remove_ignored_copy_ends();
-        Ok(true)
-    }
-
+    /// Counts, logs and times the text of a simple query or a function call.
     #[inline(always)]
     fn begin_simple_statement(
         &mut self,
@@ -269,22 +250,9 @@ impl Balanced {
         self.core.requests.time(ctx, route.node, StatementKind::Simple(query), text, self.chooser.rule());
     }
 
-    /// Handles a query that is too long to be parsed.
+    /// Routes and sends a message that cannot be parsed, which counts as a write to unknown tables. `name` stands for
+    /// its text in rules and in the log. If the message is incomplete, its rest is streamed.
     #[inline(never)]
-    fn long_query(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        let (query, outline) = outline_long_text(ctx, &self.core.state, header, rest, 0)?;
-        let length = self.send_unparsed(ctx, header, rest, query, outline.as_bytes())?;
-        self.note_setting_names(rest.get(..length).unwrap_or_default());
-        Ok(length)
-    }
-
-    #[inline(never)]
-    fn function_call(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
-        let query = ParsedQuery::new(ParseOutcome::TooLong, vec![Statement::new(Kind::Call)]);
-        self.send_unparsed(ctx, header, rest, query, b"(function call)")
-    }
-
-    /// Sends a message that cannot be parsed, which counts as an opaque write. `name`: its text for rules and the log.
     fn send_unparsed(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -305,6 +273,21 @@ impl Balanced {
         self.core.forward(ctx, node, rest.get(..header.length).unwrap_or(rest), OutstandingRequest::Query);
         Ok(ctx.client.skip_or_stream(header, rest, Some(node)))
     }
+}
+
+/// Prepares for a Query that follows extended-protocol messages without a Sync. It ends their sync group, in the same
+/// transaction.
+///
+/// Waits for the answers to these messages, and returns false if one has failed. PostgreSQL would then skip the Query,
+/// and send no ReadyForQuery for it.
+fn join_sync_group(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> Result<bool, WaitFor> {
+    if !core.await_sync_group_answers(ctx, node)? {
+        return Ok(false);
+    }
+    // All earlier messages are answered. So the server has ignored any CopyDone or CopyFail that arrived outside a
+    // COPY, and no reply will come.
+    core.servers.connection(ctx.pool, node).remove_ignored_copy_ends();
+    Ok(true)
 }
 
 /// Returns the entry for a client's Parse of the unnamed statement.

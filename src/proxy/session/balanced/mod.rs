@@ -9,8 +9,6 @@ mod blocked_read;
 mod cached;
 mod connections;
 mod decode;
-mod described_sync_group;
-mod discard;
 mod events;
 mod execution_path;
 mod extended;
@@ -18,16 +16,14 @@ mod forward;
 mod held;
 mod local;
 mod pipeline;
+mod predictable;
 mod reader;
-mod remembered;
 mod request;
 mod responses;
 mod route;
-mod settings;
 mod slow_speculation;
 mod speculation;
 mod termination;
-mod updatable_portal;
 
 use crate::pool::OutstandingRequest;
 use crate::session::cache::ResultCache;
@@ -41,8 +37,9 @@ use crate::session::handler::Handler;
 use crate::session::limits::TimeLimits;
 use crate::session::listen::Channels;
 use crate::session::node_choice::NodeChooser;
+use crate::session::prepared::StatementCopies;
 use crate::session::sequences::Sequences;
-use crate::session::statements::StatementCopies;
+use crate::session::settings::note_setting_names;
 use crate::session::transaction::{aborted_message, reject_message};
 use base::wire::backend::TxStatus;
 use base::wire::frame::{self, Header};
@@ -96,7 +93,7 @@ pub(crate) struct Balanced {
     failover: Failover,
     sequences: Sequences,
     speculation: Option<Box<speculation::Speculation>>,
-    new_answer: Option<Box<remembered::NewAnswer>>,
+    answer_recorder: predictable::AnswerRecorder,
     termination: Option<Box<termination::Termination>>,
     overdue_read: Option<Box<blocked_read::OverdueRead>>,
 }
@@ -208,7 +205,7 @@ impl Balanced {
         if ctx.client.is_streaming() {
             let length = self.core.stream(ctx, rest);
             if self.core.requests.last_was_simple() && self.core.requests.copy_in().is_none() {
-                self.note_setting_names(rest.get(..length).unwrap_or_default());
+                note_setting_names(&mut self.core.state, rest.get(..length).unwrap_or_default());
             }
             return Ok(length);
         }
@@ -427,7 +424,13 @@ impl Balanced {
             frontend::EXECUTE => self.execute_message(ctx, frontend::execute(body)?, whole),
             frontend::CLOSE => self.close_message(ctx, frontend::close(body)?, whole),
             frontend::SYNC => self.sync_message(ctx, whole),
-            _ => self.flush_message(ctx, whole),
+            _ => {
+                // Without an open sync group, no server holds back a response, so a Flush has nothing to do.
+                if let Some(node) = self.core.requests.sync_group_node() {
+                    self.core.send_to_node(ctx, node, whole);
+                }
+                Ok(whole.len())
+            }
         }
     }
 }

@@ -18,8 +18,7 @@ use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::halt::Halt;
 use crate::session::listen::calls_listening_channels;
-use crate::session::prepared::Prepared;
-use crate::session::statements::new_statement;
+use crate::session::prepared::{Prepared, new_statement};
 use crate::session::transaction::needs_time_of_primary;
 use base::types::PoolSlot;
 use base::wire::frame::{self, Header};
@@ -88,21 +87,21 @@ pub(super) fn is_pipeline(request: &Decoded<'_>) -> Result<bool, Halt> {
     Ok(Pipeline::read(request.input, usize::MAX)?.is_some())
 }
 
-impl Balanced {
-    /// True if the earlier messages of the sync group cannot notice a failed attempt.
-    pub(super) fn can_undo_in_sync_group(&self) -> bool {
-        let Core { requests, state, .. } = &self.core;
-        if requests.has_effects() {
-            return false;
-        }
-        if state.transaction().is_some() {
-            return true;
-        }
-        let has_named_portal = state.prepared().portals().names().next().is_some();
-        let has_own_snapshots = requests.sent_statements() == 0 || !state.keeps_snapshot();
-        !requests.has_dependent_statement() && !has_named_portal && has_own_snapshots
+/// True if the earlier messages of the sync group cannot notice a failed attempt.
+pub(super) fn can_undo_in_sync_group(core: &Core) -> bool {
+    let Core { requests, state, .. } = core;
+    if requests.has_effects() {
+        return false;
     }
+    if state.transaction().is_some() {
+        return true;
+    }
+    let has_named_portal = state.prepared().portals().names().next().is_some();
+    let has_own_snapshots = requests.sent_statements() == 0 || !state.keeps_snapshot();
+    !requests.has_dependent_statement() && !has_named_portal && has_own_snapshots
+}
 
+impl Balanced {
     /// Adds the reads of the pipeline that begins with `request` to an attempt, and to the open sync group.
     pub(super) fn put_pipeline<'a>(
         &mut self,

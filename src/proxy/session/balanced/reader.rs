@@ -12,7 +12,7 @@ use crate::pool::{InternalQuery, Outstanding, OutstandingRequest};
 use crate::session::client::Ctx;
 use crate::session::handler::Handler;
 use crate::session::limits::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
-use crate::session::statements::changed_types_error;
+use crate::session::prepared::changed_types_error;
 use base::types::{NodeId, PoolSlot};
 use base::wire::frame::{self, Header};
 use base::wire::{Piece, backend};
@@ -100,8 +100,8 @@ impl Balanced {
                 }
             }
             let mut action = self.on_server_message(ctx, node, slot, header, whole);
-            if self.new_answer.is_some() && matches!(action, ResponseAction::Forward) {
-                self.new_answer.take_if(|answer| !answer.add(header.kind, whole));
+            if self.answer_recorder.is_recording() && matches!(action, ResponseAction::Forward) {
+                self.answer_recorder.add(header.kind, whole);
             }
             if commit == CancelledCommit::Withhold {
                 action = ResponseAction::Drop;
@@ -142,7 +142,9 @@ impl Balanced {
             ResponseAction::AddParameters(parameters) => {
                 self.cache.forward_to_client(ctx, &[&*parameters, message].concat())
             }
-            ResponseAction::ReportApplicationName => self.core.state.report_application_name(ctx),
+            ResponseAction::ReportApplicationName => {
+                self.core.state.settings_mut().report_application_name(ctx)
+            }
             ResponseAction::HoldReady => {
                 self.channels.end_listening_request(ctx, &mut self.core, &mut self.cache)
             }

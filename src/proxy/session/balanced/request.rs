@@ -12,8 +12,9 @@ use crate::session::client::Ctx;
 use crate::session::code::note_code;
 use crate::session::core::requests::{PendingEffect, Source};
 use crate::session::core::state::{RequestOutcome, Transaction, changes_session};
+use crate::session::prepared::note_executes;
 use crate::session::sequences::SequenceStatement;
-use crate::session::statements::note_executes;
+use crate::session::settings::note_setting_names;
 use crate::session::transaction::{apply_request, close_blocking_connections, note_used_cursors};
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::TxStatus;
@@ -41,7 +42,7 @@ impl Balanced {
             Some(_) if self.core.state.transaction().is_none() => Source::WriteNode,
             _ => Source::Final,
         };
-        self.expect_new_answer(ctx);
+        self.answer_recorder.begin(ctx, &self.core.requests);
         self.core.requests.begin(source);
     }
 
@@ -149,7 +150,7 @@ impl Balanced {
         self.core.state.note_changed_settings(executed_query, &known.effects);
         let runs_code = note_code(ctx, &mut self.core, node, executed_query, write);
         if runs_code {
-            self.note_setting_names(text);
+            note_setting_names(&mut self.core.state, text);
         }
         if known.effects.changes_definitions || passes_ddl(executed_query, &known.effects, text) {
             self.core.state.note_ddl(NameMask::ALL);
@@ -234,11 +235,7 @@ impl Balanced {
             self.core.state.writes_mut().keep_for_next_transaction(&writes);
         }
         if let Some(node) = node {
-            if let Some(answer) = self.new_answer.take()
-                && request.is_committed()
-            {
-                self.remember_answer(ctx, node, &request, *answer);
-            }
+            self.answer_recorder.finish(ctx, &self.core, node, &request);
             // Most requests change neither the session state nor the transaction status, and skip `apply_request`.
             let is_unchanged = request.effects().is_empty()
                 && status == self.core.state.status()

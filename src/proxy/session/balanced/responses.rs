@@ -10,12 +10,14 @@ use crate::pool::{FatalError, InternalQuery, OutstandingRequest, Reply, ServerCo
 use crate::session::catalog::on_catalog_result;
 use crate::session::client::Ctx;
 use crate::session::commands::{ResultChange, adapt_process_call, missing_signal_result};
-use crate::session::core::servers::{
-    begin_copy_in, end_internal_query, on_internal_message, on_shown_setting,
-};
+use crate::session::core::servers::{begin_copy_in, end_internal_query, on_internal_message};
 use crate::session::failover::{is_recovery_conflict, on_recovery_conflict};
 use crate::session::listen::is_on_shared_channel;
-use crate::session::statements::{CHANGED_TYPES, on_statement_closed};
+use crate::session::prepared::{CHANGED_TYPES, forget_description, on_statement_closed};
+use crate::session::settings::{
+    expect_follow_up, on_shown_setting, report_shown_settings, reports_startup_setting,
+    with_original_position,
+};
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::{self, ErrorFields, TxStatus};
 use base::wire::frame::{self, Header};
@@ -65,7 +67,7 @@ impl Balanced {
     ) -> bool {
         if !self.core.requests.expects_plain_response()
             || self.channels.is_used()
-            || self.new_answer.is_some()
+            || self.answer_recorder.is_recording()
             || ctx.config.log_backend_messages != LogBackendMessages::None
         {
             return false;
@@ -220,7 +222,7 @@ impl Balanced {
     ) -> ResponseAction {
         let backend = self.core.servers.connection(ctx.pool, node);
         // A shared connection may report the `application_name` of another session.
-        let is_foreign_name = self.core.state.note_application_name(
+        let is_foreign_name = self.core.state.settings().note_application_name(
             &self.core.requests,
             ctx.client.application_name(),
             backend,
@@ -234,7 +236,7 @@ impl Balanced {
             // A reload of the server may have changed how literals are read.
             backend.close_shared(0);
         }
-        let is_for_client = self.core.state.on_parameter(ctx, node, body, is_internal);
+        let is_for_client = self.core.state.settings_mut().on_parameter(ctx, node, body, is_internal);
         if is_for_client { ResponseAction::Forward } else { ResponseAction::Drop }
     }
 
@@ -278,7 +280,7 @@ impl Balanced {
             return None;
         }
         let pid = backend.pid;
-        if kind == backend::PARAMETER_STATUS && self.reports_startup_setting(ctx, body) {
+        if kind == backend::PARAMETER_STATUS && reports_startup_setting(ctx, &mut self.core, body) {
             return Some(ResponseAction::Drop);
         }
         if kind == backend::DATA_ROW {
@@ -293,7 +295,7 @@ impl Balanced {
     /// Counts a completed statement, and records what its command tag tells.
     fn on_command_complete(&mut self, ctx: &mut Ctx<'_>, node: NodeId, tag: &[u8]) {
         if self.core.requests.has_effects() {
-            self.expect_follow_up(ctx, node);
+            expect_follow_up(ctx, &self.core, node);
         }
         self.core.requests.count_rows(Some(backend::tag_rows(tag)));
         self.core.requests.complete_statement(ctx, tag);
@@ -351,7 +353,7 @@ impl Balanced {
                 ResponseAction::Drop
             }
             Some(_) => {
-                let parameters = self.core.report_shown_settings(ctx, node, shown);
+                let parameters = report_shown_settings(ctx, &mut self.core, node, shown);
                 self.finish_request(ctx, Some(node), status);
                 let must_report_failure =
                     status == TxStatus::InTransaction && self.core.state.failed_on().is_some();
@@ -462,7 +464,7 @@ impl Balanced {
 
         // The error is final, and the client gets it.
         self.core.requests.fail_statement(ctx, node, fields.code);
-        self.forget_description(ctx);
+        forget_description(ctx, &self.core);
         match own_error {
             Some(body) => ResponseAction::ReplaceError(body),
             None if has_changed_types => ResponseAction::ReportChangedTypes,
@@ -482,7 +484,7 @@ impl Balanced {
             self.core.state.prepared().error_of_failed_prepare(&self.core.requests, node, fields);
         of_prepare
             .or_else(|| self.limits.time_limit_error(fields))
-            .or_else(|| self.with_original_position(ctx, node, body))
+            .or_else(|| with_original_position(ctx, &self.core, node, body))
     }
 
     /// Handles the end of an internal query.

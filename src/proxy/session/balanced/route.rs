@@ -6,20 +6,18 @@
 //! A *plain* statement changes no session state, and leaves none on its connection. Only plain statements have a cached
 //! route, which replaces the routing rules and lets the statement skip most other steps.
 
-use std::collections::HashSet;
 use std::rc::Rc;
 
 use super::Balanced;
-use crate::pool::{InternalQuery, OutstandingRequest};
+use crate::pool::{InternalQuery, OutstandingRequest, PlanUse};
 use crate::session::client::Ctx;
-use crate::session::core::servers::{Attach, recovery_sql, wait_to_begin};
-use crate::session::core::state::{ServerState, starts_with_transaction_end};
+use crate::session::core::servers::{Attach, wait_to_begin};
+use crate::session::core::state::starts_with_transaction_end;
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::node_choice::{Placement, cached_route, is_strict_read};
+use crate::session::prepared::check_statement_name;
 use crate::session::sequences::SequenceStatement;
-use crate::session::statements::{
-    check_statement_name, is_prepare_outstanding, reject_parameter_count, reserve_name,
-};
+use crate::session::settings::{attach_for_query, discard_foreign_plans, plan_use_of};
 use crate::session::transaction::{
     keep_transaction_time, needs_time_of_primary, report_earlier_reads, wait_for_exclusive_database,
     would_leave_snapshot,
@@ -73,6 +71,20 @@ impl Balanced {
         query: &ParsedQuery,
     ) -> Rc<RouteEntry> {
         self.core.facts_of(ctx, route.is_plain, query)
+    }
+
+    /// Returns how a text that was just routed uses the plans of its connection; `None` if no setting matters.
+    #[inline(always)]
+    pub(super) fn plan_use(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        route: ResolvedRoute,
+        query: &ParsedQuery,
+        messages: Messages,
+    ) -> Option<PlanUse> {
+        let facts = self.facts_of(ctx, route, query);
+        self.core.state.note_built_in_settings(&facts.effects);
+        plan_use_of(ctx, &self.core.state, query, &facts.effects, messages != Messages::Simple)
     }
 
     /// Waits until all requests are answered, so that pgbalancer can answer the next one itself.
@@ -198,10 +210,10 @@ impl Balanced {
                 return Ok(incomplete);
             }
             // This precedes a deferred BEGIN: DISCARD takes a snapshot, after which the text could not set the isolation level.
-            self.discard_foreign_plans(ctx, route.node, query, &statement)?;
+            discard_foreign_plans(ctx, &mut self.core, route.node, query, &statement)?;
         } else if !route.is_plain && messages != Messages::PartOfSyncGroup && !self.channels.is_used() {
             // A request that only repeats a SET can use a connection that has the setting already.
-            return Ok(self.core.attach_for_query(ctx, route.node, query, text));
+            return Ok(attach_for_query(ctx, &mut self.core, route.node, query, text));
         }
         Ok(self.core.attach_node(ctx, route.node))
     }
@@ -225,7 +237,7 @@ impl Balanced {
             return None;
         }
         let facts = Rc::clone(ctx.client.route_entry_of(query)?);
-        match self.plan_use_with(ctx, query, &facts.effects, messages) {
+        match plan_use_of(ctx, &self.core.state, query, &facts.effects, messages != Messages::Simple) {
             // The connection would have to discard its plans first.
             Some(statement) if !ctx.pool.held(slot).plan_origins.admit(&statement) => None,
             _ => Some(facts),
@@ -321,8 +333,13 @@ impl Balanced {
     ) -> Result<(), Halt> {
         let ResolvedRoute { node, write, is_plain } = route;
         ctx.may_wait_here()?;
-        if !is_plain && self.prepare_on_node(ctx, node, (query, text), messages != Messages::Simple) {
-            return Err(WaitFor::InternalQuery.into());
+        if !is_plain {
+            let with_values = self.sequences.rewrite_executed(ctx, &self.core, query, text);
+            let may_describe = messages != Messages::Simple;
+            if self.copies.provide_for_commands(ctx, &mut self.core, node, query, &with_values, may_describe)
+            {
+                return Err(WaitFor::InternalQuery.into());
+            }
         }
         ctx.may_wait_here()?;
         if self.channels.is_used()
@@ -345,141 +362,4 @@ impl Balanced {
         }
         Ok(())
     }
-
-    /// Copies the prepared statements that PREPARE, EXECUTE and DEALLOCATE refer to, if the node lacks them.
-    ///
-    /// Returns true if the query must wait for a response. The retry then continues with the next missing statement.
-    #[inline(never)]
-    fn prepare_on_node(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        (query, text): (&ParsedQuery, &[u8]),
-        may_describe: bool,
-    ) -> bool {
-        let with_values = self.sequences.rewrite_executed(ctx, &self.core, query, text);
-        let Balanced { core, copies, .. } = self;
-        let mut recovery = None;
-        // A failed transaction accepts no PREPARE. Copies matter only if the text first ends the failure: `ROLLBACK; EXECUTE
-        // s`.
-        if core.state.still_failed_on(&core.requests) == Some(node) {
-            if !core.requests.is_all_answered() {
-                return false;
-            }
-            recovery = recovery_sql(query);
-            if recovery.is_none() {
-                return false;
-            }
-        } else if copies.prepare_listed_statements(ctx, core, node, query) {
-            return true;
-        }
-        let executed: Vec<_> = query.statements.iter().map(|it| executed_by(&core.state, it)).collect();
-        let statements = in_order_of_execution(query, &executed);
-        let mut named = HashSet::new();
-        for (at, statement) in statements.iter().enumerate() {
-            if matches!(statement.kind, Kind::Deallocate(None)) {
-                break;
-            }
-            // Only the first use of a name needs the session's statement. After PREPARE or DEALLOCATE, the name has another
-            // meaning, or the query has failed.
-            let Some(name) = statement.prepared_name().filter(|name| named.insert(*name)) else { continue };
-            let name = &*core.state.gucs().encoding().name(name);
-            let replaced = with_values.iter().find(|it| it.name() == name);
-            let prepared = replaced.or(core.state.prepared().statements().get(name)).cloned();
-            // The server may still skip an outstanding Close or Parse of this name, so the meaning of the name is not known
-            // yet.
-            if core.state.prepared().is_closing(&core.requests, name)
-                || (prepared.is_some() && is_prepare_outstanding(ctx, core, node, name))
-            {
-                return true;
-            }
-            let Some(prepared) = prepared else { continue };
-            if core
-                .state
-                .prepared()
-                .failed_prepares(&core.requests, prepared.id())
-                .any(|failed| failed.node() == node)
-            {
-                // Preparing the copy has failed on this node. The node will reject the unknown name, and the client gets the
-                // error of the failed copy instead. An error about the number of arguments takes precedence.
-                if let Kind::Execute(_) = statement.kind {
-                    reject_parameter_count(ctx, &core.servers, node, &prepared, || Some(statement.arguments));
-                }
-                continue;
-            }
-            // PREPARE and DEALLOCATE only need the name.
-            let is_executed = !matches!(statement.kind, Kind::Prepare { .. } | Kind::Deallocate(_));
-            let backend = core.servers.connection(ctx.pool, node);
-            if backend.is_checking_types() {
-                return true;
-            }
-            let is_there = if is_executed {
-                backend.statements.get(name) == Some(&prepared.id())
-            } else {
-                backend.statements.contains(name)
-            };
-            if is_there || !prepared.can_be_copied(is_executed) {
-                continue;
-            }
-            if let Kind::Execute(_) = statement.kind
-                && (!may_describe || copies.has_changed_types(&prepared, node))
-                && reject_parameter_count(ctx, &core.servers, node, &prepared, || Some(statement.arguments))
-            {
-                continue;
-            }
-            if is_executed && copies.reject_changed_types(ctx, &core.servers, node, &prepared) {
-                // The server does not execute the rest of the text.
-                return false;
-            }
-            // A separate request would end the open sync group on this node, so the copy is made inside the group.
-            if core.requests.sync_group_node() == Some(node) {
-                if !is_executed {
-                    reserve_name(ctx, &core.servers, node, &prepared);
-                } else if copies.ensure_prepared(ctx, core, node, &prepared).is_err() {
-                    return true;
-                }
-                continue;
-            }
-            if let Some(group_node) = core.requests.sync_group_node() {
-                core.end_sync_group(ctx, group_node);
-                return true;
-            }
-            if core.requests.outstanding() > 0 {
-                return true;
-            }
-            // Leave the failed state, prepare, and fail again, so that the client's text finds the state that it expects.
-            if let Some(recovery) = &recovery {
-                core.run_on(ctx, node, recovery, InternalQuery::FailTransaction);
-            }
-            // The server accepts several statements only in a simple query.
-            let is_script = !may_describe && query.single().is_none();
-            let earlier = if is_script { &statements[..at] } else { &[] };
-            copies.prepare_separately(ctx, core, node, prepared, is_executed, earlier);
-            if recovery.is_some() {
-                core.servers.fail_on(ctx, node);
-            }
-            return true;
-        }
-        false
-    }
-}
-
-/// Returns the prepared statement that an EXECUTE runs. It may be a PREPARE or DEALLOCATE itself.
-fn executed_by(state: &ServerState, statement: &Statement) -> Option<Rc<ParsedQuery>> {
-    let Kind::Execute(name) = &statement.kind else { return None };
-    let prepared = state.prepared().statements().get(&state.gucs().encoding().name(name))?;
-    Some(Rc::clone(prepared.query()))
-}
-
-/// Returns the statements of a query, each followed by its entry in `executed`.
-fn in_order_of_execution<'a>(
-    query: &'a ParsedQuery,
-    executed: &'a [Option<Rc<ParsedQuery>>],
-) -> Vec<&'a Statement> {
-    let mut statements = Vec::new();
-    for (statement, inner) in query.statements.iter().zip(executed) {
-        statements.push(statement);
-        statements.extend(inner.iter().flat_map(|inner| &inner.statements));
-    }
-    statements
 }

@@ -50,9 +50,8 @@ use crate::session::client::{Ctx, logs_messages};
 use crate::session::core::servers::FAIL_TRANSACTION_SQL;
 use crate::session::halt::ErrorReply;
 use crate::session::handler::Handler;
-use crate::session::prepared::Prepared;
-use crate::session::statements::{
-    StatementCopy, close_after_use, define_statement, describe_entry, put_copy,
+use crate::session::prepared::{
+    Prepared, StatementCopy, close_after_use, define_statement, describe_entry, put_copy,
 };
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::{self, TxStatus};
@@ -106,7 +105,7 @@ pub(super) struct Speculation {
     describes_statement: bool,
     /// The description of a guard precedes that of the statement.
     has_guard: bool,
-    /// The kept description that precedes the read, and must confirm its remembered types (`remembered.rs`).
+    /// The kept description that precedes the read, and must confirm its remembered types (`predictable/remembered.rs`).
     proof: Option<Substitute>,
     /// The messages of the client, and whether it expects a ReadyForQuery for them.
     original: Vec<u8>,

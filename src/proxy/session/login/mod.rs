@@ -216,7 +216,7 @@ impl Login {
 
     /// Handles a server connection that is open now.
     pub(crate) fn on_server_ready(&mut self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
-        self.core.state.send_application_name(ctx, slot);
+        self.core.state.settings().send_application_name(ctx, slot);
         self.on_first_server_ready(ctx, slot);
     }
 

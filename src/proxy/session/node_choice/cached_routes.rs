@@ -12,7 +12,7 @@ use super::placement::{Placement, apply_rule, balanced_rule, log_decision};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::{ServerState, changes_session, is_stateless};
-use crate::session::statements::lists_prepared_statements;
+use crate::session::prepared::lists_prepared_statements;
 use base::log;
 use routing::catalog::Effects;
 use routing::route::{self, OnWrite, Reason, Route, Target, WriteKind};

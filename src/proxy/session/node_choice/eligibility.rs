@@ -101,7 +101,7 @@ pub(crate) fn unprepared_reason(
     if !state.gucs().encoding().is_utf8() && !text.is_ascii() {
         return Some(Unprepared::Text);
     }
-    if memchr::memchr(b'\\', text).is_some() && !state.has_standard_strings() {
+    if memchr::memchr(b'\\', text).is_some() && !state.settings().has_standard_strings() {
         return Some(Unprepared::Text);
     }
 

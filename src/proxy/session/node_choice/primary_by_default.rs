@@ -49,7 +49,7 @@ impl NodeChooser {
     fn keeps_copy_on_primary(&self, ctx: &Ctx<'_>, core: &Core) -> bool {
         let state = &core.state;
         let is_read_only =
-            state.transaction().map_or(state.is_read_only_by_default(), |tx| tx.is_read_only());
+            state.transaction().map_or(state.settings().is_read_only_by_default(), |tx| tx.is_read_only());
         let shares_snapshot = state.keeps_snapshot() && core.requests.sync_group_node().is_some();
         !is_read_only
             && !shares_snapshot

@@ -1,355 +1,214 @@
-//! A prepared statement as a value. It never changes; `state` has the registry, and `statements` copies it to the nodes.
+//! Prepared statements and portals of a session.
+//!
+//! On a direct connection, a prepared statement lives in one server process. Here the client's next message may go to
+//! another node, or to another pooled connection. So the statement belongs to the session, and a connection gets a
+//! *copy* of it right before the first use there:
+//!
+//! ```text
+//! client                     connection A             connection B
+//! Parse s, Describe, Sync    Parse s, Describe, Sync
+//! Bind s, Execute, Sync                               Parse s, Describe s (both hidden), Bind s, Execute, Sync
+//! Close s, Sync              Close s, Sync            (Close s, hidden, before its next statement)
+//! ```
+//!
+//! The client must not notice the copy. It must have the same parameter and result types as the original, read its
+//! literals with the same settings, and raise the same errors. As in PostgreSQL, the Parse message and the PREPARE
+//! command share one set of names.
+//!
+//! The folder has three layers, because `Core` holds the statements while making a copy needs `Core`:
+//!
+//! | Layer | Content |
+//! |---|---|
+//! | `statement/` | [`Prepared`], one statement as a value |
+//! | `registry/` | `PreparedStatements`, the statements and portals that the client can name. It is a part of `ServerState` |
+//! | the other files | [`StatementCopies`], which brings the statements to the connections |
+//!
+//! | To change | Open |
+//! |---|---|
+//! | what Parse, Bind, Describe and Close do | `protocol.rs`; `portals.rs` for the node of a portal |
+//! | what PREPARE, EXECUTE and DEALLOCATE do | `sql_commands.rs`, `expected_path.rs` |
+//! | which copy a Bind uses, and when sessions share a plan | `shared.rs`, `own_plans.rs` |
+//! | the check that a copy has the right types | `known_types.rs` |
+//! | the hidden messages that make and close a copy | `messages.rs` |
+//! | replies that pgbalancer gives in place of a server | `imitation.rs` |
+//! | `pg_prepared_statements` | `view.rs` |
+//! | the release of a connection between Describe and Bind | `described_sync_group.rs` |
+//!
+//! The messages up to a Sync are called a *sync group*. Nothing here chooses the node for a statement, or begins a
+//! request; `balanced/extended.rs` does that, and then calls this module.
 
-mod definition;
-mod literal_settings;
+pub(super) mod statement;
 
-use std::cell::{Cell, OnceCell};
+pub(super) mod registry;
+
+mod described_sync_group;
+mod expected_path;
+mod imitation;
+mod known_types;
+mod messages;
+mod own_plans;
+mod portals;
+mod protocol;
+mod shared;
+mod sql_commands;
+mod view;
+
+use std::collections::VecDeque;
 use std::rc::Rc;
 
-use crate::session::client::{Charge, Client};
-use admin::console::ConsoleCommand;
-use base::sys::random::secret_hash;
+use crate::pool::OutstandingRequest;
+use crate::session::client::Ctx;
+use crate::session::core::Core;
+use crate::session::core::requests::Requests;
+use crate::session::core::state::ServerState;
+use crate::session::on_demand::OnDemand;
 use base::types::NodeId;
-use base::wire::backend::NO_PARAMETERS;
-use base::wire::{frame, frontend};
-use definition::Definition;
-use sql::{
-    FinalLimit, Kind, ParsedQuery, final_limit, has_time_keyword, highest_parameter, may_have_returning,
+use known_types::Descriptions;
+use routing::route::WriteKind;
+
+pub(super) use described_sync_group::{end_described_sync_group, watch_described_sync_group};
+pub(super) use imitation::{Imitation, define_statement, new_statement};
+pub(super) use known_types::{
+    CHANGED_TYPES, changed_types_error, describe_entry, described_types, forget_description, has_equal_oids,
+    has_known_columns,
 };
-
-pub(super) use literal_settings::{
-    LiteralSettings, may_change_literals, may_change_setting, may_have_literals,
+pub(super) use own_plans::{
+    PlanScope, cause_of_planning, close_after_use, note_executes, plan_scope, scope_of_bind,
 };
+pub(super) use portals::{
+    close_dropped_portal, node_for_updatable_portal, node_of_held_cursor, node_of_portal,
+};
+pub(super) use protocol::{
+    described_statement, forward_close, forward_describe, forward_long_parse, forward_renamed_bind,
+    wait_for_close, wait_for_copy, wait_for_name,
+};
+pub(super) use registry::{ConsolePortal, Portal};
+pub(super) use shared::{
+    StatementCopy, check_statement_name, copy_for_execution, find_copy, put_copy, put_with_shared_name,
+    send_copy,
+};
+pub(super) use sql_commands::note_prepared;
+pub(super) use statement::{CUSTOM_PLANS, PrepareSource, Prepared, REJECTED_ID};
+pub(super) use view::lists_prepared_statements;
 
-/// Replaces the number of a statement that the server will reject, or that only reserves a name.
-pub(crate) const REJECTED_ID: u64 = 0;
-/// Hash of the columns of a statement that returns no rows.
-pub(crate) const NO_COLUMNS: u64 = 0;
+/// What a session knows about the copies of its statements that are being made or checked. Which copies a connection
+/// already has is recorded with that connection (`ServerConn::statements`).
+pub(crate) type StatementCopies = OnDemand<CopyState>;
 
-/// Number of executions of a new statement that PostgreSQL plans for their values.
-pub(crate) const CUSTOM_PLANS: u8 = 5;
+#[derive(Default)]
+pub(crate) struct CopyState {
+    /// The statement that was parsed last, and what it writes. The latter is `None` if its Bind must be routed again.
+    just_parsed: Option<(JustParsed, Option<WriteKind>)>,
+    /// The statement that a node is preparing in an internal request (`prepare_separately`).
+    preparing: Option<Rc<Prepared>>,
 
-/// A prepared statement, from a Parse message or PREPARE.
-#[derive(Clone)]
-pub(crate) struct Prepared {
+    /// The request for which all statements have been copied to this node, because it reads `pg_prepared_statements`.
+    listed_at: Option<(u64, NodeId)>,
+    descriptions: Descriptions,
+}
+
+share_default!(CopyState);
+
+/// The statement that was parsed last, with its node. Usually the next message is a Bind for it, which can then skip
+/// routing. This is valid until something is executed or the sync group ends, because only then could routing choose
+/// another node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct JustParsed {
     id: u64,
-    /// Number that it had before the client knew its types.
-    plain_id: u64,
-    name: Box<[u8]>,
-    query: Rc<ParsedQuery>,
-    definition: Rc<Definition>,
-    /// How often the client has executed it since its Parse or PREPARE, up to 255.
-    executions: Cell<u8>,
-    /// Settings with which its literals are read; `None` if it has none.
-    literal_settings: Option<LiteralSettings>,
-    /// The console command that it stands for. For SQL commands such as DEALLOCATE, a node gets an empty statement.
-    console: Option<Rc<ConsoleCommand>>,
-
-    _charge: Charge,
+    node: NodeId,
+    request_number: u64,
+    sent_statements: usize,
 }
 
-/// How to prepare the statement on another node.
-#[derive(Clone)]
-pub(crate) enum PrepareSource {
-    /// Send its Parse message again, which has these [`frontend::Parse::types_raw`].
-    Message(Rc<[u8]>),
-    /// Run the text again, which is a PREPARE statement.
-    Sql,
-    /// Impossible: the text is too long to keep, only this node has it.
-    OnlyOnNode(NodeId),
-}
+impl StatementCopies {
+    /// Called after the connection to `node` was lost. Undoes the Parse and Close messages that it has not answered,
+    /// and removes the portals and statements that only this connection had. If the client uses one of them later, it
+    /// gets PostgreSQL's error for a missing object.
+    pub(crate) fn forget_lost_objects(
+        &mut self,
+        state: &mut ServerState,
+        node: NodeId,
+        outstanding: VecDeque<OutstandingRequest>,
+    ) {
+        state.prepared_mut().revert_skipped(None, outstanding);
+        state.prepared_mut().forget_node(node);
 
-/// Types that the client has received for a prepared statement.
-#[derive(Clone)]
-pub(crate) struct KnownTypes {
-    /// Body of the ParameterDescription; `None` if only a portal was described.
-    parameters: Option<Box<[u8]>>,
-    /// Hash of names and types of the columns.
-    result: u64,
-}
-
-impl Prepared {
-    pub(crate) fn plain_id(&self) -> u64 {
-        self.plain_id
+        self.preparing = None;
+        self.just_parsed = None;
+        self.descriptions.forget_node(node);
     }
 
-    pub(crate) fn literal_settings(&self) -> Option<&LiteralSettings> {
-        self.literal_settings.as_ref()
+    /// Records the statement that the open sync group has just parsed on its node.
+    fn note_parsed(&mut self, requests: &Requests, id: u64, node: NodeId, write: WriteKind) {
+        self.just_parsed = Some((JustParsed::new(requests, id, node), Some(write)));
     }
 
-    pub(crate) fn console(&self) -> Option<&Rc<ConsoleCommand>> {
-        self.console.as_ref()
-    }
-
-    pub(crate) fn types(&self) -> Option<&KnownTypes> {
-        self.definition.types.as_ref()
-    }
-
-    pub(crate) fn source(&self) -> &PrepareSource {
-        &self.definition.source
-    }
-
-    pub(crate) fn text(&self) -> &Rc<[u8]> {
-        &self.definition.text
-    }
-
-    pub(crate) fn name(&self) -> &[u8] {
-        &self.name
-    }
-
-    pub(crate) fn query(&self) -> &Rc<ParsedQuery> {
-        &self.query
-    }
-
-    pub(crate) fn id(&self) -> u64 {
-        self.id
-    }
-
-    /// True if the statement has this id, or had it before the client knew its types.
-    pub(crate) fn had_id(&self, id: u64) -> bool {
-        self.id == id || self.plain_id == id
-    }
-
-    /// True if a node can get the statement for an SQL command. EXECUTE cannot run a console command, so the node must not
-    /// know its name then.
-    pub(crate) fn can_be_copied(&self, is_executed: bool) -> bool {
-        !matches!(self.definition.source, PrepareSource::OnlyOnNode(_))
-            && (self.console.is_none() || !is_executed)
-    }
-
-    /// Returns the body of the ParameterDescription of a statement that returns no rows. `None`: it may return rows, or
-    /// its parameters are unknown.
-    pub(crate) fn parameters_without_result(&self) -> Option<&[u8]> {
-        // The description of a portal tells only the columns.
-        if let Some(types) =
-            self.definition.types.as_ref().filter(|it| it.has_columns() || it.parameters().is_some())
+    /// Makes the Bind of the statement that was just parsed choose its node again. A read must see the writes that were
+    /// committed before its Bind arrived, and that may be later than the Parse.
+    pub(crate) fn forget_route_of_parsed(&mut self) {
+        if let Some(copies) = self.used_mut()
+            && let Some((_, write)) = &mut copies.just_parsed
         {
-            return if types.has_columns() { None } else { types.parameters() };
-        }
-        let has_neither = match &self.query.single()?.kind {
-            Kind::Insert | Kind::Update | Kind::Delete | Kind::Merge | Kind::Declare { .. } | Kind::Ddl => {
-                self.parsed_parameter_count()? == 0
-                    && !may_have_returning(std::str::from_utf8(&self.definition.text).ok()?)
-            }
-            kind => kind.has_neither_parameters_nor_rows(),
-        };
-        has_neither.then_some(NO_PARAMETERS)
-    }
-
-    /// Returns the number of parameters by the Parse message alone; `None` if only a server can tell.
-    pub(crate) fn parsed_parameter_count(&self) -> Option<u16> {
-        let parse = self.parse()?;
-        let declared = u16::from_be_bytes(*parse.types_raw.first_chunk()?);
-        let used = highest_parameter(std::str::from_utf8(parse.text).ok()?)?;
-        // In PREPARE or CREATE FUNCTION, `$1` belongs to the new object.
-        (self.query.single()?.kind.has_plan() || used == 0).then_some(declared.max(used))
-    }
-
-    /// Creates a statement. `unique`: a number that no other statement of any session has.
-    pub(crate) fn new(
-        client: &mut Client,
-        unique: u64,
-        name: &[u8],
-        query: Rc<ParsedQuery>,
-        text: Rc<[u8]>,
-        source: PrepareSource,
-        literal_settings: Option<LiteralSettings>,
-    ) -> Prepared {
-        let (meaning, types_length) = match &source {
-            PrepareSource::Message(types) => (secret_hash(&(&text, types, &literal_settings)), types.len()),
-            PrepareSource::Sql => (secret_hash(&(&text, &literal_settings)), 0),
-            PrepareSource::OnlyOnNode(_) => (unique, 0),
-        };
-        // No session uses the unnamed statement of another one.
-        let id = if name.is_empty() { meaning } else { unique }.max(1);
-        let fixed = size_of::<Prepared>() + size_of::<Definition>();
-        let _charge = client.charge(fixed + 3 * name.len() + text.len() + types_length + query.memory());
-        let definition = Definition {
-            meaning,
-            content_id: None,
-            text,
-            source,
-            types: None,
-            description_key: None,
-            final_limit: OnceCell::new(),
-        };
-        Prepared {
-            _charge,
-            id,
-            plain_id: id,
-            name: name.into(),
-            query,
-            definition: definition.share(name),
-            executions: Cell::new(0),
-            literal_settings,
-            console: None,
+            *write = None;
         }
     }
 
-    /// Lets an empty statement stand for a console command.
-    pub(crate) fn for_console(self, text: &[u8], command: ConsoleCommand, _charge: Charge) -> Prepared {
-        let definition = Rc::new(Definition { text: text.into(), ..Definition::clone(&self.definition) });
-        Prepared { _charge, definition, console: Some(Rc::new(command)), ..self }
-    }
-
-    /// Returns a hash that is equal in all sessions that give this name to this statement.
-    fn common_origin(&self) -> u64 {
-        secret_hash(&(self.definition.meaning, &self.name))
-    }
-
-    /// Returns the statement with the types that the client knows now. Other sessions give it the same id, unless it has a
-    /// name and a plan: their copies may have a generic plan already (`statements::own_plans`).
-    pub(crate) fn with_types(&self, types: KnownTypes) -> Prepared {
-        let is_known =
-            !self.name.is_empty() && (types.parameters.is_some() || !self.definition.text.contains(&b'$'));
-        let has_plan = self.query.single().is_some_and(|it| it.kind.has_plan());
-        let origin = if has_plan { self.plain_id } else { self.common_origin() };
-        let content = match self.parse() {
-            Some(parse) if is_known && !self.may_keep_time() => {
-                Some((parse.text, parse.types_raw, &self.literal_settings, types.parameters(), types.result))
-            }
-            _ => None,
-        };
-        let content_id = content.map(|content| secret_hash(&content).max(1));
-        let id = types.id_with(origin);
-        let definition = Definition { content_id, types: Some(types), ..Definition::clone(&self.definition) };
-        Prepared { id, definition: definition.share(&self.name), ..self.clone() }
-    }
-
-    /// Returns the statement with the id that other sessions give it, too; `None` if it has that id, or cannot get it.
-    pub(crate) fn with_common_id(&self) -> Option<Prepared> {
-        let id = self.types()?.id_with(self.common_origin());
-        (id != self.id && !self.may_keep_time()).then(|| Prepared { id, ..self.clone() })
-    }
-
-    /// True if it may have a literal such as `'today'`, which keeps the time of its Parse. A shared copy would be older.
-    fn may_keep_time(&self) -> bool {
-        may_have_literals(&self.definition.text) && has_time_keyword(&self.definition.text)
-    }
-
-    /// True for a SELECT whose text neither changes nor locks rows.
-    #[inline]
-    pub(crate) fn is_read(&self) -> bool {
-        self.query.single().is_some_and(|it| it.kind == Kind::Select && !it.modifies && !it.row_locks)
-    }
-
-    /// Returns the limit at the end of its text, unless that has an offset. `OFFSET 0` is the first of several pages.
-    pub(crate) fn limit_without_offset(&self) -> Option<FinalLimit> {
-        if self.query.single()?.choices.iter().any(|it| it.has_offset) {
+    /// Returns the node of a statement and what it writes, if a Bind may reuse the route of its Parse.
+    pub(crate) fn route_of_parsed(&self, requests: &Requests, id: u64) -> Option<(NodeId, WriteKind)> {
+        let (just, write) = self.just_parsed?;
+        if !self.is_just_parsed(requests, id) {
             return None;
         }
-        *self.definition.final_limit.get_or_init(|| final_limit(std::str::from_utf8(self.text()).ok()?))
+        write.map(|write| (just.node, write))
     }
 
-    /// True if a direct connection would certainly plan the next execution for its values.
-    #[inline]
-    pub(crate) fn is_new(&self) -> bool {
-        self.executions.get() < CUSTOM_PLANS
-    }
-
-    pub(crate) fn content_id(&self) -> Option<u64> {
-        self.definition.content_id
-    }
-
-    /// Returns the statement as one with remembered types.
-    pub(crate) fn remembered_as(self, key: u64) -> Prepared {
-        let definition =
-            Rc::new(Definition { description_key: Some(key), ..Definition::clone(&self.definition) });
-        Prepared { definition, ..self }
-    }
-
-    pub(crate) fn description_key(&self) -> Option<u64> {
-        self.definition.description_key
-    }
-
-    /// Records that the client has sent a Bind or an EXECUTE for it.
-    #[inline(always)]
-    pub(crate) fn note_execution(&self) {
-        self.executions.set(self.executions.get().saturating_add(1));
-    }
-
-    /// True if the client has received remembered types for this text, and has not used them yet.
-    pub(crate) fn has_unused_description(&self, text: &[u8]) -> bool {
-        self.definition.description_key.is_some()
-            && self.executions.get() == 0
-            && *self.definition.text == *text
-    }
-
-    /// Returns its Parse if the types are remembered ones, which a server must infer again.
-    pub(crate) fn unconfirmed_parse(&self) -> Option<frontend::Parse<'_>> {
-        self.definition.description_key?;
-        self.parse()
-    }
-
-    /// Returns the statement with another text that has the same types. A node replaces it when it needs the original again.
-    pub(crate) fn with_text(&self, text: &[u8]) -> Prepared {
-        let source = match self.parameter_types() {
-            Some(types) if self.parse().is_some() => PrepareSource::Message(types.into()),
-            _ => self.source().clone(),
-        };
-        let id = secret_hash(&(self.id, text)).max(1);
-        let definition =
-            Definition { content_id: None, text: text.into(), source, ..Definition::clone(&self.definition) };
-        Prepared { id, definition: Rc::new(definition), ..self.clone() }
-    }
-
-    /// Returns the parameter types that the client has received, or else sent, in the format of a Parse message.
-    pub(crate) fn parameter_types(&self) -> Option<&[u8]> {
-        let sent = || Some(self.parse()?.types_raw);
-        self.types().and_then(KnownTypes::parameters).or_else(sent)
-    }
-
-    /// Returns its Parse message, if it has one. For a console command, the text is empty.
-    pub(crate) fn parse(&self) -> Option<frontend::Parse<'_>> {
-        let PrepareSource::Message(types_raw) = self.source() else { return None };
-        let text = if self.console.is_some() { &b""[..] } else { &self.text()[..] };
-        Some(frontend::Parse { name: &self.name, text, types_raw })
-    }
-
-    /// Returns the rest of `input`, if that begins with the Parse message of this statement.
-    pub(crate) fn strip_parse<'a>(&self, input: &'a [u8]) -> Option<&'a [u8]> {
-        let own = self.parse()?;
-        let (header, message) = frame::messages(input).next()?;
-        let mut body = frame::body(message);
-        for string in [own.name, own.text] {
-            body = body.strip_prefix(string)?.strip_prefix(b"\0")?;
-        }
-        if header.kind == frontend::PARSE && body == own.types_raw {
-            input.get(header.length..)
-        } else {
-            None
+    /// True if the open sync group has parsed this statement last, and has executed nothing since.
+    pub(crate) fn is_just_parsed(&self, requests: &Requests, id: u64) -> bool {
+        match (self.just_parsed, requests.sync_group_node()) {
+            (Some((parsed, _)), Some(node)) => parsed == JustParsed::new(requests, id, node),
+            _ => false,
         }
     }
 }
 
-impl KnownTypes {
-    /// Returns the id of a statement with these types.
-    fn id_with(&self, origin: u64) -> u64 {
-        secret_hash(&(origin, self.parameters(), self.result)).max(1)
+impl JustParsed {
+    fn new(requests: &Requests, id: u64, node: NodeId) -> JustParsed {
+        JustParsed {
+            id,
+            node,
+            request_number: requests.request_number(),
+            sent_statements: requests.sent_statements(),
+        }
     }
+}
 
-    /// Returns the hash of names and types of the columns.
-    pub(crate) fn result(&self) -> u64 {
-        self.result
+/// Removes a statement from the session because `node` drops it, for example with DEALLOCATE. The other connections of
+/// the session close their copies before their next statement.
+#[inline(always)]
+pub(crate) fn forget_statement(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, name: &[u8]) {
+    core.servers.connection(ctx.pool, node).statements.remove(name);
+    let prepared = core.state.prepared_mut().used_mut();
+    if let Some(prepared) = prepared
+        && prepared.undefine(name)
+    {
+        core.servers.close_on_other_nodes(ctx, name);
     }
+}
 
-    /// False if the statement returns no rows.
-    pub(crate) fn has_columns(&self) -> bool {
-        self.result != NO_COLUMNS
-    }
-
-    /// Returns the number of parameters; `None` if there are none, or if it is unknown.
-    pub(crate) fn parameter_count(&self) -> Option<u16> {
-        let count = self.parameters()?.first_chunk().map(|bytes| u16::from_be_bytes(*bytes));
-        count.filter(|count| *count > 0)
-    }
-
-    /// Returns the parameter types in the format of a Parse message.
-    pub(crate) fn parameters(&self) -> Option<&[u8]> {
-        self.parameters.as_deref()
-    }
-
-    pub(crate) fn new(parameters: Option<Box<[u8]>>, result: u64) -> KnownTypes {
-        KnownTypes { parameters, result }
+/// Called when `node` has confirmed the client's Close of a statement. Only now is it certain that the statement is
+/// gone, so the other connections are told to close their copies.
+pub(crate) fn on_statement_closed(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, name: &[u8], id: u64) {
+    core.state.prepared_mut().confirm_close(id);
+    // The same sync group may have prepared a new statement under this name, whose copies must stay. A copy may be
+    // recorded under either ID that a statement has had.
+    let successor = core.state.prepared().statements().get(name);
+    let is_closed = |id: &u64| successor.is_none_or(|successor| !successor.had_id(*id));
+    for link in core.servers.links().iter().filter(|link| link.node() != node) {
+        // After a failed login, the pool has dropped the connection before the session learns of it.
+        let Some(backend) = ctx.pool.get(link.pool_slot()) else { continue };
+        if backend.statements.get(name).is_some_and(is_closed) {
+            backend.statements.remove(name);
+            backend.statements_to_close.push(name.into());
+        }
     }
 }

@@ -187,7 +187,7 @@ impl Replicated {
         let is_main = self.nodes.first().is_none_or(|main| *main == node);
         match header.kind {
             backend::PARAMETER_STATUS => {
-                if is_main && self.core.state.on_parameter(ctx, node, body, false) {
+                if is_main && self.core.state.settings_mut().on_parameter(ctx, node, body, false) {
                     out.extend_from_slice(frame);
                 }
             }

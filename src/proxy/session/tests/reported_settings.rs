@@ -167,7 +167,7 @@ fn restored_after(requests: &[Request]) -> Vec<String> {
     fixture.client_got();
     fixture.client_sends(&query("ROLLBACK"));
     let reports = fixture.client_got().iter().filter(|message| *message == "S").count();
-    vec![fixture.state().reported_value("search_path").unwrap(); reports]
+    vec![fixture.state().settings().reported_value("search_path").unwrap(); reports]
 }
 
 #[test]

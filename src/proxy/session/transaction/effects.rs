@@ -1,7 +1,5 @@
 //! Applies the statements that have succeeded to the state of the session, and records that their node has this state.
 
-use std::borrow::Cow;
-
 use super::aborted::roll_back_aborted;
 use super::modes::note_transaction_modes;
 use super::{
@@ -12,13 +10,13 @@ use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::{Finished, PendingEffect};
 use crate::session::core::state::{Pin, PinnedState};
-use crate::session::settings::{change_settings, note_value, pin_for};
-use crate::session::statements::note_prepared;
+use crate::session::prepared::note_prepared;
+use crate::session::settings::{note_setting_changes, pin_for, track_reported_settings};
 use crate::session::worker_state::{FIRST_SESSION_PID, WorkerTask};
 use admin::ipc::idle_filter::IdleFilter;
 use base::types::NodeId;
 use base::wire::backend::TxStatus;
-use sql::{Advisory, Kind, ParseOutcome, SetConfig, StateChange, Statement};
+use sql::{Advisory, Kind, ParseOutcome, StateChange, Statement};
 use state::shm::{NameMask, PinCause};
 
 /// Applies a finished request to the state of the session. Returns whether an explicit transaction has ended.
@@ -30,8 +28,8 @@ pub(crate) fn apply_request(
     status: TxStatus,
     request: &Finished,
 ) -> bool {
-    core.state.note_initial_parameters(status, request);
-    let unexplained = core.state.take_unexplained_settings(request);
+    core.state.settings_mut().note_initial_parameters(status, request);
+    let unexplained = core.state.settings_mut().take_unexplained_settings(request);
     let was_open = core.state.transaction().is_some();
     let has_earlier_set = was_open && core.state.gucs().is_changed_by_transaction();
     let has_ended = apply_effects(ctx, core, node, request);
@@ -41,7 +39,7 @@ pub(crate) fn apply_request(
     let is_open = core.state.transaction().is_some();
     if status == TxStatus::Idle {
         end_transaction(ctx, core, Some(node), request.is_committed(), false);
-        let misstated = core.state.misstated_settings(request, has_earlier_set);
+        let misstated = core.state.settings().misstated_settings(request, has_earlier_set);
         if !misstated.is_empty() {
             track_reported_settings(core, node, &misstated);
         }
@@ -83,7 +81,6 @@ fn apply_effects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, request: &Fin
             note_prepared(ctx, core, node, statement, effect);
             apply(ctx, core, node, request, statement, alone);
             note_state_changes(ctx, core, node, request, effect, statement);
-            read_back_settings(ctx, core, node, effect, statement);
             has_ended |= was_open && (core.state.transaction().is_none() || ends_transaction);
         }
         ctx.count_state_memory(core.state.memory());
@@ -197,71 +194,7 @@ fn note_state_changes(
     if statement.advisory != Advisory::default() {
         core.state.pinned_mut().note_lock_result(statement.advisory, lock_result);
     }
-    note_configs(ctx, core, node, statement);
-    if matches!(
-        statement.kind,
-        Kind::Set { .. }
-            | Kind::SetTransaction { session: true, .. }
-            | Kind::Reset { .. }
-            | Kind::ResetAll
-            | Kind::DiscardAll
-    ) {
-        if statement.kind == Kind::ResetAll && ctx.routes.follows_state && core.state.may_survive_reset_all()
-        {
-            pin_all_settings(ctx, core, node);
-        } else if let Some(pinned) = core.state.pinned_mut().used_mut() {
-            pinned.note_reset(&statement.kind, request.number());
-        }
-        let text = core.state.complete_datestyle(&statement.kind).map(Cow::Owned);
-        let text = text.or_else(|| effect.text_of(statement).map(Cow::Borrowed));
-        note_setting(core, node, statement, text.as_deref());
-        for (name, value, local) in
-            core.state.gucs().restored_after(&statement.kind, ctx.client.is_read_only())
-        {
-            if effect.has_follow_ups() {
-                note_value(core, node, &name, &value, local);
-            } else {
-                core.state.gucs_mut().note_config(&name, &value, local);
-            }
-        }
-    }
-}
-
-/// Has the server tell the values that a statement has not given as plain literals, since other settings decide their meaning.
-fn read_back_settings(
-    ctx: &Ctx<'_>,
-    core: &mut Core,
-    node: NodeId,
-    effect: &PendingEffect,
-    statement: &Statement,
-) {
-    let mut assigned = Vec::new();
-    if let Kind::Set { name, value: Some(value), local: false } = &statement.kind {
-        assigned.push((name, value));
-    }
-    for config in &statement.set_config {
-        if let SetConfig::Known { name, value, local: false } = config {
-            assigned.push((name, value));
-        }
-    }
-    for (name, value) in assigned {
-        let has_escapes = value.contains('\\')
-            && (!core.state.has_standard_strings() || effect.query().statements.len() > 1);
-        let uses_path = &**name == "default_text_search_config" && !value.contains('.');
-        if (has_escapes || uses_path) && ctx.routes.follows_state {
-            let change = StateChange::Setting(name.clone());
-            pin_for(ctx, core, node, &change, Pin::after(&change, node, ""));
-        }
-    }
-}
-
-/// Keeps the session on a node until its server has told the values of the tracked settings.
-fn pin_all_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId) {
-    let changes: Vec<StateChange> =
-        core.state.gucs().names(true).map(|name| StateChange::Setting(name.into())).collect();
-    for change in changes {
-        pin_for(ctx, core, node, &change, Pin::after(&change, node, ""));
-    }
+    note_setting_changes(ctx, core, node, request, effect, statement);
 }
 
 /// Applies a text with several statements of which none is known.
@@ -283,56 +216,6 @@ fn pin_unparsed(ctx: &Ctx<'_>, core: &mut Core, node: NodeId) {
         &StateChange::Unknown,
         Some(Pin::new(PinCause::UnknownState, node, "unparsed statement")),
     );
-}
-
-/// Records the calls of `set_config`. While only the server knows a value, reads must stay on its node.
-fn note_configs(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, statement: &Statement) {
-    for config in &statement.set_config {
-        match (config, StateChange::of_call(config)) {
-            // The value may have only a part of the setting.
-            (SetConfig::Known { name, local, .. }, _)
-                if &**name == "datestyle"
-                    && let Some(value) = core.state.reported_value(name) =>
-            {
-                note_value(core, node, name, &value, *local)
-            }
-            (SetConfig::Known { name, value, local }, _) => note_value(core, node, name, value, *local),
-            (SetConfig::Unknown { name: Some(name), .. }, Some(_))
-                if core.state.transaction().is_none()
-                    && let Some(value) = core.state.reported_value(name) =>
-            {
-                note_value(core, node, name, &value, false)
-            }
-            (_, Some(change)) => pin_for(ctx, core, node, &change, Pin::after(&change, node, "")),
-            (_, None) => {
-                if let Some(tx) = core.state.transaction_mut() {
-                    tx.note_unknown_setting()
-                }
-            }
-        }
-    }
-}
-
-fn note_setting(core: &mut Core, node: NodeId, statement: &sql::Statement, sql: Option<&str>) {
-    match &statement.kind {
-        Kind::Set { name, local, .. } if !core.state.gucs().has_room_for(name) => {
-            core.state.note_untracked_setting(node, name, *local)
-        }
-        Kind::Reset { name } if !core.state.gucs().has_room_for(name) => {
-            core.state.note_untracked_setting(node, name, false)
-        }
-        _ => change_settings(core, node, |settings| settings.note(statement, sql)),
-    }
-}
-
-/// Repeats unexplained settings on other nodes, with the reported values.
-pub(crate) fn track_reported_settings(core: &mut Core, node: NodeId, names: &[&'static str]) {
-    for name in names {
-        if let Some(value) = core.state.reported_value(name) {
-            change_settings(core, node, |settings| settings.note_config(name, &value, false));
-        }
-    }
-    core.state.note_hidden_settings(names);
 }
 
 /// Records a successful LISTEN on the session's own connection to `node`.

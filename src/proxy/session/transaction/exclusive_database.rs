@@ -61,7 +61,7 @@ pub(crate) fn wait_for_exclusive_database(
 /// Returns the query that must precede [`close_blocking_connections`], unless it has an answer.
 pub(crate) fn find_rights_query(core: &Core, query: &ParsedQuery, status: TxStatus) -> Option<InfoQuery> {
     let actions = possible_actions(query, status);
-    (!actions.is_empty() && !core.state.knows_database_rights(&actions))
+    (!actions.is_empty() && !core.state.prepared().knows_database_rights(&actions))
         .then_some(InfoQuery::DatabaseRights(actions))
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn close_blocking_connections(
         return;
     }
     let actions = possible_actions(query, status);
-    let mut rights = core.state.take_database_rights(&actions).into_iter();
+    let mut rights = core.state.prepared_mut().take_database_rights(&actions).into_iter();
     for (_, database) in &actions {
         if rights.next().unwrap_or_else(|| core.state.parameters().is_superuser()) {
             ctx.shared.tasks.push(WorkerTask::CloseIdleConnections(IdleFilter::for_database(database)));

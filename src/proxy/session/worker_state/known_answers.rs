@@ -1,6 +1,6 @@
 //! Answers of servers that a worker repeats: to a SET, RESET or SHOW, and to a Parse with its Describe.
 //!
-//! * **Key:** a secret hash of the request, the login, and the state that decides the answer (`balanced/remembered.rs`).
+//! * **Key:** a secret hash of the request, the login, and the state that decides the answer (`balanced/predictable/remembered.rs`).
 //! * **Source:** the answer of a server to the same request, without an error or a notice.
 //! * **End:** with a new primary; a description also with DDL, or with an error of its statement.
 //! * **Unknown or displaced:** a server answers.

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use super::Requests;
 use crate::pool::PHYSICAL_REPLICATION;
 use crate::session::client::{Charge, Ctx};
-use crate::session::prepared::may_change_literals;
+use crate::session::prepared::statement::may_change_literals;
 use crate::session::worker_state::WorkerTask;
 use base::wire::backend;
 use sql::{ParsedQuery, Statement};

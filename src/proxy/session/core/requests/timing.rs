@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::Requests;
 use crate::session::client::{Call, Ctx};
 use crate::session::on_demand::OnDemand;
-use crate::session::prepared::Prepared;
+use crate::session::prepared::statement::Prepared;
 use crate::session::worker_state::{WorkerState, discard_measurement, end_measurement};
 use base::sys::clock;
 use base::types::NodeId;

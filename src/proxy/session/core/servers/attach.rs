@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use super::Servers;
 use super::link::AttachedServer;
-use super::send_settings::{Delivery, put_settings};
 use crate::pool::{
     Checkout, CheckoutRequest, Failure, InternalQuery, Leftover, OutstandingRequest, Reply, ServerConn,
 };
@@ -16,6 +15,7 @@ use crate::session::client::{Ctx, Ending, log_internal};
 use crate::session::core::Core;
 use crate::session::core::state::ServerState;
 use crate::session::halt::{ErrorReply, Halt, WaitFor};
+use crate::session::settings::tracked::{Delivery, put_settings};
 use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::TxStatus;
@@ -150,7 +150,7 @@ impl Core {
     ///
     /// # Panics
     /// If `node` is not attached. The panic ends only this session.
-    pub(super) fn update_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, needs_name: bool) -> Attach {
+    pub(crate) fn update_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, needs_name: bool) -> Attach {
         let is_write_node = self.state.write_node(ctx) == Some(node);
         if is_write_node {
             self.restart_transaction_if_promoted(ctx, node);
@@ -213,7 +213,7 @@ impl Core {
             if inside || !explicit {
                 texts.extend(after_begin);
             }
-            wait |= put_settings(&ctx.config, parsed, backend, texts, Delivery::to(link, &self.state), out);
+            wait |= put_settings(&ctx.config, parsed, backend, texts, delivery_to(link, &self.state), out);
         }
 
         // An outstanding request may be changing `application_name`, so the name is compared only when all are
@@ -222,8 +222,9 @@ impl Core {
             && self.requests.is_all_answered()
             && (wait || !backend.has_application_name(ctx.client.application_name()))
         {
-            wait |=
-                self.state.put_application_name(ctx.client.application_name(), backend, inside, wait, out);
+            let at_begin = if inside { None } else { self.state.settings_at_begin() };
+            let name = ctx.client.application_name();
+            wait |= self.state.settings().put_application_name(name, backend, at_begin, wait, out);
         }
 
         // LISTEN takes effect only at commit, so it must run before BEGIN.
@@ -239,7 +240,7 @@ impl Core {
             if self.state.gucs().has_newer_than(link.guc_version, is_write_node) {
                 let (_, after) = self.state.missing_settings(link.guc_version, is_write_node, true);
                 wait |=
-                    put_settings(&ctx.config, parsed, backend, after, Delivery::to(link, &self.state), out);
+                    put_settings(&ctx.config, parsed, backend, after, delivery_to(link, &self.state), out);
             }
         }
 
@@ -457,4 +458,18 @@ pub(crate) fn put_channels(
     link.listens = true;
     link.lists_channels = true;
     true
+}
+
+/// Decides whether missing settings may be sent to this connection together with the client's statement.
+///
+/// A cancel request for that statement could hit one of the SET commands instead, and the connection would then be closed. So a
+/// connection with state that cannot be restored, such as locks or savepoints, gets its settings in a round trip of their own.
+fn delivery_to(link: &AttachedServer, state: &ServerState) -> Delivery {
+    if link.is_pinned(state) || state.has_savepoint() {
+        Delivery::Awaited
+    } else if state.transaction().is_some_and(|tx| link.has_transaction(tx)) {
+        Delivery::InTransaction
+    } else {
+        Delivery::Committed
+    }
 }

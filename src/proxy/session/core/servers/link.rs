@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use crate::pool::{InternalQuery, ServerConn};
 use crate::session::client::Ctx;
-use crate::session::core::state::{GucVersion, ServerState, Transaction};
+use crate::session::core::state::{ServerState, Transaction};
+use crate::session::settings::tracked::GucVersion;
 use base::types::{NodeId, PoolSlot};
 use state::shm::PinCause;
 use state::view::ClusterView;

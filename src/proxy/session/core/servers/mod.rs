@@ -9,9 +9,7 @@ mod internal;
 mod link;
 mod loss;
 mod pins;
-mod repeated_settings;
 mod send;
-mod send_settings;
 mod spare_connections;
 mod transaction_pooling;
 
@@ -19,7 +17,7 @@ use std::time::Instant;
 
 use thin_vec::ThinVec;
 
-use crate::pool::{OutstandingRequest, Pool, Reply, ServerConn};
+use crate::pool::{OutstandingRequest, Pool, Reply, ServerConn, Setting};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::Transaction;
@@ -37,7 +35,6 @@ pub(crate) use discard::recovery_sql;
 pub(crate) use internal::{end_internal_query, on_internal_message};
 pub(crate) use link::{AttachedServer, Cleanup};
 pub(crate) use loss::LostConnection;
-pub(crate) use repeated_settings::on_shown_setting;
 pub(crate) use send::FAIL_TRANSACTION_SQL;
 pub(crate) use spare_connections::is_in_use;
 pub(crate) use transaction_pooling::reason_not_to_share;
@@ -96,8 +93,15 @@ impl Servers {
     }
 
     /// Returns the connection to a node, if it still has the settings of another shared pool.
-    fn unadjusted<'a>(&self, pool: &'a Pool, node: NodeId) -> Option<&'a ServerConn> {
+    pub(crate) fn unadjusted<'a>(&self, pool: &'a Pool, node: NodeId) -> Option<&'a ServerConn> {
         pool.peek(self.links.iter().find(|link| link.node == node && link.is_unadjusted)?.pool_slot)
+    }
+
+    /// Returns the number of the session's newest setting at the time when it joined its shared pool, and the settings of that
+    /// pool.
+    pub(crate) fn settings_of_shared_pool(&self) -> Option<(u64, &[Setting])> {
+        let (joined_at, pool) = self.shared_pooling.shared_pool.as_ref()?;
+        Some((*joined_at, pool.settings()))
     }
 
     /// Returns the server that the session's connection to a node leads to, if it has an open one.

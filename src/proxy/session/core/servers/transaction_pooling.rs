@@ -8,13 +8,14 @@
 use std::rc::Rc;
 
 use super::link::{AttachedServer, Cleanup};
-use super::send_settings::{Delivery, put_settings};
 use super::spare_connections::is_in_use;
 use crate::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
-use crate::session::core::state::{GucVersion, ServerState};
-use crate::session::prepared::PrepareSource;
+use crate::session::core::state::ServerState;
+use crate::session::prepared::statement::PrepareSource;
+use crate::session::settings::tracked::GucVersion;
+use crate::session::settings::tracked::{Delivery, put_settings};
 use base::sys::random::secret_hash;
 use base::types::{NodeId, PoolSlot};
 use routing::route::Mode;

@@ -3,19 +3,13 @@
 //! One undo stack restores settings, temporary tables, LISTEN channels and cursors after a rollback. Advisory locks
 //! survive it.
 
-mod application_name;
 mod code;
-mod database_rights;
-mod executed_statements;
-mod expected_path;
-mod guc;
 mod lock_proof;
 mod name_set;
 mod pinned;
-mod plan_settings;
-mod registry;
-mod reported_settings;
+mod prepared;
 mod route_lookup;
+mod settings;
 mod statement_rules;
 mod temp_tables;
 mod transaction;
@@ -30,14 +24,11 @@ use crate::pool::ServerParameters;
 use crate::session::client::Ctx;
 use crate::session::core::requests::Requests;
 use crate::session::on_demand::OnDemand;
-use crate::session::prepared::{LiteralSettings, may_change_setting, may_have_literals};
+use crate::session::prepared::registry::PreparedStatements;
+use crate::session::settings::tracked::{GucTracker, SavedSettings, SessionSettings};
 use base::types::NodeId;
-use base::wire::encoding::ClientEncoding;
 use code::StateCheck;
-use guc::{Entry, has_value};
 use pinned::PinnedObjects;
-use registry::PreparedStatements;
-use reported_settings::ReportedSettings;
 use route_lookup::OwnChanges;
 use routing::catalog::found_state::FoundState;
 use routing::catalog::scope::SessionPath;
@@ -48,11 +39,8 @@ use state::view::ClusterView;
 use temp_tables::TempTables;
 use writes::WriteTracker;
 
-pub(crate) use application_name::restored_application_name;
 pub(crate) use code::{UnresolvedCode, describe_left_state, is_stateless, left_states};
-pub(crate) use guc::{GucTracker, GucVersion};
 pub(crate) use pinned::{Pin, PinnedState};
-pub(crate) use registry::{ConsolePortal, Portal};
 pub(crate) use route_lookup::{RequestOutcome, is_stateless_ddl, is_stateless_migration};
 pub(crate) use transaction::{Aborted, Transaction, starts_with_transaction_end};
 pub(crate) use transaction_reads::{exports_snapshot, is_read};
@@ -74,12 +62,9 @@ pub(crate) struct ServerState {
     is_repeatable_read: bool,
 
     check: OnDemand<StateCheck>,
-    gucs: GucTracker,
+    settings: SessionSettings,
     temp_tables: OnDemand<TempTables>,
     pinned: OnDemand<PinnedState>,
-    reported: OnDemand<ReportedSettings>,
-    /// ParameterStatus values that the client has received.
-    parameters: ServerParameters,
     /// `default_transaction_isolation` after the login, which RESET restores.
     initial_isolation: Option<Isolation>,
     /// State at BEGIN and at each savepoint. Empty outside of a transaction.
@@ -91,7 +76,7 @@ pub(crate) struct ServerState {
 struct Savepoint {
     /// Empty for BEGIN.
     name: Box<str>,
-    settings: ThinVec<Entry>,
+    settings: SavedSettings,
     temp_tables: Option<TempTables>,
     pinned: Option<PinnedObjects>,
     /// Bytes of this savepoint and the earlier ones.
@@ -108,7 +93,15 @@ impl ServerState {
     }
 
     pub(crate) fn parameters(&self) -> &ServerParameters {
-        &self.parameters
+        self.settings.parameters()
+    }
+
+    pub(crate) fn settings(&self) -> &SessionSettings {
+        &self.settings
+    }
+
+    pub(crate) fn settings_mut(&mut self) -> &mut SessionSettings {
+        &mut self.settings
     }
 
     pub(crate) fn writes(&self) -> &WriteTracker {
@@ -116,7 +109,7 @@ impl ServerState {
     }
 
     pub(crate) fn gucs_mut(&mut self) -> &mut GucTracker {
-        &mut self.gucs
+        self.settings.gucs_mut()
     }
 
     pub(crate) fn temp_tables(&self) -> &OnDemand<TempTables> {
@@ -152,7 +145,7 @@ impl ServerState {
     }
 
     pub(crate) fn gucs(&self) -> &GucTracker {
-        &self.gucs
+        self.settings.gucs()
     }
 
     pub(crate) fn transaction(&self) -> Option<&Transaction> {
@@ -161,7 +154,7 @@ impl ServerState {
 
     /// Records the start of a transaction.
     pub(crate) fn begin(&mut self) {
-        self.gucs.begin();
+        self.gucs_mut().begin();
         self.savepoints.clear();
         self.savepoint("");
     }
@@ -172,7 +165,7 @@ impl ServerState {
         self.savepoints.push(Savepoint {
             memory,
             name: name.into(),
-            settings: self.gucs.entries.clone(),
+            settings: self.gucs().save(),
             temp_tables: self.temp_tables.used().cloned(),
             pinned: self.pinned.used().map(|pinned| pinned.objects.clone()),
         });
@@ -180,11 +173,12 @@ impl ServerState {
 
     /// Estimates the memory of the state and its savepoints in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let (saved, settings) =
-            self.savepoints.last().map_or((0, &[][..]), |last| (last.memory, &last.settings));
+        let last = self.savepoints.last();
         let names = self.temp_tables.used().map_or(0, TempTables::count)
             + self.pinned.used().map_or(0, |pinned| pinned.objects.count());
-        saved + self.gucs.memory(settings) + names * Name::MEMORY
+        last.map_or(0, |last| last.memory)
+            + self.gucs().memory(last.map(|last| &last.settings))
+            + names * Name::MEMORY
     }
 
     /// Records RELEASE: removes the savepoint and later ones, and keeps the state.
@@ -214,7 +208,7 @@ impl ServerState {
             self.restore(0);
         }
         self.savepoints.clear();
-        self.gucs.end();
+        self.gucs_mut().end();
         self.note_restored_settings();
         if let Some(pinned) = self.pinned.used_mut() {
             pinned.end_resets(committed);
@@ -226,8 +220,7 @@ impl ServerState {
 
     fn restore(&mut self, at: usize) {
         let Some(savepoint) = self.savepoints.get(at) else { return };
-        self.gucs.entries.clone_from(&savepoint.settings);
-        self.gucs.update_path();
+        self.settings.gucs_mut().restore(&savepoint.settings);
         self.temp_tables.replace_with(savepoint.temp_tables.clone());
         if let Some(pinned) = self.pinned.used_mut() {
             pinned.objects = savepoint.pinned.clone().unwrap_or_default();
@@ -241,33 +234,15 @@ impl ServerState {
             .find(|at| self.savepoints.get(*at).is_some_and(|it| *it.name == *name))
     }
 
-    /// True if the session has given the setting a value. `at_begin`: before its open transaction.
-    fn has_setting(&self, name: &str, at_begin: bool) -> bool {
-        let savepoint = if at_begin { self.savepoints.first() } else { None };
-        has_value(savepoint.map_or(&self.gucs.entries, |savepoint| &savepoint.settings), name)
-    }
-
     /// True if even a request without known effects may change the tracked state.
     #[inline]
     pub(crate) fn is_unsettled(&self) -> bool {
-        self.reported.used().is_some() || self.temp_tables.used().is_some() || self.pinned.used().is_some()
+        self.settings.has_reports() || self.temp_tables.used().is_some() || self.pinned.used().is_some()
     }
 
     /// True if a savepoint is set.
     pub(crate) fn has_savepoint(&self) -> bool {
         self.savepoints.len() > 1
-    }
-
-    /// Returns the settings that a node lacks, as `GucTracker::missing`. `in_transaction`: whether the transaction must
-    /// be open there.
-    pub(crate) fn missing_settings(
-        &self,
-        applied: GucVersion,
-        is_primary: bool,
-        in_transaction: bool,
-    ) -> (Vec<Rc<str>>, Vec<Rc<str>>) {
-        let at_begin = if in_transaction { self.savepoints.first() } else { None };
-        self.gucs.missing(applied, is_primary, at_begin.map(|savepoint| savepoint.settings.as_slice()))
     }
 
     /// Returns the state that only this connection has, if there is any. Such a connection is never released or
@@ -334,7 +309,7 @@ impl ServerState {
     pub(crate) fn is_changed_by_transaction(&self) -> bool {
         let has_objects = |pinned: &PinnedState| pinned.objects.kind(&pinned.shared_channels).is_some();
         !self.savepoints.is_empty()
-            && (self.gucs.is_changed_by_transaction()
+            && (self.gucs().is_changed_by_transaction()
                 || self.temp_tables.used().is_some_and(TempTables::is_any_after_commit)
                 || self.pinned.used().is_some_and(has_objects))
     }
@@ -374,30 +349,6 @@ impl ServerState {
         pinned.shared_channels.extract_if(.., |channel| !objects.has_channel(channel)).collect()
     }
 
-    /// Returns the settings with which the server reads the next statement.
-    pub(crate) fn literal_settings(&self) -> LiteralSettings {
-        LiteralSettings::new(&self.parameters)
-    }
-
-    /// Returns the settings with which the server reads the next statement, if the text may contain literals that depend on
-    /// them.
-    fn settings_of_literals(&self, text: &[u8]) -> Option<LiteralSettings> {
-        may_have_literals(text).then(|| self.literal_settings())
-    }
-
-    /// True if an outstanding statement may change the settings. The server reports them only at the end of the
-    /// sync group.
-    pub(crate) fn may_literals_change(&self, requests: &Requests) -> bool {
-        let in_transaction = self.gucs.is_in_transaction() && self.gucs.newest() > self.gucs.at_begin();
-        let mut statements = requests.effects().flat_map(|effect| &effect.query().statements);
-        statements.any(|statement| may_change_setting(statement, in_transaction))
-    }
-
-    /// Returns the encoding of a text in a sync group, which may have changed `client_encoding` before.
-    pub(crate) fn encoding_of_next_text(&self, requests: &Requests) -> ClientEncoding {
-        self.gucs.encoding_after(requests.effects().flat_map(|effect| &effect.query().statements))
-    }
-
     /// Records what the client has received at its login.
     pub(crate) fn start(
         &mut self,
@@ -405,14 +356,7 @@ impl ServerState {
         isolation: Option<Isolation>,
         path: &Rc<SessionPath>,
     ) {
-        self.gucs.path = Rc::clone(path);
-        for (name, value) in &path.login.startup_settings {
-            self.gucs.note_config(name, value, false);
-        }
-        if let Some(name) = parameters.get("client_encoding") {
-            self.gucs.encoding = ClientEncoding::named(name);
-        }
-        self.parameters = parameters;
+        self.settings.start(parameters, path);
         self.initial_isolation = isolation;
         self.set_default_isolation(isolation);
     }
@@ -427,11 +371,6 @@ impl ServerState {
             && !self.is_serializable
             && self.own_changes.used().is_none_or(OwnChanges::keeps_names)
             && self.temp_tables.is_certainly_empty()
-    }
-
-    /// True if a backslash in a string is an ordinary character.
-    pub(crate) fn has_standard_strings(&self) -> bool {
-        self.parameters().get("standard_conforming_strings") == Some(b"on")
     }
 
     /// Returns what matters to all reads of the session.
@@ -535,7 +474,7 @@ mod tests {
     fn run(state: &mut ServerState, sql: &str) {
         let query = parse_query(sql);
         let statement = query.single().unwrap();
-        state.gucs.note(statement, Some(sql));
+        state.gucs_mut().note(statement, Some(sql));
         state.temp_tables.note(statement);
         state.pinned.note(statement);
     }
@@ -557,7 +496,7 @@ mod tests {
         state.roll_back_to("s");
         assert!(!has(&state, "a") && !has(&state, "b"));
         state.end(false);
-        assert!(has(&state, "a") && state.gucs.all(0).is_empty());
+        assert!(has(&state, "a") && state.gucs().all(0).is_empty());
         run(&mut state, "DROP TABLE a");
         assert_eq!(state.tracked_pin(), Some(PinCause::AdvisoryLock));
     }

@@ -10,10 +10,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::ServerState;
-use super::plan_settings::PlanSettings;
 use crate::session::client::Ctx;
 use crate::session::core::requests::Requests;
 use crate::session::halt::WaitFor;
+use crate::session::settings::tracked::PlanSettings;
 use crate::session::worker_state::WorkerTask;
 use routing::catalog::freshness::{Freshness, Moment};
 use routing::catalog::request::CheckRequest;
@@ -72,7 +72,7 @@ impl ServerState {
         ctx: &'a mut Ctx<'_>,
         query: &ParsedQuery,
     ) -> Option<&'a RouteEntry> {
-        let key = RouteKey { query: query.id(), names: self.gucs.path.id, routing: ctx.routing_scope() };
+        let key = RouteKey { query: query.id(), names: self.gucs().path_id(), routing: ctx.routing_scope() };
         if ctx.client.last_route_entry().is_none_or(|last| *last.key() != key) {
             ctx.client.set_last_route_entry(ctx.shared.route_cache.get(&key)?);
         }
@@ -162,7 +162,7 @@ impl ServerState {
         earlier_scope: Option<&NameScope>,
     ) -> (Rc<RouteEntry>, Option<(Freshness, SchemaCacheRow)>) {
         let is_usual = earlier_scope.is_none() && self.has_usual_scope(ctx, query);
-        let key = RouteKey { query: query.id(), names: self.gucs.path.id, routing: ctx.routing_scope() };
+        let key = RouteKey { query: query.id(), names: self.gucs().path_id(), routing: ctx.routing_scope() };
 
         // Several steps of a request need the same entry, so try the last one first, and then the worker's cache.
         if is_usual
@@ -240,13 +240,16 @@ impl ServerState {
         query
             .statements
             .iter()
-            .any(|it| it.changes_path() || (restores(&it.kind) && self.gucs.may_restore_path()))
+            .any(|it| it.changes_path() || (restores(&it.kind) && self.gucs().may_restore_path()))
     }
 
     /// Returns what is needed to resolve the names in a text: the search path, and which of the names are temporary objects.
     pub(crate) fn name_scope(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> NameScope {
-        let path =
-            if self.knows_path(ctx, query) { self.gucs.path.path.clone() } else { SearchPath::default() };
+        let path = if self.knows_path(ctx, query) {
+            self.gucs().search_path().clone()
+        } else {
+            SearchPath::default()
+        };
         let statements = query.statements.iter().map(Statement::run_statement);
         let names = statements.flat_map(|it| it.used_objects().map(|(_, name)| name).chain(&it.written));
         let mut temporary: Vec<Name> =

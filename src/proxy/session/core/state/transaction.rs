@@ -296,22 +296,6 @@ impl Transaction {
 }
 
 impl ServerState {
-    /// True if `default_transaction_read_only` is on, as PostgreSQL 14 and later report.
-    pub(crate) fn is_read_only_by_default(&self) -> bool {
-        self.parameters.get("default_transaction_read_only") == Some(b"on")
-    }
-
-    /// Returns a SET with the complete DateStyle, as the server reports it; SET may change only a part.
-    pub(crate) fn complete_datestyle(&self, kind: &Kind) -> Option<String> {
-        let Kind::Set { name, local, value: Some(_) } = kind else { return None };
-        if &**name != "datestyle" {
-            return None;
-        }
-        let value = self.parameters.get("datestyle")?;
-        let value = std::str::from_utf8(value).ok()?;
-        Some(format!("SET {}datestyle TO {value}", if *local { "LOCAL " } else { "" }))
-    }
-
     /// Drops the unnamed portal only in the session. Its server must close it before the client uses it again.
     pub(crate) fn drop_unnamed_portal(&mut self) {
         if let Some(registry) = self.prepared.used_mut() {
@@ -340,7 +324,7 @@ impl ServerState {
     ) {
         if let Some(options) = &mut options
             && options.read_only.is_none()
-            && self.is_read_only_by_default()
+            && self.settings().is_read_only_by_default()
         {
             options.read_only = Some(true);
         }
@@ -471,7 +455,7 @@ impl ServerState {
         }
 
         if tx.aborted.is_some() {
-            self.restore_parameters(ctx);
+            self.settings_mut().restore_parameters(ctx);
         }
     }
 }

@@ -96,7 +96,7 @@ impl ServerState {
     pub(crate) fn has_short_idle_limit(&self) -> bool {
         /// Some providers set a limit of a day, which must not end load balancing.
         const HARMLESS: std::time::Duration = std::time::Duration::from_secs(3600);
-        self.gucs.transaction_limits()[0].get().is_some_and(|limit| limit < HARMLESS)
+        self.gucs().transaction_limits()[0].get().is_some_and(|limit| limit < HARMLESS)
     }
 
     /// True in a transaction that is not READ ONLY; always false with `pgpool_quirks`.

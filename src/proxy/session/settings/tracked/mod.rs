@@ -1,0 +1,106 @@
+//! What a session knows about its settings. `ServerState` holds this, so nothing here may use `Core`.
+//!
+//! There are two sources. The client's SET commands are kept, so that other connections can run them, too (`guc.rs`).
+//! And servers report the values of a few settings with ParameterStatus, also if a function has changed them
+//! (`reported.rs`).
+
+mod application_name;
+mod delivery;
+mod guc;
+mod plan_settings;
+mod reported;
+
+use std::rc::Rc;
+
+use crate::pool::ServerParameters;
+use crate::session::core::requests::Requests;
+use crate::session::on_demand::OnDemand;
+use crate::session::prepared::statement::{LiteralSettings, may_change_setting};
+use base::wire::encoding::ClientEncoding;
+use reported::ReportedSettings;
+use routing::catalog::scope::SessionPath;
+use sql::Kind;
+
+pub(crate) use application_name::restored_application_name;
+pub(crate) use delivery::{Delivery, put_settings};
+pub(crate) use guc::{GucTracker, GucVersion, SavedSettings};
+pub(crate) use plan_settings::{PlanSettings, restores_settings};
+
+/// The settings of a session, as far as pgbalancer knows them.
+#[derive(Default)]
+pub(crate) struct SessionSettings {
+    /// What the client has set.
+    gucs: GucTracker,
+    /// The values that the client has received in ParameterStatus messages.
+    parameters: ServerParameters,
+    reported: OnDemand<ReportedSettings>,
+}
+
+impl SessionSettings {
+    pub(crate) fn gucs(&self) -> &GucTracker {
+        &self.gucs
+    }
+
+    pub(crate) fn gucs_mut(&mut self) -> &mut GucTracker {
+        &mut self.gucs
+    }
+
+    pub(crate) fn parameters(&self) -> &ServerParameters {
+        &self.parameters
+    }
+
+    /// Records the parameters that the client has received at its login, and the search path of that login.
+    pub(crate) fn start(&mut self, parameters: ServerParameters, path: &Rc<SessionPath>) {
+        self.gucs.start(path);
+        if let Some(name) = parameters.get("client_encoding") {
+            self.gucs.encoding = ClientEncoding::named(name);
+        }
+        self.parameters = parameters;
+    }
+
+    /// True once a server has reported a change. From then on, the end of each request must check whether the client's
+    /// statements explain the reports.
+    #[inline]
+    pub(crate) fn has_reports(&self) -> bool {
+        self.reported.used().is_some()
+    }
+
+    /// Returns the settings with which the server reads the literals of the next statement.
+    pub(crate) fn literal_settings(&self) -> LiteralSettings {
+        LiteralSettings::new(&self.parameters)
+    }
+
+    /// True if an outstanding statement may change the result of `literal_settings`. The server reports the new values
+    /// only at the end of the sync group.
+    pub(crate) fn may_literals_change(&self, requests: &Requests) -> bool {
+        let in_transaction = self.gucs.is_in_transaction() && self.gucs.newest() > self.gucs.at_begin();
+        let mut statements = requests.effects().flat_map(|effect| &effect.query().statements);
+        statements.any(|statement| may_change_setting(statement, in_transaction))
+    }
+
+    /// Returns the encoding of a text in a sync group, which may have changed `client_encoding` before.
+    pub(crate) fn encoding_of_next_text(&self, requests: &Requests) -> ClientEncoding {
+        self.gucs.encoding_after(requests.effects().flat_map(|effect| &effect.query().statements))
+    }
+
+    /// True if a backslash in a string is an ordinary character.
+    pub(crate) fn has_standard_strings(&self) -> bool {
+        self.parameters.get("standard_conforming_strings") == Some(b"on")
+    }
+
+    /// True if `default_transaction_read_only` is on, as PostgreSQL 14 and later report.
+    pub(crate) fn is_read_only_by_default(&self) -> bool {
+        self.parameters.get("default_transaction_read_only") == Some(b"on")
+    }
+
+    /// Returns a SET with the complete DateStyle, as the server reports it; SET may change only a part.
+    pub(crate) fn complete_datestyle(&self, kind: &Kind) -> Option<String> {
+        let Kind::Set { name, local, value: Some(_) } = kind else { return None };
+        if &**name != "datestyle" {
+            return None;
+        }
+        let value = self.parameters.get("datestyle")?;
+        let value = std::str::from_utf8(value).ok()?;
+        Some(format!("SET {}datestyle TO {value}", if *local { "LOCAL " } else { "" }))
+    }
+}
