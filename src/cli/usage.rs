@@ -131,7 +131,7 @@ Common options:
       --connect           with -t: also log in to all servers, and print each problem with its solution
       --upgrade           replace the running pgbalancer by this version without interrupting clients
       --migrate=FILE      print a configuration file of any pgpool-II version with current parameter names;
-                          convert pgbouncer.ini or pgcat.toml, and list the settings without a counterpart
+                          convert pgbouncer.ini, and list the settings without a counterpart
   -v, --version           print the version and exit
   -h, --help              print this help and exit
 

@@ -505,27 +505,6 @@ fn init_asks_for_the_promoter_and_checks_it() {
 }
 
 #[test]
-fn pools_of_pgcat_reach_their_servers_through_one_port() {
-    let ports = [0, 1].map(|node| crate::harness::shared().nodes[node].port);
-    let pools = [("a", ports[0], "primary"), ("b", ports[1], "replica")];
-    let text = pools.map(|(name, port, role)| {
-        format!(
-            "[pools.{name}]\nusers.0 = {{ username = 'postgres', password = '{name}' }}
-            shards.0 = {{ servers = [['127.0.0.1', {port}, '{role}']], database = 'postgres' }}\n"
-        )
-    });
-    let directory = process::server_dir("toml");
-    let file = directory.path().join("pgcat.toml");
-    process::write(&file, text.concat());
-    let running = Running::after_migration(&file);
-    for (name, port, _) in pools {
-        let mut psql = tools::psql(&running.target.with_database(name));
-        let ran = tools::run(psql.args(["-c", "SELECT inet_server_port()"]).env("PGPASSWORD", name));
-        assert_eq!(ran.succeeded().out.trim(), port.to_string());
-    }
-}
-
-#[test]
 fn only_server_of_pgbouncer_is_used_after_its_restart() {
     let (cluster, dir) = (Cluster::without_standbys(), process::server_dir("ini"));
     let (ini, port) = (dir.path().join("pgbouncer.ini"), cluster.primary().port);

@@ -1,7 +1,7 @@
-//! `pgbalancer --migrate`: converts the configuration of pgpool-II, pgbouncer or PgCat.
+//! `pgbalancer --migrate`: converts the configuration of pgpool-II or pgbouncer.
 //!
-//! The file of pgpool-II is printed with current names. The others also have users and passwords: with `-f` all
-//! files are written, otherwise only pgbalancer.conf is printed. The result never admits more clients than the source.
+//! The file of pgpool-II is printed with current names. That of pgbouncer also has users and passwords: with
+//! `-f` all files are written, otherwise only pgbalancer.conf is printed. The result never admits more clients than the source.
 
 mod access;
 mod databases;
@@ -9,7 +9,6 @@ mod ini;
 mod keepalive;
 mod output;
 pub(super) mod pgbouncer;
-mod pgcat;
 mod skipped_rules;
 mod tls;
 
@@ -31,7 +30,6 @@ use state::config;
 enum Source {
     PgPool,
     Pgbouncer,
-    PgCat,
     /// A pooler without a conversion.
     Other(&'static str),
 }
@@ -48,7 +46,7 @@ impl Source {
         } else if has_section("[[databases]]") || has_section("[[users]]") {
             Source::Other("PgDog")
         } else if has_section("[general]") || has_section("[pools.") {
-            Source::PgCat
+            Source::Other("PgCat")
         } else if text.lines().any(is_block) {
             Source::Other("Odyssey")
         } else {
@@ -63,10 +61,9 @@ pub(super) fn run(path: &Path, target: Option<&Launch>) -> u8 {
     let converted = match Source::of(&text) {
         Source::PgPool => return control::migrate(path),
         Source::Pgbouncer => pgbouncer::convert(&text, path, &|path| fs::read_to_string(path)),
-        Source::PgCat => pgcat::convert(&text),
         Source::Other(program) => {
             eprintln!(
-                "{} is a file of {program}, but --migrate converts only those of pgpool-II, pgbouncer and PgCat\n\
+                "{} is a file of {program}, but --migrate converts only those of pgpool-II and pgbouncer\n\
                  Begin with: pgbalancer init 'postgres://USER@PRIMARY/postgres'\n\
                  Then add aliases and further clusters to the table of databases (database_name0, database_cluster0).",
                 path.display()
@@ -277,6 +274,7 @@ mod tests {
     #[test]
     fn files_of_other_poolers_are_recognised() {
         assert_eq!(Source::of("[general]\n[[databases]]"), Source::Other("PgDog"));
+        assert_eq!(Source::of("[general]\n[pools.shop]"), Source::Other("PgCat"));
         assert_eq!(Source::of("storage \"a\" {\n}"), Source::Other("Odyssey"));
         assert_eq!(Source::of("listen_addresses = '{'"), Source::PgPool);
     }
@@ -370,76 +368,5 @@ mod tests {
             let error = bouncer(&text).err().unwrap_or_default();
             assert!(error.contains(expected), "{text}: {error}");
         }
-    }
-
-    #[test]
-    fn pgcat_settings_are_converted() {
-        let text = "
-            [general]
-            host = '0.0.0.0'
-            port = 6432
-            admin_username = 'admin'
-            enable_prometheus_exporter = true
-            admin_password = 'top'
-            connect_timeout = 1500
-            idle_client_in_transaction_timeout = 5000
-            [pools.shop]
-            pool_mode = 'transaction'
-            query_parser_enabled = true
-            query_parser_read_write_splitting = true
-            [pools.shop.users.0]
-            username = 'app'
-            password = 'secret'
-            pool_size = 9
-            [pools.shop.shards.0]
-            servers = [['db1', 5432, 'primary'], ['db2', 5432, 'replica']]
-            database = 'shop'
-            [pools.view]
-            users.0 = { username = 'ann', password = 'own', server_username = 'reader', statement_timeout = 50 }
-            shards.0 = { servers = [['db2', 5432, 'replica']], database = 'shop' }
-            [pools.west.shards.0]
-            servers = [['db9', 5432, 'primary']]
-            database = 'far'";
-        assert_eq!(Source::of(text), Source::PgCat);
-        let convert = |text: &str| check(pgcat::convert(text).unwrap(), Path::new("pgcat.toml"));
-        let clusters = convert(text).unwrap();
-        let converted = &clusters[1];
-        let expected = [
-            "backend_hostname1 = 'db2'",
-            "backend_weight0 = 0",
-            "backend_weight1 = 1",
-            "connect_timeout = 2s",
-            "load_balance_mode = on",
-        ];
-        assert_lines(&converted.config, &expected);
-        let expected = [
-            "listen_addresses = '*'",
-            "rest_api_port = 9930",
-            "database_cluster2 = 'west'",
-            "database_nodes1 = '1'",
-            "database_pool_size0 = '9'",
-            "database_dbname1 = 'shop'",
-            "database_user1 = 'reader'",
-            "database_read_only1 = on",
-            "profile = recommended",
-            "pgbouncer_admin_users = 'admin'",
-        ];
-        assert_lines(&clusters[0].config, &expected);
-        assert_eq!(*clusters[0].passwords, "admin:TEXTtop\n");
-        assert_eq!(*converted.passwords, "app:TEXTsecret\nann:TEXTown\n");
-        let rules = converted.hba.replace('"', "");
-        let rules: Vec<_> = rules.lines().filter_map(|line| line.strip_prefix("host ")).collect();
-        assert_eq!(rules, ["shop app all md5", "view ann all md5"]);
-        assert_lines(&clusters[2].config, &["backend_hostname0 = 'db9'"]);
-        for (more, expected) in [
-            ("[plugins.table_access]", "[plugins]"),
-            ("[pools.shop.shards.1]", "no sharding"),
-            ("[pools.shop.users.1]\nusername = 'ann'\npassword = 'other'", "only one password"),
-            ("[pools.shop.users.1]\nusername = 'eve'\nserver_username = 'x'", "server login"),
-        ] {
-            assert!(convert(&format!("{text}\n{more}")).err().unwrap().contains(expected), "{more}");
-        }
-        let error = pgcat::convert("[general").err().unwrap();
-        assert!(error.contains("TOML parse error"), "{error}");
     }
 }

@@ -113,7 +113,7 @@ impl Converted {
         row
     }
 
-    /// Other poolers leave session state behind in transaction mode, where pgbalancer keeps the connection for it.
+    /// pgbouncer leaves session state behind in transaction mode, where pgbalancer keeps the connection for it.
     fn add_pin_settings(&mut self) {
         let shares = |(name, value): (&str, &str)| {
             name.contains("pool_mode") && (value.contains("transaction") || value.contains("statement"))
