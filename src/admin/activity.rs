@@ -134,7 +134,7 @@ report! {
         /// Process ID of the server connection that runs the statement.
         backend_pid: Option<i32> => bctl(13, "Backend PID"),
         /// Node of this server connection.
-        backend_node: Option<usize> => bctl(11, "Node").read_as("backend_node|node"),
+        backend_node: Option<usize> => bctl(11, "Node"),
         /// `name` of this node.
         backend_node_name: Option<String> => bctl(12, "Host").minor().optional(),
         /// All server connections of the session.
@@ -189,7 +189,6 @@ pub struct SessionSnapshot {
     /// Statement that waits in pgbalancer, and for how many milliseconds.
     waiting: Option<(String, u64)>,
     /// Fingerprint of the statement that was sent last; 0: unknown.
-    #[serde(default)]
     fingerprint: u64,
 }
 

@@ -54,7 +54,6 @@ pub struct GainReport {
     /// Set if clients cause more such queries than they send statements; names the main cause and a remedy.
     pub warning: Option<String>,
     /// Waiting time that `describe_from_memory` could have saved; 0 while it is on.
-    #[serde(default)]
     pub describe_from_memory_ms: f64,
     /// Logins of clients.
     pub client_logins: u64,

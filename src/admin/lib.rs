@@ -113,7 +113,7 @@ pub use sessions::{
 pub use signal::Signal;
 pub use statement_rules::{
     BlockedStatement, RuleDefinition, RuleReport, RuleRoute, StatementFingerprint, blocked_statements,
-    describe_rule, read_rule, statement_rules,
+    describe_rule, statement_rules,
 };
 pub use statements::{
     MainCause, NodeCalls, StatementKey, StatementReport, statement_texts, statement_times, statements,

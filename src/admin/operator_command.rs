@@ -279,8 +279,7 @@ pub struct ReloadReport {
     pub changed: Vec<String>,
     /// The new values need a restart.
     pub needs_restart: Vec<String>,
-    /// Warnings about the files, such as a line that was ignored. An older program sends none.
-    #[serde(default)]
+    /// Warnings about the files, such as a line that was ignored.
     pub warnings: Vec<String>,
 }
 

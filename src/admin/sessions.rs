@@ -51,8 +51,7 @@ pub struct SessionInfo {
     /// PID of its worker.
     pub pid: ProcessId,
     pub user: FixedStr<64>,
-    /// Method and identity of a single sign-on, or empty. Older members do not send it.
-    #[serde(default)]
+    /// Method and identity of a single sign-on, or empty.
     pub system_user: FixedStr<96>,
     pub database: FixedStr<64>,
     /// `application_name` in the startup message.
@@ -62,8 +61,7 @@ pub struct SessionInfo {
     /// State of the session; see [`state_text`].
     #[serde(skip)]
     pub state: &'static str,
-    /// The client has gone, and its statement still runs. Older members do not send it.
-    #[serde(default)]
+    /// The client has gone, and its statement still runs.
     pub is_abandoned: bool,
     /// Unix seconds.
     pub connected_at: u64,

@@ -10,8 +10,6 @@ use super::{AdminError, Context};
 use base::report::report;
 use state::shm::{FixedStr, MAX_RULE_REASON, RuleCount, StatementRule};
 
-const REMOVED_ACTION: &str = "late_transactions was removed and has no effect";
-
 /// Identifies all statements that differ only in literals, parameters, comments, white space and case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatementFingerprint(pub u64);
@@ -108,17 +106,10 @@ pub struct RuleDefinition {
     pub no_prepare: bool,
     /// Keep plans even if they may choose among rows that tie under a limit.
     #[arg(long)]
-    // Earlier versions refuse a field that they do not know.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_ties: bool,
     /// Let standbys serve reads of transactions that are not READ ONLY.
     #[arg(long)]
-    // Earlier versions refuse a field that they do not know.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub balance_writable_transactions: bool,
-    /// Removed; has no effect.
-    #[arg(long, hide = true)]
-    pub late_transactions: bool,
     /// Only count the statements.
     #[arg(long)]
     pub count_only: bool,
@@ -174,8 +165,7 @@ impl RuleDefinition {
 
     /// Returns the message for the operator who has set the rule.
     pub fn confirmation(&self) -> String {
-        let done = format!("Rule {} set", self.name());
-        if self.late_transactions { format!("{done}. Warning: {REMOVED_ACTION}") } else { done }
+        format!("Rule {} set", self.name())
     }
 
     /// Returns the rule as it is stored at this time (Unix seconds).
@@ -231,16 +221,13 @@ impl RuleDefinition {
             "it needs a name of 1 to 64 bytes"
         } else if self.tag.as_ref().is_some_and(|tag| !tag.contains('=')) {
             "a tag has the form key=value"
-        } else if actions(&rule).is_empty() && !self.late_transactions {
+        } else if actions(&rule).is_empty() {
             "it needs reject, max_concurrent, route, timeout_ms, no_prepare, allow_ties, balance_writable_transactions or count_only"
         } else if self.balance_writable_transactions && (self.statement.is_some() || self.tag.is_some()) {
             "balance_writable_transactions applies to a user, database or application, not to a statement or tag"
         } else if limits && replicates {
             "in this backend_clustering_mode, rules can only reject and count"
         } else {
-            if self.late_transactions {
-                base::log!(Warning, "rule {:?}: {REMOVED_ACTION}", rule.name);
-            }
             return Ok(());
         };
         Err(AdminError::InvalidRule(reason))
@@ -295,20 +282,6 @@ fn actions(rule: &StatementRule) -> String {
         (rule.only_counts, "only counting"),
     ];
     all.into_iter().filter_map(|(is_set, text)| is_set.then_some(text)).collect::<Vec<_>>().join(", ")
-}
-
-/// Reads a rule that was saved, or that another member has sent. It may come from an earlier version.
-///
-/// # Errors
-/// The text is no rule.
-pub fn read_rule(json: &str) -> Result<StatementRule, serde_json::Error> {
-    let rule: StatementRule = serde_json::from_str(json)?;
-    if serde_json::from_str::<serde_json::Value>(json)?.get("begins_late")
-        == Some(&serde_json::Value::Bool(true))
-    {
-        base::log!(Warning, "rule {:?}: {REMOVED_ACTION}", rule.name);
-    }
-    Ok(rule)
 }
 
 /// Returns a rule as the log shows it.

@@ -27,8 +27,6 @@ pub struct WatchReport {
     pub data_directory: String,
     /// Why it could not rejoin; null if it could.
     pub problem: Option<String>,
-    /// True if `rejoin.json` is in the data directory.
-    pub has_secrets_in_data: bool,
 }
 
 /// The last report of a node.

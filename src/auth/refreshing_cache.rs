@@ -28,7 +28,6 @@ const MAX_ERROR: usize = 400;
 /// The last value, and the last attempt to fetch one. An upgrade passes some records on, so new fields need defaults.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Record<T> {
-    #[serde(alias = "metadata")]
     pub(super) value: Option<T>,
     /// Start of the attempt that has received the value.
     pub(super) fetched_at: u64,

@@ -221,7 +221,7 @@ impl Field {
         Field { is_optional: true, ..self }
     }
 
-    /// Lets `bctl` read another key: a part of the value, or a fallback for older servers. See [`Field::key`].
+    /// Lets `bctl` read another key: a part of the value, or a fallback for the original pgbalancer. See [`Field::key`].
     pub fn read_as(self, key: &str) -> Field {
         Field { key: key.to_owned(), ..self }
     }

@@ -128,7 +128,7 @@ fn default_response(asked: &RecordedRequest) -> Reply {
             "counter": 4, "backend_pid": 99, "connected": true, "status": "in use" }] })),
         "GET /sessions" => ok(json!({ "sessions": [
             { "id": "11-0-7", "pid": 11, "user": "ann", "database": "shop", "application": "psql", "client": "127.0.0.1:5000",
-                "state": "active", "connected_at": 86400, "node": 1 }] })),
+                "state": "active", "connected_at": 86400, "node": 1, "backend_node": 1 }] })),
         "GET /traffic" => ok(json!({
             "traffic": [{ "node": 0, "user": "ann", "database": "shop", "statements": 40, "errors": 1, "duration_seconds": 1.5 }],
             "latency": { "buckets_ms": [1, 10], "counts": [30, 9, 1] },

@@ -171,16 +171,9 @@ fn only_logins_of_the_main_file_count_in_all_clusters() {
             .map(|(method, path)| with_token(&balancer, token, method, &format!("/clusters/{path}")).status);
         assert_eq!(found, expected, "{token}");
     }
-    // The requests of an older `rejoin`.
-    assert_eq!(with_token(&balancer, OWN_TOKEN, "GET", "/api/v1/status").success_json()["nodes"], 2);
+    // A request that names no cluster goes to the main one.
+    assert_eq!(with_token(&balancer, OWN_TOKEN, "GET", "/api/v1/status").status, 401);
     assert_eq!(with_token(&balancer, MAIN_TOKEN, "GET", "/api/v1/status").success_json()["nodes"], 3);
-    assert_eq!(
-        with_token(&balancer, OWN_TOKEN, "POST", "/api/v1/start-permit").success_json()["granted"],
-        true
-    );
-    balancer.write_cluster("strict", &Conf::of(shared()).set("rest_api_server_token", MAIN_TOKEN));
-    balancer.reload();
-    wait::until_equal(409, || with_token(&balancer, MAIN_TOKEN, "GET", "/api/v1/status").status);
 }
 
 #[test]

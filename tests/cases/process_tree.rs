@@ -385,10 +385,3 @@ fn unknown_unix_socket_group_is_reported() {
         output_text(&ran)
     );
 }
-
-#[test]
-fn removed_io_method_is_only_a_warning() {
-    let balancer = Balancer::start(Conf::of(shared()).set("io_method", "io_uring"));
-    balancer.wait_log("io_uring was removed");
-    assert_eq!(Client::connect(&balancer.target("postgres")).query_value("SELECT 1"), "1");
-}

@@ -38,16 +38,6 @@ fn clients_that_take_turns_need_one_connection() {
 }
 
 #[test]
-fn file_with_removed_settings_starts_and_says_what_applies() {
-    let database = shared().database("removed_settings");
-    let balancer = Balancer::start(sharing("reads").set("insert_batches", "on"));
-    balancer.wait_log("the mode reads was removed and is taken as transaction; see doc/differences.md");
-    balancer.wait_log("insert_batches has no effect any more: inserts of different sessions never share");
-    let mut client = Client::connect(&balancer.target(&database));
-    assert_eq!(client.query_value("PGPOOL SHOW pool_mode"), "transaction");
-}
-
-#[test]
 fn sessions_that_only_write_return_their_connections() {
     let database = shared().database("writers");
     shared().prepare(&database, "CREATE TABLE t (n int)");

@@ -402,9 +402,9 @@ fn upgrade_keeps_settings_events_and_history() {
 }
 
 #[test]
-fn upgrade_from_a_version_without_state_is_refused() {
+fn upgrade_without_the_old_state_is_refused() {
     let mut balancer = Balancer::prepare(Program::under_test(), conf());
-    let script = balancer.dir.path().join("first-release");
+    let script = balancer.dir.path().join("without-state");
     let program = balancer.program_path();
     let text = format!("#!/bin/bash\nunset PGBALANCER_STATE\nexec -a \"$0\" {} \"$@\"\n", program.display());
     process::write_script(&script, text);
@@ -414,7 +414,7 @@ fn upgrade_from_a_version_without_state_is_refused() {
     let first = fixture.pid();
 
     fixture.balancer.signal(Signal::SIGUSR2);
-    fixture.balancer.wait_log("the running program is older than version 1.1.0");
+    fixture.balancer.wait_log("the old program has passed no state");
     fixture.balancer.wait_log("the old one stays in service");
 
     assert_eq!(fixture.pid(), first);

@@ -251,29 +251,3 @@ fn operator_chooses_standbys_for_an_application() {
     command("nodes weight 0 0").succeeded();
     assert_eq!(nodes("job"), [1, 1]);
 }
-
-#[test]
-fn removed_late_transactions_are_only_a_warning() {
-    let mut fixture = mostly_on_standby(|conf| conf.set("late_transactions", "always"));
-    let balancer = &mut fixture.balancer;
-    balancer.wait_log("a transaction holds its connection from its first read");
-    let set = bctl(balancer, &["rules", "set", "--application", "web", "--late-transactions"]);
-    assert!(set.out.contains("late_transactions was removed"), "{}{}", set.out, set.err);
-    bctl(balancer, &["rules", "set", "--application", "saved", "--reject"]).succeeded();
-    balancer.stop();
-
-    // Gives the saved rules the form of version 1.2.
-    for entry in std::fs::read_dir(balancer.dir.path()).unwrap() {
-        let path = entry.unwrap().path();
-        let field = r#"balances_writable_transactions\":false"#;
-        if path.is_file()
-            && let Ok(text) = std::fs::read_to_string(&path)
-            && text.contains(field)
-        {
-            std::fs::write(&path, text.replace(field, r#"begins_late\":true"#)).unwrap();
-        }
-    }
-    balancer.start_again(&[]);
-    balancer.wait_log(r#"rule "saved": late_transactions was removed"#);
-    balancer.wait_log("for application saved (reject)");
-}

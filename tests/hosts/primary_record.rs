@@ -1,9 +1,11 @@
 //! The record of the primary on a full disk, on a disk that hangs, after a long time, and after its loss.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use base::sys::twin_file;
 use cluster::promotion::Record;
 
 use super::failover::status_file;
@@ -34,7 +36,7 @@ fn replaced_primary_stays_out_with_a_full_or_empty_disk() {
         conf.set("work_dir", &process::quoted(disk.path())).set("failover_wait_timeout", "1")
     });
     let record = disk.path().join("pgbalancer_primary.json");
-    let earlier = Record::load(&record).unwrap().to_bytes();
+    let earlier = fs::read(&record).unwrap();
     let fill = |name| fs::write(disk.path().join(name), vec![1; 1 << 20]).unwrap_err();
     fill("first");
     trial.site.cluster.nodes[0].kill();
@@ -45,9 +47,11 @@ fn replaced_primary_stays_out_with_a_full_or_empty_disk() {
     trial.site.cluster.nodes[0].start();
     trial.assert_start_rejects_node_0("node 0 runs as a primary, but was replaced");
 
-    // An earlier version has left its file from before the failover, and the disk is still full.
+    // The file from before the failover is back, and cannot be updated: a file with a second name is never overwritten in
+    // place, and the disk is still too full for a new one.
     trial.balancer.kill();
     process::write(&record, earlier);
+    fs::hard_link(&record, disk.path().join("backup")).unwrap();
     fs::write(disk.path().join("pgpool_status"), "").unwrap();
     fill("second");
     trial.assert_start_rejects_node_0(UNPROVEN);
@@ -59,6 +63,11 @@ fn replaced_primary_stays_out_with_a_full_or_empty_disk() {
     assert_eq!(trial.wait_primary(), 0);
     trial.balancer.kill();
     tools::run(Command::new("umount").arg("-l").arg(disk.path())).succeeded();
+}
+
+fn write_record(path: &Path, record: &serde_json::Value) {
+    twin_file::write(path, record.to_string().as_bytes()).unwrap();
+    process::give_to_server_user(path);
 }
 
 #[test]
@@ -76,13 +85,13 @@ fn outdated_record_of_a_spare_wins_nothing() {
     trial.balancer.kill();
     trial.site.servers[1..].iter().for_each(|host| host.silence());
     trial.site.cluster.nodes[0].start();
-    process::write(&path, spare.to_string());
+    write_record(&path, &spare);
     trial.assert_start_rejects_node_0(UNPROVEN);
 
     // This record shows both standbys as down, so it is enough until they answer.
     trial.balancer.kill();
     spare["absent"] = spare["names"].as_object().unwrap().keys().cloned().collect();
-    process::write(&path, spare.to_string());
+    write_record(&path, &spare);
     trial.balancer.start_again(&["-D"]);
     assert_eq!(trial.wait_primary(), 0);
     trial.site.heal();

@@ -170,8 +170,7 @@ fn cause_restart_alert(alerts: &mut Alerts, balancer: &mut Balancer) {
 
 fn cause_rejoin_alert(alerts: &mut Alerts, balancer: &Balancer) {
     let report = |problem: &str| {
-        let body =
-            format!(r#"{{"data_directory": "/data", "problem": {problem}, "has_secrets_in_data": false}}"#);
+        let body = format!(r#"{{"data_directory": "/data", "problem": {problem}}}"#);
         rest::post(balancer, "/api/v1/nodes/1/watch", &body).success_json();
     };
     report("null");

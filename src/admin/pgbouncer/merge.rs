@@ -13,7 +13,7 @@ impl Report {
     pub fn merge(&self, config: &Config, clusters: Vec<(&str, Vec<Row>)>) -> Vec<Row> {
         let mut merged: Vec<Row> = Vec::new();
         for (cluster, mut rows) in clusters {
-            // An older version may have fewer columns.
+            // During an upgrade, a cluster may still run a version with fewer columns.
             for row in &mut rows {
                 row.resize(self.columns.len(), None);
             }

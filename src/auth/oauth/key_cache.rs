@@ -161,9 +161,8 @@ mod tests {
         let segment = Segment::create(Sizes::default()).unwrap();
         let cache = KeyCache::new(Arc::clone(options), segment);
         let now = monotonic_micros();
-        // As earlier releases pass it on.
         let old = serde_json::json!([{
-            "provider": options.provider.id, "metadata": { "keys": [] }, "fetched_at": now - 1, "attempted_at": 0,
+            "provider": options.provider.id, "value": { "keys": [] }, "fetched_at": now - 1, "attempted_at": 0,
         }]);
         import_keys(segment, old.to_string().as_bytes()).unwrap();
         assert_eq!(cache.search(now, |_| Some(())), Ok(Some(())));

@@ -22,7 +22,6 @@ const CHECKSUM_BYTES: usize = 64;
 /// The result of [`read`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Content {
-    /// The whole file if it has no sound line, since it may have an earlier format.
     pub bytes: Vec<u8>,
     /// See [`mark_outdated`].
     pub is_outdated: bool,
@@ -31,12 +30,13 @@ pub struct Content {
 /// Reads the file.
 ///
 /// # Errors
-/// The file is missing, or cannot be read.
+/// The file is missing, cannot be read, or has no sound line.
 pub fn read(path: &Path) -> io::Result<Content> {
     let file = state_file::open(path, OpenOptions::new().read(true))?;
     let all = read_all(&file)?;
     let (first, second) = all.split_at(all.len() / 2);
-    let bytes = decode(first).or_else(|| decode(second)).unwrap_or(&all).to_vec();
+    let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the file is damaged");
+    let bytes = decode(first).or_else(|| decode(second)).ok_or_else(damaged)?.to_vec();
     Ok(Content { bytes, is_outdated: file.metadata()?.permissions().readonly() })
 }
 
@@ -140,11 +140,13 @@ mod tests {
     }
 
     #[test]
-    fn other_files_are_read_and_replaced() {
+    fn damaged_outdated_and_linked_files_are_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("f");
         let link = dir.path().join("link");
         fs::write(&path, "{}").unwrap();
+        assert_eq!(read(&path).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        write(&path, b"{}").unwrap();
         mark_outdated(&path).unwrap();
         assert_eq!(read(&path).unwrap(), Content { bytes: b"{}".to_vec(), is_outdated: true });
         for length in [1, 5000, 50_000, 2] {

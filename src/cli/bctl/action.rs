@@ -66,7 +66,7 @@ fn post_slow_action(
 /// Reloads the configuration, and prints which parameters have changed.
 pub(super) fn reload(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     let answer = api.post("/control/reload", None, ResponseTimeout::Default)?;
-    // Servers of older versions return no report.
+    // The original pgbalancer returns no report.
     let report: ReloadReport = serde_json::from_value(answer.value).unwrap_or_default();
     let changes = if report.is_empty() { String::new() } else { format!("; {report}") };
     out.print_result(&answer.text, &format!("Configuration reloaded{}", format::escape_control(&changes)));

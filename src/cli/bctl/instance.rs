@@ -83,13 +83,10 @@ impl Instance {
         Ok(reports)
     }
 
-    /// Sends a POST request to a path below `/api/v1`. Returns `None` if the instance lacks that path, as an older version may.
-    pub(crate) fn post(&self, path: &str, body: Option<&Value>) -> Result<Option<Value>, String> {
-        match Api::new(&self.0).and_then(|mut api| api.post(path, body, ResponseTimeout::Default)) {
-            Ok(answer) => Ok(Some(answer.value)),
-            Err(Failure::Refused(404 | 405, _)) => Ok(None),
-            Err(failure) => Err(failure.text()),
-        }
+    /// Sends a POST request to a path below `/api/v1`.
+    pub(crate) fn post(&self, path: &str, body: Option<&Value>) -> Result<Value, String> {
+        let answer = Api::new(&self.0).and_then(|mut api| api.post(path, body, ResponseTimeout::Default));
+        answer.map(|answer| answer.value).map_err(|failure| failure.text())
     }
 }
 

@@ -241,11 +241,8 @@ fn nodes(
         }
         (Some(Nodes::Recovery { id }), _) => action::recovery(api, out, id),
         (Some(Nodes::Promote { id, accept_loss: true, members_are_stopped, .. }), _) => {
-            let mut options = serde_json::json!({ "accept_loss": true });
-            // An older program refuses the field.
-            if members_are_stopped {
-                options["members_are_stopped"] = true.into();
-            }
+            let options =
+                serde_json::json!({ "accept_loss": true, "members_are_stopped": members_are_stopped });
             action::promote(api, out, id, Some(options), without_terminal)
         }
         (Some(Nodes::Promote { id, accept_slot_loss: true, gracefully, .. }), _) => {

@@ -138,7 +138,7 @@ pub(super) fn processes(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
                 own.retain(|session| session.get("member") == sessions.value.get("member"));
                 add_nodes(&mut answer.value, &own);
             }
-            // Older servers have no list of sessions.
+            // The original pgbalancer has no list of sessions.
             Err(Failure::Refused(404, _)) => {}
             Err(failure) => return Err(failure),
         }

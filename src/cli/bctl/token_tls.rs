@@ -15,7 +15,7 @@ use ureq::{Agent, Error};
 use base::tls::server_token;
 
 const NO_PROOF: &str = "the other side has not proved the token of this server (after a new rest_api_server_token, repeat \
-    rejoin --install; an older pgbalancer needs an upgrade)";
+    rejoin --install)";
 
 /// Returns an agent that sends requests only to a server that has proved this token.
 pub(super) fn agent(config: Config, token: &str) -> Agent {

@@ -55,8 +55,8 @@ fn send(options: &Options, server: &LocalServer, address: Option<&str>, text: &s
     let (cluster, report) = find_cluster(options, server, address)?;
     let node = Identity::find(options, server, &report).presumed().ok_or("this server is no node")?;
     let body = serde_json::json!({ "description": text });
-    let answer = options
+    options
         .instance(address, cluster.as_deref())?
-        .post(&format!("/nodes/{}/rewinds", node.id), Some(&body))?;
-    answer.map(drop).ok_or_else(|| "pgbalancer is too old".to_owned())
+        .post(&format!("/nodes/{}/rewinds", node.id), Some(&body))
+        .map(drop)
 }

@@ -63,27 +63,20 @@ impl Setup {
         format!("{:#}\n", serde_json::json!(self))
     }
 
-    /// Returns the setup of a server. Earlier versions have stored it in the data directory.
+    /// Returns the setup of a server.
     fn load_stored(data: &Path, save_root: &Path) -> Result<Option<Setup>> {
         // A save directory that cannot be searched has never got a setup, and must not keep a sound server from starting.
         // The command that `doctor` prints knows no `--save-dir`.
         let beside = default_save_root(data);
-        Setup::load([save_root, &beside].into_iter().find(|it| it.join(Setup::FILE).exists()).unwrap_or(data))
+        let directory = [save_root, &beside].into_iter().find(|it| it.join(Setup::FILE).exists());
+        directory.map_or(Ok(None), Setup::load)
     }
 
-    fn store(&self, data: &Path, save_root: &Path) -> Result<()> {
+    fn store(&self, save_root: &Path) -> Result<()> {
         saved::create_directory(save_root)?;
         let path = save_root.join(Setup::FILE);
         file::replace_durably(&path, self.to_text().as_bytes(), 0o600).map_err(failed("write", &path))?;
         say(&format!("wrote {}", path.display()));
-        let old = data.join(Setup::FILE);
-        if old.exists() {
-            saved::remove(&old)?;
-            say(&format!(
-                "removed {}; earlier base backups still have its secrets (doc/rejoin.md)",
-                old.display()
-            ));
-        }
         Ok(())
     }
 }
@@ -148,7 +141,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     }
     let answers = options.addresses().into_iter().map(|it| options.instance(it, None)?.list_clusters());
     answers.reduce(Result::or).transpose().map_err(|why| format!("{NO_ANSWER}: {why}"))?;
-    setup.store(&data, &save_root)?;
+    setup.store(&save_root)?;
     say(&format!("a start uses that file from now on; the other steps were skipped: {why}"));
     Ok(())
 }
@@ -177,7 +170,7 @@ fn prepare_server(options: &Options, server: &LocalServer, setup: &Setup) -> Res
         }
     }
     others::remember(server, &report);
-    setup.store(&server.data, &server.save_root)?;
+    setup.store(&server.save_root)?;
     if options.save_dir.is_some() {
         say(&format!(
             "still missing: --save-dir={} in REJOIN_OPTIONS (doc/rejoin.md)",

@@ -494,10 +494,9 @@ fn request_start_permits(options: &Options, server: &LocalServer, gate: &StartGa
         return Err("pgbalancer has stopped answering".to_owned());
     }
     for (instance, cluster) in instances {
-        // A version without permits does not object.
         let permit = options.instance(instance, cluster.as_deref())?.post("/start-permit", None)?;
         // A promotion may have ended just before the permit, so the report is read after it.
-        if permit.is_some_and(|it| it["granted"] != true)
+        if permit["granted"] != true
             || gate.has_successor(&query_instance(options, instance, cluster.as_deref())?)
         {
             return Err(

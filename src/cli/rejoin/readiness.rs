@@ -13,7 +13,7 @@ use super::binding::Identity;
 use super::decision::{Node, Report};
 use super::primary::Primary;
 use super::server::{LocalServer, output};
-use super::{Options, Result, Setup, find_cluster, hold, install, is_own_address, others, saved, say};
+use super::{Options, Result, find_cluster, hold, install, is_own_address, others, saved, say};
 use crate::bctl::Instance;
 use admin::watch_report::{INTERVAL, WatchReport};
 use base::types::exit;
@@ -168,10 +168,6 @@ fn report_missing_proof(
 }
 
 fn send(instance: &Instance, node: usize, server: &LocalServer, problem: Option<String>) -> Result<()> {
-    let report = WatchReport {
-        data_directory: server.data.display().to_string(),
-        problem,
-        has_secrets_in_data: server.data.join(Setup::FILE).exists(),
-    };
+    let report = WatchReport { data_directory: server.data.display().to_string(), problem };
     instance.post(&format!("/nodes/{node}/watch"), Some(&serde_json::json!(report))).map(drop)
 }

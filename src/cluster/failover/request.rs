@@ -78,7 +78,6 @@ pub enum Request {
         /// Waits for open transactions first, and cancels the promotion if they do not end in time.
         gracefully: bool,
         /// The switchover may lose logical slots.
-        #[serde(default)]
         accepts_slot_loss: bool,
     },
     /// An operator has a standby promoted by SQL, although `failover_by_sql` is off.

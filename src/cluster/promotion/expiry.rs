@@ -46,7 +46,6 @@ pub(super) struct MonitoringGaps {
     /// The last round that reached a server has not found the primary running.
     pub(super) is_down: bool,
     /// The last round has reached no server, so the time until the next one counts, too.
-    #[serde(default)]
     is_blind: bool,
     /// Unwatched seconds that began while the primary ran, and while it was down.
     seconds_up: u64,

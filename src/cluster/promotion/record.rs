@@ -40,28 +40,22 @@ const MAX_SAMPLES: usize = 32;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub(super) primary: Option<RecordedPrimary>,
-    #[serde(default)]
     pub(super) trust: Trust,
     /// Former primaries, and servers that were primaries next to the one in use.
     pub(super) excluded: BTreeMap<String, Excluded>,
     /// The `application_name` with which each server streams.
     pub(super) names: BTreeMap<String, String>,
     /// Nodes that did not answer at the last observation of the primary.
-    #[serde(default)]
     pub(super) absent: BTreeSet<String>,
-    #[serde(default)]
     pub(super) unwatched: BTreeMap<String, Unwatched>,
     /// For each address, the data that `rejoin` may rewind without asking a person.
-    #[serde(default, rename = "consents")]
     pub(super) rewind_permits: BTreeMap<String, RewindPermit>,
     /// Cascading standbys that follow a drill (`site`).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) drill_followers: BTreeSet<String>,
     /// The owners of the replication slots.
-    #[serde(default)]
     pub slots: SlotMemory,
     /// Further addresses of the servers, each with the one that identifies its server.
-    #[serde(default)]
     pub(super) aliases: BTreeMap<String, String>,
     /// Standbys with WAL that a restored primary lacks, each with the time of that finding (Unix seconds).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -77,14 +71,12 @@ pub(super) struct RecordedPrimary {
     samples: Vec<(Lsn, u64)>,
     /// Last time at which the server ran, even if it refused the login of the check (Unix seconds).
     pub(super) running_at: u64,
-    #[serde(default)]
     pub(super) watch: MonitoringGaps,
     pub(super) synchronous: Synchronous,
     /// Major version of PostgreSQL.
     pub(super) version: Option<u32>,
     pub(super) rollback: Option<Rollback>,
     /// Number of rollbacks that have ended since this server became the primary. Only positions with the same number are comparable.
-    #[serde(default)]
     pub(super) restores: u32,
 }
 
@@ -101,7 +93,6 @@ pub(super) struct Synchronous {
     /// which may be on other standbys, or on none.
     pub(super) since: Lsn,
     /// Standbys that the list lacks, but that may have confirmed commits after `since`, by name.
-    #[serde(default)]
     pub(super) transitions: BTreeMap<String, Transition>,
 }
 
@@ -112,10 +103,8 @@ pub(super) struct Excluded {
     /// The server was the primary in use.
     pub(super) is_former: bool,
     /// The last recorded position of a former primary; 0 if it is unknown.
-    #[serde(default)]
     pub(super) flushed: Lsn,
     /// The server has returned with older data.
-    #[serde(default)]
     pub(super) is_restored: bool,
 }
 

@@ -24,10 +24,8 @@ pub struct SlotMemory {
     /// Servers whose entry in `logical` an operator has given up, until it ends or they are the primary again.
     pub(super) given_up: BTreeSet<String>,
     /// Servers that have left the configuration, until their copies are dropped or for [`DEPARTED_DAYS`].
-    #[serde(default)]
     pub departed: BTreeMap<String, LeftCopies>,
     /// The physical slots that programs other than the nodes have used on a primary.
-    #[serde(default)]
     pub receivers: Receivers,
 }
 

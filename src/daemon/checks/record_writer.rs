@@ -158,7 +158,9 @@ mod tests {
     #[test]
     fn record_counts_as_stored_only_after_its_write() {
         let dir = tempfile::tempdir().unwrap();
-        let record = Record::parse(br#"{"primary":null,"excluded":{},"names":{"a:1":"a"}}"#).unwrap();
+        let mut json = serde_json::json!(Record::default());
+        json["names"]["a:1"] = "a".into();
+        let record = Record::parse(json.to_string().as_bytes()).unwrap();
         let mut writer = RecordWriter::start(dir.path().join("later/file"), Record::default()).unwrap();
         writer.write(&record, false);
         assert!(!writer.is_stored(&record));

@@ -12,10 +12,7 @@ use base::sys::clock;
 use state::config::{Config, WorkFile};
 
 const NO_REPORT: &str = "its watch does not report, so the server may not rejoin after a failover; causes are a new token or \
-    address, pg_upgrade, a stopped server, and a drop-in that is missing or of an older version";
-
-const SECRETS_IN_DATA: &str = "rejoin.json is in the data directory, so each base backup has the token and a password; \
-    doc/rejoin.md shows how to replace both";
+    address, pg_upgrade, a stopped server, and a missing drop-in";
 
 pub(super) fn problems(
     launch: &Launch,
@@ -62,11 +59,8 @@ pub(super) fn problems(
             problems.push(Problem::of_node(
                 node.id,
                 format!("the server could not rejoin after a failover: {why}"),
-                &fix,
+                fix,
             ));
-        }
-        if current.report.has_secrets_in_data {
-            problems.push(Problem::of_node(node.id, SECRETS_IN_DATA, fix));
         }
     }
     problems

@@ -34,15 +34,8 @@ pub(super) struct Waiting {
 
 impl Waiting {
     fn send(&self, inboxes: &Inboxes, cluster: &str) -> io::Result<()> {
-        let send_to = |inbox: ClusterFile| inboxes.send(cluster, inbox, &self.arrival, self.socket.as_fd());
-        if self.startup.is_some() {
-            return send_to(ClusterFile::Clients);
-        }
-        match send_to(ClusterFile::Cancels) {
-            // A cluster that still runs the previous version has only one inbox.
-            Err(error) if error.kind() != ErrorKind::WouldBlock => send_to(ClusterFile::Clients),
-            result => result,
-        }
+        let inbox = if self.startup.is_some() { ClusterFile::Clients } else { ClusterFile::Cancels };
+        inboxes.send(cluster, inbox, &self.arrival, self.socket.as_fd())
     }
 
     pub(super) fn refuse(&self, refusal: &Refusal) {

@@ -7,7 +7,7 @@
 //! |---|---|---|---|
 //! | 0: a, 1: b | 0: b | ignored | node 0 is the primary |
 //! | 0: a, 1: b | 0: localhost, 1: b | node 0 is detached, because no other server claims that number | unchanged |
-//! | pgpool-II or an older version, which send no list | any | unchanged | unchanged |
+//! | pgpool-II, which sends no list | any | unchanged | unchanged |
 //!
 //! | Message | Translated in |
 //! |---|---|

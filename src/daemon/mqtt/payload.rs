@@ -1,6 +1,6 @@
 //! MQTT payloads. Their doc comments appear in the AsyncAPI document.
 //!
-//! `timestamp` keeps the format of earlier versions: unix seconds on some topics, ISO 8601 on others.
+//! `timestamp` has the formats of the original pgbalancer: unix seconds on some topics, ISO 8601 on others.
 
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -76,10 +76,10 @@ pub(crate) const CLUSTER_FAILOVER: Topic = Topic {
     retained: false,
     schema: schema::<Failover>,
 };
-/// Failovers in the format of earlier versions.
+/// Failovers in the format of the original pgbalancer.
 pub(crate) const EVENTS_FAILOVER: Topic = Topic {
     address: "events/failover",
-    about: "Replacement of a failed primary, in the format of earlier versions.",
+    about: "Replacement of a failed primary, in the format of the original pgbalancer.",
     retained: false,
     schema: schema::<FailoverEvent>,
 };

@@ -140,7 +140,7 @@ impl Sample {
     }
 }
 
-/// A summary of samples. Its line in the saved history is an object, which older programs skip.
+/// A summary of samples.
 #[derive(Serialize, Deserialize)]
 struct Summary {
     /// Number of its last sample.

@@ -137,15 +137,7 @@ impl Supervisor {
     fn terminate_user(&mut self, user: &str) -> Answer {
         // This comes first: a client that a worker admits after the command must not find its old login.
         self.segment.logins.revoke(user, clock::monotonic_micros());
-        let answer =
-            self.apply_to_all_programs(Request::Operator(Command::TerminateUser { user: user.to_owned() }));
-        if self.predecessor.is_some() {
-            // The program of an older release ignores the command, but can end single sessions.
-            for session in admin::sessions_in(&self.segment).filter(|it| it.user.as_str() == user) {
-                self.signal_session(session.id, true);
-            }
-        }
-        answer
+        self.apply_to_all_programs(Request::Operator(Command::TerminateUser { user: user.to_owned() }))
     }
 
     /// Sends a command for a session to its worker, or to the program before an upgrade that has the session.

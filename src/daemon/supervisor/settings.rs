@@ -8,7 +8,7 @@ use super::file_writer::FileUpdate;
 use super::upgrade::ServiceOwner;
 use admin::ipc::message::{Answer, Request, WorkerCommand};
 use admin::operator::{Change, Entry, OperatorSettings, Setting};
-use admin::{Command, Weight, describe_rule, read_rule};
+use admin::{Command, Weight, describe_rule};
 use base::sys::{clock, state_file};
 use base::types::NodeId;
 use cluster::failover::{self, DETACHED, Input, NodeStates};
@@ -79,7 +79,7 @@ impl Supervisor {
             Setting::Pause => self.enforce_pause(is_on, reason),
             Setting::PausedDatabase(name) => self.hold_database(name, |hold| hold.is_paused = is_on)?,
             Setting::DisabledDatabase(name) => self.hold_database(name, |hold| hold.is_disabled = is_on)?,
-            Setting::Rule(name) => match value.as_deref().map(read_rule) {
+            Setting::Rule(name) => match value.as_deref().map(serde_json::from_str::<StatementRule>) {
                 Some(Ok(rule)) if rule.name.as_str() != name => {
                     return Err("the rule has two names".to_owned());
                 }
@@ -238,17 +238,7 @@ impl Supervisor {
         let path = self.config.work_file(WorkFile::Settings);
         match state_file::read_text(&path, MAX_FILE_BYTES) {
             Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let rules = path.with_file_name("pgbalancer_blocked_statements");
-                if rules.exists() {
-                    base::log!(
-                        Warning,
-                        "the rules of version 1.0.0 in {} are not restored: set them again, and remove the file",
-                        rules.display()
-                    );
-                }
-                String::new()
-            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             Err(error) => {
                 base::log!(
                     Warning,

@@ -76,7 +76,7 @@ words! {
     SslMaxProtocolVersion { Newest = "newest" | "", V1 = "TLSv1", V1_1 = "TLSv1.1", V1_2 = "TLSv1.2", V1_3 = "TLSv1.3" }
     /// `pool_mode`: when a session releases a server connection. `session`: at its end; `transaction`: after each
     /// transaction; `statement`: the same, and transaction blocks are refused. The removed mode `reads` means `transaction`.
-    PoolMode { Session = "session", Transaction = "transaction" | "reads", Statement = "statement" }
+    PoolMode { Session = "session", Transaction = "transaction", Statement = "statement" }
     /// `failover_session_policy`: sessions continue without the failed backend, or end as with pgpool-II.
     FailoverSessionPolicy { Keep = "keep", Disconnect = "disconnect" }
     /// `notification_loss_policy`: how a client learns that it may have missed notifications: a warning and an empty

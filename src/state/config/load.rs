@@ -318,18 +318,6 @@ const DEBIAN_DEFAULTS: [(&str, &str); 6] = [
     ("pcp_node_info_format", "4.3"),
 ];
 
-/// True if the value of this parameter names the removed pool mode `reads`.
-fn has_pool_mode_reads(param: &Param, value: &str) -> bool {
-    let is_reads = |mode: &str| mode.trim().eq_ignore_ascii_case("reads");
-    match param.name {
-        "pool_mode" | "database_pool_mode" => is_reads(value),
-        "user_pool_mode_list" => {
-            value.split(',').filter_map(|item| item.rsplit_once(':')).any(|(_, mode)| is_reads(mode))
-        }
-        _ => false,
-    }
-}
-
 impl ConfigBuilder {
     fn apply_settings(&mut self, settings: &[Setting], naming: &Naming) {
         let mut mode = OldMode::default();
@@ -362,14 +350,6 @@ impl ConfigBuilder {
 
     fn set(&mut self, param: &'static Param, id: Option<usize>, setting: &Setting) {
         self.places.insert((param.name, id), setting.place.clone());
-        if has_pool_mode_reads(param, &setting.value) {
-            let text = format!(
-                "{}: the mode reads was removed and is taken as transaction; \
-                 see doc/differences.md for what applications can notice",
-                setting.name
-            );
-            self.note(&setting.place, Some(text));
-        }
         match param.spec.kind.parse(&setting.value) {
             Ok(value) => (param.field_mut)(&mut self.config).set(id, Some(value)),
             // pgpool-II takes every other text as on, e.g. log_statement = 'all'.
@@ -659,24 +639,6 @@ mqtt_topic_prefix = 'pgbalancer'
         assert_eq!(backends.iter().map(|backend| backend.port).collect::<Vec<_>>(), [5433, 5434]);
         assert_eq!(config.path("pool_passwd"), Path::new("/etc/x/pool_passwd"));
         assert_eq!(config.path("/run/x.pid"), Path::new("/run/x.pid"));
-    }
-
-    #[test]
-    fn removed_pool_mode_reads_means_transaction() {
-        for (name, value) in [
-            ("pool_mode", "reads"),
-            ("database_pool_mode0", "READS"),
-            ("user_pool_mode_list", "bob:session, ann: reads"),
-        ] {
-            let loaded = loaded(&format!("database_name0 = shop\n{name} = '{value}'"));
-            assert_eq!(loaded.config.pool_mode_of("shop", "ann").word(), "transaction", "{name}");
-            let warning = format!(
-                "/etc/x/p.conf:2: {name}: the mode reads was removed and is taken as transaction; \
-                 see doc/differences.md for what applications can notice"
-            );
-            assert_eq!(notes(&loaded), [warning]);
-        }
-        assert!(loaded("user_pool_mode_list = 'reads:transaction'").notes.is_empty());
     }
 
     #[test]

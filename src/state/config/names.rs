@@ -30,7 +30,8 @@ pub(super) enum ModePart {
 
 const PARALLEL: &str = "the parallel mode does not exist";
 
-/// Names of older versions. Those that were simply renamed are in the parameter table.
+/// Names of older versions of pgpool-II, and of the original pgbalancer. Those that were simply renamed are in the
+/// parameter table.
 const OLD: &[(&str, Replacement)] = &[
     ("wd_hostname", Replacement::OwnMember("hostname")),
     ("wd_port", Replacement::OwnMember("wd_port")),
@@ -48,11 +49,6 @@ const OLD: &[(&str, Replacement)] = &[
     ("consensus_mode", Replacement::Obsolete("replaced by wd_leader_election")),
     ("debug_level", Replacement::Obsolete("replaced by log_min_messages")),
     ("enable_query_cache", Replacement::Obsolete("replaced by memory_cache_enabled")),
-    ("insert_batches", Replacement::Obsolete("inserts of different sessions never share a transaction")),
-    ("io_method", Replacement::Obsolete("io_uring was removed, since epoll costs no more")),
-    ("late_transactions", Replacement::Obsolete("a transaction holds its connection from its first read")),
-    ("mqtt_connect_timeout", Replacement::Obsolete("the limit is 10 s")),
-    ("mqtt_reconnect_delay_max", Replacement::Obsolete("the delay is at most 5 s")),
     ("num_reserved_children", Replacement::Obsolete("replaced by reserved_connections")),
     ("parallel_mode", Replacement::Obsolete(PARALLEL)),
     ("pcp_timeout", Replacement::Obsolete("PCP connections have no such limit")),

@@ -36,7 +36,7 @@ impl Config {
         let node = self.backend_hostname.ids().next().unwrap_or(0);
         let user = self.health_check_user.get(node);
         let database = self.health_check_database.get(node);
-        // The sample file of older versions has this name.
+        // The sample file of older versions of pgpool-II has this name.
         let is_placeholder = user == "nobody" && self.health_check_period.get(node).is_none();
         if !self.sr_check_user.is_empty() || user.is_empty() || is_placeholder {
             return;

@@ -318,7 +318,7 @@ mod tests {
     fn changed_region_has_a_new_version() {
         // Only add entries: programs with each of these formats may be running.
         let known =
-            ["workers 1 c62f47aa", "sessions 1 cf6b7ee2", "connections 1 5c047bea", "memory use 1 f23e3a75"];
+            ["workers 1 c62f47aa", "sessions 2 4fac328b", "connections 1 5c047bea", "memory use 1 f23e3a75"];
         let versions: std::collections::BTreeSet<_> =
             known.iter().map(|it| it.rsplit_once(' ').unwrap().0).collect();
         let current = [

@@ -1,6 +1,6 @@
 //! Reasons for which a session keeps a server connection between its transactions.
 
-use strum::{EnumCount, EnumIter, IntoEnumIterator, IntoStaticStr};
+use strum::{EnumCount, EnumIter, IntoStaticStr};
 
 use super::encoding::code;
 
@@ -27,20 +27,14 @@ code! {
         UnknownState = 8,
         /// State that ends only with the server process, such as a loaded library.
         ProcessState = 9,
-        // 10 stays unused: during an upgrade, the former program may still write it.
         /// `PGPOOL SET`.
-        OwnParameters = 11,
+        OwnParameters = 10,
         /// `backend_clustering_mode = raw`.
-        RawMode = 12,
+        RawMode = 11,
     }
 }
 
 impl PinCause {
-    /// Returns the position among all causes. Unlike the codes, positions have no gaps.
-    pub(super) fn position(self) -> usize {
-        PinCause::iter().take_while(|cause| *cause != self).count()
-    }
-
     /// Returns the text for reports, such as `setting (app.tenant, function enter)`; `None` without a cause.
     pub fn describe(self, detail: &str) -> Option<String> {
         (self != PinCause::None).then(|| with_detail(self.into(), detail))

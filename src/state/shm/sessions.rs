@@ -44,7 +44,7 @@ region! {
 
 impl Versioned for SessionTables {
     const NAME: &str = "sessions";
-    const VERSION: u32 = 1;
+    const VERSION: u32 = 2;
     const DECLARE: fn(&mut Allocator) -> Self = Self::declare;
 }
 

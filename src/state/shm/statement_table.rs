@@ -112,7 +112,7 @@ impl StatementCount {
                 CLASSES_AT + (shift as usize * 4 + (steps >> shift) as usize).min(CLASSES - 1)
             }
             StatementCount::Rule(rule) => RULES_AT + rule,
-            StatementCount::Pin(cause) => PINS_AT + cause.position(),
+            StatementCount::Pin(cause) => PINS_AT + cause as usize,
             StatementCount::Unbatched(reason) => UNBATCHED_AT + reason as usize,
             StatementCount::Unprepared(reason) => UNPREPARED_AT + reason as usize,
             StatementCount::Node(node) => NODES_AT + node,

@@ -131,16 +131,16 @@ fn false_pgbalancer_causes_no_rewind() {
 }
 
 #[test]
-fn earlier_setup_works_and_doctor_converts_it() {
+fn doctor_restores_a_lost_setup_below_a_parent_of_root() {
     let mut recipe = Recipe::follow(2, "");
     let data = recipe.site.cluster.nodes[0].data();
     let save_root = data.with_extension("rejoin");
     assert!(!data.join("rejoin.json").exists());
-    fs::rename(save_root.join("rejoin.json"), data.join("rejoin.json")).unwrap();
     recipe.renew_certificate();
     recipe.crash_first_node();
     assert_eq!(recipe.settle(), 1);
-    let solution = recipe.wait_problem(0, "each base backup has the token");
+    fs::set_permissions(&save_root, fs::Permissions::from_mode(0o500)).unwrap();
+    let solution = recipe.wait_problem(0, "could not write");
 
     // As for a data directory that is a mount point.
     let parent = data.parent().unwrap();

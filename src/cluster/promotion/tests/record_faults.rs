@@ -215,17 +215,6 @@ fn only_an_unwatched_fork_with_a_follower_stops_the_writes() {
 }
 
 #[test]
-fn file_of_an_earlier_version_is_read_and_expires() {
-    let text = br#"{"primary":{"address":"host0:5432","system_id":7,"branch":{"timeline":1,"history":[]},
-        "samples":[[100,10]],"running_at":10,
-        "synchronous":{"standby_names":"","is_optional":false,"other_standbys":0,"since":0}},"excluded":{},"names":{}}"#;
-    let mut record = Record::parse(text).unwrap();
-    assert_eq!(elect(&record, at_100("a"), None), Ok(1));
-    record.note_time(100);
-    assert_eq!(elect(&record, at_100("a"), None), Err(RefusalReason::Unwatched));
-}
-
-#[test]
 fn merge_keeps_the_later_primary_and_the_better_watch() {
     let nodes = cluster([None, at_100("a"), None]);
     let backends: Vec<_> = nodes.iter().map(|it| it.backend.clone()).collect();

@@ -247,8 +247,8 @@ impl Update {
         // A decision counts only if the sender is the leader, and the term is still the one in which it
         // decided.
         let may_decide = roster.leader.as_ref() == Some(name) && roster.term == self.known.term;
-        // The primary may outlast many changes of the list, and older versions store no list. So the leader keeps writing the
-        // same server in the terms of its present list.
+        // The primary may outlast many changes of the list, so the leader keeps writing the same server in the terms of its
+        // present list.
         if may_decide && let Some(same) = self.seen.primary.filter(|own| self.known.primary == Some(*own)) {
             roster.set_primary(same, &self.seen.nodes);
         }

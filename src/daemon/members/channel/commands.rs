@@ -169,7 +169,7 @@ impl Channel {
             let key = self.key();
             let member = peer.member;
             let nodes = &self.numbering.borrow().nodes;
-            let call = if call.names_node() && !nodes.is_empty() && peer.takes_node_list() {
+            let call = if call.names_node() && !nodes.is_empty() {
                 Call::WithNodeList(nodes.clone(), Box::new(call.clone()))
             } else {
                 call.clone()

@@ -45,7 +45,7 @@ pub struct Status {
     sessions: u64,
     connections: u64,
     is_paused: bool,
-    /// The member uses the primary without a lease. Versions that lack this field always need one.
+    /// The member uses the primary without a lease.
     needs_no_lease: bool,
     /// The member reports all writes of its clients.
     reports_writes: bool,
@@ -96,11 +96,6 @@ impl Peer {
     /// True if it does not run, or has no write lease. Any other silent member may still serve clients.
     pub(super) fn is_stopped(&self) -> bool {
         !self.is_expected() && (self.is_expired || self.failure == Some(io::ErrorKind::ConnectionRefused))
-    }
-
-    /// False if it has answered without a list of nodes, as older versions do.
-    pub(super) fn takes_node_list(&self) -> bool {
-        self.row.is_none() || !self.status.nodes.is_empty()
     }
 
     fn is_lost(&self) -> bool {

@@ -19,7 +19,6 @@ use state::shm::{AddressHashes, Renumbering};
 #[derive(Serialize, Deserialize)]
 pub struct SessionList {
     nodes: Vec<(NodeId, String)>,
-    #[serde(default)]
     address_hashes: AddressHashes,
     sessions: Vec<SessionSnapshot>,
 }

@@ -54,7 +54,7 @@ impl Authentication {
         }
         let level = if is_due { Level::Warning } else { Level::Debug1 };
         Line::new(level, format!("watchdog: closed a connection with {peer}: {why}"))
-            .hint("All members need the same wd_authkey. With pgpool-II or pgbalancer 1.0, set wd_auth_method = pgpool.")
+            .hint("All members need the same wd_authkey. With pgpool-II, set wd_auth_method = pgpool.")
             .emit();
     }
 }

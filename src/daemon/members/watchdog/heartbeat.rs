@@ -143,8 +143,7 @@ fn addresses(config: &Config, member: usize, host: &str) -> Vec<(String, u16)> {
 fn own_addresses(config: &Config) -> Vec<(String, u16)> {
     let own = config.own_member;
     let mut found = addresses(config, own, config.hostname.get(own));
-    // pgpool-II separates them by semicolons, pgbalancer used to separate them by commas.
-    let listed = config.wd_heartbeat_listen_addresses.split([';', ',']).map(str::trim);
+    let listed = config.wd_heartbeat_listen_addresses.split(';').map(str::trim);
     let listed: Vec<&str> = listed.filter(|host| !host.is_empty()).collect();
     let port = found.first().map_or(DEFAULT_PORT, |(_, port)| *port);
     if !listed.is_empty() {

@@ -124,10 +124,6 @@ impl Store for Etcd {
     fn read(&self) -> Result<(Vec<u8>, Value), String> {
         let key = self.get(0)?;
         let field = |name: &str| key[name].as_str();
-        // Such a member takes the key only if there is none, so both versions never lead together.
-        if number(&key, "lease") != 0 {
-            return Err("a member with an older version leads: stop all of them".to_owned());
-        }
         self.compact(&key);
         let text = BASE64.decode(field("value").unwrap_or_default()).map_err(|error| error.to_string())?;
         Ok((text, field("mod_revision").unwrap_or("0").into()))

@@ -45,7 +45,7 @@ const OF_SERVICE: [&str; 10] = [
 /// Minimum time between two readings of the files for [`ServerTokens`].
 const TOKEN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// `rest_api_server_token` of each cluster. An older `rejoin` names no cluster, so its token selects one.
+/// `rest_api_server_token` of each cluster. `rejoin` lists the clusters that have its token, to find the one of its server.
 ///
 /// They are read from the files, since a frozen cluster may have the same token as a running one.
 #[derive(Default)]
@@ -133,19 +133,15 @@ impl ServiceRequest<'_> {
 
     async fn answer_unnamed(&self, body: &mut Incoming) -> Result<Response<ResponseBody>, ApiError> {
         let is_report = self.endpoint.access != AccessLevel::Operator;
-        match self.token_holders().as_slice() {
-            [only] if is_report => self.server.relay(only, &self.head, self.origin, body).await,
-            [] if is_report && self.is_listed(MAIN_CLUSTER) => {
-                let mut response = self.server.relay(MAIN_CLUSTER, &self.head, self.origin, body).await?;
-                response.headers_mut().insert(CLUSTER_HEADER, HeaderValue::from_static(MAIN_CLUSTER));
-                Ok(response)
-            }
-            [_, _, ..] => Err(ApiError::new(409, "several clusters have this token: name one")),
-            _ => Err(self.refusal(
+        if !is_report || !self.is_listed(MAIN_CLUSTER) {
+            return Err(self.refusal(
                 409,
                 "name a cluster with bctl --cluster NAME, or with /clusters/NAME before the path",
-            )),
+            ));
         }
+        let mut response = self.server.relay(MAIN_CLUSTER, &self.head, self.origin, body).await?;
+        response.headers_mut().insert(CLUSTER_HEADER, HeaderValue::from_static(MAIN_CLUSTER));
+        Ok(response)
     }
 
     fn is_listed(&self, name: &str) -> bool {

@@ -5,7 +5,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
 
 use serde::{Deserialize, Serialize};
 
@@ -24,15 +23,9 @@ const STATE: &str = "PGBALANCER_STATE";
 /// Environment variable with the descriptor of the keys, with which logins continue while a provider is down.
 const OAUTH_KEYS: &str = "PGBALANCER_OAUTH_KEYS";
 
-/// Reason to refuse an old program that passes no [`Handover`]. Its sessions would ignore the commands of operators.
-const TOO_OLD: &str =
-    "the running program is older than version 1.1.0: upgrade to 1.2.0 first, or restart the service";
-
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Handover {
-    /// Inode of the link. A version that does not know the variable passes the file of an earlier upgrade on.
-    link: u64,
     #[serde(deserialize_with = "known_items")]
     settings: Vec<Entry>,
     #[serde(deserialize_with = "known_items")]
@@ -44,11 +37,10 @@ struct Handover {
 }
 
 impl Supervisor {
-    /// Returns the files for the new program that has this end of the link, each with its environment variable.
-    pub(super) fn export_state(&self, link: &OwnedFd) -> io::Result<[(&'static str, File); 2]> {
+    /// Returns the files for the new program, each with its environment variable.
+    pub(super) fn export_state(&self) -> io::Result<[(&'static str, File); 2]> {
         let history = self.history.as_ref().map(read_memory_file).transpose()?.unwrap_or_default();
         let state = Handover {
-            link: nix::sys::stat::fstat(link)?.st_ino,
             settings: self.settings().versions().all(),
             overrides: self.settings().overrides(&self.config),
             events: SavedEvents::of(&self.segment.events, &Ring::ALL),
@@ -67,22 +59,19 @@ impl Supervisor {
         inheritance: &mut Option<InheritedFds>,
     ) -> io::Result<()> {
         let mut state = None;
-        if let Some(inheritance) = inheritance {
-            let link = nix::sys::stat::fstat(&inheritance.link)?.st_ino;
-            state = take_file(STATE)?.map(|json| serde_json::from_slice::<Handover>(&json)).transpose()?;
-            if state.as_ref().is_none_or(|state| state.link != link) {
-                return Err(io::Error::other(TOO_OLD));
-            }
+        if inheritance.is_some() {
+            let json =
+                take_file(STATE)?.ok_or_else(|| io::Error::other("the old program has passed no state"))?;
+            let handover: Handover = serde_json::from_slice(&json)?;
             // The two programs exchange the states of the nodes by their numbers.
             let addresses = self.config.node_addresses();
-            if let Some(changes) =
-                state.as_ref().and_then(|it| Renumbering::between(&it.node_addresses, &addresses))
-            {
+            if let Some(changes) = Renumbering::between(&handover.node_addresses, &addresses) {
                 let text = format!(
                     "the configuration file renumbers the nodes ({changes}): reload it before the upgrade"
                 );
                 return Err(io::Error::other(text));
             }
+            state = Some(handover);
             self.service_owner = ServiceOwner::Old;
             self.segment.lease.set_upgrade_stage(UpgradeStage::Waiting);
             self.set_other_program(true);

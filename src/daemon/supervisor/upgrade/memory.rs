@@ -21,7 +21,6 @@ pub(in crate::supervisor) struct SharedMemory {
 #[derive(Serialize, Deserialize)]
 struct Description {
     fd: RawFd,
-    #[serde(default)]
     directory: Directory,
 }
 

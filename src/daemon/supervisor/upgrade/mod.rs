@@ -266,7 +266,7 @@ impl Supervisor {
         let memory = SharedMemory::describe(&self.shared_memory);
         let mut environment = vec![(VARIABLE, numbers.join(",").into()), (memory::VARIABLE, memory.into())];
         environment.extend(self.launch.notifier.variables());
-        let files = self.export_state(&theirs)?;
+        let files = self.export_state()?;
         for (variable, file) in &files {
             keep.push(file.as_fd());
             environment.push((variable, file.as_raw_fd().to_string().into()));
