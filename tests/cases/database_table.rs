@@ -98,7 +98,7 @@ fn each_name_has_its_pool_mode_size_and_limits() {
         ("database_user0", "postgres"),
         ("database_pool_size0", "1"),
         ("database_query_wait_timeout0", "2"),
-        ("database_query_timeout1", "2"),
+        ("query_timeout_list", "'database:b:2'"),
     ];
     let (balancer, _) = start("table_pools", &values);
     let [mut ann, mut eve] =

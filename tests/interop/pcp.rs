@@ -135,12 +135,12 @@ fn unknown_user_and_wrong_password_get_the_same_error() {
 }
 
 #[test]
-fn unix_socket_has_configured_mode_and_accepts_tools() {
-    let balancer = start(|conf| conf.set("pcp_listen_addresses", "''").set("pcp_socket_permissions", "0700"));
+fn unix_socket_is_open_to_all_users_and_accepts_tools() {
+    let balancer = start(|conf| conf.set("pcp_listen_addresses", "''"));
     let dir = balancer.dir.path().display().to_string();
     let file = balancer.dir.path().join(format!(".s.PGSQL.{}", balancer.pcp_port()));
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&file).unwrap().permissions());
-    assert_eq!(mode & 0o777, 0o700);
+    assert_eq!(mode & 0o777, 0o777);
     assert_eq!(debian_tool(&balancer, &format!("pcp_node_count -h {dir}")).succeeded().out, "3\n");
     assert_eq!(
         TcpStream::connect(("127.0.0.1", balancer.pcp_port())).unwrap_err().kind(),

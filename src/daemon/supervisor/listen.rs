@@ -29,8 +29,8 @@ pub(super) enum ListenError {
     Address(String, i64, io::Error),
     #[error("could not create socket file {}: {}", .0.display(), .1)]
     File(PathBuf, io::Error),
-    #[error("{0} = '{1}': {2}")]
-    Group(&'static str, String, io::Error),
+    #[error("unix_socket_group = '{0}': {1}")]
+    Group(String, io::Error),
     #[error("no address to listen on: listen_addresses and unix_socket_directories are empty")]
     Nothing,
 }
@@ -104,7 +104,7 @@ impl Opening<'_> {
             file: ".s.PGSQL.",
             backlog: backlog(config),
             mode: mode(config.unix_socket_permissions),
-            group: group("unix_socket_group", &config.unix_socket_group)?,
+            group: socket_group(config)?,
         };
         self.open_listeners(&clients)?;
         if config.read_only_port != 0 {
@@ -145,13 +145,12 @@ impl Opening<'_> {
             port: config.pcp_port,
             file: ".s.PGSQL.",
             backlog: TOOLS_BACKLOG,
-            mode: mode(config.pcp_socket_permissions),
-            group: group("pcp_socket_group", &config.pcp_socket_group)?,
+            mode: TOOLS_SOCKET_MODE,
+            group: None,
         })?;
         if !config.rest_api_enabled {
             return Ok(());
         }
-        // Same permissions as the PCP socket, because both allow administration.
         self.open_listeners(&ListenerConfig {
             purpose: ListenerPurpose::Rest,
             directories: config.pcp_socket_dir.get(..1).unwrap_or_default(),
@@ -159,8 +158,8 @@ impl Opening<'_> {
             port: config.rest_api_port,
             file: ".s.PGREST.",
             backlog: TOOLS_BACKLOG,
-            mode: mode(config.pcp_socket_permissions),
-            group: group("pcp_socket_group", &config.pcp_socket_group)?,
+            mode: TOOLS_SOCKET_MODE,
+            group: None,
         })
     }
 
@@ -304,22 +303,22 @@ fn overlaps(one: SocketAddr, other: SocketAddr) -> bool {
         && one.ip().is_unspecified() != other.ip().is_unspecified()
 }
 
-/// Checks that the configured groups of the socket files exist.
-pub(super) fn check_groups(config: &Config) -> Result<(), ListenError> {
-    group("unix_socket_group", &config.unix_socket_group)?;
-    group("pcp_socket_group", &config.pcp_socket_group).map(drop)
+/// Checks that the configured group of the socket files exists.
+pub(super) fn check_group(config: &Config) -> Result<(), ListenError> {
+    socket_group(config).map(drop)
 }
 
 fn mode(value: i64) -> u32 {
     u32::try_from(value).unwrap_or(0o777) & 0o777
 }
 
-/// Looks up the group that a parameter names; `None` if it is empty.
-fn group(parameter: &'static str, name: &str) -> Result<Option<Gid>, ListenError> {
+/// Looks up `unix_socket_group`; `None` if it is empty.
+fn socket_group(config: &Config) -> Result<Option<Gid>, ListenError> {
+    let name = &config.unix_socket_group;
     if name.is_empty() {
         return Ok(None);
     }
-    find_group(name).map(Some).map_err(|error| ListenError::Group(parameter, name.to_owned(), error))
+    find_group(name).map(Some).map_err(|error| ListenError::Group(name.clone(), error))
 }
 
 /// Resolves a listen address; `*` means all IPv4 and IPv6 addresses.
@@ -341,6 +340,10 @@ fn is_absent_address(error: &io::Error) -> bool {
 
 /// Listen backlog for PCP and REST, where connections are accepted at once.
 const TOOLS_BACKLOG: i32 = 128;
+
+/// Permissions of the Unix sockets for PCP and the REST API. Every local user may connect, as over TCP, because both
+/// interfaces authenticate their clients. To keep users away from the sockets, restrict the directory `pcp_socket_dir`.
+const TOOLS_SOCKET_MODE: u32 = 0o777;
 
 /// Backlog as in pgpool-II: children × `listen_backlog_multiplier`.
 ///

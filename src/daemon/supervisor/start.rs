@@ -302,7 +302,7 @@ pub fn check(launch: &Launch, config: &Config) -> Result<Option<String>, String>
 
 /// Loads pool_hba.conf and the TLS files.
 fn load_access_config(files: &Files, config: &Config) -> Result<(AccessConfig, TicketKeys), String> {
-    listen::check_groups(config).map_err(|error| error.to_string())?;
+    listen::check_group(config).map_err(|error| error.to_string())?;
     let rules = config.enable_pool_hba.then(|| hba::load(&files.hba)).transpose()?;
     let ticket_keys = TicketKeys::new(&mut random::fill);
     let secure = config.tls_contexts(&ticket_keys).map_err(|error| error.to_string())?;

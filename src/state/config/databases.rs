@@ -124,9 +124,6 @@ impl Config {
             default_pool_size = database_pool_size,
             min_pool_size = database_min_pool_size,
             reserve_pool_size = database_reserve_pool_size,
-            query_timeout = database_query_timeout,
-            transaction_timeout = database_transaction_timeout,
-            idle_transaction_timeout = database_idle_transaction_timeout,
             query_wait_timeout = database_query_wait_timeout,
             read_after_write = database_read_after_write
         )

@@ -181,6 +181,8 @@ pub enum Group {
     Adaptive,
     Rest,
     Mqtt,
+    /// Options for the tests of pgbalancer, which no site should set.
+    Developer,
 }
 
 impl Group {
@@ -210,6 +212,7 @@ impl Group {
             Group::Adaptive => "Adaptive load balancing",
             Group::Rest => "REST API",
             Group::Mqtt => "MQTT events",
+            Group::Developer => "Developer options",
         }
     }
 

@@ -104,11 +104,7 @@ parameters! {
         pcp_port: i64 = port(9898), Init,
             "Port for PCP connections.";
         pcp_socket_dir: Vec<String> = list("/tmp", ','), Init,
-            "Directories of the Unix-domain sockets for PCP.";
-        pcp_socket_group: String = text(""), Init,
-            "Owning group of the PCP sockets; '' uses the group of the process (pgbalancer only).";
-        pcp_socket_permissions: i64 = mode(0o777, 0o777), Init,
-            "Access permissions of the PCP sockets, in octal (pgbalancer only).";
+            "Directories of the Unix-domain sockets for PCP; their permissions decide who can connect.";
         pcp_node_info_format: PcpNodeInfoFormat = words("4.4", PcpNodeInfoFormat::WORDS), Reload,
             "Output of pcp_node_info; 4.3 suits tools of pgpool-II 4.3 and older (pgbalancer only).";
         listen_backlog_multiplier: i64 = int(2, 1, INT_MAX), Init,
@@ -193,8 +189,6 @@ parameters! {
             "Only if all DDL passes through here: describes known reads without a server (pgbalancer only).";
         drop_empty_temp_tables: bool = switch(false), Reload,
             "While others wait for a connection, idle sessions lose empty temporary tables (pgbalancer only).";
-        debug_batches: bool = switch(false), Reload,
-            "For tests: batches and prepares reads without measuring their times (pgbalancer only).";
         default_pool_size: i64 = int(0, 0, INT_MAX).recommended("40"), Reload,
             "Maximum number of server connections per user, database and backend; 0: no limit (pgbalancer only).";
         min_pool_size: i64 = int(0, 0, INT_MAX), Reload,
@@ -313,14 +307,6 @@ parameters! {
             "Replaces min_pool_size for this name (pgbalancer only).";
         database_reserve_pool_size: PerNode<i64> = int(0, 0, INT_MAX).each_database("2"), Reload,
             "Replaces reserve_pool_size for this name (pgbalancer only).";
-        database_query_timeout: PerNode<String> = checked("0", timeouts::check).each_database("'30s'"), Reload,
-            "Replaces query_timeout for this name (pgbalancer only).";
-        database_transaction_timeout: PerNode<String> =
-            checked("0", timeouts::check).each_database("'30s'"), Reload,
-            "Replaces transaction_timeout for this name (pgbalancer only).";
-        database_idle_transaction_timeout: PerNode<String> =
-            checked("0", timeouts::check).each_database("'30s'"), Reload,
-            "Replaces idle_transaction_timeout for this name (pgbalancer only).";
         database_query_wait_timeout: PerNode<String> =
             checked("0", timeouts::check).each_database("'30s'"), Reload,
             "Replaces query_wait_timeout for this name (pgbalancer only).";
@@ -871,8 +857,6 @@ parameters! {
             "File with the client certificate for the broker (pgbalancer only).";
         mqtt_tls_key_file: String = text(""), Reload,
             "File with the private key of mqtt_tls_cert_file (pgbalancer only).";
-        mqtt_keepalive: Duration = seconds(60, 5, 65535), Reload,
-            "Idle time after which the connection to the broker is checked (pgbalancer only).";
         mqtt_queue_size: i64 = int(10_000, 100, 1_000_000), Reload,
             "Maximum number of queued messages; the oldest are dropped first (pgbalancer only).";
         mqtt_publish_node_status: bool = switch(true), Reload,
@@ -887,6 +871,10 @@ parameters! {
             "Interval between statistics events; 0 disables them (pgbalancer only).";
         mqtt_qos: i64 = int(0, 0, 2), Reload,
             "Quality of service: 0 at most once, 1 at least once, 2 exactly once (pgbalancer only).";
+    }
+    Developer {
+        debug_batches: bool = switch(false), Reload,
+            "For tests: batches and prepares reads without measuring their times (pgbalancer only).";
     }
 }
 

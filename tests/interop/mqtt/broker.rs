@@ -122,7 +122,7 @@ fn broker_restarts_under_load_lose_no_messages() {
 #[test]
 fn hung_broker_does_not_delay_sessions() {
     let broker = Mosquitto::start();
-    let balancer = Balancer::start(conf(&broker).set("mqtt_queue_size", "100").set("mqtt_keepalive", "5"));
+    let balancer = Balancer::start(conf(&broker).set("mqtt_queue_size", "100"));
     wait_connected(&balancer);
     broker.signal(Signal::SIGSTOP);
     let mut client = Client::connect(&balancer.target("postgres"));

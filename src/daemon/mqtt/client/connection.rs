@@ -23,6 +23,10 @@ const SESSION_EXPIRY: u32 = 3600;
 /// Time limit for connecting to the broker.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Idle time after which the connection is checked with a ping. One minute is the usual value of MQTT clients, and is
+/// shorter than the idle limits of common brokers and NAT gateways.
+const KEEP_ALIVE: Duration = Duration::from_secs(60);
+
 /// Settings of the connection.
 #[derive(Clone, PartialEq)]
 pub struct BrokerSettings {
@@ -59,7 +63,7 @@ impl BrokerSettings {
                 file(&config.mqtt_tls_cert_file),
                 file(&config.mqtt_tls_key_file),
             ],
-            keep_alive: config.mqtt_keepalive,
+            keep_alive: KEEP_ALIVE,
             limit: CONNECT_TIMEOUT,
             qos: i32::try_from(config.mqtt_qos).unwrap_or(0),
         }
