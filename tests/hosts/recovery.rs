@@ -57,7 +57,7 @@ fn loaded(conf: &Conf) -> Config {
 /// Recovers node 1 while nodes 0 and 2 are up, as the PCP process does.
 fn recover(conf: &Conf, password: Option<&str>) -> Result<Vec<usize>, RecoveryError> {
     let statuses = vec![NodeStatus::Up, NodeStatus::Down, NodeStatus::Up];
-    let plan = recovery::plan(&loaded(conf), &NodeStatuses { statuses, primary: Some(0) }, 1)?;
+    let plan = recovery::prepare(&loaded(conf), &NodeStatuses { statuses, primary: Some(0) }, 1)?;
     let mut boss = FakeSupervisor::default();
     recovery::run(&plan, &mut RealServers::new(password.and_then(Secret::parse)), &mut boss)?;
     Ok(boss.0)
