@@ -11,6 +11,7 @@ mod hba_files;
 mod init_script;
 mod kerberos;
 pub(crate) mod leases;
+mod major_upgrade;
 mod member_channel;
 mod member_writes;
 mod memcached;
