@@ -1,4 +1,4 @@
-//! Asks the other servers for their timelines if no pgbalancer answers.
+//! Queries the other servers for their timelines if no pgbalancer answers.
 //!
 //! A replaced primary that starts as one takes the commits of clients that list all hosts. A later timeline elsewhere is no proof,
 //! since a standby may have been promoted by accident. So it only holds the start back, and never causes a rewind.

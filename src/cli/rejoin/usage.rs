@@ -33,7 +33,7 @@ impl Usage {
     }
 }
 
-/// Asks the server on this host: as its owner on the socket, or else with the login for pg_rewind.
+/// Queries the server on this host: as its owner on the socket, or else with the login for pg_rewind.
 pub(super) fn query_own(server: &LocalServer, options: &Options, sql: &str) -> Result<String> {
     let port = server.port.parse().map_err(|_| "its port is invalid")?;
     let [socket, listener] = server.local_hosts()?.map(|host| Address { host, port });

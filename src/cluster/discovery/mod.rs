@@ -56,7 +56,7 @@ impl Member {
 /// The member that may get writes, according to the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Leader {
-    /// The source knows no roles, or leaves them alone at the moment: the servers are asked for them.
+    /// The source knows no roles, or leaves them alone at the moment: the servers are queried for them.
     Unmanaged,
     /// No member holds the leader lock.
     None,

@@ -127,9 +127,9 @@ pub struct Answer {
     pub processes: Option<Processes>,
     /// Time at which the configuration was read last, in the server's format.
     pub reloaded_at: String,
-    /// `default_transaction_isolation` without the settings of the check; empty if it was not asked for.
+    /// `default_transaction_isolation` without the settings of the check; empty if it was not queried.
     pub default_isolation: String,
-    /// Where `synchronous_standby_names` is set; `None` if that was not asked, or the login may not see it.
+    /// Where `synchronous_standby_names` is set; `None` if that was not queried, or the login may not see it.
     pub standby_names_origin: Option<SettingOrigin>,
 }
 
@@ -431,7 +431,7 @@ pub struct Tracker {
     chosen: Option<NodeId>,
     /// An operator has chosen that node, whatever it lacks.
     accepts_loss: bool,
-    /// The node that was taken for the primary because no node could be asked, until it answers or is replaced.
+    /// The node that was taken for the primary because no node could be queried, until it answers or is replaced.
     guess: Option<NodeId>,
     /// Nodes that have not answered at the start, until there is a primary.
     pub unseen: Vec<NodeId>,

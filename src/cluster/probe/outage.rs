@@ -1,4 +1,4 @@
-//! Tells which commits a standby has while there is no primary that could be asked for their positions.
+//! Tells which commits a standby has while there is no primary that could be queried for their positions.
 //!
 //! A standby has all commits up to a number if it has replayed a position that covers them (`shm::commit_log`). Such
 //! positions have four sources:

@@ -10,7 +10,7 @@ use state::shm::{Leadership, NodeStatus};
 #[derive(Debug)]
 pub(super) struct Choice {
     pub(super) primary: Option<NodeId>,
-    /// No node could be asked, and `primary` is just the first one.
+    /// No node could be queried, and `primary` is just the first one.
     pub(super) is_guess: bool,
     /// Other nodes that claim to be primaries.
     pub(super) other_primaries: Vec<NodeId>,

@@ -36,7 +36,7 @@ const CONTROL: &str = "SELECT system_identifier, pg_catalog.floor(pg_catalog.dat
     FROM pg_catalog.pg_control_system()";
 
 /// Settings and processes of a server, as [`SETUP_COLUMNS`] aggregates over `pg_stat_activity`.
-/// Privileges are asked for first, so that the server logs no errors.
+/// Privileges are checked first, so that the server logs no errors.
 /// Only the own user counts as another instance: otherwise any client could prevent failovers.
 const SETUP: &str = "CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE') \
         THEN pg_catalog.current_setting('primary_conninfo', true) END, \
@@ -85,7 +85,7 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
     query_node_again(client, &mut RepeatedQueries::default(), limit)
 }
 
-/// As [`query_node`], for a connection that is asked periodically.
+/// As [`query_node`], for a connection that is queried periodically.
 ///
 /// # Errors
 /// The connection fails, the time is over, or the server does not tell its role.

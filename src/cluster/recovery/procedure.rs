@@ -164,7 +164,7 @@ pub fn prepare(config: &Config, seen: &NodeStatuses, node: NodeId) -> Result<Pro
     })
 }
 
-/// Plans a recovery for the present nodes; `None` if it only lacks the primary that a failover is searching for.
+/// Prepares a recovery for the present nodes; `None` if it only lacks the primary that a failover is searching for.
 pub fn prepare_unless_searching(
     segment: &Segment,
     config: &Config,

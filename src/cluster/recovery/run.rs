@@ -1,4 +1,4 @@
-//! Executes a plan step by step; blocks the calling thread. Each step except the first stage ends within
+//! Executes a [`Procedure`] step by step; blocks the calling thread. Each step except the first stage ends within
 //! `recovery_timeout`; the first stage has no limit, but ends when the server or its host is lost.
 
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ const RETRY_DELAYS: [Duration; 5] = [
 /// Polling interval for the state of the supervisor.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Recovers the node of the plan; returns when it is attached.
+/// Recovers the node of the procedure; returns when it is attached.
 ///
 /// # Errors
 /// The source cannot be used, a step fails, or the clients cannot be unblocked.

@@ -1,4 +1,4 @@
-//! Sets `synchronous_standby_names`. `cluster/promotion/membership.rs` plans the changes, and explains them.
+//! Sets `synchronous_standby_names`. `cluster/promotion/membership.rs` decides on the changes, and explains them.
 
 use super::sql_servers::{Failure, RELOAD};
 use super::standby::SIGNAL_TIME;

@@ -76,7 +76,7 @@ impl SlotWork {
     }
 }
 
-/// Plans the changes of each round.
+/// Works out the changes of each round.
 #[derive(Debug, Default)]
 pub struct SlotKeeper {
     /// Time since which each name in `synchronized_standby_slots` of a primary has no active slot. If it is unknown,
@@ -85,7 +85,7 @@ pub struct SlotKeeper {
 }
 
 impl SlotKeeper {
-    /// Returns a plan for the primary and for each of `standbys` that has answered.
+    /// Returns the work for the primary and for each of `standbys` that has answered.
     /// `standbys`: the nodes whose WAL is that of the primary. `now`: time since any origin.
     pub fn find_work(
         &mut self,

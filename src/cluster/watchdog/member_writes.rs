@@ -18,7 +18,7 @@
 //! |---|---|
 //! | 0 ms | Member B marks `orders`, and confirms a write to it. |
 //! | 1 ms | Reads of `orders` and `items` arrive at member A, whose last commit number is 7. Both wait for number 8. |
-//! | 1.1 ms | A takes number 8, and asks B. |
+//! | 1.1 ms | A takes number 8, and sends its request to B. |
 //! | 1.4 ms | B names `orders`, which gets commit 9. The read of `items` runs on the standby. The other one needs commit 9. |
 //!
 //! # Who must answer
@@ -117,7 +117,7 @@ pub enum StrictReason {
 pub struct WriteExchange {
     /// The result of `Config::shares_writes`.
     pub takes_part: bool,
-    /// By the name of the member. An entry ends when the member is no longer asked.
+    /// By the name of the member. An entry ends when the member is no longer polled.
     answers: BTreeMap<String, Answer>,
     /// Version of the list of members.
     term: u64,

@@ -1,4 +1,4 @@
-//! Executes the plans of `cluster::slots` for the replication check, with one thread per server that needs a change.
+//! Makes the changes that `cluster::slots` lists for the replication check, with one thread per server that needs a change.
 
 use std::collections::BTreeMap;
 use std::io;

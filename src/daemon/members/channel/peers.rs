@@ -1,4 +1,4 @@
-//! Asks each member for its status, and publishes what follows from the answers.
+//! Polls each member for its status, and publishes what follows from the answers.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -128,7 +128,7 @@ impl Peer {
 }
 
 impl Channel {
-    /// Begins to ask new members, and forgets removed ones when they no longer answer.
+    /// Begins to poll new members, and forgets removed ones when they no longer answer.
     pub(super) fn follow_member_list(self: &Rc<Self>) {
         let term = self.segment.member_writes.term();
         let all = admin::instances(&self.segment, &self.context.borrow().config);

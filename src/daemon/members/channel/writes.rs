@@ -1,4 +1,4 @@
-//! Asks the members for their writes, and wakes the reads that wait for the answers. `watchdog::member_writes` decides.
+//! Queries the members for their writes, and wakes the reads that wait for the answers. `watchdog::member_writes` decides.
 
 use std::io;
 use std::time::Duration;
@@ -24,7 +24,7 @@ impl Channel {
         Ok(())
     }
 
-    /// Lets a time pass, and meanwhile asks the member whenever a read waits for it.
+    /// Waits for this time, and meanwhile requests the changes of the member whenever a read is waiting for them.
     pub(super) async fn serve_reads(&self, name: &str, link: &mut Link, time: Duration) -> io::Result<()> {
         let end = Instant::now() + time;
         while Instant::now() < end {
