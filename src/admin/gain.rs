@@ -3,7 +3,7 @@
 //! | Figure | Meaning | Measured in |
 //! |---|---|---|
 //! | plans | executions of statements that `auto_prepare` has prepared | `proxy/session/client/statistics.rs` |
-//! | attempts | time of speculative executions that were given up | `proxy/session/balanced/speculation.rs`, read batches |
+//! | attempts | time of speculative executions that were given up | `proxy/session/auto_prepare/speculation/mod.rs`, read batches |
 //! | logins | client logins minus server logins | `proxy/pool/on_server.rs` |
 //! | round trips | requests that were answered without a server | `proxy/session/balanced/local.rs` |
 //! | own work | logins and queries of pgbalancer itself | `auth/pgclient/cost.rs`, `Pool::count_own_queries` |

@@ -40,7 +40,7 @@
 //! | Why does a statement wait? | `proxy/session/halt.rs`; `admit_statement` in `proxy/session/balanced/route.rs` |
 //! | How do I add a reason to wait? | return a new `WaitFor` of `proxy/session/halt.rs`; poll it, or call `Client::wake`; list it in `proxy/session/README.md` |
 //! | Where does a rule of an operator block or limit a statement? | `proxy/session/limits/statement_rules.rs` |
-//! | Is a statement batched, or prepared automatically? | `proxy/session/node_choice/eligibility.rs`, `proxy/session/table/batching/mod.rs` |
+//! | Is a statement batched, or prepared automatically? | `proxy/session/auto_prepare/eligibility.rs`, `proxy/session/batching/eligibility.rs` |
 //! | How do LISTEN and `lastval()` work on shared connections? | `proxy/session/listen/mod.rs`, `proxy/session/sequences/mod.rs` |
 //! | How does native replication write to all nodes? | `proxy/session/replicated/mod.rs` |
 //!

@@ -26,6 +26,8 @@ mod core;
 
 mod prepared;
 
+mod decode;
+
 mod catalog;
 
 mod settings;
@@ -41,6 +43,10 @@ mod cache;
 mod listen;
 
 mod sequences;
+
+mod auto_prepare;
+
+mod batching;
 
 mod commands;
 

@@ -11,7 +11,7 @@
 //!
 //! A marked read runs on the primary. That changes no result.
 //!
-//! For each node, it also tells whether the replay waits for a lock (`proxy/session/balanced/blocked_read.rs`). That ends
+//! For each node, it also tells whether the replay waits for a lock (`proxy/session/failover/blocked_read.rs`). That ends
 //! `BLOCKED_MICROS` after the last answer that has shown it, so a node that cannot be queried gets reads again.
 
 use std::sync::atomic::Ordering::AcqRel;

@@ -1,6 +1,6 @@
 //! Connections of a shared pool to one node, and the sessions that wait for them.
 //!
-//! Short reads of several sessions are sent together as a batch (`session/table/batching/read_batches.rs`). While
+//! Short reads of several sessions are sent together as a batch (`session/batching/mod.rs`). While
 //! batches keep all processors of the server busy, further reads wait: the server could not run them earlier
 //! anyway.
 

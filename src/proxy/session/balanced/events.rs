@@ -48,8 +48,8 @@ impl Balanced {
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
         self.sequences.is_holding()
             || self.core.requests.described_sync_group().is_some()
-            || self.speculation.is_some()
-            || self.overdue_read.is_some()
+            || self.auto_prepare.is_running()
+            || self.blocked_read.is_watching()
             || has_tables_to_offer(&self.core)
             || (self.limits.is_limited()
                 && (self.core.state.status() != TxStatus::Idle
@@ -59,7 +59,7 @@ impl Balanced {
 
     /// True if the session has a WAL position of a former primary, or tests whether a server shuts down.
     pub(crate) fn is_outdated(&self, view: &ClusterView) -> bool {
-        self.core.state.writes().has_outdated_position(view) || self.termination.is_some()
+        self.core.state.writes().has_outdated_position(view) || self.termination.is_pending()
     }
 
     pub(crate) fn on_event(&mut self, ctx: &mut Ctx<'_>, event: SessionEvent) {
@@ -70,14 +70,15 @@ impl Balanced {
             }
             SessionEvent::CancelledByOperator => self.core.requests.note_own_cancel(&ctx.routes),
             SessionEvent::CancelBegun => {
-                if let Some(speculation) = self.speculation.as_mut() {
-                    speculation.note_cancel();
-                }
+                self.auto_prepare.on_cancel_begun();
                 self.core.requests.begin_cancel();
             }
             SessionEvent::CancelDone => {
                 self.limits.on_statement_cancelled(ctx, &mut self.core.requests, self.core.state.status());
-                self.on_speculation_cancel_done(ctx);
+                if let Some(progress) = self.auto_prepare.on_cancel_done(ctx, &mut self.core) {
+                    self.continue_speculation(ctx, progress);
+                    self.wake_or_release(ctx);
+                }
             }
             SessionEvent::Fetched(name, value) => on_fetched(ctx, &name, value),
             SessionEvent::CommandDone(number, result) => on_command_done(ctx, number, result),
@@ -88,7 +89,7 @@ impl Balanced {
                         // The time spent waiting for the client must not count as that of a running statement.
                         self.limits.restart_request_time(ctx.shared, TxStatus::Idle);
                     }
-                    self.check_slow_speculation(ctx);
+                    self.auto_prepare.cancel_if_slow(ctx, &mut self.core);
                     self.check_overdue_read(ctx);
                     watch_temporary_tables(ctx, &mut self.core);
                 }
@@ -108,7 +109,7 @@ impl Balanced {
         if self.sequences.is_holding() {
             self.sequences.review_hold(ctx, &mut self.core);
         }
-        if self.termination.is_some() {
+        if self.termination.is_pending() {
             return self.limits.schedule_check(ctx.shared);
         }
         let status = self.core.state.status();
@@ -239,7 +240,9 @@ impl Handler for Balanced {
     }
 
     fn on_cluster_changed(&mut self, ctx: &mut Ctx<'_>) {
-        self.review_termination(ctx);
+        if self.termination.is_obsolete(ctx) {
+            self.decide_termination(ctx, false);
+        }
         if self.core.state.writes().has_outdated_position(&ctx.view) {
             self.core.state.writes_mut().forget_position();
         }

@@ -1,58 +1,68 @@
-//! The way of a request. Read this file first.
+//! Chooses how a request of the client is executed. Read this file first.
 //!
-//! `on_request` decodes a request once, and `choose_execution_path` picks one of four ways for it:
+//! `on_request` decodes a request once, and `choose_execution_path` picks one of four paths for it:
 //!
-//! | Way | The server gets | File |
+//! | Path | The server gets | File |
 //! |---|---|---|
-//! | local | nothing: pgbalancer answers | `local.rs` |
-//! | batch | the read together with the reads of other sessions that wait for a connection | `batch.rs` |
-//! | prepared | a statement with a kept plan; the answer is held back until it is complete | `speculation.rs` |
-//! | forward | the messages of the client, in one piece or stepwise | `forward.rs`, `extended.rs` |
+//! | local | nothing, because pgbalancer answers | `local.rs` |
+//! | batch | the read together with the reads of other sessions that are waiting for a connection | `batch.rs` |
+//! | prepared | an automatically prepared statement; its answer is held back until it is complete | `speculation.rs` |
+//! | forward | the client's own messages, in one piece or one by one | `forward.rs`, `extended.rs` |
 //!
-//! For example, `BEGIN` is local. The `SELECT` after it is forwarded while its time is being measured, and prepared from then on.
-//! On all ways to a server, `route.rs` admits the statement and chooses its node, and `request.rs` counts it.
+//! For example, `BEGIN` is answered locally. The `SELECT` after it is forwarded while we measure its time, and prepared from then
+//! on. On all paths that lead to a server, `route.rs` admits the statement and chooses its node, and `request.rs` records it.
 //!
-//! A request that must wait stays in the input, and starts again in `on_request`. So all that `choose_execution_path` does must be safe to
-//! repeat. No setting of the log may change its result.
+//! A request that must wait stays in the input, and later starts again in `on_request`. So everything that `choose_execution_path`
+//! does must be safe to repeat. Its result must also never depend on a logging parameter, so that switching on the log does not hide
+//! the problem that someone is looking for.
+//!
+//! A *sync group* is the series of extended-protocol messages up to a Sync. A statement is *plain* if it changes no session state.
 
 use super::Balanced;
-use super::decode::{Decoded, Protocol, await_rest};
 use super::local::LocalAnswer;
-use super::pipeline::{can_undo_in_sync_group, is_pipeline};
-use super::route::{Messages, Resolution, ResolvedRoute};
+use super::route::Resolution;
+use crate::session::auto_prepare::{
+    can_undo_in_sync_group, is_pipeline, may_be_prepared, route_if_forced, unprepared_reason_of_request,
+    wants_kept_description,
+};
+use crate::session::batching::offer_for_batch;
 use crate::session::client::Ctx;
+use crate::session::decode::{Decoded, Protocol, await_rest};
 use crate::session::halt::{Halt, Step, WaitFor};
+use crate::session::node_choice::{Messages, ResolvedRoute, cached_route};
 use crate::session::prepared::{PlanScope, cause_of_planning, scope_of_bind};
 use crate::session::transaction::needs_time_of_primary;
 use base::wire::frame::Header;
-use routing::route::WriteKind;
 use sql::has_time_keyword;
 use state::shm::Unprepared;
 
 /// How a request gets its answer.
 enum ExecutionPath {
     Local(LocalAnswer),
-    /// The session waits for a connection. If the read is still alone when one is free, its way is chosen again.
+    /// The session waits for a connection, and offers its read for a batch. If no batch has taken the read when a connection
+    /// becomes free, its path is chosen again.
     Batch,
     Prepared(Routed),
-    /// With the reason why it is not prepared. There is none if the client has prepared the statement itself.
+    /// The second value is the reason why the request is not prepared automatically. There is none if the client has prepared the
+    /// statement itself.
     Forward(Routed, Option<Unprepared>),
-    /// Forwarded, too, but message by message (`extended.rs`): the session must follow what each of them changes.
+    /// The request is forwarded message by message (`extended.rs`), because the session must follow what each of them changes.
     Stepwise,
 }
 
-/// The route of a request. Its connection is attached, and has the state of the session.
+/// The route of a request. The session holds a connection to its node, and has given that connection its state.
 #[derive(Clone, Copy)]
 pub(super) struct Routed {
     pub(super) route: ResolvedRoute,
     /// Which copy of the client's prepared statement the execution may use.
     pub(super) scope: PlanScope,
-    /// The process that a simple query cancels or terminates.
+    /// The process ID that a simple query passes to `pg_cancel_backend()` or `pg_terminate_backend()`.
     pub(super) signaled_pid: Option<i32>,
 }
 
 impl Balanced {
-    /// Handles the request that begins with a Query, Parse or Bind.
+    /// Handles the request that begins with a Query, Parse or Bind message, and returns the number of input bytes that it has
+    /// used.
     #[inline(always)]
     pub(super) fn on_request(&mut self, ctx: &mut Ctx<'_>, header: Header, input: &[u8]) -> Step {
         let Some(mut request) = Decoded::decode(ctx, &self.core, &self.copies, header, input)? else {
@@ -63,12 +73,12 @@ impl Balanced {
         let (routed, reason) = match self.choose_execution_path(ctx, &mut request)? {
             ExecutionPath::Local(answer) => return self.answer_locally(ctx, &request, answer),
             ExecutionPath::Batch => {
-                self.offer_for_batch(ctx, &request);
+                offer_for_batch(ctx, &self.core, self.channels.is_used(), &request);
                 return Err(WaitFor::Connection.into());
             }
             ExecutionPath::Prepared(routed) => match self.begin_speculation(ctx, &request, routed.route) {
                 Ok(length) => return Ok(length),
-                // Some obstacles show only in the values.
+                // Some reasons against preparation show only when the messages are built, for example in the parameter values.
                 Err(reason) => (routed, Some(reason)),
             },
             ExecutionPath::Forward(routed, reason) => (routed, reason),
@@ -79,6 +89,7 @@ impl Balanced {
         self.forward_request(ctx, &request, routed)
     }
 
+    /// Decides how a request gets its answer. For a prepared or forwarded request, this also takes the connection to its node.
     #[inline(always)]
     fn choose_execution_path(
         &mut self,
@@ -90,14 +101,14 @@ impl Balanced {
         }
 
         ctx.may_wait_here()?;
-        self.route_if_forced(ctx, &request.query, request.text())?;
+        route_if_forced(ctx, &mut self.core, &mut self.chooser, request)?;
         let mut signaled_pid = None;
         if request.is_simple() && request.query.signals_process {
             signaled_pid = self.signal_session(ctx, &request.query, request.text(), None)?;
         }
 
         // Choose the node, and take a connection to it.
-        let cached = self.cached_route(ctx, &request.query);
+        let cached = cached_route(ctx, &self.core, &request.query);
         let route = match self.messages_of(ctx, request, cached.is_some())? {
             None => return Ok(ExecutionPath::Stepwise),
             Some(Messages::PartOfSyncGroup) => self.resolve_in_sync_group(ctx, request, cached.is_some())?,
@@ -110,6 +121,8 @@ impl Balanced {
             }
         };
 
+        // If the client executes a statement that it has prepared earlier, and the statement may use a plan that the connection
+        // shares between sessions, automatic preparation has nothing to add.
         let mut routed = Routed { route, scope: PlanScope::Parse, signaled_pid };
         if let Protocol::Known(execution, prepared) = &request.protocol
             && execution.parse.is_none()
@@ -120,8 +133,8 @@ impl Balanced {
             }
         }
 
-        // The node is known. Prepare the statement, unless something speaks against it.
-        Ok(match self.unprepared_reason_of_request(ctx, request, route) {
+        // The node is known now. Prepare the statement automatically, unless something speaks against it.
+        Ok(match unprepared_reason_of_request(ctx, &self.core, request, route.write) {
             None => ExecutionPath::Prepared(routed),
             Some(reason) if let Protocol::Known(_, prepared) = &request.protocol => {
                 ExecutionPath::Forward(routed, Some(cause_of_planning(ctx, prepared, routed.scope, reason)))
@@ -130,7 +143,10 @@ impl Balanced {
         })
     }
 
-    /// Returns the unit in which a request is routed; `None`: each message by itself. `is_plain`: see `route.rs`.
+    /// Decides whether the messages of a request are routed and sent as a unit, and returns the kind of that unit. Returns `None`
+    /// if each message must be handled by itself. `is_plain` is true if the statement has a cached route.
+    ///
+    /// A unit is cheaper, and only a unit can be batched or prepared automatically.
     #[inline(always)]
     fn messages_of(
         &mut self,
@@ -140,7 +156,7 @@ impl Balanced {
     ) -> Result<Option<Messages>, Halt> {
         let (execution, teaches_statement) = match &request.protocol {
             Protocol::Simple(_) => return Ok(Some(Messages::Simple)),
-            Protocol::Described { .. } if is_plain && self.wants_kept_description(ctx, request) => {
+            Protocol::Described { .. } if is_plain && wants_kept_description(ctx, &self.core, request) => {
                 return Ok(Some(Messages::PartOfSyncGroup));
             }
             Protocol::Described { .. } => return Ok(None),
@@ -151,8 +167,9 @@ impl Balanced {
             ),
         };
 
-        // The session learns a new name or its types from single replies, and the query cache records them. Saved values of
-        // sequences need another text, and a parameter value such as `now` needs the time of the primary.
+        // Only the handlers of single messages learn a new statement name or its types from the replies, follow a pipeline behind
+        // unanswered requests, and feed the query cache. They are also needed if `lastval()` must be replaced by a saved value,
+        // and if a parameter such as `now` needs the transaction time of the primary.
         if teaches_statement
             || self.core.requests.outstanding() > 0
             || ctx.query_cache().is_some()
@@ -166,10 +183,11 @@ impl Balanced {
         if is_whole && is_plain {
             return Ok(Some(Messages::SingleExecution));
         }
-        // Anything else is taken as a unit only in order to prepare it.
+        // Any other request is worth handling as a unit only if we can prepare it automatically. Without a Sync, that also
+        // requires that a failure of the prepared form can be undone within the open sync group.
         let is_new = matches!(&request.protocol, Protocol::Known(_, prepared) if prepared.is_new());
         let is_unprepared = execution.statement.is_empty() || (is_new && is_whole);
-        if !is_unprepared || !execution.portal.is_empty() || !self.may_be_prepared(ctx, request) {
+        if !is_unprepared || !execution.portal.is_empty() || !may_be_prepared(ctx, &self.core, request) {
             return Ok(None);
         }
         if is_whole {
@@ -179,7 +197,7 @@ impl Balanced {
         Ok(is_served.then_some(Messages::PartOfSyncGroup))
     }
 
-    /// Opens or continues the sync group on the node for a request.
+    /// Chooses the node for a request that is only a part of its sync group, and opens or continues the group on that node.
     #[inline(never)]
     fn resolve_in_sync_group(
         &mut self,
@@ -196,37 +214,5 @@ impl Balanced {
         };
         request.define_unnamed(ctx, &mut self.core);
         Ok(ResolvedRoute { node, write, is_plain })
-    }
-
-    /// Returns why a routed request is not prepared. `PGPOOL EXPLAIN ROUTE` shows the reasons that come from `unprepared_reason_of_text`.
-    #[inline(always)]
-    fn unprepared_reason_of_request(
-        &self,
-        ctx: &Ctx<'_>,
-        request: &Decoded<'_>,
-        route: ResolvedRoute,
-    ) -> Option<Unprepared> {
-        let lacks_sync = request.execution().is_some_and(|execution| !execution.has_sync);
-        match self.unprepared_reason_of_text(ctx, &request.query, request.text()) {
-            // Only an attempt can tell the times of pipelined reads.
-            Some(Unprepared::Measuring) if lacks_sync => {}
-            Some(reason) => return Some(reason),
-            None => {}
-        }
-
-        let has_later_request = !lacks_sync && !request.is_last();
-        let ends_sync_group = request.is_simple() && !self.core.requests.is_all_answered();
-        if route.write != WriteKind::No {
-            Some(Unprepared::Statement)
-        } else if request.execution().is_some_and(|execution| !execution.portal.is_empty()) {
-            Some(Unprepared::Protocol)
-        } else if has_later_request || ends_sync_group {
-            // Later requests would have to wait for the answer, which costs them a round trip.
-            Some(Unprepared::Pipeline)
-        } else if self.core.requests.is_replaying() {
-            Some(Unprepared::Connection)
-        } else {
-            None
-        }
     }
 }

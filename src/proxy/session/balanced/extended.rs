@@ -15,17 +15,19 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use super::decode::read_description;
-use super::route::{Messages, ResolvedRoute};
 use crate::pool::{OutstandingRequest, Reply, shared_name};
+use crate::session::auto_prepare::unprepared_reason_of_text;
+use crate::session::cache::restore_cached_portal;
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, MAX_STATEMENT_LENGTH, bind_names};
 use crate::session::code::note_suspended_portal;
 use crate::session::commands::{bind_command, describe_command, parse_command};
 use crate::session::core::Core;
 use crate::session::core::requests::StatementKind;
 use crate::session::core::servers::{Attach, wait_to_begin};
+use crate::session::decode::read_description;
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::limits::outline_long_text;
+use crate::session::node_choice::{Messages, ResolvedRoute};
 use crate::session::prepared::{
     Imitation, PlanScope, Portal, PrepareSource, Prepared, cause_of_planning, check_statement_name,
     close_dropped_portal, described_statement, forward_close, forward_describe, forward_long_parse,
@@ -34,7 +36,7 @@ use crate::session::prepared::{
 };
 use crate::session::settings::{
     discard_foreign_plans, is_repeating_settings, may_repeat_settings, note_bound_setting_names,
-    restore_settings_in_sync_group, show_repeated_settings,
+    note_plan_use, restore_settings_in_sync_group, show_repeated_settings,
 };
 use crate::session::transaction::binds_transaction_time;
 use base::types::NodeId;
@@ -168,8 +170,8 @@ impl Balanced {
         wait_for_copy(ctx, &self.core, node, statement)?;
         if let Some(prepared) = &prepared {
             // Routing normally checks the connection's cached plans, but a Bind can get its node without being routed.
-            let route = ResolvedRoute { node, write, is_plain: false };
-            if let Some(statement) = self.plan_use(ctx, route, prepared.query(), Messages::PartOfSyncGroup) {
+
+            if let Some(statement) = note_plan_use(ctx, &mut self.core, false, prepared.query(), true) {
                 discard_foreign_plans(ctx, &mut self.core, node, prepared.query(), &statement)?;
             }
         }
@@ -268,7 +270,7 @@ impl Balanced {
             node
         } else {
             let node = self.node_for_portal(ctx, target.name)?;
-            self.restore_cached_portal(ctx, node, target.name);
+            restore_cached_portal(ctx, &mut self.core, node, target.name);
             node
         };
         forward_describe(ctx, &mut self.core, node, target, prepared.as_deref(), whole);
@@ -302,7 +304,7 @@ impl Balanced {
             )?;
         }
         let node = self.node_for_portal(ctx, portal)?;
-        self.restore_cached_portal(ctx, node, portal);
+        restore_cached_portal(ctx, &mut self.core, node, portal);
         let known = self.core.state.prepared().portals().get(portal);
         let has_run = known.is_some_and(|it| it.note_execute(portal, execute.max_rows));
         let known = known.cloned();
@@ -359,8 +361,7 @@ impl Balanced {
         }
         let of_messages = if portal.is_empty() { Unprepared::Pipeline } else { Unprepared::Protocol };
         // `on_request` may have found a reason in the values.
-        let reason = self
-            .unprepared_reason_of_text(ctx, prepared.query(), prepared.text())
+        let reason = unprepared_reason_of_text(ctx, &self.core, prepared.query(), prepared.text())
             .or(ctx.client.unprepared());
         let cause = cause_of_planning(ctx, prepared, scope, reason.unwrap_or(of_messages));
         ctx.client.note_unprepared(Some(cause));
@@ -369,7 +370,7 @@ impl Balanced {
     /// Handles Close. For a statement, any node can answer, so one is preferred that the session is using anyway.
     pub(super) fn close_message(&mut self, ctx: &mut Ctx<'_>, target: Target<'_>, whole: &[u8]) -> Step {
         if self.core.state.prepared_mut().console_target(target).is_some() {
-            self.drain(ctx)?;
+            self.core.drain_all(ctx)?;
             Imitation::new(ctx, &mut self.core).close(target).send();
             return Ok(whole.len());
         }

@@ -9,19 +9,20 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use super::decode::{Decoded, Protocol};
 use super::execution_path::Routed;
-use super::route::{Messages, ResolvedRoute};
 use crate::pool::{CopyUse, OutstandingRequest, Reply};
+use crate::session::cache::drop_cached_portal;
 use crate::session::client::{Ctx, MAX_SHORT_MESSAGE, logs_messages};
 use crate::session::code::note_suspended_portal;
 use crate::session::core::Core;
 use crate::session::core::requests::StatementKind;
+use crate::session::decode::{Decoded, Protocol};
 use crate::session::halt::{Step, WaitFor};
 use crate::session::limits::outline_long_text;
+use crate::session::node_choice::{Messages, ResolvedRoute};
 use crate::session::prepared::{
     PlanScope, Portal, Prepared, StatementCopy, close_after_use, copy_for_execution, describe_entry,
-    forget_statement, put_with_shared_name, send_copy,
+    forget_statement, put_with_shared_name, send_copy, unnamed_parse,
 };
 use crate::session::settings::{note_setting_names, show_repeated_settings, with_restored_settings};
 use base::types::NodeId;
@@ -56,7 +57,10 @@ impl Balanced {
                         |ctx| {
                             request.is_last()
                                 && (self.core.state.transaction().is_some()
-                                    || self.facts_of(ctx, routed.route, &request.query).is_proven_read)
+                                    || self
+                                        .core
+                                        .facts_of(ctx, routed.route.is_plain, &request.query)
+                                        .is_proven_read)
                         },
                     ) =>
             {
@@ -241,7 +245,7 @@ impl Balanced {
         query: Rc<ParsedQuery>,
         text: &[u8],
     ) {
-        self.drop_cached_portal();
+        drop_cached_portal(&mut self.core.state);
         self.begin_statement(ctx, route, &query, text);
         ctx.client.log_unparsed(&query, text);
         if logs_messages(&ctx.config) {
@@ -261,7 +265,7 @@ impl Balanced {
         query: ParsedQuery,
         name: &[u8],
     ) -> Step {
-        self.drain(ctx)?;
+        self.core.drain_all(ctx)?;
         let query = Rc::new(query);
         let route = self.resolve_route(ctx, &query, name, Messages::Simple)?;
         let node = route.node;
@@ -288,10 +292,4 @@ fn join_sync_group(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> Result<b
     // COPY, and no reply will come.
     core.servers.connection(ctx.pool, node).remove_ignored_copy_ends();
     Ok(true)
-}
-
-/// Returns the entry for a client's Parse of the unnamed statement.
-#[inline(always)]
-pub(super) fn unnamed_parse(prepared: &Prepared) -> OutstandingRequest {
-    OutstandingRequest::Parse { name: Box::default(), id: prepared.id(), reply: Reply::Forward }
 }

@@ -4,9 +4,9 @@
 //! the session and sends the answer. A new answer to a command that cannot fail belongs in `predictable/`.
 
 use super::Balanced;
-use super::decode::{Decoded, Protocol};
 use super::predictable::{PredictableAnswer, can_complete_command, complete_command};
 use crate::session::client::Ctx;
+use crate::session::decode::{Decoded, Protocol};
 use crate::session::halt::{Halt, Step};
 use crate::session::transaction::{
     aborted_message, defer_begin, deferrable_begin, is_worth_deferring, may_defer_begin,
@@ -43,14 +43,15 @@ impl Balanced {
         if let Protocol::Simple(text) = request.protocol
             && let Some(command) = console::parse_console_command(text)
         {
-            self.drain(ctx)?;
+            self.core.drain_all(ctx)?;
             return Ok(Some(LocalAnswer::Console(Box::new(command))));
         }
         if self.core.state.is_aborted() {
             return Ok(Some(LocalAnswer::Aborted));
         }
         if ctx.query_cache().is_some()
-            && let Some(response) = self.find_cached_response(ctx, request)?
+            && let Some(response) =
+                self.cache.find_response(ctx, &mut self.core, &mut self.chooser, request)?
         {
             return Ok(Some(LocalAnswer::Cached(response)));
         }

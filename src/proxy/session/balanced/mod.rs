@@ -1,37 +1,35 @@
 //! A session in which each statement runs on one node: streaming replication, and all other modes that do not replicate.
 //!
-//! `way` shows the way of a statement. `entry` chooses and prepares its node, `request` begins and ends its
-//! request, and `responses` handles what the server sends.
+//! `Balanced` owns the parts of such a session, and coordinates them. The features themselves have their own modules next to this one,
+//! such as `auto_prepare`, `batching`, `prepared`, `settings` and `listen`.
+//!
+//! This file decides whether a client message may be handled now. Continue with `execution_path.rs`, which shows how a request is
+//! executed. `route.rs` chooses its node, `request.rs` records its begin and end, and `responses.rs` handles what the server sends.
 
-mod auto_prepare;
 mod batch;
-mod blocked_read;
-mod cached;
 mod connections;
-mod decode;
 mod events;
 mod execution_path;
 mod extended;
 mod forward;
-mod held;
 mod local;
-mod pipeline;
+
 mod predictable;
 mod reader;
 mod request;
 mod responses;
 mod route;
-mod slow_speculation;
+mod server_loss;
 mod speculation;
-mod termination;
 
 use crate::pool::OutstandingRequest;
+use crate::session::auto_prepare::AutoPrepare;
 use crate::session::cache::ResultCache;
 use crate::session::catalog::query_catalog;
 use crate::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded};
 use crate::session::commands::{Commands, SessionSignal};
 use crate::session::core::Core;
-use crate::session::failover::Failover;
+use crate::session::failover::{BlockedReadWatch, Failover, TerminationCheck};
 use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
 use crate::session::handler::Handler;
 use crate::session::limits::TimeLimits;
@@ -45,9 +43,6 @@ use base::wire::backend::TxStatus;
 use base::wire::frame::{self, Header};
 use base::wire::{frontend, sqlstate};
 use sql::ParsedQuery;
-
-pub(super) use batch::{BatchBuilder, BatchedStatement};
-pub(super) use held::{Held, HeldAnswers};
 
 /// Pattern for the messages that work on a statement or portal: all but Sync, Flush, Terminate and the messages of COPY.
 macro_rules! statement_message {
@@ -92,10 +87,10 @@ pub(crate) struct Balanced {
     commands: Commands,
     failover: Failover,
     sequences: Sequences,
-    speculation: Option<Box<speculation::Speculation>>,
+    auto_prepare: AutoPrepare,
     answer_recorder: predictable::AnswerRecorder,
-    termination: Option<Box<termination::Termination>>,
-    overdue_read: Option<Box<blocked_read::OverdueRead>>,
+    termination: TerminationCheck,
+    blocked_read: BlockedReadWatch,
 }
 
 impl Balanced {
@@ -116,16 +111,12 @@ impl Balanced {
             + self.core.requests.unanswered_messages() * size_of::<OutstandingRequest>()
             + self.channels.memory()
             + self.cache.memory()
-            + self.speculation.as_ref().map_or(0, |it| it.memory())
+            + self.auto_prepare.memory()
     }
 
     /// Panics if the state of the session is inconsistent. Debug builds call this after each step.
     pub(crate) fn check_invariants(&self, ctx: &Ctx<'_>) {
-        self.core.check_invariants(
-            ctx,
-            self.speculation.as_ref().map(|it| it.node),
-            self.termination.is_some(),
-        );
+        self.core.check_invariants(ctx, self.auto_prepare.node(), self.termination.is_pending());
     }
 
     #[cfg(test)]
@@ -187,11 +178,11 @@ impl Balanced {
         // If the prepared form of a read fails, its original text must run before any later message. So must the error for
         // a copy with other columns.
         if !self.core.requests.is_all_answered()
-            && (self.speculation.is_some() || self.core.servers.may_reject_last_request(ctx))
+            && (self.auto_prepare.is_running() || self.core.servers.may_reject_last_request(ctx))
         {
             return Err(WaitFor::Responses.into());
         }
-        if self.termination.is_some() {
+        if self.termination.is_pending() {
             return Err(WaitFor::InternalQuery.into());
         }
         // A connection that was held for `lastval()` goes back to the pool before the next message can take it again.
@@ -244,7 +235,7 @@ impl Balanced {
         let is_extended = !matches!(header.kind, frontend::QUERY | frontend::FUNCTION_CALL);
         match (failing_node, is_extended) {
             (Some(node), true) => {
-                self.count_rejected(ctx, rest);
+                self.core.count_rejected(ctx, rest);
                 ctx.count_own_error();
                 self.core.fail_sync_group(ctx, node, &error);
                 // The message is skipped then, with the rest of the sync group.
@@ -252,9 +243,9 @@ impl Balanced {
             }
             (None, false) => {}
             // The error must not overtake the responses to earlier messages.
-            _ => self.drain(ctx)?,
+            _ => self.core.drain_all(ctx)?,
         }
-        self.count_rejected(ctx, rest);
+        self.core.count_rejected(ctx, rest);
         self.reject(ctx, header.kind, *error);
         Ok(ctx.client.skip_or_stream(header, rest, None))
     }
@@ -296,7 +287,7 @@ impl Balanced {
     pub(crate) fn reject_waiting_message(&mut self, ctx: &mut Ctx<'_>, error: ErrorReply) {
         if ctx.client.is_blocked() {
             let input = ctx.client.take_input();
-            self.count_rejected(ctx, &input);
+            self.core.count_rejected(ctx, &input);
             ctx.client.put_back(input, 0);
         }
         let Some((kind, received)) = ctx.client.drop_waiting_message() else { return };

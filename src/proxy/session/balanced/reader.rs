@@ -6,9 +6,9 @@
 use std::borrow::Cow;
 
 use super::Balanced;
-use super::held::MAX_HELD;
 use super::responses::ResponseAction;
 use crate::pool::{InternalQuery, Outstanding, OutstandingRequest};
+use crate::session::auto_prepare::MAX_HELD;
 use crate::session::client::Ctx;
 use crate::session::handler::Handler;
 use crate::session::limits::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
@@ -74,7 +74,8 @@ impl Balanced {
                     self.cache.forward_to_client(ctx, frame::before(unsent, start));
                     unsent = start;
                 }
-                if self.hold_message(ctx, header, &message) {
+                let progress = self.auto_prepare.hold_message(ctx, &mut self.core, header, &message);
+                if self.continue_speculation(ctx, progress) {
                     unsent = rest;
                     continue;
                 }
@@ -153,7 +154,11 @@ impl Balanced {
                 ctx.send_to_client(|out| backend::put_error_body(out, &body));
             }
             ResponseAction::ReplaceSender(sender) => {
-                self.forward_notification(ctx, message, sender);
+                let mut message = message.to_vec();
+                if let Some(place) = message.get_mut(5..9) {
+                    place.copy_from_slice(&sender.to_be_bytes());
+                }
+                self.cache.forward_to_client(ctx, &message);
             }
             ResponseAction::ReplaceValue(value) => {
                 ctx.send_to_client(|out| backend::put_data_row(out, &[Some(&value)]))

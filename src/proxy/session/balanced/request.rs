@@ -1,24 +1,34 @@
-//! Begins and ends a request: the messages that one ReadyForQuery answers.
+//! Records the begin and the end of a request. A *request* consists of the messages that one ReadyForQuery answers: a Query, or
+//! the extended-protocol messages up to a Sync.
 //!
-//! The order is `begin_request`, `begin_statement` for each statement, `close_request` at the Query or Sync, and
-//! `finish_request` at ReadyForQuery. It is the same whether a server, a batch or the query cache has the response.
+//! The order is `begin_request`, then `begin_statement` for each statement, `close_request` at the Query or Sync, and
+//! `finish_request` at the ReadyForQuery. These steps are the same whether a server, a read batch or the query cache provides the
+//! response.
+//!
+//! What a statement will change is noted when it is sent. But the statement may still fail, so changes of the session state are
+//! applied only in `finish_request`. A *plain* statement is known to change no such state, and skips most of this work.
 
 use std::rc::Rc;
 
 use super::Balanced;
-use super::route::ResolvedRoute;
 use crate::pool::OutstandingRequest;
+use crate::session::batching::count_unbatched;
+use crate::session::cache::CacheHit;
 use crate::session::client::Ctx;
 use crate::session::code::note_code;
 use crate::session::core::requests::{PendingEffect, Source};
-use crate::session::core::state::{RequestOutcome, Transaction, changes_session};
+use crate::session::core::state::{RequestOutcome, changes_session};
+use crate::session::decode::Decoded;
+use crate::session::node_choice::ResolvedRoute;
 use crate::session::prepared::note_executes;
 use crate::session::sequences::SequenceStatement;
 use crate::session::settings::note_setting_names;
-use crate::session::transaction::{apply_request, close_blocking_connections, note_used_cursors};
-use base::types::{NodeId, PoolSlot};
+use crate::session::transaction::{
+    apply_request, close_blocking_connections, note_statement_in_transaction, note_used_cursors,
+};
+use base::types::NodeId;
 use base::wire::backend::TxStatus;
-use base::wire::{frame, frontend, sqlstate};
+use base::wire::sqlstate;
 use routing::catalog::{Effects, NameMask};
 use routing::route::{ReadAfterWrite, WriteKind};
 use sql::{Code, Kind, ParsedQuery, Statement, StatementEffect};
@@ -26,11 +36,12 @@ use state::config::PoolMode;
 use state::shm::SessionStatus;
 
 impl Balanced {
-    /// Begins a request. `node` gets the client's messages; it is `None` if a batch or the query cache answers.
+    /// Begins a request. `node` is the node that gets the client's messages, or `None` if a read batch or the query cache answers
+    /// them.
     #[inline(always)]
     pub(super) fn begin_request(&mut self, ctx: &Ctx<'_>, node: Option<NodeId>) {
-        // The source decides whether the request can be replayed after the loss of its node. A transaction on the write node
-        // is lost with its connection, so its requests are not kept.
+        // The source decides whether we keep the messages, so that we can replay them on another node if this one is lost. A
+        // transaction on the write node is lost together with its connection, so keeping its requests would be useless.
         let source = match node {
             Some(_) if node != self.core.state.write_node(ctx) => {
                 if self.chooser.is_standby_demanded() {
@@ -46,7 +57,7 @@ impl Balanced {
         self.core.requests.begin(source);
     }
 
-    /// Adds a statement to the open request, and logs and counts it.
+    /// Adds a statement to the open request: notes what it may write or change, and logs and counts it.
     #[inline(always)]
     pub(super) fn begin_statement(
         &mut self,
@@ -60,14 +71,16 @@ impl Balanced {
             self.sequences.on_statement_sent(ctx, &mut self.core, node, &known);
         }
         if self.core.state.status() != TxStatus::Idle {
-            self.note_in_transaction(ctx, route);
+            note_statement_in_transaction(ctx, &mut self.core, node, write);
         }
         let only_unlocks = !is_plain
             && query.statements.iter().any(|it| it.is_lone_lock_call)
-            && self.facts_of(ctx, route, query).effects.only_unlocks(query);
-        // Record no more than necessary: all effects, the written tables, or only that the statement writes.
+            && self.core.facts_of(ctx, route.is_plain, query).effects.only_unlocks(query);
+        // Record no more than we need, since this runs for every statement. In decreasing order of cost, that is all its effects,
+        // the tables that it writes, or only the fact that it writes.
         if only_unlocks && write == WriteKind::NamedTables && self.core.state.status() == TxStatus::Idle {
-            // It needs the primary, but commits nothing that a standby could lack.
+            // The statement only releases advisory locks. It needs the primary for that, but it commits nothing that a standby
+            // could lack, so later reads need not wait for it.
             self.note_effects(ctx, ResolvedRoute { write: WriteKind::SessionState, ..route }, query, text);
         } else if !is_plain || ctx.query_cache().is_some() {
             self.note_effects(ctx, route, query, text);
@@ -77,11 +90,13 @@ impl Balanced {
             self.core.state.note_plain_write(write);
         }
 
-        if query.effect > StatementEffect::Reads || !self.facts_of(ctx, route, query).is_proven_read {
+        if query.effect > StatementEffect::Reads
+            || !self.core.facts_of(ctx, route.is_plain, query).is_proven_read
+        {
             self.core.requests.note_unproven_statement();
         }
         if ctx.client.has_waited() {
-            self.count_unbatched(ctx, query, text);
+            count_unbatched(ctx, &self.core, self.channels.is_used(), query, text);
         }
         self.core.requests.add_statement(query, write);
         if !ctx.shared.rules.all().is_empty() {
@@ -100,23 +115,18 @@ impl Balanced {
         ctx.set_status(SessionStatus::ExecuteCommand);
     }
 
-    /// Records a statement of an explicit transaction.
-    fn note_in_transaction(&mut self, ctx: &mut Ctx<'_>, route: ResolvedRoute) {
-        self.core.requests.count_idle_in_transaction(ctx);
-        let has_moved = |tx: &Transaction| {
-            tx.write_node() == Some(route.node)
-                && (route.write >= WriteKind::NamedTables || tx.last_read_node() == Some(route.node))
-        };
-        if self.core.servers.links().len() > 1
-            && !ctx.routes.quirks
-            && self.core.state.transaction().is_some_and(has_moved)
-        {
-            // The locks of the earlier reads would block the standby's replay of a TRUNCATE or DDL of this very transaction.
-            self.core.leave_standbys(ctx);
-        }
+    /// Answers a request from the query cache. It is counted and ends like a request that a server has answered.
+    pub(super) fn send_cached_response(&mut self, ctx: &mut Ctx<'_>, request: &Decoded<'_>, response: &[u8]) {
+        let hit = CacheHit::begin(ctx, &mut self.core, request);
+        self.begin_request(ctx, None);
+        self.chooser.begin_read(ctx, &self.core.servers, None, &request.query, request.text());
+        self.close_request(&OutstandingRequest::Query);
+        self.finish_request(ctx, None, self.core.state.status());
+        hit.send(ctx, &mut self.core, &mut self.copies, request, response);
     }
 
-    /// Records what a statement may change in the session, in the query cache and on its server connection.
+    /// Records what a statement may change in the session, in the query cache and on its server connection. Called for statements
+    /// that are not plain, and for all statements while the query cache is on.
     #[inline(never)]
     fn note_effects(
         &mut self,
@@ -131,7 +141,7 @@ impl Balanced {
         let replaced = self.core.state.replace_executes(&self.core.requests, query);
         let executed_query =
             executed.as_ref().map(|known| known.query()).or(replaced.as_ref()).unwrap_or(query);
-        // Look the plan up again: the client's last plan may belong to another message of the sync group.
+        // Look the entry up again, because the one that the client remembers may belong to another message of the sync group.
         let known = self.core.state.route_entry(ctx, executed_query);
         if write.is_write() {
             let has_snapshot_elsewhere = self.core.has_snapshot_elsewhere(ctx);
@@ -155,6 +165,9 @@ impl Balanced {
         if known.effects.changes_definitions || passes_ddl(executed_query, &known.effects, text) {
             self.core.state.note_ddl(NameMask::ALL);
         }
+
+        // Remember which statement may have left state on the connection, so that an operator can see why the session is pinned
+        // to it.
         let is_evident = !query.is_parsed() || executed_query.statements.iter().any(shows_state);
         if is_evident || (runs_code && !query.statements.iter().all(|one| one.kind.ends_transaction())) {
             ctx.note_pin_source(
@@ -171,7 +184,8 @@ impl Balanced {
         note_executes(ctx, &mut self.core, node, query);
         note_used_cursors(ctx, &mut self.core, node, query);
         let executed = executed.filter(|known| changes_session(known.query()));
-        // Other nodes may lack the prepared statement: its own text restores the effect there.
+        // We restore a change of the session on other nodes by running its text there. For an EXECUTE we use the text of the
+        // prepared statement, which those nodes may lack.
         let (query, text) = executed
             .as_ref()
             .map_or((replaced.as_ref().unwrap_or(query), text), |known| (known.query(), &**known.text()));
@@ -182,51 +196,18 @@ impl Balanced {
         }
     }
 
-    /// Counts a failed call for the message at the start of `input`, if its statement is known.
-    pub(super) fn count_rejected(&self, ctx: &mut Ctx<'_>, input: &[u8]) {
-        let Some((header, message)) = frame::messages(input).next() else {
-            return ctx.count_failed_call(None);
-        };
-        let body = frame::body(message);
-        let mut parsed = |text| Some((ctx.shared.parsed_queries.find(text)?, text));
-        let statement = match header.kind {
-            frontend::QUERY => frontend::query(body).ok().and_then(parsed),
-            frontend::PARSE => frontend::parse(body).ok().and_then(|parse| parsed(parse.text)),
-            frontend::BIND => frontend::bind_head(body)
-                .ok()
-                .flatten()
-                .and_then(|head| self.core.state.prepared().statements().get(head.statement))
-                .map(|prepared| (Rc::clone(prepared.query()), &**prepared.text())),
-            _ => None,
-        };
-        ctx.count_failed_call(statement.as_ref().map(|(query, text)| (&**query, *text)));
-    }
-
-    /// Counts a server error outside of an execution for its statement. Many drivers send Parse in a separate request.
-    pub(super) fn count_failed_message(&self, ctx: &mut Ctx<'_>, slot: PoolSlot) {
-        if self.core.requests.has_running_statement() {
-            return;
-        }
-        let prepared = match ctx.pool.peek(slot).and_then(|backend| backend.outstanding.front()) {
-            // The last call was rejected, or its commit has failed.
-            Some(OutstandingRequest::Rejection(_) | OutstandingRequest::Sync { .. }) => return,
-            Some(OutstandingRequest::Parse { name, id, .. }) => {
-                self.core.state.prepared().statements().get(name).filter(|prepared| prepared.id() == *id)
-            }
-            _ => None,
-        };
-        ctx.count_failed_call(prepared.map(|prepared| (&**prepared.query(), &**prepared.text())));
-    }
-
-    /// Records the client's last message of the open request.
+    /// Called when the last message of the open request, its Query or Sync, is sent. The next request may choose another node.
     #[inline(always)]
     pub(super) fn close_request(&mut self, end: &OutstandingRequest) {
         self.core.requests.close(end);
         self.chooser.forget_placement();
     }
 
-    /// Ends the oldest request before the client gets its ReadyForQuery. `node` has run the request; `None` for a cached
-    /// result.
+    /// Ends the oldest request, and applies its effects to the session. This must happen before the client gets the
+    /// ReadyForQuery, because the client may at once rely on what it has committed.
+    ///
+    /// `node` has run the request, and is `None` for a cached result. `status` is the transaction status that the server has
+    /// reported.
     pub(super) fn finish_request(&mut self, ctx: &mut Ctx<'_>, node: Option<NodeId>, status: TxStatus) {
         let Some(mut request) = self.core.requests.finish(ctx) else { return };
         self.chooser.on_request_finished(ctx, &self.core.requests);
@@ -259,11 +240,13 @@ impl Balanced {
                 );
             }
             if !is_unchanged && status == TxStatus::Idle && self.core.state.prepared().used().is_some() {
-                // The transaction may have prepared statements after its own DDL.
+                // The transaction may have run DDL and then prepared statements, which must not be shared before they are checked
+                // against the catalog.
                 ctx.renew_kept_statements();
             }
             if !is_unchanged && self.core.requests.is_all_answered() {
-                // A waiting message may begin a transaction, in which the session cannot change its pool.
+                // The request may have changed settings, which decide the pool that the session belongs to. Switch now: the next
+                // message may begin a transaction, in which that is no longer possible.
                 self.core.join_shared_pool(ctx);
             }
             if status == TxStatus::Idle && !has_ended {
@@ -277,7 +260,8 @@ impl Balanced {
                 self.chooser.note_input();
                 ctx.pool.position_refresh.on_commit(&ctx.shared.segment.commit_log, ctx.shared.now);
             }
-            // Without a COMMIT, the commit happens right before ReadyForQuery, not at CommandComplete.
+            // Tell the other sessions what we have written. An implicit transaction may commit as late as right before the
+            // ReadyForQuery, so doing this at CommandComplete is not enough.
             self.cache.announce_writes(ctx, &self.core.state, true);
             self.core.state.writes_mut().clear_announced_writes(&self.core.requests);
             // Portals end with their transaction. But a pipelined sync group may have created new portals already.

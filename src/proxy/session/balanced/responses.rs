@@ -1,7 +1,11 @@
-//! Decides about each server message: forward it to the client, drop it, or act on it.
+//! Decides what to do with each message from a server: forward it to the client, drop it, replace it, or act on it.
 //!
-//! Most messages are recognized by type and length alone. Only messages that end a query, report an error or
-//! a parameter, start a COPY or answer an internal query are parsed.
+//! The server answers not only the client's messages, but also those that pgbalancer has added, such as a deferred BEGIN, the copy
+//! of a prepared statement or an *internal query*. The client must see nothing of these. Each connection has a queue of the messages
+//! that it has been sent (`outstanding`), whose first entry tells whom a reply belongs to.
+//!
+//! Most messages are recognized by their type and length alone. We parse only those that end a query, report an error or a
+//! parameter, start a COPY, or answer an internal query. `reader.rs` splits the server's output and carries out the decisions.
 
 use std::rc::Rc;
 
@@ -10,7 +14,9 @@ use crate::pool::{FatalError, InternalQuery, OutstandingRequest, Reply, ServerCo
 use crate::session::catalog::on_catalog_result;
 use crate::session::client::Ctx;
 use crate::session::commands::{ResultChange, adapt_process_call, missing_signal_result};
+use crate::session::core::Core;
 use crate::session::core::servers::{begin_copy_in, end_internal_query, on_internal_message};
+use crate::session::core::state::ServerState;
 use crate::session::failover::{is_recovery_conflict, on_recovery_conflict};
 use crate::session::listen::is_on_shared_channel;
 use crate::session::prepared::{CHANGED_TYPES, forget_description, on_statement_closed};
@@ -29,13 +35,15 @@ use state::shm::{ConflictOutcome, Purpose};
 pub(crate) enum ResponseAction {
     Forward,
     Drop,
-    /// Replace a ReadyForQuery, since the node does not know that the transaction has failed elsewhere.
+    /// Replace a ReadyForQuery by one with the session's status. The transaction has failed on another node, and this node does
+    /// not know that.
     ReportStatus,
     /// Send these ParameterStatus messages before a ReadyForQuery.
     AddParameters(Box<[u8]>),
-    /// Replace a ReadyForQuery, since notifications may precede it.
+    /// Hold a ReadyForQuery back, because the client must first get notifications from the shared listening connection.
     HoldReady,
-    /// Replace a ParameterStatus with the `application_name` of another session.
+    /// The ParameterStatus has the `application_name` of another session that has used the connection. Report the client's own
+    /// instead.
     ReportApplicationName,
     /// Replace an error: the types of a prepared statement have changed.
     ReportChangedTypes,
@@ -56,7 +64,9 @@ pub(crate) enum ResponseAction {
 }
 
 impl Balanced {
-    /// Fast path: forwards `bytes` in one piece if they are a complete response with only a result. Returns false otherwise.
+    /// The fast path: if `bytes` are the complete response to the session's request, and contain nothing but a result, forwards
+    /// them in one piece. Otherwise returns false without having changed anything, and the caller goes through them message by
+    /// message.
     #[inline(always)]
     pub(super) fn forward_plain_response(
         &mut self,
@@ -86,8 +96,10 @@ impl Balanced {
         true
     }
 
-    /// Handles one message; `whole` is `None` if it is streamed. Inlined, because it runs for each row of a
-    /// result, and returning the action through memory would cost as much as all the rest.
+    /// Decides about one message. `whole` is `None` if the message is so long that it is streamed.
+    ///
+    /// This function is inlined because it runs for each row of a result, and returning the action through memory would cost as
+    /// much as all the rest.
     #[inline(always)]
     pub(super) fn on_server_message(
         &mut self,
@@ -133,7 +145,7 @@ impl Balanced {
                 return ResponseAction::Drop;
             }
             backend::CLOSE_COMPLETE => {
-                let reply = self.on_close_complete(ctx, node);
+                let reply = on_close_complete(ctx, &mut self.core, node);
                 if reply == Reply::Hide {
                     return ResponseAction::Drop;
                 }
@@ -144,11 +156,11 @@ impl Balanced {
                 }
             }
             backend::PARAMETER_STATUS => {
-                let is_hidden =
-                    internal_query.is_some_and(|purpose| !self.rolls_back_for_client(node, purpose));
-                return self.on_parameter(ctx, node, body, is_hidden);
+                let is_hidden = internal_query
+                    .is_some_and(|purpose| !rolls_back_for_client(&self.core.state, node, purpose));
+                return on_parameter(ctx, &mut self.core, node, body, is_hidden);
             }
-            backend::NOTIFICATION_RESPONSE => return self.on_notification(ctx, slot, body),
+            backend::NOTIFICATION_RESPONSE => return on_notification(ctx, &self.core, slot, body),
             // A notice of a server shutdown is held back, since the session may continue on another node.
             backend::NOTICE_RESPONSE if !is_internal => {
                 let is_held_back = self.core.servers.must_hold_back_notice(ctx, node, slot, whole);
@@ -193,54 +205,8 @@ impl Balanced {
         }
     }
 
-    fn on_close_complete(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Reply {
-        let close = self.core.servers.connection(ctx.pool, node).on_close_complete();
-        if let Some(OutstandingRequest::Close {
-            statement: Some((name, id)), reply: Reply::Forward, ..
-        }) = &close
-        {
-            on_statement_closed(ctx, &mut self.core, node, name, *id);
-        }
-        close.map_or(Reply::Forward, |close| close.reply())
-    }
-
-    /// True if an internal query fails the client's transaction, or rolls it back ahead of the client (`recovery_sql`).
-    /// The server reports the restored settings then, and not again at the client's own ROLLBACK.
-    fn rolls_back_for_client(&self, node: NodeId, purpose: InternalQuery) -> bool {
-        let Some(tx) = self.core.state.transaction() else { return false };
-        matches!(purpose, InternalQuery::FailTransaction | InternalQuery::Discard(_))
-            && tx.failed_on().is_some()
-            && tx.write_node() == Some(node)
-    }
-
-    fn on_parameter(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        node: NodeId,
-        body: &[u8],
-        is_internal: bool,
-    ) -> ResponseAction {
-        let backend = self.core.servers.connection(ctx.pool, node);
-        // A shared connection may report the `application_name` of another session.
-        let is_foreign_name = self.core.state.settings().note_application_name(
-            &self.core.requests,
-            ctx.client.application_name(),
-            backend,
-            body,
-        );
-        if is_foreign_name && !is_internal {
-            return ResponseAction::ReportApplicationName;
-        }
-
-        if !is_internal && !self.core.requests.has_effects() {
-            // A reload of the server may have changed how literals are read.
-            backend.close_shared(0);
-        }
-        let is_for_client = self.core.state.settings_mut().on_parameter(ctx, node, body, is_internal);
-        if is_for_client { ResponseAction::Forward } else { ResponseAction::Drop }
-    }
-
-    /// Handles a ParameterDescription, RowDescription or NoData; `None`: it is treated like any other message.
+    /// Handles a ParameterDescription, RowDescription or NoData, from which the session learns the types of its prepared
+    /// statements. Returns `None` if the message is then treated like any other.
     fn on_description(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -263,7 +229,9 @@ impl Balanced {
             .then(|| ResponseAction::DropNode("the columns of the result have changed".to_owned()))
     }
 
-    /// Decides about a message of a result that pgbalancer has added, or that it changes.
+    /// Called for each message while a request with effects on the session is running. Returns an action if the message belongs
+    /// to something that pgbalancer has added to the client's text, or to a result that it must change, such as that of
+    /// `pg_backend_pid()`.
     #[inline(never)]
     fn adapt_result(
         &mut self,
@@ -292,7 +260,8 @@ impl Balanced {
         })
     }
 
-    /// Counts a completed statement, and records what its command tag tells.
+    /// Counts a completed statement. If its command tag means that something has been committed, tells the other sessions before
+    /// the client learns of it.
     fn on_command_complete(&mut self, ctx: &mut Ctx<'_>, node: NodeId, tag: &[u8]) {
         if self.core.requests.has_effects() {
             expect_follow_up(ctx, &self.core, node);
@@ -308,18 +277,6 @@ impl Balanced {
             &self.core.state,
             self.core.state.transaction().is_none() || tag == b"COMMIT\0",
         );
-    }
-
-    fn on_notification(&self, ctx: &mut Ctx<'_>, slot: PoolSlot, body: &[u8]) -> ResponseAction {
-        let pid = ctx.pool.held(slot).pid;
-        if is_on_shared_channel(&self.core.state, body) {
-            return ResponseAction::Drop;
-        }
-        ctx.note_notification();
-        match ctx.client.notification_sender(pid, body) {
-            Some(sender) => ResponseAction::ReplaceSender(sender),
-            None => ResponseAction::Forward,
-        }
     }
 
     /// Handles ReadyForQuery, which ends the oldest request of the connection: a client request or an internal one.
@@ -383,9 +340,9 @@ impl Balanced {
         let mut fields = backend::error(body).unwrap_or_default();
         let backend = ctx.pool.held(slot);
 
-        // To make a request fail on its server, pgbalancer refers to a missing statement. The client gets the real reason
-        // instead of that 26000. The name is compared because an earlier EXECUTE of the text may have named another
-        // statement.
+        // Sometimes pgbalancer must make a request fail on its server, so that the transaction fails there, too. It does that by
+        // referring to a statement that does not exist. The client then gets the real reason instead of that 26000. We compare
+        // the name because an earlier EXECUTE in the same text may have named another missing statement.
         let (has_changed_types, rejection) = match backend.outstanding.front() {
             Some(OutstandingRequest::ChangedTypes(name)) => (fields.reports_missing_statement(name), None),
             Some(OutstandingRequest::Rejection(body))
@@ -400,7 +357,9 @@ impl Balanced {
         } else if (fields.sqlstate() == sqlstate::INVALID_SQL_STATEMENT_NAME && rejection.is_none())
             || fields.routine == CHANGED_TYPES.routine
         {
-            // A function may have removed all statements. After a change of a collation, a new statement has the old name.
+            // We can no longer trust the statements that this connection keeps: a function may have run DEALLOCATE ALL, or their
+            // result types have changed. The latter can happen without any change of their names, for example with another
+            // collation.
             backend.close_shared(0);
         }
         let own_error = if !has_changed_types && internal_query.is_none() {
@@ -418,7 +377,8 @@ impl Balanced {
         // Errors of pgbalancer's own messages are not for the client.
         let backend = ctx.pool.held(slot);
         if is_before_simple_query(backend) && !fields.is_fatal() {
-            // The server would skip everything up to a Sync, which a simple query does not have.
+            // After this error the server skips everything up to a Sync. The simple query behind it has none, so the client would
+            // wait forever.
             return ResponseAction::DropNode(fields.to_string());
         }
         // An internal query is judged at its ReadyForQuery.
@@ -431,7 +391,8 @@ impl Balanced {
             return ResponseAction::Drop;
         }
 
-        // Decide whether the request runs again.
+        // Decide whether the request runs again, so that the client never sees this error. That is possible for a read that a
+        // standby has cancelled for a conflict with recovery, and for a write that a former primary has rejected.
         let pid = backend.pid;
         let simple = matches!(backend.outstanding.front(), Some(OutstandingRequest::Query));
         if is_recovery_conflict(ctx, node, &fields)
@@ -444,7 +405,7 @@ impl Balanced {
         let will_be_retried = self.failover.retry_read_only_error(ctx, &mut self.core, node, reported);
         if !will_be_retried {
             ctx.client.log_error(node, pid, &fields, simple);
-            self.count_failed_message(ctx, slot);
+            self.core.count_failed_message(ctx, slot);
         }
 
         // Record what the error does to the connection.
@@ -487,7 +448,8 @@ impl Balanced {
             .or_else(|| with_original_position(ctx, &self.core, node, body))
     }
 
-    /// Handles the end of an internal query.
+    /// Handles the ReadyForQuery of an internal query, and passes its result or error to the part of the session that has sent
+    /// it.
     fn internal_query_done(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -512,18 +474,75 @@ impl Balanced {
         }
         ResponseAction::Drop
     }
+}
 
-    /// Forwards a notification with another sender.
-    pub(super) fn forward_notification(&mut self, ctx: &mut Ctx<'_>, message: &[u8], sender: i32) {
-        let mut message = message.to_vec();
-        if let Some(place) = message.get_mut(5..9) {
-            place.copy_from_slice(&sender.to_be_bytes());
-        }
-        self.cache.forward_to_client(ctx, &message);
+/// Handles a CloseComplete, and returns whether the client gets it. A statement that the client has closed counts as gone
+/// only now, because the server would have skipped the Close after an error.
+fn on_close_complete(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> Reply {
+    let close = core.servers.connection(ctx.pool, node).on_close_complete();
+    if let Some(OutstandingRequest::Close { statement: Some((name, id)), reply: Reply::Forward, .. }) = &close
+    {
+        on_statement_closed(ctx, core, node, name, *id);
+    }
+    close.map_or(Reply::Forward, |close| close.reply())
+}
+
+/// Records a ParameterStatus, and decides whether the client gets it. `is_internal` is true if one of our own queries has
+/// caused it.
+fn on_parameter(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    node: NodeId,
+    body: &[u8],
+    is_internal: bool,
+) -> ResponseAction {
+    let backend = core.servers.connection(ctx.pool, node);
+    // A shared connection may report the `application_name` of another session.
+    let is_foreign_name = core.state.settings().note_application_name(
+        &core.requests,
+        ctx.client.application_name(),
+        backend,
+        body,
+    );
+    if is_foreign_name && !is_internal {
+        return ResponseAction::ReportApplicationName;
+    }
+
+    if !is_internal && !core.requests.has_effects() {
+        // No statement of the session explains this change, so the server has reloaded its configuration. That may have changed
+        // how literals are read, so drop the statements that the connection keeps for all sessions.
+        backend.close_shared(0);
+    }
+    let is_for_client = core.state.settings_mut().on_parameter(ctx, node, body, is_internal);
+    if is_for_client { ResponseAction::Forward } else { ResponseAction::Drop }
+}
+
+/// Decides about a notification that arrives on the session's own connection. It is dropped if the shared listening
+/// connection delivers the same one. Its sender is replaced if the client would otherwise be misled about who has sent it.
+fn on_notification(ctx: &mut Ctx<'_>, core: &Core, slot: PoolSlot, body: &[u8]) -> ResponseAction {
+    let pid = ctx.pool.held(slot).pid;
+    if is_on_shared_channel(&core.state, body) {
+        return ResponseAction::Drop;
+    }
+    ctx.note_notification();
+    match ctx.client.notification_sender(pid, body) {
+        Some(sender) => ResponseAction::ReplaceSender(sender),
+        None => ResponseAction::Forward,
     }
 }
 
-/// True if the server handles an internal message without a Sync that was sent ahead of a simple query or an attempt.
+/// True if an internal query makes the client's transaction fail, or rolls it back ahead of the client (`recovery_sql`). The
+/// server reports the restored settings at that moment, and not again at the client's own ROLLBACK, so the client must get
+/// those reports.
+fn rolls_back_for_client(state: &ServerState, node: NodeId, purpose: InternalQuery) -> bool {
+    let Some(tx) = state.transaction() else { return false };
+    matches!(purpose, InternalQuery::FailTransaction | InternalQuery::Discard(_))
+        && tx.failed_on().is_some()
+        && tx.write_node() == Some(node)
+}
+
+/// True if the server is handling a message that pgbalancer has sent, without a Sync, ahead of a simple query or an
+/// automatically prepared read.
 fn is_before_simple_query(backend: &ServerConn) -> bool {
     use OutstandingRequest::{Begin, Close, Parse, Prelude, Prepare, Query};
     match backend.outstanding.front() {
@@ -536,9 +555,10 @@ fn is_before_simple_query(backend: &ServerConn) -> bool {
     }
 }
 
-/// Completes all outstanding messages of the connection if `bytes` is their plain response.
+/// If `bytes` are the response to all outstanding messages of the connection, and contain nothing but a result, marks these
+/// messages as answered.
 ///
-/// Returns the client's part of the response and its number of rows, which is `None` if the portal was suspended.
+/// Returns the client's part of the response, and its number of rows. That number is `None` if the portal was suspended.
 #[inline(always)]
 fn take_plain_response<'a>(
     backend: &mut ServerConn,

@@ -1,98 +1,43 @@
-//! Decides where a statement runs, and makes that node ready for it.
+//! Decides on which node a statement runs, and makes that node ready for it.
 //!
 //! `resolve_route_with` has the steps: admit the statement, choose a node, take a connection, and give that connection the state of
-//! the session. Each step may have to wait, and the statement is then planned again from the start.
+//! the session. Each step may have to wait. The message then stays in the input, and all steps run again from the start, so each of
+//! them must be safe to repeat. `ctx.may_wait_here()` does nothing in production; tests use it to force such a wait.
 //!
-//! A *plain* statement changes no session state, and leaves none on its connection. Only plain statements have a cached
-//! route, which replaces the routing rules and lets the statement skip most other steps.
+//! A *plain* statement changes no session state, and leaves none on its connection. Only plain statements have a cached route, which
+//! replaces the routing rules and lets the statement skip most other steps.
 
 use std::rc::Rc;
 
 use super::Balanced;
-use crate::pool::{InternalQuery, OutstandingRequest, PlanUse};
+use crate::pool::{InternalQuery, OutstandingRequest};
 use crate::session::client::Ctx;
 use crate::session::core::servers::{Attach, wait_to_begin};
 use crate::session::core::state::starts_with_transaction_end;
 use crate::session::halt::{Halt, WaitFor};
-use crate::session::node_choice::{Placement, cached_route, is_strict_read};
+use crate::session::node_choice::{Messages, Placement, ResolvedRoute, cached_route, is_strict_read};
 use crate::session::prepared::check_statement_name;
 use crate::session::sequences::SequenceStatement;
-use crate::session::settings::{attach_for_query, discard_foreign_plans, plan_use_of};
+use crate::session::settings::{attach_for_query, discard_foreign_plans, note_plan_use};
 use crate::session::transaction::{
     keep_transaction_time, needs_time_of_primary, report_earlier_reads, wait_for_exclusive_database,
     would_leave_snapshot,
 };
-use base::types::{NodeId, PoolSlot};
 use base::wire::sqlstate;
 use routing::route::{InfoQuery, WriteKind};
-use routing::statement::route_cache::{CachedRoute, RouteEntry};
+use routing::statement::route_cache::CachedRoute;
 use sql::{Kind, ParsedQuery, Statement};
-
-/// How a statement runs.
-#[derive(Clone, Copy)]
-pub(crate) struct ResolvedRoute {
-    pub(super) node: NodeId,
-    /// What later reads must see.
-    pub(super) write: WriteKind,
-    /// The statement is known to change no session state, and to leave none on its server connection.
-    pub(super) is_plain: bool,
-}
 
 /// Result of `resolve_route_with`.
 pub(super) enum Resolution {
     Ready(ResolvedRoute),
-    /// A whole plain request has entered the queue for a shared connection.
+    /// The request has entered the queue for a shared connection. It is plain and complete, so it may be offered for a batch.
     Queued,
 }
 
-/// The messages that bring a statement.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Messages {
-    /// A simple query or a function call.
-    Simple,
-    /// A sync group with one statement, up to its Sync.
-    SingleExecution,
-    /// One message of any other sync group.
-    PartOfSyncGroup,
-}
-
 impl Balanced {
-    /// Returns the route of a plain statement, if it follows from its cached plan.
-    #[inline(always)]
-    pub(crate) fn cached_route(&self, ctx: &mut Ctx<'_>, query: &ParsedQuery) -> Option<CachedRoute> {
-        cached_route(ctx, &self.core, query)
-    }
-
-    /// Returns what the catalog knows of a text that was just routed, or of the statements that it executes.
-    pub(super) fn facts_of(
-        &self,
-        ctx: &mut Ctx<'_>,
-        route: ResolvedRoute,
-        query: &ParsedQuery,
-    ) -> Rc<RouteEntry> {
-        self.core.facts_of(ctx, route.is_plain, query)
-    }
-
-    /// Returns how a text that was just routed uses the plans of its connection; `None` if no setting matters.
-    #[inline(always)]
-    pub(super) fn plan_use(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        route: ResolvedRoute,
-        query: &ParsedQuery,
-        messages: Messages,
-    ) -> Option<PlanUse> {
-        let facts = self.facts_of(ctx, route, query);
-        self.core.state.note_built_in_settings(&facts.effects);
-        plan_use_of(ctx, &self.core.state, query, &facts.effects, messages != Messages::Simple)
-    }
-
-    /// Waits until all requests are answered, so that pgbalancer can answer the next one itself.
-    pub(crate) fn drain(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
-        self.core.drain_all(ctx)
-    }
-
-    /// Returns the plan for a statement. Its node is attached, and has the state of the session.
+    /// Returns the route of a statement that cannot join a batch. The session then holds a connection to its node, and has given
+    /// that connection its state.
     #[inline(always)]
     pub(super) fn resolve_route(
         &mut self,
@@ -101,15 +46,15 @@ impl Balanced {
         text: &[u8],
         messages: Messages,
     ) -> Result<ResolvedRoute, Halt> {
-        let cached = self.cached_route(ctx, query);
+        let cached = cached_route(ctx, &self.core, query);
         match self.resolve_route_with(ctx, query, text, messages, cached)? {
             Resolution::Ready(route) => Ok(route),
             Resolution::Queued => Err(WaitFor::Connection.into()),
         }
     }
 
-    /// Returns the plan for a statement, given the result of `cached_route`. The node of the plan is attached, and has the
-    /// state of the session.
+    /// Chooses the node for a statement, and takes a connection to it that has the state of the session. `cached` is the result
+    /// of `cached_route`, so it is `Some` for a plain statement.
     pub(super) fn resolve_route_with(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -119,8 +64,11 @@ impl Balanced {
         cached: Option<CachedRoute>,
     ) -> Result<Resolution, Halt> {
         self.admit_statement(ctx, query, text, cached.is_some())?;
-        // Each iteration excludes one unreachable node.
+        // If the chosen node turns out to be unreachable, a read avoids it and chooses again. Each iteration excludes one node in
+        // this way.
         for _ in 0..ctx.view.nodes.len() + 1 {
+            // Choose the node. For a read on a standby, we may first have to find out whether the standby has replayed the writes
+            // that the read must see.
             let placement = match cached {
                 Some(route) => self.chooser.follow_cached_route(ctx, &self.core, route, (query, text)),
                 None => self.chooser.route_statement(ctx, &mut self.core, query, text),
@@ -133,9 +81,9 @@ impl Balanced {
                 {
                     return Err(WaitFor::Position.into());
                 }
-                // The standby cannot be asked for its position, so choose another node instead of waiting for this one.
+                // We cannot connect to the standby to query its position, so choose another node instead of waiting for this one.
                 Placement::QueryCatalog(InfoQuery::ReplayLsn(node, _))
-                    if self.fails_to_connect(ctx, node) =>
+                    if self.core.fails_to_connect(ctx, node) =>
                 {
                     self.chooser.read_elsewhere(ctx, &mut self.core, node);
                     continue;
@@ -146,7 +94,8 @@ impl Balanced {
             };
             ctx.may_wait_here()?;
             let route = ResolvedRoute { node, write, is_plain: cached.is_some() };
-            // `route_statement` records the node for other statements; `follow_cached_route` does not.
+            // A transaction remembers the node of its reads. `route_statement` has recorded that already, but
+            // `follow_cached_route` has not.
             if route.is_plain && self.core.state.transaction().is_some() {
                 self.core.state.note_read_node(query, node, self.chooser.rule());
             }
@@ -160,7 +109,7 @@ impl Balanced {
                 self.sequences.before_checkout(ctx, &mut self.core, node, known)?;
             }
             ctx.may_wait_here()?;
-            // Only a complete request can join a batch while it waits for a connection.
+            // Take a connection, or wait for one. Only a plain and complete request can join a batch while it is waiting.
             if route.is_plain
                 && messages != Messages::PartOfSyncGroup
                 && self.core.queue_plain_statement(ctx, node, query)
@@ -188,14 +137,9 @@ impl Balanced {
         Err(self.core.wait_for_any_node(ctx))
     }
 
-    /// Connects to a standby for a query of its position. True if the session gets no connection, and cannot queue for one.
-    pub(super) fn fails_to_connect(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
-        self.core.requests.is_all_answered()
-            && matches!(self.core.connect_node(ctx, node), Some(Attach::Failed))
-    }
-
-    /// Attaches the node of a statement. Its connection gets the state of the session, and loses the plans that the statement
-    /// must not use.
+    /// Takes a connection to the node of a statement, and gives it the state of the session. A shared connection may have cached
+    /// plans that other sessions have made under other settings. If the statement could use those, the connection discards them
+    /// first.
     #[inline(always)]
     fn attach_for_statement(
         &mut self,
@@ -205,7 +149,9 @@ impl Balanced {
         text: &[u8],
         messages: Messages,
     ) -> Result<Attach, Halt> {
-        if let Some(statement) = self.plan_use(ctx, route, query, messages) {
+        if let Some(statement) =
+            note_plan_use(ctx, &mut self.core, route.is_plain, query, messages != Messages::Simple)
+        {
             if let Some(incomplete) = self.core.connect_node(ctx, route.node) {
                 return Ok(incomplete);
             }
@@ -218,33 +164,7 @@ impl Balanced {
         Ok(self.core.attach_node(ctx, route.node))
     }
 
-    /// Returns the facts of a plain read if it may run on this connection without any further step, as part of a batch or pipeline.
-    pub(super) fn admit_read(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        slot: PoolSlot,
-        query: &ParsedQuery,
-        text: &[u8],
-        messages: Messages,
-    ) -> Option<Rc<RouteEntry>> {
-        let route = self.cached_route(ctx, query)?;
-        let Placement::Node { node, write } =
-            self.chooser.follow_cached_route(ctx, &self.core, route, (query, text))
-        else {
-            return None;
-        };
-        if node != ctx.pool.held(slot).node || write.is_write() {
-            return None;
-        }
-        let facts = Rc::clone(ctx.client.route_entry_of(query)?);
-        match plan_use_of(ctx, &self.core.state, query, &facts.effects, messages != Messages::Simple) {
-            // The connection would have to discard its plans first.
-            Some(statement) if !ctx.pool.held(slot).plan_origins.admit(&statement) => None,
-            _ => Some(facts),
-        }
-    }
-
-    /// Checks that the statement may run now, on whichever node.
+    /// Checks that a statement may run now, on whichever node. The error makes it wait or rejects it.
     #[inline(always)]
     pub(super) fn admit_statement(
         &mut self,
@@ -253,6 +173,7 @@ impl Balanced {
         text: &[u8],
         is_plain: bool,
     ) -> Result<(), Halt> {
+        // The request is being sent again after a lost connection. Make sure that running it a second time is still safe.
         if self.core.requests.is_replaying() {
             self.failover.check_replay(ctx, &mut self.core, query, text)?;
         }
@@ -270,7 +191,7 @@ impl Balanced {
         self.limits.apply_rules(ctx, &mut self.core, &mut self.chooser, query, text, false)?;
         if !is_plain {
             if ctx.client.is_read_only() && query.statements.iter().any(Statement::may_bypass_read_only) {
-                self.drain(ctx)?;
+                self.core.drain_all(ctx)?;
                 return Err(Halt::reject(
                     sqlstate::READ_ONLY_SQL_TRANSACTION,
                     "cannot execute this statement on a read-only endpoint",
@@ -293,7 +214,7 @@ impl Balanced {
         Ok(())
     }
 
-    /// Checks that the statement may go to its node now.
+    /// Checks that a statement may go to the node that has been chosen for it. The error makes it wait or rejects it.
     #[inline(always)]
     fn check_node(
         &mut self,
@@ -301,9 +222,11 @@ impl Balanced {
         route: ResolvedRoute,
         query: &ParsedQuery,
     ) -> Result<(), Halt> {
+        // At REPEATABLE READ or above, a transaction that has its snapshot on a standby cannot continue on another node, because
+        // that node would take a second snapshot.
         if self.core.state.transaction().is_some() && would_leave_snapshot(ctx, &self.core, query, route.node)
         {
-            self.drain(ctx)?;
+            self.core.drain_all(ctx)?;
             return Err(self.core.state.reject_second_snapshot());
         }
         // Responses of different nodes could reach the client out of order, so a pipeline uses one node at a time.
@@ -322,7 +245,8 @@ impl Balanced {
         Ok(())
     }
 
-    /// Gives the attached node what this statement needs.
+    /// Gives the attached connection whatever else this statement needs: the prepared statements that it names, and the state of
+    /// its transaction.
     #[inline(always)]
     fn prepare_node(
         &mut self,
@@ -351,7 +275,8 @@ impl Balanced {
             if self.core.state.failed_on().is_some_and(|failed| failed != node)
                 && starts_with_transaction_end(query)
             {
-                // The first statement ends a failed transaction: let it fail on this node, too.
+                // The transaction has failed on another node, and this text begins by ending it. Let the transaction fail on this
+                // node, too, so that a COMMIT rolls back here as it would on a direct connection.
                 let last = self.core.servers.connection(ctx.pool, node).outstanding.back();
                 let is_sent = last == Some(&OutstandingRequest::Internal(InternalQuery::FailTransaction));
                 if !is_sent {

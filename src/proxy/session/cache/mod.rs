@@ -6,6 +6,7 @@
 //! that results depend on besides the statement (role, search_path, DateStyle …) are queried from the server
 //! once, and again after a statement that may have changed them.
 
+mod hit;
 mod memcached_fetch;
 
 use std::borrow::Cow;
@@ -31,6 +32,7 @@ use routing::statement::route_cache::RouteEntry;
 use sql::{Kind, ParsedQuery};
 use state::shm::PinCause;
 
+pub(super) use hit::{CacheHit, drop_cached_portal, restore_cached_portal};
 pub(super) use memcached_fetch::on_fetched;
 
 /// Query cache state of a session.

@@ -11,6 +11,7 @@ mod endpoint;
 mod identity;
 mod idle_timeout;
 mod input;
+mod lock_waits;
 mod memory;
 mod parameters;
 mod parsing;

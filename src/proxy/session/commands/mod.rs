@@ -1,5 +1,6 @@
 //! Console commands (`SHOW POOL_…`, `PGPOOL …`), which pgbalancer answers itself, and signals to other sessions.
 
+mod explain;
 mod messages;
 mod process_id;
 mod stopped_nodes;
@@ -100,7 +101,9 @@ impl Commands {
                 ConsoleResult::CommandComplete("RESET")
             }
             ConsoleCommand::DeleteCachedQuery(text) => delete_cached_query(ctx, text).into(),
-            ConsoleCommand::ExplainRoute(text) => chooser.explain_route(ctx, core, text.as_bytes())?,
+            ConsoleCommand::ExplainRoute(text) => {
+                explain::explain_route(ctx, core, chooser, text.as_bytes())?
+            }
         })
     }
 }

@@ -6,6 +6,7 @@ pub(super) mod state;
 
 pub(super) mod servers;
 
+mod failed_calls;
 mod invariants;
 mod queued_writes;
 

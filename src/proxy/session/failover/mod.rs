@@ -1,6 +1,7 @@
 //! What keeps a session alive when its server fails: waiting for the cluster, replay, read-only errors, and conflicts
 //! with recovery.
 
+mod blocked_read;
 mod connection_loss;
 mod lost_state;
 mod primary_search;
@@ -8,18 +9,19 @@ mod read_only_error;
 mod recovery_conflict;
 mod replay;
 mod suspect_node;
+mod termination;
 
 use crate::session::on_demand::OnDemand;
 use primary_search::PrimarySearch;
 use read_only_error::ReadOnlyError;
 use replay::Replay;
 
+pub(super) use blocked_read::BlockedReadWatch;
 pub(super) use connection_loss::on_transaction_lost;
 pub(super) use lost_state::lost_state;
-pub(super) use recovery_conflict::{
-    can_repeat, is_recovery_conflict, leave_blocked_standby, on_recovery_conflict,
-};
+pub(super) use recovery_conflict::{can_repeat, is_recovery_conflict, on_recovery_conflict};
 pub(super) use suspect_node::prepare_to_leave;
+pub(super) use termination::TerminationCheck;
 
 /// Requests that can be replayed, and what the message at the head of the input waits for.
 #[derive(Default)]

@@ -62,7 +62,7 @@ pub(crate) fn on_recovery_conflict(
 }
 
 /// Prepares to close the connection to a standby on which the replay blocks the session. False: the client would notice that.
-pub(crate) fn leave_blocked_standby(
+pub(super) fn leave_blocked_standby(
     ctx: &mut Ctx<'_>,
     core: &mut Core,
     chooser: &NodeChooser,

@@ -61,7 +61,7 @@ impl NodeChooser {
 }
 
 /// True if everything that a text calls is known, and has no effect that the session would have to track, apart from writes.
-pub(super) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effects) -> bool {
+pub(crate) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effects) -> bool {
     !(effects.lacks_facts
         || effects.has_missing_name
         || effects.sets_locally

@@ -15,12 +15,12 @@
 
 mod cached_routes;
 mod conflicting_reads;
-mod eligibility;
 mod explain;
 mod monotonic_reads;
 mod placement;
 mod positions;
 mod primary_by_default;
+mod resolved_route;
 mod strict_reads;
 
 use std::time::Duration;
@@ -40,10 +40,10 @@ use routing::route::{self, Preference, Reason};
 use state::view::NodeView;
 use strict_reads::Arrival;
 
-pub(super) use cached_routes::cached_route;
+pub(super) use cached_routes::{cached_route, has_plain_code};
 pub(super) use conflicting_reads::MarkedRead;
-pub(super) use eligibility::{unbatched_reason_of_session, unbatched_reason_of_statement, unprepared_reason};
 pub(super) use placement::{Placement, apply_rule};
+pub(super) use resolved_route::{Messages, ResolvedRoute};
 pub(super) use strict_reads::is_strict_read;
 
 /// How often `leave_exhausted_node` repeats the random choice to find a node with a free connection.

@@ -234,3 +234,9 @@ pub(super) fn is_prepare_outstanding(ctx: &mut Ctx<'_>, core: &Core, node: NodeI
             .backend(ctx.pool, node)
             .is_some_and(|backend| backend.outstanding.iter().rev().any(is_internal_prepare))
 }
+
+/// Returns the entry for a client's Parse of the unnamed statement.
+#[inline(always)]
+pub(crate) fn unnamed_parse(prepared: &Prepared) -> OutstandingRequest {
+    OutstandingRequest::Parse { name: Box::default(), id: prepared.id(), reply: Reply::Forward }
+}

@@ -72,6 +72,7 @@ pub(super) use known_types::{
     CHANGED_TYPES, changed_types_error, describe_entry, described_types, forget_description, has_equal_oids,
     has_known_columns,
 };
+pub(super) use messages::unnamed_parse;
 pub(super) use own_plans::{
     PlanScope, cause_of_planning, close_after_use, note_executes, plan_scope, scope_of_bind,
 };

@@ -14,6 +14,21 @@ use base::types::NodeId;
 use routing::catalog::Effects;
 use sql::{Kind, ParsedQuery, SettingGroups, Statement};
 
+/// Returns `plan_use_of` for a query that has just been routed. Also records the settings on which its code depends, because a
+/// deferred trigger or a cursor can run that code with a later statement of the transaction.
+#[inline(always)]
+pub(crate) fn note_plan_use(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    is_plain: bool,
+    query: &ParsedQuery,
+    is_extended: bool,
+) -> Option<PlanUse> {
+    let entry = core.facts_of(ctx, is_plain, query);
+    core.state.note_built_in_settings(&entry.effects);
+    plan_use_of(ctx, &core.state, query, &entry.effects, is_extended)
+}
+
 /// Returns the settings on which the plans of a query depend, with the session's values; `None` if no setting matters.
 /// `is_extended` is true if the query comes in a Parse message, so that the server may keep its own plan, too.
 #[inline(always)]

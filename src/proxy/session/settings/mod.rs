@@ -40,7 +40,7 @@ pub(super) use follow_ups::{
     expect_follow_up, reports_startup_setting, restore_settings_in_sync_group, with_original_position,
     with_restored_settings,
 };
-pub(super) use foreign_plans::{discard_foreign_plans, plan_use_of};
+pub(super) use foreign_plans::{discard_foreign_plans, note_plan_use, plan_use_of};
 pub(super) use read_back::{
     note_bound_setting_names, note_setting_names, on_found_settings, pin_for, state_query,
 };

@@ -6,7 +6,7 @@
 //! A session runs in *steps* ([`SessionTable::run_step`]), one session at a time. If a step affects another
 //! session, for example by releasing a connection, [`SessionTable::process_pending`] runs that session afterwards.
 
-mod batching;
+mod batches;
 mod cancel_requests;
 mod dormant;
 mod listeners;
@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use crate::pool::{Holder, Key, Outcome, Phase, Pool, ServerConn};
 use crate::session::Session;
+use crate::session::batching::ReadBatches;
 use crate::session::client::{Client, Ctx};
 use crate::session::core::servers::{LostConnection, Servers};
 use crate::session::halt::WaitFor;
@@ -31,7 +32,6 @@ use base::net::{ConnId, Owner, Transport};
 use base::tls::TlsInfo;
 use base::types::{PoolSlot, SessionSlot};
 use base::wire::backend::{self, Notice};
-use batching::ReadBatch;
 use cancel_requests::CancelRequest;
 use sql::Isolation;
 use state::shm::{QueryHold, SessionRow};
@@ -48,9 +48,7 @@ pub struct SessionTable {
     capacity: usize,
     /// Free slots.
     free_slots: Vec<SessionSlot>,
-    /// Statements of several sessions that run together, and the number of the last batch.
-    read_batches: Vec<ReadBatch>,
-    last_batch: u64,
+    read_batches: ReadBatches,
     cancel_requests: Vec<CancelRequest>,
     /// The last known `default_transaction_isolation` of the primary.
     server_isolation: Option<Isolation>,
@@ -79,8 +77,7 @@ impl SessionTable {
             free_slots: (0..slot_count as u32).rev().map(SessionSlot).collect(),
             pool,
             shared,
-            read_batches: Vec::new(),
-            last_batch: 0,
+            read_batches: ReadBatches::default(),
             cancel_requests: Vec::new(),
             server_isolation: None,
             ended_slots: Vec::new(),
@@ -274,7 +271,7 @@ impl SessionTable {
             .number()
             .filter(|number| view.paused && segment.pause.drained_pause(worker) != *number);
         let is_wanted = hold.is_some() || pause.is_some();
-        let is_idle = || !self.has_batches() && self.sessions().all(|it| it.session.is_idle());
+        let is_idle = || self.read_batches.is_empty() && self.sessions().all(|it| it.session.is_idle());
         let has_drained = is_wanted && is_idle();
         if has_drained {
             if let Some(number) = hold {

@@ -4,6 +4,7 @@ use super::NO_MESSAGES;
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::time_limits::{WRITE, cancelled_by_server, wait_and_check};
 use crate::session::SessionEvent;
+use crate::session::handler::Handler;
 use base::wire::backend::{self, TxStatus};
 use base::wire::frontend;
 
@@ -102,7 +103,7 @@ fn cancelled_commit_at_own_sync_fails_the_sync_group() {
     // Routing does not look for writes then. A known write would get no such Sync.
     let mut fixture = SessionFixture::new("query_timeout = 5\nload_balance_mode = off");
     fixture.client_sends(&execute("SELECT 1"));
-    fixture.step(|session, ctx| session.balanced().unwrap().drain(ctx).unwrap_or_default());
+    fixture.step(|session, ctx| session.balanced().unwrap().core_mut().drain_all(ctx).unwrap_or_default());
     let response = [BOUND, &complete("INSERT 0 1", TxStatus::Idle)].concat();
     assert_eq!(time_out(&mut fixture, &sync_group(WRITE), &response), "1, 2, E 08007, Z I");
     assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);

@@ -2,6 +2,8 @@
 
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{SYNC, extended_response, parse_bind_execute};
+use crate::session::handler::Handler;
+use crate::session::node_choice::cached_route;
 use base::wire::backend::{BEGIN_RESPONSE, TxStatus};
 
 /// Returns a session that has run a read.
@@ -15,7 +17,7 @@ fn session_after_read(conf: &str) -> SessionFixture {
 fn is_cached(fixture: &mut SessionFixture, sql: &str) -> bool {
     let query = fixture.shared.parsed_queries.get(sql.as_bytes());
     let mut route = None;
-    fixture.step(|session, ctx| route = session.balanced().unwrap().cached_route(ctx, &query));
+    fixture.step(|session, ctx| route = cached_route(ctx, session.balanced().unwrap().core(), &query));
     route.is_some()
 }
 

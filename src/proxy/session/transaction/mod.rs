@@ -13,10 +13,11 @@ use std::time::Instant;
 use crate::pool::InternalQuery;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
-use crate::session::core::state::{exports_snapshot, is_read};
+use crate::session::core::state::{Transaction, exports_snapshot, is_read};
 use base::types::NodeId;
 use routing::catalog::Effects;
 use routing::catalog::effects::LeftState;
+use routing::route::WriteKind;
 use sql::{BeginOptions, Kind, Name, ParsedQuery, StateChange, Statement};
 
 pub(super) use aborted::{
@@ -34,6 +35,27 @@ pub(super) use reject::{fail_transaction, reject_message, reject_query, reject_u
 pub(super) use start_time::{
     begin_before_cached_read, binds_transaction_time, keep_transaction_time, needs_time_of_primary,
 };
+
+/// Called when a statement of an explicit transaction is sent to `node`.
+///
+/// Once the transaction has moved to the write node, it will not read on a standby again. We end it there at once, because the locks
+/// of its earlier reads would block the standby's replay of a TRUNCATE or DDL of this very transaction.
+pub(crate) fn note_statement_in_transaction(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    node: NodeId,
+    write: WriteKind,
+) {
+    core.requests.count_idle_in_transaction(ctx);
+    let has_moved = |tx: &Transaction| {
+        tx.write_node() == Some(node)
+            && (write >= WriteKind::NamedTables || tx.last_read_node() == Some(node))
+    };
+    if core.servers.links().len() > 1 && !ctx.routes.quirks && core.state.transaction().is_some_and(has_moved)
+    {
+        core.leave_standbys(ctx);
+    }
+}
 
 /// Begins an explicit transaction. `write_node`: the node that has received its BEGIN, if any.
 pub(crate) fn start_transaction(

@@ -1,4 +1,4 @@
-//! The server processes that wait for a lock, for `balanced/slow_speculation.rs` and `balanced/blocked_read.rs`.
+//! The server processes that wait for a lock, for `auto_prepare/speculation/watch.rs` and `failover/blocked_read.rs`.
 //!
 //! One lock can block all sessions at once, so they share their queries. The key is the node, and a new query replaces
 //! the last one. An answer counts only for a session that needed it before the query began.
@@ -25,6 +25,11 @@ pub(crate) enum LockState {
     Running,
     /// The server could not be queried.
     Unknown,
+}
+
+impl LockState {
+    /// How often a session looks for the result of a pending lock query.
+    pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 }
 
 /// The last query to each node, and when it began.

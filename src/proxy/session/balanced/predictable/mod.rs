@@ -12,10 +12,10 @@ mod remembered;
 
 use std::rc::Rc;
 
-use super::decode::{Decoded, Protocol};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::RequestOutcome;
+use crate::session::decode::{Decoded, Protocol};
 use crate::session::halt::{Halt, Step};
 use crate::session::prepared::{Imitation, Prepared};
 use crate::session::settings::track_deferred_setting;

@@ -20,10 +20,10 @@ use std::hash::Hash;
 use std::rc::Rc;
 
 use super::PredictableAnswer;
-use crate::session::balanced::decode::{Decoded, Protocol};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::{Finished, Requests};
+use crate::session::decode::{Decoded, Protocol};
 use crate::session::prepared::{described_types, has_equal_oids, new_statement};
 use crate::session::settings::{answerable_setting, may_change_reported_value};
 use base::sys::random::secret_hash;

@@ -93,6 +93,12 @@ impl Servers {
 }
 
 impl Core {
+    /// Connects to a standby in order to query its WAL position. Returns true if the session gets no connection and cannot queue for
+    /// one either, so that its read should go to another node.
+    pub(crate) fn fails_to_connect(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
+        self.requests.is_all_answered() && matches!(self.connect_node(ctx, node), Some(Attach::Failed))
+    }
+
     /// Replaces the connection to the write node by a connection that has run no statement, unless the session
     /// would lose state.
     ///

@@ -1,8 +1,11 @@
-//! Holds the answers of reads back until they are complete, for batches and attempts.
+//! Holds back the answers to reads until they are complete, for speculative executions and read batches.
 //!
-//! The server has received different messages than the client has sent. So the client gets an answer only if its
-//! own messages would have
-//! got the same. After anything else, the answer is dropped, and the original runs.
+//! In both cases the server has received other messages than the client has sent. The client may get an answer only if its own
+//! messages would have produced the same one, and we know that only when the answer is complete. Otherwise the answer is dropped,
+//! and the client's own messages, the *original*, are sent after all.
+//!
+//! An *answer* is what the server sends for one read or one description. A *response* is what the client gets for it, which can
+//! differ in messages such as ParseComplete.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -10,7 +13,7 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use super::auto_prepare::Substitute;
+use super::substitute::Substitute;
 use crate::pool::ServerConn;
 use crate::session::client::Ctx;
 use crate::session::prepared::{Prepared, has_known_columns};
@@ -22,11 +25,11 @@ use routing::statement::route_cache::RouteEntry;
 use routing::statement::stalls::Stalls;
 use state::shm::Unprepared;
 
-/// Bytes of answers that are kept. The client gets longer ones from the original, so such a read runs twice.
+/// We hold back at most this many bytes. A read with a longer answer runs a second time, as the original.
 ///
 /// Reads whose answers are usually large do not come here (`Preparation::note_answer_length`, `BatchLimit::note_length`). This
 /// limit is much higher than theirs, so that an occasional large answer need not be computed again.
-pub(super) const MAX_HELD: usize = 1 << 20;
+pub(crate) const MAX_HELD: usize = 1 << 20;
 
 /// Response to a Parse message.
 pub(super) const PARSE_COMPLETE: &[u8] = b"1\0\0\0\x04";
@@ -59,10 +62,11 @@ pub(crate) struct HeldAnswers {
     bytes: Vec<u8>,
     /// End of each complete answer in `bytes`.
     ends: SmallVec<[usize; 4]>,
-    /// The next answer describes a statement, so it ends with the columns.
+    /// The current answer is the description of a statement, so it ends with RowDescription or NoData.
     is_description: bool,
-    /// Index of the answer in which an execution follows the description of its statement.
-    pub(super) described_execution: Option<usize>,
+    /// Index of the answer in which an execution follows the description of its statement. Both count as one answer.
+    described_execution: Option<usize>,
+    /// The server has reported an error. Nothing is stored after that.
     has_failed: bool,
 }
 
@@ -89,7 +93,7 @@ impl HeldAnswers {
             _ => return Held::Unexpected,
         };
         if self.has_failed {
-            // It answers a command that undoes the failure.
+            // This message answers one of our commands that undo the failure.
             return Held::Kept;
         }
         if self.bytes.len() + header.length > MAX_HELD && !is_end {
@@ -102,7 +106,8 @@ impl HeldAnswers {
         Held::Kept
     }
 
-    /// Takes messages from `input` up to the first that is not kept, and returns that. `Held::Kept`: the input is used up.
+    /// Takes messages from `input` up to the first one that is not part of an answer, and returns that message with its meaning.
+    /// Returns `Held::Kept` if the input is used up first.
     pub(crate) fn read<'a>(
         &mut self,
         stream: &mut ResponseReader,
@@ -142,10 +147,10 @@ impl HeldAnswers {
         self.ends.clear();
     }
 
-    /// Creates an empty list in the memory of this buffer.
-    pub(super) fn reusing(mut buffer: Vec<u8>) -> HeldAnswers {
+    /// Creates an empty list in the memory of this buffer. See the field for `described_execution`.
+    pub(super) fn reusing(mut buffer: Vec<u8>, described_execution: Option<usize>) -> HeldAnswers {
         buffer.clear();
-        HeldAnswers { bytes: buffer, ..HeldAnswers::default() }
+        HeldAnswers { bytes: buffer, described_execution, ..HeldAnswers::default() }
     }
 
     /// Returns its memory for another use.
@@ -162,19 +167,49 @@ impl HeldAnswers {
     }
 }
 
-/// A read in a batch or an attempt.
-pub(super) struct HeldRead {
-    pub(super) entry: Rc<RouteEntry>,
-    /// The statement, unless the read is a simple query.
-    pub(super) prepared: Option<Rc<Prepared>>,
-    pub(super) form: Form,
-    /// `None`: the original text runs.
-    pub(super) substitute: Option<Substitute>,
+/// A read whose answer is held back.
+pub(crate) struct HeldRead {
+    entry: Rc<RouteEntry>,
+    /// The client's statement, unless the read is a simple query.
+    prepared: Option<Rc<Prepared>>,
+    form: Form,
+    /// The kept statement that runs in its place, or `None` if the server has received the original text.
+    substitute: Option<Substitute>,
 }
 
 impl HeldRead {
-    /// Returns the response that the client's own messages would have received, in two parts, or the reason why that is unknown.
-    pub(super) fn response<'a>(&self, ctx: &Ctx<'_>, answer: &'a [u8]) -> Result<[&'a [u8]; 2], Unprepared> {
+    #[inline(always)]
+    pub(crate) fn new(
+        entry: Rc<RouteEntry>,
+        prepared: Option<Rc<Prepared>>,
+        form: Form,
+        substitute: Option<Substitute>,
+    ) -> HeldRead {
+        HeldRead { entry, prepared, form, substitute }
+    }
+
+    pub(crate) fn entry(&self) -> &RouteEntry {
+        &self.entry
+    }
+
+    pub(crate) fn prepared(&self) -> Option<&Rc<Prepared>> {
+        self.prepared.as_ref()
+    }
+
+    pub(super) fn form(&self) -> Form {
+        self.form
+    }
+
+    /// True if the read runs in its automatically prepared form.
+    pub(crate) fn has_substitute(&self) -> bool {
+        self.substitute.is_some()
+    }
+
+    /// Returns the response that the client's own messages would have received, in two parts. The error is the reason why the
+    /// answer cannot be used for that.
+    pub(crate) fn response<'a>(&self, ctx: &Ctx<'_>, answer: &'a [u8]) -> Result<[&'a [u8]; 2], Unprepared> {
+        // The LIMIT has cut off rows, and the original's plan might have kept other ones. That will probably happen again, so the
+        // statement is no longer prepared.
         if self.substitute.is_some_and(|it| it.reaches_limit(answer)) {
             self.entry.preparation.borrow_mut().has_reached_limit = true;
             return Err(Unprepared::Limit);
@@ -182,55 +217,57 @@ impl HeldRead {
         self.form.response(ctx, self.prepared.as_deref(), answer).ok_or(Unprepared::Failed)
     }
 
-    /// Returns the hash of its statement and parameters, if it runs in the prepared form.
-    pub(super) fn values(&self) -> Option<u64> {
-        self.substitute.map(|it| it.values)
+    /// Returns the hash of its statement and parameter values, if it runs in the prepared form.
+    pub(crate) fn values(&self) -> Option<u64> {
+        self.substitute.map(Substitute::values)
     }
 
-    /// Records its time in a batch of this size. `stalls` must know the answer of its request already.
-    pub(super) fn note_time(&self, stalls: &mut Stalls, node: NodeId, wait: Wait, batch_size: u32) {
+    /// Records how long the read has taken in a batch of this size, for the comparison of its prepared form with its original.
+    /// The caller must have reported the answer to `stalls` before.
+    pub(crate) fn note_time(&self, stalls: &mut Stalls, node: NodeId, wait: Wait, batch_size: u32) {
         if let Some(values) = self.values() {
             self.entry.preparation.borrow_mut().note_prepared(wait.share(), batch_size, values);
             stalls.note_prepared_read(node, wait, &self.entry);
         } else if self.form != Form::Named {
+            // A statement that the client has prepared may have skipped planning, so its time is not that of the original.
             self.entry.preparation.borrow_mut().note_original(wait.share(), batch_size);
         }
     }
 
-    /// Records that the response was given up. `cause`: the reason and the lost time, if this read is to blame.
+    /// Records that the answer to this read will not be used. If this read is to blame for that, `cause` has the reason and the
+    /// time that was lost. `connection` is `None` if the connection has been closed.
     ///
-    /// Drops its statement if that has failed, or if the server may have skipped its Parse. `connection`: `None` if it is lost.
-    pub(super) fn give_up(&self, connection: Option<&mut ServerConn>, cause: Option<(Unprepared, Duration)>) {
+    /// The kept statement is dropped if it has failed, or if the server may have skipped its Parse after an earlier error.
+    pub(crate) fn give_up(&self, connection: Option<&mut ServerConn>, cause: Option<(Unprepared, Duration)>) {
         if let Some((reason, time)) = cause {
             self.entry.preparation.borrow_mut().note_failure(reason, time);
         }
-        if let Some(substitute) = self.substitute
-            && let Some(connection) = connection
-            && (cause.is_some() || substitute.is_new)
-        {
-            connection.remove_shared(substitute.id);
+        match (self.substitute, connection) {
+            (Some(substitute), Some(connection)) if cause.is_some() => substitute.forget(connection),
+            (Some(substitute), Some(connection)) => substitute.forget_if_new(connection),
+            _ => {}
         }
     }
 }
 
-/// Protocol of a statement.
+/// The messages in which the client has sent a read. They decide which replies it expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(crate) enum Form {
+    /// A simple query.
     Simple,
-    /// Extended, with a named statement.
+    /// The Bind of a named statement, which runs as that statement on the server, too.
     Named,
-    /// Extended, with a Parse message.
+    /// A Parse, and the execution of its statement.
     Parsed,
-    /// Extended, with the unnamed statement of an earlier request, as lib/pq sends it, or a named one without a shared plan.
-    /// `describes`: it has a Describe message.
-    ParsedEarlier {
-        describes: bool,
-    },
+    /// The Bind of a statement from an earlier request, for which the server uses a new Parse or a kept statement. This is the
+    /// unnamed statement as lib/pq uses it, or a named one that may not share a plan. `describes` is true if the client has sent a
+    /// Describe for the portal.
+    ParsedEarlier { describes: bool },
 }
 
 impl Form {
-    /// Returns the response that the client's own messages would have received, in two parts. `None`: the client expects other
-    /// columns.
+    /// Returns the response that the client's own messages would have received, in two parts. Returns `None` if the answer has
+    /// other columns than the client expects.
     pub(super) fn response<'a>(
         self,
         ctx: &Ctx<'_>,

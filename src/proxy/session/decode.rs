@@ -22,7 +22,7 @@ use sql::{Kind, ParsedQuery};
 const MAX_REQUEST_MESSAGES: usize = 5;
 
 /// The messages that execute or describe one statement.
-pub(super) struct Decoded<'a> {
+pub(crate) struct Decoded<'a> {
     pub(super) query: Rc<ParsedQuery>,
     pub(super) protocol: Protocol<'a>,
     /// Header of the first message.
@@ -33,7 +33,7 @@ pub(super) struct Decoded<'a> {
 }
 
 /// How a request specifies its statement.
-pub(super) enum Protocol<'a> {
+pub(crate) enum Protocol<'a> {
     /// A Query message with this text.
     Simple(&'a [u8]),
     /// An execution with the Parse of a statement that the session does not have yet.
