@@ -66,7 +66,7 @@ impl Balanced {
             Protocol::Described { .. } => ctx.config.describe_from_memory,
             _ => request.query.single().is_some_and(|it| !it.kind.has_plan()),
         };
-        // A session that listens gets its notifications at the end of a server's response, so a server must answer it.
+        // A session that uses LISTEN may need notifications ahead of its ReadyForQuery, which these answers leave no room for.
         if !may_be_known || self.channels.is_used() {
             return Ok(None);
         }

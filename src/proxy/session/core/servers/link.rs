@@ -20,7 +20,7 @@ pub(crate) struct AttachedServer {
     /// Settings that the server has, now and at its BEGIN.
     pub(super) guc_version: GucVersion,
     pub(super) guc_version_at_begin: GucVersion,
-    /// The connection still has the settings of another shared pool, and may only repeat them (`repeated_settings`).
+    /// The connection still has the settings of another shared pool, and may only repeat them (`settings::repeated`).
     pub(super) is_unadjusted: bool,
     /// The client's explicit transaction has joined this node.
     pub(super) in_transaction: bool,

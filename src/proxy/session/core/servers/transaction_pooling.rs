@@ -2,7 +2,7 @@
 //! has state there. Its next statement takes any free connection.
 //!
 //! Session state is restored on the next connection: settings by `attach`, statements by
-//! `statements`. A connection with state that cannot be restored (`pinned`, `temp_tables`) stays
+//! `prepared`. A connection with state that cannot be restored (`pinned`, `temp_tables`) stays
 //! with the session.
 
 use std::rc::Rc;
