@@ -427,24 +427,20 @@ fn may_precede_closes(request: &OutstandingRequest) -> bool {
 /// A name stays in the list while the client's own Close of it is unanswered. If the server skips that Close after an error, the name
 /// still means the client's earlier statement, and our Close would remove that statement instead of its replacement.
 pub(crate) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>) {
-    let mut postponed = Vec::new();
-    while let Some(name) = backend.statements_to_close.pop() {
-        let is_closed_by_client = |request: &OutstandingRequest| match request {
+    let ServerConn { statements_to_close, statements, outstanding, .. } = backend;
+    let is_closed_by_client = |name: &[u8]| {
+        outstanding.iter().any(|request| match request {
             OutstandingRequest::Close { statement: Some((closed, _)), existed, .. } => {
-                *existed && *closed == name
+                *existed && **closed == *name
             }
             _ => false,
-        };
-        if backend.statements.contains(&name) {
-            continue;
-        }
-        if backend.outstanding.iter().any(is_closed_by_client) {
-            postponed.push(name);
-        } else {
-            backend.put_hidden_close(out, name);
-        }
+        })
+    };
+    statements_to_close.retain(|name| !statements.contains(name));
+    let due: Vec<_> = statements_to_close.extract_if(.., |name| !is_closed_by_client(name)).collect();
+    for name in due.into_iter().rev() {
+        backend.put_hidden_close(out, name);
     }
-    backend.statements_to_close.append(&mut postponed);
 }
 
 /// Lets the session's own connection listen on all its channels, for a statement that calls `pg_listening_channels()`;
