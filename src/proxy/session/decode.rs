@@ -2,7 +2,7 @@
 //!
 //! Drivers send a statement in a few typical shapes, such as one Query message, or `Parse Bind Describe Execute Sync`.
 //! If the messages are seen as one request, pgbalancer can answer it itself, batch it, prepare it, or forward it in one
-//! piece. Anything else is handled message by message (`extended.rs`).
+//! piece. Anything else is handled message by message (`balanced/extended.rs`).
 
 use std::rc::Rc;
 
