@@ -37,7 +37,7 @@ impl Session {
     /// Replication connections count as idle, since their statements may run forever.
     pub(super) fn is_idle(&self) -> bool {
         match &self.kind {
-            SessionKind::Balanced(session) => session.is_idle(),
+            SessionKind::Balanced(session) => session.core().is_idle(),
             SessionKind::Replicated(session) => session.is_idle(),
             SessionKind::Abandoned(_) => false,
             _ => true,
@@ -160,7 +160,7 @@ impl Session {
     /// True if a read-only session loses nothing if it continues on another node.
     pub(super) fn can_move(&self) -> bool {
         match &self.kind {
-            SessionKind::Balanced(session) => session.can_move(),
+            SessionKind::Balanced(session) => session.core().can_move(),
             kind => matches!(kind, SessionKind::Login(_)),
         }
     }
@@ -221,7 +221,7 @@ impl Session {
             self.on_event(ctx, SessionEvent::StillQueued);
         } else {
             if let Some(session) = self.balanced() {
-                if session.has_spare_connection(ctx) {
+                if session.core().has_spare_connection(ctx) {
                     session.yield_connections(ctx);
                 }
                 session.watch_overdue_read(ctx);

@@ -137,7 +137,7 @@ impl Session {
 
             // The session can do no more for now, so other sessions get the connections and permits that it does not use.
             if let SessionKind::Balanced(session) = &mut self.kind
-                && session.has_spare_connection(ctx)
+                && session.core().has_spare_connection(ctx)
             {
                 session.return_spare_connections(ctx);
             }

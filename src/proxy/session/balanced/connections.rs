@@ -2,17 +2,18 @@
 
 use super::Balanced;
 use crate::session::client::Ctx;
-use crate::session::code::{
-    check_left_state, has_tables_to_offer, query_server_later, watch_temporary_tables,
+use crate::session::code::{check_left_state, has_tables_to_offer, watch_temporary_tables};
+use crate::session::core::servers::is_in_use;
+use crate::session::failover::{
+    RefusedSetting, judge_refused_setting, outdated_nodes, prepare_to_leave, prepare_to_replace,
+    review_former_primary,
 };
-use crate::session::core::servers::{AttachedServer, LostConnection, is_in_use};
-use crate::session::failover::{can_repeat, lost_state, on_transaction_lost, prepare_to_leave};
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::handler::Handler;
 use crate::session::prepared::watch_described_sync_group;
 use base::types::NodeId;
 use base::wire::backend;
-use base::wire::sqlstate::{self, class};
+use base::wire::sqlstate;
 
 impl Balanced {
     /// Returns unneeded connections after a statement, if they are shared.
@@ -55,32 +56,12 @@ impl Balanced {
         }
     }
 
-    /// Drops connections to a former primary, to old addresses, and to nodes that are not in use any more.
+    /// Closes the connections that a change of the cluster has made unusable: to a former primary, to the old address of a
+    /// server, and to nodes that are down or detached. Some of them may first finish their statement, so this also runs after
+    /// their responses.
     pub(super) fn drop_unused_nodes(&mut self, ctx: &mut Ctx<'_>) {
-        let former_primary = self
-            .core
-            .servers
-            .links()
-            .iter()
-            .find(|link| link.has_lost_primary_role(&ctx.view) && !ctx.client.is_read_only())
-            .map(|link| (link.node(), link.pin(&self.core.state).is_some()));
-        if let Some((node, is_pinned)) = former_primary {
-            let is_busy = self.core.is_busy_on(ctx, node);
-            let view = &ctx.view;
-            // With leases, no commit of a former primary may be confirmed.
-            let must_fail = self.core.state.transaction().is_some() || view.is_leased || view.lacks_lease;
-            if is_pinned || (is_busy && must_fail) {
-                let why = if view.lacks_lease {
-                    ctx.why_no_lease()
-                } else {
-                    "another node is the primary now".to_owned()
-                };
-                return self.drop_node(ctx, node, &why, true);
-            }
-            // A node that is a standby now rejects writes not executed yet, and they are replayed.
-            if let Some(link) = self.core.servers.attached_server(node) {
-                link.demote(is_busy);
-            }
+        if let Some((node, reason)) = review_former_primary(ctx, &mut self.core) {
+            return self.drop_node(ctx, node, &reason, true);
         }
         self.drop_outdated_servers(ctx);
         while let Some(lost) = self.core.close_unused_node(ctx) {
@@ -88,79 +69,28 @@ impl Balanced {
         }
     }
 
-    /// Drops connections to old addresses that nothing uses now. State that only such a server has keeps the
-    /// connection open.
+    /// Closes the connections that the pool wants to replace, as far as the session loses nothing with them.
     fn drop_outdated_servers(&mut self, ctx: &mut Ctx<'_>) {
-        if !self.core.servers.has_outdated_server(ctx.pool) {
-            return;
-        }
-        let is_outdated = |link: &&AttachedServer| {
-            let is_needed = link.pin(&self.core.state).is_some();
-            let attempt = ctx.pool.peek(link.pool_slot()).map(|backend| &backend.attempt);
-            attempt.is_some_and(|attempt| (attempt.is_outdated && !is_needed) || attempt.is_replaced_server)
-        };
-        let outdated: Vec<NodeId> =
-            self.core.servers.links().iter().filter(is_outdated).map(|link| link.node()).collect();
-        for node in outdated {
-            if self.core.is_busy_on(ctx, node) {
-                if let Some(link) = self.core.servers.attached_server(node) {
-                    link.retire();
-                }
-            } else if self
-                .core
-                .servers
-                .attached_server(node)
-                .is_some_and(|link| link.cleanup().is_unchecked())
-                && self
-                    .core
-                    .servers
-                    .backend(ctx.pool, node)
-                    .is_some_and(|it| !it.attempt.has_old_address && !it.attempt.is_replaced_server)
-            {
-                // Unknown code has run on the connection, so check for session state before closing it. This function runs
-                // again after the response.
-                query_server_later(&mut self.core, node, "");
-                check_left_state(ctx, &mut self.core);
-            } else if !ctx.client.is_closed() {
+        for node in outdated_nodes(ctx, &self.core) {
+            if prepare_to_replace(ctx, &mut self.core, node) {
                 self.drop_node(ctx, node, "its connections are being replaced", true);
             }
         }
     }
 
-    /// Handles a connection that has refused a setting of the session. `error`: the body of the ErrorResponse.
+    /// Called when `node` has refused to restore a setting of the session. `error` is the body of its ErrorResponse.
     pub(super) fn on_refused_setting(&mut self, ctx: &mut Ctx<'_>, node: NodeId, error: &[u8]) {
         let fields = backend::error(error).unwrap_or_default();
         let reason = fields.to_string();
-        // These classes of SQLSTATE blame the setting and not the connection: an invalid value, a missing object or
-        // privilege.
-        let is_invalid = [
-            class::DATA_EXCEPTION,
-            class::SYNTAX_OR_ACCESS_RULE,
-            class::FEATURE_NOT_SUPPORTED,
-            class::OBJECT_STATE,
-            class::INVALID_SCHEMA_NAME,
-        ]
-        .iter()
-        .any(|class| fields.sqlstate().starts_with(class));
-        let is_used = self.core.servers.backend(ctx.pool, node).is_some_and(|it| it.usage.checkout_count > 1);
-        // An extension that `may_need_privilege` does not know can forbid the RESET of another session's setting.
-        let is_foreign = fields.is_forbidden_setting()
-            && !self.core.state.gucs().names(true).any(|name| reason.to_ascii_lowercase().contains(name));
-        if is_used && (is_foreign || reason.contains("temp_buffers")) {
-            // `temp_buffers` cannot change once a connection has used a temporary table. A new connection has neither
-            // problem.
-            self.drop_node(ctx, node, &reason, true);
-        } else if is_invalid && Some(node) == ctx.view.default_node() {
-            // For example, the role of a SET ROLE was dropped. Settings are restored before each statement, so not even a
-            // RESET could run.
-            ctx.fatal_with(
+        match judge_refused_setting(ctx, &self.core, node, &fields) {
+            RefusedSetting::ReplaceConnection => self.drop_node(ctx, node, &reason, true),
+            RefusedSetting::EndSession => ctx.fatal_with(
                 sqlstate::ADMIN_SHUTDOWN,
                 "terminating connection because its settings cannot be restored",
                 Some(&reason),
                 None,
-            );
-        } else {
-            self.drop_unsynced_node(ctx, node, &reason);
+            ),
+            RefusedSetting::AvoidNode => self.drop_unsynced_node(ctx, node, &reason),
         }
     }
 
@@ -189,54 +119,6 @@ impl Balanced {
         }
     }
 
-    /// Answers or replays what was running on a lost connection; returns whether the session continues.
-    pub(super) fn continue_without(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        mut lost: LostConnection,
-        link: &AttachedServer,
-    ) -> bool {
-        let node = lost.node();
-        let is_left_behind = self.core.is_dispensable(link);
-        // State such as temporary tables cannot be restored, and the client must not continue as if it still had that state.
-        if let Some(what) = lost_state(&self.core, link) {
-            ctx.fatal(lost.session_end_code(), &format!("{}; the session has lost {what}", lost.message()));
-            return false;
-        }
-        self.failover.forget_read_only_error(&mut self.core.requests, node);
-        self.core.state.forget_code_on(node);
-
-        let is_busy = lost.client_request_count() > 0 || self.core.requests.sync_group_node() == Some(node);
-        let is_repeated = is_busy
-            && link.in_transaction()
-            && lost.is_server_down()
-            && can_repeat(&self.core, link, lost.status());
-        self.copies.forget_lost_objects(&mut self.core.state, node, lost.take_outstanding());
-        let is_transaction_lost = self.core.state.transaction().is_some_and(|tx| tx.depends_on(node));
-        // An aborted transaction cannot be lost again.
-        let is_open = is_busy || !(self.core.state.is_aborted() || is_left_behind);
-        if is_open
-            && !is_repeated
-            && (is_transaction_lost || (link.in_transaction() && self.core.state.failed_on().is_none()))
-        {
-            on_transaction_lost(ctx, &mut self.core, &self.cache, &lost);
-        } else if is_busy {
-            self.failover.on_statements_lost(ctx, &mut self.core, &lost, link.was_primary());
-        }
-        if ctx.client.is_closed() {
-            return false;
-        }
-        if is_repeated || (is_left_behind && !is_busy) {
-            // The transaction has only read on this node and keeps no snapshot there, so it continues without an error.
-            let write_node = self.core.state.write_node(ctx);
-            if let Some(tx) = self.core.state.transaction_mut() {
-                tx.leave_read_node(node, write_node);
-            }
-        }
-        ctx.client.stop_streaming(node, false);
-        true
-    }
-
     /// Wakes the session if it waits. Otherwise returns the connections that it no longer needs.
     #[inline(always)]
     pub(super) fn wake_or_release(&mut self, ctx: &mut Ctx<'_>) {
@@ -262,11 +144,5 @@ impl Balanced {
     /// True if the session can continue without a suspect node, and is prepared for that.
     pub(crate) fn can_leave(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
         prepare_to_leave(ctx, &mut self.core, &self.chooser, node)
-    }
-
-    /// True if the session has more connections than its running request needs, and other sessions could use them.
-    #[inline(always)]
-    pub(crate) fn has_spare_connection(&self, ctx: &Ctx<'_>) -> bool {
-        self.core.may_have_spare_connection() && ctx.pool.settings().shares(ctx.client.key())
     }
 }

@@ -16,26 +16,13 @@ use crate::session::limits::{IGNORED_CANCEL, Overdue};
 use crate::session::listen::connections::ListenerEvent;
 use crate::session::prepared::end_described_sync_group;
 use crate::session::transaction::{roll_back_aborted, savepoint_loss_error};
-use crate::session::worker_state::{WorkerState, WorkerTask};
+use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::TxStatus;
 use routing::route::InfoQuery;
 use state::view::ClusterView;
 
 impl Balanced {
-    /// True if the client has no open statement, sync group or transaction on any server.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.core.requests.is_all_answered()
-            && (!self.core.has_open_transaction() || self.core.state.is_aborted())
-    }
-
-    /// True if the session is idle, and has no state that only its servers have.
-    pub(crate) fn can_move(&self) -> bool {
-        let mut links = self.core.servers.links().iter();
-        self.is_idle()
-            && !links.any(|link| link.pin(&self.core.state).is_some() || link.cleanup().is_unchecked())
-    }
-
     /// True if the client has all its responses, and knows of no transaction.
     pub(crate) fn is_between_transactions(&self) -> bool {
         self.core.requests.is_all_answered()
@@ -190,11 +177,6 @@ impl Balanced {
             self.channels.deliver_notifications(ctx, &self.core);
         }
     }
-
-    /// Forgets the running statements of a session that has ended or panicked.
-    pub(crate) fn abandon_requests(&mut self, shared: &WorkerState) {
-        self.core.requests.abandon(shared, None, None);
-    }
 }
 
 impl Handler for Balanced {
@@ -262,6 +244,6 @@ impl Handler for Balanced {
             ctx.count_transaction(node, false);
         }
         self.core.release_all(ctx);
-        self.abandon_requests(ctx.shared);
+        self.core.requests.abandon(ctx.shared, None, None);
     }
 }

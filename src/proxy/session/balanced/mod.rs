@@ -29,6 +29,7 @@ use crate::session::catalog::query_catalog;
 use crate::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded};
 use crate::session::commands::{Commands, SessionSignal};
 use crate::session::core::Core;
+use crate::session::core::requests::Requests;
 use crate::session::failover::{BlockedReadWatch, Failover, TerminationCheck};
 use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
 use crate::session::handler::Handler;
@@ -297,17 +298,6 @@ impl Balanced {
         ctx.client.wake();
     }
 
-    /// True if the login token has expired, and the next request must wait for the outstanding responses.
-    ///
-    /// An expired session ends between transactions. Without this wait, a client that pipelines would never get there.
-    #[cold]
-    fn must_hold_expired(&self, ctx: &Ctx<'_>) -> bool {
-        ctx.client.has_expired(ctx.shared.clock.unix_now)
-            && self.core.requests.sync_group_node().is_none()
-            && !self.core.requests.is_replaying()
-            && self.core.requests.outstanding() > 0
-    }
-
     /// Passes a client message to its handler, unless the state of the session delays, drops or answers the message.
     ///
     /// The first matching arm wins, so the order of the four numbered steps matters. A message that waits stays in the
@@ -363,7 +353,7 @@ impl Balanced {
             }
             // If the login token has expired, the pipeline must drain, so that the session can end.
             frontend::QUERY | frontend::FUNCTION_CALL | frontend::PARSE | frontend::BIND
-                if ctx.shared.ends_sessions && self.must_hold_expired(ctx) =>
+                if ctx.shared.ends_sessions && must_hold_expired(ctx, &self.core.requests) =>
             {
                 Err(WaitFor::Responses.into())
             }
@@ -424,4 +414,15 @@ impl Balanced {
             }
         }
     }
+}
+
+/// True if the token of the client's login has expired, and its next request must wait for the outstanding responses.
+///
+/// A session with an expired token ends between transactions. Without this wait, a client that pipelines would never get there.
+#[cold]
+fn must_hold_expired(ctx: &Ctx<'_>, requests: &Requests) -> bool {
+    ctx.client.has_expired(ctx.shared.clock.unix_now)
+        && requests.sync_group_node().is_none()
+        && !requests.is_replaying()
+        && requests.outstanding() > 0
 }

@@ -28,7 +28,9 @@ impl Balanced {
         // There can be only one test at a time. If an earlier loss is still being tested, the session survives that one.
         self.decide_termination(ctx, false);
         let survived = self.termination.begin(ctx, &self.core, lost, link, is_busy);
-        survived.is_some_and(|(lost, link)| self.continue_without(ctx, lost, &link))
+        survived.is_some_and(|(lost, link)| {
+            self.failover.continue_without(ctx, &mut self.core, &mut self.copies, &self.cache, lost, &link)
+        })
     }
 
     /// Called when a login of the session to `node` has ended. Returns true if it was the test login after a lost connection, which
@@ -48,7 +50,7 @@ impl Balanced {
     /// server has proved that it is not shutting down.
     pub(super) fn decide_termination(&mut self, ctx: &mut Ctx<'_>, is_running: bool) {
         if let Some((lost, link)) = self.termination.finish(ctx, is_running)
-            && self.continue_without(ctx, lost, &link)
+            && self.failover.continue_without(ctx, &mut self.core, &mut self.copies, &self.cache, lost, &link)
         {
             ctx.client.wake();
         }

@@ -29,6 +29,18 @@ pub(crate) struct Core {
 }
 
 impl Core {
+    /// True if the client has no open statement, sync group or transaction on any server.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.requests.is_all_answered() && (!self.has_open_transaction() || self.state.is_aborted())
+    }
+
+    /// True if the session would lose nothing by continuing on another node: it is idle, and its servers have no state of it,
+    /// not even state that unknown code may have left.
+    pub(crate) fn can_move(&self) -> bool {
+        let mut links = self.servers.links().iter();
+        self.is_idle() && !links.any(|link| link.pin(&self.state).is_some() || link.cleanup().is_unchecked())
+    }
+
     /// Returns what the schema cache knows of a text that was just routed, or of the statements that it runs with EXECUTE.
     /// `is_plain` is true if the text has followed a cached route, whose entry the client still has.
     pub(crate) fn facts_of(&self, ctx: &mut Ctx<'_>, is_plain: bool, query: &ParsedQuery) -> Rc<RouteEntry> {

@@ -8,13 +8,16 @@
 //! 08007 (transaction_resolution_unknown) if the server may have committed before the connection broke.
 
 use super::Failover;
+use super::lost_state::lost_state;
+use super::recovery_conflict::can_repeat;
 use crate::session::cache::ResultCache;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::Requests;
-use crate::session::core::servers::LostConnection;
+use crate::session::core::servers::{AttachedServer, LostConnection};
 use crate::session::core::state::Aborted;
 use crate::session::halt::ErrorReply;
+use crate::session::prepared::StatementCopies;
 use crate::session::transaction::{
     end_aborted, may_be_savepoint_command, reject_query, reject_until_sync, roll_back_aborted,
     savepoint_loss_error, start_transaction,
@@ -23,8 +26,63 @@ use base::wire::sqlstate;
 use sql::{Kind, ParsedQuery, StatementEffect};
 
 impl Failover {
+    /// Answers or replays what was running on a lost connection, which `link` has described. Returns false if the session
+    /// cannot continue without that connection, and has been ended.
+    pub(crate) fn continue_without(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &mut Core,
+        copies: &mut StatementCopies,
+        cache: &ResultCache,
+        mut lost: LostConnection,
+        link: &AttachedServer,
+    ) -> bool {
+        // State such as temporary tables cannot be restored, and the client must not continue as if it still had that state.
+        let node = lost.node();
+        let is_dispensable = core.is_dispensable(link);
+        if let Some(what) = lost_state(core, link) {
+            ctx.fatal(lost.session_end_code(), &format!("{}; the session has lost {what}", lost.message()));
+            return false;
+        }
+        self.forget_read_only_error(&mut core.requests, node);
+        core.state.forget_code_on(node);
+
+        // A transaction is usually lost with any of its connections. There are two exceptions, both for a node on which it has
+        // only read: its running read can be repeated elsewhere, or nothing runs and it no longer needs the node. A transaction
+        // that is aborted already cannot be lost again.
+        let is_busy = lost.client_request_count() > 0 || core.requests.sync_group_node() == Some(node);
+        let is_repeated = is_busy
+            && link.in_transaction()
+            && lost.is_server_down()
+            && can_repeat(core, link, lost.status());
+        copies.forget_lost_objects(&mut core.state, node, lost.take_outstanding());
+        let depends_on_node = core.state.transaction().is_some_and(|tx| tx.depends_on(node));
+        let is_affected = is_busy || !(core.state.is_aborted() || is_dispensable);
+        if is_affected
+            && !is_repeated
+            && (depends_on_node || (link.in_transaction() && core.state.failed_on().is_none()))
+        {
+            on_transaction_lost(ctx, core, cache, &lost);
+        } else if is_busy {
+            self.on_statements_lost(ctx, core, &lost, link.was_primary());
+        }
+        if ctx.client.is_closed() {
+            return false;
+        }
+
+        // In those two cases the transaction keeps no snapshot on the node, so it continues without an error.
+        if is_repeated || (is_dispensable && !is_busy) {
+            let write_node = core.state.write_node(ctx);
+            if let Some(tx) = core.state.transaction_mut() {
+                tx.leave_read_node(node, write_node);
+            }
+        }
+        ctx.client.stop_streaming(node, false);
+        true
+    }
+
     /// Handles statements outside of a transaction that were running on the lost node.
-    pub(crate) fn on_statements_lost(
+    fn on_statements_lost(
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &mut Core,
@@ -182,12 +240,7 @@ fn fail_sync_group(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply, has_
 }
 
 /// Handles a transaction that was open on the lost node. Nothing of it is replayed.
-pub(crate) fn on_transaction_lost(
-    ctx: &mut Ctx<'_>,
-    core: &mut Core,
-    cache: &ResultCache,
-    lost: &LostConnection,
-) {
+fn on_transaction_lost(ctx: &mut Ctx<'_>, core: &mut Core, cache: &ResultCache, lost: &LostConnection) {
     let node = lost.node();
     let queries = lost.client_request_count();
     let message = &lost.message();

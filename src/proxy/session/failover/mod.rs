@@ -10,6 +10,7 @@ mod recovery_conflict;
 mod replay;
 mod suspect_node;
 mod termination;
+mod unusable_connections;
 
 use crate::session::on_demand::OnDemand;
 use primary_search::PrimarySearch;
@@ -17,11 +18,12 @@ use read_only_error::ReadOnlyError;
 use replay::Replay;
 
 pub(super) use blocked_read::BlockedReadWatch;
-pub(super) use connection_loss::on_transaction_lost;
-pub(super) use lost_state::lost_state;
-pub(super) use recovery_conflict::{can_repeat, is_recovery_conflict, on_recovery_conflict};
+pub(super) use recovery_conflict::{is_recovery_conflict, on_recovery_conflict};
 pub(super) use suspect_node::prepare_to_leave;
 pub(super) use termination::TerminationCheck;
+pub(super) use unusable_connections::{
+    RefusedSetting, judge_refused_setting, outdated_nodes, prepare_to_replace, review_former_primary,
+};
 
 /// Requests that can be replayed, and what the message at the head of the input waits for.
 #[derive(Default)]

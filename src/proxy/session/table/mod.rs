@@ -25,7 +25,7 @@ use crate::session::batching::ReadBatches;
 use crate::session::client::{Client, Ctx};
 use crate::session::core::servers::{LostConnection, Servers};
 use crate::session::halt::WaitFor;
-use crate::session::handler::SessionEvent;
+use crate::session::handler::{Handler, SessionEvent};
 use crate::session::worker_state::{WorkerState, WorkerTask};
 use base::log;
 use base::net::{ConnId, Owner, Transport};
@@ -801,7 +801,7 @@ impl SessionTable {
         if let Some(mut it) = self.slots.get_mut(slot.index()).and_then(Option::take) {
             it.session.with_core(|core| core.servers.stop_waiting_for_connection(&mut self.pool, slot));
             if let Some(session) = it.session.balanced() {
-                session.abandon_requests(&self.shared);
+                session.core_mut().requests.abandon(&self.shared, None, None);
             }
         }
         self.end_dormancy(slot);

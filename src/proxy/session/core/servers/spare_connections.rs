@@ -38,10 +38,11 @@ impl Servers {
 }
 
 impl Core {
-    /// True if the session has more connections than its running request needs.
+    /// True if the session has more connections than its running request needs, and other sessions could use them.
     #[inline(always)]
-    pub(crate) fn may_have_spare_connection(&self) -> bool {
+    pub(crate) fn has_spare_connection(&self, ctx: &Ctx<'_>) -> bool {
         self.servers.links.len() > usize::from(self.requests.outstanding() > 0)
+            && ctx.pool.settings().shares(ctx.client.key())
     }
 
     /// True if only the open sync group keeps the connection to `node` from other sessions.
