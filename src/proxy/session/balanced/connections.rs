@@ -1,4 +1,8 @@
-//! Returns the server connections that a balanced session does not need, and continues after the loss of one.
+//! Returns the server connections that a balanced session does not need, and closes those that it must not use any longer.
+//!
+//! Several parts can have a reason to keep a connection after its transaction: the check for state that a function has left,
+//! `lastval()`, and notifications that have not arrived yet. This file consults each of them before `Core` releases anything.
+//! `proxy/session/failover/unusable_connections.rs` decides which connections must be closed.
 
 use super::Balanced;
 use crate::session::client::Ctx;
@@ -16,10 +20,13 @@ use base::wire::backend;
 use base::wire::sqlstate;
 
 impl Balanced {
-    /// Returns unneeded connections after a statement, if they are shared.
+    /// Returns the session's connections to their shared pool, unless a request, a transaction or some state still needs them.
+    /// Called after each response, and whenever else one of these reasons may have ended.
     #[inline(always)]
     pub(super) fn update_shared_pooling(&mut self, ctx: &mut Ctx<'_>) {
-        // Before the release, find out whether a function has left session state or sequence values on the connection.
+        // Each of these steps may send an internal query, which keeps the connection attached. Its response leads here again.
+        // They find the session state that a function has left, offer to drop empty temporary tables, and save the values
+        // for `lastval()`.
         if self.core.state.check().used().is_some() && !ctx.client.is_closed() {
             check_left_state(ctx, &mut self.core);
         }
@@ -32,13 +39,18 @@ impl Balanced {
         if !self.channels.is_awaiting_notifications() {
             self.core.release_at_rest(ctx);
         }
-        // A pin keeps an outdated connection open, and the last statement may have ended the pin.
+        // A connection that the pool wants to replace stays open while state pins it. The last statement may have removed
+        // that state.
         if self.core.servers.has_outdated_server(ctx.pool) && ctx.client.is_active() {
             self.drop_outdated_servers(ctx);
         }
     }
 
-    /// Returns spare connections. Called after each event of the session.
+    /// Called at the end of each step of a session that has more connections than its running request needs. For example, it
+    /// has queried a WAL position on the primary, and now reads on a standby.
+    ///
+    /// If the session is in a queue itself, it returns even connections that must be reset first. Otherwise sessions could wait for
+    /// each other's connections forever.
     #[inline(never)]
     pub(crate) fn return_spare_connections(&mut self, ctx: &mut Ctx<'_>) {
         watch_described_sync_group(ctx, &self.core);
@@ -94,24 +106,26 @@ impl Balanced {
         }
     }
 
-    /// Drops a node to which the session state could not be applied; the session continues without it.
+    /// Closes the connection to a node that could not be given the state of the session, such as its settings or its BEGIN. The
+    /// session avoids that node for a while, and retries its waiting statement elsewhere if it can.
     pub(super) fn drop_unsynced_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reason: &str) {
         base::log!(Log, "could not apply the session state to backend {}: {}", node, reason);
         let Some(lost) = self.core.servers.close_server(ctx, node, reason, true) else { return };
 
         self.core.servers.avoid_node(ctx, node);
-        let waits = lost.client_request_count() == 0 && self.core.requests.sync_group_node() != Some(node);
+        let has_sent_nothing =
+            lost.client_request_count() == 0 && self.core.requests.sync_group_node() != Some(node);
         if let Some(link) = self.core.servers.links_mut().iter_mut().find(|link| link.node() == node)
             && self.core.state.transaction().is_some_and(|tx| !tx.depends_on(node))
         {
-            // The transaction has only read there, if it had joined the node at all.
+            // The transaction has at most read on this node, so it must not count as lost with the connection.
             link.leave_transaction(false);
         }
         if !self.handle_connection_loss(ctx, lost) {
             return;
         }
-        if waits && Some(node) == ctx.view.default_node() {
-            // The waiting statement needs this node, and would fail in the same way forever.
+        if has_sent_nothing && Some(node) == ctx.view.default_node() {
+            // No other node can replace the default node, so each retry of the waiting statement would fail in the same way.
             let message = format!("could not apply the session state to backend {node}: {reason}");
             self.reject_waiting_message(ctx, ErrorReply::Local(sqlstate::CONNECTION_FAILURE, message));
         } else {
@@ -119,13 +133,16 @@ impl Balanced {
         }
     }
 
-    /// Wakes the session if it waits. Otherwise returns the connections that it no longer needs.
+    /// Called after an event that a message may have waited for. A waiting message is retried, and keeps the connections for that.
+    /// Without one, the session returns the connections that it no longer needs.
     #[inline(always)]
     pub(super) fn wake_or_release(&mut self, ctx: &mut Ctx<'_>) {
         if ctx.client.is_blocked() { ctx.client.wake() } else { self.update_shared_pooling(ctx) }
     }
 
-    /// True while a server is asked which session state the last transaction has left. Afterwards releases the connection.
+    /// Advances the internal queries that find the state which the last transaction has left on its connection, and returns true
+    /// while the next message must wait for them. Once they are done, the connection is released before that message, because a
+    /// client that always has a message ready would otherwise never release it.
     pub(super) fn is_checking_state(&mut self, ctx: &mut Ctx<'_>) -> bool {
         let must_wait = check_left_state(ctx, &mut self.core);
         if self.core.state.check().used().is_none() && !self.channels.is_awaiting_notifications() {
@@ -134,14 +151,15 @@ impl Balanced {
         must_wait
     }
 
-    /// Returns connections that others wait for. Called once a second.
+    /// Returns unused connections that other sessions are waiting for, even if they must be reset first. Called once a second.
     pub(crate) fn yield_connections(&mut self, ctx: &mut Ctx<'_>) {
         if !self.channels.is_awaiting_notifications() {
             self.core.return_scarce_connections(ctx);
         }
     }
 
-    /// True if the session can continue without a suspect node, and is prepared for that.
+    /// Called when the host of `node` has stopped acknowledging packets. Returns true if the connection to it can be closed
+    /// without the client noticing, and then prepares the replay of its requests.
     pub(crate) fn can_leave(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
         prepare_to_leave(ctx, &mut self.core, &self.chooser, node)
     }

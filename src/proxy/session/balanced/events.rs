@@ -1,4 +1,5 @@
-//! The events of a balanced session that do not come from its client.
+//! Passes the events that do not come from the client to the parts of a balanced session: data and failures of servers, changes of
+//! the cluster, timers, and the results of internal queries. It also tells the worker which of these events a session needs.
 
 use super::Balanced;
 use super::reader::has_completed_statement;
@@ -23,7 +24,8 @@ use routing::route::InfoQuery;
 use state::view::ClusterView;
 
 impl Balanced {
-    /// True if the client has all its responses, and knows of no transaction.
+    /// True if the client has all its responses and knows of no transaction. A session can be ended at this point without
+    /// interrupting any work.
     pub(crate) fn is_between_transactions(&self) -> bool {
         self.core.requests.is_all_answered()
             && self.core.state.status() == TxStatus::Idle
@@ -31,7 +33,8 @@ impl Balanced {
             && !self.channels.is_ready_held()
     }
 
-    /// True if the session needs the timer: a time limit is running, or a held connection may have to be released.
+    /// True if the session needs `SessionEvent::TimeLimit`, because a time limit is running or one of its parts waits for a
+    /// timer. The worker skips all other sessions when its timer fires.
     pub(crate) fn may_exceed_limit(&self, client: &Client) -> bool {
         self.sequences.is_holding()
             || self.core.requests.described_sync_group().is_some()
@@ -44,11 +47,13 @@ impl Balanced {
                     || !client.input().is_empty()))
     }
 
-    /// True if the session has a WAL position of a former primary, or tests whether a server shuts down.
+    /// True if the session must hear of a change of the cluster even though all its connections are usable. It then remembers a
+    /// WAL position of a former primary, or is still testing whether a server has shut down.
     pub(crate) fn is_outdated(&self, view: &ClusterView) -> bool {
         self.core.state.writes().has_outdated_position(view) || self.termination.is_pending()
     }
 
+    /// Passes an event of the worker to the parts that it concerns.
     pub(crate) fn on_event(&mut self, ctx: &mut Ctx<'_>, event: SessionEvent) {
         match event {
             SessionEvent::Reload => {
@@ -92,10 +97,13 @@ impl Balanced {
         }
     }
 
+    /// Ends a hold for `lastval()` whose time is up, and acts on an exceeded time limit. `TimeLimits` cancels a running statement
+    /// itself, and returns the cases that need more than that.
     fn check_time_limits(&mut self, ctx: &mut Ctx<'_>) {
         if self.sequences.is_holding() {
             self.sequences.review_hold(ctx, &mut self.core);
         }
+        // While a login tests the server of a lost connection, there is nothing to cancel. The limits are checked later.
         if self.termination.is_pending() {
             return self.limits.schedule_check(ctx.shared);
         }
@@ -114,7 +122,8 @@ impl Balanced {
                     self.drop_node(ctx, node, IGNORED_CANCEL, true);
                 }
             }
-            // The client may intend to continue with ROLLBACK TO, but the limit ends its whole transaction.
+            // A failed transaction has exceeded its limit, and is rolled back on the servers. With savepoints, the client may
+            // intend to continue with ROLLBACK TO, and would not notice that its earlier work is gone. So its session ends.
             Some(Overdue::Transaction(code, text))
                 if self.core.state.transaction().is_some_and(|tx| tx.has_used_savepoints()) =>
             {
@@ -137,7 +146,7 @@ impl Balanced {
         }
     }
 
-    /// Passes the result of an internal query to the component that has asked for it.
+    /// Passes the result of an internal query to the part that has requested it. `None`: the query needs no further handling.
     pub(super) fn on_answer(&mut self, ctx: &mut Ctx<'_>, answer: Option<CatalogAnswer>) {
         match answer {
             Some(CatalogAnswer::Value(InfoQuery::SessionState(node, requested), value, _)) => {
@@ -194,13 +203,16 @@ impl Handler for Balanced {
         let node = link.node();
         let is_former_primary = link.is_former_primary();
 
+        // A statement may have been allowed to continue on a former primary, in the hope that this server rejects its writes.
+        // If it completes instead, the new primary lacks its writes, so the client must not see it succeed. Bytes that begin
+        // within a message cannot be searched, and count as a completed statement.
         let is_within = || ctx.pool.peek(slot).is_some_and(|backend| !backend.stream.is_between_messages());
         if is_former_primary && (is_within() || has_completed_statement(bytes)) {
-            // The new primary lacks this statement's writes, so the client must not see it succeed. Bytes that begin within
-            // a message cannot be searched, and count as a completed statement.
             return self.drop_node(ctx, node, "another node is the primary now", true);
         }
         self.read_response(ctx, node, slot, bytes);
+
+        // A connection that was only kept open for its running statement may be closed now.
         if self.core.servers.links().iter().any(|link| link.is_detached() || link.is_former_primary()) {
             self.drop_unused_nodes(ctx);
         }
@@ -225,6 +237,7 @@ impl Handler for Balanced {
         if self.termination.is_obsolete(ctx) {
             self.decide_termination(ctx, false);
         }
+        // A WAL position of the former primary tells nothing about the standbys of the new one.
         if self.core.state.writes().has_outdated_position(&ctx.view) {
             self.core.state.writes_mut().forget_position();
         }

@@ -1,10 +1,18 @@
 //! A session in which each statement runs on one node: streaming replication, and all other modes that do not replicate.
 //!
-//! `Balanced` owns the parts of such a session, and coordinates them. The features themselves have their own modules next to this one,
-//! such as `auto_prepare`, `batching`, `prepared`, `settings` and `listen`.
+//! [`Balanced`] only coordinates. Each feature is a part with its own state, in its own folder of `proxy/session`. The files here
+//! call these parts in the right order, and act on what they return. For example, a `SELECT` passes through them like this:
 //!
-//! This file decides whether a client message may be handled now. Continue with `execution_path.rs`, which shows how a request is
-//! executed. `route.rs` chooses its node, `request.rs` records its begin and end, and `responses.rs` handles what the server sends.
+//! | File | Task |
+//! |---|---|
+//! | this one | receives the message, and holds it back if the session is not ready for it |
+//! | `execution_path` | chooses how the request gets its answer; read this file first |
+//! | `route` | chooses the node, takes a connection, and gives it the state of the session |
+//! | `request` | records the beginning and the end of the request |
+//! | `reader`, `responses` | forward or hide what the server sends |
+//! | `connections` | returns the connection to the pool |
+//!
+//! `events` has everything that does not begin with a message of the client.
 
 mod batch;
 mod connections;
@@ -58,7 +66,8 @@ macro_rules! statement_message {
     };
 }
 
-/// True if a valid message of this type is never longer than `MAX_SHORT_MESSAGE`.
+/// True if a valid message of this type is never longer than `MAX_SHORT_MESSAGE`. A longer one is a protocol violation, and must
+/// not be buffered.
 #[inline(always)]
 fn must_be_short(kind: u8) -> bool {
     matches!(
@@ -95,7 +104,7 @@ pub(crate) struct Balanced {
 }
 
 impl Balanced {
-    /// Takes over from the login.
+    /// Creates the session after the login, which passes on its connections and the reported settings in `core`.
     pub(crate) fn start(ctx: &mut Ctx<'_>, core: Core) -> Balanced {
         let mut session = Balanced { core, ..Balanced::default() };
         session.limits.load_timeouts(ctx);
@@ -105,7 +114,7 @@ impl Balanced {
         session
     }
 
-    /// Estimates the bytes that `Client::memory` does not count.
+    /// Estimates the memory of the session for `session_memory_limit`, apart from what `Client::memory` counts.
     pub(crate) fn memory(&self) -> usize {
         self.core.state.prepared().portals().memory()
             + self.core.requests.memory()
@@ -128,9 +137,10 @@ impl Balanced {
             || self.commands.used().is_some()
     }
 
-    /// Prepares for new input of the client.
+    /// Called when bytes of the client have arrived, before its messages are handled.
     #[inline(always)]
     pub(crate) fn before_input(&mut self, ctx: &mut Ctx<'_>) {
+        // The client may have learned of a commit since its last input, so a node that was chosen before may be too far behind.
         if self.chooser.note_input() {
             self.copies.forget_route_of_parsed();
         }
@@ -138,15 +148,17 @@ impl Balanced {
             self.limits.start_time_limits(ctx, &self.core.requests, self.core.state.status());
         }
         if let Some(node) = self.core.servers.shutting_down_node() {
-            // A statement sent to this server now would be lost, and it would be unknown whether it ran.
+            // This server has announced that it closes the connection. A statement sent to it now would be lost, and we could
+            // not tell whether it ran.
             self.drop_node(ctx, node, "the server closed the connection", false);
         }
     }
 
-    /// Continues after new input was handled.
+    /// Called after the new messages of the client have been handled, or have begun to wait.
     #[inline(always)]
     pub(crate) fn after_input(&mut self, ctx: &mut Ctx<'_>) {
-        // COPY data that the server does not read yet must not pile up in memory.
+        // During COPY FROM STDIN, we stop reading from the client while the server is behind. Otherwise the data would pile up
+        // in memory.
         if self.core.requests.copy_in().is_some() {
             if !ctx.client.is_blocked()
                 && (self.core.servers.is_backlogged(ctx) || ctx.is_client_backlogged())
@@ -157,11 +169,12 @@ impl Balanced {
                 ctx.wire.pause(ctx.client.conn());
             }
         }
-        // The client may have ended a transaction that no server knows of.
+        // The client may have ended a transaction that no server knows of, so no response will trigger the delivery.
         self.deliver_notifications(ctx);
     }
 
-    /// Continues after the waiting input was retried.
+    /// Called after a waiting message has been retried. The event that ended the wait has left the connections attached for that
+    /// retry, so they are released here if it has sent nothing.
     pub(crate) fn after_retry(&mut self, ctx: &mut Ctx<'_>) {
         self.deliver_notifications(ctx);
         if self.core.requests.outstanding() == 0 && !ctx.client.is_woken() {
@@ -169,20 +182,23 @@ impl Balanced {
         }
     }
 
-    /// Handles the message, or the part of a long one, at the start of `rest`.
+    /// Handles the message at the start of `rest`, or the next part of a message that is being streamed. Returns the number of
+    /// consumed bytes. After a `Halt::Wait`, the message stays in the input, and this function gets it again.
     #[inline(always)]
     pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
         // Do not buffer without limit for a server that reads slowly. If all requests are answered, no server has a backlog.
         if !self.core.requests.is_all_answered() && self.core.servers.is_backlogged(ctx) {
             return Err(WaitFor::Output.into());
         }
-        // If the prepared form of a read fails, its original text must run before any later message. So must the error for
-        // a copy with other columns.
+        // The outstanding request may need further messages of pgbalancer, which no later message must overtake. If a
+        // speculative execution fails, the original text must run. If a statement that was prepared again has other columns
+        // than the client knows, the client must get an error.
         if !self.core.requests.is_all_answered()
             && (self.auto_prepare.is_running() || self.core.servers.may_reject_last_request(ctx))
         {
             return Err(WaitFor::Responses.into());
         }
+        // After a lost connection, a test login may still have to tell whether the session survives.
         if self.termination.is_pending() {
             return Err(WaitFor::InternalQuery.into());
         }
@@ -220,8 +236,8 @@ impl Balanced {
         Ok(used)
     }
 
-    /// Sends the internal query of a `Halt::QueryFirst`, or the error of a `Halt::Reject`. The session loop handles any other
-    /// `Halt`.
+    /// Handles the two kinds of `Halt` that need the parts of this session: sends the internal query of a `Halt::QueryFirst`, and
+    /// answers the message with the error of a `Halt::Reject`. Any other `Halt` goes on to the session loop.
     #[inline(never)]
     fn on_halt(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8], mut halt: Halt) -> Step {
         if let Halt::QueryFirst(info_query) = halt {
@@ -232,6 +248,9 @@ impl Balanced {
             }
         }
         let Halt::Reject(error) = halt else { return Err(halt) };
+
+        // In PostgreSQL, an error rolls back the earlier statements of its sync group. If a server has run some, the group must
+        // therefore fail on that server, which then reports the error in our place.
         let failing_node = self.core.requests.sync_group_to_fail(header.kind == frontend::EXECUTE);
         let is_extended = !matches!(header.kind, frontend::QUERY | frontend::FUNCTION_CALL);
         match (failing_node, is_extended) {
@@ -251,11 +270,12 @@ impl Balanced {
         Ok(ctx.client.skip_or_stream(header, rest, None))
     }
 
-    /// Answers a message with an error instead of sending it to a server. `kind`: the type of the message.
+    /// Answers a message of the type `kind` with an error instead of sending it to a server, and releases what was reserved for
+    /// its statement.
     fn reject(&mut self, ctx: &mut Ctx<'_>, kind: u8, error: ErrorReply) {
         let error = match error {
-            // The first run of this replayed request was on the primary and may have written: its outcome is unknown
-            // (08007).
+            // A replay has found no server. Its first run was on the lost primary and may have written there, so the client must
+            // get 08007 (outcome unknown) instead of 08006, which would invite a retry.
             ErrorReply::Local(sqlstate::CONNECTION_FAILURE, text)
                 if self.core.requests.must_confirm_read() && !ctx.client.is_read_only() =>
             {
@@ -273,7 +293,8 @@ impl Balanced {
         ctx.hide_wait(self.core.state.status());
     }
 
-    /// Drops the state of the message at the head of the input, after `bytes` of the input were consumed.
+    /// Called after `bytes` of the input have been consumed. Drops what the message has kept while it waited, so that the next
+    /// message cannot inherit it.
     #[inline(always)]
     fn on_consumed(&mut self, ctx: &mut Ctx<'_>, bytes: usize) {
         if self.core.requests.is_replaying() {
@@ -284,7 +305,8 @@ impl Balanced {
         }
     }
 
-    /// Answers the waiting message at the head of the input with an error.
+    /// Answers the waiting message at the head of the input with an error, and continues with the messages behind it. Called when
+    /// the wait ends from outside: by a timeout, a cancel request or a failed login.
     pub(crate) fn reject_waiting_message(&mut self, ctx: &mut Ctx<'_>, error: ErrorReply) {
         if ctx.client.is_blocked() {
             let input = ctx.client.take_input();
@@ -334,7 +356,8 @@ impl Balanced {
             statement_message!() if self.channels.must_notify_first(&self.core.requests) => {
                 Err(WaitFor::Responses.into())
             }
-            // The error was that of this message, which ends its sync group in place of a Sync.
+            // This message could not join its sync group, and has got the error for that. It ends the group in place of a Sync,
+            // so the client still expects its ReadyForQuery.
             frontend::QUERY | frontend::FUNCTION_CALL
                 if self.core.requests.skip_to_sync() && ctx.client.message().has_failed_group =>
             {
@@ -347,7 +370,7 @@ impl Balanced {
                 Ok(ctx.client.skip_or_stream(header, rest, None))
             }
             statement_message!() if self.core.requests.copy_in().is_some() => {
-                // The server would drop the message, too.
+                // PostgreSQL also fails the COPY on such a message, and does not execute the message.
                 self.core.fail_copy(ctx, "unexpected message type during COPY from stdin");
                 Ok(ctx.client.skip_or_stream(header, rest, None))
             }

@@ -1,7 +1,8 @@
-//! Splits server output into messages, and forwards ranges of it to the client.
+//! Splits the output of a server into messages, and forwards them to the client. `responses` decides what happens to each message.
 //!
-//! Short messages and those that must be parsed are handled when they are complete; others are streamed.
-//! `responses` decides what to do with each message.
+//! Most messages pass unchanged, so consecutive ones are forwarded as a single range of the received bytes, without a copy. Short
+//! messages, and those that pgbalancer must parse, are handled only when they are complete. Others, such as a large row, are
+//! streamed as their parts arrive, so that they need no memory.
 
 use std::borrow::Cow;
 
@@ -24,7 +25,8 @@ const MAX_PARSED_MESSAGE: usize = 1 << 20;
 const MAX_BUFFERED_MESSAGE: usize = 16 * 1024;
 
 impl Balanced {
-    /// Handles output of a server. The queue of the connection tells whether each reply is forwarded, hidden or held back.
+    /// Handles bytes from the connection to `node`, which is in `slot` of the pool. If the client then has too much to read, we
+    /// stop reading from the server, so that a large result does not pile up in memory.
     #[inline(always)]
     pub(super) fn read_response(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, bytes: &[u8]) {
         if !self.forward_plain_response(ctx, node, slot, bytes) {
@@ -35,7 +37,7 @@ impl Balanced {
         }
     }
 
-    /// Handles server output message by message, if `forward_plain_response` has declined it.
+    /// Handles server output message by message. This is the general path, for all that `forward_plain_response` declines.
     #[inline(never)]
     fn process_server_messages(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, bytes: &[u8]) {
         // Consecutive messages are forwarded as one range. The bytes from `unsent` up to `rest` still have to be forwarded.
@@ -45,7 +47,8 @@ impl Balanced {
             // The previous message may have made the session close the connection.
             let Some(backend) = ctx.pool.get(slot) else { return };
             if let Some(notice) = backend.results.shutdown_notice.take() {
-                // The server continues, so the notice came from the statement and not from a shutdown.
+                // A notice that looked like a shutdown was held back. The server continues, so the statement itself has raised
+                // that notice, and the client must get it.
                 self.cache.forward_to_client(ctx, &notice);
                 continue;
             }
@@ -68,6 +71,9 @@ impl Balanced {
                     return self.drop_node(ctx, node, "it sent an invalid message", false);
                 }
             };
+
+            // The responses to a speculative execution are held back until it is complete, because the original statement
+            // may still have to run instead. What precedes them is forwarded first.
             if backend.outstanding.is_holding() {
                 backend.stream.drop_message();
                 if unsent.len() > start.len() {
@@ -82,9 +88,10 @@ impl Balanced {
             }
             let whole = message.get(..header.length);
             let is_in_input = matches!(message, Cow::Borrowed(_));
-            let mut commit = CancelledCommit::Unaffected;
+
             // A cancel request can end the wait for a synchronous standby. PostgreSQL then confirms a commit that the
-            // standby may lack.
+            // standby may lack. The client must not be told of such a commit as a success.
+            let mut commit = CancelledCommit::Unaffected;
             if self.core.requests.is_cancelled() {
                 commit = check_cancelled_commit(
                     ctx,
@@ -100,6 +107,8 @@ impl Balanced {
                     return self.drop_node(ctx, node, "a commit was cancelled", true);
                 }
             }
+
+            // Let the session act on the message, and then either extend the range or send what replaces the message.
             let mut action = self.on_server_message(ctx, node, slot, header, whole);
             if self.answer_recorder.is_recording() && matches!(action, ResponseAction::Forward) {
                 self.answer_recorder.add(header.kind, whole);
@@ -129,7 +138,8 @@ impl Balanced {
         self.cache.forward_to_client(ctx, unsent);
     }
 
-    /// Sends what the client gets instead of a message. Returns false if the connection was given up.
+    /// Carries out an action other than forwarding, which usually sends the client something in place of `message`. Returns
+    /// false if the action has closed the connection, so that the rest of its output must be ignored.
     fn replace_message(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -204,13 +214,14 @@ pub(super) fn has_completed_statement(bytes: &[u8]) -> bool {
     false
 }
 
-/// True if the message must be complete before it is handled.
+/// True if a message with this header is buffered until it is complete, and false if it is streamed.
 fn must_be_complete(outstanding: &Outstanding, header: Header) -> bool {
     header.length <= MAX_BUFFERED_MESSAGE
         || (header.length <= MAX_HELD && outstanding.is_holding())
         || (header.length <= MAX_PARSED_MESSAGE && is_parsed(outstanding, header.kind))
 }
 
+/// True if pgbalancer needs the content of a message of this type, given the request that the server is answering.
 fn is_parsed(outstanding: &Outstanding, kind: u8) -> bool {
     match kind {
         backend::READY_FOR_QUERY
