@@ -2,8 +2,8 @@
 //!
 //! Its write node is the primary. pgbalancer opens it on other nodes when a read is sent there; they have
 //! only read, so it is ended there after the write node. BEGIN is answered by pgbalancer
-//! (`deferred_begin`); the write node gets it with the first statement sent there, or before the first read on a
-//! standby (`transaction_time`). A READ ONLY transaction on a standby is never opened on the primary.
+//! (`transaction::deferred_begin`); the write node gets it with the first statement sent there, or before the first read on a
+//! standby (`transaction::start_time`). A READ ONLY transaction on a standby is never opened on the primary.
 
 use std::borrow::Cow;
 use std::cell::Cell;
