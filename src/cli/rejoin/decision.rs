@@ -11,6 +11,9 @@
 //! Once there was a later primary, node 0 must not start as one. But pgbalancer may need its answer: if node 1 dies, node 0
 //! counts as a standby that may have confirmed its commits. Each would wait for the other. So node 0 then *answers as a
 //! standby* without a source, which tells its position and accepts no writes. From then on, only a promotion makes it a primary.
+//!
+//! A *source* is the server from which this one streams or copies its data. A *grace time* is how long the server waits for
+//! pgbalancer to replace it, before it starts unchanged.
 
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;

@@ -1,5 +1,13 @@
 //! Probes the cluster once: finds the primary, compares the server on this host with it, and checks whether
 //! the server may be changed. The result is the next [`Step`]. No data is removed here.
+//!
+//! A run is *automatic* if it precedes a start of the server or belongs to the watch, so that no person has
+//! asked for it. It may remove data only with a *rewind permit*: pgbalancer's record that a failover has left
+//! this node behind on its timeline (`rewind_permit.rs`).
+//!
+//! A *fenced* server is a former primary that pgbalancer has made read-only. A *held* server is kept as a
+//! standby that streams from nowhere, until a person decides what it is (`hold.rs`). A *stranded* server is a
+//! standby that is not consistent yet after a rewind or a copy, and is not pointed at the current primary.
 
 use super::binding::{Binding, Identity, runs_elsewhere};
 use super::decision::{self, Comparison, Finding, Method, Node, Relation, Role, StartGate};
@@ -161,6 +169,7 @@ fn choose_step(
     let mut comparison = server.compare(&primary)?;
     comparison.is_running &= !is_own_start;
     let Some(method) = decision::choose_method(&comparison, wants_copy(options, server)).transpose() else {
+        // This standby can follow as it is. The primary's archive may still need WAL files that only wait here.
         archive::save_waiting(server, &primary.branch)?;
         return Ok(Step::Leave(format!("this standby has no WAL that {} lacks", primary.address)));
     };
@@ -199,6 +208,8 @@ fn choose_step(
             )));
         }
     }
+
+    // Test the replication login, and let the primary keep WAL for this server, before any data is removed.
     let name = options.name.as_deref().or(identity.presumed().map(|node| node.application_name.as_str()));
     let replication = primary.prepare_replication(server, name.unwrap_or_default())?;
     Ok(Step::Rebuild(method, Box::new(primary), Box::new(replication)))

@@ -571,11 +571,16 @@ impl Election<'_> {
             .max()
     }
 
-    /// Returns the refusal for a running primary that cannot be proven to be the right one.
+    /// Returns the refusal for a server that runs as a primary, but may have been replaced in a failover that
+    /// we have not seen. It is *unproven*: neither the [`Record`] (what the replication check has stored about
+    /// the last primary) nor the answers of the other servers rule that out (`proof.rs`).
     ///
     /// If no other server can have commits that it lacks, the refusal recommends it. Otherwise the refusal
     /// describes both sides and recommends neither, because the wrong advice would destroy data.
     fn refuse_unproven(&self, node: &CheckedNode, assessment: &Assessment) -> Refusal {
+        // Look for a server that may have commits of its own: another primary, or one with a later timeline or
+        // with WAL past the point where the timelines part. A `Foreign` server has another system identifier,
+        // so its data does not count.
         let is_other_side = |other: &&CheckedNode| {
             other.id() != node.id()
                 && assessment.timeline_state(other.id()) != TimelineState::Foreign

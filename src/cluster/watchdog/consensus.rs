@@ -78,7 +78,11 @@ impl Watchdog {
         if is_pgbalancer { self.consensus.nodes.clone() } else { AddressHashes::new() }
     }
 
-    /// Takes the list of nodes after a start or a reload. The statuses must follow.
+    /// Stores the list of nodes after a start or a reload. A reload can give a server another node number, and
+    /// a vote with the old number would then detach the wrong server. So if any number has changed, all that
+    /// refers to nodes by number is translated or dropped.
+    ///
+    /// Our own node statuses are not translated, so the caller must call `update_node_statuses` next.
     pub(super) fn update_node_list(&mut self, nodes: AddressHashes) {
         let consensus = &mut self.consensus;
         let renumbering = Renumbering::between(&consensus.nodes, &nodes);
@@ -98,7 +102,8 @@ impl Watchdog {
                 consensus.failed.insert(new, proposal);
             }
         }
-        // The leader may know a server that this member has only now.
+        // The leader may have a status for a server that was not in our list before. `Standby` here is a member
+        // that follows the leader, not a PostgreSQL standby.
         if let Some(leader) = self.leader.filter(|_| self.state == MemberState::Standby) {
             self.request_node_statuses(leader);
         }

@@ -9,8 +9,12 @@
 //! changed.
 //!
 //! To replace the primary, the leader first *revokes* the leases, waits until they have ended, and only then
-//! chooses the new primary. The page of the parent module explains the terms of the roster, and why this is
-//! safe.
+//! chooses the new primary. The page of the parent module explains why this is safe.
+//!
+//! A *member* is an instance of pgbalancer. Its *lease* is the permission to use one primary for the next few
+//! seconds. The *term* is a counter in the roster that rises with each decision of the leader and each change
+//! of the list of members. While the store is down, the members of a term can renew each other's leases if all
+//! of them agree. So an earlier term stays *open* until one of its members has learned that it has ended.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -306,7 +310,11 @@ impl Participant {
         (self.known().term, if is_complete { self.renewed_at + LEASE_TIME } else { Duration::ZERO })
     }
 
-    /// Returns the numbers of the members that may renew their leases among themselves, since none of them knows of this one.
+    /// Returns the numbers of the members of the oldest open term, if this member has joined after that term.
+    ///
+    /// They were cut off from the store before they heard of us, so they may go on renewing each other's leases
+    /// and writing to the old primary. An operator's promotion is therefore refused with their names
+    /// (`check_earlier_members` in the supervisor), unless the operator adds `--members-are-stopped`.
     pub fn earlier_members(&self) -> impl Iterator<Item = usize> {
         let is_earlier = |entry: &&Entry| entry.joined_in <= self.roster.oldest_open_term;
         let is_newer = self.roster.own_entry(&self.contact).is_some_and(|own| !is_earlier(&own));
@@ -323,7 +331,11 @@ impl Participant {
     }
 
     /// Returns the leader's next step towards another primary: first revoke the leases, then choose the new
-    /// primary once they have ended.
+    /// primary once they have ended. In this order, no two members ever write to different primaries. Returns
+    /// `None` if there is nothing to replace, or the leader must wait.
+    ///
+    /// `seen.primary` is the primary according to our own checks, and `roster.primary` is the one in the store.
+    /// `seen.need` tells why our failover wants to promote a server, if it does.
     fn decide_on_primary(&self, now: Duration) -> Option<Decision> {
         let is_revoked = self.roster.revoked_in.is_some();
 

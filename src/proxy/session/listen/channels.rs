@@ -265,7 +265,11 @@ impl Channels {
         self.deliver_notifications(ctx, core);
     }
 
-    /// Sends the queued notifications if the client is between transactions, and has all its responses.
+    /// Sends the queued notifications if the client is between transactions, which is when PostgreSQL would send them. Otherwise
+    /// they stay queued.
+    ///
+    /// The client must be logged in (`is_active`), and must have all its responses, including ReadyForQuery. After an error in the
+    /// extended protocol, that comes only when the client has sent its Sync (`skip_to_sync`).
     pub(crate) fn deliver_notifications(&mut self, ctx: &mut Ctx<'_>, core: &Core) {
         let is_between_transactions = ctx.client.is_active()
             && core.requests.is_all_answered()

@@ -202,8 +202,13 @@ pub(super) fn can_complete_command(core: &Core, request: &Decoded<'_>) -> bool {
         && frontend::bind(execution.bind).is_ok_and(|bind| bind.parameter_count == 0)
 }
 
-/// Answers a request with a command tag, followed by the ParameterStatus messages in `reports`. Returns the number of input bytes
-/// consumed. With the extended protocol, the Sync stays in the input, and is answered as the next message.
+/// Sends the replies with which a server would have completed a command that no server gets: CommandComplete with `tag`, and the
+/// ParameterStatus messages in `reports`. The caller must have checked [`can_complete_command`].
+///
+/// The request is a simple query, or an *execution*: the messages `[Parse] Bind [Describe] Execute` of the extended protocol.
+/// [`Imitation`] builds the reply to each message, and changes the session as that message would have.
+///
+/// Returns the number of input bytes consumed. The Sync after an execution stays in the input, and is answered as the next message.
 pub(super) fn complete_command(
     ctx: &mut Ctx<'_>,
     core: &mut Core,

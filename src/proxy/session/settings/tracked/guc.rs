@@ -407,8 +407,12 @@ impl GucTracker {
     /// Returns the settings that must be set again after this command, each with its value and whether it is local.
     ///
     /// On a direct connection, RESET returns to the client's startup options. A shared connection was opened without
-    /// these, so they must be set again. Likewise, the session of a read-only endpoint (`is_read_only`) must stay
-    /// read-only.
+    /// these, so they must be set again.
+    ///
+    /// `is_read_only` is true if the client has connected to a read-only endpoint: a port or database name whose
+    /// sessions must never write (`doc/read-only.md`). The login adds `default_transaction_read_only = on` to their
+    /// startup options, so a RESET restores it with the others. A SET that turns it off resets nothing else, so only
+    /// that one setting is returned for it.
     pub(crate) fn restored_after(&self, kind: &Kind, is_read_only: bool) -> Vec<(String, String, bool)> {
         let (reset, local) = match kind {
             _ if is_read_only && kind.ends_read_only_default() => {
