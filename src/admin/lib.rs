@@ -110,7 +110,7 @@ pub use route::{RouteReport, RouteRequest, ServerAnswers, route};
 pub use sessions::{
     SessionId, SessionInfo, find_session, pinned_sessions, sessions, sessions_in, state_text,
 };
-pub use signal::Signal;
+pub use signal::{Signal, SignalError};
 pub use statement_rules::{
     BlockedStatement, RuleDefinition, RuleReport, RuleRoute, StatementFingerprint, blocked_statements,
     describe_rule, statement_rules,
@@ -213,6 +213,8 @@ pub enum AdminError {
     PauseInTransaction,
     #[error("permission denied: superusers only, except for sessions of the same user")]
     NotPermitted,
+    #[error(transparent)]
+    Signal(SignalError),
     /// Refused by the supervisor, with its reason.
     #[error("{0}")]
     Refused(String),

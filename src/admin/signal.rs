@@ -1,6 +1,7 @@
 //! `pg_cancel_backend()` and `pg_terminate_backend()` for a session that has a process ID of its own.
 
 use serde::{Deserialize, Serialize};
+use thiserror::Error;
 
 use super::SessionId;
 use super::sessions::{find_session, sessions_in};
@@ -18,22 +19,28 @@ pub struct Signal {
     pub are_exceptions: bool,
 }
 
-impl Signal {
-    /// Reason of the refusal if the ID does not match exactly one session.
-    pub const NO_SESSION: &str = "no session has this process ID";
-    /// Reason of the refusal if the caller lacks the right.
-    pub const DENIED: &str = "permission denied";
+/// Why no session receives a [`Signal`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
+pub enum SignalError {
+    /// The process ID does not match exactly one session. Another member may have the session.
+    #[error("no session has this process ID")]
+    NoSession,
+    /// The caller may not signal the sessions of that role.
+    #[error("permission denied")]
+    Denied,
+}
 
+impl Signal {
     /// Returns the session of this member that is meant.
     ///
     /// # Errors
-    /// One of the two reasons above.
-    pub fn target(&self, segment: &Segment, config: &Config) -> Result<SessionId, &'static str> {
+    /// This member has no such session, or the caller may not signal it.
+    pub fn target(&self, segment: &Segment, config: &Config) -> Result<SessionId, SignalError> {
         let all = sessions_in(segment).filter_map(|it| Some((it.id, find_session(segment, it.id)?.1)));
         let mut found = all.filter(|(_, row)| row.cancel_pid == self.pid);
-        let (id, row) = found.next().ok_or(Signal::NO_SESSION)?;
+        let (id, row) = found.next().ok_or(SignalError::NoSession)?;
         if found.next().is_some() {
-            return Err(Signal::NO_SESSION);
+            return Err(SignalError::NoSession);
         }
         let database = row.database.as_str();
         let forced = config.database_target(config.find_database(database), database).user;
@@ -43,6 +50,6 @@ impl Signal {
             role.strip_prefix(name.as_str())
                 .is_some_and(|rest| rest.is_empty() || (self.are_exceptions && rest.starts_with(['.', '@'])))
         };
-        if self.roles.iter().any(is_meant) == self.are_exceptions { Err(Signal::DENIED) } else { Ok(id) }
+        if self.roles.iter().any(is_meant) == self.are_exceptions { Err(SignalError::Denied) } else { Ok(id) }
     }
 }

@@ -74,7 +74,7 @@ pub enum LoginError {
     #[error("{0}")]
     Command(String),
     #[error("could not log in to the backend with Kerberos: {0}")]
-    Kerberos(String),
+    Kerberos(KerberosError),
     #[error("backend asks for authentication method {0}, which is not supported")]
     Unsupported(i32),
     #[error("backend asks for authentication method \"{0}\", which backend_require_auth does not allow")]
@@ -89,10 +89,24 @@ pub enum LoginError {
     Derivation(#[from] DerivationError),
 }
 
+/// Why a login to a server with Kerberos failed.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum KerberosError {
+    /// The wait for a ticket was given up. The ticket may still arrive, so a later login can succeed.
+    #[error("{SILENT_KDC}")]
+    Timeout,
+    #[error("{0}")]
+    Other(String),
+}
+
 impl LoginError {
+    fn kerberos(reason: String) -> LoginError {
+        LoginError::Kerberos(KerberosError::Other(reason))
+    }
+
     /// Returns the error for a timeout during the wait for a ticket.
     pub fn ticket_timeout() -> LoginError {
-        LoginError::Kerberos(SILENT_KDC.to_owned())
+        LoginError::Kerberos(KerberosError::Timeout)
     }
 }
 
@@ -186,7 +200,7 @@ impl ServerLogin {
         }
         let request = self.ticket.as_ref().ok_or_else(|| "backend_krb_keyfile is not set".to_owned());
         if let Some((sent, token)) =
-            request.and_then(TicketRequest::try_start).map_err(LoginError::Kerberos)?
+            request.and_then(TicketRequest::try_start).map_err(LoginError::kerberos)?
         {
             frontend::put_sasl_response(out, &token);
             self.state = State::TicketSent(sent);
@@ -265,7 +279,7 @@ impl ServerLogin {
                 State::AwaitingTicket
             }
             (State::TicketSent(sent), Authentication::GssContinue(reply)) => {
-                sent.finish(reply).map_err(LoginError::Kerberos)?;
+                sent.finish(reply).map_err(LoginError::kerberos)?;
                 State::Answered
             }
             (_, Authentication::Unsupported(code)) => return Err(LoginError::Unsupported(code)),

@@ -53,7 +53,8 @@ fn test_file(launch: &Launch, result: Result<Loaded, InvalidConfig>) -> u8 {
     for text in loaded.config.additions_to_pgpool() {
         eprintln!("note: {text}");
     }
-    let mut problems = supervisor::check_script_files(launch, &loaded.config);
+    let scripts = supervisor::check_script_files(launch, &loaded.config);
+    let mut problems: Vec<String> = scripts.iter().map(ToString::to_string).collect();
     for problem in supervisor::check_files(launch, &loaded) {
         if problem.is_harmless {
             eprintln!("{problem}");
@@ -66,7 +67,7 @@ fn test_file(launch: &Launch, result: Result<Loaded, InvalidConfig>) -> u8 {
         Ok(None) => {}
         // A missing file is reported only once.
         Err(_) if !problems.is_empty() => {}
-        Err(text) => problems.push(text),
+        Err(error) => problems.push(error.to_string()),
     }
     if !problems.is_empty() {
         for text in &problems {
@@ -134,7 +135,7 @@ pub(super) fn reload(launch: &Launch) -> u8 {
     for text in warnings {
         base::log!(Warning, "{text}");
     }
-    rejections.extend(supervisor::check(launch, &config).err());
+    rejections.extend(supervisor::check(launch, &config).err().map(|error| error.to_string()));
     for text in &rejections {
         base::log!(Fatal, "a file was rejected, and its old content stays in force: {text}");
     }

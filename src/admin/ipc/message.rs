@@ -13,7 +13,7 @@ use super::service_command::ServiceCommand;
 pub use crate::StopMode;
 use crate::ipc::idle_filter::IdleFilter;
 use crate::operator::Entry;
-use crate::{Command, ReloadReport, SessionId};
+use crate::{Command, ReloadReport, SessionId, SignalError};
 use base::sys::process::{self, ProcessId};
 use base::sys::signals::WAKE;
 use base::sys::socket::{receive_packet, send_packet};
@@ -143,6 +143,8 @@ pub enum Answer {
     Reloaded(ReloadReport),
     /// No member has this session.
     UnknownSession(SessionId),
+    /// A call of `pg_cancel_backend()` or `pg_terminate_backend()` has reached no session.
+    NotSignaled(SignalError),
     /// The node to promote is the primary.
     AlreadyPrimary(base::types::NodeId),
     /// Changed settings, and the revision of the last one.

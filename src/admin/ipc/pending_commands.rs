@@ -91,6 +91,7 @@ impl<T> PendingCommands<T> {
             Answer::Reloaded(report) => Ok(Some(report)),
             Answer::Refused(why) => Err(AdminError::Refused(why)),
             Answer::UnknownSession(id) => Err(AdminError::UnknownSession(id)),
+            Answer::NotSignaled(error) => Err(AdminError::Signal(error)),
             Answer::AlreadyPrimary(node) => Err(AdminError::AlreadyPrimary { node }),
             Answer::Draining => Err(AdminError::Draining),
             Answer::NotSaved(why) => Err(AdminError::NotSaved(why)),

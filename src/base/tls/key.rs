@@ -34,7 +34,7 @@ pub(super) fn load(path: &Path, command: &str) -> Result<PKey<Private>, TlsError
     if about.mode() & forbidden_mode != 0 {
         let text = "has group or world access; it must have permissions u=rw (0600) or less if owned by the user of \
                     this program, or u=rw,g=r (0640) or less if owned by root";
-        return Err(error(text.to_owned()));
+        return Err(TlsError { exposed_key: Some(path.to_owned()), ..error(text.to_owned()) });
     }
     let version = (about.dev(), about.ino(), about.len(), about.mtime(), about.mtime_nsec());
     let mut unlocked = UNLOCKED.lock().unwrap_or_else(std::sync::PoisonError::into_inner);

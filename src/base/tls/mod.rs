@@ -65,11 +65,13 @@ pub struct TlsError {
     /// Name of the parameter.
     pub parameter: &'static str,
     pub text: String,
+    /// The private key file, if it was rejected because other users have access to it.
+    pub exposed_key: Option<PathBuf>,
 }
 
 impl TlsError {
     fn new(parameter: &'static str, text: impl Into<String>) -> Self {
-        TlsError { parameter, text: text.into() }
+        TlsError { parameter, text: text.into(), exposed_key: None }
     }
 }
 

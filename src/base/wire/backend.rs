@@ -108,6 +108,12 @@ impl<'a> ErrorFields<'a> {
         self.code == b"42501" && self.routine.is_some_and(|routine| routine.starts_with(b"set_config_"))
     }
 
+    /// True if the error is about `temp_buffers`. Its SQLSTATE is that of any invalid value, so only the message shows
+    /// which parameter was refused.
+    pub fn is_about_temp_buffers(&self) -> bool {
+        memchr::memmem::find(self.message, b"temp_buffers").is_some()
+    }
+
     /// True if this can be the error for a missing prepared statement of that name, in any language of the server.
     pub fn reports_missing_statement(&self, name: &[u8]) -> bool {
         /// Bytes that remain when the server cuts a name to 63, at the start of a character of up to 4 bytes.

@@ -156,9 +156,8 @@ impl Client {
             match kind {
                 b'E' => return Err(Failure::ServerError(error_text(&body))),
                 b'N' => {
-                    let text = error_text(&body);
-                    if self.debug || text.starts_with("WARNING:") {
-                        eprint!("{text}");
+                    if self.debug || error_field(&body, b'S').as_deref() == Some("WARNING") {
+                        eprint!("{}", error_text(&body));
                     }
                 }
                 _ => return Ok((kind, body)),
@@ -208,15 +207,18 @@ fn error_message(error: &io::Error) -> String {
 
 /// Formats an error or a notice as pgpool-II's tools do.
 fn error_text(body: &[u8]) -> String {
-    let field = |letter: u8| {
-        let fields = body.split(|byte| *byte == 0).filter_map(|field| field.split_first());
-        let found = fields.into_iter().find(|(first, _)| **first == letter);
-        found.map(|(_, text)| String::from_utf8_lossy(text).into_owned())
-    };
+    let field = |letter| error_field(body, letter);
     let severity = field(b'S').unwrap_or_default();
     let message = field(b'M').unwrap_or_default();
     let detail = field(b'D').map(|detail| format!("DETAIL:  {detail}\n")).unwrap_or_default();
     format!("{severity}:  {message}\n{detail}\n")
+}
+
+/// Returns the field of an error or notice that is marked with this letter.
+fn error_field(body: &[u8], letter: u8) -> Option<String> {
+    let mut fields = body.split(|byte| *byte == 0).filter_map(|field| field.split_first());
+    let (_, text) = fields.find(|(first, _)| **first == letter)?;
+    Some(String::from_utf8_lossy(text).into_owned())
 }
 
 #[cfg(test)]

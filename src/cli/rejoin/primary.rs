@@ -77,8 +77,7 @@ impl Primary {
     ) -> Result<Primary> {
         let mut login = Login::checked(rewind_settings(server, options)?, &address)?;
         let mut answer = login.query(server, STATE);
-        if answer.as_ref().is_err_and(|why| why.contains("no password supplied")) && io::stdin().is_terminal()
-        {
+        if answer.as_ref().is_err_and(|why| is_missing_password(why)) && io::stdin().is_terminal() {
             let typed = terminal::read_hidden(&format!("Password for pg_rewind on {address}: "));
             login.password =
                 Some(Zeroizing::new(typed.map_err(|error| format!("could not read the password: {error}"))?));
@@ -189,4 +188,10 @@ impl Primary {
         say(&format!("created replication slot \"{slot}\" on {}", self.address));
         Ok(true)
     }
+}
+
+/// True if psql has failed because the server asks for a password and none was given. libpq has no codes for failed
+/// connections, so only its message (`PQnoPasswordSupplied`) shows this.
+fn is_missing_password(psql_error: &str) -> bool {
+    psql_error.contains("no password supplied")
 }

@@ -89,7 +89,7 @@ impl Warnings {
                 continue;
             }
             let primary = nodes.iter().find(|node| Some(node.id()) == primary);
-            if let Some(Advice { cause, remedy }) =
+            if let Some(Advice { cause, remedy, .. }) =
                 record.advise(node, timeline_state, primary.map(|it| &it.backend), rules.defers_to_site)
             {
                 let line = Line::new(Level::Warning, format!("node {id} {cause}: it is not used"));

@@ -16,6 +16,8 @@ pub struct Advice {
     pub cause: &'static str,
     /// In lower case, with a command at its end.
     pub remedy: String,
+    /// True if the remedy contains [`Refusal::command`], which works only through the REST API.
+    pub needs_rest_api: bool,
 }
 
 impl Record {
@@ -46,12 +48,17 @@ impl Record {
         defers_to_site: bool,
     ) -> Option<Advice> {
         let id = node.id();
-        // A file of pgpool-II turns no REST API on.
-        let choose = if defers_to_site { format!("pcp_attach_node -n {id}") } else { Refusal::command(id) };
+        let mut needs_rest_api = false;
+        // Returns the command that makes this node the primary. A file of pgpool-II turns no REST API on.
+        let mut choose = || {
+            needs_rest_api = !defers_to_site;
+            if needs_rest_api { Refusal::command(id) } else { format!("pcp_attach_node -n {id}") }
+        };
         let is_upgraded = self.is_upgraded(node);
         let remedy = match (timeline_state, primary) {
             (TimelineState::RolledBack, _) => format!(
-                "choose one side (doc/copies.md); to go on with the older data, and give up the later commits, run: {choose}"
+                "choose one side (doc/copies.md); to go on with the older data, and give up the later commits, run: {}",
+                choose()
             ),
             (TimelineState::Held, _) => "save the rows that only it has; then run the command that its start has printed on its host, \
                  pgbalancer rejoin with --as-node or --as-copy (doc/rejoin.md)"
@@ -62,8 +69,9 @@ impl Record {
             ),
             (TimelineState::Foreign, Some(primary)) if is_upgraded => format!(
                 "keep its data; node {0} has replaced it, and may have later commits (doc/copies.md); to give those up, stop \
-                 the standbys, then node {0}, and run: {choose}",
-                primary.id
+                 the standbys, then node {0}, and run: {1}",
+                primary.id,
+                choose()
             ),
             (TimelineState::Foreign, Some(primary)) => format!(
                 "correct backend_hostname{id} and backend_port{id}, or copy the primary into an empty directory on its host, as \
@@ -71,10 +79,11 @@ impl Record {
                 self.copy_command(&node.backend, primary)
             ),
             (TimelineState::Foreign, None) if is_upgraded => {
-                format!("keep its data (doc/copies.md); to go on with it, run: {choose}")
+                format!("keep its data (doc/copies.md); to go on with it, run: {}", choose())
             }
             (TimelineState::Foreign, None) if node.claims_primary() => format!(
-                "correct backend_hostname{id} and backend_port{id}; or, if it has the right data, as after pg_upgrade, run: {choose}"
+                "correct backend_hostname{id} and backend_port{id}; or, if it has the right data, as after pg_upgrade, run: {}",
+                choose()
             ),
             (TimelineState::Foreign, None) => {
                 format!(
@@ -83,7 +92,11 @@ impl Record {
             }
             _ => return None,
         };
-        Some(Advice { cause: if is_upgraded { UPGRADED } else { timeline_state.describe() }, remedy })
+        Some(Advice {
+            cause: if is_upgraded { UPGRADED } else { timeline_state.describe() },
+            remedy,
+            needs_rest_api,
+        })
     }
 
     /// Returns the command that makes a new standby. `rejoin` never replaces the data of another cluster.

@@ -12,7 +12,7 @@ use crate::probe::{Answer, CheckedNode, Reply, Unreachable};
 use crate::promotion::Change;
 use auth::pgclient::client::{Client, ClientError, Limits};
 use auth::pgclient::conninfo::{self, Fence};
-use auth::server_login::LoginError;
+use auth::server_login::{KerberosError, LoginError};
 use base::sys::clock;
 use base::types::NodeId;
 use state::shm::NodeStatus;
@@ -49,8 +49,8 @@ impl<'a> SqlServers<'a> {
     fn connect(&self, node: NodeId) -> Result<Client, ClientError> {
         loop {
             let result = self.control.connect_within(node, OBSERVATION_LIMITS);
-            if let Err(ClientError::Login(error @ LoginError::Kerberos(_))) = &result {
-                if *error == LoginError::ticket_timeout() && self.started.elapsed() < KDC_LIMIT {
+            if let Err(ClientError::Login(error @ LoginError::Kerberos(cause))) = &result {
+                if *cause == KerberosError::Timeout && self.started.elapsed() < KDC_LIMIT {
                     continue;
                 }
                 self.control.say(&format!("node {node}: {error}"));

@@ -5,15 +5,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use super::Problem;
-use crate::supervisor::{self, Launch};
-use base::tls;
+use crate::supervisor::{self, AccessConfigError, Launch, ScriptFault, ScriptProblem};
+use base::tls::{self, TlsError};
 use state::config::{Config, Loaded};
 
 /// Returns the problems of all files that the configuration names.
 pub(super) fn problems(launch: &Launch, loaded: &Loaded, is_unattended: bool) -> Vec<Problem> {
     let config = &loaded.config;
     let scripts = supervisor::check_script_files(launch, config).into_iter();
-    let mut problems: Vec<Problem> = scripts.map(|text| script(launch, text)).collect();
+    let mut problems: Vec<Problem> = scripts.map(|problem| script(launch, &problem)).collect();
     let unusable = supervisor::check_files(launch, loaded);
     let is_usable = unusable.iter().all(|problem| problem.is_harmless);
     problems.extend(unusable.into_iter().map(|problem| Problem::new(problem.text, problem.fix)));
@@ -21,19 +21,18 @@ pub(super) fn problems(launch: &Launch, loaded: &Loaded, is_unattended: bool) ->
     // An unusable file is reported only once.
     if is_usable
         && may_load_key
-        && let Err(text) = supervisor::check(launch, config)
+        && let Err(error) = supervisor::check(launch, config)
     {
-        let fix = match text
-            .split_once(": has group or world access")
-            .and_then(|(start, _)| start.split_once(": "))
-        {
-            Some((_, key)) => format!("chmod 600 {key}"),
-            None => format!(
+        let fix = match &error {
+            AccessConfigError::Tls(TlsError { exposed_key: Some(key), .. }) => {
+                format!("chmod 600 {}", key.display())
+            }
+            _ => format!(
                 "correct the file or parameter, then: pgbalancer -f {} -t",
                 launch.config_path.display()
             ),
         };
-        problems.push(Problem::new(text, fix));
+        problems.push(Problem::new(error.to_string(), fix));
     }
     let files = supervisor::files(launch, config);
     let users = (!config.rest_api_auth_file.is_empty()).then(|| config.path(&config.rest_api_auth_file));
@@ -45,16 +44,16 @@ pub(super) fn problems(launch: &Launch, loaded: &Loaded, is_unattended: bool) ->
 }
 
 /// Adds the command that makes a script usable.
-fn script(launch: &Launch, text: String) -> Problem {
-    let path = text.split_whitespace().find(|word| word.starts_with('/')).unwrap_or_default();
-    let path = path.trim_end_matches(':').to_owned();
-    let name = text.split(':').next().unwrap_or_default();
-    let fix = if text.contains("not executable") {
-        format!("chmod 755 {path}")
-    } else {
-        format!("create {path}, or correct {name} in {}", launch.config_path.display())
+fn script(launch: &Launch, problem: &ScriptProblem) -> Problem {
+    let fix = match &problem.fault {
+        ScriptFault::NotExecutable(path) => format!("chmod 755 {path}"),
+        ScriptFault::Inaccessible(path, _)
+        | ScriptFault::NotAFile(path)
+        | ScriptFault::Unreadable(path, _) => {
+            format!("create {path}, or correct {} in {}", problem.parameter, launch.config_path.display())
+        }
     };
-    Problem::new(text, fix)
+    Problem::new(problem.to_string(), fix)
 }
 
 /// True if the configuration file itself contains passwords.

@@ -201,7 +201,7 @@ fn problem(
     let (text, fix) = match failure {
         LoginFailure::Server { code, text } => match code.as_str() {
             "28P01" => (format!("the server rejects the password of {of}"), store),
-            "28000" if text.contains("pg_hba.conf") => {
+            "28000" if is_rejected_by_hba(text) => {
                 let rule = format!("host all {quoted} {} scram-sha-256", host_in(text));
                 let reload = psql(backend, "SELECT pg_reload_conf()");
                 let fix = format!(
@@ -282,6 +282,12 @@ fn role_problem(server: &ServerFacts, account: &Account) -> Option<Problem> {
         _ => return None,
     };
     Some(Problem::new(text, format!("on the primary: ALTER ROLE {quoted} {change}")))
+}
+
+/// True if pg_hba.conf has rejected a login. PostgreSQL reports a missing role with the same SQLSTATE, 28000, so only
+/// the message tells the two apart.
+fn is_rejected_by_hba(message: &str) -> bool {
+    message.contains("pg_hba.conf")
 }
 
 /// Returns the client address in the message of a server, or a placeholder.

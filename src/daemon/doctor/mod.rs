@@ -47,11 +47,13 @@ pub struct Problem {
     pub text: String,
     /// Command or line that solves it.
     pub fix: String,
+    /// True if the fix chooses a primary with `bctl`, which works only through the REST API.
+    needs_rest_api: bool,
 }
 
 impl Problem {
     fn new(text: impl Into<String>, fix: impl Into<String>) -> Problem {
-        Problem { nodes: Vec::new(), text: text.into(), fix: fix.into() }
+        Problem { nodes: Vec::new(), text: text.into(), fix: fix.into(), needs_rest_api: false }
     }
 
     fn of_node(node: NodeId, text: impl Into<String>, fix: impl Into<String>) -> Problem {

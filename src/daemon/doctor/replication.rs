@@ -53,14 +53,11 @@ pub(super) fn problems(
             findings.events.iter().find(|it| it.kind == EventKind::Replication && it.node == Some(*id));
         let is_rival = probe.pg_role == PgRole::Primary && probe.diverged && primary.is_some();
         problems.extend(match (primary, astray) {
-            _ if let Some(Advice { cause, remedy }) =
+            _ if let Some(Advice { cause, remedy, needs_rest_api }) =
                 tracker.record().advise(node, probe.timeline_state, primary, config.defers_to_site()) =>
             {
-                Some(Problem::of_node(
-                    *id,
-                    format!("the server {}:{} {cause}", backend.hostname, backend.port),
-                    remedy,
-                ))
+                let text = format!("the server {}:{} {cause}", backend.hostname, backend.port);
+                Some(Problem { needs_rest_api, ..Problem::of_node(*id, text, remedy) })
             }
             _ if probe.timeline_state == TimelineState::Duplicate => {
                 let fix = format!("remove backend_hostname{id} from {}", launch.config_path.display());
@@ -89,10 +86,7 @@ pub(super) fn problems(
     } else if chosen.is_none() && are_roles_known {
         problems.extend(no_primary(config, &nodes, instance));
     }
-    if chosen.is_none()
-        && !config.rest_api_enabled
-        && problems.iter().any(|it| it.fix.contains("--accept-loss"))
-    {
+    if chosen.is_none() && !config.rest_api_enabled && problems.iter().any(|it| it.needs_rest_api) {
         let fix = format!(
             "first set rest_api_enabled = on in {}, and restart pgbalancer",
             launch.config_path.display()
@@ -286,7 +280,8 @@ fn refused_failover(reason: &str, candidate: Option<NodeId>, nodes: &[CheckedNod
         Some(node) => format!("{REPAIR}; or accept the loss: {}", Refusal::command(node)),
         None => REPAIR.to_owned(),
     };
-    Problem::new(format!("there is no primary, and no standby is promoted: {reason}"), fix)
+    let text = format!("there is no primary, and no standby is promoted: {reason}");
+    Problem { needs_rest_api: candidate.is_some(), ..Problem::new(text, fix) }
 }
 
 /// Tells what a failover would do now.

@@ -43,7 +43,7 @@ impl From<ClientError> for LoginFailure {
         match error {
             ClientError::Server { code, text } => LoginFailure::Server { code, text },
             ClientError::Login(LoginError::Scram(error)) => LoginFailure::Connection(error.to_string()),
-            ClientError::Login(LoginError::Kerberos(text)) => LoginFailure::Kerberos(text),
+            ClientError::Login(LoginError::Kerberos(error)) => LoginFailure::Kerberos(error.to_string()),
             ClientError::Login(error @ LoginError::Forbidden(_)) => {
                 LoginFailure::Connection(error.to_string())
             }

@@ -87,6 +87,7 @@ impl From<AdminError> for ApiError {
             | AdminError::Draining
             | AdminError::NotSaved(_)
             | AdminError::PauseInTransaction
+            | AdminError::Signal(_)
             | AdminError::Refused(_) => 409,
             AdminError::NoReply(_) => 503,
         };

@@ -59,10 +59,15 @@ impl EtcdClient {
         }
         let token = match http.post::<Value>(&format!("{base}/v3/auth/authenticate"), None, login) {
             // Clients get their passwords before etcd starts to require them.
-            Err(HttpError::Refused(_, text)) if text.contains("authentication is not enabled") => None,
+            Err(HttpError::Refused(_, text)) if is_authentication_disabled(&text) => None,
             answer => answer?["token"].as_str().map(str::to_owned),
         };
         *cache() = Some((login.clone(), token.clone()));
         Ok(http.post(&url, token.as_deref(), body)?)
     }
+}
+
+/// True if etcd has refused a login because it requires none. Other errors have the same status, so only the text shows this.
+fn is_authentication_disabled(response: &str) -> bool {
+    response.contains("authentication is not enabled")
 }

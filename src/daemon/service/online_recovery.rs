@@ -129,7 +129,7 @@ impl<T> OnlineRecovery<T> {
                 let ended_at = clock::unix_seconds();
                 segment.recovery.set(&RecoveryRow { ended_at, failure: failure.as_str().into(), ..row });
                 segment.recovery.end(self.by);
-                send_event(supervisor, &row, if failure.is_empty() { "done" } else { "failed" }, &failure);
+                send_event(supervisor, &row, if result.is_ok() { "done" } else { "failed" }, &failure);
                 let UnderWay { actor, command, requester } = self.under_way.take()?;
                 let result = result.map_err(AdminError::Recovery);
                 admin::audit(&actor, &command, &result);

@@ -381,7 +381,9 @@ pub fn check_clusters(launch: &Launch, main: &Config) -> ClusterProblems {
                 problems
                     .warnings
                     .extend(loaded.notes.iter().map(|note| format!("cluster \"{name}\": {note}")));
-                super::check(&launch.of_cluster(main, name), &loaded.config).err()
+                super::check(&launch.of_cluster(main, name), &loaded.config)
+                    .err()
+                    .map(|error| error.to_string())
             }
             Err(rejected) => Some(rejected.summary()),
         };

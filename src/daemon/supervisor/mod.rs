@@ -43,6 +43,6 @@ pub use config_files::{FileProblem, check_files};
 pub use pidfile::PidFile;
 pub use process_table::Role;
 pub(crate) use process_table::SLOW_CHECK;
-pub use script_files::check_script_files;
-pub use start::{DerivedFiles, Launch, check, files, start};
+pub use script_files::{ScriptFault, ScriptProblem, check_script_files};
+pub use start::{AccessConfigError, DerivedFiles, Launch, check, files, start};
 pub use upgrade::{Program, READY_TIMEOUT as UPGRADE_TIMEOUT};

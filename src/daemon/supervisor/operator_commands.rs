@@ -6,7 +6,7 @@ use super::upgrade::{ServiceOwner, UPGRADE_IN_PROGRESS};
 use admin::ipc::message::{Answer, Request, WorkerCommand};
 use admin::ipc::service_command::{ChannelCommand, WatchdogCommand};
 use admin::operator::{Change, Setting};
-use admin::{Command, DatabaseChange, SessionId, Signal, StopMode};
+use admin::{Command, DatabaseChange, SessionId, SignalError, StopMode};
 use base::sys::clock;
 use base::sys::process::ProcessId;
 use base::types::exit;
@@ -57,7 +57,9 @@ impl Supervisor {
             Command::CancelSession { session } | Command::TerminateSession { session } => {
                 admin::find_session(&self.segment, *session).is_none()
             }
-            Command::Signal(signal) => signal.target(&self.segment, &self.config) == Err(Signal::NO_SESSION),
+            Command::Signal(signal) => {
+                signal.target(&self.segment, &self.config) == Err(SignalError::NoSession)
+            }
             _ => false,
         }
     }
@@ -82,7 +84,7 @@ impl Supervisor {
             Command::Signal(signal) => {
                 answer = match signal.target(&self.segment, &self.config) {
                     Ok(session) => self.signal_session(session, signal.terminates),
-                    Err(why) => Answer::Refused(why.to_owned()),
+                    Err(error) => Answer::NotSignaled(error),
                 }
             }
             Command::ResetAdaptive => answer = self.reset_adaptive_state(),

@@ -1,6 +1,7 @@
 //! Checks the files that the configured commands run, before they are needed.
 
 use std::fs::{self, File, Metadata};
+use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use super::Launch;
@@ -10,8 +11,30 @@ use state::config::Config;
 /// Programs that read a script from the file in their first argument.
 const INTERPRETERS: [&str; 5] = ["sh", "bash", "dash", "python3", "perl"];
 
-/// Returns a message for each command whose file is missing or cannot be run by the service user.
-pub fn check_script_files(launch: &Launch, config: &Config) -> Vec<String> {
+/// A configured command that cannot run.
+#[derive(Debug, thiserror::Error)]
+#[error("{parameter}: {fault}")]
+pub struct ScriptProblem {
+    /// The parameter that contains the command.
+    pub parameter: &'static str,
+    pub fault: ScriptFault,
+}
+
+/// What is wrong with the file that a command runs. Each variant begins with the path of that file.
+#[derive(Debug, thiserror::Error)]
+pub enum ScriptFault {
+    #[error("could not access file {0}: {1}")]
+    Inaccessible(String, io::Error),
+    #[error("{0} is not a file")]
+    NotAFile(String),
+    #[error("{0} is not executable by the user of the service")]
+    NotExecutable(String),
+    #[error("could not read file {0}: {1}")]
+    Unreadable(String, io::Error),
+}
+
+/// Returns a problem for each command whose file is missing or cannot be run by the service user.
+pub fn check_script_files(launch: &Launch, config: &Config) -> Vec<ScriptProblem> {
     let commands = [
         ("failover_command", &config.failover_command),
         ("server_restart_command", &config.server_restart_command),
@@ -22,12 +45,14 @@ pub fn check_script_files(launch: &Launch, config: &Config) -> Vec<String> {
         ("wd_de_escalation_command", &config.wd_de_escalation_command),
     ];
     let service = Some(ServiceUser::find(launch, config).id());
-    let problem = |(name, line): (&str, &String)| Some(format!("{name}: {}", find_problem(line, service)?));
+    let problem = |(parameter, line): (&'static str, &String)| {
+        Some(ScriptProblem { parameter, fault: find_problem(line, service)? })
+    };
     commands.into_iter().filter_map(problem).collect()
 }
 
 /// Returns why the command cannot run. Checks only absolute paths in a simple command.
-fn find_problem(line: &str, service: Option<u32>) -> Option<String> {
+fn find_problem(line: &str, service: Option<u32>) -> Option<ScriptFault> {
     let words = line.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
     let mut words = words.skip_while(|word| *word == "exec" || word.contains('='));
     let program = words.next()?;
@@ -46,19 +71,19 @@ fn is_plain_path(word: &str) -> bool {
         && !word.contains(['$', '%', '*', '?', '`', '\\', ';', '|', '&', '<', '>', '(', '{'])
 }
 
-fn file_problem(path: &str, must_execute: bool, service: Option<u32>) -> Option<String> {
+fn file_problem(path: &str, must_execute: bool, service: Option<u32>) -> Option<ScriptFault> {
     let file = match fs::metadata(path) {
         Ok(file) => file,
-        Err(error) => return Some(format!("could not access file {path}: {error}")),
+        Err(error) => return Some(ScriptFault::Inaccessible(path.to_owned(), error)),
     };
     if !file.is_file() {
-        return Some(format!("{path} is not a file"));
+        return Some(ScriptFault::NotAFile(path.to_owned()));
     }
     if must_execute && !may_execute(&file, service) {
-        return Some(format!("{path} is not executable by the user of the service"));
+        return Some(ScriptFault::NotExecutable(path.to_owned()));
     }
     if !must_execute && let Err(error) = File::open(path) {
-        return Some(format!("could not read file {path}: {error}"));
+        return Some(ScriptFault::Unreadable(path.to_owned(), error));
     }
     None
 }
@@ -102,7 +127,7 @@ mod tests {
             (format!("{private} %d"), other, Some("is not executable")),
             (format!("{} %d", dir.path().display()), None, Some("is not a file")),
         ] {
-            let problem = find_problem(&line, service);
+            let problem = find_problem(&line, service).map(|fault| fault.to_string());
             assert_eq!(problem.is_some(), part.is_some(), "{line}: {problem:?}");
             assert!(problem.unwrap_or_default().contains(part.unwrap_or_default()), "{line}");
         }

@@ -24,7 +24,7 @@ use base::net::inbox::Inboxes;
 use base::sys::file::create_private_file;
 use base::sys::notify::Notifier;
 use base::sys::{clock, command_user, limits, process, random, signals, state_file};
-use base::tls::TicketKeys;
+use base::tls::{TicketKeys, TlsError};
 use base::types::{NodeId, exit};
 use cluster::failover::UNSEEN;
 use routing::catalog::store;
@@ -161,8 +161,8 @@ fn prepare(
     if let Some(text) = pcp_file_warning(&files, &config) {
         base::log!(Warning, "{}", text);
     }
-    let (access_config, ticket_keys) =
-        load_access_config(&files, &config).map_err(|text| Failure { text, exit: exit::FATAL })?;
+    let (access_config, ticket_keys) = load_access_config(&files, &config)
+        .map_err(|error| Failure { text: error.to_string(), exit: exit::FATAL })?;
     // Before the fork: all workers must send the same mock salt for a user, or it shows which users do not
     // exist.
     let (secret, unsaved_secret) =
@@ -290,22 +290,39 @@ fn pcp_file_warning(files: &Files, config: &Config) -> Option<String> {
     is_missing.then(|| format!("file {} does not exist, so no PCP client can log in", files.pcp.display()))
 }
 
+/// Why the files and settings that control the access of clients cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum AccessConfigError {
+    /// `unix_socket_group` names no group.
+    #[error("{0}")]
+    SocketGroup(String),
+    /// pool_hba.conf cannot be read, or has an invalid line.
+    #[error("{0}")]
+    Hba(String),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
 /// Checks the files that the configuration names, as a start does. Returns a warning.
 ///
 /// # Errors
-/// The first problem, as text.
-pub fn check(launch: &Launch, config: &Config) -> Result<Option<String>, String> {
+/// The first problem.
+pub fn check(launch: &Launch, config: &Config) -> Result<Option<String>, AccessConfigError> {
     let files = files(launch, config);
     load_access_config(&files, config)?;
     Ok(pcp_file_warning(&files, config))
 }
 
 /// Loads pool_hba.conf and the TLS files.
-fn load_access_config(files: &Files, config: &Config) -> Result<(AccessConfig, TicketKeys), String> {
-    listen::check_group(config).map_err(|error| error.to_string())?;
-    let rules = config.enable_pool_hba.then(|| hba::load(&files.hba)).transpose()?;
+fn load_access_config(
+    files: &Files,
+    config: &Config,
+) -> Result<(AccessConfig, TicketKeys), AccessConfigError> {
+    listen::check_group(config).map_err(|error| AccessConfigError::SocketGroup(error.to_string()))?;
+    let rules =
+        config.enable_pool_hba.then(|| hba::load(&files.hba)).transpose().map_err(AccessConfigError::Hba)?;
     let ticket_keys = TicketKeys::new(&mut random::fill);
-    let secure = config.tls_contexts(&ticket_keys).map_err(|error| error.to_string())?;
+    let secure = config.tls_contexts(&ticket_keys)?;
     Ok((AccessConfig { rules, tls: secure }, ticket_keys))
 }
 

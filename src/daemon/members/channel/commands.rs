@@ -11,7 +11,7 @@ use super::link::{CALL_TIMEOUT, Call, call_once};
 use super::peers::Peer;
 use super::{Channel, INTERVAL};
 use admin::ipc::message::{Answer, Request, SharedCommand};
-use admin::{Command, DatabaseChange, Instance, SessionId, Signal};
+use admin::{Command, DatabaseChange, Instance, SessionId, Signal, SignalError};
 
 /// Longest time that a pause waits for the transactions of other members.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -105,7 +105,7 @@ impl Channel {
 
     /// Returns the answer of the member that has the session.
     async fn signal_session(&self, signal: Signal) -> Answer {
-        let unknown = Answer::Refused(Signal::NO_SESSION.to_owned());
+        let unknown = Answer::NotSignaled(SignalError::NoSession);
         let mut calls = self.call_members(&Call::Signal(signal), Peer::is_expected);
         let mut failure = None;
         while let Some(Ok((member, reply))) = calls.join_next().await {

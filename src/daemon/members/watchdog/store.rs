@@ -198,8 +198,13 @@ impl Store for Kubernetes {
             Ok(_) => Ok(true),
             Err(HttpError::Refused(409, _)) => Ok(false),
             // Another member has created it meanwhile.
-            Err(HttpError::Refused(422, text)) if text.contains("resourceVersion") => Ok(false),
+            Err(HttpError::Refused(422, text)) if is_about_resource_version(&text) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
+}
+
+/// True if Kubernetes has rejected an object for its `resourceVersion`. The status 422 alone could mean any invalid field.
+fn is_about_resource_version(response: &str) -> bool {
+    response.contains("resourceVersion")
 }

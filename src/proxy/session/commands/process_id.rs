@@ -23,7 +23,7 @@ use crate::session::core::state::ServerState;
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::message_state::PendingSignal;
 use crate::session::worker_state::FIRST_SESSION_PID;
-use admin::{AdminError, Command, Signal};
+use admin::{AdminError, Command, Signal, SignalError};
 use base::wire::{backend, sqlstate};
 use routing::catalog::info_query;
 use routing::route::InfoQuery;
@@ -64,10 +64,8 @@ impl SessionSignal {
             // The message has waited for something else since, and must not send the signal a second time.
             (Some(is_delivered), _) => is_delivered,
             (_, CommandProgress::Finished(Ok(()))) => true,
-            (_, CommandProgress::Finished(Err(AdminError::Refused(why)))) if why == Signal::NO_SESSION => {
-                false
-            }
-            (_, CommandProgress::Finished(Err(AdminError::Refused(why)))) if why == Signal::DENIED => {
+            (_, CommandProgress::Finished(Err(AdminError::Signal(SignalError::NoSession)))) => false,
+            (_, CommandProgress::Finished(Err(AdminError::Signal(SignalError::Denied)))) => {
                 let action = if terminates { "terminate process" } else { "cancel query" };
                 return Err(Halt::reject(
                     sqlstate::INSUFFICIENT_PRIVILEGE,

@@ -103,7 +103,7 @@ pub(crate) fn judge_refused_setting(
     let is_used = core.servers.backend(ctx.pool, node).is_some_and(|it| it.usage.checkout_count > 1);
     let is_foreign = error.is_forbidden_setting()
         && !core.state.gucs().names(true).any(|name| reason.to_ascii_lowercase().contains(name));
-    if is_used && (is_foreign || reason.contains("temp_buffers")) {
+    if is_used && (is_foreign || error.is_about_temp_buffers()) {
         return RefusedSetting::ReplaceConnection;
     }
 

@@ -31,10 +31,7 @@ impl Replicated {
             return self.on_replica_failed(ctx, node, lost.text());
         }
         let code = if lost.code().is_empty() { sqlstate::ADMIN_SHUTDOWN } else { lost.code() };
-        // The text of a server error has the form `FATAL: text (57P01)`.
-        let inner = lost.text().strip_prefix("FATAL: ");
-        let text = inner.and_then(|text| text.strip_suffix(&format!(" ({code})"))).unwrap_or(lost.text());
-        let loss = ConnectionLoss { node, code: code.to_owned(), text: text.to_owned() };
+        let loss = ConnectionLoss { node, code: code.to_owned(), text: lost.bare_message() };
         if !lost.is_server_down() {
             return ctx.fatal(&loss.code, &loss.text);
         }

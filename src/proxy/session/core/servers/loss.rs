@@ -81,6 +81,17 @@ impl LostConnection {
         self.fatal_error.as_ref().map_or(&self.reason, |error| &error.text)
     }
 
+    /// Returns the text for a FATAL error of our own. If the server has sent a FATAL error, this is only its message,
+    /// because the client would otherwise see the severity and the SQLSTATE twice.
+    pub(crate) fn bare_message(&self) -> String {
+        match self.fatal_error.as_ref().map(|error| backend::error(&error.body).unwrap_or_default()) {
+            Some(fields) if fields.severity == b"FATAL" => {
+                String::from_utf8_lossy(fields.message).into_owned()
+            }
+            _ => self.text().to_owned(),
+        }
+    }
+
     /// Returns the SQLSTATE if the server has ended a transaction that exceeded one of its time limits.
     pub(crate) fn timeout_code(&self) -> Option<&'static str> {
         [IDLE_IN_TRANSACTION, sqlstate::TRANSACTION_TIMEOUT].into_iter().find(|code| *code == self.code())
