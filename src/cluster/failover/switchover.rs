@@ -172,7 +172,13 @@ impl Manager {
         self.act(Action::AnswerDeferred(switchover.ticket, reply));
     }
 
-    /// Notes that `failover_command` for this node has failed. If it could not even run, SQL replaces it.
+    /// Called whenever `failover_command` has ended, and does nothing if it has succeeded. `node` is the
+    /// detached node for which it ran, not the one to promote.
+    ///
+    /// If an operator is waiting for the replacement of that node, we shorten the wait, and keep the reason
+    /// for the reply. Otherwise, if the command is missing or not executable, it cannot have promoted a
+    /// node, and the cluster might stay without a primary. So we schedule `retry_promotion`, in which
+    /// pgbalancer promotes a standby itself, but only if `failover_by_sql` is on and there is still no primary.
     pub(super) fn note_failed_script(&mut self, node: NodeId, end: &ScriptEnd) {
         let why = match end {
             ScriptEnd::Exited(status @ 1..) => format!("failover_command failed: exit status {status}"),

@@ -85,7 +85,11 @@ impl Opener {
         self.connectors = connectors;
     }
 
-    /// Begins to connect to the node of a new connection, or to look up its name.
+    /// Takes the first step for a new connection, which the pool has put into `slot` in the phase `Resolving`. Never blocks.
+    ///
+    /// If the addresses of the node are known, the TCP handshake starts. Otherwise the connection waits for the name lookup, and
+    /// [`Self::retry_resolving`] continues. That wait is limited by `login_timeout`, because `connect_timeout` is meant for the
+    /// handshake alone, and may be too short for a lookup.
     pub(super) fn begin(
         &mut self,
         table: &mut Connections,

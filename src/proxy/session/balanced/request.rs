@@ -38,10 +38,14 @@ use state::shm::SessionStatus;
 impl Balanced {
     /// Begins a request. `node` is the node that gets the client's messages, or `None` if a read batch or the query cache answers
     /// them.
+    ///
+    /// This decides whether we keep the messages, so that we can replay them on another node if this one is lost. The *write node*
+    /// is the node that has the transaction's writes, or else the primary.
     #[inline(always)]
     pub(super) fn begin_request(&mut self, ctx: &Ctx<'_>, node: Option<NodeId>) {
-        // The source decides whether we keep the messages, so that we can replay them on another node if this one is lost. A
-        // transaction on the write node is lost together with its connection, so keeping its requests would be useless.
+        // `Final` means that nothing is kept. A transaction on the write node is lost together with its connection, so keeping its
+        // requests would be useless. `DemandedStandby` means that an operator's rule, and not load balancing, has chosen a
+        // standby, so the primary must not take the request over.
         let source = match node {
             Some(_) if node != self.core.state.write_node(ctx) => {
                 if self.chooser.is_standby_demanded() {
@@ -53,6 +57,8 @@ impl Balanced {
             Some(_) if self.core.state.transaction().is_none() => Source::WriteNode,
             _ => Source::Final,
         };
+        // For a request such as SHOW, record the server's answer, so that we can answer it ourselves the next time
+        // (`predictable/remembered.rs`). This is independent of the query cache.
         self.answer_recorder.begin(ctx, &self.core.requests);
         self.core.requests.begin(source);
     }

@@ -1,5 +1,8 @@
 //! Builds the messages of a read batch, while the waiting sessions add their reads one after the other.
 //!
+//! A *read batch* consists of short reads of several sessions that all wait for a connection. They are sent together on one
+//! connection, so that they share a round trip and a transaction (`batching/mod.rs`).
+//!
 //! A batch has one of two shapes. Simple queries are joined with semicolons into one Query message. Everything else becomes a
 //! series of Bind and Execute messages with one Sync at the end. That includes simple queries if the first one is prepared
 //! automatically (`proxy/session/auto_prepare`).
@@ -157,7 +160,8 @@ impl BatchBuilder {
         core.servers.leave_unsent_batch();
     }
 
-    /// Completes the messages, and returns them.
+    /// Ends the batch after its last read, and returns the bytes to send. A Query message gets its terminator and its length, which
+    /// was unknown until now. Any other batch gets its only Sync. Either way, the server answers with a single ReadyForQuery.
     pub(super) fn finish_messages(mut self) -> Vec<u8> {
         if self.is_one_text() {
             self.out.push(0);

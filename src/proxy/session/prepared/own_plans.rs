@@ -1,5 +1,8 @@
 //! Decides which executions of a client's statement may use the same plan.
 //!
+//! A client prepares a statement once, but may execute it on many server connections. So we prepare it on each
+//! connection that needs it, and call that prepared statement on the server a *copy*.
+//!
 //! PostgreSQL plans the first five executions of a prepared statement for their parameter values, and may then switch
 //! to a generic plan (`choose_custom_plan`). A copy that sessions share has also counted the executions of the other
 //! sessions. So a client such as PDO, which prepares, executes once and closes, could get a generic plan that it would
@@ -170,7 +173,11 @@ pub(crate) fn note_executes(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, qu
 }
 
 /// If a statement must be planned for each execution, marks the copy that `node` is about to run as one to be closed.
-/// The next execution then prepares it again.
+/// The next execution then prepares it again, so PostgreSQL never reaches the five executions after which it may switch
+/// to a generic plan.
+///
+/// The Close is only queued here, and is sent before the next use of the connection. The unnamed statement needs no
+/// Close, because the next Parse replaces it.
 pub(crate) fn close_after_use(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, prepared: &Prepared) {
     // If the statement runs in a read batch, the session has no connection to the node.
     if plan_scope(ctx, core, prepared) == PlanScope::Execution

@@ -118,8 +118,12 @@ impl Sequences {
         Ok(())
     }
 
-    /// Discards the values of other sessions on the connection in `slot`, if the statement could see them or is guarded. Safe
-    /// to repeat.
+    /// Discards the values of other sessions on the connection in `slot`, if the statement could see them or is guarded (rules 1
+    /// and 2). Called after the *checkout*, in which the session gets that connection from the pool, and before the statement
+    /// is sent.
+    ///
+    /// A `Halt` can mean that we must first wait for earlier responses, or for the lock query of rule 3. The client's message is
+    /// then handled again from its start, so this function must be safe to repeat.
     pub(crate) fn after_checkout(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -152,12 +156,13 @@ impl Sequences {
                     self.prove_own_values(core, statement)?
                 } else {
                     // If a call is known to follow this text, its values must be saved, and that is not possible next to
-                    // those of other sessions.
+                    // those of other sessions. The mark `Never` means that no such call has been seen.
                     statement.mark(ctx) == SequenceMark::Never
                 }
             }
             SequenceUsers::Several { .. } => false,
         };
+        // `send_discard` sends nothing, and returns false, if an earlier error keeps the server from running the statement.
         if !keeps_values && core.send_discard(ctx, node, Leftover::Sequences, statement.query)? {
             ctx.pool.held(slot).sequence_users = SequenceUsers::None;
         }

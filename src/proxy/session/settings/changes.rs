@@ -169,8 +169,14 @@ fn change_settings(core: &mut Core, node: NodeId, change: impl FnOnce(&mut GucTr
     }
 }
 
-/// Tracks a value that this node has, or pins the session if it has too many settings.
+/// Records a value that the session's connection to `node` already has, so that its other connections get it, too.
+/// `local` is true if the value lasts only until the end of the transaction, as with SET LOCAL.
+///
+/// The number of tracked custom settings (those with a dot in the name) is limited, because each change searches all
+/// entries. Beyond that limit, the session is pinned to the node instead. For a local value, only the reads of the
+/// current transaction stay there.
 pub(super) fn note_value(core: &mut Core, node: NodeId, name: &str, value: &str, local: bool) {
+    // Routing depends on this setting: for example, a standby cannot run SERIALIZABLE transactions.
     if name == "default_transaction_isolation" {
         core.state.set_default_isolation(Isolation::parse(value));
     }

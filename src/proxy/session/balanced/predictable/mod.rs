@@ -172,11 +172,16 @@ fn find_closable<'a>(core: &'a Core, name: &[u8]) -> Option<&'a Rc<Prepared>> {
     core.state.prepared().statements().get(name).filter(|it| !name.is_empty() && it.can_be_copied(true))
 }
 
-/// Updates the statistics as if the write node had run the command. If the command has changed the settings, the session also
-/// moves to the shared pool that has these settings.
+/// Does the bookkeeping for a command that was answered without a server. The statistics count it for the write node, which is
+/// normally the primary. If no transaction is open afterwards, they also count a transaction: as committed if `commits` is true,
+/// and otherwise as aborted. The session's idle time starts again.
+///
+/// Sessions with the same settings share their connections, and form a *shared pool*. So after a SET or RESET outside of a
+/// transaction, the session moves to the pool for its new settings.
 fn count_command(ctx: &mut Ctx<'_>, core: &mut Core, request: &Decoded<'_>, commits: bool) {
     let status = core.state.status();
     if let Some(node) = core.state.write_node(ctx) {
+        // The last argument tells why a SELECT went to the primary, and is ignored for these commands.
         ctx.count_statement(node, &request.query, 0);
         if status == TxStatus::Idle {
             ctx.count_transaction(node, commits);

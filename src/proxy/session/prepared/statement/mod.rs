@@ -129,6 +129,11 @@ impl Prepared {
 
     /// Returns the body of the ParameterDescription of a statement that returns no rows. `None`: it may return rows, or
     /// its parameters are unknown.
+    ///
+    /// PostgreSQL answers a Describe of a statement without rows even in a failed transaction, or after its table was
+    /// dropped (`exec_describe_statement_message`). Preparing the statement on another connection would fail in both
+    /// cases. So the callers use these parameters to answer the Describe themselves, or let the server describe an
+    /// empty statement instead (`can_describe_empty`).
     pub(crate) fn parameters_without_result(&self) -> Option<&[u8]> {
         // The description of a portal tells only the columns.
         if let Some(types) =
