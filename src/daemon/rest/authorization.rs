@@ -25,7 +25,8 @@ type CheckToken<'a> = &'a dyn Fn(&str) -> Result<Claims, TokenError>;
 /// Address of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Peer {
-    /// The Unix socket; its permissions restrict access.
+    /// A local user other than [`Peer::Owner`], on the Unix socket. Only the permissions of `pcp_socket_dir` restrict
+    /// who can connect.
     Unix,
     /// Root or the user of the service, on the Unix socket.
     Owner,

@@ -75,7 +75,7 @@ words! {
     /// `ssl_max_protocol_version`; `newest` is the newest version that OpenSSL supports.
     SslMaxProtocolVersion { Newest = "newest" | "", V1 = "TLSv1", V1_1 = "TLSv1.1", V1_2 = "TLSv1.2", V1_3 = "TLSv1.3" }
     /// `pool_mode`: when a session releases a server connection. `session`: at its end; `transaction`: after each
-    /// transaction; `statement`: the same, and transaction blocks are refused. The removed mode `reads` means `transaction`.
+    /// transaction; `statement`: the same, and transaction blocks are refused.
     PoolMode { Session = "session", Transaction = "transaction", Statement = "statement" }
     /// `failover_session_policy`: sessions continue without the failed backend, or end as with pgpool-II.
     FailoverSessionPolicy { Keep = "keep", Disconnect = "disconnect" }
