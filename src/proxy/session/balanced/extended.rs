@@ -170,7 +170,6 @@ impl Balanced {
         wait_for_copy(ctx, &self.core, node, statement)?;
         if let Some(prepared) = &prepared {
             // Routing normally checks the connection's cached plans, but a Bind can get its node without being routed.
-
             if let Some(statement) = note_plan_use(ctx, &mut self.core, false, prepared.query(), true) {
                 discard_foreign_plans(ctx, &mut self.core, node, prepared.query(), &statement)?;
             }

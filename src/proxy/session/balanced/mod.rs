@@ -21,7 +21,6 @@ mod execution_path;
 mod extended;
 mod forward;
 mod local;
-
 mod predictable;
 mod reader;
 mod request;

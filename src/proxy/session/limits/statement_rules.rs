@@ -49,9 +49,7 @@ impl TimeLimits {
         if ctx.shared.rules.all().is_empty() && !core.requests.is_repeating_on_primary() {
             return Ok(());
         }
-        self.enforce_rules(ctx, core, query, text, is_execute)?;
-        chooser.demand_route(core.state.rules(ctx, query, text).route());
-        Ok(())
+        self.enforce_rules(ctx, core, chooser, query, text, is_execute)
     }
 
     #[cold]
@@ -59,6 +57,7 @@ impl TimeLimits {
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &mut Core,
+        chooser: &mut NodeChooser,
         query: &ParsedQuery,
         text: &[u8],
         is_execute: bool,
@@ -108,6 +107,7 @@ impl TimeLimits {
             ctx.shared.rules.add_timeout(slot, timeout);
             self.start_rule_limit(ctx, &core.requests, core.state.status());
         }
+        chooser.demand_route(core.state.rules(ctx, query, text).route());
         Ok(())
     }
 

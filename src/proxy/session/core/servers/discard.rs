@@ -1,5 +1,3 @@
-//! Sends a DISCARD ahead of a statement, to remove the plans or sequence values that other sessions have left on its connection.
-
 //! Removes what other sessions have left on a shared connection, right before a statement that would notice it: cached
 //! plans (`DISCARD PLANS`), or the values of `lastval()` and `currval()` (`DISCARD SEQUENCES`).
 
