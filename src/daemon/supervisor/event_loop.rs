@@ -573,8 +573,8 @@ impl Supervisor {
             Request::ClientWaits => answer = self.wake_idle_worker(pid),
             Request::CheckRoles => self.request_replication_check(),
             Request::CheckLogins(node) => _ = self.send_to_process(HealthCommand::CheckLogins(node)),
-            Request::QueryPool(worker, question) => {
-                answer = self.send_to_worker(worker, WorkerCommand::QueryPool(question))
+            Request::QueryPool(worker, query) => {
+                answer = self.send_to_worker(worker, WorkerCommand::QueryPool(query))
             }
             Request::RenewCertificates => self.renew_certificates(),
             Request::NodeMoved(node) => answer = self.on_node_moved(node, false),
@@ -606,7 +606,7 @@ impl Supervisor {
     pub(super) fn apply_to_all_programs(&mut self, request: Request) -> Answer {
         self.send_to_workers(&match request.clone() {
             Request::CloseIdle(filter) => {
-                // Shared connections need the model, and a full server might not admit its check again.
+                // Shared connections need the schema cache, and a full server might not admit its check again.
                 if filter.ignores_idle_time() || !self.config.shares_connections() {
                     self.send_to_process(CatalogCommand::CloseIdle(filter.clone()));
                 }

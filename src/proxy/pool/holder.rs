@@ -15,7 +15,7 @@ pub enum Holder {
     Listener(ListenerId),
     /// Statements of several sessions that run together.
     Batch,
-    /// A question of the catalog process.
+    /// An internal query of the catalog process.
     CatalogCheck,
     /// A query for the WAL position of the server, which no session waits for.
     PositionQuery,

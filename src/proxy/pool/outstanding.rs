@@ -216,7 +216,7 @@ impl ServerConn {
 
     /// Lets `put` append messages that the server answers before all outstanding ones.
     ///
-    /// That is right only after an attempt: the outstanding messages are then those of the client, and the server
+    /// That is right only after a speculative execution: the outstanding messages are then those of the client, and the server
     /// has not received them.
     pub(crate) fn put_ahead(&mut self, put: impl FnOnce(&mut ServerConn)) {
         let unsent = self.outstanding.0.len();
@@ -429,7 +429,7 @@ impl ServerConn {
         })
     }
 
-    /// Handles the last reply to an attempt.
+    /// Handles the last reply to a speculative execution.
     pub(crate) fn on_speculation_complete(&mut self) {
         let ended = self.outstanding.0.pop_front();
         debug_assert_eq!(ended, Some(OutstandingRequest::Speculation));
@@ -509,7 +509,7 @@ impl ServerConn {
     }
 }
 
-/// Questions about the queue.
+/// Methods that inspect the queue.
 impl ServerConn {
     /// Returns the internal query that the next response belongs to. Hidden messages directly before an internal
     /// query belong to it, too.

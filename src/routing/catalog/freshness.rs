@@ -60,7 +60,8 @@ pub enum Freshness {
 }
 
 impl Freshness {
-    /// Judges the schema cache from which the effects are. `is_marked`: newer DDL has marked one of their names.
+    /// Decides whether a statement may rely on the schema cache from which its `effects` were derived. `is_marked` is true
+    /// if DDL after that schema cache has marked one of the names that the statement depends on.
     pub fn of(
         row: &SchemaCacheRow,
         effects: &Effects,

@@ -6,7 +6,7 @@ use super::region::{Entries, Table, Word, region};
 use super::{CatalogRegion, CommitLog, Written};
 
 region! {
-    /// State of `read_after_write = members`. Arrivals of reads and questions are ordered by commit numbers.
+    /// State of `read_after_write = members`. Arrivals of reads and requests to the members are ordered by commit numbers.
     pub struct MemberWrites(sizes, commit_log: CommitLog, catalog: CatalogRegion) {
         channel_pid: &'static Word<i32>,
         is_only_program: &'static Word<bool>,
@@ -92,9 +92,9 @@ impl MemberWrites {
         self.waiting.with(worker, |word| word.compare_exchange(0, arrival, AcqRel, Acquire).is_ok())
     }
 
-    /// True if a read that has arrived after this question waits.
-    pub fn has_read_after(&self, question: u64) -> bool {
-        self.waiting.iter().any(|word| word.get() > question)
+    /// True if a read that has arrived after the request with this number is waiting.
+    pub fn has_read_after(&self, request: u64) -> bool {
+        self.waiting.iter().any(|word| word.get() > request)
     }
 
     /// Ends the waits that are answered or in vain, and returns their workers. These begin the waits of their later reads anew.

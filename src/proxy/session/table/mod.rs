@@ -148,7 +148,7 @@ impl SessionTable {
         self.sessions().map(|it| &it.client).filter(|client| predicate(client)).map(Client::slot).collect()
     }
 
-    /// Retries the sessions that wait for a model of the catalog.
+    /// Retries the sessions that wait for the schema cache.
     pub fn wake_catalog_waiters(&mut self, wire: &mut dyn Transport) {
         for slot in std::mem::take(&mut self.shared.catalog_waiters) {
             self.run_step(wire, slot, |_, ctx| ctx.client.on_catalog_checked());
