@@ -1,4 +1,8 @@
 //! Coordinates the parts of the pool when a connection moves between workers. `moves/mod.rs` describes the protocol.
+//!
+//! A worker *asks* for an idle connection. The other worker *offers* one, refuses, or closes one to free a *place*, which is room
+//! for one connection under a limit. Limits are checked by counting *rows*, the entries of the connections in shared memory.
+//! Workers name the kind of connection by its *class*, a hash of its key (user, database and startup options).
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -12,7 +16,8 @@ use base::net::{ConnId, Mail, Owner, Transport};
 use base::types::{NodeId, PoolSlot};
 
 impl Pool {
-    /// Handles a message of another worker. `is_usable` tells whether sessions may use a node.
+    /// Handles a message of another worker. `mail.connection` is the socket that comes with an offer. `is_usable` tells whether
+    /// sessions may use a node.
     pub fn on_mail(
         &mut self,
         wire: &mut dyn Transport,
@@ -114,7 +119,8 @@ impl Pool {
         moves::post(&table.shm, wire, worker, &Message::Place(node, class));
     }
 
-    /// Called for each answer of another worker. Ends the ask that it fits, and returns the holder that has waited for it.
+    /// Called for each answer of another worker. Ends this worker's pending ask for that node and class, and returns who has waited
+    /// for the answer.
     fn on_answer(&mut self, node: NodeId, class: Class) -> Option<Holder> {
         self.waiting.show_wants_again();
         self.logins.wake_waiters(&mut self.outbox);
@@ -176,7 +182,8 @@ impl Pool {
         class: Class,
         now: Instant,
     ) {
-        // A pending outcome means that a session has just been woken, such as a new client that has waited for this login.
+        // A pending outcome means that a session has just been woken, such as a new client that has waited for a login. The
+        // connection then stays here for that session.
         let is_awaited = !self.outbox.outcomes.is_empty();
         let woken = self.wake_first(now, |head| {
             head.node == node && head.need == LoginNeed::None && head.class.may_use(class)
@@ -193,14 +200,16 @@ impl Pool {
         }
     }
 
-    /// Wakes the session that has waited longest among the matching heads of the queues, and returns its key.
+    /// Wakes the session that has waited longest among the first sessions (heads) of the matching queues, so that it tries again to
+    /// get a connection. Returns its key.
     fn wake_first(&mut self, now: Instant, is_match: impl Fn(&Head) -> bool) -> Option<Rc<Key>> {
         let (session, key) = self.waiting.take_first(&self.connections, now, is_match)?;
         self.outbox.wake(session);
         Some(key)
     }
 
-    /// Called before this worker ends. Asks the other workers to give up the TLS connections that it relays for them.
+    /// Called before this worker ends. Asks the other workers to give up the TLS connections that it has passed to them. TLS state
+    /// cannot leave its process, so this worker still relays their bytes, and they would break when it ends.
     pub fn recall_relayed(&self, wire: &mut dyn Transport) {
         moves::post_to_all(&self.connections.shm, wire, &Message::Recall);
     }

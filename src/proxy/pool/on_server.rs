@@ -1,5 +1,9 @@
 //! Coordinates the parts of the pool when something happens on a connection that no session uses yet: its socket connects, the
 //! server answers during the login, or the login ends.
+//!
+//! The *holder* of a connection is whoever uses it or waits for it, usually a session. Its *key* is the user, database and startup
+//! options that it was opened with. A *successor* is opened to replace an old connection, its *predecessor*, which stays open until
+//! the new login has succeeded, in case the password is no longer valid (`limits/lifetime.rs`).
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -72,7 +76,8 @@ impl Pool {
         self.fail_on_error(wire, slot, result);
     }
 
-    /// Handles data on a connection that is not checked out.
+    /// Handles data on a connection that is being opened, being reset, or idle. Data on a connection in use goes to its holder
+    /// instead.
     pub fn on_received(&mut self, wire: &mut dyn Transport, slot: PoolSlot, bytes: &[u8], now: Instant) {
         let Some(connection) = self.peek(slot) else { return };
         match connection.phase {
@@ -152,8 +157,9 @@ impl Pool {
         self.fail_connection(wire, slot, failure);
     }
 
-    /// Handles a login that the server has accepted. It counts as complete only if it has the role and the defaults that its session
-    /// needs (`logins/defaults.rs`).
+    /// Handles a login that the server has accepted. It counts as complete only if it has the role and the defaults (`ALTER ROLE …
+    /// SET` and the like) that its session has started with. Otherwise the login is repeated, with corrected settings or with the
+    /// session's own password (`logins/defaults.rs`).
     fn on_defaults_found(&mut self, wire: &mut dyn Transport, slot: PoolSlot, found: Found, now: Instant) {
         let table = &mut self.connections;
         match self.logins.fit_defaults(table, &mut self.limits, &mut self.known.keys, slot, found) {
@@ -228,14 +234,17 @@ impl Pool {
         self.limits.on_login_complete(&self.connections, node, &key);
         self.logins.wake_waiters(&mut self.outbox);
         self.connections.mark_row_changed(slot);
-        // A connection in the extra place is closed at its release. If its client has already left, there will be no release.
+        // A connection that was allowed to exceed the limits for its login (the extra place) is closed at its release. If its
+        // client has already left, there will be no release.
         self.connections.drop_idle(wire, |it| it.attempt.has_extra_place);
         self.offer_if_idle(wire, slot, now);
     }
 
-    /// Closes the connections that the completed login in `slot` has made unnecessary or outdated, which may be that one itself.
+    /// Closes the connections that the completed login in `slot` has made unnecessary or outdated, which may include the new
+    /// connection itself.
     ///
-    /// `has_changed`: whether the login has found something else than the previous one with its key, if that is known.
+    /// `has_changed`: whether the login has found another role, database or server setting than the previous login with its key.
+    /// `None` if that is unknown.
     fn close_superfluous(&mut self, wire: &mut dyn Transport, slot: PoolSlot, has_changed: Option<bool>) {
         let table = &mut self.connections;
         let new = table.held(slot);

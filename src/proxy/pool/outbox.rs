@@ -1,5 +1,8 @@
 //! What the pool has to tell sessions and other processes. The pool never calls a session, so that no session runs while the
 //! pool is in the middle of a change. It queues the news here, and the session table delivers them afterwards.
+//!
+//! A *holder* is whoever uses a connection or waits for it, usually a session. A *checkout* takes a connection from the pool. A
+//! *shared pool* has the connections of the sessions with the same user, database and settings, which pass them on without a reset.
 
 use super::{Failure, Holder};
 use base::types::{NodeId, PoolSlot, SessionSlot};
@@ -24,8 +27,9 @@ pub enum Outcome {
 
 /// News of the pool for another process.
 pub enum Report {
-    /// A login to this node has failed, or is slow.
+    /// A login to this node has failed, or is slow. The health check then tries a login of its own.
     FailingLogins(NodeId),
+    /// The answer to an internal query that the catalog process has had run on a pooled connection.
     Catalog(PoolAnswer),
 }
 
@@ -42,7 +46,8 @@ impl Outbox {
         self.outcomes.push(Outcome::MayRetry { session });
     }
 
-    /// Drops the outcomes for a session that has stopped waiting. Returns the connection that one of them had given to it.
+    /// Drops the outcomes for a session that has stopped waiting. If one of them had assigned a connection to the session, returns
+    /// that connection, so that the caller can take it back.
     pub(super) fn revoke(&mut self, session: SessionSlot) -> Option<PoolSlot> {
         let mut revoked = None;
         self.outcomes.retain(|outcome| match *outcome {

@@ -1,8 +1,12 @@
-//! What a server still owes, and what happens to each reply. Only this file changes that queue.
+//! The queue of the messages that a server connection has not answered yet. pgbalancer sends messages of its own among those of the
+//! client, so the queue must tell for each reply whether the client gets it. Only this file changes the queue.
 //!
-//! A message and its entry are made by one call: [`ServerConn::send`] for the messages of a client, and a `put_` function for
-//! each message of pgbalancer. The `on_` functions remove entries as the replies arrive. For example, the first read of a
-//! transaction meets a connection that lacks its statement:
+//! A client's prepared statement is prepared again on each connection that needs it, which makes a *copy*. A *sync group* is the
+//! extended-protocol messages of a client up to Sync. After an error, the server skips the rest of that group.
+//!
+//! A message and its entry are made by one call: [`ServerConn::send`] for the messages of a client, and a `put_` function for each
+//! message of pgbalancer. The `on_` functions remove entries as the replies arrive. For example, the first read of a transaction
+//! meets a connection that has no copy of its statement. The client's BEGIN has been deferred until this read:
 //!
 //! ```text
 //! sent                              entry        reply
@@ -49,11 +53,14 @@ pub enum OutstandingRequest {
     /// An internal BEGIN, as Parse, Bind and Execute without a Sync: if it fails, the server skips the
     /// messages after it.
     Begin,
-    /// A statement that gives the connection a setting of the session, sent in the same way.
+    /// A statement that gives the connection a setting of the session, sent without a Sync like `Begin`.
     Prelude,
-    /// A statement that pgbalancer has added behind a statement of the client.
+    /// A statement that pgbalancer has added behind a statement of the client, to restore the startup settings that the client's
+    /// statement resets.
     FollowUp,
-    /// All messages that the server has received in the place of the client's. The entries of the client's messages follow.
+    /// All messages of a speculative execution, which runs a prepared form of the client's read. Its answer is held back, so that
+    /// the original can still run. The entries of the client's messages follow, although the server has not received those
+    /// messages.
     Speculation,
     Parse {
         name: Box<[u8]>,
@@ -119,9 +126,11 @@ pub enum CopyUse {
 /// What was sent behind a COPY FROM STDIN before the server asked for its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CopyStart {
+    /// Nothing that ends the COPY.
     AwaitsData,
+    /// The client's CopyDone or CopyFail.
     HasEnded,
-    /// A Sync of pgbalancer, for a message that is not allowed in a COPY.
+    /// A Sync of pgbalancer, which precedes a client message that is not allowed in a COPY. The caller must fail the COPY.
     Interrupted,
 }
 
@@ -186,7 +195,7 @@ impl Outstanding {
         self.0.iter()
     }
 
-    /// True if the next reply is held back.
+    /// True if the next reply belongs to a speculative execution, and is therefore held back from the client.
     #[inline]
     pub(crate) fn is_holding(&self) -> bool {
         matches!(self.front(), Some(OutstandingRequest::Speculation))
@@ -200,7 +209,7 @@ impl Outstanding {
 
 /// Sending.
 impl ServerConn {
-    /// Sends messages of the client. `entries`: those among them that need one.
+    /// Sends messages of the client. `entries` are the queue entries for those messages whose replies must be tracked.
     #[inline(always)]
     pub fn send(
         &mut self,
@@ -216,15 +225,16 @@ impl ServerConn {
 
     /// Lets `put` append messages that the server answers before all outstanding ones.
     ///
-    /// That is right only after a speculative execution: the outstanding messages are then those of the client, and the server
-    /// has not received them.
+    /// That is right only for a speculative execution: the outstanding messages are then those of the client, and the server has
+    /// not received them.
     pub(crate) fn put_ahead(&mut self, put: impl FnOnce(&mut ServerConn)) {
         let unsent = self.outstanding.0.len();
         put(self);
         self.outstanding.0.rotate_left(unsent);
     }
 
-    /// Records a request of a replicated session or a walsender. These sessions match the replies themselves.
+    /// Records a request of a session that sends its statements to several nodes (a replicated session), or that uses the
+    /// replication protocol. These sessions match the replies themselves.
     pub(crate) fn expect_ready(&mut self) {
         self.outstanding.0.push_back(OutstandingRequest::Query);
     }
@@ -253,7 +263,7 @@ impl ServerConn {
         self.outstanding.0.push_back(OutstandingRequest::Internal(InternalQuery::CatalogQuery));
     }
 
-    /// Appends a Sync that makes the internal messages before it an internal query.
+    /// Appends a Sync whose ReadyForQuery the client does not get. The hidden messages before it then count as one internal query.
     pub(crate) fn put_hidden_sync(&mut self, out: &mut Vec<u8>, purpose: InternalQuery) {
         frontend::put_sync(out);
         self.outstanding.0.push_back(OutstandingRequest::Internal(purpose));
@@ -344,6 +354,7 @@ impl ServerConn {
     }
 
     /// Appends a read that leaves the unnamed portal at its end. Its rows are hidden, and the unnamed statement stays in place.
+    /// This is needed when the cache has answered a read, and the client then uses its portal, which no server has.
     pub(crate) fn put_hidden_read(
         &mut self,
         out: &mut Vec<u8>,
@@ -359,13 +370,15 @@ impl ServerConn {
         self.put_hidden_close(out, HIDDEN_NAME.into());
     }
 
-    /// Appends a message that fails. The client gets the ErrorResponse with the body `error` for it.
+    /// Appends a message that is sure to fail, so that the server aborts the sync group as after any error. Instead of the server's
+    /// error, the client gets an ErrorResponse with the body `error`.
     pub(crate) fn put_rejection(&mut self, out: &mut Vec<u8>, error: Rc<[u8]>) {
         frontend::put_describe(out, frontend::STATEMENT, MISSING_NAME);
         self.outstanding.0.push_back(OutstandingRequest::Rejection(error));
     }
 
-    /// Hides the rest of the response to the client's only request, and appends a request that fails in its place.
+    /// Hides the rest of the response to the client's only request, and appends a request that fails in its place. Called when a
+    /// `CopyCheck` has found changed types, but the client's Bind and Execute have already been sent.
     pub(crate) fn put_late_rejection(&mut self, out: &mut Vec<u8>, error: Rc<[u8]>) {
         let sync = self.outstanding.0.pop_back();
         debug_assert!(self.outstanding.is_empty(), "only the Sync follows a check");
@@ -409,7 +422,7 @@ impl ServerConn {
         self.remove_ignored_copy_ends();
         let queue = &mut self.outstanding.0;
         if matches!(queue.front(), Some(OutstandingRequest::ChangedTypes(_))) && queue.len() > 1 {
-            // The error follows the Parse of an EXECUTE.
+            // If the client's statement is an SQL EXECUTE, its Parse succeeds, and the expected error comes only afterwards.
             queue.swap(0, 1);
         }
         let parse = queue.pop_front_if(|first| matches!(first, OutstandingRequest::Parse { .. }));
@@ -462,7 +475,8 @@ impl ServerConn {
     pub(crate) fn on_error(&mut self) -> Vec<OutstandingRequest> {
         let skipped = self.take_skipped();
         if skipped.iter().any(|it| matches!(it, OutstandingRequest::Prepare { id: 0, .. })) {
-            // It may have been a DISCARD within the sync group.
+            // The skipped statement may have been a DISCARD of pgbalancer, so the sequence values and plans of other sessions may
+            // still be there.
             self.keep_leftover(Leftover::Sequences);
             self.keep_leftover(Leftover::Plans);
         }
@@ -500,6 +514,7 @@ impl ServerConn {
         }
     }
 
+    /// Removes the entries before the next Query or Sync, because the server skips those messages after an error.
     fn take_skipped(&mut self) -> Vec<OutstandingRequest> {
         let mut skipped = Vec::new();
         while let Some(request) = self.outstanding.0.pop_front_if(|first| !first.ends_with_ready()) {
@@ -528,7 +543,8 @@ impl ServerConn {
         }
     }
 
-    /// True if the next response belongs to the deferred BEGIN of the client.
+    /// True if the next response belongs to a BEGIN of the client that pgbalancer has deferred until the transaction's first
+    /// statement.
     pub(crate) fn is_beginning(&self) -> bool {
         matches!(self.outstanding.front(), Some(OutstandingRequest::Begin))
     }

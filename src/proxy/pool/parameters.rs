@@ -29,7 +29,8 @@ impl ServerParameters {
         all.find(|(known, _)| known.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| &**value)
     }
 
-    /// True if both share their memory, so that no value can differ.
+    /// True if both share their memory, so that no value can differ. This is only a shortcut: false does not mean that a value
+    /// differs.
     #[inline]
     pub(crate) fn is_copy_of(&self, other: &ServerParameters) -> bool {
         Rc::ptr_eq(&self.0, &other.0)

@@ -1,16 +1,18 @@
-//! Records under which settings the plans on a server connection were built. Pure.
+//! Records under which settings the plans on a server connection were built. No I/O.
 //!
 //! # Problem
 //!
-//! A policy calls `tenant()`, which returns `current_setting('app.tenant')` and is wrongly declared IMMUTABLE. The planner puts the
-//! result into the plan. That is harmless while each server process serves one tenant. On a shared connection, the next session would
-//! read the rows of the first. A literal such as `timestamptz '2026-01-01'` in PL/pgSQL keeps a time zone in the same way.
+//! A row-level security policy calls `tenant()`, which returns `current_setting('app.tenant')` and is wrongly declared IMMUTABLE.
+//! The planner puts the result into the plan. That is harmless while each server process serves one tenant. On a shared connection,
+//! the next session would read the rows of the first. A literal such as `timestamptz '2026-01-01'` in PL/pgSQL keeps a time zone in
+//! the same way.
 //!
 //! # Rule
 //!
-//! The catalog tells which groups of settings the plans of a statement can have built in (`catalog::built_in_settings`). For each of
-//! these groups, the statement may use the plans of a connection in two cases: only its own session has built any, or all were built
-//! with the values that the session has now. Otherwise the connection gets `DISCARD PLANS` first.
+//! Settings are tracked in a few groups. The catalog tells from which groups the plans of a statement can contain values
+//! (`catalog::built_in_settings`). For each of these groups, the statement may use the plans of a connection in two cases: no other
+//! session has built plans that depend on the group, or all such plans were built with the values that the session has now.
+//! Otherwise the connection gets `DISCARD PLANS` first.
 //!
 //! | Statement | Origin afterwards | |
 //! |---|---|---|
@@ -19,7 +21,8 @@
 //! | session B, tenant 2 | B, tenant 2 | after `DISCARD PLANS` |
 //! | session B, tenant 3 | B, mixed values | as on a direct connection |
 //!
-//! Values that only the server knows are equal to no others. The record moves with its connection, and ends with `DISCARD ALL`.
+//! Values that pgbalancer does not know count as different from all others. The record moves with its connection to another worker,
+//! and ends with `DISCARD ALL`.
 
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +52,8 @@ pub struct PlanUse {
 }
 
 impl PlanOrigins {
-    /// Records the statement. Returns false and records nothing if it must not use the plans.
+    /// Records that the statement runs on this connection. Returns false and records nothing if the statement must not use the
+    /// existing plans. It can run here only after `DISCARD PLANS` and `restart`.
     #[inline]
     pub fn admit(&mut self, statement: &PlanUse) -> bool {
         let is_foreign = |index: usize| {
@@ -79,12 +83,13 @@ impl PlanOrigins {
         self.admit(statement);
     }
 
-    /// Records that the plans may have any origin.
+    /// Records that the plans may have any origin, for example because a `DISCARD PLANS` has failed.
     pub fn distrust(&mut self) {
         self.0 = [Some(Origin { session: None, values: None }); SettingGroups::COUNT];
     }
 
-    /// Records that the plans may have different values than their sessions have stated.
+    /// Records that the plans may have been built with other values than the recorded ones, because a function may have changed a
+    /// setting unnoticed.
     pub(crate) fn forget_values(&mut self) {
         for origin in self.0.iter_mut().flatten() {
             origin.values = None;

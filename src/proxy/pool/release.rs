@@ -1,4 +1,9 @@
 //! Coordinates the parts of the pool when a connection comes back: it is reset, closed, or passed on to a waiting session.
+//!
+//! In transaction pooling, a connection returns to a *shared pool*: the connections of all sessions with the same user, database
+//! and settings, which need no reset between these sessions. When a connection limit is reached, other waiting sessions of any
+//! worker can have a *claim* to the connection, or to its *place*, the room under the limit that closing it frees
+//! (`waiting/claims.rs`). The *holder* of a connection is whoever uses it or waits for it.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -24,8 +29,8 @@ impl Pool {
         self.release_to(wire, member.pool(), slot, now);
     }
 
-    /// Takes back a connection that several sessions have used together for a batch of reads. `read_time` is the time that each read
-    /// has needed.
+    /// Takes back a connection that several sessions have used together for a batch, in which their reads were sent to the server
+    /// at once. `read_time` is the time that each read has needed.
     pub(crate) fn release_batch(
         &mut self,
         wire: &mut dyn Transport,
@@ -62,8 +67,9 @@ impl Pool {
         if connection.attempt.is_retired || connection.attempt.is_outdated {
             shared_pool.remove_busy(node, slot);
             self.connections.close(wire, slot);
-            // If this worker has a lasting queue, one of its own sessions fills the gap at once. If another worker took the place,
-            // it would soon have to give a connection back, and then relay it.
+            // If sessions of this worker are waiting all the time, one of them opens the replacement at once. If another worker
+            // took the place, it would soon have to give a connection back, and then relay its bytes, because TLS state cannot
+            // leave its process.
             if self.connections.has_share(node, shared_pool.key()) {
                 self.use_place(node, shared_pool.class, now);
             }
@@ -77,7 +83,7 @@ impl Pool {
         if connection.shared_pool.as_ref().is_none_or(|of| !Rc::ptr_eq(of, shared_pool)) {
             connection.shared_pool = Some(Rc::clone(shared_pool));
         }
-        // Claims come before the own queue. Otherwise a busy shared pool would keep all connections at a limit.
+        // Claims come before the queue of this shared pool. Otherwise a busy shared pool would keep all connections at a limit.
         if self.waiting.has_claims(&mut self.connections.shm, now) && self.hand_over(wire, slot, now) {
             return shared_pool.remove_busy(node, slot);
         }
@@ -264,7 +270,8 @@ impl Pool {
         self.return_borrowed(wire, slot, state, Purpose::WalPositions, now);
     }
 
-    /// If the background query on a borrowed connection is over, counts the query, and releases or closes the connection.
+    /// If the internal query for which pgbalancer has borrowed an idle connection is over, counts the query, and releases or closes
+    /// the connection.
     fn return_borrowed(
         &mut self,
         wire: &mut dyn Transport,

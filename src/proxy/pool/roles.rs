@@ -36,7 +36,7 @@ impl UserRoles {
         self.by_user.get(user).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns whether roles have changed since the last call.
+    /// Returns whether roles have changed since the last call. The sessions must then apply the configuration again.
     pub(crate) fn take_change(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
     }

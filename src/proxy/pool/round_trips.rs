@@ -1,8 +1,9 @@
 //! Delay of the network to each node, so that it is not mistaken for work of the server. No I/O, and no clock.
 //!
 //! The estimate is the shortest time in which the node has answered a step of a login or a statement. Unlike the time that TCP
-//! measures, it includes the way behind a proxy. Load cannot raise it. It starts anew with a login to an address to which the worker
-//! has no other connection. An unknown delay counts as 0: statements then seem slower, and are batched less.
+//! measures, it includes the way from a proxy to the server behind it. Since it is a minimum, load cannot raise it. The estimate
+//! starts anew with a login to an address to which the worker has no other connection, because that may be another host. An unknown
+//! delay counts as 0: statements then seem slower, and fewer reads of different sessions are sent together as a batch.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
 //! One server connection: its phase, outstanding requests and prepared statements.
+//!
+//! A *checkout* takes the connection from the pool, and a *release* returns it. In transaction pooling it returns to a *shared
+//! pool*: the connections of all sessions with the same settings and the same *key* (user, database and startup options). Other
+//! workers see the connection through its *row* in shared memory.
 
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,8 +39,8 @@ const MIN_VERSION_WITH_CHAINED_OPTIONS: u32 = 19;
 pub enum InternalQuery {
     /// Ends the client's transaction on one of its nodes.
     EndTransaction,
-    /// Puts the client's transaction into the failed state, because a part of it was not done, or out of it for a
-    /// moment.
+    /// Puts the client's transaction into the failed state, because a part of it was not done. Also used to leave that state for a
+    /// moment, in order to prepare a statement.
     FailTransaction,
     /// Applies the session's settings to this connection.
     Settings,
@@ -46,7 +50,7 @@ pub enum InternalQuery {
     ApplicationName,
     /// Reads the catalog; the first column of the first row is kept.
     CatalogQuery,
-    /// Begins or ends the savepoint around a catalog query, or around the copy of a prepared statement.
+    /// Begins or ends the savepoint around a catalog query, or around preparing a statement of the session on this connection.
     Savepoint,
     /// Removes what other sessions have left.
     Discard(Leftover),
@@ -61,7 +65,7 @@ pub enum InternalQuery {
 pub enum Leftover {
     /// Values for `lastval()` and `currval()`.
     Sequences,
-    /// Plans that have its settings built in.
+    /// Cached plans that contain values of the session's settings (`plan_origins.rs`).
     Plans,
 }
 
@@ -97,7 +101,7 @@ pub enum Phase {
     Idle,
 }
 
-/// A server connection. Fields needed for each response come first, as in a session.
+/// A server connection. Fields needed for each response come first, so that they share few cache lines.
 #[repr(C)]
 pub struct ServerConn {
     /// Who has checked it out or waits for it.
@@ -129,7 +133,8 @@ pub struct ServerConn {
     pub sequence_users: SequenceUsers,
     pub plan_origins: PlanOrigins,
     pub row: RowState,
-    /// What the other workers see in `idle_word` while it is idle.
+    /// A hash of the key. While the connection is idle, `idle_word` shows it in shared memory, so that other workers can ask for
+    /// the connection.
     pub(super) class: Class,
     pub(super) idle_word: Option<&'static AtomicU64>,
     pub key: Rc<Key>,
@@ -184,8 +189,10 @@ pub struct ServerLogin {
     pub(super) id: LoginId,
     /// Why it was opened.
     pub need: LoginNeed,
+    /// How the defaults that the login has found (`ALTER ROLE … SET` and the like) relate to those that its sessions expect.
     pub(super) fit: Fit,
-    /// The connection was opened for a statement that must be its first one, so its defaults are unknown.
+    /// The connection was opened for a statement that must be its first one, such as an update of TimescaleDB. So the login has not
+    /// queried the default settings, and they are unknown.
     pub stays_unused: bool,
     /// Address of the server, for cancel requests.
     pub address: Option<Address>,
@@ -224,7 +231,7 @@ pub struct ServerLogin {
     pub(super) requires_proof: bool,
 }
 
-/// Limits of the attempt to open the connection, and of its address.
+/// The state of the attempt to open the connection, and the reasons why it must not be used for much longer.
 #[derive(Default)]
 pub struct ConnectionAttempt {
     pub deadline: Option<Instant>,
@@ -235,7 +242,8 @@ pub struct ConnectionAttempt {
     pub is_outdated: bool,
     /// The connection is outdated because of its address, at which nothing may answer any more.
     pub has_old_address: bool,
-    /// The configuration names another server for its node now, so not even a pinned session may keep it.
+    /// The configuration names another server for its node now, so not even a session with state on the connection, such as
+    /// temporary tables, may keep it.
     pub is_replaced_server: bool,
     /// The server seemed to crash, or the role defaults have changed. The current session may keep the connection,
     /// but no other session gets it.
@@ -254,9 +262,10 @@ pub struct Usage {
     pub released_at: u64,
     pub idle_since: Instant,
     pub(super) created_at: Instant,
-    /// Only the limit of the node applies; see `CheckoutRequest::is_exempt`.
+    /// The connection is not for the statements of one session, so of all connection limits only that of the node applies; see
+    /// `CheckoutRequest::is_exempt`.
     pub is_exempt: bool,
-    /// Below the limits, it stays in this worker (`moves/own_connections.rs`).
+    /// Other workers do not ask for this connection unless a connection limit is reached (`moves/own_connections.rs`).
     pub(super) is_kept: bool,
 }
 
@@ -378,7 +387,8 @@ impl ServerConn {
         }
     }
 
-    /// True if the connection must be closed instead of reset (`logins/login_triggers.rs`).
+    /// True if a login trigger may have run. A reset would undo what the trigger has set, so the connection must be closed instead
+    /// (`logins/login_triggers.rs`).
     pub(crate) fn has_login_trigger(&self) -> bool {
         self.login.fit.may_have_trigger || self.key.defaults.has_login_trigger()
     }
@@ -394,7 +404,7 @@ impl ServerConn {
         self.application_name.as_deref() == Some(name.unwrap_or_default())
     }
 
-    /// Records that a DISCARD has failed or was skipped.
+    /// Records that a DISCARD has failed or was skipped, so that the sequence values or plans count as those of unknown sessions.
     pub(crate) fn keep_leftover(&mut self, leftover: Leftover) {
         match leftover {
             Leftover::Sequences => self.sequence_users = SequenceUsers::Several { last: None },
@@ -413,7 +423,8 @@ impl ServerConn {
         self.login.parameters.major_version() >= Some(MIN_VERSION_WITH_CHAINED_OPTIONS)
     }
 
-    /// Forgets a statement that the server does not have. Returns true if it was recorded here.
+    /// Forgets a prepared statement that the server does not have, unless its name stands for another `id` by now. Returns true if
+    /// the statement was removed.
     pub(crate) fn forget_statement(&mut self, name: &[u8], id: u64) -> bool {
         let is_it = self.statements.get(name) == Some(&id);
         if is_it {
@@ -428,7 +439,8 @@ impl ServerConn {
         self.usage.released_at = 0;
     }
 
-    /// Changes the holder within a shared pool. The row follows at the next tick, which saves writing it for each statement.
+    /// Changes the holder at a checkout or release within a shared pool. Only the session in the row is updated now. The rest of
+    /// the row follows within a second, which saves writing it for each statement.
     #[inline]
     pub(super) fn set_shared_holder(&mut self, holder: Option<Holder>) {
         self.holder = holder;
@@ -438,6 +450,7 @@ impl ServerConn {
         }
     }
 
+    /// Returns the session as the row stores it, where 0 means no session.
     fn session_plus_1(&self) -> u32 {
         self.session().map_or(0, |slot| slot.0 + 1)
     }

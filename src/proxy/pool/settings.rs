@@ -12,7 +12,8 @@ use state::config::{Budget, Config, KerberosLogin, PasswordCommand, PoolSizes, R
 /// Used if `connect_timeout` is 0, which means no timeout: one day is long enough for that.
 const NO_CONNECT_TIMEOUT: Duration = Duration::from_secs(86_400);
 
-/// A busy worker learns of a finished handshake only in its next turn. That delay must not count against the server.
+/// A busy worker learns of a finished handshake only in the next turn of its event loop. That delay must not count against the
+/// server.
 const MIN_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Address of a node.
@@ -21,13 +22,13 @@ pub struct NodeAddress {
     pub node: NodeId,
     pub host: String,
     pub port: u16,
-    /// Processors of the server for each worker, if it runs on this host.
+    /// If the server runs on this host: the processors of the host divided by the number of workers, and at least 1.
     pub processors: Option<usize>,
     /// For the TCP handshake.
     pub connect_timeout: Duration,
     /// For the name lookup before the TCP handshake, and for TLS and the login after the handshake.
     pub login_timeout: Duration,
-    /// Prints the passwords of some users.
+    /// `backend_password_command`, which prints the passwords of some users.
     pub password_command: Option<PasswordCommand>,
     /// For a server that asks for a Kerberos ticket.
     pub kerberos: Option<KerberosLogin>,
@@ -49,12 +50,15 @@ pub struct Settings {
     pub log_per_node_statement: bool,
     /// Sessions release connections before they end (`pool_mode`).
     pub transaction_pooling: bool,
-    /// Short statements that a shared pool runs on a node at the same time; 0: no limit.
+    /// Short statements that a shared pool (a worker's sessions with the same user, database and settings) runs on a node at the
+    /// same time; 0: no limit.
     pub concurrency: usize,
-    /// Start of a cycle in which higher limits are tried (`concurrency`); `None`: the limit is fixed.
+    /// If the concurrency limit is found by experiment: the start of one of the cycles in which a higher limit is tried
+    /// (`waiting/concurrency.rs`). `None`: the limit is fixed.
     pub cycle_origin: Option<Instant>,
-    /// Reads that may be sent together; 1: none.
+    /// Number of reads of different sessions that may be sent to a server together; 1: each is sent alone.
     pub read_batch_size: usize,
+    /// pgbalancer's own connection limits.
     pub budget: Budget,
 }
 
@@ -93,7 +97,7 @@ impl Settings {
         }
     }
 
-    /// True if sessions with this key release their connections between transactions.
+    /// True if sessions with this key (user, database and startup options) release their connections between transactions.
     #[inline]
     pub fn shares(&self, key: &Key) -> bool {
         key.target.shares_connections.unwrap_or(self.transaction_pooling)

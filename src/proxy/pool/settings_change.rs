@@ -1,4 +1,7 @@
-//! The statements that turn the settings of one shared pool into those of another one. Pure.
+//! Computes the statements that turn the settings of one shared pool into those of another one. No I/O.
+//!
+//! A shared pool has the connections of the sessions that have the same user and database, and have run the same SET commands. With
+//! these statements, a session can take a connection of another shared pool without DISCARD ALL, which would drop its plans.
 
 use std::rc::Rc;
 
@@ -16,19 +19,21 @@ pub struct Setting {
     /// In lower case; `reset all` and `discard all` for these commands.
     pub name: Rc<str>,
     pub sql: Rc<str>,
-    /// Standbys lack it, and a session sends it to the primary after each checkout.
+    /// Standbys reject the statement, so it is left out here. A session sends it to the primary each time it takes a connection.
     pub is_primary_only: bool,
-    /// For a role, the catalog epoch in which the session has assumed it: the name may belong to another role later.
+    /// For a role, the catalog epoch (a number that DDL raises) in which the session has assumed it: the name may belong to another
+    /// role later.
     pub epoch: u64,
 }
 
-/// Returns the statements for a connection that has run `from`, and must be like one that has run `to`.
+/// Returns the statements for a connection that has run `from`, and must be like one that has run `to`. `connect_query` is
+/// `database_connect_query`, which must run again after a reset.
 pub(super) fn settings_change(from: &[Setting], to: &[Setting], connect_query: Option<&str>) -> Vec<Rc<str>> {
     let common = from.iter().zip(to).take_while(|(old, new)| old == new).count();
     let old = &from[common..];
     let new = &to[common..];
     let is_gone = |it: &&Setting| !new.iter().any(|new| new.name == it.name && !new.is_primary_only);
-    // The role decides which of the other statements are allowed, and RESET would not restore what the query has set.
+    // The role decides which of the other statements are allowed, and RESET would not restore what `connect_query` has set.
     let affects_others =
         |it: &Setting| matches!(&*it.name, "role" | "session_authorization" | "reset all" | "discard all");
     // Unlike the RESET of one setting, RESET ALL needs no privilege.

@@ -1,8 +1,11 @@
 //! Coordinates the parts of the pool when connections must end for an outside reason: a timeout has passed, a server has crashed or
 //! has moved to another address, the configuration has changed, or an operator wants new connections.
 //!
-//! Another worker may learn of such a reason later, and could send its useless connections here in the meantime. That is why most of
-//! these functions also call `Moves::distrust_older`.
+//! Another worker may learn of such a reason later, and could send its useless connections here in the meantime. That is why most
+//! of these functions also call `Moves::distrust_older`, after which this worker refuses the connections that others have opened
+//! until now.
+//!
+//! A connection that is *outdated* or *retired* is closed at its *release*, when its session returns it to the pool.
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +38,8 @@ impl Pool {
         table.drop_idle(wire, |it| it.attempt.is_outdated);
         for slot in table.all_slots() {
             let Some(connection) = self.connections.get(slot) else { continue };
-            // Checkouts within a shared pool do not write the row, so it catches up here.
+            // To save time, transaction pooling does not rewrite the connection's row in shared memory for each transaction. The
+            // row catches up here.
             let is_changed = std::mem::take(&mut connection.row.is_changed);
             if is_changed {
                 self.connections.mark_row_changed(slot);
@@ -87,7 +91,8 @@ impl Pool {
         limits::drop_unused(&mut self.connections, wire, life, keeps_minimum, now);
     }
 
-    /// Closes the idle connections that `filter` selects, to free places on a server or to free a database.
+    /// Closes the idle connections that `filter` selects, to make room under a connection limit, or so that a command such as DROP
+    /// DATABASE finds its database unused.
     pub(crate) fn close_idle_matching(&mut self, wire: &mut dyn Transport, filter: IdleFilter, now: Instant) {
         limits::close_idle(&mut self.connections, wire, &filter, now);
         // DROP DATABASE waits for other sessions to leave. Connections that become idle during that wait must be
@@ -158,8 +163,8 @@ impl Pool {
         }
     }
 
-    /// Closes the idle connections to a server that another one has replaced at the primary's address
-    /// (`daemon/checks/server_changes.rs`). Returns those that are in use, which the caller must end as lost.
+    /// Called when another server may have taken over the primary's address. Closes the idle connections that still lead to the
+    /// former server (`daemon/checks/server_changes.rs`). Returns those that are in use, which the caller must end as lost.
     pub(crate) fn leave_former_servers(&mut self, wire: &mut dyn Transport) -> Vec<(PoolSlot, ConnId)> {
         let Some((segment, _)) = self.connections.shm.get() else { return Vec::new() };
         let mut former = Vec::new();
@@ -236,8 +241,8 @@ impl Pool {
 
     /// Replaces the connections that have come from other workers, if they lead to an address that the node's name does not have.
     ///
-    /// This worker may never have known such an address, so none of its lookups would report that the address is gone. If it knows no
-    /// address of the node at all, this starts a lookup, after which `follow_lookups` calls it again.
+    /// This worker may never have known such an address, so none of its lookups would report that the address is gone. If it knows
+    /// no address of the node at all, this starts a lookup, after which `follow_lookups` calls this function again.
     pub(super) fn check_arrived_addresses(&mut self, wire: &mut dyn Transport, node: NodeId, now: Instant) {
         let table = &self.connections;
         let arrived = || {
@@ -255,8 +260,8 @@ impl Pool {
         }
     }
 
-    /// Replaces the connections to a node whose address is not among the `current` ones. Idle ones are closed, those that are still
-    /// connecting start again, and all others are closed at their release.
+    /// Replaces those connections to a node that lead to an address which is not among the `current` ones. Idle ones are closed,
+    /// those that are still connecting start again, and all others are closed at their release.
     fn leave_old_addresses(
         &mut self,
         wire: &mut dyn Transport,

@@ -1,9 +1,10 @@
 //! Gives a worker a connection of its own if it often needs those of other workers, and the limits have room.
 //!
-//! Under a light load, one connection would serve all workers. Nearly each statement would then cost a move
-//! (`mod.rs`), and with TLS a relay. So a worker adds up the cost of the connections that arrive, for each node and
-//! key. When that reaches the cost of a login, it opens a connection and *keeps* it: below the limits, other workers
-//! do not ask for it. At a limit, it moves like any other (`waiting/claims.rs`).
+//! Under a light load, one connection would serve all workers. Nearly each statement would then cost a *move*, in which one worker
+//! process passes the idle connection to another (`mod.rs`). TLS state cannot leave its process, so the worker that has opened a
+//! TLS connection must also *relay* its bytes from then on. So a worker adds up the cost of the connections that arrive, for each
+//! node and key (user, database and startup options). When that reaches the cost of a login, it opens a connection and *keeps* it:
+//! below the limits, other workers do not ask for it. At a limit, it moves like any other (`waiting/claims.rs`).
 //!
 //! A worker keeps one connection for a node and key, until that is unused for `KEEP_TIME`. The sums fall each second,
 //! and end at zero.
@@ -39,8 +40,8 @@ const KEEP_TIME: Duration = Duration::from_secs(10);
 const RELAY_TIME: Duration = Duration::from_secs(1);
 const RELAY_CHECKOUTS: u64 = 500;
 
-/// Replaces `RELAY_CHECKOUTS` if the successor is likely to stay, and between busy workers, where each round trip also
-/// waits for the relaying worker.
+/// Replaces `RELAY_CHECKOUTS` if the replacement is likely to stay, and between busy workers, where each round trip also waits for
+/// the relaying worker.
 const FEW_RELAY_CHECKOUTS: u64 = 16;
 
 /// Relayed connections that a worker replaces in one second.
@@ -66,7 +67,7 @@ impl Moves {
             && may_keep_connection(table, limits, node, key)
     }
 
-    /// Marks a connection that is about to be opened as kept, if this worker needs one.
+    /// Marks a connection that is about to be opened as kept, if this worker needs a connection of its own.
     pub(in crate::pool) fn keep_if_needed(
         &mut self,
         table: &Connections,
@@ -103,8 +104,8 @@ impl Moves {
         }
     }
 
-    /// Retires the relayed connections that have stayed in this worker and are used often, because each statement on them also costs
-    /// the relaying worker CPU time. Called once a second.
+    /// Gives up the relayed connections that have stayed in this worker and are used often, because each statement on them also
+    /// costs the relaying worker CPU time. Called once a second.
     ///
     /// Returns node and key of each one that was idle, and is therefore closed already. The caller opens a replacement for it.
     /// Connections in use are closed at their release.
@@ -134,7 +135,8 @@ impl Moves {
         });
         let mut closed = Vec::new();
         for slot in due.into_iter().take(MAX_REPLACED) {
-            // This is checked again, because the previous rounds may have left this connection as the last of its pool.
+            // The last connection of a pool must stay if its clients may be unable to log in again. That is checked a second time,
+            // because the previous rounds of this loop may have closed the other connections.
             let Some(connection) = table.peek(slot).filter(|it| !needs_successor(table, it, now)) else {
                 continue;
             };

@@ -1,5 +1,5 @@
-//! The description of an idle connection that moves to another worker. It has everything that a checkout compares, and that a new
-//! client is told at its login. It never contains a password.
+//! The description of an idle connection that moves to another worker. It has everything that the pool compares when it picks a
+//! connection for a session (a *checkout*), and that a new client is told at its login. It never contains a password.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -24,12 +24,13 @@ pub(in crate::pool) struct Record {
     pub(in crate::pool) key: Rc<Key>,
     pid: i32,
     is_clean: bool,
-    /// The key of its shared pool: whether its sessions have given a proof, and their settings.
+    /// Identifies its shared pool, the group of sessions that can use the connection without a reset: whether their clients have
+    /// proved a password, and which SET commands they have run.
     pub(in crate::pool) shared_pool: Option<(bool, Vec<Setting>)>,
-    /// ID and estimated plan size of each shared prepared statement. The one that was used last is at the end.
+    /// ID and estimated plan size of each prepared statement that all sessions may use. The one that was used last is at the end.
     shared_statements: Vec<(u64, usize)>,
     statements_to_close: Vec<Box<[u8]>>,
-    /// The catalog epoch for which the statements are known to be current.
+    /// The catalog epoch (a number that DDL raises) for which the prepared statements are known to be current.
     pub(in crate::pool) catalog_epoch: Option<u64>,
     application_name: Option<Rc<str>>,
     sequence_users: SequenceUsers,
@@ -57,7 +58,7 @@ pub(in crate::pool) struct Arrival {
     pub(in crate::pool) at: Instant,
     /// Its `checkout_count` at that time.
     pub(in crate::pool) checkout_count: u64,
-    /// The worker that relays it.
+    /// The worker that has done the TLS handshake, and therefore keeps the socket and passes the bytes on.
     pub(in crate::pool) relay: Option<usize>,
     pub(in crate::pool) is_encrypted: bool,
 }
@@ -111,7 +112,8 @@ impl Record {
         }
     }
 
-    /// Rebuilds the idle connection in the receiving worker. The caller adds its socket and its shared pool.
+    /// Rebuilds the idle connection in the receiving worker. The caller adds its socket and its shared pool. `row_index` is the
+    /// connection's new entry in shared memory.
     pub(in crate::pool) fn into_connection(
         self,
         row_index: usize,

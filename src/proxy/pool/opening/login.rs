@@ -1,4 +1,8 @@
 //! Startup of a server connection, from the startup packet to ReadyForQuery. No I/O: frames in, bytes out.
+//!
+//! After the authentication, the login runs `database_connect_query` if there is one. Then internal queries read the *defaults*,
+//! which are the settings that the connection starts with, such as those of `ALTER ROLE … SET`. The pool needs them to give each
+//! client the settings that a direct connection would have (`logins/defaults.rs`).
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -37,13 +41,15 @@ pub struct Login {
     is_replication: bool,
     user: String,
     found: Found,
-    /// The connection must run no statement of pgbalancer.
+    /// The client's statement must be the first one on this connection, as an update of TimescaleDB requires. So an empty query is
+    /// sent instead of the queries for the defaults.
     pub(super) stays_unused: bool,
     /// Roles of the user; `None` if they are not queried.
     roles: Option<Vec<String>>,
-    /// [`Found::checks_client`], after `take_found`.
+    /// True if `client_connection_check_interval` is on ([`Found::checks_client`]). Set by `take_found`.
     checks_client: bool,
-    /// The same for [`Found::needs_literals`].
+    /// True if a library of the server may record or match the literals of statements ([`Found::needs_literals`]). Set by
+    /// `take_found`.
     needs_literals: bool,
     is_authenticated: bool,
     /// `database_connect_query`, until it is answered.
@@ -102,7 +108,7 @@ impl Login {
     /// Adds a query that runs before those for the defaults. Its error fails the login, because the query may restrict the session.
     pub(super) fn with_connect_query(mut self, query: Option<&str>) -> Login {
         self.connect_query = match (self.connect_query, query) {
-            // A text may end with a comment.
+            // The first query may end with a `--` comment, which would swallow the semicolon without the newline.
             (Some(first), Some(next)) => Some(format!("{first}\n;{next}")),
             (first, next) => first.or(next.map(str::to_owned)),
         };
@@ -139,7 +145,8 @@ impl Login {
         }
     }
 
-    /// Makes the login query the roles of the user, if they are needed.
+    /// Makes the login also read the roles that the user is a member of. They are needed only if a timeout is configured for a
+    /// role.
     pub(super) fn with_roles(mut self, are_needed: bool) -> Login {
         self.roles = are_needed.then(Vec::new);
         self
@@ -177,6 +184,7 @@ impl Login {
     }
 
     /// Returns the search path, role and time limits with which the connection starts, from the answers to `DEFAULTS_SQL`.
+    /// `has_trigger`: a login trigger may have run.
     fn path(&self, key: &Key, has_trigger: bool) -> Rc<SessionPath> {
         let reported = self.parameters.get("session_authorization").unwrap_or(key.user.as_bytes());
         let user = std::str::from_utf8(reported).ok().map(Rc::from);
@@ -305,7 +313,8 @@ impl Login {
 }
 
 impl ServerConn {
-    /// Stores what the completed login has found, and leaves the connection checked out.
+    /// Stores what the completed login has found, and leaves the connection in the phase `CheckedOut`. The caller makes it idle if
+    /// nobody waits for it.
     pub(in crate::pool) fn finish_login(
         &mut self,
         parameters: &mut KnownValues<ServerParameters>,

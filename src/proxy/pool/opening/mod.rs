@@ -67,7 +67,7 @@ pub(super) struct FailedAttempt {
     failure: Failure,
 }
 
-/// The means to reach the servers.
+/// The name resolver and the TLS settings with which a worker opens its server connections.
 pub(crate) struct Opener {
     resolver: Resolver,
     connectors: Connectors,
@@ -135,8 +135,9 @@ impl Opener {
         }
     }
 
-    /// Renews the expired addresses of the nodes to which this worker has connections. Each worker must do that itself, because no
-    /// other process may have seen an address that a name had only briefly. Called once a second.
+    /// Looks up the host names of the nodes to which this worker has connections, if their cached addresses have expired. Each
+    /// worker must do that itself: it may be the only process that has connected to an address which the name had only briefly.
+    /// Called once a second.
     pub(super) fn renew_addresses(&mut self, table: &Connections, now: Instant) {
         self.resolver.tick(now);
         for address in &table.settings.node_addresses {
@@ -171,7 +172,8 @@ impl Opener {
         try_addresses(table, wire, slot, addresses, None)
     }
 
-    /// Handles a host, or a lookup of its name, that has not responded in time.
+    /// Handles a host, or a lookup of its name, that has not responded in time. Returns `Ok` if the connection gets another chance
+    /// after a new lookup.
     pub(super) fn on_connect_timeout(
         &mut self,
         table: &mut Connections,
@@ -286,7 +288,8 @@ impl Opener {
             .with_ticket(node.kerberos.as_ref().map(|login| TicketRequest::new(login, &node.host)))
             .with_require_auth(node.require_auth);
 
-        // The corrections give the connection the role defaults that its session has started with (`logins/defaults.rs`).
+        // If `ALTER ROLE … SET` or the like has changed a default since the session began, the corrections are the startup options
+        // that restore the session's value (`logins/defaults.rs`).
         let fit = &connection.login.fit;
         let options = [fit.corrections.as_deref().unwrap_or_default(), &key.options].concat();
         let options = auth::pgclient::conninfo::with_options(options, &node.options);
@@ -354,7 +357,7 @@ pub(super) fn resume_login(
 }
 
 /// Handles data from the server during a login, and sends the answers. When the login is complete, returns the defaults that it has
-/// found.
+/// found: the settings of the role, the database and the server with which the connection starts.
 pub(super) fn read_login(
     table: &mut Connections,
     wire: &mut dyn Transport,

@@ -73,7 +73,8 @@ impl Passwords {
         self.fetcher = Some(fetcher);
     }
 
-    /// Gives a new connection the cached output of the command, if it needs one. Runs the command if that is missing or due.
+    /// Gives a new connection the cached output of the command, if it needs one. Starts the command if no output is cached, or if
+    /// the output is due for renewal.
     ///
     /// # Errors
     /// No password is cached, and no thread could be started.
@@ -116,7 +117,8 @@ impl Passwords {
     }
 
     /// Handles an error during a login. A cached token may have expired early, so if the server has refused the output of the
-    /// command, the command runs again, but only once for each connection. Returns true if the connection now waits for it.
+    /// command, the command runs again, but only once for each connection. Returns true if the connection now waits for the new
+    /// password.
     pub(in crate::pool) fn retry_with_new_password(
         &mut self,
         table: &mut Connections,

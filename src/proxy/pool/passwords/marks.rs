@@ -3,6 +3,10 @@
 //! Each fact is a *mark*: a keyed hash with a time, in the table that also remembers accepted logins
 //! (`state/shm/recent_logins.rs`). That table displaces its oldest entries, so any mark can get lost. The table in `mod.rs` says
 //! what happens then.
+//!
+//! A connected client whose password has changed cannot open connections, and must wait for the open ones. Its pool is *stalled* if
+//! none of them is released for `STALL_TIME`. One waiting session is then ended, so that its application reconnects with the new
+//! password. A *key* is the user, database and startup options of a connection.
 
 use std::hash::Hash;
 use std::time::{Duration, Instant};
@@ -16,7 +20,7 @@ use state::shm::LoginId;
 /// Time for which a refused password is not tried again, unless a session has no alternative to the login.
 const REFUSAL_MEMORY: Duration = Duration::from_secs(10);
 
-/// Time for which the report of a worker about its sessions counts.
+/// Time for which a worker's report that it has connected clients (`note_sessions`) stays valid.
 const SESSION_MEMORY: Duration = Duration::from_secs(5);
 
 /// Time without a released connection after which a waiting session is ended. Also the minimum time between two such ends.
@@ -103,7 +107,8 @@ impl<'a> Marks<'a> {
         self.id(("stall", &key.user, &key.database))
     }
 
-    /// If connections cannot move, they are of no use to the clients of other workers, so each worker has a mark of its own.
+    /// Returns the ID of the mark which says that clients with this key are connected. If connections cannot move between workers,
+    /// they are of no use to the clients of other workers, so each worker has a mark of its own.
     fn sessions_id(self, key: &Key) -> LoginId {
         let can_move = self.shm.has_mailbox() && self.settings.has_queue(key);
         let worker = if can_move { None } else { self.shm.get().map(|(_, worker)| worker) };

@@ -23,9 +23,11 @@
 //!
 //! * A new client logs in only with its own password, and a login confirms only the password that it has sent.
 //! * The server decides about each connection, so a locked role gets none.
-//! * The OID of the role is a part of the [`Key`]. A login with the password of another client must find that OID. So the sessions
-//!   of a dropped role get neither the password nor the connections of a new role with the same name.
-//! * Passwords go only through the mailboxes of the workers. Shared memory has keyed hashes.
+//! * The OID of the role is a part of the [`Key`], which decides which sessions may use a connection. A login with the password of
+//!   another client must find that OID. So the sessions of a dropped role get neither the password nor the connections of a new
+//!   role with the same name.
+//! * Passwords go only through the mailboxes of the workers, which carry messages between these processes. Shared memory has keyed
+//!   hashes.
 //!
 //! # What is remembered
 //!
@@ -69,8 +71,9 @@ use base::types::{NodeId, PoolSlot};
 use state::shm::LoginId;
 use trial::Candidate;
 
-/// Time for which a worker keeps a password without a session of its role. A client with the old one may still be logging in.
-/// It is also the interval at which an unchanged password is sent again, since mail may be lost.
+/// Time for which a worker keeps a password without a session of its role, because a client with the old password may still be
+/// logging in. It is also the interval at which an unchanged password is sent to the other workers again, since a message may be
+/// lost.
 const RETENTION: Duration = Duration::from_secs(60);
 
 /// Startup options that may set a role.
@@ -157,8 +160,9 @@ impl Passwords {
         segment.logins.id((node, &key.user, revocations, key.dbname(), key.is_replication(), secret, options))
     }
 
-    /// True if any stranger could have caused this login, and no server has recently accepted an equal one. The limits give such a
-    /// login no room at the expense of others (`limits/unproven_logins.rs`).
+    /// True if the client has not shown that it knows a valid password, so that any stranger could have caused this login, and no
+    /// server has recently accepted an equal login. The limits give such a login no room at the expense of others
+    /// (`limits/unproven_logins.rs`).
     pub(super) fn is_unproven(
         &self,
         table: &Connections,
@@ -230,8 +234,8 @@ impl Passwords {
 
     /// Called when a server has accepted a login. Removes the password from the connection, and forgets earlier refusals.
     ///
-    /// If the login was for a new client, its password is now the newest one of the role. It is returned if the other workers need
-    /// to learn it.
+    /// If the login was for a new client, its password is now the newest one of the role. That password is returned if the other
+    /// workers need to learn it.
     pub(super) fn on_accepted(
         &mut self,
         table: &mut Connections,

@@ -1,4 +1,7 @@
 //! Tries the passwords of a connected client one after the other: the newest one of its role, and its own.
+//!
+//! A session opens server connections long after its client has logged in, and the password may have changed since then. So the
+//! session may borrow the password that a newer client of the same role has logged in with (`mod.rs`).
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -56,8 +59,8 @@ fn use_password(connection: &mut ServerConn, candidate: Candidate) {
     connection.login.trial.is_borrowed = candidate.is_borrowed;
 }
 
-/// True if the session needs only some connection, and can queue for one. Other requests need the login itself, for example to check
-/// the password of a new client.
+/// True if any open connection would serve the session, and it can queue for one. Other requests need the login itself, for example
+/// to check the password of a new client.
 pub(in crate::pool) fn may_do_without_login(
     settings: &Settings,
     key: &Key,

@@ -2,6 +2,9 @@
 //!
 //! Start at [`Waiting::choose_recipient`], which makes this decision for one connection.
 //!
+//! A *shared pool* is a worker's sessions with the same key (user, database and startup options) and the same settings, with their
+//! connections. A *class* is a hash of a key, by which workers compare keys. A *place* is room for one connection under a limit.
+//!
 //! # Problem
 //!
 //! A released connection usually goes to the next session of its own shared pool, which costs nothing. At a limit, a busy
@@ -11,9 +14,10 @@
 //!
 //! # Claims
 //!
-//! A session waits in the queue of its shared pool, or as an `Outsider` if it has none. At a limit, the first session of each
-//! queue has a `Claim`. The other workers see it as a *want* in shared memory. Both have a [`WantRow`], and one rule (`verdict`)
-//! applies to both. The *lead* of a claim is how much longer it has waited than the next session of the connection's own pool.
+//! A session waits in the queue of its shared pool, or as an `Outsider` if it has none. At a limit, the first session of each queue
+//! has a `Claim`. The other workers see it as a *want* in shared memory. Both have a [`WantRow`], and one rule (`verdict`) applies
+//! to both. The *lead* of a claim is how much longer it has waited than the next session of the connection's own pool. The
+//! *debtors* of a claim are the pairs of user and database that must give up a connection for it (the last row below).
 //!
 //! | The claimant | Its turn comes | The connection is |
 //! |---|---|---|
@@ -21,10 +25,12 @@
 //! | has the same user and database, but needs another login | with a lead of `TURN`, or at once for [`LoginNeed::Only`] | closed |
 //! | has another user or database under the same limit | if it has no connection, or at least two fewer than the owner | closed |
 //!
-//! Between workers with lasting queues and equal shares, a TLS connection needs a lead of `TURN` (`connections/worker_shares.rs`).
+//! Between workers that always have waiting sessions and have about equally many connections, a TLS connection needs a lead of
+//! `TURN` (`connections/worker_shares.rs`).
 //!
-//! A claim is at a *standstill* if its queue has not moved for `STANDSTILL`. Then shares no longer protect the users over which it
-//! has a lead of `TURN`: the transactions that hold the claimant's share may be waiting for the claimant.
+//! A claim is at a *standstill* if its queue has not moved for `STANDSTILL`. With a lead of `TURN`, it may then close a connection
+//! even of a user who has no more than an equal share. The reason is that the transactions on the connections of the claimant's own
+//! user may be waiting for the claimant, and would never end.
 //!
 //! # Example
 //!
@@ -215,7 +221,7 @@ impl Waiting {
             })
     }
 
-    /// Makes the next renewal build the claims again, if there are any.
+    /// Makes the next `renew_claims` build the claims again, if there are any.
     #[inline]
     pub(in crate::pool) fn note_queue_change(&mut self) {
         self.are_claims_outdated |= !self.claims.is_empty();
@@ -449,7 +455,7 @@ impl Waiting {
         match &head.claimant {
             Claimant::SharedPool(pool) => pool.pop_waiting(head.node),
             Claimant::Session(session) => {
-                // Another session may have taken the slot.
+                // The session may have ended and another one may have its slot, so the start of the wait is compared too.
                 let is_it =
                     |it: &Outsider| it.session == *session && it.since == head.since && it.node == head.node;
                 let at = self.outsiders.iter().position(is_it)?;
@@ -458,8 +464,8 @@ impl Waiting {
         }
     }
 
-    /// If this worker has no mailbox, and so cannot ask the others directly, returns which idle connections they should close for its
-    /// waiting sessions. Called once a second.
+    /// If this worker cannot send messages to the other workers (it has no mailbox), returns which idle connections they should
+    /// close for its waiting sessions. Called once a second.
     pub(crate) fn unserved_limits(&self, table: &Connections) -> Vec<IdleFilter> {
         let claims = self.claims.iter().filter(|it| it.may_close && !table.shm.has_mailbox()).take(MAX_WANTS);
         claims.map(|claim| claim.limit.idle_filter(claim.head.node, &claim.head.key)).collect()
@@ -575,7 +581,7 @@ fn needs_reset(connection: &ServerConn, claimant: &Claimant) -> bool {
         || connection.shared_pool.as_ref().is_some_and(|pool| !is_member || !pool.has_startup_settings())
 }
 
-/// Returns the bit of a user and database in [`WantRow::debtors`].
+/// Returns the bit of a user and database in [`WantRow::debtors`]. `names` is the hash of both names.
 fn bit(names: u64) -> u64 {
     1 << (names % 64)
 }

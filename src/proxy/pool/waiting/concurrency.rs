@@ -1,8 +1,9 @@
 //! Finds out how many short statements should run on a node at once (`pool_concurrency = -1`). No I/O, and no clock.
 //!
-//! A limit that is too low leaves processors, storage or the network idle. One that is too high makes batches small and server
-//! processes cold. The time of a statement does not tell the two apart: 3 ms may be work, or a wait for a processor. So the limit
-//! is found by experiment. Each [`CYCLE`] ends with a trial, in which the limit is about half as high again:
+//! A limit that is too low leaves processors, storage or the network idle. One that is too high spreads the statements over more
+//! server processes, whose caches are then cold, and leaves fewer waiting reads that can be sent together as a batch. The time of a
+//! statement does not tell the two apart: 3 ms may be work, or a wait for a processor. So the limit is found by experiment. Each
+//! [`CYCLE`] ends with a trial, in which the limit is about half as high again:
 //!
 //! ```text
 //! 0     15                                190   205        250 ms
@@ -24,8 +25,8 @@
 //! gain on a saturated server, too, at the cost of the other seven. All limits would then rise without end. The common time also
 //! covers other shared pools, and other hosts with synchronized clocks.
 //!
-//! The limit is kept for each shared pool and node, and ends with the pool. It starts at [`MIN_CONCURRENCY`], and returns there slowly
-//! without measurements. `queue_simulation` tests all this.
+//! The limit is kept for each shared pool (a worker's sessions with the same user, database and settings) and node, and ends with
+//! the pool. It starts at [`MIN_CONCURRENCY`], and returns there slowly without measurements. `queue_simulation` tests all this.
 
 use std::time::{Duration, Instant};
 
@@ -41,10 +42,10 @@ const TRIAL: Duration = Duration::from_millis(60);
 /// Time after a change of the limit that is not measured: statements from before it still run.
 const SETTLING: Duration = Duration::from_millis(15);
 
-/// Checkouts that a measurement needs.
+/// Number of checkouts (a connection is taken from the pool) that a measurement needs.
 const MIN_CHECKOUTS: usize = 8;
 
-/// Part of the growth that must arrive as gain; both as logarithms.
+/// The limit rises only if the logarithm of the gain exceeds this fraction of the logarithm of the growth.
 const REQUIRED_GAIN: f64 = 0.15;
 
 /// Factor between the gain beyond the required one and the step. A larger one reacts faster, but also to noise.
@@ -101,7 +102,8 @@ pub(super) struct AdaptiveLimit {
 }
 
 impl AdaptiveLimit {
-    /// Starts when [`MIN_CONCURRENCY`] is reached. `origin`: the start of any earlier cycle.
+    /// Called when the running statements reach [`MIN_CONCURRENCY`], so that a higher limit might help. `origin`: the start of any
+    /// earlier cycle.
     pub(super) fn new(origin: Instant, now: Instant) -> AdaptiveLimit {
         // The current cycle cannot be measured completely.
         let cycle_start = cycle_start(now, now.saturating_duration_since(origin)) + CYCLE;
@@ -109,10 +111,12 @@ impl AdaptiveLimit {
         AdaptiveLimit { limit: MIN_CONCURRENCY as f64, cycle_start, reached_at: now, usual, trial }
     }
 
-    /// Returns the limit at this time. `running`: the connections that count towards it.
+    /// Returns the limit at this time, which is higher during a trial. `running` is the number of connections that count towards
+    /// the limit. If they reach it, that is recorded, because only such a cycle says anything about the limit.
     pub(super) fn check(&mut self, running: usize, now: Instant) -> usize {
         let is_trial = self.advance(now) + TRIAL >= CYCLE;
-        // The constant part favours low limits, so that those of the workers approach each other.
+        // The added constant raises a low limit by a larger factor than a high one, so that the limits of the workers approach each
+        // other.
         let limit = if is_trial { self.limit * 1.4 + 1.6 } else { self.limit }.round() as usize;
         if running >= limit {
             self.reached_at = now;
@@ -140,7 +144,7 @@ impl AdaptiveLimit {
         }
     }
 
-    /// Ends the cycle if it is over. Returns the time within the current one.
+    /// If the cycle is over, adjusts the limit by its result and begins the next cycle. Returns the time within the current cycle.
     fn advance(&mut self, now: Instant) -> Duration {
         let time = now.saturating_duration_since(self.cycle_start);
         if time < CYCLE {
@@ -153,7 +157,8 @@ impl AdaptiveLimit {
         time_in_cycle(time)
     }
 
-    /// Returns the logarithm of the factor for the limit, if the cycle has tested it.
+    /// Returns the logarithm of the factor by which the limit changes. Returns `None` if the cycle had too few samples, or never
+    /// reached the limit.
     fn step(&self) -> Option<f64> {
         let (connections, speed) = self.usual.result(CYCLE.saturating_sub(TRIAL))?;
         let (trial_connections, trial_speed) = self.trial.result(TRIAL)?;

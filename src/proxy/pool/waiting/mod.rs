@@ -1,8 +1,9 @@
 //! The sessions that wait for a server connection, and the order in which they get one.
 //!
 //! In transaction pooling, each session is a member of a shared pool (`shared_pool.rs`), which has a queue for each node
-//! (`node_queue.rs`). The connection that was released last is checked out first, because the caches of its server process are the
-//! warmest. A session waits for one of two reasons:
+//! (`node_queue.rs`). The members have the same key (user, database and startup options) and the same settings, so they pass
+//! connections on without a reset. The connection that was released last is checked out (given to a session) first, because the
+//! caches of its server process are the warmest. A session waits for one of two reasons:
 //!
 //! * **Enough statements are running.** More short statements would just compete for the server's processors, while waiting in the
 //!   pool costs the sessions nothing. `concurrency.rs` finds the right number.
@@ -78,9 +79,11 @@ pub(crate) struct Waiting {
     /// An upper bound for the number of waiting sessions. It only rises until `poll` counts them again.
     waiting_count: usize,
     polled_at: Option<Instant>,
-    /// The claims of the queues that wait at a limit, the oldest one first.
+    /// For each queue that waits at a connection limit, its claim to the next suitable connection (`claims.rs`). The oldest is
+    /// first.
     claims: Vec<Claim>,
-    /// The wants as last written to shared memory. Another worker may have taken a want since, and sent its answer.
+    /// The claims as last written to shared memory for the other workers, where they are called wants. Another worker may have
+    /// taken a want since, and sent its answer.
     shown: Vec<(u64, WantRow)>,
     /// A queue has changed since the claims were built.
     are_claims_outdated: bool,
@@ -255,7 +258,8 @@ impl Waiting {
     /// Wakes the sessions that may have a chance now although no connection was released: running statements have turned out to be
     /// long and no longer count, or a limit is due to be tried again.
     ///
-    /// `watched_logins` is the number of sessions that wait for their own login, and may have to leave it at a later poll.
+    /// `watched_logins` is the number of sessions that wait for their own login, and may have to stop waiting for it if it hangs.
+    /// They count as waiting, so that the polls go on.
     pub(super) fn poll(
         &mut self,
         table: &Connections,
@@ -301,17 +305,17 @@ fn must_wait_for_connection(
     let node = queue.node;
     let is_of_pool = |connection: &ServerConn| connection.node == node && connection.key == *key;
 
-    // If the budget allows no login, only an idle connection of another shared pool can help. It goes to the session that has waited
-    // longest, so that a newcomer does not overtake the queue.
+    // If pgbalancer's own connection limits (the budget) allow no login, only an idle connection of another shared pool can help.
+    // It goes to the session that has waited longest, so that a newcomer does not overtake the queue.
     let may_take_other =
         || queue.waiting.front().is_none_or(|first| first.since >= since) && table.idle_count(node, key) > 0;
     if limits.is_budget_used(node, key, now) {
         return !may_take_other();
     }
 
-    // A catalog check is rare, and ends sooner than a login, so the session waits for that connection. It does not wait for a
-    // position query: one follows nearly every write, and would delay a client each time. A single login gives the pool the second
-    // connection that avoids this.
+    // Internal queries borrow idle connections. A catalog check is rare, and ends sooner than a login, so the session waits for
+    // that connection. It does not wait for a query for the WAL position: one follows nearly every write, and would delay a client
+    // each time. A single login gives the pool the second connection that avoids this.
     let is_patient = now < since + SLOW_LOGIN;
     if is_patient && table.iter().any(|it| it.holder == Some(Holder::CatalogCheck) && is_of_pool(it)) {
         return true;
