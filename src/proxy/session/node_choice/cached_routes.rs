@@ -1,5 +1,8 @@
 //! Stores and reuses the routes of plain statements, so that a repeated text skips the routing rules.
 //!
+//! A *route* is the result of the routing rules: where a statement may run. Each worker keeps it in its *route cache*, in the
+//! entry for the text. The *write node* is the node of the open transaction, or else normally the primary.
+//!
 //! A statement is *plain* if it changes no session state, and leaves none on its server connection. All sessions of a worker
 //! share these routes, so a route must not depend on anything that is special about the session that has stored it. It says
 //! only "primary" or "any node". The node itself is chosen for each execution, and so is the check that it has the required
@@ -21,7 +24,9 @@ use sql::{Kind, ParsedQuery, Statement};
 use state::shm::Unbatched;
 
 impl NodeChooser {
-    /// Chooses the node for a statement whose route `cached_route` has returned.
+    /// Chooses the node for a statement whose route `cached_route` has returned, and records the deciding rule for the
+    /// statistics. A read may first need a WAL position or the reports of other pgbalancer instances; the result then says so
+    /// instead of naming a node.
     #[inline(always)]
     pub(crate) fn follow_cached_route(
         &mut self,
@@ -31,12 +36,13 @@ impl NodeChooser {
         (query, text): (&ParsedQuery, &[u8]),
     ) -> Placement {
         if log::enabled(log::Level::Debug1) {
+            // The cached route does not keep its reason in full, so the rules run again, only for the log.
             log_decision(&apply_rule(ctx, core, self.session_node, (query, text), route::decide));
         }
         let write_node = core.state.write_node(ctx);
         let (node, write) = match route {
-            // Texts that differ only in their literals share a route, but a pattern may match some of them. A transaction with its
-            // snapshot on a standby stays there.
+            // Texts that differ only in their literals share a route, but a configured pattern that sends queries to the primary
+            // may match only some of them. A transaction with its snapshot on a standby stays there.
             CachedRoute::AnyNode { .. }
                 if ctx.routes.matches_primary_pattern(text) && !core.has_snapshot_elsewhere(ctx) =>
             {
@@ -60,7 +66,8 @@ impl NodeChooser {
     }
 }
 
-/// True if everything that a text calls is known, and has no effect that the session would have to track, apart from writes.
+/// True if all objects that a text uses, including the functions that it calls, are known, and have no effect that the session
+/// would have to track, apart from writes. Only such a text can have a cached route.
 pub(crate) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effects) -> bool {
     !(effects.lacks_facts
         || effects.has_missing_name
@@ -74,8 +81,8 @@ pub(crate) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effec
 /// routing rules must decide.
 #[inline(always)]
 pub(crate) fn cached_route(ctx: &mut Ctx<'_>, core: &Core, query: &ParsedQuery) -> Option<CachedRoute> {
-    // An outstanding statement may be about to change the session state. And a read that a standby has rejected must not
-    // follow the route that has sent it there.
+    // A statement that was sent but is not answered yet may be about to change the session state. And a read that a standby has
+    // rejected must not follow the route that has sent it there.
     if !core.state.shares_routes(ctx) || core.requests.has_effects() || core.requests.is_retrying_rejected() {
         return None;
     }
@@ -141,6 +148,7 @@ pub(super) fn cache_route(
     } else {
         return;
     };
+    // Also store whether the statement may go to a server in one batch with the reads of other sessions, or why it may not.
     let batch_group = match route {
         CachedRoute::AnyNode { reads_time: true } => Err(Unbatched::TransactionTime),
         _ => apply_rule(ctx, core, None, (query, text), route::batch_group),
@@ -170,7 +178,8 @@ fn is_plain_primary_query(state: &ServerState, query: &ParsedQuery, route: &Rout
             && !lists_prepared_statements(query)
 }
 
-/// Returns the newest commit of any session that a standby must have for a read with a cached route.
+/// Returns the number of the last commit, by any session, that has written the tables of a read. A standby may serve the read
+/// only if it has replayed that commit. Returns 0 if the `read_after_write` mode does not depend on the tables.
 #[inline]
 fn required_commit(ctx: &Ctx<'_>, query: &ParsedQuery) -> u64 {
     if !ctx.routes.read_after_write.follows_tables() {

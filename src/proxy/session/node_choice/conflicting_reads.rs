@@ -1,9 +1,10 @@
 //! Keeps reads away from standbys on which they would conflict with recovery.
 //!
 //! A standby cancels a query that keeps it from replaying WAL (see "Handling Query Conflicts" in the PostgreSQL manual).
-//! `proxy/session/failover/recovery_conflict.rs` then repeats the read, and may *mark* its fingerprint in shared memory
-//! (`state/shm/recovery_conflicts.rs`). This file sends the repetition and marked reads to the primary. A transaction that
-//! keeps one snapshot cannot change its node later, so it is recognized by its first read.
+//! `proxy/session/failover/recovery_conflict.rs` then repeats the read, and may *mark* its fingerprint (the hash of its
+//! normalized text) in shared memory (`state/shm/recovery_conflicts.rs`). This file sends the repetition and marked reads to the
+//! primary. A transaction that keeps one snapshot, as under REPEATABLE READ, cannot change its node later, so it is recognized by
+//! its first read.
 //!
 //! Reads also avoid a standby while its replay is waiting for a lock.
 
@@ -28,21 +29,22 @@ pub(crate) enum MarkedRead {
 }
 
 impl MarkedRead {
-    /// Returns its key in shared memory.
+    /// Returns the key of the mark in shared memory. The key includes the database, so a mark does not affect other databases.
     pub(crate) fn key(self, ctx: &Ctx<'_>) -> u64 {
         FixedState::default().hash_one((ctx.client.key().dbname(), self))
     }
 }
 
 impl NodeChooser {
-    /// True if an operator's rule demands a standby for the statement that was routed last.
+    /// True if an operator's rule (`bctl rules`) demands a standby for the statement that was routed last.
     #[inline]
     pub(crate) fn is_standby_demanded(&self) -> bool {
         self.demanded_route == Some(RuleRoute::Standby)
     }
 
-    /// Returns the primary if load balancing could choose it for this session: its endpoint, the weights and the redirect
-    /// preferences allow that.
+    /// Returns the primary if load balancing could choose it for this session: the session is not read-only, the primary
+    /// responds, and the weights and the redirect preference lists allow it. Callers use it to find out whether a read may fall
+    /// back on the primary.
     pub(crate) fn primary_for_reads(&self, ctx: &Ctx<'_>, core: &Core) -> Option<NodeId> {
         let primary = ctx.view.primary?;
         let preference = self.redirect_preference.as_deref().copied();
@@ -65,8 +67,8 @@ impl NodeChooser {
         other
     }
 
-    /// Returns another eligible node for a read; `None` if there is none, or if a sync group or a snapshot binds the read to
-    /// its node.
+    /// Returns a node to use instead of the standby `blocked`. Returns `None` if no other node is eligible, or if the read must
+    /// stay: its transaction has its snapshot there, or earlier extended-protocol messages were sent and still lack their Sync.
     #[cold]
     fn find_unblocked_node(&self, ctx: &Ctx<'_>, core: &Core, blocked: NodeId) -> Option<NodeId> {
         if core.requests.sync_group_node().is_some() || core.has_snapshot_on(Some(blocked)) {
@@ -116,6 +118,7 @@ impl NodeChooser {
     }
 }
 
+/// True if the WAL replay of this standby is known to be waiting for a lock.
 #[inline(always)]
 fn is_replay_blocked(ctx: &Ctx<'_>, node: NodeId) -> bool {
     ctx.shared.segment.recovery_conflicts.is_replay_blocked(node, || ctx.shared.micros())

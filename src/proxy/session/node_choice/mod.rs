@@ -10,8 +10,11 @@
 //!
 //! The *write node* is the node of the open transaction, or else normally the primary. A *sync group* is a series of
 //! extended-protocol messages up to a Sync, which PostgreSQL runs as one implicit transaction. A *move* is a change of the
-//! session's standby under `monotonic_reads`. It may need queries for WAL positions, and to limit their number, the sessions
-//! of a worker take *turns*.
+//! session's standby under `monotonic_reads`. It may need queries for WAL positions, and to limit their number, the sessions of a
+//! worker take *turns*. Until a session can move, it stays on its *home* node.
+//!
+//! The *class* of a statement groups the texts that differ only in their literals. Adaptive load balancing measures the speed of
+//! the nodes for each class.
 
 mod cached_routes;
 mod conflicting_reads;
@@ -62,11 +65,14 @@ pub(crate) struct NodeChooser {
     /// Number of the rule that chose the node for the last statement; see `Reason::rule_number`.
     rule: u8,
     positions: PositionProgress,
-    /// Route that an operator's statement rule demands for the read. Each try of a statement sets it again.
+    /// Route that an operator's statement rule demands for the read. It is set again each time the statement is handled after a
+    /// wait.
     demanded_route: Option<RuleRoute>,
+    /// When the client's current input arrived, for the modes in which a read must see all earlier commits (`strict_reads`).
     arrival: OnDemand<Option<Arrival>>,
+    /// What the session has read so far, for `monotonic_reads`.
     reads: OnDemand<ReadHistory>,
-    /// Match in the redirect preference lists.
+    /// The session's match in the redirect preference lists, which steer reads to certain nodes by user, database or application.
     redirect_preference: Option<Box<Preference>>,
 }
 
@@ -86,7 +92,8 @@ impl NodeChooser {
         self.allow_position_queries();
     }
 
-    /// Looks the session up in the redirect preference lists.
+    /// Looks up the session's user, database and application name in the redirect preference lists, and keeps the match for later
+    /// choices of a load balance node.
     pub(crate) fn load_redirect_preference(&mut self, ctx: &Ctx<'_>) {
         let application = ctx.client.sent_application_name();
         self.redirect_preference = route::preference(
@@ -285,8 +292,8 @@ impl NodeChooser {
         self.session_node
     }
 
-    /// Called when a node is unreachable. If the request was querying WAL positions only in order to change its standby, it
-    /// stops doing so, because that optional move is not worth a longer wait.
+    /// Called when a node is unreachable. If the request was querying WAL positions only in order to change its standby, it sends
+    /// no more such queries, because that optional move is not worth a longer wait.
     pub(crate) fn give_up_move(&mut self) {
         self.positions.is_done |= self.positions.has_turn;
     }

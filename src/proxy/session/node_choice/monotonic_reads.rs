@@ -6,6 +6,10 @@
 //! the read stands for this position, so the commit log (`state/shm/commit_log.rs`) can answer that, even for writes that
 //! bypass pgbalancer.
 //!
+//! pgbalancer numbers the commits of its clients, and the commit log relates these *commit numbers* to WAL positions. The node
+//! that load balancing picks for a read is called the *drawn* node. A node's *replay epoch* is a number that changes whenever the
+//! node may have lost data that it has shown, for example in a restart.
+//!
 //! A session that pauses between its reads finds such a position in the commit log, because its last read has requested a
 //! refresh of the positions in the background. That cannot help a busy session, which has read again before the results
 //! arrive. So a busy session stays on its *home* node, which costs nothing. Only when it has wanted to move for a long time
@@ -29,8 +33,8 @@ pub(super) const RUNNING: u64 = u64::MAX;
 
 /// A session waits for positions when its reads have run for this long on another node than they should.
 const MOVE_OVERDUE_AFTER: Duration = Duration::from_secs(1);
-/// Each of these reads counts for at least this time, so 125 short reads are enough. The two round trips of the wait then add
-/// less than 2 % to theirs.
+/// A read that has postponed a move counts for at least this time towards `MOVE_OVERDUE_AFTER`, so 125 short reads are enough.
+/// The two round trips of the wait then add less than 2 % to the round trips of those reads.
 const MIN_READ_TIME: Duration = Duration::from_millis(8);
 
 /// What a session has read.
@@ -42,11 +46,11 @@ pub(crate) struct ReadHistory {
     last_node: Option<(NodeId, u64)>,
     /// Node that the session keeps for balanced reads until it can move.
     home: Option<NodeId>,
-    /// True if the current request should leave that node even at the cost of a wait.
+    /// True if the current request should leave the home node even at the cost of a wait.
     is_leaving_home: bool,
     /// Set if the current request could not use the node that was drawn for it.
     postponed_move: Option<PostponedMove>,
-    /// Running time of all such requests since the session was last able to move.
+    /// Running time of all requests that have postponed a move since the session was last able to move.
     postponed_time: Duration,
 }
 
@@ -78,7 +82,8 @@ impl ReadHistory {
         self.home
     }
 
-    /// Lets the next read take the node that is drawn for it.
+    /// Gives up the home node, for example because it is slow or has no free connection. The next read takes the node that is
+    /// drawn for it, and may wait for WAL positions to do so.
     pub(super) fn leave_home(&mut self) {
         self.home = None;
         self.is_leaving_home = true;
@@ -89,13 +94,15 @@ impl ReadHistory {
         self.is_leaving_home || self.postponed_time >= MOVE_OVERDUE_AFTER
     }
 
-    /// Records that the current request does without a move instead of waiting for positions.
+    /// Records that the current request does without a move instead of waiting for positions. `on_request_finished` then counts
+    /// its duration, and requests a refresh of the positions if `wants_refresh` is set.
     pub(super) fn postpone_move(&mut self, now: Instant, wants_refresh: bool) {
         self.postponed_move.get_or_insert(PostponedMove { since: now, wants_refresh }).wants_refresh |=
             wants_refresh;
     }
 
-    /// Records that the session could move, or has had its chance to wait for that.
+    /// Restarts the time after which a move is overdue. Called when the session could move, or has had its chance to wait for
+    /// that.
     pub(super) fn forget_postponed_moves(&mut self) {
         self.postponed_time = Duration::ZERO;
     }
@@ -206,7 +213,8 @@ impl NodeChooser {
     }
 }
 
-/// True if the result may have data from tables. The row count of a write does not count.
+/// True if the result may have data from tables, so that later reads must not see anything older. The row count of a write does
+/// not count. A text that could not be parsed does.
 fn shows_data(query: &ParsedQuery, text: &[u8]) -> bool {
     let has_returning = LazyCell::new(|| {
         let mut words =

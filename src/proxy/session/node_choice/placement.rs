@@ -1,8 +1,11 @@
-//! Chooses the node for a statement that has no cached route.
+//! Chooses the node for a statement that has no cached route, that is, no stored result of the routing rules for its text.
 //!
 //! The routing rules (`routing::route`) only return a target, such as "the primary" or "the load balance node". This file
 //! turns that target into a node. It also handles the cases in which the session has no choice, because a failed
 //! transaction, a portal or an open sync group (extended-protocol messages without a Sync yet) binds it to one node.
+//!
+//! The *write node* is the node of the open transaction, or else normally the primary. An *internal query* is one that pgbalancer
+//! sends for its own purposes, while the client's statement waits.
 
 use super::cached_routes::cache_route;
 use super::positions::Undecided;
@@ -22,7 +25,7 @@ use state::view::ClusterView;
 
 /// Result of routing.
 pub(crate) enum Placement {
-    /// Send the statement to this node; `write`: what later reads must see.
+    /// Send the statement to this node. `write` tells what the statement may write, which later reads must see.
     Node { node: NodeId, write: WriteKind },
     /// Run this internal query first, for example for a WAL position.
     QueryCatalog(InfoQuery),
@@ -42,7 +45,8 @@ impl From<Undecided> for Placement {
 }
 
 impl NodeChooser {
-    /// Chooses the node for a statement by the routing rules, and records that node in the open transaction.
+    /// Chooses the node for a statement by the routing rules, and records that node in the open transaction. An EXECUTE is routed
+    /// like the prepared statement that it runs.
     #[inline(never)]
     pub(crate) fn route_statement(
         &mut self,
@@ -83,11 +87,12 @@ impl NodeChooser {
             return Some(Placement::Node { node, write: portal.write() });
         }
 
+        // A read-only transaction that has not begun on the write node must end on the node where it has been reading.
         if let Some(node) = read_only_transaction_node(core, query) {
             return Some(Placement::Node { node, write: WriteKind::No });
         }
 
-        // A prepared statement that cannot be copied must run on the node that has it.
+        // A prepared statement that pgbalancer cannot prepare again on another connection must run on the node that has it.
         if let Some(node) = core.state.only_node_with_statement(query) {
             return Some(Placement::Node { node, write: WriteKind::AnyTable });
         }
@@ -120,6 +125,8 @@ impl NodeChooser {
 
         let decision = self.decide_executed(ctx, core, query, text);
         let route = match decision {
+            // A function or an unparsed query may have prepared a statement that the session does not know. It could write
+            // anything.
             Decision::Route(route) if core.state.is_unknown_statement(&route.target) => {
                 Route { write: WriteKind::AnyTable, ..route }
             }
@@ -178,6 +185,7 @@ impl NodeChooser {
                     && let Some(group_node) = core.requests.sync_group_node()
                     && Some(group_node) == write_node =>
             {
+                // No routing rule has chosen this node, which the statistics show as rule 0.
                 self.rule = 0;
                 Placement::Node { node: group_node, write: route.write }
             }
@@ -186,8 +194,8 @@ impl NodeChooser {
         }
     }
 
-    /// Places an empty query on a connection that the session has, if possible. It reads nothing, so it needs no WAL
-    /// position.
+    /// Chooses the node for an empty query. It prefers a node to which the session already has a connection, so that it need not
+    /// take another one from the pool. The query reads nothing, so it needs no WAL position.
     fn place_empty_query(&mut self, ctx: &mut Ctx<'_>, core: &Core) -> Placement {
         let write_node = core.state.write_node(ctx);
         if let Some(node) = write_node
@@ -247,7 +255,8 @@ impl NodeChooser {
         decision
     }
 
-    /// Returns what a statement writes, for one whose node is already fixed. Never needs an internal query.
+    /// Returns what a statement writes, for one whose node is already fixed. The session must still record those writes, so that
+    /// later reads see them. Never needs an internal query.
     fn known_write_kind(
         &self,
         ctx: &mut Ctx<'_>,
@@ -281,7 +290,8 @@ impl NodeChooser {
     }
 }
 
-/// Returns the rule number that statistics show for a balanced read. `earlier`: the number for the previous message.
+/// Returns the number of the routing rule that the statistics show for a load-balanced read. `earlier` is the number that was
+/// recorded for the client's previous message.
 #[inline]
 pub(super) fn balanced_rule(requests: &Requests, earlier: u8) -> u8 {
     match requests.sync_group_node() {
@@ -312,7 +322,8 @@ fn describe_route(ctx: &mut Ctx<'_>, query: &ParsedQuery, text: &[u8], route: &R
     }
 }
 
-/// False for the primary in a read-only session.
+/// False if `node` is the primary and the client has connected to a read-only port or database name, whose sessions must not use
+/// it.
 fn may_use(ctx: &Ctx<'_>, node: NodeId) -> bool {
     !ctx.client.is_read_only() || ctx.shared.cluster.primary != Some(node)
 }

@@ -12,6 +12,11 @@
 //! SELECT waits for the primary's position. Its retry may return `Err(InfoQuery::ReplayLsn)` for the standby. The next retry
 //! decides: the standby if it has replayed that position, or else the primary. So `Err` in this file means "query this first",
 //! not a failure.
+//!
+//! A *strict* read must see every commit from before its arrival, even one that has bypassed pgbalancer (`strict_reads.rs`). A
+//! *move* is a session's change to another standby under `monotonic_reads`, which needs the same kind of proof for the data that
+//! the session has already read. A *sync group* is the extended-protocol messages up to a Sync. *Members* are the pgbalancer
+//! instances that share the same servers.
 
 use super::NodeChooser;
 use super::monotonic_reads::RUNNING;
@@ -45,8 +50,9 @@ pub(super) struct PositionProgress {
     pub(super) stays_on_primary: bool,
 }
 
-/// What is needed to decide whether a standby may serve a read.
+/// What a read must wait for before we can decide whether a standby may serve it.
 pub(crate) enum Undecided {
+    /// The result of this query for a WAL position.
     Position(InfoQuery),
     /// Reports of the other pgbalancer instances about their recent writes. The session is woken when they have arrived.
     Members,
@@ -68,7 +74,7 @@ impl From<Undecided> for Halt {
 }
 
 impl NodeChooser {
-    /// Allows the next statement to query WAL positions.
+    /// Forgets which WAL positions the last request has queried, so that the next statement may query them again.
     #[inline]
     pub(crate) fn allow_position_queries(&mut self) {
         self.positions = PositionProgress::default();
@@ -290,8 +296,8 @@ impl NodeChooser {
     ) -> Result<bool, InfoQuery> {
         let notified = ctx.client.notified_commit();
 
-        // A read that does not wait relies on refreshes in the background. Those know only commit numbers, so the number of
-        // the session's last commit decides.
+        // A read that does not wait relies on refreshes in the background. A refresh records only which commit numbers a standby
+        // has, so the number of the session's last commit decides.
         if let Some(own) = core.state.writes().required_commit()
             && (own.max(notified) == 0 || !self.must_wait_for_positions(ctx, core, standby))
         {
@@ -345,8 +351,8 @@ impl NodeChooser {
             return Ok(false);
         }
 
-        // This is the first read that depends on this write, so the next write will probably be followed by a read, too. Let
-        // the next commit start a refresh at once. Otherwise, on a quiet site, every such read would run on the primary.
+        // If this is the first read that depends on this write, the next write will probably be followed by a read, too. Let the
+        // next commit start a refresh at once. Otherwise, with little traffic, every such read would run on the primary.
         if purpose.is_none()
             && ctx.pool.position_refresh.note_needed(commit)
             && !self.must_wait_for_positions(ctx, core, standby)
@@ -382,7 +388,7 @@ impl NodeChooser {
 
     /// True if a read must query missing positions itself, instead of running on the primary at once.
     fn must_wait_for_positions(&self, ctx: &Ctx<'_>, core: &Core, standby: NodeId) -> bool {
-        // These modes wait for news from after the arrival of each read anyway.
+        // In these modes, each read waits anyway for a position or for reports that are newer than its arrival.
         let is_strict = ctx.routes.read_after_write.sees_other_instances() || self.is_strict(ctx);
         // With session pooling, there are no shared connections on which a refresh could run.
         if self.positions.is_waiting || is_strict || !ctx.config.shares_connections() {

@@ -1,4 +1,7 @@
 //! The result of routing a statement, and the shortcut by which reads in batches and pipelines get theirs.
+//!
+//! A *batch* sends the reads of several sessions to a server together. A *cached route* is the stored result of the routing rules
+//! for a text, and a *sync group* is the extended-protocol messages up to a Sync.
 
 use std::rc::Rc;
 
@@ -36,8 +39,9 @@ impl NodeChooser {
     /// Checks whether a read can be added to the messages that are being built for the connection in `slot`, as part of a batch or a
     /// pipeline. Returns its entry in the route cache if so.
     ///
-    /// Nothing can wait or be sent ahead at that point. So the read must have a cached route that leads to this very node, and the
-    /// connection must need no preparation for it.
+    /// While those messages are being built, the read cannot wait, and no other statement can be sent ahead of it. So the read
+    /// must have a cached route that leads to the node of this very connection, and the connection must need no preparation for
+    /// it.
     pub(crate) fn admit_read(
         &mut self,
         ctx: &mut Ctx<'_>,

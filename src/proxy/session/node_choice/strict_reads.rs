@@ -3,7 +3,8 @@
 //!
 //! pgbalancer knows nothing about such commits, so the standby must have replayed a WAL position that the primary had *after
 //! the arrival* of the read. To tell which came first, arrivals and position queries are both stamped with commit numbers
-//! (`state/shm/commit_log.rs`). Reads that wait at the same time share their position queries.
+//! (`state/shm/commit_log.rs`), which pgbalancer counts up as its clients commit. Reads that wait at the same time share their
+//! position queries.
 //!
 //! Two other modes fall back on strict reads. With `members`, a read first waits until the other pgbalancer instances have
 //! reported their writes, and is strict only if a report is missing. With `global`, reads are strict while the old and the
@@ -47,8 +48,9 @@ enum MemberAnswers {
 share_default!(Option<Arrival>);
 
 impl NodeChooser {
-    /// Called when new input arrives, and after the session's own commit. Forgets the recorded arrival, because the next
-    /// read needs a later position than the earlier ones. Returns true if an arrival was recorded.
+    /// Called when new input arrives, and after the session's own commit. Forgets the recorded arrival, because the next read
+    /// needs a later position than the earlier ones. Returns true if an arrival was recorded: a node that was chosen for that
+    /// arrival may be too far behind for the new input.
     #[inline(always)]
     pub(crate) fn note_input(&mut self) -> bool {
         self.arrival.used_mut().and_then(Option::take).is_some()
@@ -88,8 +90,8 @@ impl NodeChooser {
                 return Ok(());
             }
 
-            // The reports may include DDL. The read has waited for the schema cache before, and would ignore DDL from after
-            // the start of that wait. So forget that wait, and have the read routed once more.
+            // The reports may include DDL. The read has already waited for the schema cache (pgbalancer's copy of the catalog),
+            // and would ignore DDL from after the start of that wait. So forget that wait, and have the read routed once more.
             ctx.client.forget_catalog_wait();
         } else if !ctx.shared.segment.member_writes.expects_answers(ctx.shared.micros()) {
             arrival.members = MemberAnswers::Missing;
@@ -99,7 +101,7 @@ impl NodeChooser {
         Err(Undecided::Members)
     }
 
-    /// True if the waiting read needs a position from after its arrival.
+    /// True if the waiting read is strict, so that its standby needs a WAL position that the primary had after the read arrived.
     pub(super) fn is_strict(&self, ctx: &Ctx<'_>) -> bool {
         let arrival = self.arrival.used().and_then(Option::as_ref);
         ctx.routes.read_after_write == ReadAfterWrite::Strict
@@ -144,7 +146,8 @@ impl NodeChooser {
     /// If another session is already querying the same node for its position, makes this read wait for that result instead
     /// of sending its own query. Returns true if the read now waits.
     pub(crate) fn join_position_query(&self, ctx: &mut Ctx<'_>, core: &Core, info_query: &InfoQuery) -> bool {
-        // Queries for a move of `monotonic_reads` are rare, and need other positions.
+        // A session that queries positions in order to change its standby (`has_turn`, for `monotonic_reads`) does not join. Such
+        // queries are rare, and need other positions.
         let Some(node) = self.node_for_shared_query(ctx, info_query) else { return false };
         if !core.requests.is_all_answered() || self.positions.has_turn {
             return false;

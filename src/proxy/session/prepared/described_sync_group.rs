@@ -19,14 +19,14 @@ use base::wire::backend::TxStatus;
 /// How often to check for waiting sessions. They may be in other workers, and may begin to wait at any time.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Returns the node of the open sync group, if the session loses nothing when that group ends and its connection is
-/// released.
+/// Returns the node of the open sync group, if that group has only parsed and described outside of a transaction, and the session
+/// loses nothing when the group ends and its connection is released.
 fn node_of_described_sync_group(ctx: &Ctx<'_>, core: &Core) -> Option<NodeId> {
     let node = core.requests.described_sync_group()?;
     (core.state.status() == TxStatus::Idle && core.may_release_after_sync_group(ctx, node)).then_some(node)
 }
 
-/// Sets the timer that calls [`end_described_sync_group`], if the session has such a sync group.
+/// Sets the timer that calls [`end_described_sync_group`], if the session has a sync group that could be ended early.
 pub(crate) fn watch_described_sync_group(ctx: &mut Ctx<'_>, core: &Core) {
     if node_of_described_sync_group(ctx, core).is_some() {
         ctx.shared.limit_schedule.check_at(ctx.shared.now + CHECK_INTERVAL);
@@ -45,8 +45,8 @@ pub(crate) fn end_described_sync_group(ctx: &mut Ctx<'_>, core: &mut Core) -> bo
     {
         return false;
     }
-    // The client must have all responses first. If the connection were lost after the Sync, no other node could replay
-    // the messages.
+    // The client must have all responses first. If the connection were lost after our Sync, the unanswered messages could not be
+    // sent again to another node.
     let is_answered = core.requests.query_failed() || core.is_sync_group_answered(ctx, node);
     if is_answered {
         core.requests.note_release();

@@ -1,13 +1,15 @@
 //! Works out the search path and the role that a statement will have in the middle of a multi-statement query.
 //!
-//! The copy of a prepared statement is made before the query is sent. For `SET search_path = other; EXECUTE q`, that copy must
-//! already use the tables of `other`. Otherwise it could fail, or have result types that the server rejects at the EXECUTE.
+//! A pooled connection may lack a statement that the client has prepared, so pgbalancer prepares it there again. That *copy* is
+//! made before the client's query is sent. For `SET search_path = other; EXECUTE q`, the copy must already use the tables of
+//! `other`. Otherwise it could fail, or have result types that the server rejects at the EXECUTE.
 
 use crate::session::client::Ctx;
 use crate::session::core::state::ServerState;
 use sql::{Kind, ParseOutcome, ParsedQuery, SetConfig, Statement, is_path_setting};
 
-/// Returns SQL that applies, until the end of the transaction, the search path and the role that these statements leave.
+/// Returns SQL that applies, until the end of the transaction, the search path and the role that will be in effect after
+/// `statements`. These are the statements that precede the EXECUTE; the caller runs the SQL before it makes the copy.
 ///
 /// Returns `None` if they change neither. It also does so if only the server can tell the outcome, or if the statements may
 /// create objects, because the new path could then lead to tables that do not exist yet.

@@ -1,7 +1,8 @@
-//! Imitates a server for the messages that pgbalancer answers itself, such as a deferred BEGIN or a console command.
+//! Imitates a server for the messages that pgbalancer answers itself. Examples are a BEGIN that is deferred until the transaction
+//! needs a server, and a console command such as `SHOW POOL_NODES`.
 //!
-//! Such messages still create and drop statements and portals. These share their names with all others, and the client
-//! may use them later on a real server, so they go into the same registry.
+//! Such messages still create and drop statements and portals. These share their names with all others, and the client may use
+//! them later on a real server, so they go into the session's ordinary list of statements and portals (`registry`).
 
 use std::rc::Rc;
 
@@ -29,8 +30,8 @@ impl<'a, 'c> Imitation<'a, 'c> {
         Imitation { ctx, core, out }
     }
 
-    /// Answers a simple query with a command tag and these ParameterStatus messages. As on a server, it drops the unnamed statement
-    /// and portal.
+    /// Answers a simple query with a command tag, the ParameterStatus messages in `reports`, and ReadyForQuery. As on a server,
+    /// the query drops the unnamed statement and portal.
     pub(crate) fn query(&mut self, tag: &str, reports: &[u8]) {
         self.drop_statement(b"");
         if let Some(node) = self.core.state.prepared().portals().get(b"").and_then(Portal::node)
@@ -47,13 +48,13 @@ impl<'a, 'c> Imitation<'a, 'c> {
         backend::put_ready(&mut self.out, self.core.state.status());
     }
 
-    /// Adds messages as a server has sent them earlier.
+    /// Appends complete protocol messages to the reply, such as an answer that a server has given earlier.
     pub(crate) fn add(&mut self, messages: &[u8]) -> &mut Self {
         self.out.extend_from_slice(messages);
         self
     }
 
-    /// Answers `Parse Describe Sync` of the unnamed statement.
+    /// Answers `Parse Describe Sync` of the unnamed statement. `description` is a server's earlier answer to the same Describe.
     pub(crate) fn described_parse(&mut self, prepared: Rc<Prepared>, description: &[u8]) -> &mut Self {
         self.drop_statement(b"");
         self.core.state.prepared_mut().define(prepared);
@@ -135,7 +136,7 @@ impl<'a, 'c> Imitation<'a, 'c> {
         self.ctx.shared.scratch.buffers().recycle(std::mem::take(&mut self.out));
     }
 
-    /// Drops a statement of the session. Its connections close their copies later.
+    /// Drops a statement of the session. The session's server connections on which it is prepared close it later.
     pub(crate) fn drop_statement(&mut self, name: &[u8]) {
         if let Some(registry) = self.core.state.prepared_mut().used_mut()
             && registry.undefine(name)

@@ -1,5 +1,8 @@
 //! Makes sure that a copy of a prepared statement has the parameter and result types that the client knows.
 //!
+//! A *copy* is the client's statement, prepared again by pgbalancer on a pooled connection that lacks it. *Hidden* messages are
+//! pgbalancer's own, and the client does not get their replies. A *sync group* is the messages up to a Sync.
+//!
 //! PostgreSQL never changes the types of a prepared statement. If a table is altered so that they would differ, it
 //! reports 0A000 (`RevalidateCachedQuery`), and the client prepares the statement again. But a copy that pgbalancer
 //! makes after that change would silently have the new types, and the client would misread the rows.
@@ -7,6 +10,9 @@
 //! So the session learns the types from the answer to the client's Describe. A copy is parsed with these parameter
 //! types, and is followed by a hidden Describe, whose columns are compared before the client gets a row. If they
 //! differ, the client gets PostgreSQL's 0A000.
+//!
+//! A worker may also answer a Describe without a server, by repeating a server's earlier answer for the same text. Such
+//! *remembered* types may be outdated, so a server infers the parameter types again for each copy, and they are compared, too.
 
 use std::hash::BuildHasher;
 use std::rc::Rc;
@@ -112,8 +118,8 @@ impl StatementCopies {
         if must_wait { Err(WaitFor::InternalQuery.into()) } else { Ok(()) }
     }
 
-    /// Called for a client's Parse. If pgbalancer has described the same text from memory just before, the Parse waits
-    /// until `node` has confirmed those types.
+    /// Called for a client's Parse. If pgbalancer has just answered a Describe of the same text with remembered types, the Parse
+    /// waits until `node` has confirmed those types.
     ///
     /// Some drivers parse a second time after the Describe, and then send values of the described types. The second
     /// Parse replaces the unnamed statement, so its Bind would not trigger the usual check. If the types have changed,
@@ -158,8 +164,8 @@ impl StatementCopies {
     /// Handles a ParameterDescription, RowDescription or NoData that answers a Describe, and returns whether the client
     /// gets it.
     ///
-    /// The answer to the client's own Describe teaches the types. The answer to a hidden Describe is compared with
-    /// them.
+    /// The session stores the types in the answer to the client's own Describe. The answer to a hidden Describe is compared with
+    /// the stored types.
     #[inline(never)]
     pub(crate) fn on_description(
         &mut self,
@@ -348,8 +354,8 @@ impl StatementCopies {
     }
 }
 
-/// Called after an error. If the types of the unnamed statement came from the worker's memory, they may be outdated and
-/// the cause of the error, so the worker forgets them.
+/// Called after an error. If the unnamed statement has remembered types, they may be outdated and the cause of the error. So the
+/// worker forgets that answer, and a server answers the next Describe.
 pub(crate) fn forget_description(ctx: &mut Ctx<'_>, core: &Core) {
     if let Some(key) = core.state.prepared().statements().get(b"").and_then(|it| it.description_key()) {
         ctx.shared.known_answers.remove(key);
@@ -374,9 +380,9 @@ pub(super) fn query_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[
     ctx.wire.send(backend.conn, &out);
 }
 
-/// Describes a named statement with parameters right after the client's Parse, if other sessions may come to share it.
-/// Many clients describe only the portal, which tells the columns. But the same text can have other parameter types
-/// after its table has changed.
+/// Sends a hidden Describe for a named statement with parameters right after the client's Parse, if sessions share connections.
+/// They can use the same copy only if their parameter types are known to be equal, and the same text can have other types after
+/// its table has changed. Many clients describe only the portal, which tells only the columns.
 pub(super) fn query_parameter_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8], id: u64) {
     let has_parameters = |prepared: &&Rc<Prepared>| prepared.id() == id && prepared.text().contains(&b'$');
     let is_needed = !name.is_empty()
@@ -399,8 +405,8 @@ pub(super) fn query_parameter_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId
     ctx.wire.send(backend.conn, &out);
 }
 
-/// Returns the entry in the connection's queue for a client's Describe. It names the statement if the session should
-/// learn its types from the answer. `prepared` is the described statement, or that of the described portal.
+/// Returns the entry for a client's Describe in the connection's queue of unanswered messages. It names the statement if the
+/// session should learn its types from the answer. `prepared` is the described statement, or that of the described portal.
 pub(crate) fn describe_entry(prepared: Option<&Prepared>) -> OutstandingRequest {
     let must_learn = |prepared: &&Prepared| {
         prepared.types().is_none()
@@ -456,7 +462,8 @@ pub(crate) fn has_known_columns(ctx: &Ctx<'_>, prepared: &Prepared, kind: u8, bo
         .is_some_and(|known| hash_columns(kind, body, has_equal_oids(ctx)) == Some(known.result()))
 }
 
-/// Returns the types in the answer to the Describe of a statement.
+/// Returns the types in the answer to the Describe of a statement: a ParameterDescription, and then a RowDescription or NoData.
+/// Returns `None` if the answer is incomplete or malformed.
 pub(crate) fn described_types(answer: &[u8]) -> Option<KnownTypes> {
     let mut messages = frame::messages(answer);
     let (_, parameters) = messages.next()?;
@@ -467,7 +474,7 @@ pub(crate) fn described_types(answer: &[u8]) -> Option<KnownTypes> {
     ))
 }
 
-/// True if a ParameterDescription has a type with a user-defined OID.
+/// True if a ParameterDescription has a type with a user-defined OID. On an independent server, that OID may mean another type.
 fn has_user_types(body: &[u8]) -> bool {
     let (types, _) = body.get(2..).unwrap_or_default().as_chunks::<4>();
     types.iter().any(|type_oid| u32::from_be_bytes(*type_oid) >= FIRST_USER_OID)

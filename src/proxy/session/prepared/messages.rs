@@ -1,4 +1,8 @@
-//! The hidden messages that prepare and close a statement on a connection.
+//! The hidden messages that prepare and close a statement on a connection. *Hidden* means that the client does not get their
+//! replies.
+//!
+//! A pooled connection may lack a statement that the client has prepared elsewhere, so pgbalancer prepares a *copy* there. A
+//! *sync group* is the messages up to a Sync; after an error, the server skips the rest of the group.
 //!
 //! Each function also updates `ServerConn::statements`, the connection's map from names to statement IDs. If the server
 //! skips a message after an error, `revert_skipped` corrects that map.
@@ -14,9 +18,9 @@ use crate::session::core::servers::Servers;
 use base::types::NodeId;
 use base::wire::backend;
 
-/// Calls `put`, which appends the messages that prepare a statement, under the settings with which the original read
-/// its literals. Statements around it switch to those settings and back, unless they equal the `current` ones.
-/// `current` is `None` if an outstanding statement may still change them.
+/// Calls `put`, which appends the messages that prepare a copy. The copy must read its literals as the original did, for example
+/// with the same `TimeZone`. So hidden statements around it switch to the original's settings and back, unless these equal the
+/// `current` ones. `current` is `None` if an unanswered statement may still change them.
 fn with_own_settings(
     backend: &mut ServerConn,
     prepared: &Prepared,
@@ -80,9 +84,9 @@ pub(super) fn reserve_name(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, p
     }
 }
 
-/// True if the node lacks a statement that returns no rows, and can describe an empty one instead. PostgreSQL does not
-/// analyse such a statement for a Describe, so that succeeds even in a failed transaction, or after its table was
-/// dropped.
+/// True if the statement returns no rows and the node lacks it, so that the node can describe an empty statement instead.
+/// PostgreSQL does not analyse a statement without rows for a Describe, so that Describe must succeed even in a failed
+/// transaction, or after the table was dropped. Preparing a real copy would fail in both cases.
 pub(super) fn can_describe_empty(
     ctx: &mut Ctx<'_>,
     servers: &Servers,
@@ -99,7 +103,8 @@ fn must_prepare(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &P
     })
 }
 
-/// Prepares an empty statement with the name and the parameters of the original one.
+/// Prepares an empty statement with the name and the parameters of the original one. It is recorded as `REJECTED_ID`, so that it
+/// never counts as a valid copy.
 pub(super) fn prepare_empty(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &Prepared) {
     let parameters = prepared.types().and_then(KnownTypes::parameters).unwrap_or(backend::NO_PARAMETERS);
     prepare_empty_with(ctx, servers, node, prepared.name(), parameters);
@@ -195,13 +200,13 @@ pub(super) fn put_prepare(
     }
 }
 
-/// Appends the Parse or PREPARE itself. A Parse declares the parameter types that the client knows, so that the server
-/// cannot infer others. Remembered types are the exception: the server must infer them again, so that they can be
-/// checked.
+/// Appends the Parse or PREPARE itself. A Parse declares the parameter types that the client knows, so that the server cannot
+/// infer others. The exception is a statement whose Describe pgbalancer has answered itself, from an earlier answer: the server
+/// must infer those types again, so that they can be checked.
 fn put_source(backend: &mut ServerConn, name: &[u8], prepared: &Prepared, id: u64, out: &mut Vec<u8>) {
     match prepared.source() {
         PrepareSource::Message(_) => {
-            // The server gets an empty statement for a console command.
+            // pgbalancer runs a console command such as `SHOW POOL_NODES` itself, so the server gets an empty statement for it.
             let text = if prepared.console().is_some() { &[][..] } else { prepared.text() };
             let types =
                 prepared.unconfirmed_parse().map(|parse| parse.types_raw).or(prepared.parameter_types());
@@ -212,8 +217,8 @@ fn put_source(backend: &mut ServerConn, name: &[u8], prepared: &Prepared, id: u6
     }
 }
 
-/// True if pgbalancer has sent a copy of this statement to the node in a request that may still fail before it gets
-/// there.
+/// True if pgbalancer has sent a copy of this statement to the node in an unanswered request, which may still fail before the
+/// server reaches the copy. The caller must then wait, because it is unknown whether the node will have the statement.
 ///
 /// A Parse in the open sync group does not count: if the server skips it, it also skips the client's next message.
 pub(super) fn is_prepare_outstanding(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8]) -> bool {
@@ -235,7 +240,7 @@ pub(super) fn is_prepare_outstanding(ctx: &mut Ctx<'_>, core: &Core, node: NodeI
             .is_some_and(|backend| backend.outstanding.iter().rev().any(is_internal_prepare))
 }
 
-/// Returns the entry for a client's Parse of the unnamed statement.
+/// Returns the entry for a client's Parse of the unnamed statement in the connection's queue of unanswered messages.
 #[inline(always)]
 pub(crate) fn unnamed_parse(prepared: &Prepared) -> OutstandingRequest {
     OutstandingRequest::Parse { name: Box::default(), id: prepared.id(), reply: Reply::Forward }

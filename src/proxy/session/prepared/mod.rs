@@ -11,9 +11,9 @@
 //! Close s, Sync              Close s, Sync            (Close s, hidden, before its next statement)
 //! ```
 //!
-//! The client must not notice the copy. It must have the same parameter and result types as the original, read its
-//! literals with the same settings, and raise the same errors. As in PostgreSQL, the Parse message and the PREPARE
-//! command share one set of names.
+//! The client must not notice the copy, so it does not get the replies to *hidden* messages. The copy must have the same
+//! parameter and result types as the original, read its literals with the same settings, and raise the same errors. As in
+//! PostgreSQL, the Parse message and the PREPARE command share one set of names.
 //!
 //! The folder has three layers, because `Core` holds the statements while making a copy needs `Core`:
 //!
@@ -103,7 +103,8 @@ pub(crate) struct CopyState {
     /// The statement that a node is preparing in an internal request (`prepare_separately`).
     preparing: Option<Rc<Prepared>>,
 
-    /// The request for which all statements have been copied to this node, because it reads `pg_prepared_statements`.
+    /// The number of the request for which all statements have been copied to this node, because it reads
+    /// `pg_prepared_statements`.
     listed_at: Option<(u64, NodeId)>,
     descriptions: Descriptions,
 }
@@ -139,7 +140,7 @@ impl StatementCopies {
         self.descriptions.forget_node(node);
     }
 
-    /// Records the statement that the open sync group has just parsed on its node.
+    /// Records the statement that the open sync group has just parsed on `node`, so that its Bind can skip routing.
     fn note_parsed(&mut self, requests: &Requests, id: u64, node: NodeId, write: WriteKind) {
         self.just_parsed = Some((JustParsed::new(requests, id, node), Some(write)));
     }
@@ -200,8 +201,8 @@ pub(crate) fn forget_statement(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId,
 /// gone, so the other connections are told to close their copies.
 pub(crate) fn on_statement_closed(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, name: &[u8], id: u64) {
     core.state.prepared_mut().confirm_close(id);
-    // The same sync group may have prepared a new statement under this name, whose copies must stay. A copy may be
-    // recorded under either ID that a statement has had.
+    // The same sync group may have prepared a new statement under this name, whose copies must stay. A statement's ID changes
+    // when its types become known, and a copy may be recorded under either ID.
     let successor = core.state.prepared().statements().get(name);
     let is_closed = |id: &u64| successor.is_none_or(|successor| !successor.had_id(*id));
     for link in core.servers.links().iter().filter(|link| link.node() != node) {

@@ -50,7 +50,7 @@ pub(crate) enum PlanScope {
     Shared,
 }
 
-/// Returns the scope for the next execution of a statement, whatever its values are.
+/// Returns the scope for the next execution of a statement, without looking at its parameter values.
 #[inline]
 pub(crate) fn plan_scope(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared) -> PlanScope {
     scope_of_bind(ctx, core, prepared, None)
@@ -74,6 +74,7 @@ pub(crate) fn scope_of_bind(
         return widest;
     }
     if is_named && prepared.literal_settings().is_some_and(|own| !own.are_those_of(core.state.parameters())) {
+        // The server reads the literals again when it revalidates a copy, and would then use the changed setting.
         return PlanScope::Execution;
     }
     let entry = match ctx.client.route_entry_of(query) {
@@ -89,11 +90,12 @@ pub(crate) fn scope_of_bind(
             let choice = effects.row_choice_with(prepared.text(), types);
             let is_exempt = || {
                 let is_one_row = choice == RowChoice::AtLimit && has_limit_of_one(prepared, effects, bind);
-                // Unknown objects may include the index of an extension.
+                // An operator's rule cannot exempt a text with unknown objects, because they may include the index of an
+                // extension.
                 let is_known = !effects.lacks_facts && !effects.writes_any;
                 is_one_row || (is_known && core.state.rules(ctx, query, prepared.text()).allows_ties())
             };
-            // Without parameters, a generic plan is the plan of its own values.
+            // Without parameters, the generic plan equals the custom plan, so sharing changes nothing.
             prepared.is_read()
                 && choice.depends_on_plan()
                 && prepared.text().contains(&b'$')
@@ -109,7 +111,8 @@ pub(crate) fn scope_of_bind(
     }
 }
 
-/// True if an execution has a limit of one row, and no offset.
+/// True if an execution has a limit of one row, and no offset. Such a read is not one page of a longer list, so it is exempt from
+/// the rule about ties.
 fn has_limit_of_one(prepared: &Prepared, effects: &Effects, bind: Option<&[u8]>) -> bool {
     match prepared.limit_without_offset() {
         Some(FinalLimit::Rows(rows)) => rows == 1,
@@ -127,8 +130,8 @@ fn has_limit_of_one(prepared: &Prepared, effects: &Effects, bind: Option<&[u8]>)
     }
 }
 
-/// Returns the reason to show in the statistics for an execution that gets no cached plan. That is the reason given by
-/// `auto_prepare`, unless the statement would have used a shared copy but for its ties.
+/// Returns the reason to show in the statistics for an execution that gets no cached plan. That is `reason`, which `auto_prepare`
+/// has given, unless only the rule about ties has kept the statement from using a shared copy.
 pub(crate) fn cause_of_planning(
     ctx: &Ctx<'_>,
     prepared: &Prepared,
@@ -146,8 +149,8 @@ pub(crate) fn cause_of_planning(
     if is_for_ties { Unprepared::Ties } else { reason }
 }
 
-/// Called before `node` runs a query. Counts its EXECUTE commands as executions, and applies the scope of their
-/// statements.
+/// Called before `node` runs a query. Counts each of its EXECUTE commands as an execution of the prepared statement. Depending on
+/// the scope, the copy is then closed after this use, or is made usable for other sessions.
 pub(crate) fn note_executes(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, query: &ParsedQuery) {
     for statement in &query.statements {
         if let Kind::Execute(name) = &statement.kind
@@ -179,7 +182,7 @@ pub(crate) fn note_executes(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, qu
 /// The Close is only queued here, and is sent before the next use of the connection. The unnamed statement needs no
 /// Close, because the next Parse replaces it.
 pub(crate) fn close_after_use(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, prepared: &Prepared) {
-    // If the statement runs in a read batch, the session has no connection to the node.
+    // If the statement is sent in a batch with the reads of other sessions, this session has no connection to the node.
     if plan_scope(ctx, core, prepared) == PlanScope::Execution
         && let Some(backend) = core.servers.backend(ctx.pool, node)
         && backend.statements.remove(prepared.name()).is_some()

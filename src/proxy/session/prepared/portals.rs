@@ -1,7 +1,10 @@
 //! Finds the node for a message about a portal.
 //!
-//! Unlike a prepared statement, a portal cannot be copied: it has a snapshot and a position in its result. So it exists
-//! only on the node that got its Bind.
+//! Unlike a prepared statement, a portal cannot be created again on another connection: it has a snapshot and a position in its
+//! result. So it exists only on the node that got its Bind.
+//!
+//! The *write node* is the node of the open transaction, or else normally the primary. A *sync group* is the extended-protocol
+//! messages up to a Sync.
 
 use super::statement::Prepared;
 use crate::session::client::Ctx;
@@ -72,7 +75,8 @@ pub(crate) fn node_for_updatable_portal(
     Some(node)
 }
 
-/// True if the next message, apart from any Describe, is an Execute without a row limit.
+/// True if the next message, apart from any Describe, is an Execute without a row limit. The portal then runs to its end, and has
+/// no current row for `WHERE CURRENT OF`.
 fn reads_all_rows(messages: &[u8]) -> bool {
     frame::messages(messages).find(|(header, _)| header.kind != frontend::DESCRIBE).is_some_and(
         |(header, message)| {

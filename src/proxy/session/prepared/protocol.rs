@@ -1,5 +1,9 @@
 //! What the Parse, Bind, Describe and Close messages of a client do to its statements and their copies.
 //!
+//! A *copy* is the client's statement, prepared again on a pooled connection that lacks it. A *shared copy* has a name that
+//! pgbalancer derives from its content, so that several sessions can use it. A request is *outstanding* until the server has
+//! answered it completely.
+//!
 //! The caller has already chosen the node, and has opened the sync group (the messages up to a Sync) there. If a
 //! function here returns a wait, the client's message stays in the input and is handled again from the start, so
 //! everything before a wait is safe to repeat.
@@ -146,7 +150,8 @@ pub(crate) fn wait_for_close(core: &Core, name: &[u8]) -> Result<(), WaitFor> {
     if core.state.prepared().is_closing(&core.requests, name) { Err(WaitFor::Responses) } else { Ok(()) }
 }
 
-/// Waits if pgbalancer has sent a copy of this statement to `node` in an earlier sync group, which may still fail.
+/// Waits if pgbalancer has sent a copy of this statement to `node` in an earlier sync group. That group may still fail, so it is
+/// not known yet whether the node will have the copy.
 pub(crate) fn wait_for_copy(
     ctx: &mut Ctx<'_>,
     core: &Core,
@@ -175,8 +180,9 @@ pub(crate) fn forward_long_parse(
     send_parse(ctx, core, node, name, id, TOO_LONG_STATEMENT.as_bytes(), received);
 }
 
-/// Sends the Bind at the start of `input` with another statement name, and returns the number of bytes consumed. The replay
-/// buffer gets the client's own message, because the other name means nothing on another connection.
+/// Sends the Bind at the start of `input` with the name of a shared copy, and returns the number of bytes consumed. The request
+/// may have to be sent again on another connection, where that name means nothing, so the client's own message is kept for that
+/// case.
 pub(crate) fn forward_renamed_bind(
     ctx: &mut Ctx<'_>,
     core: &mut Core,

@@ -1,5 +1,7 @@
 //! Chooses the copy of a prepared statement that a Bind uses, and makes that copy if the connection lacks it.
 //!
+//! A *copy* is the client's statement as it is prepared on one server connection. A *sync group* is the messages up to a Sync.
+//!
 //! When many sessions prepare the same statement on pooled connections, a copy for each of them would be parsed and
 //! planned again and again. So a *shared copy* is named after its content, and the Bind messages of all sessions are
 //! renamed to use it. The client's own Parse still runs under the client's name, because it reports the errors and
@@ -38,7 +40,7 @@ pub(crate) struct StatementCopy {
 }
 
 impl StatementCopy {
-    /// The statement that the request parses itself.
+    /// Stands for the statement of a request that has its own Parse message, and so needs no copy.
     pub(crate) const OF_REQUEST: StatementCopy = StatementCopy { shared_id: None, exists: true };
 
     /// Returns the ID from which `shared_name` builds the name, or `None` if the copy has the client's name.
@@ -53,7 +55,7 @@ impl StatementCopy {
         self.exists
     }
 
-    /// Returns the copy with the client's name.
+    /// Returns the copy with the client's name, which the connection may still lack.
     #[inline(always)]
     pub(crate) fn own(backend: &ServerConn, prepared: &Prepared) -> StatementCopy {
         StatementCopy {
@@ -98,7 +100,8 @@ pub(crate) fn find_copy(
 /// Returns the copy that a complete request `[Parse] Bind [Describe] Execute Sync` uses on `node`, if the request can be sent in
 /// one piece. Otherwise its messages must be sent one by one, so that the Bind can wait for its copy.
 ///
-/// `can_be_rejected` tells whether the result may still be replaced by an error after the server has run the statement.
+/// `can_be_rejected` tells whether the result may still be replaced by an error after the server has run the statement. That is
+/// needed if the new copy turns out to have other columns than the client knows.
 #[inline(always)]
 pub(crate) fn copy_for_execution(
     ctx: &mut Ctx<'_>,
@@ -163,7 +166,7 @@ pub(crate) fn put_copy(
     }
 }
 
-/// Sends, counts and logs the messages of `put_copy`.
+/// Makes a copy on `node` by sending the messages of `put_copy`, and records the Parse in the statistics and the log.
 #[inline(never)]
 pub(crate) fn send_copy(
     ctx: &mut Ctx<'_>,
@@ -223,8 +226,9 @@ impl StatementCopies {
     }
 }
 
-/// True if a statement means the same for this session as for all others, and the server will run its Bind. An
-/// outstanding statement with effects, such as a SET, could still change that.
+/// True if a Bind may use a shared copy: the statement means the same for this session as for all others, and no earlier error
+/// keeps the server from running it. An unanswered statement that changes the session, such as a SET, could still change that
+/// meaning.
 fn may_share(ctx: &mut Ctx<'_>, core: &Core, prepared: &Prepared, bind: &[u8]) -> bool {
     let query = prepared.query();
     query.single().is_some_and(|statement| statement.kind.has_plan())

@@ -1,8 +1,11 @@
 //! The SQL commands PREPARE, EXECUTE and DEALLOCATE.
 //!
-//! These commands name a statement inside the text of a query, so the node must have its copy before that query is
-//! sent. `provide_for_commands` makes the missing copies, and `note_prepared` updates the session after a command has
-//! succeeded.
+//! These commands name a statement inside the text of a query, but the pooled connection may lack that statement. So pgbalancer
+//! prepares a *copy* of it there before the query is sent. `provide_for_commands` makes the missing copies, and `note_prepared`
+//! updates the session after a command has succeeded.
+//!
+//! A *sync group* is the extended-protocol messages up to a Sync. An *internal request* is one that pgbalancer sends for itself,
+//! and whose replies the client does not get.
 
 use std::collections::HashSet;
 use std::rc::Rc;
@@ -26,8 +29,9 @@ impl StatementCopies {
     /// Gives `node` the statements that the PREPARE, EXECUTE and DEALLOCATE commands in `query` refer to. Returns true
     /// if the query must wait for a response first; the next call then continues with the next missing statement.
     ///
-    /// `replacements` has statements to use in place of the session's statements of the same names. `may_describe` is
-    /// true if the query came in a Parse message, so that the client may describe it before it runs.
+    /// `replacements` has statements to use in place of the session's statements of the same names; their texts have saved values
+    /// in place of `lastval()` and `currval()`. `may_describe` is true if the query came in a Parse message, so that the client
+    /// may describe it before it runs.
     #[inline(never)]
     pub(crate) fn provide_for_commands(
         &mut self,
@@ -100,6 +104,8 @@ impl StatementCopies {
             if is_there || !prepared.can_be_copied(is_executed) {
                 continue;
             }
+            // PostgreSQL reports a wrong number of arguments before any error of the statement. An empty statement with the same
+            // parameters is enough to get that error.
             if let Kind::Execute(_) = statement.kind
                 && (!may_describe || self.has_changed_types(&prepared, node))
                 && reject_parameter_count(ctx, &core.servers, node, &prepared, || Some(statement.arguments))
@@ -219,14 +225,16 @@ impl StatementCopies {
     }
 }
 
-/// Returns the prepared statement that an EXECUTE runs. It may be a PREPARE or DEALLOCATE itself.
+/// Returns the prepared statement that an EXECUTE runs. That may be a PREPARE or DEALLOCATE itself, which names a further
+/// statement.
 fn executed_by(state: &ServerState, statement: &Statement) -> Option<Rc<ParsedQuery>> {
     let Kind::Execute(name) = &statement.kind else { return None };
     let prepared = state.prepared().statements().get(&state.gucs().encoding().name(name))?;
     Some(Rc::clone(prepared.query()))
 }
 
-/// Returns the statements of a query, each followed by its entry in `executed`.
+/// Returns the statements of a query in the order in which the server runs them: each EXECUTE is followed by the statement that
+/// it runs, which is its entry in `executed`.
 fn in_order_of_execution<'a>(
     query: &'a ParsedQuery,
     executed: &'a [Option<Rc<ParsedQuery>>],
@@ -270,7 +278,8 @@ pub(crate) fn note_prepared(
             };
             // An EXECUTE has the effects of the inner statement.
             let query = ParsedQuery::new(effect.query().parse, vec![(**inner).clone()]);
-            // Rules and statistics also know it by the inner text. A query keeps the first fingerprint that is computed for it.
+            // Operators' rules and the statistics also identify the statement by the text after `PREPARE … AS`. A query keeps the
+            // first fingerprint that is computed for it, so we compute that one now.
             if let Some((start, _)) = std::str::from_utf8(&text).ok().and_then(sql::inner_of_prepare) {
                 query.fingerprint(text.get(start..).unwrap_or_default());
             }
@@ -288,6 +297,7 @@ pub(crate) fn note_prepared(
             forget_statement(ctx, core, node, &core.state.gucs().encoding().name(name));
         }
         Kind::Deallocate(None) | Kind::DiscardAll => {
+            // The server has also dropped the copies that sessions share on this connection.
             core.servers.connection(ctx.pool, node).close_shared(0);
             // SQL commands do not affect the unnamed statement.
             let names: Vec<_> = core.state.prepared().statements().names().map(<[u8]>::to_vec).collect();

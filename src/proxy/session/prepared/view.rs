@@ -1,8 +1,8 @@
 //! Makes `pg_prepared_statements` show the statements of the session.
 //!
-//! A connection has copies of only those statements that were used there, and it may have shared copies of other
-//! sessions. So before a query that reads the view, the shared copies are closed and the missing statements are
-//! prepared.
+//! The view shows what is prepared on one server connection. A pooled connection has *copies* of only those of the session's
+//! statements that were used there. It may also have *shared copies*, which pgbalancer has prepared under names of its own for
+//! several sessions. So before a query that reads the view, the shared copies are closed and the missing statements are prepared.
 
 use super::StatementCopies;
 use super::messages::put_prepare;
@@ -15,8 +15,8 @@ use base::types::NodeId;
 use sql::{Name, ParsedQuery};
 
 impl StatementCopies {
-    /// Prepares all named statements on `node` if `query` lists them. Returns true if the query must wait and call this
-    /// again.
+    /// Prepares all of the session's named statements on `node` if `query` reads the view. Returns true if the query must wait
+    /// for a response, after which the caller calls this function again.
     pub(super) fn prepare_listed_statements(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -46,9 +46,9 @@ impl StatementCopies {
         if missing.is_empty() {
             return false;
         }
-        // If the open sync group has uncommitted work, a Sync would commit it. The copies then go into that group, at
-        // the price that a failing copy fails the group. Otherwise each copy gets an internal request of its own, after
-        // all earlier responses.
+        // If the open sync group (the messages since the last Sync) has uncommitted work, a Sync would commit it. The copies then
+        // go into that group, at the price that a failing copy fails the group. Otherwise each copy gets a Sync of its own, and
+        // is sent after all earlier responses have arrived.
         let is_in_group = core.requests.uncommitted_sync_group() == Some(node);
         if let Some(group_node) = core.requests.sync_group_node()
             && !is_in_group
@@ -70,6 +70,8 @@ impl StatementCopies {
         let backend = core.servers.connection(ctx.pool, node);
         let mut out = Vec::new();
         for prepared in missing.iter().filter(|one| !matches!(one.source(), PrepareSource::OnlyOnNode(_))) {
+            // The types of this copy are not checked, so it is recorded under the ID that the statement had before its types were
+            // known.
             put_prepare(backend, prepared.name(), prepared, prepared.plain_id(), settings.as_ref(), &mut out);
             // An error must not affect the other statements.
             if !is_in_group {

@@ -1,11 +1,16 @@
 //! Keeps a connection with new sequence values attached to its session, until the session has saved these values.
 //!
+//! The server process remembers the last value that it has taken from each sequence, and with transaction pooling the session
+//! would lose these values together with the connection. The time for which it keeps the connection is called a *hold*. A hold
+//! begins with a *guarded* statement: one that takes sequence values, and after which the client may call `lastval()` or
+//! `currval()`.
+//!
 //! A `lastval()` or `currval()` usually follows within one round trip, and then simply runs on the held connection. The hold
 //! ends after a short time, or as soon as a session of any worker waits for a connection. An internal query then reads the
 //! values, outside of the client's transaction, and later calls get them as constants (`rewrite`).
 //!
 //! That does not work for a call inside a function, whose text we cannot change. Once such a call has followed a statement,
-//! the holds of that statement last their whole time, even while other sessions wait.
+//! the holds of that statement are *firm*: they last their whole time, even while other sessions wait.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +39,7 @@ const MAX_TABLES: usize = 1000;
 pub(super) struct Hold {
     /// The sequences that may have a new value. PostgreSQL has no function that lists them.
     candidates: SequenceCandidates,
-    /// True if we do not know that saved values will do for the call, so the hold lasts `LONG_HOLD`.
+    /// True if we do not know that saved values will be enough for the client's call, so the hold lasts `LONG_HOLD`.
     is_long: bool,
     /// True if a statement of the hold has been followed by a function that calls `lastval()` or `currval()`. We cannot pass a
     /// saved value into a function, so the session keeps its connection even while others are waiting for one.
@@ -77,7 +82,7 @@ impl Sequences {
         statement: &SequenceStatement<'_>,
         mark: SequenceMark,
     ) {
-        // A statement in a batch has no connection of its own.
+        // A statement that is sent in a batch with those of other sessions has no connection of its own.
         let Some(link) = core.servers.attached_server(node) else { return };
         link.hold(true);
 
@@ -129,8 +134,8 @@ impl Sequences {
         self.check_held_connection(&mut core.servers);
         let Some(link) = core.servers.links().iter().find(|link| link.is_held()) else { return };
 
-        // A request, a transaction or a pin keeps the connection anyway. The end of each of them leads to another review, so
-        // they need no timer.
+        // A request, a transaction or a pin (server state such as a temporary table) keeps the connection anyway. The end of each
+        // of them leads to another review, so they need no timer.
         if ctx.client.is_closed()
             || !core.requests.is_all_answered()
             || (core.state.transaction().is_some() && !core.state.is_aborted())
@@ -173,8 +178,8 @@ impl Sequences {
         Some(InfoQuery::SequenceValues(SequenceCandidates { saved, is_single, ..hold.candidates.clone() }))
     }
 
-    /// Takes the result of that internal query, and ends the hold. If the cheaper query has returned nothing, the hold continues
-    /// until the general one has run.
+    /// Saves the values that the query of `query_for_unsaved_values` has returned, and ends the hold. If the cheaper query for a
+    /// single sequence has returned nothing, the hold continues until the general one has run.
     pub(crate) fn on_values(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -224,6 +229,7 @@ impl Sequences {
         self.end_hold(servers);
     }
 
+    /// Ends the hold, so that the connection can return to the pool.
     fn end_hold(&mut self, servers: &mut Servers) {
         if self.state.hold.take().is_some() {
             for link in servers.links_mut().iter_mut() {

@@ -22,6 +22,9 @@
 //! 3. If a call follows an unguarded statement of the same transaction, the server's locks prove which values are the
 //!    session's own: `nextval` locks its sequence until the end of the transaction.
 //!
+//! Unknown code is called *opaque*. The *mark* of a text records which calls clients have made after it so far. A *checkout*
+//! takes a connection from the pool, and a *sync group* is the extended-protocol messages up to a Sync.
+//!
 //! For each [`SequenceStatement`], the session calls `before_checkout`, `after_checkout` and `on_statement_sent` of
 //! [`Sequences`], in this order.
 
@@ -85,7 +88,9 @@ impl Sequences {
         }
     }
 
-    /// Prepares the checkout of a connection to `node` for the statement. Safe to repeat.
+    /// Called before the session takes a connection to `node` for the statement. Asks the pool to prefer the connection that has
+    /// the session's values. Returns an internal query as a `Halt` if the values on a held connection must be saved first. The
+    /// client's message is then handled again, so this function is safe to repeat.
     pub(crate) fn before_checkout(
         &mut self,
         ctx: &Ctx<'_>,
@@ -219,7 +224,8 @@ impl Sequences {
             hold.note_call();
         }
 
-        // The connection remembers that this session has used it. A statement in a batch has no connection of its own.
+        // The connection remembers that this session has used it. A statement that is sent in a batch with those of other
+        // sessions has no connection of its own.
         let slot = core.servers.attached_server(node).map(|link| link.pool_slot());
         let changes_values = self.is_changed_by(statement);
         let is_guarded = self.is_guarded(ctx, statement);
@@ -258,7 +264,8 @@ impl Sequences {
         }
     }
 
-    /// Called with the transaction status at the end of each request.
+    /// Called with the transaction status at the end of each request. Records whether the transaction has had an error, after
+    /// which its locks prove nothing (rule 3). When the transaction ends, forgets what was known about it.
     #[inline]
     pub(crate) fn on_request_finished(&mut self, status: TxStatus) {
         let Some(state) = self.state.used_mut() else { return };
@@ -270,7 +277,8 @@ impl Sequences {
         }
     }
 
-    /// Called for each error of a server, to learn from a `lastval()` or `currval()` that has found no value.
+    /// Called for each error of a server. If a `lastval()` or `currval()` has found no value, the prediction of which statements
+    /// must be guarded learns from that.
     pub(crate) fn on_error(&mut self, ctx: &Ctx<'_>, error: &ErrorFields<'_>) {
         let is_missing_value = matches!(error.routine, Some(b"lastval" | b"currval_oid"))
             && error.sqlstate() == sqlstate::OBJECT_NOT_IN_PREREQUISITE_STATE;

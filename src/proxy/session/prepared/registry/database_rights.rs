@@ -1,5 +1,8 @@
-//! Remembers whether the client may run a statement such as DROP DATABASE, from the internal query that finds this out
-//! until the statement is executed. `transaction::exclusive_database` explains why that is needed.
+//! Remembers whether the client may run a statement such as DROP DATABASE, from the query with which pgbalancer finds this out
+//! until the statement is executed.
+//!
+//! pgbalancer closes its idle connections to the database before such a statement, because they would block it. Without the
+//! check, any user could empty the pools in that way (`transaction::exclusive_database`).
 
 use super::PreparedStatements;
 use routing::catalog::info_query::DatabaseActions;
@@ -19,12 +22,13 @@ impl PreparedStatements {
         self.database_rights = Some(Box::new(DatabaseRights { actions, are_permitted }));
     }
 
-    /// True if the stored answer is about these actions.
+    /// True if the stored answer is about these actions, so that the server need not be queried again.
     pub(crate) fn knows_database_rights(&self, actions: &DatabaseActions) -> bool {
         self.database_rights.as_ref().is_some_and(|known| known.actions == *actions)
     }
 
-    /// Removes the stored answer, and returns whether each action is permitted. The list is empty if that is unknown.
+    /// Returns whether each action is permitted, and removes the stored answer, which is valid for one execution only. The list
+    /// is empty if the query has failed, or if no answer about these actions is stored.
     pub(crate) fn take_database_rights(&mut self, actions: &DatabaseActions) -> Vec<bool> {
         let known = self.database_rights.take().filter(|known| known.actions == *actions);
         known.map(|known| known.are_permitted).unwrap_or_default()

@@ -36,7 +36,8 @@ impl Executed {
 }
 
 impl PreparedStatements {
-    /// Returns the prepared statement that a single EXECUTE runs, unless its arguments call functions.
+    /// If `query` is a single EXECUTE, returns the prepared statement that it runs. Returns `None` if its arguments call
+    /// functions, whose effects that statement would not show; `replace_executes` handles that case.
     pub(crate) fn executed_statement(
         &self,
         requests: &Requests,
@@ -51,7 +52,8 @@ impl PreparedStatements {
         self.find_prepared(requests, encoding, name)
     }
 
-    /// Returns the prepared statement of this name, also if its PREPARE belongs to an outstanding request.
+    /// Returns the prepared statement of this name. A PREPARE that has been sent but not answered takes precedence, because it
+    /// will have run before the EXECUTE.
     fn find_prepared(&self, requests: &Requests, encoding: ClientEncoding, name: &str) -> Option<Executed> {
         let outstanding = requests.effects().filter_map(|effect| {
             let statement = prepared_in(&effect.query().statements, name)?.clone();
@@ -130,7 +132,7 @@ fn is_chain(kind: &Kind) -> bool {
     matches!(kind, Kind::Commit { chain: true } | Kind::Rollback { chain: true })
 }
 
-/// Returns the statement that the last PREPARE of this name prepares.
+/// Returns the statement that the last PREPARE of this name in `statements` prepares.
 fn prepared_in<'a>(statements: &'a [Statement], name: &str) -> Option<&'a Statement> {
     statements.iter().rev().find_map(|statement| match &statement.kind {
         Kind::Prepare { name: it, inner } if **it == *name => Some(&**inner),
@@ -138,6 +140,7 @@ fn prepared_in<'a>(statements: &'a [Statement], name: &str) -> Option<&'a Statem
     })
 }
 
+/// Returns the functions that the arguments of an EXECUTE call, such as `f` in `EXECUTE s(f())`.
 fn calls_in_arguments(execute: &Statement) -> impl Iterator<Item = &Name> {
     execute.used_objects().filter(|(access, _)| *access == Access::Call).map(|(_, name)| name)
 }

@@ -1,11 +1,12 @@
 //! The registry of the prepared statements and portals that a client can name.
 //!
-//! It shows the session as the client sees it, whichever connection has a copy. That includes statements that
-//! pgbalancer answers itself, such as console commands, because they all share one set of names.
+//! It shows the session as the client sees it, whichever server connection has a *copy* of a statement, that is, has it prepared.
+//! That includes statements that pgbalancer answers itself, such as the console command `SHOW POOL_NODES`, because they all share
+//! one set of names.
 //!
-//! A Parse or Close changes the registry as soon as it is sent, so that the following messages of a pipeline find the
-//! right statement. After an error, however, the server skips the rest of the sync group, and `revert_skipped` undoes
-//! these changes.
+//! A Parse or Close changes the registry as soon as it is sent, so that the following messages of a pipeline find the right
+//! statement. After an error, however, the server skips the rest of the *sync group* (the messages up to a Sync), and
+//! `revert_skipped` undoes these changes.
 
 mod database_rights;
 mod executed;
@@ -32,7 +33,7 @@ pub(crate) use portal::{ConsolePortal, Portal};
 /// The statements and portals that the client can refer to by name.
 #[derive(Default)]
 pub(crate) struct PreparedStatements {
-    /// Kept from the Parse of a statement such as DROP DATABASE until its execution.
+    /// Whether the client may run a statement such as DROP DATABASE. Kept from the Parse of that statement until its execution.
     database_rights: Option<Box<DatabaseRights>>,
     statements: NameMap<Rc<Prepared>>,
     portals: NameMap<Portal>,
@@ -72,8 +73,9 @@ impl PreparedStatements {
         &self.closing
     }
 
-    /// Returns the unnamed statement if it has this text, and has remembered types that no server has confirmed yet. A
-    /// second Parse of the text would replace it, and so bypass that check.
+    /// Returns the unnamed statement if it has this text, and pgbalancer has answered its Describe from an earlier answer that no
+    /// server has confirmed yet. The types are normally checked at the first Bind, but a second Parse of the text would replace
+    /// the statement, and so bypass that check.
     pub(crate) fn unused_description(&self, text: &[u8]) -> Option<&Rc<Prepared>> {
         self.statements.get(b"").filter(|it| it.has_unused_description(text))
     }
@@ -123,7 +125,8 @@ impl PreparedStatements {
         Some(self.closing.remove(at))
     }
 
-    /// Replaces the statement with this id, also if it is being closed: the server may skip the Close.
+    /// Replaces the statement with this ID by a newer version of it, for example one with known types. That includes a statement
+    /// that is being closed, because the server may skip the Close.
     pub(crate) fn replace(&mut self, id: u64, new: &Rc<Prepared>) {
         for closing in self.closing.iter_mut().filter(|closing| closing.id() == id) {
             *closing = Rc::clone(new);
@@ -139,7 +142,8 @@ impl PreparedStatements {
         requests.outstanding() > 0 && self.closing.iter().any(|closing| *closing.name() == *name)
     }
 
-    /// Returns the console command of a statement or portal, with the formats of its result.
+    /// Returns the console command of a statement or portal, or `None` if it is none. The list has the result formats from the
+    /// portal's Bind, and is empty for a statement.
     pub(crate) fn console_target(
         &mut self,
         target: frontend::Target<'_>,
@@ -172,7 +176,7 @@ impl PreparedStatements {
                         && backend.forget_statement(&name, id)
                         && id == REJECTED_ID
                     {
-                        // The reserved name is not needed any more.
+                        // This was an empty statement that only occupied the name, which is not needed any more.
                         backend.statements_to_close.push(name.clone());
                     }
                     if reply == Reply::Forward
@@ -181,7 +185,8 @@ impl PreparedStatements {
                         self.statements.remove(&name);
                     }
                 }
-                // The Parse may have succeeded, but no Bind may use a copy with unknown columns.
+                // The Describe that checks a new copy was skipped. Its Parse may have succeeded, but no Bind may use a copy with
+                // unknown columns.
                 OutstandingRequest::CopyCheck(check) => {
                     if let Some(backend) = backend.as_deref_mut()
                         && backend.forget_statement(&check.name, check.id)
@@ -215,7 +220,8 @@ impl PreparedStatements {
         }
     }
 
-    /// Returns the nodes' failures to make a copy of this statement for the current request.
+    /// Returns the failed attempts of the current request to make a copy of the statement `id`, so that callers do not try the
+    /// same node again.
     pub(crate) fn failed_prepares(
         &self,
         requests: &Requests,
@@ -247,7 +253,8 @@ impl PreparedStatements {
         self.failed_prepares.iter().find(is_rejected).map(|failed| Rc::clone(&failed.error))
     }
 
-    /// Records the error of a node that could not prepare a statement for this request.
+    /// Records the error of a node that could not prepare a statement for this request, for `error_of_failed_prepare`. The
+    /// failures of other requests are dropped.
     pub(crate) fn note_failed_prepare(
         &mut self,
         prepared: Rc<Prepared>,

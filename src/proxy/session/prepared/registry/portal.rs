@@ -1,4 +1,8 @@
 //! What a session knows about a portal: a statement that the client has bound to parameter values, and can execute.
+//!
+//! A *console command* is a statement that pgbalancer answers itself, such as `SHOW POOL_NODES`. A statement *signals a process*
+//! if it calls a function such as `pg_cancel_backend`. A `Charge` counts bytes towards the session's memory limit until it is
+//! dropped.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -19,6 +23,7 @@ pub(crate) struct Portal {
     /// to a transaction without a server, or because the query cache has answered its read.
     node: Option<NodeId>,
     prepared: Option<Rc<Prepared>>,
+    /// What the statement may write, which later reads must see.
     write: WriteKind,
     /// Process ID in the parameters, if the statement signals a process.
     signaled_pid: Option<i32>,
@@ -56,10 +61,13 @@ impl Portal {
         self.signals_in_binary
     }
 
+    /// True if this is the unnamed portal and it has run without a row limit, so that it no longer ties the session to its node.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.is_exhausted.get()
     }
 
+    /// Returns the statement with the Bind's values in its `set_config` calls, from which the session learns what an Execute
+    /// sets.
     pub(crate) fn bound(&self) -> Option<&Rc<ParsedQuery>> {
         self.bound.as_ref()
     }
@@ -134,12 +142,12 @@ impl Portal {
 }
 
 impl ConsolePortal {
-    /// Returns the command, unless it has run.
+    /// Returns the command if it has not run yet. Later Execute messages only fetch its remaining rows.
     pub(crate) fn command_to_run(&self) -> Option<Rc<ConsoleCommand>> {
         self.remaining_rows.is_none().then(|| Rc::clone(&self.command))
     }
 
-    /// Keeps the rows that the command has returned.
+    /// Keeps the rows that the command has returned, because the client may fetch them with several Execute messages.
     pub(crate) fn keep_rows(&mut self, client: &mut Client, rows: Vec<Vec<String>>) {
         self.charges
             .push(client.charge(rows.iter().flatten().map(|value| size_of::<String>() + value.len()).sum()));

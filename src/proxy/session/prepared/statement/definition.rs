@@ -20,16 +20,18 @@ thread_local! {
 pub(super) struct Definition {
     /// Hash of the text, the declared types, and the settings that determine its meaning.
     pub(super) meaning: u64,
-    /// Hash of all that makes it equal to a statement with another name; known together with its types.
+    /// Hash that is equal for statements with the same text, types and settings, whatever their names. Sessions with the same
+    /// hash can use one prepared statement on a server connection. It is `None` until the types are known, and if they must not
+    /// share one.
     pub(super) content_id: Option<u64>,
     pub(super) text: Rc<[u8]>,
     pub(super) source: PrepareSource,
     /// Types that the client knows, once it has described the statement.
     pub(super) types: Option<KnownTypes>,
-    /// The key of the worker's remembered answer, if the types come from there. A server must then confirm them for
-    /// each copy.
+    /// Set if pgbalancer has answered the Describe itself, by repeating a server's earlier answer: the key under which the worker
+    /// keeps that answer. The types may be outdated, so each connection that prepares the statement must confirm them.
     pub(super) description_key: Option<u64>,
-    /// The limit at the end of the text, once it was needed.
+    /// The LIMIT at the end of the text. It is looked up when it is first needed.
     pub(super) final_limit: OnceCell<Option<FinalLimit>>,
 }
 
@@ -43,7 +45,7 @@ impl Definition {
         }
         let key = self.types.as_ref().map_or(self.meaning, |types| types.id_with(self.meaning));
         DEFINITIONS.with_borrow_mut(|all| {
-            // `Prepared::with_text` changes the text, but not `meaning`.
+            // Compare the text, too, because `Prepared::with_text` changes the text but not `meaning`.
             if let Some(known) = all.get(&key).and_then(Weak::upgrade)
                 && known.text == self.text
             {
@@ -52,7 +54,7 @@ impl Definition {
             // Remove the entries of freed definitions before the map would grow.
             if all.len() == all.capacity() {
                 all.retain(|_, it| it.strong_count() > 0);
-                // With room for as many again, this search is rare.
+                // Leave room for as many entries again, so that this cleanup is rare.
                 let used = all.len();
                 all.shrink_to(2 * used);
                 all.reserve(used);

@@ -1,15 +1,15 @@
 //! The settings with which PostgreSQL reads the literals of a statement.
 //!
-//! PostgreSQL converts literals when it parses a statement, so a later SET does not change them. If pgbalancer makes a
-//! copy after such a SET, the copy must still get the same characters (`client_encoding`) and the same dates
-//! (`DateStyle`, `TimeZone`). So a statement remembers these settings, and its copies are parsed under them.
+//! PostgreSQL converts literals when it parses a statement, so a later SET does not change them. If pgbalancer prepares the
+//! statement on another connection after such a SET, that *copy* must still get the same characters (`client_encoding`) and the
+//! same dates (`DateStyle`, `TimeZone`). So a statement remembers these settings, and its copies are parsed under them.
 
 use std::hash::{Hash, Hasher};
 
 use crate::pool::ServerParameters;
 use sql::{Kind, ParsedQuery, SetConfig, Statement, quote_literal};
 
-/// The settings in question, in lower case. Every version of PostgreSQL reports them with ParameterStatus.
+/// The settings that affect literals, in lower case. Every version of PostgreSQL reports them with ParameterStatus.
 const NAMES: [&str; 5] =
     ["client_encoding", "datestyle", "intervalstyle", "standard_conforming_strings", "timezone"];
 
@@ -24,7 +24,7 @@ impl LiteralSettings {
 
     /// Returns two statements without result rows: the first switches to these settings, and the second switches back.
     ///
-    /// Earlier messages of the sync group may have changed the current values, so that only the server knows them. The
+    /// Earlier messages that are not answered yet may have changed the current values, so that only the server knows them. The
     /// first statement therefore saves them there, in custom settings named `pgbalancer.…`.
     pub(crate) fn apply_and_restore(&self) -> [String; 2] {
         let set = |name: &str, value: &str| format!("pg_catalog.set_config('{name}', {value}, true)");
@@ -70,12 +70,12 @@ pub(crate) fn may_have_literals(text: &[u8]) -> bool {
     !text.is_ascii() || memchr::memchr2_iter(b'\'', b'$', text).any(begins_string)
 }
 
-/// True if a statement of the text may change one of the settings.
+/// True if a statement of the query may change a setting that affects literals. Every COMMIT or ROLLBACK counts as such a change.
 pub(crate) fn may_change_literals(query: &ParsedQuery) -> bool {
     query.statements.iter().any(|statement| may_change_setting(statement, true))
 }
 
-/// True if the statement may change one of the settings. `in_transaction` is true if an open transaction has changed
+/// True if the statement may change a setting that affects literals. `in_transaction` is true if an open transaction has changed
 /// settings, which its end may undo.
 pub(crate) fn may_change_setting(statement: &Statement, in_transaction: bool) -> bool {
     let is_one = |name: &str| NAMES.contains(&name);

@@ -1,6 +1,10 @@
 //! A prepared statement as a value. When the session learns more about a statement, it replaces the value with a new
 //! one.
 //!
+//! A *copy* is the statement as it is prepared on one server connection. A *console command* is a statement that pgbalancer
+//! answers itself, such as `SHOW POOL_NODES`. Types are *remembered* if pgbalancer has answered the Describe without a server, by
+//! repeating an earlier answer; a server must still confirm them.
+//!
 //! A statement has up to three IDs:
 //!
 //! * `id` tells whether a connection has a valid copy under the client's name. It changes when the client learns the
@@ -65,7 +69,8 @@ pub(crate) enum PrepareSource {
     Message(Rc<[u8]>),
     /// Run the text again, which is a PREPARE statement.
     Sql,
-    /// Impossible: the text is too long to keep, only this node has it.
+    /// Impossible, so only this node has the statement. Its text was too long to keep, or it came from a PREPARE in a
+    /// multi-statement query that cannot be repeated alone.
     OnlyOnNode(NodeId),
 }
 
@@ -216,8 +221,8 @@ impl Prepared {
 
     /// Returns the statement with the types that the client has just received, and a new ID that includes them.
     ///
-    /// Other sessions arrive at the same ID, and so can use the same copy, unless the statement has both a name and a
-    /// plan. Their copy might already use a generic plan then (`prepared::own_plans`).
+    /// Other sessions arrive at the same ID, and so can use the same copy, unless the statement has both a name and a plan. For
+    /// such a statement, the copy of another session might already use a generic plan (`prepared::own_plans`).
     pub(crate) fn with_types(&self, types: KnownTypes) -> Prepared {
         let is_known =
             !self.name.is_empty() && (types.parameters.is_some() || !self.definition.text.contains(&b'$'));
@@ -235,8 +240,8 @@ impl Prepared {
         Prepared { id, definition: definition.share(&self.name), ..self.clone() }
     }
 
-    /// Returns the statement with the ID that other sessions give to the same name, text and types. Returns `None` if
-    /// it has that ID already, or if its copies must not be shared.
+    /// Returns the statement with the ID that other sessions give to the same name, text and types, so that an EXECUTE can use
+    /// their copies. Returns `None` if it has that ID already, if its types are unknown, or if its copies must not be shared.
     pub(crate) fn with_common_id(&self) -> Option<Prepared> {
         let id = self.types()?.id_with(self.common_origin());
         (id != self.id && !self.may_keep_time()).then(|| Prepared { id, ..self.clone() })
@@ -263,7 +268,8 @@ impl Prepared {
         *self.definition.final_limit.get_or_init(|| final_limit(std::str::from_utf8(self.text()).ok()?))
     }
 
-    /// True if a direct connection would certainly plan the next execution for its values.
+    /// True during the first five executions, which PostgreSQL would certainly plan for their parameter values on a direct
+    /// connection.
     #[inline]
     pub(crate) fn is_new(&self) -> bool {
         self.executions.get() < CUSTOM_PLANS
@@ -280,6 +286,7 @@ impl Prepared {
         Prepared { definition, ..self }
     }
 
+    /// Returns the key of the remembered answer from which the types come, or `None` if they are not remembered ones.
     pub(crate) fn description_key(&self) -> Option<u64> {
         self.definition.description_key
     }
@@ -303,8 +310,8 @@ impl Prepared {
         self.parse()
     }
 
-    /// Returns the statement with another text that has the same types. It has another ID, so a connection that has got
-    /// this version prepares the original again when that is needed.
+    /// Returns the statement with another text that has the same types, such as one with a saved value in place of `lastval()`.
+    /// It has another ID, so a connection that has got this version prepares the original again when that is needed.
     pub(crate) fn with_text(&self, text: &[u8]) -> Prepared {
         let source = match self.parameter_types() {
             Some(types) if self.parse().is_some() => PrepareSource::Message(types.into()),
@@ -329,7 +336,8 @@ impl Prepared {
         Some(frontend::Parse { name: &self.name, text, types_raw })
     }
 
-    /// Returns the rest of `input`, if that begins with the Parse message of this statement.
+    /// If `input` begins with the Parse message of this statement, returns what follows that message. Callers also use it to
+    /// recognize that a Parse repeats this statement.
     pub(crate) fn strip_parse<'a>(&self, input: &'a [u8]) -> Option<&'a [u8]> {
         let own = self.parse()?;
         let (header, message) = frame::messages(input).next()?;
