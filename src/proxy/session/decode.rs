@@ -1,8 +1,8 @@
 //! Recognizes a whole request at the start of the client's input.
 //!
-//! Drivers send a statement in a few typical shapes, such as one Query message, or `Parse Bind Describe Execute Sync`.
-//! If the messages are seen as one request, pgbalancer can answer it itself, batch it, prepare it, or forward it in one
-//! piece. Anything else is handled message by message (`balanced/extended.rs`).
+//! Drivers send a statement in a few typical shapes, such as one Query message, or `Parse Bind Describe Execute Sync`. If the
+//! messages are seen as one request, pgbalancer can answer it itself, send it together with reads of other sessions, run it as a
+//! prepared statement, or forward it in one piece. Anything else is handled message by message (`balanced/extended.rs`).
 
 use std::rc::Rc;
 
@@ -74,8 +74,8 @@ impl<'a> Decoded<'a> {
         self.messages.len() == self.input.len()
     }
 
-    /// Decodes the request that begins with a Query, Parse or Bind. Returns `None` if the messages must be handled one
-    /// by one.
+    /// Decodes the request that begins with a Query, Parse or Bind. Returns `None` if the messages must be handled one by one.
+    /// The error is a protocol violation, or a reason to wait and call again, such as incomplete input.
     #[inline(always)]
     pub(super) fn decode(
         ctx: &mut Ctx<'_>,
@@ -100,14 +100,14 @@ impl<'a> Decoded<'a> {
             return Ok(Some(Decoded { query, protocol: Protocol::Simple(text), header, messages, input }));
         }
 
-        // Extended protocol: find the messages that belong together. In an open sync group, a new request can begin
-        // only where the server is waiting for the client.
+        // Extended protocol: find the messages that belong together. If a server has got messages whose Sync is still to come (an
+        // open *sync group*), a new request can begin only where that server is waiting for the client.
         if requests.sync_group_node().is_some() && !requests.awaits_client() {
             return Ok(None);
         }
         let mut execution = SingleExecution::read_with_optional_sync(input);
-        // Some drivers also describe the statement between Parse and Bind. No local answer includes such a description,
-        // so this shape is taken as a unit only for reads that may be prepared automatically.
+        // Some drivers also describe the statement between Parse and Bind. The answers that pgbalancer gives itself include no
+        // such description, so this shape is taken as a unit only for reads that may be prepared automatically.
         if execution.is_none()
             && ctx.config.auto_prepare
             && requests.is_all_answered()
@@ -134,8 +134,9 @@ impl<'a> Decoded<'a> {
             None => return Ok(None),
         };
 
-        // Get the parse result. Special cases are left to `extended.rs`: a statement that only one node has, remembered
-        // types that a server must confirm first, a reserved name, and a console command.
+        // Get the parse result. Special cases are left to `extended.rs`: a statement that only one node has, types that
+        // pgbalancer has described from memory and that a server must confirm first, a name that is reserved for pgbalancer's own
+        // statements, and a command that pgbalancer answers itself, such as `SHOW POOL_NODES`.
         let query = match &protocol {
             Protocol::Known(_, known) if known.can_be_copied(true) => Rc::clone(known.query()),
             Protocol::Parsed(_, parse) if state.prepared().unused_description(parse.text).is_some() => {
@@ -157,8 +158,8 @@ impl<'a> Decoded<'a> {
         Ok(input.get(..length).map(|messages| Decoded { query, protocol, header, messages, input }))
     }
 
-    /// If the request has its own Parse, makes that the unnamed statement of the session. The request is
-    /// `Protocol::Known` from then on.
+    /// If the request has its own Parse, records the statement of that Parse as the unnamed statement of the session. The request
+    /// is `Protocol::Known` from then on.
     #[inline(always)]
     pub(super) fn define_unnamed(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) {
         if let Protocol::Parsed(execution, parse) = &self.protocol {

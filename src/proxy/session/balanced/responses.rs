@@ -1,8 +1,11 @@
 //! Decides what to do with each message from a server: forward it to the client, drop it, replace it, or act on it.
 //!
-//! The server answers not only the client's messages, but also those that pgbalancer has added, such as a deferred BEGIN, the copy
-//! of a prepared statement or an *internal query*. The client must see nothing of these. Each connection has a queue of the messages
-//! that it has been sent (`outstanding`), whose first entry tells whom a reply belongs to.
+//! The server answers not only the client's messages, but also those that pgbalancer has added. Examples are a *deferred BEGIN*,
+//! which pgbalancer has answered itself and sends only with a later statement; the Parse that gives this connection a *copy* of a
+//! client's prepared statement; and an *internal query*, which pgbalancer sends for its own purposes. The client must see nothing
+//! of these. Each connection has a queue of the messages that it has been sent (`outstanding`), whose first entry tells whom a
+//! reply belongs to. A *request* consists of the messages that one ReadyForQuery answers: a simple query, or a *sync group*,
+//! which is the extended-protocol messages up to a Sync.
 //!
 //! Most messages are recognized by their type and length alone. We parse only those that end a query, report an error or a
 //! parameter, start a COPY, or answer an internal query. `reader.rs` splits the server's output and carries out the decisions.
@@ -40,7 +43,8 @@ pub(crate) enum ResponseAction {
     ReportStatus,
     /// Send these ParameterStatus messages before a ReadyForQuery.
     AddParameters(Box<[u8]>),
-    /// Hold a ReadyForQuery back, because the client must first get notifications from the shared listening connection.
+    /// Hold a ReadyForQuery back, because the client must first get notifications from the connection that runs LISTEN on behalf
+    /// of many sessions.
     HoldReady,
     /// The ParameterStatus has the `application_name` of another session that has used the connection. Report the client's own
     /// instead.
@@ -51,15 +55,16 @@ pub(crate) enum ResponseAction {
     ReplaceError(Rc<[u8]>),
     /// Forward a notification with this process ID as its sender.
     ReplaceSender(i32),
-    /// An internal query failed with this error: drop the node.
+    /// Close the session's connection to this node, for this reason. For example, an internal query has failed.
     DropNode(String),
-    /// The standby has cancelled a read for a conflict with recovery: close the connection, which repeats the read.
+    /// The standby has cancelled a read for a conflict with recovery: close the connection, so that the read runs again on the
+    /// primary.
     RepeatOnPrimary,
     /// The server has refused a setting of the session with the ErrorResponse that has this body.
     RefusedSetting(Rc<[u8]>),
     /// Replace the only value of a row.
     ReplaceValue(Box<[u8]>),
-    /// Replace the end of an empty result by a row with this byte, and its end.
+    /// Replace the CommandComplete of an empty result by a row whose value is this byte, and a CommandComplete for that row.
     AddRow(u8),
 }
 
@@ -197,7 +202,8 @@ impl Balanced {
             self.core.requests.note_sync_group_answer(node, header.kind);
             self.core.requests.count_answer_bytes(header.length);
         }
-        // After a replay, `note_answer` drops the messages that the client has already got from the lost node.
+        // In a replay, the request runs again because its connection was lost. `note_answer` is true for the messages that the
+        // client has already got from the lost node.
         if is_internal || self.core.requests.note_answer(header.kind) {
             ResponseAction::Drop
         } else {
@@ -229,8 +235,8 @@ impl Balanced {
             .then(|| ResponseAction::DropNode("the columns of the result have changed".to_owned()))
     }
 
-    /// Called for each message while a request with effects on the session is running. Returns an action if the message belongs
-    /// to something that pgbalancer has added to the client's text, or to a result that it must change, such as that of
+    /// Called for each message while a statement that may change the session state is running. Returns an action if the message
+    /// belongs to something that pgbalancer has added to the client's text, or to a result that it must change, such as that of
     /// `pg_backend_pid()`.
     #[inline(never)]
     fn adapt_result(
@@ -433,7 +439,9 @@ impl Balanced {
         }
     }
 
-    /// Returns the body of the error that the client must get instead of the server's, if there is one.
+    /// Returns the body of the error that the client must get instead of the server's, if there is one. That can be the error of
+    /// a failed attempt to prepare its statement, that of a time limit which pgbalancer enforces, or the server's error with a
+    /// corrected position, if pgbalancer has inserted statements into the client's text.
     fn replacement_of_error(
         &mut self,
         ctx: &mut Ctx<'_>,

@@ -1,11 +1,13 @@
 //! Decides on which node a statement runs, and makes that node ready for it.
 //!
-//! `resolve_route_with` has the steps: admit the statement, choose a node, take a connection, and give that connection the state of
-//! the session. Each step may have to wait. The message then stays in the input, and all steps run again from the start, so each of
-//! them must be safe to repeat. `ctx.may_wait_here()` does nothing in production; tests use it to force such a wait.
+//! `resolve_route_with` has the steps: admit the statement, choose a node, take a connection, and give that connection the state
+//! of the session. Each step may have to wait, and then returns a `Halt`. The client's message then stays in the input, and all
+//! steps run again from the start, so each of them must be safe to repeat. `ctx.may_wait_here()` does nothing in production;
+//! tests use it to force such a wait.
 //!
-//! A *plain* statement changes no session state, and leaves none on its connection. Only plain statements have a cached route, which
-//! replaces the routing rules and lets the statement skip most other steps.
+//! A *plain* statement changes no session state, and leaves none on its connection. Only plain statements have a cached route,
+//! which replaces the routing rules and lets the statement skip most other steps. A *route* says where the rules allow a
+//! statement to run; `ResolvedRoute` has the node that was then chosen.
 
 use std::rc::Rc;
 
@@ -31,13 +33,14 @@ use sql::{Kind, ParsedQuery, Statement};
 /// Result of `resolve_route_with`.
 pub(super) enum Resolution {
     Ready(ResolvedRoute),
-    /// The request has entered the queue for a shared connection. It is plain and complete, so it may be offered for a batch.
+    /// The request has entered the queue for a shared connection. It is plain and complete, so it may be offered for a batch, in
+    /// which the waiting reads of several sessions are sent to a server together.
     Queued,
 }
 
 impl Balanced {
-    /// Returns the route of a statement that cannot join a batch. The session then holds a connection to its node, and has given
-    /// that connection its state.
+    /// Like `resolve_route_with`, for a caller that does not offer its statement for a batch, and so simply waits if it is
+    /// queued. On success, the session holds a connection to the statement's node, and has given that connection its state.
     #[inline(always)]
     pub(super) fn resolve_route(
         &mut self,
@@ -75,7 +78,7 @@ impl Balanced {
             };
             let (node, write) = match placement {
                 Placement::Node { node, write } => (node, write),
-                // Another session is already querying the position of that node, so wait for its result.
+                // Another session is already querying the WAL position of that node, so wait for its result.
                 Placement::QueryCatalog(info_query)
                     if self.chooser.join_position_query(ctx, &self.core, &info_query) =>
                 {
@@ -100,10 +103,13 @@ impl Balanced {
                 self.core.state.note_read_node(query, node, self.chooser.rule());
             }
             self.check_node(ctx, route, query)?;
+            // A transaction that may write gets its `now()` from the primary, and that time must not be later than its reads. So
+            // the primary must begin the transaction before a standby serves a read.
             if needs_time_of_primary(ctx, &self.core) {
                 keep_transaction_time(ctx, &mut self.core, node, route.is_plain, query)?;
             }
-            // This precedes the checkout, so that the pool can prefer the connection that has the session's `lastval()`.
+            // Look at the statement's use of sequences before taking a connection, so that the pool can prefer the one that has
+            // the session's `lastval()`.
             let with_sequences = SequenceStatement::of(ctx, &self.core, node, route.is_plain, query, text);
             if let Some(known) = &with_sequences {
                 self.sequences.before_checkout(ctx, &mut self.core, node, known)?;
@@ -127,7 +133,8 @@ impl Balanced {
                         .map(|()| Resolution::Ready(route));
                 }
                 Attach::Wait(reason) => return Err(reason.into()),
-                // Reads fall back on the default node, but nothing replaces that node: wait for its recovery or a failover.
+                // Reads fall back on the default node (usually the primary), but nothing replaces that node: wait for its
+                // recovery or a failover.
                 Attach::Failed if Some(node) == ctx.view.default_node() => {
                     return Err(self.core.wait_for_node(ctx, node));
                 }
@@ -155,7 +162,8 @@ impl Balanced {
             if let Some(incomplete) = self.core.connect_node(ctx, route.node) {
                 return Ok(incomplete);
             }
-            // This precedes a deferred BEGIN: DISCARD takes a snapshot, after which the text could not set the isolation level.
+            // Discard the plans before the server gets the client's BEGIN, which pgbalancer has held back: DISCARD takes a
+            // snapshot, after which the text could not set the isolation level.
             discard_foreign_plans(ctx, &mut self.core, route.node, query, &statement)?;
         } else if !route.is_plain && messages != Messages::PartOfSyncGroup && !self.channels.is_used() {
             // A request that only repeats a SET can use a connection that has the setting already.
@@ -179,7 +187,8 @@ impl Balanced {
         }
 
         ctx.may_wait_here()?;
-        // During a pause or a switchover, only open transactions and sync groups continue.
+        // During a pause or a switchover, only open transactions continue, and extended-protocol messages whose Sync is still to
+        // come.
         if self.core.must_wait_to_begin(ctx) {
             return Err(wait_to_begin(ctx, &self.core.requests));
         }
@@ -234,7 +243,8 @@ impl Balanced {
             self.core.drain(ctx, Some(route.node))?;
         }
         let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
-        // A strict read needs the current WAL position of the primary, so it waits for a primary as a write does.
+        // A strict read must see the commits made through other pgbalancer instances. It needs the current WAL position of the
+        // primary, so it waits for a primary as a write does.
         let lacks_primary = ctx.view.primary.is_none() && is_strict_read(ctx, &self.core, query, route.node);
         if lacks_primary || route.write >= WriteKind::NamedTables || (!route.is_plain && begins()) {
             self.failover.verify_primary(ctx, &self.core, route.node)?;
@@ -283,6 +293,8 @@ impl Balanced {
                     self.core.servers.fail_on(ctx, node);
                 }
             }
+            // PostgreSQL rejects some SET TRANSACTION commands after the first query. If that query ran on another node, this
+            // node must learn of it.
             report_earlier_reads(ctx, &mut self.core, node, query)?;
         }
         Ok(())

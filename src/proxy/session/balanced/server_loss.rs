@@ -1,7 +1,10 @@
-//! Informs the parts of a session when it loses a server connection, or gives one up to get a read moving again.
+//! Updates a session after it has lost a server connection. Also closes a connection on purpose if a read is stuck there.
 //!
 //! The decisions are made in `proxy/session/failover`: `termination.rs` tells whether the session survives a loss, and
 //! `blocked_read.rs` whether a read is stuck on a standby.
+//!
+//! A server sends the same error for a fast shutdown, which the session survives, as for `pg_terminate_backend()`, which must end
+//! it. To tell them apart, the session tries a *test login*: a server that is shutting down accepts none.
 
 use super::Balanced;
 use crate::pool::Failure;
@@ -20,12 +23,14 @@ impl Balanced {
         self.auto_prepare.on_connection_lost(node);
         let is_busy = lost.client_request_count() > 0 || self.core.requests.sync_group_node() == Some(node);
         if is_busy {
-            // The unanswered writes may have been committed, so other sessions must not get older data than that.
+            // The unanswered writes may have been committed, so treat them as committed: other sessions must not get older data
+            // from the query cache or a standby.
             self.cache.announce_writes(ctx, &self.core.state, true);
         }
         let Some(link) = self.core.servers.remove_lost(ctx, &lost) else { return false };
 
-        // There can be only one test at a time. If an earlier loss is still being tested, the session survives that one.
+        // There can be only one test login at a time. If one is still running for an earlier loss, give it up, and let the
+        // session survive that earlier loss.
         self.decide_termination(ctx, false);
         let survived = self.termination.begin(ctx, &self.core, lost, link, is_busy);
         survived.is_some_and(|(lost, link)| {
@@ -46,8 +51,8 @@ impl Balanced {
         true
     }
 
-    /// Ends the test after a lost connection, if there is one, and continues the session if it survives. `is_running` is true if the
-    /// server has proved that it is not shutting down.
+    /// Ends the test login after a lost connection, if there is one, and continues the session if it survives. `is_running` is
+    /// true if the server has proved that it is not shutting down.
     pub(super) fn decide_termination(&mut self, ctx: &mut Ctx<'_>, is_running: bool) {
         if let Some((lost, link)) = self.termination.finish(ctx, is_running)
             && self.failover.continue_without(ctx, &mut self.core, &mut self.copies, &self.cache, lost, &link)
@@ -63,7 +68,8 @@ impl Balanced {
         }
     }
 
-    /// Repeats the watched read on another node if WAL replay blocks it on its standby.
+    /// Repeats the read that `watch_overdue_read` has noticed on another node, if it is waiting for a lock behind the WAL replay
+    /// of its standby. Closing the connection is what makes the read run again.
     pub(super) fn check_overdue_read(&mut self, ctx: &mut Ctx<'_>) {
         let Some(node) = self.blocked_read.check(ctx, &mut self.core, &self.chooser) else { return };
         // As on a direct connection, the wait for the lock counts towards `statement_timeout`.

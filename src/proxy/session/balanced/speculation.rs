@@ -1,8 +1,9 @@
 //! Connects automatic preparation (`proxy/session/auto_prepare`) with the requests of a session.
 //!
-//! In a *speculative execution*, the server runs a prepared statement in the place of the client's read. The session records the
-//! client's request exactly as if it had forwarded it, and later reads a response that looks as if the server had sent it for that
-//! request. So the rest of the session needs no special cases.
+//! In a *speculative execution*, the server runs a prepared statement in the place of the client's read, to save the planning.
+//! Its answer is held back until it is complete, so that the client's original messages can still be sent if anything goes wrong.
+//! The session records the client's request exactly as if it had forwarded it, and later reads a response that looks as if the
+//! server had sent it for that request. So the rest of the session needs no special cases.
 
 use std::rc::Rc;
 
@@ -18,7 +19,8 @@ use routing::route::WriteKind;
 use state::shm::Unprepared;
 
 impl Balanced {
-    /// Sends the prepared form of a request, and returns the number of input bytes that it stands for.
+    /// Sends a prepared statement in the place of a request. Returns how many bytes of the client's input this has consumed,
+    /// which can be several reads of a pipeline.
     ///
     /// The error is the reason why the request cannot be prepared after all. Nothing has been sent in that case.
     #[inline(never)]
@@ -31,6 +33,7 @@ impl Balanced {
         let entry = Rc::clone(ctx.client.route_entry_of(&request.query).ok_or(Unprepared::Statement)?);
         let mut speculation = Speculation::new(ctx, &self.core, route.node, self.limits.query_timeout())?;
         let mut messages = request.messages;
+        // The client's message that ends the request, or `None` if its Sync is still to come.
         let mut end = Some(OutstandingRequest::Sync { reply: Reply::Forward });
         match &request.protocol {
             Protocol::Simple(_) => {
@@ -46,6 +49,7 @@ impl Balanced {
                 }
                 self.record_execution(ctx, messages, execution, prepared, route);
             }
+            // Treat the execution as the start of a pipeline, whose reads share one speculative execution.
             Protocol::Known(..) | Protocol::Parsed(..) => {
                 let mut pipeline =
                     Pipeline::admit(ctx, &mut self.core, &mut self.chooser, request, speculation.slot())?;
@@ -91,6 +95,8 @@ impl Balanced {
         true
     }
 
+    /// Handles the held response, if it is usable, like any response of a server. Otherwise `complete` sends the client's
+    /// original messages.
     #[inline(never)]
     fn finish_speculation(&mut self, ctx: &mut Ctx<'_>, finished: Finished) {
         let (node, slot, response) = finished.response();

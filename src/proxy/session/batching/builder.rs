@@ -6,6 +6,9 @@
 //! A batch has one of two shapes. Simple queries are joined with semicolons into one Query message. Everything else becomes a
 //! series of Bind and Execute messages with one Sync at the end. That includes simple queries if the first one is prepared
 //! automatically (`proxy/session/auto_prepare`).
+//!
+//! Automatic preparation runs a prepared statement, the *substitute*, in the place of a frequent read, to save the planning. A
+//! connection *keeps* such statements for all sessions that use it.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -42,14 +45,15 @@ pub(crate) struct BatchBuilder {
     number: u64,
     pool_slot: PoolSlot,
     node: NodeId,
-    /// The batch group of the first read, and whether that read is a simple query. All other reads must match both.
+    /// The batch group of the first read, and whether that read is a simple query. All other reads must match both. A batch group
+    /// is a number that is equal for statements that may be sent together.
     group: Option<(NonZeroU64, bool)>,
     out: Vec<u8>,
     /// Position of the last Parse message in `out`.
     last_parse: Range<usize>,
     /// Number of reads that use that Parse.
     parse_uses: u8,
-    /// The statements that the connection keeps have been checked against changes of the catalog.
+    /// For this batch, the connection has already dropped the kept statements that a change of the catalog has outdated.
     is_renewed: bool,
 }
 
@@ -147,7 +151,8 @@ impl BatchBuilder {
 
     /// Undoes `add` for the only read of a batch that will not be sent. Its session continues to wait for a connection.
     pub(crate) fn take_back(&self, ctx: &mut Ctx<'_>, core: &mut Core, member: &BatchedStatement) {
-        // The connection has recorded our Parse and Close messages as if they had been sent.
+        // The connection has recorded our Parse and Close messages as if they had been sent. Forget the new statement, and
+        // schedule the Close messages again.
         let connection = ctx.pool.held(self.pool_slot);
         member.read.give_up(Some(connection), None);
         let closes = frame::messages(&self.out).take_while(|(header, _)| header.kind == frontend::CLOSE);
@@ -182,7 +187,8 @@ impl BatchBuilder {
         (*self.group.get_or_insert((group, is_simple)) == (group, is_simple)).then_some(())
     }
 
-    /// Adds a request of the extended protocol. `messages` are all of its messages but the Sync.
+    /// Adds a request of the extended protocol. `messages` are all of its messages but the Sync. Returns the `Form`, which tells
+    /// what replies the client expects, and the substitute if one runs. Returns `None` if the read must run alone.
     fn add_execution(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -198,8 +204,8 @@ impl BatchBuilder {
             self.last_parse = 0..0;
         }
 
-        // A named statement runs as the copy that the connection has of it. If that copy is missing, the read runs alone, and
-        // creates it.
+        // A client's named statement can run only if it has been prepared on this connection, too. If that copy is missing, the
+        // read runs alone, which creates the copy.
         let connection = ctx.pool.held(self.pool_slot);
         let copy = match scope {
             PlanScope::Shared => find_copy(core, connection, prepared, execution.bind_parameters()),
@@ -290,7 +296,8 @@ impl BatchBuilder {
         frontend::put_execute(&mut self.out, b"");
     }
 
-    /// Appends a text to the batch's Query message. `offer_for_batch` has checked that it cannot swallow the next text.
+    /// Appends a text to the batch's Query message. `offer_for_batch` has checked that the text cannot affect the next one, for
+    /// example through a string that the server considers unterminated.
     fn add_text(&mut self, text: &[u8]) {
         if self.out.is_empty() {
             // `finish_messages` fills in the length.
@@ -323,8 +330,8 @@ impl BatchBuilder {
         }
     }
 
-    /// Closes the kept statements that the connection has dropped. We do this only at the start of a batch, because the server
-    /// would skip the Close messages after an error of an earlier read.
+    /// Adds a Close for each kept statement that pgbalancer has given up, but that still exists on the server. We do this only at
+    /// the start of a batch, because the server would skip the Close messages after an error of an earlier read.
     fn add_closes(&mut self, connection: &mut ServerConn) {
         if self.out.is_empty() {
             for name in connection.statements_to_close.extract_if(.., |name| is_shared_name(name)) {

@@ -1,8 +1,9 @@
 //! Decides whether a read may join a batch, and counts the reasons why reads run alone.
 //!
-//! The reads of a batch share one transaction on the server. So a read may join only if it cannot notice that, and cannot affect
-//! the others. `routing::route::batch_group` checks this for the statement itself; this file adds the state of its session and the
-//! messages in which it has arrived.
+//! A *batch* consists of reads of several sessions that are waiting for a connection. They are sent together, and share one
+//! transaction on the server. So a read may join only if it cannot notice that, and cannot affect the others.
+//! `routing::route::batch_group` checks this for the statement itself; this file adds the state of its session and the messages
+//! in which it has arrived.
 //!
 //! The argument `uses_listen` of these functions is true if the session has state for LISTEN. Its notifications must be ordered
 //! with its responses, which a batch does not do.
@@ -21,8 +22,8 @@ use state::shm::{StatementCount, Unbatched};
 
 /// Called when a request has entered the queue for a connection. Tells the pool if the request may be sent together with others.
 pub(crate) fn offer_for_batch(ctx: &Ctx<'_>, core: &Core, uses_listen: bool, request: &Decoded<'_>) {
-    // If pgbalancer has described the statement from memory, a server must still confirm its types. A batch has no place for that,
-    // nor for any other description of a statement.
+    // If pgbalancer has answered the client's Describe with types that it remembered, a server must still confirm its types. A
+    // batch has no place for that, nor for any other description of a statement.
     let needs_proof =
         matches!(&request.protocol, Protocol::Known(_, prepared) if prepared.description_key().is_some());
     if !needs_proof
@@ -54,6 +55,8 @@ pub(crate) fn count_unbatched(
 ) {
     let reason = unbatched_reason_of_request(ctx, core, uses_listen)
         .or_else(|| unbatched_reason_of_statement(ctx, core, query, text));
+    // If nothing forbids a batch, the statement is not yet known to be fast (`History`), follows unanswered messages of its
+    // client (`Protocol`), or has found no other read to go with (`NoPartner`).
     let otherwise = if ctx.client.route_entry_of(query).is_some_and(|entry| entry.awaits_batches()) {
         Unbatched::History
     } else if core.requests.unanswered_messages() > 0 {
@@ -90,8 +93,8 @@ fn unbatched_reason_of_session(ctx: &Ctx<'_>, state: &ServerState) -> Option<Unb
     state.transaction().is_some().then_some(Unbatched::Transaction)
 }
 
-/// The same for the request that is being handled. It may be a replay after a lost connection, or subject to a statement rule
-/// with a limit.
+/// Like `unbatched_reason_of_session`, with further reasons for the request that is being handled: the session uses LISTEN, the
+/// request is being sent again after a lost connection, or an operator's statement rule limits it.
 fn unbatched_reason_of_request(ctx: &Ctx<'_>, core: &Core, uses_listen: bool) -> Option<Unbatched> {
     let is_special =
         uses_listen || core.requests.is_replaying() || ctx.shared.rules.is_limited(ctx.client.slot());
@@ -105,7 +108,8 @@ fn unbatched_reason_of_statement(
     query: &ParsedQuery,
     text: &[u8],
 ) -> Option<Unbatched> {
-    // Only statements with a cached route are batched.
+    // Only statements with a cached route are batched. That is a routing decision which all sessions of the worker share, and a
+    // session with special state, such as temporary tables, cannot use it.
     if !core.state.shares_routes(ctx) {
         return Some(if core.state.is_default_state(ctx) {
             Unbatched::Configuration
@@ -113,7 +117,8 @@ fn unbatched_reason_of_statement(
             Unbatched::Session
         });
     }
-    // The verdict is stored together with that route. Without one, apply the rule now, to find a reason that is worth showing.
+    // The result of `route::batch_group` is stored together with the cached route. If there is none, call that function now, to
+    // find a reason that is worth showing.
     let entry = core.state.route_entry(ctx, query);
     if entry.route().is_some() {
         return entry.batch_group().err();

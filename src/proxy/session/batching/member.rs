@@ -1,7 +1,8 @@
-//! One read in a batch, and what its session does when the answer arrives.
+//! One read in a batch, and what its session does when the answer arrives. A *batch* consists of reads of several sessions that
+//! were waiting for a connection, and are sent to a server together.
 //!
-//! Until then, the request has stayed in the session's input, and nothing about it has been recorded. So a batch that is given up
-//! leaves nothing to undo. With the answer, the session records the whole request at once, from its begin to its end.
+//! Until the answer arrives, the request stays in the session's input, and nothing about it is recorded. So a batch that is given
+//! up leaves nothing to undo. With the answer, the session records the whole request at once, from its begin to its end.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -29,7 +30,8 @@ pub(crate) struct BatchedStatement {
     pub(super) pid: i32,
     /// Length of the request in the session's input.
     pub(super) length: usize,
-    /// The measurement of the whole batch for adaptive load balancing. Only the first read has it.
+    /// Measures the response time of the whole batch, from which adaptive load balancing learns how fast the node is. Only the
+    /// first read has it.
     pub(super) measurement: Option<RunningStatement>,
 }
 
@@ -70,10 +72,11 @@ impl BatchedStatement {
         }
     }
 
-    /// Takes the session out of the batch, and returns the response for its client in two parts.
+    /// Takes the session out of the batch, and returns the response for its client, as two slices to be sent one after the other.
     ///
-    /// Returns `None` if the answer does not fit the client's request, which is then handled again and runs alone. The same result
-    /// means that the session has left the batch earlier, and no longer wants the answer.
+    /// Returns `None` if the answer cannot be used, for example because it has other columns than the client expects. The request
+    /// is then handled again, and runs alone. Also returns `None` if the session has left the batch earlier, and no longer wants
+    /// the answer.
     pub(crate) fn accept<'a>(
         &self,
         ctx: &mut Ctx<'_>,
@@ -148,7 +151,8 @@ impl BatchedStatement {
         *ctx.shared.scratch.messages_mut() = out;
     }
 
-    /// Passes on the ParameterStatus messages that the server has sent within the response to the batch.
+    /// Passes on the ParameterStatus messages that the server has sent within the response to the batch, unless the session has
+    /// left the batch.
     pub(super) fn forward_settings(&self, ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, messages: &[u8]) {
         for (_, message) in frame::messages(messages) {
             if core.servers.is_in_batch(self.number)

@@ -47,11 +47,11 @@ use response::ReadBatch;
 /// How often the worker looks for overdue batches.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What a running batch needs from its worker.
+/// What a running batch needs from its worker, the process whose event loop serves the sessions.
 pub(crate) trait BatchHost {
     fn pool_and_worker(&mut self) -> (&mut Pool, &mut WorkerState);
 
-    /// Runs a step of a session, if that session still exists.
+    /// Calls `step` with the state of a session, if that session still exists.
     fn with_session(
         &mut self,
         wire: &mut dyn Transport,
@@ -65,8 +65,8 @@ pub(crate) trait BatchHost {
 
 /// The batches of a worker that servers are running.
 ///
-/// Handling an event of a batch runs steps of its sessions, and these need the whole session table. So the table takes the batch
-/// out for that time, and puts it back if it is still running afterwards.
+/// Handling an event of a batch runs code of its sessions, which borrows the whole session table, including this list. So the
+/// table takes the batch out of the list for that time, and puts it back if it is still running afterwards.
 #[derive(Default)]
 pub(crate) struct ReadBatches {
     running: Vec<ReadBatch>,

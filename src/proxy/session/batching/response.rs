@@ -1,4 +1,5 @@
-//! Splits the server's response to a read batch into the answers for its sessions.
+//! Splits the server's response to a read batch into the answers for its sessions. A *read batch* consists of reads of several
+//! sessions, its *members*, that were sent together on one connection.
 //!
 //! The answers arrive in the order of the reads, and each is delivered as soon as it is complete. After an error, a notice or a
 //! long silence, the batch is *abandoned*: the sessions without an answer handle their requests again, and we read the rest of the
@@ -88,8 +89,8 @@ impl ReadBatch {
     ) -> bool {
         let mut settings = Vec::new();
         loop {
-            // Each round reads up to the next message that is not part of an answer. A step of a session in the previous round may
-            // have closed the connection.
+            // Each round reads up to the next message that is not part of an answer. In the previous round, a session that got
+            // its answer may have closed the connection.
             let Some(connection) = host.pool_and_worker().0.get(self.pool_slot) else {
                 self.abandon(host, wire, Cause::Failure);
                 return false;
@@ -115,6 +116,7 @@ impl ReadBatch {
                 Held::TooLong | Held::Setting => {}
                 Held::Error => {
                     if let Some(failed) = self.members.front() {
+                        // A statement that fails repeatedly is kept out of batches for a while.
                         failed.read.entry().batch_limit.note_outcome(false);
                     }
                     self.abandon(host, wire, Cause::Failure)
@@ -183,6 +185,7 @@ impl ReadBatch {
             if self.members.is_empty() {
                 batch_limit.note_outcome(true);
             }
+            // The size and the time of the answer decide how large the next batches of this statement may be.
             batch_limit.note_answer(messages.len(), count, total.saturating_sub(delay));
             if let Some(measurement) = member.measurement {
                 // Load balancing gets the whole time. With the time per read, the node with the largest batches would look fastest,
@@ -198,8 +201,9 @@ impl ReadBatch {
 
     /// Handles ParameterStatus messages, which mean that the server has reloaded its configuration.
     ///
-    /// A kept statement still has its literals as they were read under the old settings, such as the old TimeZone. So the
-    /// connection drops its kept statements, and if any read of the batch has used an automatically prepared one, all run again.
+    /// A prepared statement that the connection keeps for all sessions still has its literals as they were read under the old
+    /// settings, such as the old TimeZone. So the connection drops its kept statements, and if any read of the batch has used an
+    /// automatically prepared one, all run again.
     fn on_server_reload(&mut self, host: &mut impl BatchHost, wire: &mut dyn Transport, settings: &[u8]) {
         host.pool_and_worker().0.held(self.pool_slot).close_shared(0);
         if !self.members.iter().any(|member| member.read.has_substitute()) {
@@ -246,7 +250,8 @@ impl ReadBatch {
             member.read.entry().batch_limit.exclude();
         }
 
-        // If the first unanswered read was prepared automatically, its prepared form gets the blame, and the time counts as lost.
+        // If the first unanswered read was prepared automatically, the failure is held against the prepared statement that ran in
+        // its place, and the statistics count the time as lost.
         let (pool, shared) = host.pool_and_worker();
         let reason = if cause == Cause::SlowRead { Unprepared::Slower } else { Unprepared::Failed };
         let time = shared.now.saturating_duration_since(self.last_end);

@@ -23,7 +23,8 @@ use state::shm::StatementCount;
 
 impl ResultCache {
     /// Returns the cached response to a request. If the request could be cached but is not, begins to record the response that a
-    /// server will send for it.
+    /// server will send for it. The error means that the request must wait, for example for an internal query, and is then looked
+    /// up again.
     #[inline(never)]
     pub(crate) fn find_response(
         &mut self,
@@ -32,13 +33,15 @@ impl ResultCache {
         chooser: &mut NodeChooser,
         request: &Decoded<'_>,
     ) -> Result<Option<Vec<u8>>, Halt> {
-        // A cached response ends with ReadyForQuery, so it cannot answer the rest of a sync group that a server has begun.
+        // A cached response ends with ReadyForQuery, so it cannot be used if a server has got extended-protocol messages whose
+        // Sync is still to come.
         if !request.is_simple() && core.requests.sync_group_node().is_some() {
             return Ok(None);
         }
         self.stop_recording();
         let query = &request.query;
         let text = request.text();
+        // The reads of a transaction may use the cache only if the commits that preceded its BEGIN have been noted.
         if query.single().is_some_and(|it| matches!(it.kind, Kind::Begin(_)))
             && core.state.transaction().is_none()
             && core.requests.is_all_answered()
@@ -77,8 +80,9 @@ impl ResultCache {
     }
 }
 
-/// Returns the type information that is part of the cache key of an execution. Returns `None` if the request is not an execution,
-/// or if its messages must reach a server.
+/// Returns the types that are part of the cache key of an extended-protocol execution: those of its parameters, and those of its
+/// columns if the client relies on an earlier description. Returns `None` if the request is not an execution, or if its messages
+/// must reach a server.
 fn types_in_key(state: &ServerState, request: &Decoded<'_>) -> Option<Vec<u8>> {
     let execution = request.execution()?;
     let is_whole = execution.has_sync && execution.row_limit <= 0 && execution.length <= MAX_STATEMENT_LENGTH;
@@ -124,8 +128,9 @@ impl CacheHit {
         let mut keeps_portal = false;
         if core.state.transaction().is_some() {
             let entry = core.state.route_entry(ctx, &request.query);
-            // Restoring the portal runs the read unnoticed by the session, so it must have no side effects. That is not certain
-            // for a cached statement: a comment in the text can force any function call into the cache.
+            // `restore_cached_portal` runs the read without the session tracking its effects, so the read must have no side
+            // effects. That is not certain for a cached statement: a comment in the text can force any function call into the
+            // cache.
             keeps_portal = entry.is_repeatable && entry.is_proven_read;
             let commit = entry.required_commit(&ctx.shared.segment, || ctx.client.key().dbname());
             core.state.note_cached_read(commit);

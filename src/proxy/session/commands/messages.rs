@@ -1,8 +1,10 @@
-//! Answers the protocol messages for console commands, such as `SHOW POOL_NODES`, in a session that also runs ordinary SQL.
+//! Answers the protocol messages for console commands, such as `SHOW POOL_NODES`, in a session that also runs ordinary SQL. A
+//! *console command* is a statement that pgbalancer answers itself.
 //!
-//! No server sees these messages. In the extended protocol, a command is a prepared statement or a portal of the session like
-//! any other, so it shares their names, and pgbalancer imitates the responses of a server. Each handler first waits until the
-//! servers have answered the earlier requests, because its own answer would otherwise overtake theirs.
+//! No server sees these messages. In the extended protocol, a command is a prepared statement or a portal of the session like any
+//! other, so it shares their names, and pgbalancer imitates the responses of a server. Each handler first waits until the servers
+//! have answered the earlier requests, because its own answer would otherwise overtake theirs. It waits by returning a `Halt`
+//! (`drain_all`), and is then called again for the same message.
 //!
 //! A handler that returns a `Step` gets the `length` of its message, and returns it as the number of consumed bytes.
 
@@ -137,8 +139,8 @@ pub(crate) fn bind_command(
     Err(refusal.into())
 }
 
-/// Handles a Describe of a prepared statement or a portal that carries a command. `formats` are the result formats of the
-/// portal. A report has no effects, so we simply run it to learn its columns.
+/// Handles a Describe of a prepared statement or a portal that carries a command. `formats` are the result formats of the portal.
+/// A report, such as `SHOW POOL_NODES`, has no effects, so we simply run it to learn its columns.
 pub(crate) fn describe_command(
     ctx: &mut Ctx<'_>,
     core: &mut Core,

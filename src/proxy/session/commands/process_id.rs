@@ -1,8 +1,9 @@
 //! Lets `pg_backend_pid()`, `pg_cancel_backend()` and `pg_terminate_backend()` work with the process ID of a session.
 //!
-//! A session on shared connections has no server process of its own, so it gets a synthetic ID, from `FIRST_SESSION_PID` on.
-//! This file handles a SELECT of nothing but one of these calls, also with `FROM pg_stat_activity WHERE pid = …`. The server
-//! still runs the statement, so its description and its errors are the usual ones, and only the value in its row is replaced.
+//! A session on shared connections has no server process of its own, so it gets a synthetic ID, from `FIRST_SESSION_PID` on. This
+//! file handles a SELECT of nothing but one of these calls, also with `FROM pg_stat_activity WHERE pid = …`. The server still
+//! runs the statement, so its description and its errors are the usual ones, and only the value in its row is replaced. The
+//! *supervisor* below is the parent of the worker processes that serve the sessions.
 //!
 //! We never translate the ID of a session into that of its server process, because another session may be using that process
 //! when the signal arrives. A signal takes three steps instead:
@@ -53,8 +54,9 @@ impl SessionSignal {
         (pid >= FIRST_SESSION_PID).then_some(SessionSignal { pid, terminates })
     }
 
-    /// Performs steps 1 and 2. Each of them returns a `Halt`, and the retry of the message continues with the next one. In the
-    /// end, returns the process ID if a session has received the signal.
+    /// Performs steps 1 and 2 from the top of this file. While a step is running, returns a `Halt`, which makes the client's
+    /// message wait; this function is then called again for it, and continues. In the end, returns the process ID if a session
+    /// has received the signal.
     pub(crate) fn deliver(self, ctx: &mut Ctx<'_>) -> Result<Option<i32>, Halt> {
         let SessionSignal { pid, terminates } = self;
         let progress = take_command_progress(ctx);
@@ -87,7 +89,8 @@ impl SessionSignal {
 }
 
 impl Commands {
-    /// Takes the result of step 1, and passes the signal to the supervisor, together with the roles that it may hit.
+    /// Takes the result of step 1, and passes the signal to the supervisor, together with the roles whose sessions the caller may
+    /// signal. If `are_exceptions` is true, the list has the roles that the caller may not signal instead.
     pub(crate) fn on_signal_rights(&mut self, ctx: &mut Ctx<'_>, state: &ServerState, result: &[u8]) {
         let key = Rc::clone(ctx.client.key());
         let Some(pending) = ctx.client.message_mut().rare.used_mut().and_then(|rare| rare.signal.as_mut())

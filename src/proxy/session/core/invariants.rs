@@ -1,5 +1,9 @@
-//! The rules that hold for the requests, connections and waits of a balanced session between two of its steps. Debug builds
-//! check them after each step, so that a test fails where the state goes wrong, and not later when a session hangs.
+//! The rules that hold for the requests, connections and waits of a balanced session between two of its steps. Debug builds check
+//! them after each step, so that a test fails where the state goes wrong, and not later when a session hangs.
+//!
+//! A *balanced* session is the usual kind, in which each statement runs on one node, and a *step* is its handling of one event. A
+//! *link* is its record of a server connection that it has taken from the pool, or that is being opened for it. A *request*
+//! consists of the client's messages that one ReadyForQuery answers.
 
 use super::Core;
 use crate::pool::{OutstandingRequest, Phase, ServerConn};
@@ -10,9 +14,10 @@ use base::types::NodeId;
 impl Core {
     /// Panics if the session breaks a rule.
     ///
-    /// `speculation` is the node of the running speculative execution, if there is one. `is_loss_pending` is true while the
-    /// session has lost a connection, but does not know yet whether it must end. Its requests and its wait still refer to that
-    /// connection then, so they are not checked.
+    /// `speculation` is the node of the running speculative execution, if there is one: a prepared statement that runs in the
+    /// place of a read, while its replies are held back. `is_loss_pending` is true while the session has lost a connection, but
+    /// does not know yet whether it must end. Its requests and its wait still refer to that connection then, so they are not
+    /// checked.
     pub(crate) fn check_invariants(&self, ctx: &Ctx<'_>, speculation: Option<NodeId>, is_loss_pending: bool) {
         self.check_links(ctx);
         self.check_idle_state(ctx, speculation);
@@ -22,7 +27,7 @@ impl Core {
         }
     }
 
-    /// Returns the attached connections that are open.
+    /// Returns the session's connections that have completed their login.
     fn open_connections<'a>(&'a self, ctx: &'a Ctx<'_>) -> impl Iterator<Item = &'a ServerConn> {
         let open = self.servers.links().iter().filter(|link| !link.opening());
         open.filter_map(|link| ctx.pool.peek(link.pool_slot()))
@@ -104,8 +109,9 @@ impl Core {
             WaitFor::Memcached => rare.fetch.is_some(),
             WaitFor::Supervisor => rare.command.is_some(),
             WaitFor::SuperuserCheck => rare.superuser_check.is_some(),
-            // The transport or the worker has the event, where the session cannot see it.
+            // The network layer or the worker will end these waits, and their state cannot be checked from here.
             WaitFor::Output | WaitFor::Turn | WaitFor::Members | WaitFor::Listener => true,
+            // A polled wait needs no event, because the session is woken once a second.
             _ => reason.is_polled(),
         };
         assert!(will_end, "nothing will end the wait for {reason:?}");

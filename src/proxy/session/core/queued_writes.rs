@@ -1,4 +1,5 @@
-//! Finds writes that a killed client has sent behind a running statement, and that no server has received yet.
+//! Finds writes that a client has sent behind a running statement before its connection closed without Terminate, and that no
+//! server has received yet.
 //!
 //! On a direct connection, these messages would be in the server's socket buffer, and would run although the client has gone.
 //! So the session must not end before it has forwarded them.
@@ -41,7 +42,7 @@ impl Core {
 }
 
 fn may_text_write(ctx: &mut Ctx<'_>, state: &ServerState, text: &[u8]) -> bool {
-    // A long text would have to wait for a parser process. We cannot wait here, so it counts as a write.
+    // A long text is parsed in a separate process. We cannot wait for that here, so the text counts as a write.
     if !sql::can_parse(text) {
         return true;
     }
@@ -49,7 +50,8 @@ fn may_text_write(ctx: &mut Ctx<'_>, state: &ServerState, text: &[u8]) -> bool {
     may_query_write(ctx, state, &query)
 }
 
-/// A ROLLBACK does not count, because closing the connection has the same effect.
+/// True unless the query is proven to only read. A ROLLBACK does not count as a write, because closing the connection has the
+/// same effect.
 fn may_query_write(ctx: &mut Ctx<'_>, state: &ServerState, query: &ParsedQuery) -> bool {
     query.effect != StatementEffect::RollsBack && !state.route_entry(ctx, query).is_proven_read
 }

@@ -38,7 +38,7 @@ struct OverdueRead {
     node: NodeId,
     /// Number of its request, which tells whether the session is still waiting for the same read.
     request: u64,
-    /// Only a lock query that has begun after this time counts.
+    /// When the read counts as overdue. Only a query of the standby's lock waits that has begun after this time is used.
     due: Instant,
 }
 
@@ -100,7 +100,8 @@ impl BlockedReadWatch {
             return None;
         }
 
-        // Share the result with all workers: they either avoid this standby, or need not check their slow reads for a while.
+        // Share the result with all worker processes. If the replay is involved in a lock wait, they avoid this standby.
+        // Otherwise they need not check their slow reads on it for a while.
         if !ctx.shared.lock_waits.involves_replay(node) {
             ctx.shared.segment.recovery_conflicts.note_free_reads(node, ctx.shared.micros());
             return None;
@@ -112,7 +113,8 @@ impl BlockedReadWatch {
         {
             return None;
         }
-        // A server process that is waiting for a lock does not notice that its connection has been closed.
+        // A server process that is waiting for a lock does not notice that its connection has been closed, so cancel its
+        // statement, too.
         let targets = CancelTarget::of(slot, ctx.pool.held(slot)).into_iter().collect();
         ctx.shared.tasks.push(WorkerTask::CancelStatements { client: None, targets });
         Some(node)

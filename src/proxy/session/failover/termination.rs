@@ -18,7 +18,8 @@ use crate::session::core::servers::{AttachedServer, LostConnection};
 use base::types::{NodeId, PoolSlot};
 use state::shm::QueryHold;
 
-/// A connection whose loss the session survives. The caller must still fail or replay what was running on it.
+/// A connection whose loss the session survives, with the session's record of it. The caller must still report an error for what
+/// was running on it, or run that again.
 pub(crate) type SurvivedLoss = (LostConnection, AttachedServer);
 
 /// Decides whether the loss of a connection ends the session, and holds the loss while a test login is under way.
@@ -42,7 +43,8 @@ impl TerminationCheck {
 
     /// Judges the loss of a connection. `is_busy` is true if it had unanswered messages of the client.
     ///
-    /// Returns `None` if the session has been ended, or if a test login has begun whose result `finish` will judge.
+    /// Returns the loss if the session survives it. Returns `None` if the session has been ended, or if a test login has begun
+    /// whose result `finish` will judge.
     pub(crate) fn begin(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -51,6 +53,8 @@ impl TerminationCheck {
         link: AttachedServer,
         is_busy: bool,
     ) -> Option<SurvivedLoss> {
+        // True if the transaction was open on this connection. If it has a node for its writes, a connection on which it has only
+        // read, and keeps no snapshot or portal, does not count.
         let has_transaction = core.state.transaction().is_some_and(|tx| {
             link.has_transaction(tx) && (tx.write_node().is_none() || !core.is_dispensable(&link))
         });
@@ -64,7 +68,7 @@ impl TerminationCheck {
         }
 
         // An administrator can have meant this session only if the server process was working for it. A pinned session needs no
-        // test, because it ends in either case.
+        // test: it had state on this connection that cannot be restored, such as temporary tables, so it ends in either case.
         let is_own = is_busy || has_transaction || (link.was_primary() && !ctx.config.shares_connections());
         if lost.is_terminated_by_admin()
             && is_own
@@ -113,8 +117,8 @@ impl TerminationCheck {
     }
 }
 
-/// False during a failover or a switchover. These terminate the connections of a server that keeps running, and the sessions must
-/// survive that.
+/// True if the node is healthy and has kept its role, and no failover or switchover is under way. These two terminate the
+/// connections of a server that keeps running, and the sessions must survive that.
 fn is_undisturbed(ctx: &Ctx<'_>, link: &AttachedServer) -> bool {
     let view = &ctx.view;
     view.is_usable(link.node())

@@ -2,7 +2,9 @@
 //! server, and one that has refused a setting of the session.
 //!
 //! These functions close nothing themselves. The session closes the connection, and then treats it like any lost connection, so
-//! that its requests are replayed or get an error.
+//! that its unanswered requests are sent again (*replayed*) or get an error.
+//!
+//! State that cannot be restored on another connection, such as a temporary table, *pins* a session to its connection.
 
 use crate::session::client::Ctx;
 use crate::session::code::{check_left_state, query_server_later};
@@ -16,7 +18,8 @@ use base::wire::sqlstate::class;
 pub(crate) enum RefusedSetting {
     /// The cause is what other sessions have left on this connection, so a new connection will accept the setting.
     ReplaceConnection,
-    /// The setting is no longer valid even on the default node, so the session can never run a statement again.
+    /// The setting is no longer valid even on the default node (usually the primary), so the session can never run a statement
+    /// again.
     EndSession,
     /// The session continues without this node.
     AvoidNode,
@@ -32,8 +35,9 @@ pub(crate) fn review_former_primary(ctx: &mut Ctx<'_>, core: &mut Core) -> Optio
     let is_pinned = link.pin(&core.state).is_some();
     let is_busy = core.is_busy_on(ctx, node);
 
-    // State that pins the session cannot follow it to the new primary, and neither can an open transaction. With write leases,
-    // not even a single running statement may finish, because no commit of a former primary may be confirmed.
+    // State that pins the session cannot follow it to the new primary, and neither can an open transaction. With write leases, by
+    // which several pgbalancer instances agree on the one primary that they may write to, not even a single running statement may
+    // finish: no commit of a former primary may be confirmed.
     let view = &ctx.view;
     let must_fail = core.state.transaction().is_some() || view.is_leased || view.lacks_lease;
     if is_pinned || (is_busy && must_fail) {
@@ -50,7 +54,7 @@ pub(crate) fn review_former_primary(ctx: &mut Ctx<'_>, core: &mut Core) -> Optio
 }
 
 /// Returns the nodes whose connection the pool wants to replace, for example because the server has a new address. A connection
-/// with state that pins the session is left out, unless another server has taken the place of its server.
+/// with state that pins the session is left out, unless a different server is that node now.
 pub(crate) fn outdated_nodes(ctx: &Ctx<'_>, core: &Core) -> Vec<NodeId> {
     if !core.servers.has_outdated_server(ctx.pool) {
         return Vec::new();
@@ -66,7 +70,7 @@ pub(crate) fn outdated_nodes(ctx: &Ctx<'_>, core: &Core) -> Vec<NodeId> {
 /// Prepares to close the connection to one of the `outdated_nodes`. Returns false if it must stay open for now; the session
 /// looks at it again after its next response.
 pub(crate) fn prepare_to_replace(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
-    // A running statement or transaction may finish.
+    // Let a running statement or transaction finish, and mark the connection to be closed afterwards.
     if core.is_busy_on(ctx, node) {
         if let Some(link) = core.servers.attached_server(node) {
             link.retire();
@@ -74,8 +78,8 @@ pub(crate) fn prepare_to_replace(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeI
         return false;
     }
 
-    // Unknown code may have left state on the connection, which would pin the session. So we query the server first, unless it
-    // may no longer be the right one.
+    // A function whose effects we do not know may have left state on the connection, which would pin the session. So we first
+    // query the server for such state, unless the connection leads to an old address or to a replaced server.
     let is_unchecked = core.servers.attached_server(node).is_some_and(|link| link.cleanup().is_unchecked());
     if is_unchecked
         && core
@@ -90,15 +94,17 @@ pub(crate) fn prepare_to_replace(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeI
     !ctx.client.is_closed()
 }
 
-/// Judges the error with which `node` has refused to restore a setting of the session.
+/// Decides what to do after `node` has refused a setting. pgbalancer repeats the session's SET commands on each connection that
+/// the session takes from the pool, and `error` is the answer to them.
 pub(crate) fn judge_refused_setting(
     ctx: &mut Ctx<'_>,
     core: &Core,
     node: NodeId,
     error: &ErrorFields<'_>,
 ) -> RefusedSetting {
-    // A used connection can be at fault in two ways. An extension that `may_need_privilege` does not know can forbid the RESET of
-    // another session's setting. And `temp_buffers` cannot change once the connection has used a temporary table.
+    // A used connection can be at fault in two ways. An extension can forbid the RESET of a setting that another session has
+    // left, if `may_need_privilege` does not know that this setting is privileged. And `temp_buffers` cannot change once the
+    // connection has used a temporary table.
     let reason = error.to_string();
     let is_used = core.servers.backend(ctx.pool, node).is_some_and(|it| it.usage.checkout_count > 1);
     let is_foreign = error.is_forbidden_setting()

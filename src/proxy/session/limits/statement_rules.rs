@@ -1,9 +1,9 @@
-//! Applies the statement rules of operators before a statement takes a connection.
+//! Applies the statement rules, with which operators restrict certain queries, before a statement takes a connection.
 //!
 //! A rule can block the statements that it matches, limit how many of them run at once (`max_concurrent`), give them a timeout,
-//! or demand a kind of node. To run under `max_concurrent`, a request needs a *permit*, which it keeps until its end.
-//! `proxy/session/core/state/statement_rules.rs` finds the matching rules, and `proxy/session/worker_state/rule_queues.rs` has
-//! the permits and their queues.
+//! or demand a kind of node. To run under `max_concurrent`, a request (the client's messages that one ReadyForQuery answers)
+//! needs a *permit*, which it keeps until its end. `proxy/session/core/state/statement_rules.rs` finds the matching rules, and
+//! `proxy/session/worker_state/rule_queues.rs` has the permits and their queues.
 
 use std::time::Duration;
 
@@ -78,7 +78,8 @@ impl TimeLimits {
             limits.push(REPEATED_READS_RULE);
         }
 
-        // `reject` counts and logs the statement, so the message must not wait and come here again after that call.
+        // `reject` counts and logs the statement, so it must run only once. A message that waits comes here again, so any wait
+        // for earlier responses must precede that call.
         if is_blocked {
             if core.requests.sync_group_to_fail(is_execute).is_none() {
                 core.drain_all(ctx)?;
@@ -111,8 +112,8 @@ impl TimeLimits {
         Ok(())
     }
 
-    /// Lets the statement wait for a permit of the rule `id`, or rejects it if it has `waited` for `query_wait_timeout`. In an
-    /// open sync group it keeps waiting.
+    /// Lets the statement wait for a permit of the rule `id`, or rejects it if it has `waited` for `query_wait_timeout`. If a
+    /// server has got earlier messages whose Sync is still to come, the statement keeps waiting instead.
     fn wait_for_permit(&self, ctx: &mut Ctx<'_>, requests: &Requests, id: u64, waited: Duration) -> Halt {
         if self.wait_timeout().is_none_or(|limit| waited < limit) || !requests.is_all_answered() {
             return WaitFor::Permit.into();
@@ -125,8 +126,8 @@ impl TimeLimits {
     }
 }
 
-/// Frees the permits of a session that runs nothing. Its request may have ended without a response, or it may be waiting for a
-/// slow client or the end of a pause, which can take any time.
+/// Frees the permits of a session that runs nothing, so that they do not hold up other sessions. Its request may have ended
+/// without a response, or it may be waiting for a slow client or the end of a pause, which can take any time.
 #[cold]
 pub(crate) fn release_unused_permits(ctx: &mut Ctx<'_>, requests: &Requests) {
     if requests.is_all_answered()
@@ -136,12 +137,12 @@ pub(crate) fn release_unused_permits(ctx: &mut Ctx<'_>, requests: &Requests) {
     }
 }
 
-/// Classifies a text that is too long to keep, and returns a short text that stands for it when rules are matched. The message
-/// is at the start of `input`, and `start` is the offset of the text in its body.
+/// Returns a rough parse result for an SQL text that is too long to keep, and a short text that stands for it when rules are
+/// matched. The message is at the start of `input`, and `start` is the offset of the text in its body.
 ///
 /// Such a message is usually streamed to the server as it arrives. But if a rule may depend on its text, the message waits until
-/// it is complete, and a parser process finds its fingerprint and tags. A message beyond `session_memory_limit` is streamed with
-/// a warning, because a rule for one statement must not make others fail.
+/// it is complete, and a parser process finds its fingerprint and the tags in its comments, by which rules match. A message
+/// beyond `session_memory_limit` is streamed with a warning, because a rule for one statement must not make others fail.
 pub(crate) fn outline_long_text(
     ctx: &mut Ctx<'_>,
     state: &ServerState,

@@ -1,5 +1,9 @@
-//! The part of LISTEN that belongs to one session: its subscriptions on the listening connection, and the notifications that
-//! its client has not received yet. The page of this folder explains the design.
+//! The part of LISTEN that belongs to one session: its subscriptions on the listening connection, and the notifications that its
+//! client has not received yet. `listen/mod.rs` explains the design.
+//!
+//! The *listening connection* runs LISTEN for all of a worker's sessions with the same user and database, so that they need not
+//! keep a connection each. A channel on it is a *shared channel*. A *sync query* is an empty query on that connection: once it is
+//! answered, all notifications that were committed before it have arrived.
 //!
 //! As in PostgreSQL (`ProcessNotifyInterrupt`), a client gets notifications only between transactions. The names of the
 //! session's channels are in `ServerState`, because a rollback must undo a LISTEN together with the other session state.
@@ -167,8 +171,9 @@ impl Channels {
     /// Called right before a statement is sent to `node`. Returns true if it must first wait for a sync query.
     ///
     /// We recognize the session's own notifications by the ID of the server process that has sent them. The previous session on
-    /// that process may have sent some that have not arrived yet, and these would pass for the session's own. So before the
-    /// first statement of a transaction that may notify, all notifications up to the release of the connection must be here.
+    /// that process may have sent some that have not arrived yet, and these would pass for the session's own. So before the first
+    /// statement of a transaction that may notify, all notifications up to the moment when that session returned the connection
+    /// to the pool must have arrived.
     pub(crate) fn must_sync_notifications(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -243,8 +248,8 @@ impl Channels {
         notification: &Rc<Notification>,
         listener: i32,
     ) {
-        // A transaction can both LISTEN and NOTIFY. Its notification may then arrive before the session knows of the commit,
-        // and so before it listens.
+        // A transaction can both LISTEN and NOTIFY. Its notification may then arrive before the session knows of the commit, and
+        // so before the session counts as listening on that channel.
         let is_process = |link: &AttachedServer| {
             ctx.pool.peek(link.pool_slot()).is_some_and(|server| server.pid == notification.sender())
         };
@@ -253,8 +258,9 @@ impl Channels {
             return;
         }
 
-        // Clients compare the sender with the process ID from their login, to recognize their own notifications. So exactly the
-        // own ones must have that ID, even if another session now uses the process from that login.
+        // Clients compare the sender with the process ID from their login, to recognize their own notifications. So the session's
+        // own notifications get that ID. If another session now uses the process from that login, its notifications get the ID of
+        // the listening connection instead.
         let known = ctx.client.process_id();
         let sender = match notification.sender() {
             _ if is_own => known,
@@ -419,7 +425,7 @@ fn subscribe_channel(ctx: &mut Ctx<'_>, state: &mut ServerState, channel: &str) 
     if subscription != Subscription::Unavailable {
         state.pinned_mut().set_shared(channel, true);
     } else if !state.listens_on(channel) {
-        // Without a listening connection, the session listens on its own connection, which pins it.
+        // Without a listening connection, the session listens on its own connection, which it must then keep.
         state.pinned_mut().set_shared(channel, false);
         ctx.shared.listeners.unsubscribe(ctx.client.key(), channel, ctx.client.slot());
     }
@@ -471,7 +477,8 @@ fn update_subscriptions(ctx: &mut Ctx<'_>, state: &mut ServerState) {
     ctx.shared.listeners.send(ctx.pool, ctx.wire);
 }
 
-/// Stops listening on the session's own connections, so that other sessions can use them.
+/// Stops listening on the session's own connections, so that other sessions can use them. The client's LISTEN has run there, too,
+/// so that its errors and its rollback behave as on a direct connection.
 fn unlisten_on_servers(ctx: &mut Ctx<'_>, core: &mut Core) {
     for link in core.servers.links_mut().iter_mut().filter(|link| link.listens()) {
         link.note_unlisten();

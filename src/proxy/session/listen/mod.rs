@@ -13,7 +13,8 @@
 //!    holds ReadyForQuery back, and sends an empty query on the listening connection. The response to this *sync query* follows
 //!    all notifications that were committed before.
 //!
-//! The feature has two layers, because the state of a worker comes before that of a session:
+//! The feature has two layers, because the state of a worker, the process that serves many sessions, must not depend on that of a
+//! session:
 //!
 //! | Type | Belongs to | Task |
 //! |---|---|---|

@@ -11,8 +11,9 @@ use base::types::NodeId;
 use sql::{Kind, ParsedQuery, quote_ident};
 
 impl Core {
-    /// Sends DISCARD to an attached node, ahead of the client's `query`. Returns false, and sends nothing, if the
-    /// server will not run that query anyway.
+    /// Sends DISCARD on the session's connection to `node`, ahead of the client's `query`, and hides its result from the client.
+    /// Returns false, and sends nothing, if the server will not run that query anyway. The error means that the query must wait
+    /// for earlier responses, after which this function is called again.
     #[cold]
     pub(crate) fn send_discard(
         &mut self,
@@ -23,6 +24,7 @@ impl Core {
     ) -> Result<bool, Halt> {
         let sql = leftover.discard_sql();
         let purpose = InternalQuery::Discard(leftover);
+        // True if the client's transaction has begun on this connection.
         let has_joined = match (self.servers.attached_server(node), self.state.transaction()) {
             (Some(link), Some(tx)) => link.has_transaction(tx),
             _ => false,
@@ -38,11 +40,11 @@ impl Core {
             // An earlier request may still fail the transaction, which would need the branch above.
             return Err(WaitFor::Responses.into());
         } else if self.requests.sync_group_node().is_some() && !self.await_sync_group_answers(ctx, node)? {
-            // After an error the server skips the statement.
+            // One of the client's messages since its last Sync has failed, so the server will skip the query.
             return Ok(false);
         } else {
-            // Without a Sync, the statement would be the second one of its transaction, which REINDEX CONCURRENTLY refuses. But
-            // a Sync must not commit what the sync group has bound or executed.
+            // Without a Sync after the DISCARD, the client's statement would be the second one of its transaction, which REINDEX
+            // CONCURRENTLY refuses. But a Sync must not commit what the client has bound or executed since its own last Sync.
             let requests = &self.requests;
             let may_sync = requests.sync_group_node().is_none() || requests.described_sync_group().is_some();
             let config = Rc::clone(&ctx.config);
@@ -69,7 +71,8 @@ pub(crate) fn recovery_sql(query: &ParsedQuery) -> Option<String> {
         return None;
     }
     match &query.statements[0].kind {
-        // With a savepoint, AND CHAIN of the text keeps the options of the transaction.
+        // AND CHAIN begins a new transaction with the same options. The savepoint confines the caller's new failure to a
+        // subtransaction, so that an AND CHAIN in the client's text still finds these options.
         Kind::Commit { .. } | Kind::Rollback { .. } => {
             Some("ROLLBACK AND CHAIN; SAVEPOINT pgbalancer_prepare".to_owned())
         }

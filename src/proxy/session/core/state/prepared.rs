@@ -1,5 +1,8 @@
-//! Connects the registry of prepared statements (`session::prepared`) with the other state of the session. Above all,
-//! SQL commands name a statement in their text, and that name must be converted to the client's encoding to find it.
+//! Connects the registry of prepared statements (`session::prepared`) with the other state of the session. Above all, SQL
+//! commands name a statement in their text, and that name must be converted to the client's encoding to find it.
+//!
+//! A session uses different server connections over time, so pgbalancer prepares a *copy* of a client's statement on each
+//! connection that has to run it.
 
 use std::rc::Rc;
 
@@ -14,7 +17,8 @@ use sql::{Kind, ParsedQuery};
 use state::shm::PinCause;
 
 impl ServerState {
-    /// Creates a statement, which remembers the current settings if its text may have literals that depend on them.
+    /// Creates the session's record of a prepared statement. The record has the current settings if the text may have literals
+    /// whose meaning depends on them, as that of a date depends on `DateStyle`.
     pub(crate) fn new_prepared(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -26,7 +30,7 @@ impl ServerState {
     ) -> Prepared {
         ctx.renew_kept_statements();
         let literal_settings = may_have_literals(&text).then(|| self.settings().literal_settings());
-        // If an earlier statement of the sync group may change these settings, only the server knows how it reads the
+        // If an earlier statement since the client's last Sync may change these settings, only the server knows how it reads the
         // literals. No copy could be relied on to mean the same, so the statement stays on that node.
         let source = match requests.sync_group_node() {
             Some(node) if literal_settings.is_some() && self.settings().may_literals_change(requests) => {
@@ -66,16 +70,17 @@ impl ServerState {
         }
     }
 
-    /// True for a prepared statement that the session does not know, but that its server may have, because a function
-    /// or an unparsed query may have run PREPARE. Such a statement may write.
+    /// True for a prepared statement that the session does not know, but that its server may have, because a function or an
+    /// unparsed query may have run PREPARE. That possibility is recorded as a pin, a reason for the session to keep its
+    /// connection. Such a statement may write.
     pub(crate) fn is_unknown_statement(&self, target: &Target) -> bool {
         matches!(target, Target::Prepared(name)
             if [PinCause::UnknownState, PinCause::PreparedStatement].iter().any(|it| self.pinned.has(*it))
                 && !self.prepared.statements().contains(&self.gucs().encoding().name(name)))
     }
 
-    /// Returns the portal of a Bind message that a statement refers to by a cursor name. Only its node has
-    /// it; for DECLARE, that node reports the duplicate name.
+    /// Returns the portal of a Bind message that a statement refers to by a cursor name. The statement must run on the node that
+    /// has this portal. For DECLARE, that node reports the duplicate name.
     pub(crate) fn portal_used_as_cursor(&self, query: &ParsedQuery) -> Option<&Portal> {
         query.statements.iter().find_map(|statement| match &statement.kind {
             Kind::Fetch(name) | Kind::CloseCursor(Some(name)) | Kind::Declare { name, .. } => {
@@ -85,8 +90,8 @@ impl ServerState {
         })
     }
 
-    /// Returns the only node that has a prepared statement, because it is too long to copy.
-    /// Applies to EXECUTE, and to a PREPARE of the same name, which that node must reject.
+    /// If a query names a prepared statement that cannot be copied, for example because its text is too long, returns the only
+    /// node that has it. Applies to EXECUTE, and to a PREPARE of the same name, which that node must reject.
     pub(crate) fn only_node_with_statement(&self, query: &ParsedQuery) -> Option<NodeId> {
         let (Kind::Prepare { name, .. } | Kind::Execute(name)) = &query.single()?.kind else { return None };
         match self.prepared.statements().get(&self.gucs().encoding().name(name))?.source() {

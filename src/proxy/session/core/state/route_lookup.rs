@@ -1,10 +1,14 @@
 //! Finds the route cache entry of a statement for one session, and makes the statement wait if the schema cache is too old.
 //!
-//! The route cache and the schema cache describe the committed definitions, which all sessions see. But a session can see
-//! something else: it may have temporary tables, its transaction may have run DDL, or a statement in its pipeline may be
-//! about to change `search_path`. This file tracks such changes ([`OwnChanges`]), and treats a statement that they may
-//! affect as *unknown code*, which runs on the primary and may have any effect. When DDL commits, it also tells the other
-//! sessions.
+//! The *schema cache* has the definitions of a database's objects, in shared memory; a separate process checks it against the
+//! catalog. From it, each worker derives the entries of its *route cache*: what an SQL text reads, writes and leaves behind (its
+//! effects), and on which nodes it may run (its route). An entry is *trusted* while it needs no new validation against the schema
+//! cache.
+//!
+//! Both caches describe the committed definitions, which all sessions see. But a session can see something else: it may have
+//! temporary tables, its transaction may have run DDL, or a statement in its pipeline may be about to change `search_path`. This
+//! file tracks such changes ([`OwnChanges`]), and treats a statement that they may affect as *unknown code*, which runs on the
+//! primary and may have any effect. When DDL commits, it also tells the other sessions.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -38,9 +42,10 @@ pub(super) struct OwnChanges {
     has_pending_path: bool,
     /// Only the server knows the search path.
     has_unknown_path: bool,
-    /// Code on the write node may have made a setting or an object that other nodes and kept statements lack.
+    /// Code on the node of the transaction's writes may have changed a setting or created an object. Other nodes do not have that
+    /// change, and neither do the prepared statements that connections keep for all sessions.
     pub(super) has_local_setting: bool,
-    /// A setting may have its default only until the end of the transaction.
+    /// A setting may have been set to its default just for this transaction, as by `SET LOCAL … TO DEFAULT`.
     pub(super) may_have_local_default: bool,
     pub(super) plan_settings: PlanSettings,
 }
@@ -77,8 +82,8 @@ impl ServerState {
             ctx.client.set_last_route_entry(ctx.shared.route_cache.get(&key)?);
         }
 
-        // An entry needs validation at least once a second. That is worthwhile here only if it has a route. The lookup
-        // stores its result as the session's last entry.
+        // An entry needs validation at least once a second. Validation is worthwhile here only if the entry has a cached route.
+        // `await_route_entry` stores its result as the session's last entry.
         if !ctx.client.last_route_entry()?.is_trusted(&ctx.shared.segment, ctx.shared.now) {
             ctx.client.last_route_entry()?.route()?;
             self.await_route_entry(ctx, query).ok()?;
@@ -113,9 +118,9 @@ impl ServerState {
     ) -> Result<Rc<RouteEntry>, WaitFor> {
         let (entry, schema_cache) = self.look_up(ctx, query, scope);
         if let Some((freshness, row)) = schema_cache {
-            // During a migration, each step outdates the schema cache again, and waiting for a check each time would slow
-            // the migration down. A step that provably leaves no session state can run as unknown code without harm, so it
-            // does not wait.
+            // During a schema migration, each step outdates the schema cache again, and waiting for a check each time would slow
+            // the migration down. A step that provably leaves no session state can run as unknown code without harm, so it does
+            // not wait.
             let does_without = matches!(freshness, Freshness::Outdated(_))
                 && ctx.shared.micros() < row.burst_until
                 && scope.is_none()
@@ -225,7 +230,8 @@ impl ServerState {
     /// True if the tracked search path is the one with which the server will resolve the names in this text. That is not so
     /// if an earlier statement or the text itself may change the path.
     fn knows_path(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
-        // A replicated session sends its settings to all nodes without tracking them.
+        // A session in a mode in which pgbalancer itself replicates the writes sends its settings to all nodes without tracking
+        // them.
         !ctx.routes.mode.replicates()
             && self.own_changes.used().is_none_or(|own| !own.has_pending_path && !own.has_unknown_path)
             && self.pinned.used().is_none_or(|pinned| !pinned.may_hide_path())
@@ -329,13 +335,13 @@ impl ServerState {
         }
     }
 
-    /// True if a value of the session may survive RESET ALL. PostgreSQL skips the settings that have their default at that
-    /// moment, even if only until the end of the transaction. The commit then brings the session's value back.
+    /// True if a value that the session has set with SET may survive RESET ALL. PostgreSQL skips the settings that have their
+    /// default at that moment, even if only until the end of the transaction. The commit then brings the session's value back.
     pub(crate) fn may_survive_reset_all(&self) -> bool {
         self.own_changes.may_have_local_default || self.own_changes.has_local_setting
     }
 
-    /// Records that the transaction may change what a login finds.
+    /// Records that the transaction may change the default settings or the privileges that a new login gets.
     pub(crate) fn note_login_change(&mut self) {
         self.own_changes.changes_logins = true;
     }
@@ -346,7 +352,8 @@ impl ServerState {
         self.own_changes.has_pending_ddl = true;
     }
 
-    /// True if the transaction has sent DDL, has changed a setting, or has run code with kept plans.
+    /// True if the transaction has sent DDL, has changed a setting, or has run functions whose cached plans depend on settings.
+    /// The end of a request must then call `publish_own_changes`.
     #[inline]
     pub(crate) fn has_own_changes(&self) -> bool {
         self.own_changes.used().is_some()
@@ -371,8 +378,9 @@ impl ServerState {
             // Statements that are already buffered must see the DDL, too.
             ctx.client.forget_catalog_wait();
         } else if own.names != NameMask::NONE && own.has_pending_ddl {
-            // The DDL is not committed, so the schema cache is still right, and no name is marked. But the statements that
-            // are kept on the session's connection are affected already, and a new epoch has them renewed.
+            // The DDL is not committed, so the schema cache is still right, and no name is marked. But the prepared statements
+            // that the session's connection keeps are affected already. Raising the catalog epoch, a counter of DDL, makes
+            // connections drop such statements.
             segment.catalog.raise_epoch(catalog_place(dbname), NameMask::NONE);
         }
         own.has_pending_ddl &= !is_last;
@@ -448,11 +456,13 @@ pub(crate) fn is_stateless_migration(ctx: &Ctx<'_>, state: &ServerState, query: 
         && table_code::leaves_no_state(segment, &input, state.own_changes.names)
 }
 
+/// True if a search path names the temporary schema, so that a CREATE without TEMP may create a temporary object.
 fn has_temporary_schema(schemas: &[String]) -> bool {
     schemas.iter().any(|schema| schema.starts_with("pg_temp"))
 }
 
-/// True if DDL may drop a temporary object, or depend on it and so create another one.
+/// True if the session may have temporary objects. Its DDL could then drop such an object, or depend on it and so create another
+/// one.
 fn has_temporary_objects(state: &ServerState) -> bool {
     state.temp_tables.is_any()
         || [PinCause::TemporaryObject, PinCause::SessionObject]
@@ -493,8 +503,8 @@ fn request_check(ctx: &mut Ctx<'_>, freshness: Freshness, row: &SchemaCacheRow) 
         })));
     }
 
-    // Do not wait if the check has failed or has taken too long. The time counts from the worker's first request, so a check
-    // that hangs does not delay each new statement again.
+    // Do not wait if the check has failed or has taken too long. The time counts from the worker's first request for the check,
+    // so a check that hangs does not delay each new statement again.
     if status.since.is_none_or(|since| now >= since.min(arrival.time) + max_wait) {
         return Ok(());
     }

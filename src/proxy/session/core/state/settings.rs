@@ -1,5 +1,8 @@
-//! Connects the settings (`session::settings`) with the other state of the session: its savepoints, its pins, and the
-//! record of what the open transaction has changed.
+//! Connects the settings (`session::settings`) with the other state of the session: its savepoints, its pins (the reasons why it
+//! must keep its server connection), and the record of what the open transaction has changed.
+//!
+//! pgbalancer tracks the session's SET commands, so that it can repeat them on any connection that the session gets. It also
+//! tracks the settings that a server may build into cached plans, so that no session uses a plan made with other values.
 
 use std::rc::Rc;
 
@@ -16,8 +19,9 @@ impl ServerState {
         self.savepoints.first().map(|savepoint| &savepoint.settings)
     }
 
-    /// Returns the SET commands that a connection with the settings `applied` lacks: those to run before BEGIN, and those to run
-    /// after it. Unless the connection must be `in_transaction`, all of them are in the first list.
+    /// Returns the SET commands that a connection lacks; `applied` tells which ones it has received. If the connection is to join
+    /// the open transaction (`in_transaction`), the first list must run before its BEGIN and the second one after it, so that a
+    /// rollback undoes the right ones. Otherwise all commands are in the first list.
     pub(crate) fn missing_settings(
         &self,
         applied: GucVersion,
@@ -36,7 +40,9 @@ impl ServerState {
         copy
     }
 
-    /// Returns the settings on which the plans of a query depend, with the values of this session (`PlanSettings::plan_use`).
+    /// Returns the settings on which the plans of a query depend, with the values of this session (`PlanSettings::plan_use`), or
+    /// `None` if no setting matters. `of_text` has the settings that affect the plan of the query itself, as opposed to the plans
+    /// in its functions and triggers.
     #[inline]
     pub(crate) fn plan_use(
         &self,
@@ -82,7 +88,8 @@ impl ServerState {
         }
     }
 
-    /// Records that the changes of the transaction may have been undone.
+    /// Records that a rollback or the end of the transaction may have undone its changes of settings, so that the recorded values
+    /// no longer tell which cached plans fit.
     pub(super) fn note_restored_settings(&mut self) {
         if let Some(own) = self.own_changes.used_mut() {
             own.plan_settings.note_restored();
@@ -90,7 +97,8 @@ impl ServerState {
     }
 }
 
-/// True for `SET LOCAL … TO DEFAULT`, and for a call of `set_config` that may do the same.
+/// True for `SET LOCAL … TO DEFAULT`, and for a call of `set_config` that may do the same. RESET ALL skips such a setting, so the
+/// session's value returns after the transaction.
 fn may_set_local_default(statement: &Statement) -> bool {
     matches!(statement.kind, Kind::Set { local: true, value: None, .. })
         || statement.set_config.iter().any(SetConfig::may_set_local_default)

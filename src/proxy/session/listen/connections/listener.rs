@@ -1,4 +1,5 @@
 //! The protocol state of one listening connection: its channels, the sessions that subscribe to each, and its unanswered queries.
+//! A *listening connection* runs LISTEN on behalf of many sessions, so that they need not keep a server connection each.
 //!
 //! This file does no I/O. Queries are appended to `out`, and `on_data` turns received bytes into events. The subscriptions outlive
 //! the socket, so that a new connection can listen on the same channels again.
@@ -138,7 +139,7 @@ impl Listener {
         false
     }
 
-    /// Removes a session from a channel.
+    /// Removes a session from a channel, and queues an UNLISTEN if it was the last one.
     pub(super) fn unsubscribe(&mut self, name: &str, session: SessionSlot) {
         let Some(channel) = self.channels.get_mut(name) else { return };
         channel.sessions.retain(|known| *known != session);
@@ -163,7 +164,8 @@ impl Listener {
         for name in names.iter() {
             self.unsubscribe(name, session);
         }
-        // Another session may get the slot, and must not take the response for that of its own sync query.
+        // Another session may get the slot, and must not mistake the response to this session's empty query for the response to
+        // its own.
         for request in &mut self.requests {
             if matches!(request, Request::Sync(slot) if *slot == session) {
                 *request = Request::Ignored;
@@ -181,7 +183,8 @@ impl Listener {
         self.channels.is_empty() && !self.requests.iter().any(|it| matches!(it, Request::Sync(_)))
     }
 
-    /// Returns one of the sessions that listen. Consecutive numbers go through all of them in turn.
+    /// Returns one of the sessions that listen. Consecutive numbers go through all of them in turn. The caller opens the
+    /// connection with that session's login, and tries the next session after a failure.
     pub(super) fn nth_session(&self, number: usize) -> Option<SessionSlot> {
         let sessions = self.sessions();
         sessions.get(number % sessions.len().max(1)).copied()
@@ -196,7 +199,8 @@ impl Listener {
         sessions
     }
 
-    /// Sends an empty query for a session: `Event::Synced` follows. Returns false without a connection.
+    /// Queues an empty query for a session that must be sure to have all notifications committed so far. Its response leads to
+    /// `Event::Synced`. Returns false if the connection is not open.
     pub(super) fn request_sync(&mut self, session: SessionSlot) -> bool {
         let is_open = matches!(self.connection, Connection::Open { .. });
         if is_open {
@@ -215,7 +219,8 @@ impl Listener {
         }
     }
 
-    /// Handles the loss of the connection; returns the sessions whose requests will not be answered.
+    /// Handles the loss of the connection; returns the sessions whose `request_sync` will not be answered, so that they can stop
+    /// waiting.
     pub(super) fn on_closed(&mut self) -> Vec<SessionSlot> {
         self.was_lost |= self.channels.values().any(|channel| channel.is_active);
         self.connection = Connection::Closed;

@@ -1,5 +1,6 @@
-//! The listening connections of a worker, one for each user and database. Opens them, and replaces those that are lost or lead
-//! to the wrong server. Must not depend on the state of a session.
+//! The listening connections of a worker process, one for each user and database. Such a connection runs LISTEN on behalf of many
+//! sessions, so that they need not keep a server connection each. This module opens them, and replaces those that are lost or
+//! lead to the wrong server. It must not depend on the state of a session.
 //!
 //! Different users never share one, because the user of a connection sees its channels in `pg_stat_activity`, and may
 //! terminate it. A connection is opened with the login of one of its sessions, since pgbalancer may have no other password.
@@ -56,7 +57,7 @@ pub(crate) enum ListenerEvent {
     Notification(Rc<Notification>, i32),
     /// The server has confirmed a LISTEN, or the connection could not be opened. Either way, a waiting LISTEN can continue.
     Subscribed,
-    /// All notifications before the session's sync query have arrived, or will never arrive because the connection is lost.
+    /// All notifications before the session's `request_sync` have arrived, or will never arrive because the connection is lost.
     Synced,
     /// A new connection has replaced a lost one. The notifications in between are lost.
     Lost,
@@ -82,7 +83,8 @@ pub(super) enum Subscription {
     Unavailable,
 }
 
-/// What the `Channels` of a session use. `login` is the key of that session, which selects the connection.
+/// The methods that a session calls through its `Channels`. `login` is the pool key of that session, whose user and database
+/// select the connection.
 impl Listeners {
     /// Subscribes a session to a channel. Safe to repeat. The LISTEN goes out with the next call of `send`.
     pub(super) fn subscribe(
@@ -109,7 +111,8 @@ impl Listeners {
         }
     }
 
-    /// Queues a sync query, after which the session gets `ListenerEvent::Synced`. Returns false if the connection is not open.
+    /// Queues a *sync query*: an empty query, whose response follows all notifications that were committed before it. The session
+    /// then gets `ListenerEvent::Synced`. Returns false if the connection is not open.
     pub(super) fn request_sync(&mut self, login: &Key, session: SessionSlot) -> bool {
         self.of_login(login).is_some_and(|entry| entry.listener.request_sync(session))
     }
@@ -144,7 +147,8 @@ impl Listeners {
     }
 }
 
-/// What the worker uses. An `id` is unknown if all sessions of that connection have ended meanwhile, and its event is then ignored.
+/// The methods that the worker calls. An `id` is unknown if all sessions of that connection have ended meanwhile, and its event
+/// is then ignored.
 impl Listeners {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
@@ -233,7 +237,8 @@ impl Listeners {
         }
     }
 
-    /// Chooses one session for each closed connection that may be opened now.
+    /// Chooses one session for each closed connection that may be opened now. That session is asked to open it with its own
+    /// login.
     pub(crate) fn sessions_to_open(&self, view: &ClusterView, now: Instant) -> Delivery {
         let is_due = |entry: &&ListenerEntry| {
             entry.may_open(now) && !view.is_database_paused(&entry.listener.database)
@@ -272,8 +277,9 @@ impl Listeners {
         hung
     }
 
-    /// Returns the sessions whose connection was lost at least `timeout` ago and has not been replaced. The time of a pause does
-    /// not count, because no connection may be opened then. Called once a second.
+    /// Returns the sessions whose connection was lost at least `timeout` ago and has not been replaced. These sessions end, since
+    /// they would silently miss notifications. The time of an operator's pause does not count, because no connection may be
+    /// opened then. Called once a second.
     pub(crate) fn sessions_without_connection(
         &mut self,
         view: &ClusterView,
