@@ -1,8 +1,10 @@
 //! Confirms on an idle pooled connection that a schema cache is still current. No I/O.
 //!
-//! The schema cache of a database in use is checked every second. If each check needed a login, a site with many databases
-//! would pay for many logins, only to learn that nothing has changed. So a worker first tries a connection that the pool has
-//! anyway.
+//! A schema cache is pgbalancer's copy of the definitions in one database. The *catalog process* loads it, and the *workers*,
+//! which serve the clients and own the pools, read it. While the database is in use, the copy is checked every second, by
+//! comparing a *fingerprint* of each system catalog that changes with its rows. If each check needed a login, a site with
+//! many databases would pay for many logins, only to learn that nothing has changed. So a worker first tries a connection
+//! that the pool has anyway.
 //!
 //! | Step | Where |
 //! |---|---|
@@ -54,7 +56,8 @@ pub(super) fn server_sql() -> String {
 pub struct PoolQuery {
     pub dbname: String,
     pub node: NodeId,
-    /// The catalog epoch and the time before the request was sent. A confirmation is valid as of this moment.
+    /// The catalog epoch, a number that DDL through pgbalancer raises, and the time before the request was sent. A
+    /// confirmation is valid as of this moment.
     pub start: Moment,
     /// The value of `$1`.
     pub snapshot: String,
@@ -77,9 +80,11 @@ pub enum PoolResult {
     Row(Vec<String>),
 }
 
-/// What the loader found when it last read the catalogs over its own connection. Results of [`SQL`] are compared with it.
+/// What the loader in the catalog process found when it last read the catalogs over its own connection. Results of [`SQL`]
+/// are compared with it.
 pub(super) struct Baseline {
-    /// The fingerprints that follow those of the source catalogs, in the format of [`SQL`].
+    /// The end of the list of fingerprints that [`SQL`] returns: what follows those of the catalogs from which the schema
+    /// cache is built.
     pub(super) others: String,
     /// When the loader read the catalogs, as Unix time on the server, in seconds.
     pub(super) read_at: f64,

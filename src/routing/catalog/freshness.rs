@@ -1,8 +1,10 @@
 //! Decides whether a schema cache is new enough for a statement, and how long the statement waits for a newer one. No I/O.
 //!
-//! A *check* compares the schema cache with the system catalogs. DDL through pgbalancer raises the *epoch* of its database,
-//! and marks the names that it may have changed. Other DDL can only be found by regular checks. `routing/catalog/mod.rs` has
-//! an example.
+//! A schema cache is pgbalancer's copy of the definitions in one database, from which it derives what a statement reads and
+//! writes (its *effects*). A *check* compares that copy with the system catalogs and updates it. A separate catalog process
+//! runs the checks on request. A `SchemaCacheRow` has the version of a copy, 0 if there is none, and the epoch and time of
+//! its last check. DDL through pgbalancer raises the *epoch* of its database, and marks the names that it may have changed.
+//! Other DDL can only be found by regular checks. `routing/catalog/mod.rs` has an example.
 //!
 //! All times are microseconds of CLOCK_MONOTONIC.
 
@@ -27,10 +29,11 @@ const GRACE: u64 = 11_000_000;
 const MAX_WAIT: u64 = 2_000_000;
 
 /// Longest wait of a statement for the first schema cache of its database. At a start many are loaded at once, and statements
-/// without facts would add to that load. This also leaves time to turn to a standby if the primary is silent.
+/// that run without one would add to that load, because they all go to the primary. This also leaves time to turn to a
+/// standby if the primary is silent.
 const FIRST_WAIT: u64 = 5_000_000;
 
-/// Time after which a request is repeated, since it may have been lost.
+/// Time after which a request for a check is repeated, since it may have been lost.
 const RESEND_INTERVAL: u64 = 250_000;
 
 /// A catalog epoch and a time: the arrival of a statement, or the least that a check must have seen.
@@ -94,7 +97,8 @@ impl Freshness {
         }
     }
 
-    /// True if a schema cache of the primary may be used for these names without a wait.
+    /// True if a schema cache of the primary may be used for these names without a wait. This is for callers that cannot wait
+    /// for a check. All DDL up to now counts, and a schema cache that was loaded from a standby may lack some.
     pub(super) fn holds_now(
         segment: &Segment,
         dbname: &str,
@@ -129,7 +133,8 @@ pub struct PendingChecks(BTreeMap<u64, PendingCheck>);
 struct PendingCheck {
     /// Time of the first request. All waits are measured from it, so a check that hangs delays no later statements.
     since: u64,
-    /// What the schema cache covered at that time. A partial check raises only the epoch.
+    /// What the schema cache covered at that time. A partial check, which reads only the marked objects, raises only the
+    /// epoch.
     last_success: Moment,
     /// The last request, and its time.
     sent: Option<(Moment, u64)>,
@@ -162,7 +167,8 @@ impl PendingChecks {
         CheckStatus { must_send, since: (row.failed_at < check.since).then_some(check.since) }
     }
 
-    /// Forgets the checks that no statement has needed lately, so that the next one waits again.
+    /// Forgets the checks that no statement has needed lately, so that the next statement gets its full time to wait, instead
+    /// of measuring it from the old request.
     pub fn expire(&mut self, now: u64) {
         self.0.retain(|_, check| check.sent.is_some_and(|(_, at)| now < at + GRACE));
     }

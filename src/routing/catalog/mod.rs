@@ -2,9 +2,15 @@
 //!
 //! # Problem
 //!
-//! `DELETE FROM members` may cascade, fire triggers, and change what the policy of another table lets a tenant see.
-//! Routing, `read_after_write`, the query cache, batches, pins and replay all need to know that. They must learn it
-//! without using the connection, the snapshot or the time limits of a client, and without waiting for a table lock.
+//! `DELETE FROM members` may cascade, fire triggers, and change what the policy of another table lets a tenant see. Routing,
+//! `read_after_write` and the query cache need to know that. So do the decisions whether reads of several sessions can be
+//! sent together (batches), whether a session must keep its connection (pins), and whether a request can run again on another
+//! node (replay). They must learn it without using the connection, the snapshot or the time limits of a client, and without
+//! waiting for a table lock.
+//!
+//! A separate *catalog process* therefore loads the definitions. The *workers*, which serve the clients, derive from them the
+//! *effects* of a statement: what it reads, writes and leaves on its connection. The *scope* is what decides the meaning of
+//! its names, such as the search path.
 //!
 //! # Parts
 //!
@@ -32,7 +38,7 @@
 //!
 //! A migration sends a *burst* of DDL, in which each step would outdate the result of the last check. During a burst, a
 //! statement with a marked name therefore requests no check if it is known to leave no session state ([`table_code`]). It
-//! runs as unknown code, and one check follows within a second.
+//! runs as unknown code (see below), and one check follows within a second.
 //!
 //! DDL that bypasses pgbalancer raises no epoch, so only regular checks can find it. A worker requests one when it uses a
 //! schema cache that is a second old, so a database that is not used causes no work. After another second, statements wait

@@ -1,9 +1,9 @@
 //! Decides whether the rows that a read returns can depend on the plan that PostgreSQL chooses for it. Pure.
 //!
-//! `ORDER BY day LIMIT 20` may return any of the rows with equal days, and two plans choose different ones. If the first
-//! page of a list ran with a kept generic plan and the second page with a custom plan, the client could miss rows (see
-//! "LIMIT and OFFSET" in the PostgreSQL manual). So such a read is planned for its own values each time, as on a direct
-//! connection, unless we can prove that no two rows tie.
+//! `ORDER BY day LIMIT 20` may return any of the rows with equal days, and two plans choose different ones. If the first page
+//! of a list ran with the generic plan of a statement that pgbalancer has prepared automatically, and the second page with a
+//! custom plan, the client could miss rows (see "LIMIT and OFFSET" in the PostgreSQL manual). So such a read is planned for
+//! its own values each time, as on a direct connection, unless we can prove that no two rows tie.
 //!
 //! # The proof that no two rows tie
 //!
@@ -31,7 +31,7 @@
 //! | At most one key equals a value. | `text_key = 5` with an operator that casts the text finds `'5'` and `'05'`. | Only integers, texts, `numeric` and `uuid` count, and less if the database adds to their [`Comparisons`]. |
 //! | A table has the rows of its own storage. | A foreign table; the chunks of TimescaleDB. | Foreign tables and parents by inheritance have no keys. |
 //!
-//! The catalog does not show an extension that only replaces the planner by a hook. The doctor names unknown extensions.
+//! The catalog does not show an extension that only replaces the planner by a hook. `bctl doctor` names unknown extensions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +46,8 @@ use state::shm::stable_hash;
 /// spaces, so several different keys can be equal to one value.
 const INEXACT_TYPES: [Oid; 3] = [700, 701, 1042];
 
-/// OIDs of the types with an [`Attribute::family`].
+/// OIDs of the types with an [`Attribute::family`]. Columns of one family compare exactly with each other and with constants,
+/// so only these types count in conditions.
 const KEY_TYPES: [Oid; 7] = [20, 21, 23, 25, 1043, 1700, 2950];
 
 /// Stands for all operators in `Relation::inexact_operators`. No operator has letters in its name.
@@ -111,6 +112,7 @@ pub enum RowChoice {
 impl RowChoice {
     /// Refines the result for one particular text. All texts that differ only in their literals share one `RowChoice`, but a
     /// literal or a parameter type can defeat the proof. `types` has the parameter types in the format of a Parse message.
+    /// The result is at least `ByPlan` if the proof no longer holds.
     pub(super) fn for_statement(self, text: &[u8], types: &[u8], comparisons: Comparisons) -> RowChoice {
         let (types, _) = types.get(2..).unwrap_or_default().as_chunks::<4>();
         let is_inexact = |oid: &[u8; 4]| {
@@ -155,7 +157,7 @@ fn may_equal_null(text: &[u8]) -> bool {
 /// The columns of a table and its keys, by the hashes of their names.
 #[derive(Debug, Hash, Serialize, Deserialize)]
 pub(super) struct TableKeys {
-    /// With [`Attribute::family`].
+    /// Each column with its [`Attribute::family`], which is 0 if comparisons of its type prove nothing.
     columns: BTreeMap<u64, u8>,
     /// Each column of a key, and whether it is `NOT NULL`.
     keys: BTreeSet<Vec<(u64, bool)>>,

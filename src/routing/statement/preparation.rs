@@ -21,10 +21,11 @@
 //!
 //! A read with large answers is not prepared either, however fast it is ([`Preparation::note_answer_length`]).
 //!
-//! Time is counted in rounds: the reads of a batch have only one time together, so each is a fraction of a round.
-//! All this belongs to one [route cache entry](super::route_cache::RouteEntry) of one worker, and ends with it. Only the
-//! first measurement is shared (`state/shm/original_times.rs`): with 8 workers and 300 tenants, a text would otherwise run
-//! 20,000 times before all its entries gain.
+//! Phases are counted in rounds. A read that runs alone is one round. A *batch* has reads of several sessions that are sent
+//! together. Only their total time is known, so each is a fraction of a round. All this belongs to one [route cache
+//! entry](super::route_cache::RouteEntry) of one worker, and ends with it. Only the first measurement is shared
+//! (`state/shm/original_times.rs`): with 8 workers and 300 tenants, a text would otherwise run 20,000 times before all its
+//! entries gain.
 
 use std::time::{Duration, Instant};
 
@@ -44,7 +45,7 @@ const LONGEST_PERIOD: f32 = 2048.0;
 /// Factor by which the prepared form may be slower without an excess. Equal times would make the excess drift.
 const TOLERANCE: f32 = 1.05;
 
-/// The excess that ends a period is this many times that of the original, and at least [`NOISE`].
+/// The excess that ends a period is this many times the mean time of the original, and at least [`NOISE`].
 const MAX_EXCESS: f32 = 20.0;
 
 /// Seconds for which a busy machine, or a new server process, can delay any statement.
@@ -54,20 +55,22 @@ pub(super) const NOISE: f32 = 0.02;
 const PAUSE_PER_LOSS: f32 = 30.0;
 const MAX_DOUBLINGS: u8 = 10;
 
-/// Seconds from which on a read is left alone. Planning is a small part of that, and a batch would soon give it up.
+/// Seconds from which on a read is not prepared. Planning is a small part of that time, and a batch would soon give up such a
+/// read.
 pub const LONG_READ: f32 = 0.1;
 
-/// Mean length of the answers, in bytes, above which a read is left alone.
+/// Mean length of the answers, in bytes, above which a read is not prepared.
 const LARGE_ANSWER: f32 = 65_536.0;
 
-/// Weight of the newest answer in that mean. A single answer of more than 1 MiB, which a speculative execution cannot hold
-/// back, exceeds the limit.
+/// Weight of the newest answer in that mean. A single answer of more than 1 MiB, exceeds the limit. The prepared form cannot
+/// hold back such an answer (see `note_answer_length`).
 const ANSWER_WEIGHT: f32 = 1.0 / 16.0;
 
 /// The credit is at most this many times the excess that ends a period.
 const MAX_CREDIT: f32 = 5.0;
 
-/// Values that take this many times as long as the original use that for the next [`AVOIDED_USES`].
+/// If the prepared form takes this many times as long as the original for some parameter values, their next [`AVOIDED_USES`]
+/// executions use the original text.
 const SLOW_VALUES: f32 = 10.0;
 const AVOIDED_USES: u8 = 100;
 
@@ -164,7 +167,8 @@ pub struct Preparation {
     /// IDs of the last statements that the text has become, and how many in a row were new.
     variants: Vec<u64>,
     new_variants: usize,
-    /// The plan may have chosen the rows of an answer. Such a text is never prepared again.
+    /// An answer has filled its LIMIT, or that LIMIT is unknown, so another plan might return other rows. Such a text is
+    /// never prepared again, unless a rule with `allow_ties` applies.
     pub has_reached_limit: bool,
 }
 
@@ -195,7 +199,7 @@ impl Default for Preparation {
 }
 
 impl Preparation {
-    /// Returns why the next execution should use the original text.
+    /// Returns why the next execution should use the original text, or `None` if it should be prepared.
     #[inline]
     pub fn unprepared_reason(&self) -> Option<Unprepared> {
         match self.phase {
@@ -205,7 +209,8 @@ impl Preparation {
         }
     }
 
-    /// True if the prepared form can be faster than the original although it needs one more round trip.
+    /// True if the prepared form can be faster than the original although it needs one more round trip. In a transaction,
+    /// that round trip releases the savepoint around the prepared read.
     ///
     /// The time of the original includes one round trip. Planning is only a part of the rest, so that rest must be worth two more.
     pub fn may_repay(&self, round_trip: Duration) -> bool {
@@ -304,8 +309,9 @@ impl Preparation {
         self.original == 0.0 && matches!(self.phase, Phase::WarmUp(_) | Phase::Measuring(_))
     }
 
-    /// Ends the first measurement early if other workers and scopes have measured the same text often enough; `others` is
-    /// their mean. `time` is the duration that `note_original` has just received.
+    /// Ends the first measurement early if other route cache entries, such as those of other workers or search paths, have
+    /// measured the same text often enough; `others` is their mean. `time` is the duration that `note_original` has just
+    /// received.
     ///
     /// Returns that duration in seconds if it should be added to the shared mean. Long reads are left out, and so is the
     /// first execution, which finds the caches of the server cold.
@@ -448,12 +454,14 @@ impl Preparation {
         }
     }
 
-    /// Records that a speculative execution was given up after this time, and pauses the preparation. Even a quick failure
-    /// counts as a considerable loss, or a statement that always fails would be tried again almost at once.
+    /// Records that a speculative execution was given up after this time, and pauses the preparation. A speculative execution
+    /// runs the prepared form while its answer is held back, so that the original can still run. Even a quick failure counts
+    /// as a considerable loss, or a statement that always fails would be tried again almost at once.
     pub fn note_failure(&mut self, reason: Unprepared, time: Duration) {
         self.note_loss(reason, time.as_secs_f32().max(MAX_EXCESS * self.original));
     }
 
+    /// Gives up the current prepared statement, so that the next try gets a new plan, and pauses for a `loss` in seconds.
     fn note_loss(&mut self, reason: Unprepared, loss: f32) {
         self.plan_generation = self.plan_generation.wrapping_add(1);
         self.executions = 0;

@@ -1,12 +1,14 @@
 //! The route cache: what the sessions of one worker have found out about each SQL text.
 //!
-//! To route a statement, pgbalancer looks up its tables and functions in the schema cache, which yields its [`Effects`], and
-//! then applies the routing rules. That is too expensive for every execution, so the results are kept in a [`RouteEntry`].
-//! The entry also collects what the executions have shown: whether preparing the text pays, and how large its batches may
-//! be.
+//! A *route* says on which servers a statement may run. To find it, pgbalancer looks up the statement's tables and functions
+//! in the schema cache, its copy of the system catalogs. That yields the [`Effects`]: what the statement reads, writes and
+//! leaves on its connection. Then it applies the routing rules. That is too expensive for every execution, so the results are
+//! kept in a [`RouteEntry`]. The entry also collects what the executions have shown: whether preparing the text pays, and how
+//! large its *batches* may be, in which reads of several sessions are sent to a server together.
 //!
 //! Texts that differ only in literals and comments share a parse result, and therefore an entry. The key also has the
-//! database, the search path and the endpoint, because `SELECT * FROM orders` can mean different tables in two sessions.
+//! database, the search path and the endpoint (the configuration and servers that a port and a database name stand for),
+//! because `SELECT * FROM orders` can mean different tables in two sessions. Together, these are the *scope* of the entry.
 //!
 //! DDL can make an entry wrong, for example by replacing a function with one that writes. So an entry is used directly only
 //! while [`RouteEntry::is_trusted`] holds: for at most a second, and only until DDL raises the catalog epoch of its
@@ -40,7 +42,8 @@ const MAX_BYTES: usize = 32 << 20;
 /// The cache must grow by at least this many bytes before it is searched for unused entries again.
 const MIN_GROWTH: usize = 256 << 10;
 
-/// Number of prepared forms that an entry keeps. They differ in comments, and in the literals that stay in the text.
+/// Number of prepared forms that an entry keeps. A form is the text with parameters in place of literals. Forms differ in
+/// comments, and in the literals that stay in the text.
 const MAX_FORMS: usize = 4;
 
 /// Statements and effects that are larger than this are not kept in `RouteCache::walks`.
@@ -90,7 +93,7 @@ pub struct RouteEntry {
     /// Until this time, the entry needs no validation unless DDL raises the catalog epoch.
     trusted_until: Cell<Instant>,
     route: Cell<Option<CachedRoute>>,
-    /// [`Effects::commit_places`].
+    /// The slots of the commit log that record writes to the tables that the text reads ([`Effects::commit_places`]).
     commit_places: OnceCell<Vec<u64>>,
     /// Statements of the same group may be sent to a server together.
     batch_group: Cell<Result<NonZeroU64, Unbatched>>,
@@ -198,7 +201,8 @@ impl RouteEntry {
         self.batch_limit.get() > 1 && self.batch_group().is_ok()
     }
 
-    /// True for a statement that may be sent together with others once its executions are known to be short.
+    /// True for a statement that qualifies for batches but still runs alone, because its executions are not known to be
+    /// short.
     #[inline]
     pub fn awaits_batches(&self) -> bool {
         self.batch_group().is_ok() && self.batch_limit.get() <= 1
@@ -294,7 +298,7 @@ pub struct Lookup<'a> {
     pub scope: &'a NameScope,
     pub routing: RoutingScope,
     pub declared: &'a Declarations,
-    /// The session belongs to a read-only endpoint.
+    /// The session has connected to a port or database name whose sessions must never write.
     pub is_read_only: bool,
     /// When the statement began to wait for the schema cache, or the present if it has not waited. Later DDL does not
     /// concern it.

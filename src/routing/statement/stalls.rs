@@ -26,7 +26,7 @@ use super::preparation::{NOISE, Wait};
 use super::route_cache::RouteEntry;
 use base::types::NodeId;
 
-/// What a worker knows about the recent answers of each node.
+/// What a worker process knows about the recent answers of each node, that is, of each PostgreSQL server.
 #[derive(Default)]
 pub struct Stalls(Vec<Answers>);
 
@@ -68,8 +68,8 @@ impl ResponseGap {
 }
 
 impl Stalls {
-    /// Records that a node has answered a request of any kind, and detects stalls from these answers. A batch or a pipeline
-    /// counts as one request, since one slow read delays all the others in it.
+    /// Records that a node has answered a request of any kind, and detects stalls from these answers. A pipeline, or a batch
+    /// of reads that several sessions send together, counts as one request, since one slow read delays all the others in it.
     ///
     /// `values` is a hash of the statement and its parameters, if the request is or begins with an automatically prepared
     /// read.

@@ -221,7 +221,7 @@ impl CommitLog {
         self.note_commit(&[Written::AllDatabases]);
     }
 
-    /// Records the time of a write to a table.
+    /// Records the time of a write to a table. `dml_adaptive_global` routes reads by that time instead of by commit numbers.
     pub fn note_written(&self, table: Written<'_>, now_micros: u64) {
         self.slots.with(self.place(table), |slot| slot.written_at.raise(now_micros));
     }
@@ -240,7 +240,8 @@ impl CommitLog {
             Written::AllDatabases => None,
         });
         let places = tables.iter().map(|table| self.place(*table)).chain(newest);
-        // The markers tell the member channel which slots to report to the other watchdog members.
+        // Other pgbalancer instances (watchdog members) must learn of the write, too. The markers tell which slots to report
+        // to them.
         self.note_commit_in(places.inspect(|place| self.markers.mark(Change::Commit(*place))));
     }
 
@@ -305,7 +306,7 @@ impl CommitLog {
         place >= FIRST_TABLE_PLACE as u64
     }
 
-    /// Slot of a table, for callers that keep many of them.
+    /// Returns the index of a table's slot, in the form that `is_current` and `last_commit_in` take.
     pub fn table_place(&self, table: Written<'_>) -> u64 {
         self.place(table) as u64
     }
@@ -376,7 +377,8 @@ impl CommitLog {
         (0..self.addresses.len()).flat_map(|node| self.standbys.of(node))
     }
 
-    /// Returns the key of the server that has answered the replication check last.
+    /// Returns the key of the server that has last answered the replication check, the regular query for the node's role and
+    /// WAL position.
     #[inline]
     fn checked_server(&self, node: NodeId) -> ServerStart {
         self.addresses.with(node, |address| address.checked_server.get()).max(UNKNOWN_START)
@@ -404,9 +406,10 @@ impl CommitLog {
         }
     }
 
-    /// True if no client can have used this node's server after a restart that followed the run `server`. That run has
-    /// answered a query which was sent at `asked_at`. The position of a clean shutdown covers all commits only if this
-    /// holds: otherwise the server may have started again unnoticed, and confirmed more commits.
+    /// True if no client can have used this node's server after a restart that followed the run `server`. A run lasts from
+    /// one start of PostgreSQL to its shutdown. That run has answered a query which was sent at `asked_at`. The position of a
+    /// clean shutdown covers all commits only if this holds: otherwise the server may have started again unnoticed, and
+    /// confirmed more commits.
     pub fn is_last_used_run(&self, node: NodeId, server: ServerStart, asked_at: u64) -> bool {
         let Some(address) = self.addresses.get(node) else { return false };
         // A login during the first check finds no checked server yet, so it looks like a login to another one.
@@ -463,14 +466,16 @@ impl CommitLog {
         known().filter(|standby| standby.is_present(now)).nth(1).is_some()
     }
 
-    /// True if a server behind the address of the node has lately reported a higher position than `lsn`.
+    /// True if a server behind the address of the node has lately reported a higher position than `lsn`. The pool leaves a
+    /// server that keeps lagging at `lsn` only if there is such a better one.
     pub fn has_server_beyond(&self, node: NodeId, lsn: u64) -> bool {
         let now = clock::monotonic_micros();
         self.standbys.of(node).iter().any(|standby| standby.is_present(now) && standby.lsn.get() > lsn)
     }
 
-    /// Called by the replication check. `root` is the node from which the standby gets its WAL, directly or through other
-    /// standbys. If that is the current primary, the standby's positions can be compared with the primary's from now on.
+    /// Called by the replication check, which regularly queries each node for its role and WAL position. `root` is the node
+    /// from which the standby gets its WAL, directly or through other standbys. If that is the current primary, the standby's
+    /// positions can be compared with the primary's from now on.
     pub(super) fn note_followed_primary(
         &self,
         node: NodeId,
@@ -548,8 +553,8 @@ impl CommitLog {
     }
 
     /// Records that the server of the replication check has all commits up to `commit`, which the caller has proven by other
-    /// means than the primary's current position. Raises the generation of the shared memory, so that waiting reads are
-    /// retried.
+    /// means than the primary's current position. Raises the generation, the number by which workers notice changes in shared
+    /// memory, so that waiting reads are retried.
     ///
     /// `primary_changes` is the value of [`CommitLog::primary_changes`] at the time of the proof. A proof from before a
     /// change of the primary is ignored.
@@ -580,7 +585,8 @@ impl CommitLog {
         }
     }
 
-    /// Returns the commit number up to which a commit may have skipped the wait for synchronous standbys.
+    /// Returns the commit number up to which a commit may have skipped the wait for synchronous standbys. A synchronous
+    /// standby is not guaranteed to have such a commit.
     pub fn unconfirmed_commit(&self) -> u64 {
         self.unconfirmed.get()
     }

@@ -1,5 +1,9 @@
-//! The heartbeats with which child processes show the supervisor that they do not hang.
-//! `daemon/supervisor/liveness_check.rs` explains how they are used.
+//! The heartbeats with which child processes show the supervisor that they do not hang. The supervisor is the parent process.
+//! It collects the heartbeats at regular *liveness checks*, and a process that keeps missing them is *silent*
+//! (`daemon/supervisor/liveness_check.rs`).
+//!
+//! *Workers* are the children that serve clients. A service with several PostgreSQL clusters also has a *gateway*, which
+//! accepts all clients and passes each one to the cluster of its database.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -45,11 +49,11 @@ impl HeartbeatSlot {
 region! {
     /// The heartbeats of the children, and the results of the last liveness check.
     pub struct Heartbeats(sizes) {
-        /// CLOCK_MONOTONIC in microseconds; 0: there was none yet.
+        /// Time of the last liveness check (CLOCK_MONOTONIC in microseconds); 0: there was none yet.
         checked_at: &'static Word,
         are_workers_silent: &'static Word<bool>,
         is_gateway_silent: &'static Word<bool>,
-        /// A cache line for each slot of the supervisor, because workers write in each turn.
+        /// One entry for each child. It fills a cache line, because workers write in each turn of their event loops.
         slots: Table<[Word; 8]> = [sizes.workers.saturating_add(MAX_SERVICES)],
     }
 }
@@ -58,7 +62,7 @@ impl Heartbeats {
     /// Time between two liveness checks. A hanging child is noticed within four of them.
     pub const INTERVAL: Duration = Duration::from_millis(3500);
 
-    /// Returns the place of the child in a slot of the supervisor.
+    /// Returns the place for the heartbeats of the child that has the index `slot` in the supervisor's table of processes.
     pub fn heartbeat_slot(&self, slot: usize) -> HeartbeatSlot {
         HeartbeatSlot(self.slots.get(slot).and_then(|line| line.first()))
     }
@@ -69,7 +73,8 @@ impl Heartbeats {
         self.checked_at.set(clock::monotonic_micros());
     }
 
-    /// Returns the time since the last liveness check, if the supervisor counts as silent.
+    /// Returns the time since the last liveness check if that is four intervals or more, so that the supervisor itself seems
+    /// to hang. The readiness check then fails.
     pub fn supervisor_silence(&self) -> Option<Duration> {
         let last = self.checked_at.get();
         let age = Duration::from_micros(clock::monotonic_micros().saturating_sub(last));
@@ -86,7 +91,8 @@ impl Heartbeats {
         self.is_gateway_silent.get()
     }
 
-    /// Only for the main supervisor, and in a further cluster for the incident watch.
+    /// Records whether all processes of the gateway are silent. The supervisor of the main cluster calls this after its
+    /// liveness check. Each further cluster has its own shared memory, into which its `GatewayWatch` copies that result.
     pub fn set_gateway_silent(&self, is_silent: bool) {
         self.is_gateway_silent.set(is_silent);
     }

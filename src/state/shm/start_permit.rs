@@ -1,20 +1,21 @@
 //! Makes sure that a stopped primary does not start while a standby is being promoted in its place.
 //!
-//! `pgbalancer rejoin` requests a permit before a primary starts, and a failover claims the same word in
-//! shared memory before it promotes. The first one wins. For example, a host is back 11 s after its shutdown.
-//! If it gets the permit, its server has until 21 s to open its port, and from then on it is safe, because a
-//! server that refuses logins is never replaced. If it gets none, it waits for the new primary, and is
-//! rewound.
+//! Otherwise two primaries could accept writes. `pgbalancer rejoin`, which runs on a database host, requests a permit before
+//! a primary starts, and a failover claims the same word in shared memory before it promotes. The first one wins. For
+//! example, a host is back 11 s after its shutdown. If it gets the permit, its server has until 21 s to open its port, and
+//! from then on it is safe, because a server that refuses logins is never replaced. If it gets none, it waits for the new
+//! primary, and is rewound.
 //!
-//! Each instance has one permit. It ends when the primary answers, or when its time is over. A restart of
-//! pgbalancer forgets it, and the failover then relies on its last probe of the old primary. Times are
-//! microseconds of a monotonic clock.
+//! Each pgbalancer instance has one permit. It ends when the primary answers, or when its time is over. A restart of
+//! pgbalancer forgets it, and the failover then relies on its last probe of the old primary. Times are microseconds of a
+//! monotonic clock.
 
 use std::time::Duration;
 
-/// Time in which a server opens its port.
+/// Duration of a permit: the time that a starting server gets to open its port.
 const PERMIT_MICROS: u64 = 10_000_000;
-/// Pause after an unused permit. A service that fails in a loop must leave the time for a failover.
+/// Time after an expired permit in which no new one is granted. Otherwise a server that fails to start in a loop would block
+/// the failover for ever.
 const PAUSE_MICROS: u64 = 20_000_000;
 
 /// The end of the last permit, 0 if there is none, or the mark of a promotion.
@@ -38,7 +39,8 @@ impl StartPermit {
         self.time_left(now) >= Duration::from_micros(PERMIT_MICROS / 2)
     }
 
-    /// Returns true if a standby may be promoted. No permit is granted until [`StartPermit::end_promotion`].
+    /// Claims the right to promote a standby, and returns true unless a permit is still running. No permit is granted until
+    /// [`StartPermit::end_promotion`].
     pub fn claim_promotion(&mut self, now: u64) -> bool {
         if self.time_left(now).is_zero() {
             *self = Self::PROMOTING;
@@ -46,14 +48,16 @@ impl StartPermit {
         *self == Self::PROMOTING
     }
 
-    /// Notes that no promotion runs, and that its result is published.
+    /// Allows permits again. Call it only when no promotion runs and the result of the last one is published, or the old
+    /// primary could get a permit although it has been replaced.
     pub fn end_promotion(&mut self) {
         if *self == Self::PROMOTING {
             self.0 = 0;
         }
     }
 
-    /// Notes that the primary has answered a query from this time.
+    /// Ends the permit, and the pause after it, because the primary has answered a query that was sent at `asked_at`. A query
+    /// from before the permit was granted proves nothing about this start, and is ignored. The mark of a promotion stays.
     pub fn note_answer(&mut self, asked_at: u64) {
         if asked_at > self.0.saturating_sub(PERMIT_MICROS) {
             self.0 = 0;

@@ -1,8 +1,10 @@
 //! Predicts whether a client will call `lastval()` or `currval()` after a statement that takes sequence values.
 //!
-//! Keeping the values for such a call costs a DISCARD, a held connection and an internal query, and most applications never
-//! make the call. So we learn from the past. A call *marks* the texts that have taken the values. A call is expected after a
-//! text that is marked, after a text that is still new, and after any text of a session that has made a call before.
+//! Sessions share server connections, so the call may run on another connection than the statement. To keep the values for
+//! it, we discard those of other sessions first, let the session *hold* its connection for a short time, and then *save* the
+//! values with an internal query. Most applications never make the call, so we avoid that cost by learning from the past. A
+//! call *marks* the SQL texts that have taken the values. A call is expected after a text that is marked, after a text that
+//! is still new, and after any text of a session that has made a call before.
 //!
 //! For example, PDO sends `INSERT`, `DEALLOCATE` and `SELECT lastval()`. The first time, we expect a call because the INSERT is
 //! new. From then on we expect one because the call has marked the INSERT.
@@ -41,7 +43,8 @@ pub(super) struct CallHistory {
     generating_transaction: u64,
     /// True while the transaction with the number `transaction` is open.
     is_open: bool,
-    /// The most demanding call that the session has made or is about to make.
+    /// The most demanding call that the session has made or is about to make. In rising order, these are `lastval()`,
+    /// `currval()`, and a call that only the same connection can answer, such as one inside a function.
     expected: SequenceMark,
     /// The last statement may read values, but could not get saved ones, and no connection was held for it.
     has_missed_hold: bool,
@@ -67,11 +70,13 @@ impl CallHistory {
         self.is_open
     }
 
+    /// Makes the next text that takes values count as part of a new transaction.
     #[inline]
     pub(super) fn end_transaction(&mut self) {
         self.is_open = false;
     }
 
+    /// Forgets what `note_read` has found for the previous statement, so that an error of this one is not blamed on it.
     #[inline]
     pub(super) fn begin_statement(&mut self) {
         self.has_missed_hold = false;
@@ -122,8 +127,9 @@ impl CallHistory {
         self.has_missed_hold = !is_holding && calls.is_none_or(|it| generates && it.has_lastval);
         let last = self.generating_transaction;
         match calls {
-            // Unknown code rarely reads values, and code that an INSERT runs, such as a trigger, usually reads the value of
-            // that very INSERT. If this guess is wrong, `note_missing_value` marks the texts after the error.
+            // Code whose effects we cannot determine rarely reads values, and code that an INSERT runs, such as a trigger,
+            // usually reads the value of that very INSERT. If this guess is wrong, `note_missing_value` marks the texts after
+            // the error.
             None if !reads || (generates && is_opaque) => return false,
             None if generates => self.mark_texts(ctx, SequenceMark::Currval, 0),
             None => {

@@ -1,6 +1,7 @@
 //! Puts saved values into the text of a statement that calls `lastval()` or `currval()`.
 //!
-//! The session has released the connection on which it took these values, and PostgreSQL has no way to give them to another
+//! Sessions share server connections. Before a session returns the one on which it took sequence values to the pool,
+//! pgbalancer reads and *saves* these values if it expects such a call. PostgreSQL has no way to give them to another
 //! connection without changing the sequence. So the server gets a text in which each call yields a constant
 //! (`SavedSequences::put_into`). A simple query, a Bind and an EXECUTE each need their own way to deliver that text.
 
@@ -15,7 +16,9 @@ use base::types::NodeId;
 use sql::{ParsedQuery, Statement, sequence_calls};
 
 impl Sequences {
-    /// A cheap first test: false if the query certainly runs with its own text.
+    /// A cheap first test: false if the query certainly runs with its own text. A rewrite needs saved values, and a text that
+    /// may call one of the two functions or names a prepared statement. A text that is not in the route cache may call
+    /// anything.
     #[inline]
     pub(crate) fn may_rewrite(&self, ctx: &Ctx<'_>, query: &ParsedQuery) -> bool {
         self.state.used().is_some_and(|it| !it.saved.is_empty())
@@ -35,8 +38,9 @@ impl Sequences {
         if self.may_rewrite(ctx, query) { self.put_values(ctx, core, query, text, text) } else { None }
     }
 
-    /// Returns rewritten copies of the prepared statements that a text runs with EXECUTE. The node must get these copies
-    /// instead of the originals.
+    /// Returns rewritten copies of the prepared statements that a text runs with EXECUTE. EXECUTE has only the name of a
+    /// statement, so the values cannot go into its own text. The server must therefore prepare these copies instead of the
+    /// originals.
     pub(crate) fn rewrite_executed(
         &self,
         ctx: &mut Ctx<'_>,
@@ -78,6 +82,7 @@ impl Sequences {
     }
 
     /// Puts the saved values into `target`, which is either `text` itself or the text of a statement that it executes.
+    /// Returns `None` if `target` must run unchanged.
     fn put_values(
         &self,
         ctx: &mut Ctx<'_>,
@@ -86,7 +91,8 @@ impl Sequences {
         text: &[u8],
         target: &[u8],
     ) -> Option<Vec<u8>> {
-        // A held connection has newer values than the saved ones, and the call runs there.
+        // If the session still holds the connection on which it took values, the call runs there. That connection has newer
+        // values than the saved ones.
         if self.is_holding() {
             return None;
         }

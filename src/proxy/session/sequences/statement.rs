@@ -1,5 +1,8 @@
 //! Tells how a statement uses the sequence values of its connection: whether it takes, reads or discards them. Nothing here
 //! depends on the values that the session has.
+//!
+//! Sessions share server connections, so `lastval()` or `currval()` could return the value of another session. The parent
+//! module uses these answers to prevent that, and to replace a call by a value that it has saved for the session.
 
 use std::rc::Rc;
 use std::sync::LazyLock;
@@ -17,7 +20,8 @@ use state::shm::SequenceMark;
 
 /// A statement that may take, read or discard the sequence values of a shared connection.
 pub(crate) struct SequenceStatement<'a> {
-    /// Has the effects that the schema cache knows for the text.
+    /// The route cache entry. It tells what the text reads and writes according to the schema cache, which is pgbalancer's
+    /// copy of the system catalogs.
     pub(super) entry: Rc<RouteEntry>,
     pub(super) query: &'a ParsedQuery,
     pub(super) text: &'a [u8],
@@ -32,8 +36,8 @@ pub(super) struct Calls {
 
 impl<'a> SequenceStatement<'a> {
     /// Examines a statement that has just been routed to `node`. Returns `None`, which is the usual result, if it has nothing
-    /// to do with sequences, if it runs on a standby, or if connections are not shared. `is_plain` is true if it has followed a
-    /// cached route.
+    /// to do with sequences, if it runs on a standby, or if connections are not shared. `is_plain` is true if its route came
+    /// from the route cache, so that the client already has the entry for the text.
     #[inline(always)]
     pub(crate) fn of(
         ctx: &mut Ctx<'_>,
@@ -65,18 +69,20 @@ impl<'a> SequenceStatement<'a> {
         sequence_use(&self.entry, self.query)
     }
 
-    /// Returns the key under which the text is marked and counted (see `prediction`).
+    /// Returns a hash of the database and the text. Under this key, `prediction` remembers how often the text has run, and
+    /// whether `lastval()` or `currval()` has followed it.
     pub(super) fn key(&self) -> u64 {
         self.entry.text_key(self.query.fingerprint(self.text))
     }
 
-    /// Returns that key if the fingerprint has been computed.
+    /// Like `key`, but returns `None` instead of computing the fingerprint of the text.
     #[inline]
     pub(super) fn known_key(&self) -> Option<u64> {
         self.query.known_fingerprint().map(|it| self.entry.text_key(it))
     }
 
-    /// Returns the most demanding call that has followed this text in any session.
+    /// Returns the most demanding call that has followed this text in any session. In rising order, these are `lastval()`,
+    /// `currval()`, and a call that only the same connection can answer.
     #[inline]
     pub(super) fn mark(&self, ctx: &Ctx<'_>) -> SequenceMark {
         self.known_key().map_or(SequenceMark::Never, |key| ctx.shared.segment.sequence_marks.get(key))
@@ -128,8 +134,8 @@ impl<'a> SequenceStatement<'a> {
 
 /// Returns how a text uses sequences.
 ///
-/// Without a current schema cache, a function call counts as unknown code. But a bare `SELECT lastval()` or
-/// `SELECT currval(…)` is recognized by its text alone, so that it can still get a saved value.
+/// Without a current schema cache, any function is assumed to use sequences in ways that we cannot see. But a bare `SELECT
+/// lastval()` or `SELECT currval(…)` is recognized by its text alone, so that it can still get a saved value.
 #[inline]
 pub(super) fn sequence_use(entry: &RouteEntry, query: &ParsedQuery) -> SequenceUse {
     let reads_value = |it: &Name| matches!(&*it.name, "lastval" | "currval");
@@ -166,9 +172,11 @@ fn runs_at_once(statement: &Statement) -> bool {
     )
 }
 
-/// True if `lastval(` or `currval(` occurs near the start of these unparsed protocol messages.
+/// True if `lastval(` or `currval(` occurs near the start of these unparsed protocol messages. They are what the client has
+/// already sent behind the current statement, so they can show that a call is about to follow.
 pub(super) fn has_call_ahead(messages: &[u8]) -> bool {
-    /// Bytes that are searched. Without a limit, each sync group of a long pipeline would search all later groups.
+    /// Bytes that are searched. Without a limit, each sync group (the messages up to a Sync) of a long pipeline would search
+    /// all later groups.
     const AHEAD: usize = 4096;
     let messages = messages.get(..AHEAD).unwrap_or(messages);
     let is_call = |at: usize| {

@@ -1,7 +1,8 @@
 //! Records the changes of settings that a statement has made on a node.
 //!
-//! A change is tracked as a command that other connections can repeat. If its value is not known, the session is pinned
-//! instead: it keeps its connection to that node, usually only until the server has told the value (`read_back.rs`).
+//! The statements of a session run on different server connections, which all need its settings. So a change is *tracked*: it
+//! is stored as a command that the other connections can repeat. If its value is not known, the session is pinned instead: it
+//! keeps its connection to that node, usually only until the server has told the value (`read_back.rs`).
 
 use std::borrow::Cow;
 
@@ -45,9 +46,9 @@ pub(crate) fn note_setting_changes(
         let text = core.state.settings().complete_datestyle(&statement.kind).map(Cow::Owned);
         let text = text.or_else(|| effect.text_of(statement).map(Cow::Borrowed));
         note_setting(core, node, statement, text.as_deref());
-        // The reset has also removed the client's startup options. If follow-up statements have set them again
-        // (`follow_ups.rs`), this node has them. Otherwise it gets them before its next statement, like the other
-        // nodes.
+        // The reset has also removed the client's startup options. If pgbalancer has added SET commands behind the reset to
+        // restore them (`follow_ups.rs`), this node has them. Otherwise it gets them before its next statement, like the
+        // other nodes.
         for (name, value, local) in
             core.state.gucs().restored_after(&statement.kind, ctx.client.is_read_only())
         {
@@ -61,7 +62,8 @@ pub(crate) fn note_setting_changes(
     read_back_settings(ctx, core, node, effect, statement);
 }
 
-/// Records the calls of `set_config` in a statement.
+/// Records the calls of `set_config` in a statement. A value is tracked if the text shows it, or if the server has reported
+/// it with ParameterStatus.
 fn note_configs(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, statement: &Statement) {
     for config in &statement.set_config {
         match (config, StateChange::of_call(config)) {
@@ -81,8 +83,8 @@ fn note_configs(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, statement: &Statem
             {
                 note_value(core, node, name, &value, false)
             }
-            // Only the server knows the value. A change for the session pins it, and a local one keeps the reads of
-            // this transaction on the node.
+            // Only the server knows the value. A change that outlasts the transaction pins the session. A local change only
+            // keeps the reads of this transaction on the node.
             (_, Some(change)) => pin_for(ctx, core, node, &change, Pin::after(&change, node, "")),
             (_, None) => {
                 if let Some(tx) = core.state.transaction_mut() {
@@ -107,9 +109,9 @@ fn note_setting(core: &mut Core, node: NodeId, statement: &Statement, sql: Optio
     }
 }
 
-/// Has the server tell the values whose meaning depends on other settings: a backslash depends on
-/// `standard_conforming_strings`, and the name of a text search configuration on the search path. Repeating such a
-/// command later could give another value.
+/// Pins the session until an internal query has read the new value from the server, if the meaning of the assigned text
+/// depends on other settings: a backslash depends on `standard_conforming_strings`, and the name of a text search
+/// configuration on the search path. Repeating such a command later could give another value.
 fn read_back_settings(
     ctx: &Ctx<'_>,
     core: &mut Core,

@@ -1,8 +1,9 @@
 //! Decides when pgbalancer may answer SET, RESET and SHOW without a server, and tracks a SET that it has answered.
 //!
-//! Many frameworks send several SET commands at the start of each web request, and each would cost a round trip. A SET
-//! that cannot fail is therefore only tracked. A connection gets it with the next statement, unless it has that value
-//! already. SHOW is answered if the session has set the value itself.
+//! Many frameworks send several SET commands at the start of each web request, and each would cost a round trip. A SET that
+//! cannot fail is therefore *deferred*: it is only added to the session's *tracked* settings, the list of commands that each
+//! of its connections must have run. A connection gets the SET with the next statement, unless it has that value already.
+//! SHOW is answered if the session has set the value itself.
 //!
 //! A reload of the server can change any default without pgbalancer noticing, so no such answer may depend on a
 //! default. The messages themselves are those that a server has sent for the same command before
@@ -54,8 +55,8 @@ pub(crate) fn may_change_reported_value(state: &ServerState, name: &str) -> bool
 fn may_defer(ctx: &Ctx<'_>, core: &Core, kind: &Kind, text: &[u8], name: &str) -> bool {
     let state = &core.state;
     // The value that the client must be told would depend on the server's default: after the RESET of a reported setting, and
-    // after a `DateStyle` that keeps a part of the old value. A RESET that needs a follow-up (`follow_ups.rs`) is not deferred
-    // either.
+    // after a `DateStyle` that keeps a part of the old value. A RESET is not deferred either if the client's startup options
+    // must be set again after it (`follow_ups.rs`).
     let depends_on_default = match kind {
         Kind::Set { value: Some(value), .. } => name == "datestyle" && !is_complete_datestyle(value),
         _ => state.parameters().get(name).is_some(),
@@ -67,14 +68,15 @@ fn may_defer(ctx: &Ctx<'_>, core: &Core, kind: &Kind, text: &[u8], name: &str) -
         return true;
     }
 
-    // Outside of a transaction, SET LOCAL needs the server's warning. And a connection that is about to be released should run
-    // the SET first: if it lacked the setting at its release, it would be reset and lose its plans.
+    // Outside of a transaction, SET LOCAL needs the server's warning. And a connection that is about to return to the pool
+    // should run the SET first: if it lacked the setting at its release, it would be reset and lose its cached plans.
     let is_released_soon = core.servers.links().iter().any(|link| !link.is_pinned(state));
     !matches!(kind, Kind::Set { local: true, .. })
         && (!is_released_soon || changes_nothing(state, kind, text, name))
 }
 
-/// True if a SET or RESET outside of a transaction leaves the tracked settings as they are.
+/// True if a SET or RESET outside of a transaction leaves the tracked settings as they are. That holds if the same text has
+/// changed the setting last, or if the command resets a setting that still has the value of a new session.
 fn changes_nothing(state: &ServerState, kind: &Kind, text: &[u8], name: &str) -> bool {
     let gucs = state.gucs();
     match gucs.source_of(name) {

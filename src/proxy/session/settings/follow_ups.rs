@@ -1,15 +1,17 @@
 //! Makes RESET return to the client's startup options and `application_name`, as it does on a direct connection.
 //!
-//! A shared connection was not opened with these values, so a RESET there returns to the server's defaults. pgbalancer
-//! therefore adds *follow-ups*: SET commands right after the RESET, in the same query or sync group, whose results the
-//! client does not see. For a client that has connected with `-c app.tenant=7`:
+//! A pooled connection serves many clients and was not opened with these values, so a RESET there returns to the server's
+//! defaults. pgbalancer therefore adds *follow-ups*: SET commands right after the RESET, in the same query or sync group (the
+//! extended-protocol messages up to a Sync), whose results the client does not see. For a client that has connected with `-c
+//! app.tenant=7`:
 //!
 //! ```text
 //! the client sends    RESET ALL; SELECT …
 //! the server gets     RESET ALL; SET "app.tenant" TO '7'; SELECT …
 //! ```
 //!
-//! The session of a read-only endpoint is kept read-only in the same way.
+//! A read-only endpoint is a port or database name whose sessions must never write. Follow-ups also keep
+//! `default_transaction_read_only` on for these sessions.
 
 use std::rc::Rc;
 
@@ -24,7 +26,8 @@ use sql::{Kind, ParsedQuery, Statement};
 /// The name of the statement and the portal of a follow-up in the extended protocol.
 const NAME: &[u8] = b"pgbalancer_restore";
 
-/// Returns the statements that set again what this one resets on the connection to `node`.
+/// Returns the SET commands that restore the client's startup values after `statement` has reset them on the connection to
+/// `node`.
 fn restoring_statements(ctx: &Ctx<'_>, core: &Core, node: NodeId, statement: &Statement) -> Vec<String> {
     let settings = core.state.gucs().restored_after(&statement.kind, ctx.client.is_read_only());
     let name = restored_application_name(statement, ctx.client.application_name(), || {
@@ -45,7 +48,8 @@ fn follow_ups(ctx: &Ctx<'_>, core: &Core, node: NodeId, statement: &Statement) -
     }
 }
 
-/// Returns the text of a simple query with its follow-ups inserted, or `None` if it needs none.
+/// Returns the text of a simple query with its follow-ups inserted, or `None` if it needs none. Rejects the query if it needs
+/// some but cannot be split into its statements, because it would then continue with wrong settings.
 pub(crate) fn with_restored_settings(
     ctx: &Ctx<'_>,
     core: &Core,
@@ -96,8 +100,8 @@ fn insertions(
     Some(all)
 }
 
-/// Called after an Execute has been sent. Sends the follow-ups of its statement, or ends the sync group after a DISCARD
-/// ALL that would need some.
+/// Called after an Execute has been sent. Sends the follow-ups of its statement, or ends the sync group after a DISCARD ALL
+/// that would need some. The client's later messages then form a new request, before which the connection gets the settings.
 pub(crate) fn restore_settings_in_sync_group(
     ctx: &mut Ctx<'_>,
     core: &mut Core,
@@ -161,9 +165,9 @@ pub(crate) fn with_original_position(
     Some(frame::body(&backend::shift_position(&error, -added.cast_signed())).into())
 }
 
-/// Handles a ParameterStatus during DISCARD ALL. If it is about one of the client's startup options, it has the
-/// server's default, which is about to be replaced. The client is then told its own value, if that is news, and the
-/// result is true: the caller must drop the message.
+/// Handles a ParameterStatus during DISCARD ALL. If it is about one of the client's startup options, it has the server's
+/// default, which is about to be replaced. The client is then told its startup value instead, unless that was the last value
+/// reported to it, and the result is true: the caller must drop the message.
 pub(crate) fn reports_startup_setting(ctx: &mut Ctx<'_>, core: &mut Core, body: &[u8]) -> bool {
     let is_discarded = core.requests.statements_with_effects(1).any(|it| it.kind == Kind::DiscardAll);
     if !is_discarded {

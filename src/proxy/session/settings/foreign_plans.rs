@@ -14,8 +14,9 @@ use base::types::NodeId;
 use routing::catalog::Effects;
 use sql::{Kind, ParsedQuery, SettingGroups, Statement};
 
-/// Returns `plan_use_of` for a query that has just been routed. Also records the settings on which its code depends, because a
-/// deferred trigger or a cursor can run that code with a later statement of the transaction.
+/// Returns `plan_use_of` for a query that has just been routed. Also records the settings on which its code depends, because
+/// a deferred trigger or a cursor can run that code with a later statement of the transaction. Its code means the functions
+/// and triggers that it runs. `is_plain` is true if its route came from the route cache.
 #[inline(always)]
 pub(crate) fn note_plan_use(
     ctx: &mut Ctx<'_>,
@@ -55,7 +56,7 @@ pub(crate) fn plan_use_of(
 }
 
 /// Sends `DISCARD PLANS` to `node`, unless a statement with these settings may use the plans that the connection has.
-/// It is safe to call this again after a wait.
+/// `statement` has the settings of `query`, from `plan_use_of`. If the query has to wait, it is safe to call this again.
 #[inline]
 pub(crate) fn discard_foreign_plans(
     ctx: &mut Ctx<'_>,
@@ -75,9 +76,9 @@ pub(crate) fn discard_foreign_plans(
     }
     let backend = ctx.pool.held(slot);
     backend.plan_origins.restart(statement);
-    // After DISCARD PLANS, the server would read the literals of each prepared statement again, with the settings of
-    // its next execution. So the session's statements with literals are closed, and will be copied again under their
-    // original settings.
+    // After DISCARD PLANS, the server would read the literals of each prepared statement again, with the settings of its next
+    // execution. So the session's statements with literals are closed, and pgbalancer prepares them again when they are
+    // needed, under the settings of the client's original Parse.
     let prepared = core.state.prepared().statements();
     let keeps_meaning = |name: &[u8], _: &u64| {
         let has_literals =

@@ -1,7 +1,7 @@
 //! Session settings: makes SET work although the statements of a session run on different connections.
 //!
-//! A SET runs on one connection, if on any. The session tracks the command, and every other connection gets it before
-//! its next statement for this session:
+//! A SET runs on one server connection, or pgbalancer answers it without a server. The session tracks the command, and every
+//! other connection gets it before its next statement for this session:
 //!
 //! ```text
 //! client                    primary                   standby
@@ -10,8 +10,8 @@
 //! ```
 //!
 //! The main type is `SessionSettings` in `tracked/`. It is a part of `ServerState`, whose savepoints restore it after a
-//! rollback, so `tracked/` cannot use `Core`. The other files have no state of their own, and do the work that involves
-//! connections.
+//! rollback, so `tracked/` cannot use `Core`, which owns that state together with the session's connections and requests. The
+//! other files have no state of their own, and do the work that involves connections.
 //!
 //! | To change | Open |
 //! |---|---|

@@ -1,12 +1,13 @@
 //! Reads the settings that only a server knows, so that they need not pin the session to its connection.
 //!
-//! After `SELECT set_tenant(7)` or `set_config('app.tenant', f(), false)`, pgbalancer does not know the new value, and
-//! the session must keep its connection. At the end of the transaction, an internal query reads the value. It is then
-//! tracked like that of a SET, and the connection can be released.
+//! After `SELECT set_tenant(7)` or `set_config('app.tenant', f(), false)`, pgbalancer does not know the new value, so it
+//! cannot set it on other connections. The session is therefore *pinned*: it keeps its connection. At the end of the
+//! transaction, an internal query reads the value. The value is then *tracked* like that of a SET, which means that the
+//! session's other connections get it, too. Now the connection can return to the pool.
 //!
-//! PostgreSQL does not list custom settings such as `app.tenant` in `pg_settings`. So after unknown code, the query
-//! tries all names that occur in the session's settings, in the texts of the transaction, or in the functions of the
-//! database.
+//! PostgreSQL does not list custom settings such as `app.tenant` in `pg_settings`. So after *unknown code*, whose effects
+//! pgbalancer cannot determine, the query tries all names that occur in the session's settings, in the texts of the
+//! transaction, or in the functions of the database.
 
 use std::collections::BTreeSet;
 
@@ -59,8 +60,9 @@ pub(crate) fn state_query(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) -> 
         Some(names) if is_current => names,
         _ => return StateQuery { with_objects: true, ..StateQuery::default() },
     };
-    // Begin with the settings that are known to have changed; an empty name stands for any. The list of all changed
-    // settings is needed unless these are only custom ones, the role or the search path.
+    // Begin with the settings that are known to have changed; an empty name stands for any. Listing all changed settings
+    // (`with_settings`) takes the server about a millisecond. So that is left out if only custom settings have changed, or
+    // the role or the search path of a session without startup options.
     let mut names: BTreeSet<Box<str>> = state.pinned().unread_settings(link.node()).map(Box::from).collect();
     let is_unknown = (cleanup.must_reset() && cleanup.must_query()) || names.contains("");
     let with_settings = is_unknown
@@ -91,8 +93,8 @@ pub(crate) fn state_query(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) -> 
     }
 }
 
-/// Handles the answer to that internal query: tracks the values that differ from the tracked ones, and ends the pins
-/// that were waiting for them. A value that cannot be repeated on other connections pins the session for good.
+/// Handles the answer to the internal query of `state_query`: tracks the values that differ from the tracked ones, and ends
+/// the pins that were waiting for them. A value that cannot be repeated on other connections pins the session for good.
 pub(crate) fn on_found_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, found: &FoundState) {
     let expected: Vec<Box<str>> = core.state.pinned().unread_settings(node).map(Box::from).collect();
     if !expected.is_empty() {
@@ -144,8 +146,8 @@ pub(crate) fn on_found_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, fo
     }
 }
 
-/// Collects the names of custom settings in a text, or in the next part of a long one, if the server's state will be
-/// read after the transaction.
+/// Collects the names of custom settings in a text, or in the next part of a long one, if the server's state will be read
+/// after the transaction. `state_query` can only read the custom settings whose names it knows.
 pub(crate) fn note_setting_names(state: &mut ServerState, text: &[u8]) {
     if let Some(check) = state.check_mut().used_mut() {
         check.note_setting_names(text);

@@ -29,7 +29,8 @@ use sql::{Kind, ParsedQuery, SetConfig, Statement};
 /// Further settings, besides those of `is_plain_setting`, that every role may change and that cannot affect the answer
 /// to a SET.
 const NEUTRAL: [&str; 3] = ["idle_in_transaction_session_timeout", "lc_monetary", "lc_numeric"];
-/// Maximum length of the text, so that each shown value fits into a message that is not streamed.
+/// Maximum length of the text, so that each value that SHOW returns fits into a message that is read whole instead of being
+/// streamed.
 const MAX_TEXT: usize = 4096;
 /// The first major version that reports several changed settings in reverse order of their changes. Older ones sort
 /// them by name.
@@ -46,14 +47,14 @@ pub(crate) fn may_repeat_settings(core: &Core, query: &ParsedQuery) -> bool {
         && core.state.gucs().has_room_for_more(query.statements.len())
 }
 
-/// True if the connection to `node` still has the settings of another shared pool, because the current request is a
-/// repetition.
+/// True if the connection to `node` still has the settings of another shared pool than the session's, because the current
+/// request is a repetition.
 pub(crate) fn is_repeating_settings(ctx: &Ctx<'_>, core: &Core, node: NodeId) -> bool {
     core.servers.unadjusted(ctx.pool, node).is_some()
 }
 
-/// Attaches `node` for a request that consists of this query alone. If the query is a repetition, the connection keeps
-/// all its settings. Otherwise it gets those of the session, as usual.
+/// Takes a connection to `node` from the pool for a request that consists of this query alone. If the query is a repetition,
+/// the connection keeps all its settings. Otherwise it gets those of the session, as usual.
 #[inline(never)]
 pub(crate) fn attach_for_query(
     ctx: &mut Ctx<'_>,
@@ -94,7 +95,8 @@ fn is_repetition(ctx: &Ctx<'_>, core: &Core, node: NodeId, query: &ParsedQuery, 
             sql::statement_ranges(text, count)?.into_iter().map(|it| text.get(it)).collect::<Option<_>>()?
         }
     };
-    // A role is known by its name, which may belong to another one after DDL.
+    // A role is known by its name, which may belong to another role after DDL. The catalog epoch rises with DDL, so it must
+    // be the same as when the role was set.
     let is_current_role = |it: &Setting| &*it.name == "role" && it.epoch == ctx.catalog_epoch();
     let is_present = |(statement, text): (&Statement, &str)| {
         is_deallocation(statement)
@@ -167,7 +169,8 @@ pub(crate) fn report_shown_settings(
     messages
 }
 
-/// Records the next row of the answer to `show_repeated_settings`.
+/// Records the next row of the answer to `show_repeated_settings`. Each SHOW returns one row, so the row belongs to the first
+/// setting that has no value yet.
 pub(crate) fn on_shown_setting(server: &mut ServerConn, row: &[u8]) {
     if let Some((_, value)) = server.results.shown_settings.iter_mut().find(|(_, value)| value.is_none()) {
         *value =
@@ -175,7 +178,7 @@ pub(crate) fn on_shown_setting(server: &mut ServerConn, row: &[u8]) {
     }
 }
 
-/// Returns the name and the value that a statement sets for the session.
+/// Returns the name and the value that a SET, or a single call of `set_config`, assigns beyond the end of the transaction.
 fn assignment(statement: &Statement) -> Option<(&str, &str)> {
     match (&statement.kind, &statement.set_config[..]) {
         (Kind::Set { name, local: false, value: Some(value) }, _) => Some((&**name, &**value)),
@@ -193,7 +196,7 @@ fn ignores_role(statement: &Statement) -> bool {
     is_deallocation(statement) || matches!(&statement.kind, Kind::Set { name, .. } if !name.contains('.'))
 }
 
-/// True if the statement with this text does nothing but leave the setting as it is.
+/// True if the statement with this text only assigns the value that the connection already has through `setting`.
 fn repeats(state: &ServerState, statement: &Statement, text: &str, setting: &Setting) -> bool {
     let Some((name, value)) = assignment(statement).filter(|(name, _)| **name == *setting.name) else {
         return false;

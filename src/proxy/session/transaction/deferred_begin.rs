@@ -1,10 +1,11 @@
 //! Answers BEGIN without contacting a server. Each node gets the BEGIN later, together with its first statement.
 //!
-//! Drivers often send BEGIN and the first statement in one sync group. If the BEGIN went to the primary, that statement would
-//! have to follow it there, even if it is a read that a standby can serve. Deferring also saves a round trip, and the session
-//! occupies no connection until it has a statement to run.
+//! Drivers often send BEGIN and the first statement in one sync group, that is, without a Sync in between. If the BEGIN went
+//! to the primary, that statement would have to follow it there, even if it is a read that a standby can serve. Deferring
+//! also saves a round trip, and the session occupies no connection until it has a statement to run.
 //!
-//! The session calls `deferrable_begin` for each request, then `may_defer_begin`, and then `defer_begin`.
+//! The session calls `deferrable_begin` for each request, then `may_defer_begin`, and then `defer_begin`. The *write node* is
+//! the node that gets the session's writes, which is normally the primary.
 
 use super::start_transaction;
 use crate::session::client::Ctx;
@@ -15,8 +16,9 @@ use routing::route::OnWrite;
 use sql::{BeginOptions, Isolation, Kind, ParsedQuery, READ_ONLY_SETTING, skip_to_command};
 use state::config::PoolMode;
 
-/// True if the configuration defers BEGIN, and the state of the session allows it. A session with a pinned connection must
-/// send its BEGIN, because the idle server could otherwise deliver notifications in the middle of the transaction.
+/// True if the configuration defers BEGIN, and the state of the session allows it. A session that is pinned to a connection,
+/// because it has state there, must send its BEGIN, because the idle server could otherwise deliver notifications in the
+/// middle of the transaction.
 pub(crate) fn prefers_deferred_begin(ctx: &Ctx<'_>, core: &Core) -> bool {
     ctx.routes.defers_begin
         && ctx.routes.on_write != OnWrite::TransTransaction
@@ -53,14 +55,16 @@ pub(crate) fn is_worth_deferring(
     options: BeginOptions,
     is_listening: bool,
 ) -> bool {
-    // Deferring saves nothing if the first statement is likely to need the primary anyway, for an internal query of the catalog
-    // or of a WAL position.
+    // Deferring saves nothing if the first statement is likely to need the primary anyway, for an internal query of the
+    // catalog or of a WAL position. That is expected for the first request of a session, with the query cache, if
+    // `read_after_write` follows the written tables, and if the session cannot use cached routes.
     let saves_work = core.requests.request_number() > 0
         && ctx.query_cache().is_none()
         && !ctx.routes.read_after_write.follows_tables()
         && core.state.shares_routes(ctx);
     let has_no_options = options == BeginOptions::default();
-    // Under a rule with `max_concurrent`, the first statement may wait for a permit, and must not occupy a connection meanwhile.
+    // Under a rule with `max_concurrent`, the first statement may have to wait for its turn, and must not occupy a connection
+    // meanwhile. With `pgpool_quirks`, which imitates pgpool-II, such a BEGIN is never deferred.
     let may_queue = ctx.shared.rules.all().iter().any(|rule| rule.max_concurrent > 0 && !rule.only_counts);
     !ctx.routes.quirks
         && (prefers_deferred_begin(ctx, core)
@@ -69,7 +73,7 @@ pub(crate) fn is_worth_deferring(
 }
 
 /// Returns the write node if the state of the session lets pgbalancer answer this BEGIN now, or `None` if a server must get
-/// it. Waits for the responses to earlier requests first. Safe to repeat.
+/// it. Waits for the responses to earlier requests first. After that wait, it is safe to call this again.
 #[inline(never)]
 pub(crate) fn may_defer_begin(
     ctx: &mut Ctx<'_>,
@@ -84,7 +88,7 @@ pub(crate) fn may_defer_begin(
     core.drain_all(ctx)?;
 
     // A nested BEGIN needs the server's warning. With `pool_mode = statement`, `finish_request` must see the BEGIN to refuse
-    // it. And a local answer must not bypass a blocking rule or a pause.
+    // it. And a local answer must not bypass an operator's rule that blocks the statement, or a pause.
     let may_begin = core.state.transaction().is_none()
         && ctx.config.pool_mode != PoolMode::Statement
         && !core.state.rules(ctx, query, text).is_blocked()
@@ -102,7 +106,8 @@ pub(crate) fn defer_begin(
     options: BeginOptions,
 ) -> &'static str {
     core.state.note_snapshot_export(query, text);
-    // A session cannot change its shared pool within a transaction, so this is the last chance.
+    // Idle connections are kept in shared pools, one for each combination of settings. A session cannot change its pool
+    // within a transaction, so this is the last chance to join the one for its current settings.
     core.join_shared_pool(ctx);
     start_transaction(core, ctx.shared.now, None, Some(options));
     core.requests.note_local_answer(ctx.shared.now);

@@ -10,6 +10,9 @@
 //! So the primary begins the transaction before a standby or the query cache gets a read, and it runs all statements that may
 //! use the time. While the primary is unavailable, reads continue without it. Such a transaction gets the error 40001 if it
 //! later uses its time.
+//!
+//! The code calls the primary the *write node*, because it gets the transaction's writes. A function that has to wait returns
+//! a `Halt`, and is called again for the same statement afterwards, so it must be safe to repeat.
 
 use crate::pool::{InternalQuery, OutstandingRequest};
 use crate::session::client::Ctx;
@@ -30,9 +33,9 @@ pub(crate) fn needs_time_of_primary(ctx: &Ctx<'_>, core: &Core) -> bool {
     core.state.is_in_writable_transaction(&ctx.routes) && core.state.status() == TxStatus::InTransaction
 }
 
-/// Called for a statement that has been routed to `node`, in a transaction that `needs_time_of_primary`. If `node` is a standby,
-/// the statement waits until the write node has begun the transaction. `is_plain` is true if it has followed a cached route.
-/// Safe to repeat.
+/// Called for a statement that has been routed to `node`, in a transaction that `needs_time_of_primary`. If `node` is a
+/// standby, the statement waits until the write node has begun the transaction. `is_plain` is true if the statement's route
+/// came from the route cache. Safe to repeat.
 pub(crate) fn keep_transaction_time(
     ctx: &mut Ctx<'_>,
     core: &mut Core,
@@ -130,7 +133,8 @@ fn has_begun_on_write_node(ctx: &mut Ctx<'_>, core: &Core) -> bool {
 /// Lets the statement wait until the write node has begun the transaction. Returns false if that node accepts no connection.
 fn begin_on_write_node(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> Result<bool, Halt> {
     if core.state.transaction().is_some_and(|tx| tx.write_node().is_none()) {
-        // A session must not wait for a connection while a sync group is open on another node.
+        // A session must not wait for a connection while another node has extended-protocol messages of it that no Sync has
+        // ended.
         core.drain_all(ctx)?;
     }
     match core.attach_node(ctx, node) {
@@ -138,8 +142,8 @@ fn begin_on_write_node(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> Resu
         Attach::Ready(slot)
             if ctx.pool.peek(slot).is_some_and(|it| it.outstanding.contains(&OutstandingRequest::Begin)) =>
         {
-            // Attaching has queued a BEGIN that expects a statement to follow. None follows here, so a Sync requests the
-            // response.
+            // Taking the connection has queued a BEGIN that expects a statement to follow. None follows here, so a Sync
+            // requests the response.
             core.servers.send_own(ctx, node, |backend, out| {
                 backend.put_hidden_sync(out, InternalQuery::Settings);
             });

@@ -19,7 +19,8 @@ const NAME: &str = "application_name";
 const MAX_LENGTH: usize = 63;
 
 impl SessionSettings {
-    /// True if the connection needs the startup name of the session.
+    /// True if the connection must be given `name`, the client's startup name: it has another one, and the session has not
+    /// chosen a name with SET.
     #[inline(always)]
     pub(crate) fn lacks_application_name(&self, name: Option<&str>, server: &ServerConn) -> bool {
         !server.has_application_name(name) && !self.gucs.has_value(NAME, None)
@@ -27,9 +28,9 @@ impl SessionSettings {
 
     /// Appends a query that sets the startup `name` if the connection needs it, and returns whether it does.
     ///
-    /// If the connection has yet to join the session's open transaction, `at_begin` has the settings from its start,
-    /// since the query runs before the BEGIN. `follows_settings` is true if the queries ahead of this one may reset the
-    /// name.
+    /// A connection gets the BEGIN of the session's transaction only with its first statement there. If that BEGIN is still
+    /// to come, this query runs before it, so `at_begin` has the settings from the start of the transaction.
+    /// `follows_settings` is true if the queries ahead of this one may reset the name.
     pub(crate) fn put_application_name(
         &self,
         name: Option<&str>,
@@ -84,7 +85,7 @@ impl SessionSettings {
         !server.has_application_name(own) && is_reset.unwrap_or_else(|| !self.gucs.has_value(NAME, None))
     }
 
-    /// Tells the client that it has its startup name again.
+    /// Sends the client a ParameterStatus with its startup name, unless that was the last name reported to it.
     pub(crate) fn report_application_name(&mut self, ctx: &mut Ctx<'_>) {
         let name = ctx.client.shared_application_name().unwrap_or_default();
         let name = name.as_bytes();
@@ -119,7 +120,7 @@ fn resets_name(statement: &Statement) -> Option<bool> {
     }
 }
 
-/// Returns a SET that is valid in every encoding. Non-ASCII bytes are escaped as in PostgreSQL 16.
+/// Returns a SET of `application_name` that is valid in every encoding. Non-ASCII bytes are escaped as in PostgreSQL 16.
 fn set_sql(name: &str, is_local: bool) -> String {
     let mut value = String::new();
     for byte in name.bytes() {

@@ -1,6 +1,8 @@
 //! Sends the settings that a connection lacks, if possible in one packet with the client's next statement.
 //!
-//! That saves a round trip. It is done for SET commands that cannot fail and that the server does not report:
+//! A session uses several server connections, and each must repeat the session's SET commands before it runs a statement.
+//! Sending both together saves a round trip. It is done for SET commands that cannot fail and that the server does not report
+//! with ParameterStatus:
 //!
 //! ```text
 //! in a transaction    SET, statement
@@ -62,8 +64,8 @@ pub(crate) fn put_settings(
         }
         if delivery == Delivery::Committed {
             put("COMMIT /* settings */");
-            // The statement may yet be rejected or go to another node. The server would then hold back its answers, and
-            // the connection cannot be released without them.
+            // The statement may yet be rejected or go to another node. The server would then hold back its answers, and the
+            // connection cannot return to the pool without them. The Flush makes the server send them.
             frontend::put_flush(out);
         }
         return false;

@@ -46,7 +46,8 @@ struct Entry {
     repeats_roles: bool,
     /// The new value, or `None` if the command resets the setting.
     value: Option<Rc<str>>,
-    /// The groups of settings in which this entry makes the session differ from others (`plan_settings.rs`).
+    /// The groups of settings in which this entry makes the session differ from others (`plan_settings.rs`). A cached plan
+    /// that depends on such a group may only be shared between sessions with equal values in it.
     groups: SettingGroups,
 }
 
@@ -151,7 +152,8 @@ impl GucTracker {
         self.add_value(name, None, local, &sql);
     }
 
-    /// True if the setting can be tracked. Only custom settings exist in any number.
+    /// True if the setting can be tracked. The limit applies only to new custom settings, which have a dot in their name,
+    /// because a client can invent any number of those.
     pub(crate) fn has_room_for(&self, name: &str) -> bool {
         self.entries.len() < MAX_ENTRIES
             || !name.contains('.')
@@ -187,6 +189,7 @@ impl GucTracker {
         self.add_value(name, Some(value), local, &set_config(name, value, local, self.encoding));
     }
 
+    /// Adds the entry for a setting, and decides which nodes get it. `value` is `None` for a reset.
     fn add_value(&mut self, name: &str, value: Option<&str>, local: bool, sql: &str) {
         // Parameters of the current transaction end with it, and are not repeated on other nodes.
         if matches!(name, "transaction_read_only" | "transaction_isolation" | "transaction_deferrable") {
@@ -213,6 +216,8 @@ impl GucTracker {
         }
     }
 
+    /// Appends an entry with the next number, and removes the entries that it makes obsolete. If the setting may need
+    /// privileges, the SQL of the entry first repeats the session's current roles.
     fn add(&mut self, name: &str, local: bool, primary_only: bool, value: Option<&str>, sql: &str) {
         // A new session user ends SET ROLE.
         let is_replaced = |other: &str| other == name || (name, other) == ("session_authorization", "role");
@@ -291,8 +296,8 @@ impl GucTracker {
         }
     }
 
-    /// Returns `client_encoding` as it will be after these outstanding statements. The result is an unknown encoding if
-    /// only the server can tell, for example after a RESET.
+    /// Returns `client_encoding` as it will be after these statements, which have been sent but not answered. The result is
+    /// an unknown encoding if only the server can tell, for example after a RESET.
     pub(super) fn encoding_after<'a>(
         &self,
         statements: impl IntoIterator<Item = &'a Statement>,
@@ -362,8 +367,8 @@ impl GucTracker {
         }
     }
 
-    /// Returns the session's values for the timeouts in `TRANSACTION_LIMITS`. A value that cannot be read counts as no
-    /// limit.
+    /// Returns the session's `idle_in_transaction_session_timeout` and `transaction_timeout`, in this order. A value that
+    /// cannot be parsed counts as no limit.
     pub(crate) fn transaction_limits(&self) -> [Timeout; 2] {
         [0, 1].map(|at| {
             Timeout::from_millis(
@@ -373,25 +378,27 @@ impl GucTracker {
         })
     }
 
-    /// Returns `statement_timeout` on a connection with these defaults. A value that cannot be read counts as the shortest one.
+    /// Returns `statement_timeout` on a connection with these defaults. A value that cannot be parsed counts as 1 ms, the
+    /// shortest timeout.
     pub(crate) fn statement_timeout(&self, login: &LoginDefaults) -> Timeout {
         let own = self.value("statement_timeout");
         Timeout::from_millis(own.map_or(login.statement_timeout, |it| milliseconds(it).unwrap_or(1)))
     }
 
-    /// Returns the `statement_timeout` of the session, if it has one whose value can be read.
+    /// Returns the `statement_timeout` of the session, if it has one whose value can be parsed.
     pub(crate) fn known_statement_timeout(&self) -> Option<Timeout> {
         let millis =
             self.value("statement_timeout").map_or(Some(self.path.login.statement_timeout), milliseconds)?;
         (millis > 0).then(|| Timeout::from_millis(millis))
     }
 
-    /// Returns [`LoginDefaults::needs_literals`] for the login of the session.
+    /// True if a library of the server may record or match the literals of statements, as found at the login.
     pub(crate) fn needs_literals(&self) -> bool {
         self.path.login.needs_literals
     }
 
-    /// True if the server ends a running statement when its connection is closed.
+    /// True if `client_connection_check_interval` is on, so that the server ends a running statement when its connection is
+    /// closed.
     pub(crate) fn checks_client(&self) -> bool {
         match self.value(CLIENT_CHECK_INTERVAL) {
             Some(interval) => milliseconds(interval) != Some(0),
@@ -442,7 +449,8 @@ impl GucTracker {
         entry.value.is_some() || entry.local || !self.resets_to_login()
     }
 
-    /// True if a reset leads to the values of a new session.
+    /// True if a reset leads to the values of a new session. That is uncertain if code such as a login trigger has run at the
+    /// login, or if the user has a default role.
     pub(crate) fn resets_to_login(&self) -> bool {
         let login = &self.path.login;
         !login.has_run_code && login.path.role == login.user
@@ -460,7 +468,7 @@ impl GucTracker {
     /// connections.
     ///
     /// A role is known only by its name, which may belong to another role after DDL. So its entry includes the
-    /// `catalog_epoch`.
+    /// `catalog_epoch`, a number that rises with DDL in the database.
     pub(crate) fn all(&self, catalog_epoch: u64) -> Vec<Setting> {
         let mut has_repeated_roles = false;
         let kept = self.entries.iter().filter(|entry| {
@@ -490,7 +498,7 @@ impl GucTracker {
         self.entries.last().map_or(0, |entry| entry.number)
     }
 
-    /// Returns the statements of the valid settings with a higher number.
+    /// Returns the SQL of the entries that were added after the one with this number, and that no rollback has removed.
     #[inline]
     pub(crate) fn statements_after(&self, number: u64) -> Vec<&str> {
         self.entries.iter().filter(|entry| entry.number > number).map(|entry| &*entry.sql).collect()
@@ -561,7 +569,7 @@ impl GucTracker {
         self.encoding_at_begin.is_some()
     }
 
-    /// True if the open transaction has changed a setting beyond its end.
+    /// True if the open transaction has changed a setting without LOCAL, so that the change outlasts a commit.
     pub(crate) fn is_changed_by_transaction(&self) -> bool {
         self.entries.iter().any(|entry| entry.number > self.begin && !entry.local)
     }
@@ -577,7 +585,8 @@ impl GucTracker {
     }
 }
 
-/// Returns a statement in ASCII with the same effect.
+/// Returns a statement in ASCII with the same effect as this SET, RESET or DISCARD ALL, for use if the client's own text
+/// cannot be repeated.
 fn rebuild(kind: &Kind, encoding: ClientEncoding) -> String {
     match kind {
         Kind::Set { name, local, value: Some(value) } => set_config(name, value, *local, encoding),

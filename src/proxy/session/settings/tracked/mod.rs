@@ -1,4 +1,5 @@
-//! What a session knows about its settings. `ServerState` holds this, so nothing here may use `Core`.
+//! What a session knows about its settings. This is a part of `ServerState`, so nothing here may use `Core`, which owns that
+//! state together with the session's connections.
 //!
 //! There are two sources. The client's SET commands are kept, so that other connections can run them, too (`guc.rs`).
 //! And servers report the values of a few settings with ParameterStatus, also if a function has changed them
@@ -65,20 +66,22 @@ impl SessionSettings {
         self.reported.used().is_some()
     }
 
-    /// Returns the settings with which the server reads the literals of the next statement.
+    /// Returns the settings with which the server reads the literals of the next statement. For example, the meaning of a
+    /// timestamp depends on `TimeZone` and `DateStyle`.
     pub(crate) fn literal_settings(&self) -> LiteralSettings {
         LiteralSettings::new(&self.parameters)
     }
 
-    /// True if an outstanding statement may change the result of `literal_settings`. The server reports the new values
-    /// only at the end of the sync group.
+    /// True if a statement that has been sent but not answered may change the result of `literal_settings`. The server
+    /// reports the new values only at the next Sync.
     pub(crate) fn may_literals_change(&self, requests: &Requests) -> bool {
         let in_transaction = self.gucs.is_in_transaction() && self.gucs.newest() > self.gucs.at_begin();
         let mut statements = requests.effects().flat_map(|effect| &effect.query().statements);
         statements.any(|statement| may_change_setting(statement, in_transaction))
     }
 
-    /// Returns the encoding of a text in a sync group, which may have changed `client_encoding` before.
+    /// Returns the encoding of the next text that the client sends. Earlier statements that are not answered yet may have
+    /// changed `client_encoding`, which the server has then not reported yet.
     pub(crate) fn encoding_of_next_text(&self, requests: &Requests) -> ClientEncoding {
         self.gucs.encoding_after(requests.effects().flat_map(|effect| &effect.query().statements))
     }
@@ -93,7 +96,9 @@ impl SessionSettings {
         self.parameters.get("default_transaction_read_only") == Some(b"on")
     }
 
-    /// Returns a SET with the complete DateStyle, as the server reports it; SET may change only a part.
+    /// For a SET of `DateStyle`, returns a SET with the complete value that the server has reported; otherwise `None`. The
+    /// client's command may name only the format or the order of the fields, so it could give another value on another
+    /// connection.
     pub(crate) fn complete_datestyle(&self, kind: &Kind) -> Option<String> {
         let Kind::Set { name, local, value: Some(_) } = kind else { return None };
         if &**name != "datestyle" {

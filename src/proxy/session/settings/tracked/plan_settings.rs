@@ -4,10 +4,10 @@
 //! IMMUTABLE. So a connection keeps its plans for another session only if that session has equal values
 //! (`pool::plan_origins`). Settings are compared in a few groups, with one hash for each group.
 //!
-//! The tracked SET commands are not enough for that. They lack a change that is not answered yet, a local change whose
-//! value is a parameter, and a change inside a function. So the changes of the current transaction are also recorded
-//! here, at the time when they are sent. Two sessions have equal values if both their tracked settings and these
-//! changes are equal.
+//! The SET commands that the session tracks for its other connections (`guc.rs`) are not enough for that comparison. They
+//! lack a change that is not answered yet, a local change whose value is a parameter, and a change inside a function. So the
+//! changes of the current transaction are also recorded here, at the time when they are sent. Two sessions have equal values
+//! if both their tracked settings and these changes are equal.
 
 use std::hash::Hash;
 
@@ -18,12 +18,13 @@ use base::sys::random::secret_hash;
 use routing::catalog::Effects;
 use sql::{Kind, ParsedQuery, SettingGroups, Statement};
 
-/// What the statements of the current transaction have done.
+/// Which settings the statements of the current transaction have changed, and on which ones their code depends.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct PlanSettings {
     /// The groups on which their functions and triggers depend. A deferred trigger or a cursor runs that code during
     /// later statements.
     of_code: SettingGroups,
+    /// The groups in which they have changed a setting.
     changed: SettingGroups,
     /// The changed groups with a value that only the server knows.
     unknown: SettingGroups,
@@ -90,7 +91,8 @@ impl PlanSettings {
         self.unknown |= groups;
     }
 
-    /// Records that a rollback or the end of the transaction may have undone some of the recorded changes.
+    /// Records that a rollback or the end of the transaction may have undone some of the recorded changes. A hash cannot be
+    /// taken back in part, so the values of all changed groups become unknown.
     pub(crate) fn note_restored(&mut self) {
         self.unknown |= self.changed;
     }

@@ -16,7 +16,8 @@ use base::wire::encoding::ClientEncoding;
 use base::wire::sqlstate;
 use sql::{Kind, READ_ONLY_SETTING, SetConfig, Statement};
 
-/// Reported settings that change results, in lower case.
+/// Reported settings that change results, in lower case. If a function changes one of them, the reported value is *tracked*:
+/// it is stored like a SET of the client, so that the session's other connections get it, too.
 const TRACKED: [&str; 7] = [
     "application_name",
     "search_path",
@@ -27,7 +28,8 @@ const TRACKED: [&str; 7] = [
     "client_encoding",
 ];
 
-/// What has been reported during the current request and transaction.
+/// What has been reported during the current request and transaction. A request is what the client sends for one
+/// ReadyForQuery.
 #[derive(Debug, Default)]
 pub(super) struct ReportedSettings {
     /// Settings reported since the last ReadyForQuery.
@@ -62,7 +64,8 @@ impl SessionSettings {
         self.parameters.set(name, value)
     }
 
-    /// Records that the write node has reported a new value.
+    /// Records that the primary has reported a new value, so that `take_unexplained_settings` can find out whether a function
+    /// has set it.
     fn note_reported_setting(&mut self, name: &[u8]) {
         let known = TRACKED.iter().find(|known| name.eq_ignore_ascii_case(known.as_bytes()));
         if let Some(known) = known.filter(|known| !self.reported.changed.contains(known)) {
@@ -141,8 +144,9 @@ impl SessionSettings {
         changed
     }
 
-    /// Returns the settings for which repeating the tracked command would not lead to the reported value. Call this
-    /// only outside of a transaction, because inside one a reported value may be local.
+    /// Returns the settings for which repeating the tracked command would not lead to the reported value, so that other
+    /// connections would get a wrong one. Call this only outside of a transaction, because inside one a reported value may be
+    /// local.
     ///
     /// `has_earlier_set` is true if an earlier request of the transaction that has just ended had a SET.
     pub(crate) fn misstated_settings(&self, request: &Finished, has_earlier_set: bool) -> Vec<&'static str> {
@@ -182,7 +186,8 @@ impl SessionSettings {
             && name == READ_ONLY_SETTING.as_bytes()
             && value == b"off"
         {
-            // This is fatal even on a standby, which may be promoted. Settings also follow the session to the primary.
+            // The sessions of a read-only endpoint (a port or database name) must never write, so this one is ended. That
+            // happens even on a standby, which may be promoted. Settings also follow the session to the primary.
             ctx.fatal(
                 sqlstate::READ_ONLY_SQL_TRANSACTION,
                 &format!("cannot turn off {READ_ONLY_SETTING} on a read-only endpoint"),
