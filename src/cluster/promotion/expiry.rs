@@ -1,5 +1,8 @@
-//! Decides whether the record is still good enough for a promotion after a time in which no check has watched
-//! the servers.
+//! Decides whether the record is still good enough for a promotion after a time in which no check has watched the servers.
+//!
+//! The *record* is what pgbalancer has saved about the last primary, such as its WAL positions. The replication check
+//! updates it in each *round*, in which it queries all servers. An *election* uses it to decide whether a standby may
+//! be promoted.
 //!
 //! The age of a record says little, because a primary that is seen to be down for an hour has written nothing
 //! in that hour. What counts is the *unwatched* time since its last observation, in which pgbalancer was
@@ -12,10 +15,10 @@
 //! | unwatched | asynchronous replication | synchronous replication |
 //! |---|---|---|
 //! | up to `failover_max_loss_time` | counts as lost time | as usual |
-//! | longer | an operator decides | the list may have changed, so all nodes must be compared |
+//! | longer | an operator decides | `synchronous_standby_names` may have changed, so all nodes must be compared |
 //! | also longer than [`SYNCHRONOUS_SECONDS`] | an operator decides | the list may have been emptied: an operator decides |
 //!
-//! The next observation of the primary resets the time. The knowledge of replaced servers does not expire.
+//! The next observation of the primary resets the time. The record's list of replaced primaries does not expire.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +29,7 @@ use super::{Election, RefusalReason};
 use crate::probe::{Answer, CheckedNode, Reply};
 use state::position::Lsn;
 
-/// Longest interval between two rounds that is no interruption.
+/// A longer interval between two rounds counts as unwatched time.
 const ROUND_SECONDS: u64 = 3;
 
 /// Unwatched time in which a primary that was seen down is taken to stay down, so that a failover outlasts a restart.
@@ -60,7 +63,8 @@ impl MonitoringGaps {
         self.seconds_up.saturating_add(if self.seconds_down > DOWN_SECONDS { self.seconds_down } else { 0 })
     }
 
-    /// True if another instance may have made a failover meanwhile.
+    /// True if the gaps add up to more than a brief restart, so that another pgbalancer instance may have made a
+    /// failover meanwhile.
     pub(super) fn is_interrupted(&self) -> bool {
         self.all_gaps() > BRIEF_SECONDS
     }
@@ -95,7 +99,9 @@ impl Record {
         }
     }
 
-    /// Counts the time since the last round. A record from a file needs this before an election. `now`: Unix seconds.
+    /// Adds the time since the last round to the unwatched time, if that interval was too long or no server was
+    /// reached. A record from a file needs this before an election, or the time for which pgbalancer was stopped would
+    /// not count. `now`: Unix seconds.
     pub fn note_time(&mut self, now: u64) {
         let Some(RecordedPrimary { watch, running_at, .. }) = &mut self.primary else { return };
         // After the clock was set back, the true interval is unknown.
@@ -108,8 +114,8 @@ impl Record {
 }
 
 impl Election<'_> {
-    /// Returns a reason to refuse if the record is too old to show what a successor with WAL up to
-    /// `shared_lsn` would lose. `is_covered` is true for a node that has no more WAL than that, and receives
+    /// Returns a reason to refuse if the record is too old to show what a successor would lose that has the old
+    /// primary's WAL up to `shared_lsn`. `is_covered` is true for a node that has no more WAL than that, and receives
     /// none.
     pub(super) fn find_expiry(
         &self,
@@ -129,7 +135,7 @@ impl Election<'_> {
         // If the old primary is back as a standby, it reports its final position itself, so the age of the
         // recorded position does not matter.
         if old.is_some_and(|old| !old.claims_primary() && is_covered(old)) {
-            // But a silent node may have replaced it in a failover that the record lacks.
+            // But a node that does not answer may have replaced the old primary in a failover that the record lacks.
             let is_in_doubt = self.policy.is_sole_promoter && self.record.may_be_outdated();
             // That includes nodes that were silent before: this promotion could get the number of their timeline, and hide it.
             let has_silent = self.nodes.iter().any(|node| node.answer().is_none());

@@ -1,12 +1,18 @@
 //! Keeps absent standbys out of `synchronous_standby_names`, so that they do not forbid a later failover.
 //!
-//! With `ANY 1 (a, b)`, a commit may exist only on the primary and on `b`. If both are down, nothing may be promoted: `b`
-//! could have returned for a moment that no check has seen. Only the primary can rule that out, by not accepting `b`.
+//! With `ANY 1 (a, b)`, a commit may exist only on the primary and on `b`. If both are down, nothing may be promoted:
+//! `b` could have returned for a moment that no check has seen. Only the primary can rule that out, by not accepting
+//! `b`.
+//!
+//! The *record* is what pgbalancer saves about the primary, so that an *election* can choose a successor after the
+//! primary is lost. A *round* is one run of the replication check on all servers. k is the number of standbys that must
+//! confirm a commit: 1 above.
 //!
 //! # The setting
 //!
-//! The list becomes `ANY 1 (a, "absent: b")`. That entry matches no standby, so the setting itself keeps the operator's list
-//! and its order. If the operator sets another one, nothing remains that could undo it. k never changes.
+//! The list becomes `ANY 1 (a, "absent: b")`. That entry matches no standby, so the setting itself keeps the operator's
+//! list and its order. If the operator sets another list, pgbalancer has no saved copy with which it could overwrite
+//! the new one. k never changes.
 //!
 //! # Why the order of the steps is safe
 //!
@@ -42,13 +48,14 @@ use base::log::{Level, Line};
 use base::types::NodeId;
 use state::position::Lsn;
 
-/// Time for which the primary has not seen a standby that leaves the list.
+/// A standby must have been missing for this long before it is removed from the list.
 const ABSENCE_SECONDS: u64 = 10;
 
 /// Begins the log message at the end of a removal.
 const LEFT: &str = "a failover no longer needs the standby";
 
-/// A new value of `synchronous_standby_names`. It applies only if the server is still as it was seen.
+/// A new value of `synchronous_standby_names`. It is set only if the server still has the role `in_recovery` and the
+/// value `from`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuorumChange {
     pub node: NodeId,
@@ -63,7 +70,8 @@ impl QuorumChange {
     pub const PARAMETER: &str = "synchronous_standby_names";
 }
 
-/// Why a standby that the primary does not list counts in an election.
+/// Why a standby may have confirmed commits although the primary does not list it: its addition may take effect at any
+/// time, or its removal is not proven to be complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Transition {
     Joining,
@@ -140,6 +148,7 @@ impl Presence {
 /// in the record. This state only measures times, and starts afresh with another primary, setting or process.
 #[derive(Debug, Default)]
 pub struct QuorumKeeper {
+    /// The primary, its timeline and its `synchronous_standby_names`, for which the other fields were collected.
     key: (NodeId, Option<u32>, String),
     /// Position of the primary in the last round.
     position: Option<Lsn>,
@@ -149,7 +158,9 @@ pub struct QuorumKeeper {
 }
 
 impl QuorumKeeper {
-    /// True if [`QuorumKeeper::next_change`] needs [`Answer::standby_names_origin`].
+    /// True if [`QuorumKeeper::next_change`] needs [`Answer::standby_names_origin`], which tells whether the list comes
+    /// from `postgresql.conf` or from ALTER SYSTEM. That takes an extra query, so it is read only on a primary that has
+    /// a list.
     pub fn needs_origin(answer: &Answer) -> bool {
         !answer.in_recovery && !answer.synchronous_standby_names.is_empty()
     }
@@ -167,7 +178,8 @@ impl QuorumKeeper {
             .or_else(|| nodes.iter().find_map(restore_on_standby))
     }
 
-    /// Returns the position that k listed standbys have flushed, apart from the missing ones.
+    /// Returns the position that k listed standbys have flushed, not counting the missing ones. Commits up to that
+    /// position do not depend on a standby that is to be removed.
     fn find_confirmed(&self, primary: &Answer, quorum: &Quorum) -> Option<Lsn> {
         let counts = |name: &str| {
             quorum.includes(name) && self.standbys.get(name).is_none_or(|it| it.missing_since.is_none())
@@ -301,6 +313,7 @@ impl QuorumKeeper {
     }
 }
 
+/// Returns the rows of the primary's `pg_stat_replication` for the standby with this name.
 fn senders<'a>(primary: &'a Answer, name: &'a str) -> impl Iterator<Item = &'a Replica> {
     primary.replicas.iter().filter(move |it| it.application_name.eq_ignore_ascii_case(name))
 }
@@ -312,7 +325,7 @@ fn change(node: &CheckedNode, to: Option<&Quorum>) -> Option<QuorumChange> {
     Some(QuorumChange { node: node.id(), in_recovery: answer.in_recovery, from, to })
 }
 
-/// Returns the change back to the operator's list, unless the server has that.
+/// Returns the change back to the operator's list, or `None` if the server's list has no standby marked as absent.
 fn restore(node: &CheckedNode) -> Option<QuorumChange> {
     let quorum = Quorum::parse(&node.answer()?.synchronous_standby_names).filter(Quorum::is_reduced)?;
     if quorum.overrides_file() { change(node, None) } else { change(node, Some(&quorum.original())) }

@@ -7,18 +7,21 @@
 //! standby is risky, too, because even the best standby that answers may lack commits that clients have seen
 //! acknowledged.
 //!
-//! A lost primary can no longer be queried, so the replication check keeps a [`Record`] of it while it runs:
-//! its address, system identifier, timeline history, WAL positions and synchronous standbys. The record also
-//! lists the *excluded* servers, which were replaced or have run as a second primary (a *rival*).
+//! A lost primary can no longer be queried, so the replication check, which queries all servers in each *round*, keeps
+//! a [`Record`] of the running primary: its address, system identifier, timeline history, WAL positions and synchronous
+//! standbys. The record also lists the *excluded* servers, which were replaced or have run as a second primary (a
+//! *rival*).
 //!
 //! [`assess`] compares each server with the record. The replication check, the failover, attaching a node and
 //! `doctor` all start from its result. If there is no primary, an [`Election`] then names a successor or
 //! gives a [`RefusalReason`]. This module uses no socket or clock.
 //!
-//! Two more terms recur. A *fence* is a mark in `primary_conninfo` with which pgbalancer has stopped a
-//! server's WAL receiver or its writes. *Twins* are two servers that were promoted separately at the same WAL
-//! position: they get the same timeline number and identical history files, but then write different WAL, so
-//! the history alone cannot tell them apart.
+//! Some more terms recur. A *silent* node is one that does not answer the check. A *drill* is the promotion of a
+//! standby while the primary keeps working, for example as a test. `rejoin` is the pgbalancer command that runs on a
+//! server's host, and turns a former primary into a standby. A *fence* is a mark in `primary_conninfo` with which
+//! pgbalancer has stopped a server's WAL receiver or its writes. *Twins* are two servers that were promoted separately
+//! at the same WAL position: they get the same timeline number and identical history files, but then write different
+//! WAL, so the history alone cannot tell them apart.
 //!
 //! # States
 //!
@@ -76,7 +79,7 @@
 //!   that turns `synchronous_commit` off for itself has no guarantee.
 //! * The proof, and the distrust of unknown promotions, need [`Policy::is_sole_promoter`]. Otherwise a promoted server that
 //!   continues the recorded history is usually accepted.
-//! * One instance promotes at a time; see `watchdog::lease`. Members with a store share the record (`sharing`).
+//! * One instance promotes at a time; see `watchdog::lease`. Instances that use etcd or Kubernetes share the record there (`sharing`).
 //! * `bctl nodes promote --accept-loss` overrides a refusal. With a file of pgpool-II, most objections are only warnings (`site`).
 //!
 //! # Constants
@@ -146,11 +149,12 @@ pub struct Context<'a> {
     pub accepted: Option<NodeId>,
     /// Only this program promotes servers, so any other promotion is an accident.
     pub is_sole_promoter: bool,
-    /// See [`Policy::is_only_instance`].
+    /// The operator has declared that no spare instance and no person promotes; see [`Policy::is_only_instance`].
     pub is_only_instance: bool,
     /// Nodes that were standbys a minute ago, and may have been promoted by a script or another program.
     pub promoted: &'a [NodeId],
-    /// See [`state::config::Config::defers_to_site`].
+    /// The configuration is a file of pgpool-II, so the operator's scripts choose the primary, and pgbalancer mostly
+    /// only warns. See [`state::config::Config::defers_to_site`].
     pub defers_to_site: bool,
     /// Standbys that were promoted while the primary in use kept answering, as in a failover drill. They must
     /// not take over the writes.
@@ -163,7 +167,7 @@ pub struct Assessment {
     timeline_states: BTreeMap<NodeId, TimelineState>,
     /// For each node, the position up to which it has the WAL of the recorded primary, if that is known.
     shared_lsns: BTreeMap<NodeId, Lsn>,
-    /// Nodes that lack commits of the recorded primary or have others, as far as it is known.
+    /// Nodes that must serve no reads, because they may lack commits of the recorded primary, or have commits that it lacks.
     unfit: Vec<NodeId>,
     /// Nodes that do not answer, and must not be assumed to be the primary: the record names another server,
     /// or the proof is missing.
@@ -195,7 +199,7 @@ impl Assessment {
             && !self.unchosen.contains(&node)
     }
 
-    /// True if the node must serve no reads. This lasts while it does not answer.
+    /// True if the node must serve no reads. An excluded or restored server stays unfit even while it does not answer.
     pub(crate) fn is_unfit(&self, node: NodeId) -> bool {
         self.unfit.contains(&node)
     }
@@ -404,8 +408,8 @@ impl Assessor<'_> {
         })
     }
 
-    /// True if the branch lacks WAL of the recorded primary: the checks saw the primary beyond the position
-    /// at which the branch forks off.
+    /// True if a server with this timeline history lacks WAL of the recorded primary: the checks saw the primary beyond
+    /// the position at which the branch forks off.
     fn contradicts(&self, branch: &Branch) -> bool {
         self.primary.is_some_and(|it| it.branch.shared_with(branch).is_some_and(|end| end < it.position()))
     }
@@ -439,9 +443,9 @@ impl Assessor<'_> {
             && is_unchanged
     }
 
-    /// True if this branch is known to be a stray promotion, even though the record may be outdated: the
-    /// checks saw the primary write on after the fork, and every node is either on a known timeline or
-    /// excluded already.
+    /// True if this timeline history is known to come from an accidental promotion or a drill, and not from a failover,
+    /// even though the record may be outdated: the checks saw the primary write on after the fork, and every node is
+    /// either on a known timeline or excluded already.
     fn is_lone_watched_fork(&self, branch: &Branch) -> bool {
         let recorded = self.primary.map(|it| it.branch.timeline);
         let is_explained = |node: &CheckedNode| {

@@ -1,4 +1,6 @@
-//! Demands evidence from the servers before a primary is used, if the record cannot tell which one it is.
+//! Demands evidence from the servers before a primary is used, if the record cannot tell which one it is. The *record*
+//! is what pgbalancer has saved about the last primary and about the servers that are *excluded* because they were
+//! replaced or have run as a second primary.
 //!
 //! A replaced primary that has started again looks perfectly sound by itself. For example, node 1 has
 //! replaced node 0, and pgbalancer starts with an empty `work_dir` while only node 0 answers. Writes to node
@@ -8,10 +10,10 @@
 //! A majority of the servers would not be enough. Node 2 may have been down during the failover, and now
 //! streams from node 0 as if nothing had happened.
 //!
-//! A record that was read from a file may be outdated, too, because another instance may have made a failover
-//! since. So it is trusted only after a brief restart, if a standby follows its primary, or if all silent
-//! nodes were already silent at its last observation. The last two conditions can mislead, if those very
-//! nodes have made a failover among themselves. `dispute` then stops the writes when they answer again.
+//! A record that was read from a file may be outdated, too, because another instance may have made a failover since. So
+//! it is trusted only after a brief restart, if a standby follows its primary, or if all nodes that are silent (do not
+//! answer) now were already silent at its last observation of the primary. The last two conditions can mislead, if
+//! those very nodes have made a failover among themselves. `dispute` then stops the writes when they answer again.
 //!
 //! With `only_instance`, the operator rules such a failover out. A sound record is then enough unless a
 //! server contradicts it.
@@ -35,7 +37,8 @@ pub(super) enum Trust {
     /// This process has seen the primary.
     #[default]
     Current,
-    /// The record was read from the file or the store. It counts unless a server contradicts it.
+    /// The record was read from its file, or from the store (etcd or Kubernetes) that several instances share. It
+    /// counts unless a server contradicts it.
     Restored,
     /// The record could not be written to its file. The primary needs the same proof as without a record.
     Unreliable,
@@ -55,8 +58,8 @@ impl Record {
     /// True if the record is obsolete: while no check was watching, the recorded primary was replaced and
     /// later promoted again, and all other nodes are now standbys on its history.
     ///
-    /// No second side is left that the record could protect. So it is ignored, and the servers prove the
-    /// primary as they would without a record.
+    /// All servers then agree on one history, so there is no split brain that the record could prevent. The record is
+    /// ignored, and the servers prove the primary as they would without a record.
     pub(super) fn is_overtaken(&self, nodes: &[CheckedNode]) -> bool {
         let Some((recorded, node)) = self.primary.as_ref().zip(self.primary_node(nodes)) else {
             return false;
@@ -113,8 +116,8 @@ impl Assessor<'_> {
                 && self.has_no_commits(rival)
         };
 
-        // First case: the record was read from a file or the store. It is enough, unless the servers show
-        // signs of a failover that it lacks. A server that pgbalancer has made read-only was replaced at some
+        // First case: the record was read from a file or the store. It is enough, unless the servers show signs of a
+        // failover that it lacks. A server that pgbalancer has *fenced*, that is, made read-only, was replaced at some
         // time, so it needs the full proof below.
         if let Some(RecordedPrimary { watch, .. }) = self.primary
             && !self.needs_proof()
@@ -165,8 +168,8 @@ impl Assessor<'_> {
                 || is_unused_successor(rival)
         };
 
-        // An excluded primary was skipped above. But it may have been excluded only because this server has a
-        // later timeline. If standbys follow it, it may be the real primary.
+        // An excluded primary was skipped above. But it may have been excluded only because `node` has a later
+        // timeline. If standbys follow the excluded server, that one may be the real primary.
         let is_used_rival = |it: &CheckedNode| {
             it.claims_primary()
                 && self.is_followed(it)

@@ -1,12 +1,14 @@
-//! The record of the primary: its last observation, and the servers that must not replace it. The record is
-//! saved in a file, so that pgbalancer does not write to a replaced primary after a restart.
+//! The record of the primary: its last observation, and the servers that must not replace it. The record is saved in a
+//! file, so that pgbalancer does not write to a replaced primary after a restart. The replication check updates the
+//! record in each *round*, in which it queries all servers. When the primary is lost, an *election* uses the record to
+//! choose a successor.
 //!
 //! Servers are identified by address, because the numbers of the nodes can change with the configuration.
 //!
-//! The recorded position expires while no check runs (`expiry`). An exclusion does not: it lasts until the
-//! server is seen as a standby or is accepted as the primary, even while that server is not configured.
-//! Without a record, the servers must prove which one is the primary (`proof`). Watchdog members can share
-//! the record through their store (`sharing`).
+//! The recorded position expires while no check runs (`expiry`). An *exclusion*, which bars a replaced or second
+//! primary from being used, does not expire: it lasts until the server is seen as a standby or is accepted as the
+//! primary, even while that server is not configured. Without a record, the servers must prove which one is the primary
+//! (`proof`). Several pgbalancer instances can share the record through etcd or Kubernetes (`sharing`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -40,6 +42,7 @@ const MAX_SAMPLES: usize = 32;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub(super) primary: Option<RecordedPrimary>,
+    /// Whether a failover may be missing in this record.
     pub(super) trust: Trust,
     /// Former primaries, and servers that were primaries next to the one in use.
     pub(super) excluded: BTreeMap<String, Excluded>,
@@ -47,10 +50,11 @@ pub struct Record {
     pub(super) names: BTreeMap<String, String>,
     /// Nodes that did not answer at the last observation of the primary.
     pub(super) absent: BTreeSet<String>,
+    /// Nodes that no check has seen as standbys since the last break in the checks, so they may have been promoted unseen.
     pub(super) unwatched: BTreeMap<String, Unwatched>,
     /// For each address, the data that `rejoin` may rewind without asking a person.
     pub(super) rewind_permits: BTreeMap<String, RewindPermit>,
-    /// Cascading standbys that follow a drill (`site`).
+    /// Cascading standbys whose source was promoted while the primary kept working, as in a failover drill (`site`).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) drill_followers: BTreeSet<String>,
     /// The owners of the replication slots.
@@ -71,10 +75,12 @@ pub(super) struct RecordedPrimary {
     samples: Vec<(Lsn, u64)>,
     /// Last time at which the server ran, even if it refused the login of the check (Unix seconds).
     pub(super) running_at: u64,
+    /// The time since the last observation in which no check has watched the servers.
     pub(super) watch: MonitoringGaps,
     pub(super) synchronous: Synchronous,
     /// Major version of PostgreSQL.
     pub(super) version: Option<u32>,
+    /// Set if this server has returned with older data, for example from a snapshot, until one side is chosen.
     pub(super) rollback: Option<Rollback>,
     /// Number of rollbacks that have ended since this server became the primary. Only positions with the same number are comparable.
     pub(super) restores: u32,
@@ -85,7 +91,7 @@ pub(super) struct RecordedPrimary {
 pub(super) struct Synchronous {
     /// `synchronous_standby_names`; empty if commits wait for no standby.
     pub(super) standby_names: String,
-    /// By default, commits do not wait for them.
+    /// The default `synchronous_commit` lets commits return without waiting for these standbys.
     pub(super) is_optional: bool,
     /// Standbys that can confirm commits and are no nodes, such as `pg_receivewal`.
     pub(super) other_standbys: usize,
@@ -151,7 +157,8 @@ impl RecordedPrimary {
 }
 
 impl Record {
-    /// Reads the file; the record is empty if there is none.
+    /// Reads the file; the record is empty if there is none. A file that is marked as outdated gives an unreliable
+    /// record, so that the servers must prove which one is the primary.
     ///
     /// # Errors
     /// The file cannot be read, or is no record.
@@ -167,7 +174,8 @@ impl Record {
         record.map_err(|why| format!("could not read {}: {why}", path.display()))
     }
 
-    /// Parses the content of the file.
+    /// Parses the content of the file. The result is never `Trust::Current`, because a failover may have happened since
+    /// it was saved.
     ///
     /// # Errors
     /// It is no record.
@@ -182,7 +190,8 @@ impl Record {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// True if the records differ in more than the position of the primary.
+    /// True if the records differ in something on which the choice of a primary or a rewind depends, other than
+    /// positions and times. Such a change must be saved at once, while a new position may be saved later.
     pub fn differs_in_roles(&self, other: &Record) -> bool {
         let primary = |record: &Record| {
             let it = record.primary.as_ref()?;
@@ -230,8 +239,8 @@ impl Record {
         self.excluded.get(&node.address()).filter(|it| timeline.is_none_or(|own| own == it.timeline))
     }
 
-    /// True for a standby whose `primary_conninfo` names a replaced primary. It must keep its fence, because
-    /// otherwise it would confirm that server's synchronous commits, which the new primary lacks.
+    /// True for a standby whose `primary_conninfo` names a replaced primary. Its WAL receiver must stay stopped,
+    /// because otherwise it would confirm that server's synchronous commits, which the new primary lacks.
     pub(crate) fn is_pointed_at_former(&self, answer: &Answer) -> bool {
         let address = answer.source.as_ref().and_then(|source| source.address.as_ref());
         let address = address.map(|(host, port)| format!("{host}:{port}"));
@@ -332,7 +341,7 @@ impl Record {
         recorded.synchronous.update(synchronous, self.names.values());
     }
 
-    /// Returns the name with which a server has streamed last, or else the configured one.
+    /// Returns the `application_name` with which a server has streamed last, or else the configured one.
     pub(crate) fn streaming_name<'a>(&'a self, backend: &'a Backend) -> &'a str {
         self.names.get(&format!("{}:{}", backend.hostname, backend.port)).unwrap_or(&backend.application_name)
     }
@@ -366,7 +375,8 @@ impl Record {
         let senders: BTreeSet<_> = senders.map(|it| (&it.application_name, &it.address)).collect();
         let mut senders: Vec<_> = senders.into_iter().filter(|(name, _)| quorum.includes(name)).collect();
         let mut standbys: Vec<&CheckedNode> = nodes.iter().filter(|node| node.id() != primary).collect();
-        // Nodes that are known to stream claim their senders first, and nodes without a known name last.
+        // Strike one WAL sender off for each node; the rest belong to no node. Nodes that are known to stream go first.
+        // Those without a known name go last, because they match any sender.
         standbys.sort_by_key(|node| (!self.names.contains_key(&node.address()), !node.is_receiving()));
         for node in standbys {
             let name = self.names.get(&node.address());

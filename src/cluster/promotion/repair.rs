@@ -1,8 +1,9 @@
 //! Compares the servers with the wanted state, which is one primary and standbys that follow it, and lists
 //! the changes that are missing. `server_control::reconcile` makes them.
 //!
-//! A *fence* is a mark in `primary_conninfo` with which pgbalancer has stopped a server's WAL receiver or its
-//! writes.
+//! A *fence* is a mark in `primary_conninfo` with which pgbalancer has stopped a server's WAL receiver or its writes. A
+//! standby's *source* is the server that it streams from, and to *re-point* a standby is to give it another source. A
+//! *round* is one run of the replication check on all servers.
 
 use std::collections::BTreeMap;
 
@@ -30,13 +31,14 @@ pub enum Change {
     Ping,
     /// Reverts `StopReceiver`, `StopWrites` and `Ping`, and lets a standby without a receiver try to connect now.
     Release,
-    /// Ends the statements and sessions for which the replay waits.
+    /// Ends the statements and sessions on a standby that block its WAL replay.
     Unblock,
     /// Starts the promotion of a standby.
     Promote,
-    /// As `Release`, and lets a standby stream from this node.
+    /// As `Release`, and lets a standby stream from the given node.
     Follow(NodeId),
-    /// Restarts a former primary as a standby of this node, without a shutdown checkpoint.
+    /// Restarts a former primary as a standby of the given node. It writes no shutdown checkpoint, which the new
+    /// primary would lack.
     Rejoin(NodeId),
 }
 
@@ -59,10 +61,11 @@ pub(crate) fn find_repairs(
         let timeline_state = assessment.timeline_state(node.id());
         let fence = answer.fence();
         let changes = match timeline_state {
-            // `rejoin` holds this server until a person decides, so we must not touch it.
+            // This server may be a clone or a restored backup. `pgbalancer rejoin` keeps it without a source until a
+            // person decides, so we must not touch it.
             _ if answer.is_held() => continue,
-            // The operator has chosen a restored primary. If this standby streamed from it, the new WAL would
-            // overwrite the only copy of the lost commits.
+            // The operator has chosen a primary that was restored to older data. If this standby streamed from it, the
+            // new WAL would overwrite the only copy of the lost commits.
             TimelineState::Parted if answer.in_recovery => [
                 (fence.is_none() && assessment.left_behind.contains(&node.id()))
                     .then_some(Change::StopReceiver),
@@ -76,9 +79,9 @@ pub(crate) fn find_repairs(
             TimelineState::Superseded => {
                 [assessment.can_rejoin(node.id()).then_some(Change::Rejoin(primary.id())), None]
             }
-            // Any other server should follow the primary if it can, and lose a fence that a failover has
-            // left. The fence stays on a stranded standby, which would otherwise stream from the wrong server
-            // again.
+            // Any other server should follow the primary if it can, and lose a fence that a failover has left. The
+            // fence stays on a *stranded* standby, whose source is a replaced or restored primary, because it would
+            // otherwise stream from that server again.
             _ => {
                 let must_follow =
                     timeline_state == TimelineState::Standby && is_astray(node, answer, primary, nodes);
@@ -118,10 +121,11 @@ fn is_astray(node: &CheckedNode, answer: &Answer, primary: &CheckedNode, nodes: 
 pub(crate) struct MisdirectedStandbys(BTreeMap<NodeId, u64>);
 
 impl MisdirectedStandbys {
-    /// Time in which a source may restart.
+    /// Time that a source gets for a restart before its standbys are re-pointed.
     const GRACE_SECONDS: u64 = 10;
 
-    /// Evaluates a round, and returns the changes that re-point these standbys. `primary`: if it has answered.
+    /// Updates the list from a round, and returns the changes that re-point the standbys whose grace period is over.
+    /// `primary` is `None` unless the primary has answered; all grace periods then start again.
     pub(crate) fn find_due_changes(
         &mut self,
         nodes: &[CheckedNode],
@@ -158,7 +162,8 @@ impl MisdirectedStandbys {
     }
 }
 
-/// Returns the standbys that could confirm commits and do not follow the primary, if its commits wait for more of them.
+/// Returns the standbys for which commits are waiting: the primary has too few synchronous standbys, and these are
+/// listed in `synchronous_standby_names` but do not follow it. The caller may end the queries that block their replay.
 pub(crate) fn find_needed_standbys<'a>(
     nodes: &'a [CheckedNode],
     primary: &CheckedNode,
@@ -183,9 +188,9 @@ fn is_awaited(standby: &Answer, primary: &CheckedNode) -> bool {
         && standby.source.as_ref().is_some_and(|it| quorum.includes(&it.name))
 }
 
-/// Returns the shell command that makes a diverged server a standby of the primary. It runs on its host.
+/// Returns the shell command that makes a diverged server a standby of the primary. The operator runs it on the host of `node`.
 ///
-/// It names the primary, because that host may have no access to the REST API.
+/// The command names the primary, because that host may be unable to look it up in pgbalancer's REST API.
 pub fn rebuild_commands(node: &Backend, primary: &Backend) -> String {
     let data = match node.data_directory.as_str() {
         "" => "DATADIR".to_owned(),

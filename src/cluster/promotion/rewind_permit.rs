@@ -1,5 +1,6 @@
-//! Rewind permits: remembers which data a failover or switchover has left behind. Only that data may be
-//! rewound without asking a person.
+//! Rewind permits: remembers which data a failover or switchover has left behind. Only that data may be rewound without
+//! asking a person, because pg_rewind destroys the commits that the new primary lacks. The permits are part of the
+//! *record*, in which pgbalancer saves what its replication checks have seen of the primary.
 //!
 //! For example, node 1 replaces node 0 on timeline 1. Node 0 is rewound, and streams again. A week later, an
 //! operator restores a snapshot of node 0 from the minute after the failover, to rescue its last commits. The
@@ -20,7 +21,7 @@ use crate::probe::CheckedNode;
 use base::types::NodeId;
 use state::shm::TimelineState;
 
-/// Describes the data of a node that may be rewound automatically.
+/// Describes the data of a node that `pgbalancer rejoin` may rewind automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RewindPermit {
     /// The timeline that the change of the primary has ended.
@@ -48,9 +49,9 @@ impl Record {
         }
         self.rewind_permits.remove(&successor.address());
 
-        // A rewind destroys commits, so we must be sure that the change was intended. Normally it is enough
-        // that we have watched it or made it. If the old primary is still running, both servers may have had
-        // clients, as after a drill that `pcp_promote_node` confirms. Then we require both.
+        // A rewind destroys commits, so we must be sure that the change was intended. Normally it is enough that we
+        // have watched it or made it. If the old primary is still running, both servers may have had clients, as when a
+        // standby was promoted by hand, and `pcp_promote_node` then makes it the primary. Then we require both.
         let is_watched = !self.may_be_outdated();
         let is_explained =
             if self.primary_node(nodes).is_some_and(|old| old.id() != primary && old.claims_primary()) {
@@ -59,8 +60,8 @@ impl Record {
                 is_watched || is_chosen
             };
 
-        // Without a promotion there is nothing to rewind, and while it is disputed which side is right, a
-        // person decides.
+        // Without a promotion there is nothing to rewind. If a failover may have happened while no check was watching,
+        // both servers may have acknowledged commits (a *dispute*), so a person must decide which data to give up.
         let is_disputed =
             self.unwatched.contains_key(&successor.address()) || self.find_dispute(nodes).is_some();
         if successor.timeline() == Some(timeline) || !is_explained || is_disputed {

@@ -1,14 +1,15 @@
-//! Detects a primary that returns with older data, for example from a snapshot of its disk. We call that a
-//! *rollback* of the server; it has nothing to do with the SQL command.
+//! Detects a primary that returns with older data, for example from a snapshot of its disk. We call that a *rollback*
+//! of the server; it has nothing to do with the SQL command. It is detected by comparing the server with the *record*,
+//! in which the replication check saves the last primary's timeline and WAL position.
 //!
 //! For example, the checks have seen node 0 flush position 100, and its standby has that WAL. Node 0 is
 //! restored, and answers with position 60. A crash cannot cause that, even with `synchronous_commit = off`,
 //! because a crash loses only WAL that was never flushed.
 //!
-//! Soon node 0 has written different WAL up to 120, on the same timeline, and no answer of the servers shows
-//! the fork any more. The standby even reports that it streams, because a WAL receiver starts at the
-//! beginning of a file. It replays nothing, but overwrites the WAL that its next start needs. So the record
-//! keeps this *finding* until somebody chooses a side, and the refused failover stops the WAL receivers.
+//! Soon node 0 has written different WAL up to 120, on the same timeline, and no answer of the servers shows the fork
+//! any more. The standby even reports that it streams, because a WAL receiver starts at the beginning of a file. It
+//! replays nothing, but overwrites the WAL that its next start needs. So the record keeps this *finding* until somebody
+//! chooses a side, and the failover that follows promotes nothing, but stops the WAL receivers.
 //!
 //! | End of the finding | Result |
 //! |---|---|
@@ -16,8 +17,9 @@
 //! | an operator chooses node 0 | the standbys are `Parted` |
 //! | all standbys were rebuilt from node 0 | node 0 is the primary |
 //!
-//! A `Parted` server needs a full copy: pg_rewind takes the fork from the timeline history, which lacks this one. A replaced primary that
-//! returns with older data is `Parted` at once.
+//! A `Parted` server is on the side that was not chosen. It needs a new base backup, because pg_rewind takes the fork
+//! from the timeline history, which does not show a restore. A replaced primary that returns with older data is
+//! `Parted` at once.
 //!
 //! A standby counts as rebuilt if its control file has a checkpoint from after the finding. Each base backup begins with a new
 //! checkpoint, while a standby with the lost WAL replays none.
@@ -42,19 +44,22 @@ pub(super) struct Rollback {
     /// Timeline and flushed position with which the server has returned.
     timeline: u32,
     end: Lsn,
-    /// No lost checkpoint is later than this (Unix seconds).
+    /// Time of the finding (Unix seconds). All checkpoints in the lost WAL are older, so a standby with a later one was rebuilt.
     pub(super) found_at: u64,
-    /// Addresses of the standbys that have replayed its new WAL. They may just have lagged.
+    /// Addresses of the standbys that have replayed its new WAL. They need not be new copies: they may have lagged so
+    /// far that they never had the lost WAL.
     followers: BTreeSet<String>,
     /// The followers that are new copies.
     rebuilt: BTreeSet<String>,
 }
 
 impl Rollback {
+    /// True if the standby is on the side of the restored primary, so that it does not have the lost commits.
     fn is_follower(&self, node: &CheckedNode) -> bool {
         self.followers.contains(&node.address()) || has_checkpoint_after(node, self.found_at)
     }
 
+    /// True if the standby is a new base backup of the restored primary.
     fn is_rebuilt(&self, node: &CheckedNode) -> bool {
         self.rebuilt.contains(&node.address()) || has_checkpoint_after(node, self.found_at)
     }
@@ -97,12 +102,13 @@ impl Record {
         self.primary.as_ref()?.rollback.as_ref()
     }
 
-    /// True while the record has the finding.
+    /// True if the primary was found with older data, and no side has been chosen yet.
     pub(crate) fn has_rollback(&self) -> bool {
         self.rollback().is_some()
     }
 
-    /// True if the recorded primary has returned on a later timeline.
+    /// True if the recorded primary has returned with older data, but on a later timeline. That may be no restore at
+    /// all: a failover may have promoted the old primary, which drops an incomplete last WAL record.
     pub(crate) fn is_rollback_a_promotion(&self) -> bool {
         self.primary
             .as_ref()
@@ -130,7 +136,9 @@ impl Record {
             .collect()
     }
 
-    /// Returns the end of the lost WAL that the standbys still have; `None` without a finding, or if a standby may have more.
+    /// Returns the position up to which the standbys still have the WAL that the restored primary has lost. Returns
+    /// `None` without a finding, or if that position is not final: a standby does not answer, has WAL left to replay,
+    /// or has a WAL receiver.
     pub(crate) fn find_surviving_end(&self, nodes: &[CheckedNode]) -> Option<Lsn> {
         let primary = self.primary.as_ref()?;
         let rollback = primary.rollback.as_ref()?;
@@ -152,6 +160,7 @@ impl Record {
     /// is in Unix seconds.
     pub(crate) fn note_rollback(&mut self, nodes: &[CheckedNode], promotes_by_sql: bool, now: u64) {
         self.note_restored_predecessors(nodes);
+        // A standby that was rebuilt no longer has the WAL that the operator has given up.
         self.left_behind.retain(|address, found_at| {
             !nodes.iter().any(|node| node.address() == *address && has_checkpoint_after(node, *found_at))
         });
@@ -262,14 +271,15 @@ impl Record {
             && Some(flushed) < fork.max(excluded.map(|it| it.flushed))
     }
 
-    /// True for a standby with WAL that an operator has given up.
+    /// True for a standby that still has the lost WAL after an operator has chosen the restored primary. That ends with
+    /// its rebuild.
     pub fn is_left_behind(&self, node: &CheckedNode) -> bool {
         self.left_behind.get(&node.address()).is_some_and(|found_at| !has_checkpoint_after(node, *found_at))
     }
 }
 
 impl Assessor<'_> {
-    /// True for a primary with older data and for its followers, until the finding ends. They need not answer.
+    /// True for a primary with older data and for the standbys on its side, until the finding ends. They need not answer.
     pub(super) fn is_rolled_back(&self, node: &CheckedNode) -> bool {
         let Some(primary) = self.primary else { return false };
         let is_on_its_side = |restored: &CheckedNode| {

@@ -1,7 +1,10 @@
-//! The record in the store of the members (etcd, Kubernetes), which outlasts every `work_dir`.
+//! Shares the *record*, which is what pgbalancer remembers of the last primary and of replaced servers, between several
+//! pgbalancer instances (the *members*). They keep it in a *store*, etcd or Kubernetes, so it survives the loss of any
+//! member's `work_dir`.
 //!
-//! Each member keeps its own record, and completes it from the stored one before each round. The leader stores its record with
-//! each renewal of its lock, so the store gets no additional request:
+//! Each member keeps its own record, and completes it from the stored one before each round of the replication check.
+//! The leader, which is the member that holds a lock in the store, sends its record (an *offer*) with each renewal of
+//! that lock, so the store gets no additional request:
 //!
 //! ```text
 //! replication check --OfferRecord--> supervisor --> watchdog process --> store
@@ -25,7 +28,8 @@ pub struct SharedRecord {
     pub record: Record,
     /// In an offer: the epoch of the stored record that it includes, or 0.
     pub epoch: u64,
-    /// Differs after each change of the roles, so that the writer recognizes its last one.
+    /// Changes whenever more than positions and times have changed (`Record::differs_in_roles`), so that the writer can
+    /// tell when its last such change has reached the store.
     pub revision: u64,
     /// Name of the member that has stored it.
     pub writer: String,
@@ -61,8 +65,8 @@ impl Record {
             // The nodes have moved to another cluster, or this member has other names for them.
             _ if !is_node(&theirs.address) && !other.names.keys().any(|it| is_node(it)) => return,
             None => true,
-            // A restore sets the position back, and perhaps the timeline, too. So for the same server, the
-            // record that knows of more restores is the later one, whatever its position.
+            // A restore of the primary from a snapshot or backup sets the position back, and perhaps the timeline, too.
+            // So for the same server, the record that knows of more restores is the later one, whatever its position.
             Some(own)
                 if own.address == theirs.address
                     && own.system_id == theirs.system_id
@@ -102,14 +106,15 @@ impl Record {
         self.trust == Trust::Current && self.primary.as_ref().is_some_and(is_fresh)
     }
 
+    /// True if this record knows that the given primary was replaced, on its timeline or a later one.
     fn has_replaced(&self, primary: &RecordedPrimary) -> bool {
         self.excluded
             .get(&primary.address)
             .is_some_and(|it| it.is_former && it.timeline >= primary.branch.timeline)
     }
 
-    /// Adds what only the earlier record knows. Forgetting an exclusion could let a replaced primary return,
-    /// and forgetting a synchronous standby could lose commits, so both are kept in case of doubt.
+    /// Adds what only the earlier record knows. Forgetting that a server is excluded could let a replaced primary
+    /// return, and forgetting a synchronous standby could lose commits, so both are kept in case of doubt.
     fn add_earlier(&mut self, other: Record) {
         let is_observing = self.is_observing();
         let Some(own) = self.primary.as_mut() else { return };
@@ -141,7 +146,8 @@ impl Record {
         if is_observing {
             return;
         }
-        // At equal positions, either list may be the later one.
+        // At equal positions, either `synchronous_standby_names` may be the later one. So a standby that only the other
+        // record lists may still have confirmed commits.
         let lists = |it: &RecordedPrimary, name: &str| {
             Quorum::parse(&it.synchronous.standby_names).is_some_and(|list| list.includes(name))
         };
@@ -151,7 +157,7 @@ impl Record {
             }
         }
         self.trust = self.trust.min(other.trust.max(Trust::Restored));
-        // One member has watched while the other one was stopped.
+        // One member may have watched the servers while the other one was stopped, so the shorter gap in the checks counts.
         if earlier.watch.unwatched() < own.watch.unwatched() {
             own.watch = earlier.watch;
         }
@@ -164,14 +170,16 @@ impl RecordedPrimary {
             == (&other.address, other.system_id, other.branch.timeline)
     }
 
-    /// Orders the findings and the ends of rollbacks, which set the position back.
+    /// Orders two records of one server by what they know of its restores to older data (*rollbacks*): first by the
+    /// number of finished ones, then by whether one is open. The WAL position cannot order them, because a restore sets
+    /// it back.
     fn restore_stage(&self) -> (u32, bool) {
         (self.restores, self.rollback.is_some())
     }
 
-    /// True if only a follower has found the primary restored, and the leader has still used it long
-    /// afterwards. The leader's record must win then, because no command could end a finding that the leader
-    /// does not have.
+    /// True if only `follower`, the record of a member that does not lead, says that the primary was restored, while
+    /// `self`, the leader's, has seen that primary running long afterwards. The leader's record must win then, because
+    /// no command could end a rollback that the leader does not know of.
     fn has_missed_rollback(&self, follower: &RecordedPrimary) -> bool {
         /// Covers the difference between the clocks of the members.
         const SECONDS: u64 = 60;

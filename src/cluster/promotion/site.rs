@@ -1,9 +1,13 @@
-//! Leaves the choice of the primary to the *site*, as pgpool-II does ([`super::Context::defers_to_site`]).
-//! The site is whoever runs the servers: its operators, scripts and tools. This mode applies to configuration
-//! files of pgpool-II.
+//! Leaves the choice of the primary to the *site*, as pgpool-II does ([`super::Context::defers_to_site`]). The site is
+//! whoever runs the servers: its operators, scripts and tools. This mode applies to configuration files of pgpool-II.
 //!
-//! Example: `pg_upgrade` gives node 0 a new system identifier, while node 1 still has the old one. The record says that node 0 is
-//! foreign. But no server has replaced it, so it serves again, and the log has a warning.
+//! pgbalancer still keeps its *record* of the last primary and of the *excluded* servers, which were replaced or have
+//! run as a second primary. A *drill* is the promotion of a standby while the primary keeps working, for example as a
+//! test.
+//!
+//! Example: `pg_upgrade` gives node 0 a new system identifier, while node 1 still has the old one. The record says that
+//! node 0 is foreign, that is, part of another cluster. But no server has replaced it, so it serves again, and the log
+//! has a warning.
 //!
 //! | A running primary that contradicts the record | Becomes the primary |
 //! |---|---|
@@ -21,7 +25,8 @@ impl Assessor<'_> {
     /// What spoke against it becomes a warning.
     pub(super) fn defer_to_site(&self, assessment: &mut Assessment) {
         for (node, answer) in self.standbys() {
-            // An older timeline in the control file is no reason for a rebuild. The standby still gets no reads.
+            // The timeline in a standby's control file can be older than the one that it replays, so it is no reason
+            // for a rebuild. The standby still gets no reads.
             if answer.may_have_later_timeline
                 && answer.timeline < self.primary.map(|it| it.branch.timeline)
                 && assessment.timeline_state(node.id()) == TimelineState::Diverged
@@ -84,7 +89,9 @@ impl Assessment {
 }
 
 impl Record {
-    /// Notes the standbys of these promoted nodes. Even after a restart, they must not look like standbys that the site has moved.
+    /// Remembers the cascading standbys that stream from a server in `drills`. A standby that follows a promoted server
+    /// normally shows that the site wants this server as the primary. These have only kept their source, so they must
+    /// not count as such evidence, even after a restart of pgbalancer.
     ///
     /// An entry ends when its standby follows the primary, or is no node any more.
     pub(crate) fn note_drills(&mut self, nodes: &[CheckedNode], drills: &[NodeId]) {
@@ -99,13 +106,14 @@ impl Record {
         }
     }
 
-    /// True if a failover or an operator has put another primary in the place of this one.
+    /// True if a failover or an operator has put another primary in the place of `node`.
     pub fn is_former_primary(&self, node: &CheckedNode, assessment: &Assessment) -> bool {
         assessment.timeline_state(node.id()) == TimelineState::Superseded
             || self.excluded.get(&node.address()).is_some_and(|it| it.is_former)
     }
 
-    /// True if no sound primary runs, so that an operator may go back to another one. A slow answer or a refused login is not enough.
+    /// True if no sound primary runs, so that an operator may go back to a server that was replaced. A primary that
+    /// only answers slowly or refuses the login does not count as gone.
     pub(crate) fn is_primary_gone(&self, nodes: &[CheckedNode], assessment: &Assessment) -> bool {
         let may_run = |node: &CheckedNode| match node.reply {
             Reply::Answered(_) => false,

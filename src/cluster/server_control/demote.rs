@@ -1,5 +1,9 @@
-//! Restarts the primary as a standby during a switchover. Because it stops cleanly, and the new primary replays
-//! all its WAL first, no server needs pg_rewind or a copy.
+//! Restarts the primary as a standby during a switchover. Because it stops cleanly, and the new primary replays all its
+//! WAL first, no server needs pg_rewind or a copy.
+//!
+//! pgbalancer has only SQL access, so the server restarts itself by running `pg_ctl` through `COPY … TO PROGRAM`,
+//! unless the operator has set `server_restart_command`. Under systemd it can only stop itself. The *watch*, a
+//! `pgbalancer rejoin --watch` process on the server's host, then has the service started again.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -17,7 +21,8 @@ use auth::pgclient::conninfo::Fence;
 use base::sys::shell::quote_word;
 use base::types::NodeId;
 
-/// Limit for a checkpoint. Without it, the stop of the primary would take as long while clients are waiting.
+/// Time limit for `CHECKPOINT`. It is generous, because otherwise the stop of the primary would have to write the same
+/// pages while clients are waiting.
 pub(super) const CHECKPOINT_LIMIT: Duration = Duration::from_secs(60);
 /// Limit for the stop of the primary and the replay of its WAL.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
@@ -26,14 +31,15 @@ const STOP_LIMIT: Duration = Duration::from_secs(20);
 const RESTART_TIME: Duration = Duration::from_secs(60);
 
 pub(super) const BINDIR: &str = "SELECT setting FROM pg_catalog.pg_config WHERE name = 'BINDIR'";
-/// Written by PostgreSQL when it starts as a standby, and removed by a promotion.
+/// Shell command that creates `standby.signal`, so that the server's next start is as a standby. A promotion removes the file.
 const MARK: &str = ": >standby.signal";
 /// Succeeds in a systemd service, which would kill a server that restarts itself.
 const IS_SERVICE: &str = "grep -qs 'postgres[^/]*[.]service' /proc/self/cgroup";
 /// `pgbalancer rejoin --watch` locks this file in the data directory.
 pub const WATCH_FILE: &str = "rejoin.lock";
-/// This file asks it to have the service started again. Just after a boot the watch may not run yet, so a switchover always
-/// leaves the request. It contains the beginning of `postmaster.pid`, which tells a later watch which run of the server was meant.
+/// This file asks the watch to have the service started again. Just after a boot the watch may not run yet, so a
+/// switchover always leaves the request. It contains the beginning of `postmaster.pid`, which tells a later watch which
+/// run of the server was meant.
 pub const RESTART_FILE: &str = "rejoin.restart";
 /// Time for which a switchover waits for a watch that has run before, and may be about to start again.
 const WATCH_START_TIME: Duration = Duration::from_secs(5);
@@ -107,7 +113,7 @@ impl ServerControl {
                 .into());
         }
         self.clear_recovery_targets(client, old)?;
-        // The fence stays until the server has started as a standby.
+        // The fence, which keeps this replaced primary read-only, stays until the server has started as a standby.
         self.point_old_primary(client, old, new, Some(Fence::Writes))?;
         self.say(&format!("node {old} has no WAL that node {new} lacks: restarting it as a standby"));
         Ok(restart_itself(client, "immediate")?)
@@ -134,7 +140,7 @@ impl ServerControl {
         self.run_here(command)
     }
 
-    /// Runs `server_restart_command`. It belongs to the process group of this task.
+    /// Runs `server_restart_command` on pgbalancer's host, and waits for it. The command stays in the process group of this task.
     fn run_here(&self, line: &str) -> Result<(), String> {
         self.say(&format!("execute command: {line}"));
         let failed = |error: std::io::Error| format!("server_restart_command: {error}");
@@ -179,7 +185,7 @@ fn restart_itself(client: &mut Client, mode: &str) -> Result<(), ClientError> {
     }
 }
 
-/// How a server restarts itself.
+/// The paths and options with which a server can run `pg_ctl` to restart itself.
 pub(super) struct Restart {
     bin: String,
     data: String,
@@ -226,8 +232,10 @@ impl Restart {
 
     /// Returns the command line that restarts the server as a standby, without waiting for the result.
     ///
-    /// A server that stops ends its sessions with all their programs, also the shell that runs this line: it must ignore
-    /// the signal. `pg_ctl` starts no server after its time limit, and the archiver can delay the stop for long.
+    /// A server that stops sends a signal to all programs of its sessions, including the shell that runs this line, so
+    /// the shell ignores signals. The time limit is an hour, because the archiver can delay the stop for long, and
+    /// `pg_ctl` would not start the server after a timeout. Under systemd, the line only stops the server, and leaves
+    /// the request for the watch.
     fn line(&self, mode: &str) -> String {
         let program = self.program();
         let data = quote_word(&self.data);
@@ -241,7 +249,7 @@ impl Restart {
     }
 }
 
-/// Returns a command that succeeds if [`WATCH_FILE`] is locked.
+/// Returns a command that succeeds if [`WATCH_FILE`] is locked, which shows that the watch is running.
 fn is_watched() -> String {
     format!("(test -e {WATCH_FILE} && flock -n -E 75 {WATCH_FILE} true; test $? = 75)")
 }

@@ -1,5 +1,5 @@
-//! Checks everything that could make a switchover fail or hang, before clients are held back and the primary
-//! is stopped.
+//! Checks everything that could make a switchover fail or hang, before clients are held back and the primary is
+//! stopped. In a switchover, the primary `old` restarts as a standby (`demote`), and the standby `new` is promoted.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use auth::pgclient::client::{Client, ClientError};
 use auth::pgclient::conninfo::Fence;
 use base::types::NodeId;
 
-/// Time in which the standby must connect to the primary, and again for the replay of the present WAL.
+/// Time limit for each wait: for the standby to connect, for its replay, and for the archiver of the primary.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
 
 pub(super) const IS_SUPERUSER: &str = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
@@ -32,7 +32,8 @@ const START_PROBLEM: &str = "SELECT pg_catalog.concat_ws(': ', sourcefile, name,
     UNION ALL SELECT 'hot_standby is off' FROM pg_catalog.pg_settings \
     WHERE name = 'hot_standby' AND setting = 'off' AND NOT pending_restart \
     UNION ALL SELECT 'pg_hba.conf: ' || error FROM pg_catalog.pg_hba_file_rules WHERE type IS NULL";
-/// A server that stops waits for an archiver that is slow or hangs, but not for one that fails.
+/// Returns true if the archiver would not delay a stop. A server that stops waits for an archiver that is slow or
+/// hangs, but not for one that fails.
 const IS_ARCHIVED: &str = "SELECT coalesce(last_failed_time > pg_catalog.now() - interval '2 min', false) \
     OR pg_catalog.current_setting('archive_command') || coalesce(pg_catalog.current_setting('archive_library', true), '') \
         IN ('', '(disabled)') \
@@ -107,7 +108,8 @@ impl ServerControl {
         primary.refuse(&recovery_targets::problem_sql(), "would not stay a standby")?;
         self.check_logical_slots(primary, standby, accepts_slot_loss)?;
         self.check_return(primary, standby)?;
-        // This is no reason to refuse, since a receiver may well create its slot again by itself.
+        // Warn of physical slots that other programs, such as `pg_receivewal`, use on the old primary. Losing them is
+        // no reason to refuse, since such a program may well create its slot again by itself.
         for warning in self.record.slots.receivers.describe_at_risk(&primary.run(read_slots)?) {
             self.say(&warning);
         }
@@ -165,11 +167,13 @@ impl ServerControl {
         {
             return Err(format!("max_replication_slots of node {new} is too low for a slot of node {old}"));
         }
+        // `starts` is false if the old primary could stop itself but not start again, as under systemd.
         let starts = self.has_restart_command || {
             let restart = primary.run(Restart::read)?;
             restart.test(&mut primary.client).map_err(|why| format!("node {old}: {why}"))?
         };
-        // `follow_primary_command` may give the servers other settings.
+        // Test the login only if pgbalancer itself points the standbys at the new primary. `follow_primary_command` may
+        // give them other settings than those that we would test.
         if self.policy.repoints {
             self.test_login(primary, &settings.conninfo, new)?;
         }
@@ -202,7 +206,8 @@ impl ServerControl {
         Ok(())
     }
 
-    /// Counts the other attached standbys that could confirm the commits of the new primary.
+    /// Counts the other attached standbys that could confirm the commits of the new primary: `quorum`, its
+    /// `synchronous_standby_names`, lists them, and they are not known to be unable to log in to it.
     fn count_members(&self, quorum: &Quorum, old: NodeId, new: NodeId) -> usize {
         let others: Vec<NodeId> = self.usable.iter().copied().filter(|id| ![old, new].contains(id)).collect();
         let is_member = |id| -> Result<bool, String> {
@@ -216,7 +221,8 @@ impl ServerControl {
         results.iter().filter(|(_, result)| *result == Ok(true)).count()
     }
 
-    /// Fails if a server is proven unable to stream from the new primary.
+    /// Lets `server` try a replication login to the new primary, and fails if that is proven not to work. A test
+    /// without a clear result is only logged.
     fn test_login(&self, server: &mut NodeConnection, conninfo: &str, new: NodeId) -> Result<(), String> {
         let id = server.id;
         let source_client = &mut self.connect(new)?;

@@ -25,7 +25,7 @@ use base::types::NodeId;
 /// Time in which a receiver notices that its source has closed the connection.
 const CLOSE_TIME: Duration = Duration::from_millis(500);
 
-/// Time in which a receiver has the result of a ping.
+/// Time after a ping in which a receiver either gets a reply or exits.
 const PING_TIME: Duration = Duration::from_secs(3);
 
 /// Time in which a WAL receiver logs in to a running primary.
@@ -37,7 +37,8 @@ const START_TIME: Duration = Duration::from_secs(5);
 /// is down.
 const CAUTION: u32 = 4;
 
-/// Usual time of the test for a silent host without a connected standby.
+/// Usual duration of the test if the primary's host does not answer and no standby is connected to it. The failover
+/// shortens its wait for a restart of the primary by this time, because the test takes that long anyway.
 pub(super) const SILENT_TEST_TIME: Duration = CONNECT_TIME.saturating_mul(CAUTION + 1);
 
 /// A standby that was seen pausing this many times has made two attempts to connect in between. [`WAKE_TIME`]
@@ -54,11 +55,12 @@ struct Attempts {
     woken_at: Duration,
 }
 
-/// The last message of each receiver that streams from the lost primary.
+/// For each standby that streams from the lost primary, the time of the last message that it has received.
 type Messages = BTreeMap<NodeId, Option<String>>;
 
 impl Failover<'_> {
-    /// Tests that no standby reaches the primary, and then stops the WAL receivers for the election.
+    /// Tests that no standby reaches the primary, and then stops the WAL receivers, so that the *election*, which
+    /// chooses the standby to promote, compares final positions.
     ///
     /// # Errors
     /// The primary is alive or starting, or no standby could test it.
@@ -86,8 +88,9 @@ impl Failover<'_> {
             self.test_connections(before, is_gone || has_timed_out)?;
         }
         if !self.seen.servers.restart_time().is_zero() {
-            // The primary still has time left for its restart. Meanwhile the receivers go on trying to
-            // connect, so they also notice a primary that returns where pgbalancer cannot see it.
+            // The primary was shut down cleanly or is about to start, and still has time left to come back. Meanwhile
+            // the receivers go on trying to connect, so they also notice a primary that returns where pgbalancer cannot
+            // see it.
             let before = self.messages();
             self.await_restart(Duration::ZERO)?;
             if self.record.primary_node(&self.seen.nodes).is_some_and(CheckedNode::claims_primary) {
@@ -144,8 +147,8 @@ impl Failover<'_> {
         mut before: Messages,
         mut has_evidence: bool,
     ) -> Result<(), RefusalReason> {
-        // Release the receivers, so that they try to connect. Standbys of a primary that was replaced earlier
-        // stay stopped, because they would test the wrong server.
+        // Let the stopped receivers run again (`Release`), so that they try to connect. Standbys of a primary that was
+        // replaced earlier (`stranded`) stay stopped, because they would test the wrong server.
         let mut tested = self.seen.select(|node| node.answer().is_some_and(Answer::is_receiver_stopped));
         before.retain(|node, _| !tested.contains(node));
         tested.retain(|node| !self.stranded.contains(node));

@@ -5,8 +5,12 @@
 //! restart. That makes the standby's position final, and keeps the old primary from completing synchronous
 //! commits if it is still alive. Removing the fence is called *releasing* the standby.
 //!
-//! The procedure keeps no state outside the servers, so it may be killed at any point and run again.
-//! [`Election`] makes the decisions.
+//! The procedure keeps no state outside the servers, so it may be killed at any point and run again. [`Election`] makes
+//! the decisions, from the servers' answers and the *record*, which holds what the replication check last saw of the
+//! primary.
+//!
+//! `pgbalancer rejoin`, which runs on a server's host, requests a *permit* before a stopped primary starts. While that
+//! permit lasts, no standby is promoted, and once a promotion is claimed, no permit is granted.
 
 use std::time::Duration;
 
@@ -19,7 +23,7 @@ use crate::promotion::{Change, Election, Policy, Record, Refusal, RefusalReason,
 use auth::pgclient::conninfo::Fence;
 use base::types::NodeId;
 
-/// Time in which a WAL receiver stops. It does so only after its standby has replayed all that it has received.
+/// Time limit for the stop of a WAL receiver. A receiver stops only after its standby has replayed all that it has received.
 const STOP_TIME: Duration = Duration::from_secs(2);
 /// Time in which a standby fetches the last WAL from another one.
 const CATCH_UP_TIME: Duration = Duration::from_secs(5);
@@ -31,8 +35,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs one failover, and returns the node that is the rightful primary afterwards. That may be the old
 /// primary, if it has come back in time.
 ///
-/// After a promotion, the other standbys normally stay fenced until they are re-pointed, so that the old
-/// primary can complete no synchronous commit.
+/// After a promotion, the other standbys normally stay fenced until they are re-pointed (given the new primary as their
+/// source), so that the old primary can complete no synchronous commit.
 ///
 /// # Errors
 /// No promotion is safe or possible. The WAL receivers then run again, unless their source was replaced
@@ -143,6 +147,7 @@ pub fn promote(servers: &mut dyn Servers, node: NodeId, may_abandon: bool) -> Re
 
 /// One run of [`replace_primary`].
 pub(super) struct Failover<'a> {
+    /// The latest reply of each node, and the access to the servers.
     pub(super) seen: Observations<'a>,
     task: &'a Replacement,
     pub(super) record: &'a Record,
@@ -159,9 +164,9 @@ impl Failover<'_> {
     /// Waits for a restart, tests that the primary is really gone, and then elects and promotes. The caller
     /// releases the fences.
     fn run(&mut self) -> Result<NodeId, Refusal> {
-        // A primary that was shut down cleanly, or has a permit to start, gets time to come back. For a
-        // silent host, the wait ends early, because the liveness test below fills the rest. `--accept-loss`
-        // runs no such test, so it waits for the whole time.
+        // A primary that was shut down cleanly, or has a permit to start, gets time to come back. For a host that does
+        // not answer, the wait ends early, because the liveness test below fills the rest. `--accept-loss` runs no such
+        // test, so it waits for the whole time.
         self.await_restart(if self.task.accepts_loss { Duration::ZERO } else { SILENT_TEST_TIME })?;
 
         // Hold a trial election with the current positions. It changes no server, so if it ends in a refusal,
@@ -281,8 +286,8 @@ impl Failover<'_> {
         self.record.primary_node(&self.seen.nodes).map(CheckedNode::id)
     }
 
-    /// Lets the preferred standby fetch its missing WAL from the most advanced standby, for at most
-    /// [`CATCH_UP_TIME`].
+    /// Lets the preferred standby fetch its missing WAL from the most advanced standby, for at most [`CATCH_UP_TIME`].
+    /// The preferred standby can then be promoted without losing commits that the other one has.
     fn catch_up(&mut self) {
         let Some((node, source)) = self.election(true).find_catch_up() else { return };
         self.seen.servers.say(&format!("node {node} fetches the last WAL from node {source}"));
@@ -318,6 +323,8 @@ impl Failover<'_> {
         nodes.retain(|node| failed.iter().all(|error| error.node != *node));
     }
 
+    /// Holds an election. With `is_final`, only the positions of standbys with a stopped WAL receiver count. Without
+    /// it, the result is a forecast, which assumes that the receivers can be stopped where they are.
     fn decide(&self, is_final: bool) -> Result<Successor, Refusal> {
         self.election(is_final).decide_failover()
     }
@@ -330,7 +337,7 @@ impl Failover<'_> {
         Election { nodes, record, policy, detached, preferred: task.preferred, abandoned, is_final }
     }
 
-    /// Returns the standbys that have answered the last query.
+    /// Returns the standbys that have answered the last query, except those whose promotion has failed in this run.
     fn standbys(&self) -> Vec<NodeId> {
         let is_standby = |node: &CheckedNode| node.answer().is_some_and(|answer| answer.in_recovery);
         self.seen.select(|node| is_standby(node) && !self.abandoned.contains(&node.id()))

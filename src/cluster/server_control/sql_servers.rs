@@ -1,4 +1,8 @@
-//! Observes and changes real servers by SQL.
+//! Queries and changes PostgreSQL servers by SQL on behalf of a failover. The failover sees only the trait `Servers`,
+//! so that tests can run it on simulated servers.
+//!
+//! A *fence* is a prefix in `primary_conninfo` with which pgbalancer stops a standby's WAL receiver, or notes that it
+//! has made a former primary read-only. It outlasts restarts of both the server and pgbalancer.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,7 +21,7 @@ use base::sys::clock;
 use base::types::NodeId;
 use state::shm::NodeStatus;
 
-/// Limits for an observation. A silent host delays a failover by `connect`, and a hung server by `whole`.
+/// Time limits for querying the state of a server. A silent host delays a failover by `connect`, and a hung server by `whole`.
 const OBSERVATION_LIMITS: Limits =
     Limits { connect: Duration::from_millis(400), whole: Duration::from_secs(2) };
 
@@ -29,12 +33,12 @@ const SLOT: &str = "SELECT pg_catalog.current_setting('primary_slot_name')";
 /// Reloads the configuration. That also ends the pause of a standby before its next attempt to connect
 /// (`wal_retrieve_retry_interval`).
 pub(super) const RELOAD: &str = "SELECT pg_catalog.pg_reload_conf()";
-/// Spares the checks and tasks of pgbalancer.
+/// Ends all client sessions, except those of pgbalancer's own checks and tasks.
 const END_SESSIONS: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity \
     WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid() \
     AND NOT (application_name = 'pgbalancer failover' AND usename = current_user)";
 
-/// The servers, with the connections that have answered.
+/// Access to the real servers. A connection that has answered a query is kept for the next one.
 pub(super) struct SqlServers<'a> {
     control: &'a ServerControl,
     clients: Mutex<BTreeMap<NodeId, Client>>,
@@ -46,6 +50,8 @@ impl<'a> SqlServers<'a> {
         SqlServers { control, clients: Mutex::default(), started: Instant::now() }
     }
 
+    /// Connects with the short limits of an observation. A timeout of Kerberos is retried during the first `KDC_LIMIT`
+    /// of the task, because it says nothing about the server.
     fn connect(&self, node: NodeId) -> Result<Client, ClientError> {
         loop {
             let result = self.control.connect_within(node, OBSERVATION_LIMITS);
@@ -65,7 +71,7 @@ impl<'a> SqlServers<'a> {
         let is_kept = kept.is_some();
         let mut client = kept.map_or_else(|| self.connect(node), Ok)?;
         let answer = match query_node_with_history(&mut client, OBSERVATION_LIMITS.whole) {
-            // The server may have restarted.
+            // The kept connection is broken, perhaps by a restart of the server, so try a new one.
             Err(error) if is_kept && !error.is_timeout() => return self.query(node),
             result => result?,
         };
@@ -79,7 +85,7 @@ impl<'a> SqlServers<'a> {
 impl Servers for SqlServers<'_> {
     fn observe(&mut self, nodes: &[NodeId]) -> Vec<CheckedNode> {
         let checked = |(node, result): (NodeId, Result<Answer, ClientError>)| {
-            // The election depends on these distinctions. `Failed` means that the host says no server is
+            // The choice of a new primary depends on these distinctions. `Failed` means that the host says no server is
             // running, `Refused` that a server is running, and `TimedOut` that we know nothing.
             let reply = match result {
                 Ok(answer) => Reply::Answered(answer),
@@ -108,12 +114,15 @@ impl Servers for SqlServers<'_> {
     }
 
     fn restart_time(&self) -> Duration {
+        // A lost primary may have two claims to more time: the grace period after a clean shutdown, and the start
+        // permit that `pgbalancer rejoin` requests before it starts. No standby is promoted until both are over.
         let ServerControl { segment, grace, .. } = self.control;
         let permitted = segment.nodes.with_start_permit(|permit| permit.time_left(clock::monotonic_micros()));
         grace.as_ref().map_or(permitted, |grace| grace.time_left(segment).max(permitted))
     }
 
     fn claim_promotion(&mut self) -> bool {
+        // Fails if the lost primary has a start permit, and otherwise keeps it from getting one during the promotion.
         self.control
             .segment
             .nodes
@@ -156,8 +165,9 @@ impl ServerControl {
     fn change(&self, node: NodeId, change: Change) -> Result<(), Failure> {
         let client = &mut self.try_connect(node)?;
 
-        // A server that `rejoin` holds may be a clone or a restored backup. Only a person on its host may
-        // turn it into a node, and the other changes would remove its fence.
+        // A server that `pgbalancer rejoin` *holds*, that is, keeps as a standby without a source, may be a clone or a
+        // restored backup. Only a person on its host may turn it into a node, and the other changes would remove its
+        // fence.
         if is_held(client)? {
             if change == Change::Promote || change.repoints() {
                 let command = "pgbalancer rejoin -D DATADIR --as-node --accept-loss";
@@ -199,7 +209,8 @@ impl ServerControl {
     }
 }
 
-/// As [`Answer::is_held`]. The view hides the setting from a login that may not read it, and so cannot change it.
+/// True for a standby that `rejoin` holds, as in [`Answer::is_held`]. `pg_settings` hides the setting from a login that
+/// may not read it. The result is then false, which is harmless, because that login cannot change the setting either.
 fn is_held(client: &mut Client) -> Result<bool, ClientError> {
     let sql = "SELECT coalesce(max(setting), '') FROM pg_catalog.pg_settings WHERE name = 'primary_conninfo'";
     Ok(Fence::split(&value(client, sql)?).0 == Some(Fence::Held) && is_in_recovery(client)?)

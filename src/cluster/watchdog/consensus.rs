@@ -1,10 +1,10 @@
-//! Lets the watchdog members agree before a node is detached, as pgpool-II's `failover_require_consensus`
-//! does.
+//! Lets the watchdog *members*, the pgbalancer instances that share the same servers, agree before a node (a PostgreSQL
+//! server) is detached, as pgpool-II's `failover_require_consensus` does.
 //!
-//! One member that cannot reach a node may itself be the one that is cut off. So it sends a *proposal* to the
-//! leader, which counts it as a vote (`quorum`). With enough votes the leader detaches the node, and the
-//! other members copy its node statuses. Without them, the member puts the node in *quarantine*: it stops
-//! using the node itself, but starts no failover.
+//! One member that cannot reach a node may itself be the one that is cut off. So it sends a *proposal* to the elected
+//! leader, which counts it as a vote (`quorum`). With enough votes the leader detaches the node, and the other members
+//! copy its node statuses. Without them, the member puts the node in *quarantine*: it stops using the node itself, but
+//! starts no failover.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,10 +30,11 @@ pub(super) struct Consensus {
     votes: Votes,
     /// Proposals sent to the leader, by command number, with the time limit for the answer.
     sent: BTreeMap<u32, (Proposal, Duration)>,
-    /// Proposals made while there was no leader.
+    /// Proposals made while there was no leader, each with the time at which it is given up.
     waiting: Vec<(Proposal, Duration)>,
     /// Nodes that failed here but that the cluster has not detached.
     failed: BTreeMap<NodeId, Proposal>,
+    /// This member's own status of each node.
     statuses: Vec<NodeStatus>,
     /// Node statuses of the leader that this member follows.
     pub(super) reported: Option<NodeStatusList>,
@@ -45,7 +46,7 @@ pub(super) struct Consensus {
 }
 
 impl Consensus {
-    /// Drops all votes when this member becomes leader.
+    /// Drops all votes when this member becomes leader, so that none is left from an earlier time as leader.
     pub(super) fn begin(&mut self) {
         self.votes.forget();
     }
@@ -109,8 +110,8 @@ impl Watchdog {
         }
     }
 
-    /// Decides on the leader's own proposal. A `confirmed` one needs no vote; any other counts like that of a
-    /// member.
+    /// Decides on the leader's own proposal. A `confirmed` one comes from an operator, and needs no vote; any other
+    /// counts like that of a member.
     fn decide_own_proposal(&mut self, proposal: Proposal) {
         if proposal.confirmed {
             return self.push_output(Output::Request(proposal.request));
@@ -195,6 +196,8 @@ impl Watchdog {
         }
     }
 
+    /// Takes the leader's decision on a proposal that we have sent. It is ignored if the sender no longer leads, or if
+    /// the proposal was given up.
     pub(super) fn on_proposal_answer(&mut self, from: usize, command: u32, data: &[u8]) {
         if self.leader == Some(from)
             && let Some((proposal, _)) = self.consensus.sent.remove(&command)
@@ -203,8 +206,8 @@ impl Watchdog {
         }
     }
 
-    /// Decides on a proposal of another member, and sends the decision back. Only a confirmed leader does
-    /// that.
+    /// Decides on a proposal of another member, and sends the decision back. Only a leader whose election is confirmed,
+    /// because no member has objected, does that.
     pub(super) fn on_proposal(&mut self, id: usize, command: u32, data: &[u8]) {
         if self.state != MemberState::Leader || !self.is_confirmed {
             return self.reply_error(id, command);
@@ -247,7 +250,8 @@ impl Watchdog {
         }
     }
 
-    /// Sends pending proposals, and repeats those for quarantined nodes, which have still failed.
+    /// Sends the proposals that have waited for a leader. Also proposes again to detach each node that is still in
+    /// quarantine here, because our earlier vote may have expired, or gone to another leader.
     ///
     /// Called when the leader asks for votes and when there is a new leader or a quorum.
     pub(super) fn repeat_proposals(&mut self) {
@@ -278,13 +282,13 @@ impl Watchdog {
         }
     }
 
-    /// Takes this member's node statuses from the supervisor. A leader notifies the other members of a
-    /// change, so that they fetch the new statuses. Any other member compares them with the leader's, which
-    /// may have arrived earlier.
+    /// Takes this member's node statuses from the supervisor, its main process. A leader notifies the other members of
+    /// a change, so that they fetch the new statuses. Any other member compares them with the leader's, which may have
+    /// arrived earlier.
     pub(super) fn update_node_statuses(&mut self, statuses: Vec<NodeStatus>, primary: Option<NodeId>) {
         let of = |statuses: &[NodeStatus], primary| {
             let mut servers = NodeStatusList::of(statuses, primary, "");
-            // Waiting or up (1 or 2) depends on the member's own connections.
+            // Whether a node is waiting or up (1 or 2) depends on the member's own connections, so that is no change to report.
             servers
                 .backend_node_status_list
                 .iter_mut()
@@ -316,6 +320,7 @@ impl Watchdog {
         );
     }
 
+    /// Answers a member's request for the node statuses. Only the leader does, because the others copy its statuses.
     pub(super) fn send_node_statuses(&mut self, id: usize, command: u32) {
         if self.state != MemberState::Leader {
             return self.reply_error(id, command);

@@ -1,18 +1,21 @@
-//! `read_after_write = members`: a read sees the writes that any member has confirmed. Has no sockets and no clock.
+//! `read_after_write = members`: a read sees the writes that any *member* has confirmed to its clients. The members are
+//! the pgbalancer instances that share the same servers. This module has no sockets and no clock; the *channel
+//! process*, which talks to the other members, drives it.
 //!
 //! # Problem
 //!
-//! The commit log (`state/shm/commit_log.rs`) tells which tables a standby has up to date, but only for the writes of one instance.
-//! `strict` needs no such knowledge, but then a standby needs all WAL, and rarely has it under load.
+//! The commit log (`state/shm/commit_log.rs`) tells which tables a standby has up to date, but only for the writes of
+//! one instance. It gives each commit a rising *commit number*, and notes the last one for each table.
+//! `read_after_write = strict` needs no such knowledge, but then a standby needs all WAL, and rarely has it under load.
 //!
 //! # Requests for changes
 //!
-//! A read that is to run on a standby waits until each other member has answered a [`ChangesRequest`] that
-//! was sent after the read arrived. An earlier answer is not enough, because a write could have committed
-//! between that answer and the read. The answer names the tables that were written since the last one, and
-//! these get a commit number here. The read is then routed again, as with `global`. All waiting reads share
-//! one request. If an answer is late or incomplete, the read is routed as with `strict`. Writes wait for no
-//! message.
+//! A read that is to run on a standby waits until each other member has answered a [`ChangesRequest`] that was sent
+//! after the read arrived. An earlier answer is not enough, because a write could have committed between that answer
+//! and the read. The answer names the tables that were written since the last one, and these get a commit number here.
+//! The read is then routed again, as with `read_after_write = global`, which considers all writes in the commit log.
+//! All waiting reads share one request. If an answer is late or incomplete, the read is routed as with `strict`. Writes
+//! wait for no message.
 //!
 //! | Time | Event |
 //! |---|---|
@@ -23,8 +26,10 @@
 //!
 //! # Who must answer
 //!
-//! Without a store, the configuration lists all members. With a store, a member confirms writes only with a lease
-//! (`lease/participant.rs`), and a reader relies on its list only while that is *complete*:
+//! Without a store (etcd or Kubernetes), the configuration lists all members. With a store, the list can change, and
+//! the *term* is its version. A member then confirms writes only with a *lease*, a permission that expires unless it is
+//! renewed (`lease/participant.rs`). A reader relies on its list only while that is *complete*, so that no member
+//! outside it has a lease:
 //!
 //! | Event | Rule for the writer | Rule for the readers |
 //! |---|---|---|
@@ -42,7 +47,7 @@
 //! 3. A worker takes the number of the last answered request between the steps of its sessions. So the route
 //!    of a read and the commit that it requires are looked up after the answer was applied.
 //! 4. After any gap, all tables count as written, so a standby must reach the present position of the primary. Gaps are a new
-//!    connection, an incomplete answer, another term, and the other program of an upgrade.
+//!    connection, an incomplete answer, another term, and an online upgrade, in which a second program confirms writes.
 //! 5. A member finds the written tables with its schema cache, which may lack DDL of another member, such as
 //!    a new trigger. So for `DDL_TIME` after DDL, a write of another member counts for all tables. By then
 //!    that member has heard of the DDL, or its answers are incomplete.
@@ -52,7 +57,7 @@
 //! # Assumptions and limits
 //!
 //! * All members have this value. Reads are strict next to one that lacks it, but such a member does not wait when it joins.
-//! * The assumptions of the leases hold. The store keeps its record, and no two running instances have the same name.
+//! * The assumptions of the leases hold. The store keeps its data, and no two running instances have the same name.
 //! * If all members of a term vanish without a trace, they may still renew their leases among themselves. Later members then stay
 //!   strict, until the list was empty once.
 
@@ -74,7 +79,10 @@ const DDL_TIME: u64 = 3_000_000;
 /// Tables and catalogs that have changed since the last call on this connection.
 #[derive(Serialize, Deserialize)]
 pub struct Changes {
+    /// Equal on members whose markers mean the same.
     format: u32,
+    /// The numbers of the *markers* that have changed. Each marker is a counter in shared memory that stands for the
+    /// writes to a group of tables, or for DDL.
     pub markers: Vec<usize>,
     /// The markers cover all writes that the member has confirmed.
     #[serde(default)]
@@ -86,7 +94,7 @@ pub struct Changes {
 pub struct ChangesRequest {
     /// A new commit number. The answer counts for reads that have arrived before it.
     pub number: u64,
-    /// Read after the number was taken (CLOCK_MONOTONIC in microseconds).
+    /// The time just after `number` was taken (CLOCK_MONOTONIC in microseconds).
     pub asked_at: u64,
 }
 
@@ -115,29 +123,33 @@ pub enum StrictReason {
 /// What the channel process knows of the writes of the other members.
 #[derive(Default)]
 pub struct WriteExchange {
-    /// The result of `Config::shares_writes`.
+    /// True if this member has `read_after_write = members` (`Config::shares_writes`).
     pub takes_part: bool,
     /// By the name of the member. An entry ends when the member is no longer polled.
     answers: BTreeMap<String, Answer>,
     /// Version of the list of members.
     term: u64,
-    /// The term and the sum of the catalog epochs when reads were last answered.
+    /// The term and the sum of the catalog epochs when `publish` last let reads go on. DDL raises a catalog epoch, so a
+    /// different sum shows that there was DDL.
     answered_in: (u64, u64),
     /// When DDL was last noticed.
     ddl_at: u64,
 }
 
 impl WriteExchange {
-    /// Takes the other members. `term`: the version of the list, as read before the list.
+    /// Sets the members that must answer, and keeps the last answers of those that stay. `term` is the version of the
+    /// list, and must have been read before the list itself.
     pub fn set_members(&mut self, term: u64, names: impl Iterator<Item = String>) {
         let answer = |name| self.answers.remove_entry(&name).unwrap_or((name, Answer::default()));
         self.answers = names.map(answer).collect();
         self.term = term;
     }
 
-    /// Returns the answer to another member. `seen`: the markers that were sent on its connection.
+    /// Returns our own changes, as the answer to another member's request. `seen` has the state of the markers at the
+    /// last answer on that connection, and is updated, so that each change is reported once.
     pub fn answer(&self, segment: &Segment, seen: &mut Vec<u64>, now: u64) -> Changes {
-        // Checked first: the end of an upgrade sets a marker.
+        // This is checked before the markers are read. The end of an upgrade sets a marker, and an answer that claims
+        // to be complete must include it.
         let is_complete = self.check_own_knowledge(segment, now).is_ok();
         Changes {
             format: segment.peers.marker_format(),
@@ -146,13 +158,15 @@ impl WriteExchange {
         }
     }
 
-    /// Enters the changes of a member into the commit log and the catalog epochs.
+    /// Enters the changes of a member into the commit log and the catalog epochs, so that reads here treat its writes
+    /// and its DDL like our own.
     pub fn on_answer(&mut self, segment: &Segment, name: &str, request: ChangesRequest, changes: &Changes) {
         let Changes { format, markers, is_complete } = changes;
         let Some(answer) = self.answers.get_mut(name) else { return };
         let before = std::mem::replace(answer, Answer { request, is_complete: *is_complete });
         let is_unreadable = !markers.is_empty() && *format != segment.peers.marker_format();
-        // The first marker stands for all databases, and so for roles and their defaults.
+        // The first marker stands for changes that affect all databases, such as those of roles, after which a login
+        // may get other defaults.
         if markers.contains(&0) {
             segment.logins.note_change();
         }
@@ -171,7 +185,7 @@ impl WriteExchange {
         }
     }
 
-    /// Forgets the last answer of a member, because its connection has ended.
+    /// Forgets the last answer of a member, because its connection has ended. Reads are strict until it answers again.
     pub fn on_failure(&mut self, name: &str) {
         self.answers.get_mut(name).map(std::mem::take);
     }
@@ -210,7 +224,8 @@ impl WriteExchange {
         Ok(())
     }
 
-    /// Checks that this member knows its own writes, all other members, and their DDL.
+    /// Checks that this member knows all its own writes, the complete list of members, and their recent DDL. Otherwise
+    /// its reads are strict, and its answers are marked as incomplete.
     fn check_own_knowledge(&self, segment: &Segment, now: u64) -> Result<(), StrictReason> {
         let silent = self.answers.iter().find(|(_, answer)| now >= answer.request.asked_at + SILENCE);
         match silent {

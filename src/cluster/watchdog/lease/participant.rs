@@ -31,7 +31,8 @@ pub const LOCK_TIME: Duration = Duration::from_secs(12);
 /// Maximum time that a leader needs to release the virtual IP after it has resigned.
 pub(super) const RELEASE_TIME: Duration = Duration::from_secs(5);
 
-/// Time after which a leader resigns in favour of a member with a better view of the servers.
+/// A leader resigns after it has been *outranked* for this long, that is, after there has been a member with a better
+/// view of the servers.
 const HANDOVER_TIME: Duration = Duration::from_secs(5);
 
 /// Silence after which a member is removed from the list.
@@ -39,7 +40,8 @@ const REMOVAL_TIME: Duration = Duration::from_secs(60);
 /// Silence after which a member is removed from a list that write leases depend on.
 const REMOVAL_TIME_WITH_LEASES: Duration = Duration::from_secs(600);
 
-/// Lifetime of a lease from the store for a member that promotes nothing. It must end before a removal, even with a slow clock.
+/// Lifetime of a lease from the store for a member that promotes nothing. The lease must end before the leader can
+/// remove that member from the list (`REMOVAL_TIME`), even with a slow clock.
 const LISTED_TIME: Duration = Duration::from_secs(50);
 
 /// Interval between requests to the store.
@@ -57,13 +59,15 @@ pub struct Participant {
     /// True if other members query this one for its writes (`watchdog::member_writes`). It then gets no lease
     /// from the store before they know that it exists.
     pub shares_writes: bool,
-    /// The record of the primary that it stores while it has the lock.
+    /// What this member's replication check has recorded of the primary. It is written to the store while this member
+    /// has the lock.
     pub offer: Option<SharedRecord>,
+    /// What this member's own checks have seen of the servers.
     seen: Observation,
     /// The roster in the last answer of the store. `renewed_at` is the start of that request.
     roster: Roster,
     renewed_at: Duration,
-    /// Time of the first answer with its present entry.
+    /// When an answer of the store first listed this member, since it last joined.
     listed_at: Duration,
     /// Start of the last request after which no member could rely on a list without this one.
     admitted_at: Option<Duration>,
@@ -96,7 +100,8 @@ impl Participant {
         Participant { contact, ..Participant::default() }
     }
 
-    /// Takes the last answer to an earlier process of this instance.
+    /// Takes the roster that an earlier process of this instance has saved, so that the members can renew each other's
+    /// leases after a restart while the store is down. A roster that does not list this instance is ignored.
     pub fn recall(&mut self, roster: Roster) {
         if roster.own_entry(&self.contact).is_some() {
             self.recalled = roster;
@@ -104,7 +109,7 @@ impl Participant {
         }
     }
 
-    /// Returns the last record that this member has received.
+    /// Returns the last roster from the store, or the one from `recall` if the store has not answered this process yet.
     pub fn known(&self) -> &Roster {
         if self.roster.term == 0 { &self.recalled } else { &self.roster }
     }
@@ -155,7 +160,8 @@ impl Participant {
             self.revoked_at = Some(now);
         }
 
-        // We back a primary only if our own checks and the roster agree on it, and we are in the list.
+        // We *back* a primary, which lets the others renew their leases for it, only if our own checks and the roster
+        // agree on it, and we are in the list.
         let is_granted = self.seen.primary == self.known().granted() && self.number().is_some();
         let backed = if is_granted { self.seen.primary } else { None };
         let vote = LeaseVote { backed, term: self.known().term, ..LeaseVote::default() };
@@ -235,7 +241,9 @@ impl Participant {
         Some(self.update(claim, decision))
     }
 
-    /// Returns the last request, for a member that has no lease and no virtual IP any more. After a crash, it stays in the list.
+    /// Returns the final request of a member that is stopping. Its lease must have ended, and its virtual IP must be
+    /// released. The request frees the lock and removes the member from the list; with `has_crashed`, it only frees the
+    /// lock.
     pub fn leave(&self, has_crashed: bool) -> Update {
         self.update(if has_crashed { Claim::Release } else { Claim::Leave }, None)
     }
@@ -285,7 +293,9 @@ impl Participant {
         }
     }
 
-    /// Notes whether the other members know this one, and whether members of earlier terms can renew their leases.
+    /// Updates `admitted_at` and `closed_at` from a new roster. With `shares_writes`, this member must not write before
+    /// the others know that they have to query it. And it must not take its own list as complete while members of
+    /// earlier terms can still renew their leases.
     fn follow_list(&mut self, now: Duration, asked_at: Duration, roster: &Roster) {
         let before = self.roster.own_entry(&self.contact).map(|entry| entry.joined_in);
         let joined_in = roster.own_entry(&self.contact).map(|entry| entry.joined_in);
@@ -325,7 +335,8 @@ impl Participant {
             .map(|entry| entry.number)
     }
 
-    /// True while a request has no answer.
+    /// True while a request to the store is outstanding. A member must wait for it before it leaves, or that request
+    /// could add the member to the list again.
     pub fn is_asking(&self) -> bool {
         self.asked_at.is_some()
     }
@@ -380,9 +391,9 @@ impl Participant {
         gone.cloned().map(Decision::Remove)
     }
 
-    /// True if no member can have a lease any more after a revocation. Either the leases had time to expire,
-    /// or each member has confirmed the revocation, and has no copy of its lease in the other program of an
-    /// upgrade.
+    /// True if no member can have a lease any more after a revocation. Either the leases had time to expire, or each
+    /// member has confirmed the revocation, and is not in an online upgrade, during which a second pgbalancer program
+    /// has a copy of its lease.
     fn have_leases_ended(&self, now: Duration) -> bool {
         let Some(term) = self.roster.revoked_in else { return false };
         let Some(since) = self.revoked_at else { return false };
@@ -440,7 +451,7 @@ impl Participant {
         self.votes().filter(|seen| agrees(seen)).count() > self.roster.members.len() / 2
     }
 
-    /// True if the node has failed for a majority of the stored members.
+    /// True if a majority of the listed members report that this PostgreSQL server has failed.
     pub fn has_failed(&self, node: NodeId) -> bool {
         self.has_majority(|seen| seen.failed.contains(&node))
     }
@@ -465,7 +476,8 @@ impl Participant {
         self.known().own_entry(&self.contact).map(|entry| entry.number)
     }
 
-    /// Returns the number of the leader, as far as it is known.
+    /// Returns the number of the leader. Returns `None` if we have lost contact with the store, or if the holder of the
+    /// lock has renewed nothing for so long that it must have resigned.
     pub fn leader(&self, now: Duration) -> Option<usize> {
         let name =
             self.roster.leader.as_ref().filter(|name| self.silence(name) < LOCK_TIME - RELEASE_TIME)?;

@@ -1,5 +1,11 @@
-//! The roster that the members share in etcd or Kubernetes: the list of members, the leader's lock, and the
-//! primary for which write leases are granted.
+//! The roster that the members share in etcd or Kubernetes: the list of members, the leader's lock, and the primary for
+//! which write leases are granted.
+//!
+//! A *member* is an instance of pgbalancer, and its *write lease* is the permission to use one primary for the next few
+//! seconds. To replace the primary, the leader *revokes* the leases, waits until they have ended, and then chooses the
+//! new one. Each such step and each change of the list begins a new *term*. While the store is down, the members of a
+//! term can renew each other's leases if all of them agree, so a term stays *open* until one of them has learned of its
+//! end.
 //!
 //! A member reads the roster, changes it with [`Update::apply`], and writes it back by compare-and-swap,
 //! which is all that the store must offer. A request may be delayed or repeated, so each change first checks
@@ -30,7 +36,7 @@ pub struct Roster {
     /// Name of the member that has the lock.
     pub leader: Option<String>,
     pub(super) members: BTreeMap<String, Entry>,
-    /// The record of the primary, as the leader has it.
+    /// What the leader's replication check has recorded of the primary and of replaced servers, for the other members to merge.
     #[serde(default)]
     pub record: Option<SharedRecord>,
 }
@@ -43,27 +49,33 @@ pub struct Contact {
     pub instance: String,
     pub host: String,
     pub port: u32,
+    /// Port on which the member answers the other members.
     pub channel_port: u32,
 }
 
+/// One member in the roster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
     pub(super) number: usize,
     pub(super) contact: Contact,
     /// Increases with each request of this member. The others take an unchanged count as silence.
     pub(super) renewals: u64,
+    /// The term that began when this member joined.
     pub(super) joined_in: u64,
     /// The last term that this member has seen and obeys.
     pub(super) term: u64,
+    /// What the checks of this member have seen of the servers.
     pub(super) seen: Observation,
 }
 
 /// A decision of the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
+    /// Stops granting leases, so that the primary can be replaced once they have ended.
     Revoke,
     /// Grants leases for this primary.
     Choose(Primary),
+    /// Removes the member with this name from the list.
     Remove(String),
 }
 
@@ -82,9 +94,9 @@ pub(super) enum Claim {
 pub struct Update {
     pub(super) contact: Contact,
     pub(super) seen: Observation,
-    /// The last answer, on which claim and decision are based.
+    /// The roster in the store's last answer, on which `claim` and `decision` are based.
     pub(super) known: Roster,
-    /// The entry with its name has expired.
+    /// The entry under the sender's name has expired, so the sender may take it over from another instance.
     pub(super) may_take_name: bool,
     pub(super) claim: Claim,
     pub(super) decision: Option<Decision>,
@@ -92,14 +104,16 @@ pub struct Update {
 }
 
 impl Roster {
-    /// True if both have the same term, primary and addresses.
+    /// True if both rosters have the same term, primary and member addresses. A member saves the roster for its next
+    /// start only if one of these has changed, and not after each renewal.
     pub fn is_equivalent(&self, other: &Roster) -> bool {
         let own = self.members.values().map(|entry| &entry.contact);
         let others = other.members.values().map(|entry| &entry.contact);
         (self.term, self.primary_in(&other.nodes)) == (other.term, other.primary) && own.eq(others)
     }
 
-    /// Translates all node numbers to those of this list. In the store, each entry has the numbers of its own member.
+    /// Translates all node numbers to those of the list `nodes`. Members may number the same servers differently, and
+    /// in the store, each entry has the numbers of its own member.
     pub(super) fn renumber(&mut self, nodes: &AddressHashes) {
         self.primary = self.primary_in(nodes);
         self.nodes.clone_from(nodes);
@@ -116,6 +130,7 @@ impl Roster {
         self.nodes.clone_from(nodes);
     }
 
+    /// Returns the entry of this member, unless its name is missing or belongs to another instance.
     pub(super) fn own_entry(&self, contact: &Contact) -> Option<&Entry> {
         self.members.get(&contact.name).filter(|entry| entry.contact.instance == contact.instance)
     }
@@ -146,7 +161,8 @@ impl Roster {
             .insert(name.to_owned(), Entry { number, renewals, joined_in: self.term, ..Entry::default() });
     }
 
-    /// `nodes`: the list of the member that has decided.
+    /// Carries out a decision, which begins a new term. `nodes` is the node list of the member that has decided, to
+    /// which the number of a chosen primary refers.
     fn decide(&mut self, decision: &Decision, nodes: &AddressHashes) {
         self.term += 1;
         match decision {
@@ -247,8 +263,8 @@ impl Update {
         // A decision counts only if the sender is the leader, and the term is still the one in which it
         // decided.
         let may_decide = roster.leader.as_ref() == Some(name) && roster.term == self.known.term;
-        // The primary may outlast many changes of the list, so the leader keeps writing the same server in the terms of its
-        // present list.
+        // The primary may outlast many changes of the configured nodes, so the leader keeps storing the same server
+        // under the number that it has in the leader's present node list.
         if may_decide && let Some(same) = self.seen.primary.filter(|own| self.known.primary == Some(*own)) {
             roster.set_primary(same, &self.seen.nodes);
         }

@@ -1,5 +1,7 @@
-//! Write leases without a store: a member may use a primary while a quorum of the watchdog members *backs*
-//! it, that is, names it in their votes.
+//! Write leases without a store such as etcd. A *member* is an instance of pgbalancer, and its *lease* is the
+//! permission to use one primary for the next few seconds. The lease is renewed while a quorum of the members *backs*
+//! that primary, that is, names it in their votes. So a member that is cut off stops writing before the others promote
+//! a standby.
 //!
 //! A member backs another primary only when no lease can depend on its last vote any more. Any two quorums
 //! share a member, so two primaries never have leases at the same time. The page of the parent module has an
@@ -10,13 +12,14 @@ use std::time::Duration;
 use super::{EXPIRY_TIME, Grant, LEASE_TIME, LeaseVote, Observation, Primary, ReceivedVote};
 use state::shm::{AddressHashes, PromotionNeed, Renumbering};
 
-/// Time for which the choice of an operator overrides the order of the timelines.
+/// Time after an operator's promotion in which a primary may be backed even if its timeline is not later than that of
+/// the last one.
 const FORCE_TIME: Duration = Duration::from_secs(15);
 
 const _: () =
     assert!(FORCE_TIME.as_millis() > EXPIRY_TIME.as_millis(), "the choice outlasts the wait for leases");
 
-/// This member. Times may count from any origin.
+/// This member's side of the protocol. Times may count from any origin.
 #[derive(Debug, Default)]
 pub struct Voter {
     /// The primary that this member votes for now.
@@ -27,11 +30,13 @@ pub struct Voter {
     nodes: AddressHashes,
     /// Time of the last change of `backed`, or of the start: an earlier process may have backed any primary.
     changed_at: Option<Duration>,
+    /// End of the `FORCE_TIME` after an operator's last request for a promotion.
     forced_until: Duration,
 }
 
 impl Voter {
-    /// Creates a member. `leased`: the primary for which an earlier process has left a valid lease.
+    /// Creates a member. `leased` is the primary for which an earlier process of this instance has left a valid lease.
+    /// The member goes on backing that primary, so that it need not wait for the lease to end.
     pub fn new(leased: Option<Primary>) -> Voter {
         Voter { backed: leased, last: leased, ..Voter::default() }
     }
@@ -74,9 +79,9 @@ impl Voter {
         let recent = || others.iter().filter(|it| it.asked_at > since && now < it.asked_at + LEASE_TIME);
         let count = |agrees: &dyn Fn(&LeaseVote) -> bool| recent().filter(|it| agrees(&it.vote)).count();
 
-        // Leases that rest on our former vote have ended if they had time to expire, or if every other member
-        // reports that it has none except for `next`. That shortcut is closed during an upgrade, when the
-        // other program still has a copy of our own lease.
+        // Leases that rest on our former vote have ended if they had time to expire, or if every other member reports
+        // that it has none except for `next`. That shortcut is closed during an online upgrade (`shares_lease`), when a
+        // second pgbalancer program still has a copy of our own lease.
         let is_free_for = |next: Option<Primary>| {
             let is_clear =
                 |it: &LeaseVote| it.has_no_other_lease && (it.backed.is_none() || it.backed == next);
@@ -102,6 +107,7 @@ impl Voter {
             self.last = Some(own);
             self.changed_at = None;
         }
+        // A member is *free* if it backs no primary, and no lease rests on its former vote. A promotion needs a free quorum.
         let Voter { backed, last, .. } = *self;
         let is_free = backed.is_none() && is_free_for(None);
 
