@@ -9,6 +9,10 @@
 //! [`Binding`], together with what would differ on a clone: the host's name and machine ID, the data
 //! directory, and the IP and hardware address towards the other servers. If one of these changes on the real
 //! host, the server starts without a source. Once it runs, the watch proves it again.
+//!
+//! A *node* is a server in pgbalancer's configuration, and the *report* is pgbalancer's list of nodes with their
+//! states. A standby's *source* is the server from which it streams. The *watch* is `rejoin --watch`, which runs beside
+//! the server.
 
 use std::fs;
 use std::net::IpAddr;
@@ -44,7 +48,7 @@ pub(super) struct Binding {
 }
 
 impl Binding {
-    /// Returns `None` if the server was never bound.
+    /// Reads the stored binding. Returns `None` if the server was never bound.
     pub(super) fn load(server: &LocalServer) -> Result<Option<Binding>> {
         let path = server.save_root.join(FILE);
         let Some(bytes) = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))? else {
@@ -53,13 +57,15 @@ impl Binding {
         serde_json::from_slice(&bytes).map_err(|error| format!("{} is invalid: {error}", path.display()))
     }
 
-    /// True on the host and for the directory that were bound.
+    /// True if we run on the host and data directory for which the binding was made. Otherwise the file may have been
+    /// cloned.
     pub(super) fn fits(&self, server: &LocalServer) -> bool {
         self.host == host::identity()
             && self.data == server.data
             && self.interface.is_none_or(|(ip, hardware)| interfaces::hardware_address(ip) == Some(hardware))
     }
 
+    /// True if the binding was made for this node, whichever host we run on now.
     pub(super) fn names(&self, node: &Node) -> bool {
         self.node == others::address_of(node).to_string()
     }
@@ -139,7 +145,8 @@ pub(super) fn runs_elsewhere(options: &Options, server: &LocalServer, node: &Nod
         && Primary::connect(server, others::address_of(node), &options.login, true).is_ok()
 }
 
-/// Returns the node at whose address pgbalancer has reached the running server.
+/// Returns the node at whose address pgbalancer has reached the server on this host, by comparing start times. The
+/// server must be running. `None` means that it is a clone, or that pgbalancer has not reached it since its start.
 pub(super) fn prove<'a>(
     options: &Options,
     server: &LocalServer,
@@ -151,8 +158,9 @@ pub(super) fn prove<'a>(
     Ok(report.nodes.iter().find(|node| node.started_at == Some(start)))
 }
 
-/// Returns a report to [`prove`] the server with. Until its next check, pgbalancer reports the start before a restart, which looks like
-/// another server. So this waits for a report that has the running server, but at most for [`CHECK_TIME`].
+/// Returns a report to [`prove`] the server with. After a restart, pgbalancer reports the old start time until its next
+/// check, so the server would look like a clone. We therefore wait for a report with the running server's start time,
+/// but at most for [`CHECK_TIME`].
 pub(super) fn query_after_check(options: &Options, server: &LocalServer) -> Result<Report> {
     let until = Instant::now() + CHECK_TIME;
     let mut has_waited = false;
@@ -170,7 +178,7 @@ pub(super) fn query_after_check(options: &Options, server: &LocalServer) -> Resu
     }
 }
 
-/// Stores that this server is the node.
+/// Stores that this server is the node, so that a later run can identify the server while it is stopped.
 pub(super) fn bind(server: &LocalServer, report: &Report, node: &Node) -> Result<()> {
     // The address of the node itself comes last, because it may move between hosts.
     let mut peers = report.nodes.iter().filter(|it| it.id != node.id).chain([node]);
@@ -189,7 +197,8 @@ pub(super) fn bind(server: &LocalServer, report: &Report, node: &Node) -> Result
     Ok(())
 }
 
-/// Returns the node that `--as-node` means, unless another server answers as that node.
+/// Returns the node that an operator declares this server to be with `--as-node`. Fails if another server answers at
+/// the address of that node, because two servers would then act as one node.
 pub(super) fn find_declared<'a>(
     options: &Options,
     server: &LocalServer,
@@ -202,6 +211,8 @@ pub(super) fn find_declared<'a>(
     let node = Identity::find(options, server, report)
         .presumed()
         .ok_or("no node has the address of this server: correct its backend_hostname, or add --name")?;
+    // If the start times were compared without a match, whatever pgbalancer has reached there is another server. A
+    // loopback alias would lead our own connection back to this host, so only pgbalancer's view counts then, too.
     let is_taken = match proof {
         Some(Ok(_)) => node.started_at.is_some(),
         _ if is_alias_of_loopback(node) => node.started_at.is_some(),

@@ -12,8 +12,10 @@
 //! counts as a standby that may have confirmed its commits. Each would wait for the other. So node 0 then *answers as a
 //! standby* without a source, which tells its position and accepts no writes. From then on, only a promotion makes it a primary.
 //!
-//! A *source* is the server from which this one streams or copies its data. A *grace time* is how long the server waits for
-//! pgbalancer to replace it, before it starts unchanged.
+//! A *source* is the server from which this one streams or copies its data. A *grace time* is how long the server waits
+//! for pgbalancer to replace it, before it starts unchanged. The *fork* is the WAL position at which the primary's
+//! history leaves this server's timeline. A *rewind permit* is pgbalancer's note that a failover has left a node behind
+//! on its timeline, so that the node may be rewound without asking a person.
 
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
@@ -55,19 +57,25 @@ pub struct Node {
     pub(super) application_name: String,
     timeline: Option<u32>,
     pub(super) pg_role: String,
+    /// The server is known not to follow the primary, or is a primary whose role is in doubt.
     pub(super) diverged: bool,
+    /// With its present data, the server can be neither the primary nor a standby.
     #[serde(default)]
     needs_rebuild: bool,
+    /// This server or the primary has returned with older data, as after the restore of a backup.
     #[serde(default)]
     parted_by_restore: bool,
     #[serde(default)]
     pub(super) state: String,
+    /// The timeline for which the node has a rewind permit, if it has one.
     pub(super) rewind_timeline: Option<u32>,
+    /// The node was the primary of `rewind_timeline`.
     #[serde(default)]
     pub(super) rewind_as_primary: bool,
-    /// The timeline in pgbalancer's record. The rewind permit is outdated unless this is the primary's
-    /// timeline.
+    /// The timeline of the last primary that pgbalancer has recorded. The rewind permit is outdated unless this is the
+    /// current primary's timeline.
     pub recorded_timeline: Option<u32>,
+    /// Start time of the server that has answered pgbalancer's last check, in Unix microseconds.
     pub(super) started_at: Option<u64>,
 }
 
@@ -139,7 +147,8 @@ impl Report {
         (self.primary().and_then(|node| node.timeline), self.status.failover_in_progress, has_permit)
     }
 
-    /// Adds the nodes that an operator has detached on another instance.
+    /// Marks the nodes that an operator has detached on another instance as detached here, too, because a detach
+    /// forbids an automatic rewind. Nodes are matched by address, since the instances may number them differently.
     pub(super) fn add_detaches(&mut self, other: &Report) {
         for detached in other.nodes.iter().filter(|node| node.state == "detached") {
             let is_same = |it: &&mut Node| {
@@ -152,8 +161,8 @@ impl Report {
         }
     }
 
-    /// True if the watch should consider stopping this running node for a rewind: pgbalancer cannot use it,
-    /// has a rewind permit for it, and is neither paused nor in a failover.
+    /// True if `rejoin --watch` should consider stopping this running node for a rewind: pgbalancer cannot use the
+    /// node, has a rewind permit for it and another primary, and is neither paused nor in a failover.
     pub fn suggests_rewind(&self, node: &Node) -> bool {
         let Status { paused, failover_in_progress, .. } = self.status;
         node.needs_rebuild
@@ -223,8 +232,9 @@ impl StartGate {
             Some(primary) if own.is_none_or(|own| own.id != primary.id) => {
                 self.is_replaced |= primary.timeline > timeline;
 
-                // When the primary becomes disputed, the node list shows that a moment before the status
-                // does. We must not rewind to a server that may turn out to be the wrong side.
+                // The primary is disputed if another server may have been used as the primary, too. The node list shows
+                // that a moment before the status does. We must not rewind to a server that may turn out to be the
+                // wrong side.
                 if primary.diverged {
                     return Err(Finding::Unusable(format!("node {} is a disputed primary", primary.id)));
                 }
@@ -232,9 +242,9 @@ impl StartGate {
             }
             Some(_) => return Err(if paused { Finding::NoFailover } else { Finding::Current }),
             None => {
-                // There is no primary now, but there may have been a later one. `diverged` alone does not
-                // show that: it is also set for a primary that only lacked a proof at its last answer, or
-                // that has older data.
+                // There is no primary now, but there may have been a later one. `diverged` alone does not show that: it
+                // is also set for a primary of which pgbalancer could not prove that it is the latest one, or that has
+                // returned with older data.
                 let is_excluded = |own: &Node| {
                     own.needs_rebuild || (own.diverged && own.pg_role != "primary" && !own.parted_by_restore)
                 };
@@ -263,8 +273,9 @@ impl StartGate {
         self.is_replaced || self.is_held_back || self.role == Role::FormerPrimary
     }
 
-    /// True if [`Verdict::Start`] also needs a [`state::shm::StartPermit`]. A standby needs none, because it
-    /// cannot become a second primary, and none can be had if no pgbalancer answers.
+    /// True if [`Verdict::Start`] also needs a [`state::shm::StartPermit`], pgbalancer's promise to promote no standby
+    /// while this server starts. A standby needs none, because it cannot become a second primary, and none can be had
+    /// if no pgbalancer answers.
     pub fn needs_permit(&self, finding: &Finding) -> bool {
         self.role != Role::Standby && !matches!(finding, Finding::Unreachable(_))
     }

@@ -1,10 +1,13 @@
 //! Keeps a server apart from the cluster: either until a person decides what it is, or for good as a declared
 //! copy.
 //!
-//! A *held* server is a standby without a source. It accepts no writes, and its rows can still be read. The
-//! hold consists of lines at the end of `postgresql.auto.conf` that contain [`Fence::Held`]. So it applies
-//! however the server is started, pgbalancer can see it and leaves the server alone, and it disappears when
-//! the data is replaced. The earlier lines of the file stay, so removing ours restores the settings.
+//! A *held* server is a standby without a source, that is, it streams from no server. It accepts no writes, and its
+//! rows can still be read. The hold consists of lines at the end of `postgresql.auto.conf` that contain [`Fence::Held`]
+//! (a *fence* is a mark that pgbalancer puts in front of a setting such as `primary_conninfo`). So the hold applies
+//! however the server is started, pgbalancer can see it and leaves the server alone, and it disappears when the data is
+//! replaced. The earlier lines of the file stay, so removing ours restores the settings.
+//!
+//! A *declared copy* is a clone that an operator has made independent with `--as-copy`, for example for staging.
 
 use std::fs;
 
@@ -19,12 +22,13 @@ const COPY_MARK: &str = "rejoin.copy";
 /// Turns the rest of a shell command into a comment, and fails.
 const FAILURE: &str = "exit 1 # ";
 
-/// Returns a setting as it was before the hold has disabled it.
+/// Returns `restore_command` or `archive_command` as it was before the hold disabled it.
 pub(super) fn original_command(value: &str) -> &str {
     value.strip_prefix(FAILURE).and_then(|it| it.strip_prefix(Fence::Held.prefix())).unwrap_or(value)
 }
 
-/// True if the file of the server has this fence now.
+/// True if `postgresql.auto.conf` contains this fence. The file is read again, because it may have changed since
+/// `server` was read.
 pub(super) fn has_fence(server: &LocalServer, fence: Fence) -> bool {
     fs::read(server.data.join(AUTO_CONF))
         .is_ok_and(|it| String::from_utf8_lossy(&it).contains(fence.prefix()))
@@ -68,6 +72,7 @@ pub(super) fn begin(server: &LocalServer) -> Result<()> {
     // The fence is written before `standby.signal`, so that an interruption never leaves a former primary as
     // a standby with a source.
     server.change_settings(|_| false, &settings)?;
+    // The mark tells a later run that this standby was a primary, and may need a rewind.
     let mark = match server.role {
         Role::Standby => String::new(),
         _ => waiting_standby::mark(server.branch.timeline),
@@ -76,7 +81,8 @@ pub(super) fn begin(server: &LocalServer) -> Result<()> {
     reload(server)
 }
 
-/// Removes the history files that the server has fetched as a [waiting standby](waiting_standby).
+/// Removes the history files of later timelines, which the server has fetched while `rejoin` ran it as a [waiting
+/// standby](waiting_standby) to tell pgbalancer its WAL position.
 ///
 /// A usual start follows the latest timeline in `pg_wal`, and fails if the data is past its fork. The WAL receiver fetches the files
 /// again after the hold.
@@ -103,12 +109,14 @@ fn reload(server: &LocalServer) -> Result<()> {
     Ok(())
 }
 
-/// True if a person has declared the server a copy.
+/// True if a person has declared the server a copy. If the mark cannot be checked, we assume so, and leave the server
+/// alone.
 pub(super) fn is_copy(server: &LocalServer) -> bool {
     !matches!(server.data.join(COPY_MARK).try_exists(), Ok(false))
 }
 
-/// Ends the declaration as a copy.
+/// Removes the mark of a declared copy, because an operator has declared the server to be a node after all
+/// (`--as-node`).
 pub(super) fn forget_copy(server: &LocalServer) -> Result<()> {
     if is_copy(server) {
         say("warning: --as-copy has changed archive_mode and synchronous_standby_names; set them again");
@@ -116,7 +124,8 @@ pub(super) fn forget_copy(server: &LocalServer) -> Result<()> {
     saved::remove(&server.data.join(COPY_MARK))
 }
 
-/// `--as-copy`: makes the server independent. It has its former role, and the drop-in leaves it alone from now on.
+/// Handles `--as-copy`: makes the server independent of the cluster. A standby stays a standby, and a former primary
+/// accepts writes again. From now on, the `rejoin` that systemd runs before each start leaves the server alone.
 pub(super) fn declare_copy(options: &Options, server: &LocalServer) -> Result<()> {
     if server.role == Role::Incomplete {
         return Err(rebuild::UNFINISHED.to_owned());

@@ -3,6 +3,12 @@
 //! It runs on the host of the server, by hand or before each start of PostgreSQL. All connections with a password are made by
 //! PostgreSQL's own programs, so a login that was tested also works for pg_rewind and for the WAL receiver.
 //!
+//! `--install` adds a systemd *drop-in* to PostgreSQL's service. It runs `--before-start` before each start, and
+//! `--watch` (the *watch*) beside the running server. An *instance* is a running pgbalancer, and its *report* lists the
+//! configured servers (*nodes*) with their states. A *binding* is the stored proof that this host is a certain node,
+//! and not a clone of it. A server in doubt is *held*: it runs as a standby without a *source* to stream from, until a
+//! person decides.
+//!
 //! | Module | Content |
 //! |---|---|
 //! | [`decision`], [`rewind_permit`] | the decisions, without I/O: what the server needs, and whether that may happen without a person |
@@ -204,7 +210,7 @@ fn own_command(owner: &User) -> Result<Command> {
     Ok(again)
 }
 
-/// How a pass ends without an error.
+/// How a pass (one call of `run_pass`) ends without an error.
 enum Pass {
     Done,
     /// The server or its source has changed, so all must be read again.
@@ -213,7 +219,8 @@ enum Pass {
     TimedOut(String),
 }
 
-/// Returns the exit code.
+/// Does the work of the command as the owner of the data directory, and returns the exit code. Each pass reads the
+/// state of the server again, because the previous pass may have changed it.
 fn rejoin(options: &Options) -> Result<u8> {
     if options.install {
         return install::run(options).map(|()| exit::OK);
@@ -233,7 +240,8 @@ fn rejoin(options: &Options) -> Result<u8> {
             say("this is a declared copy: the server stays as it is");
             return Ok(exit::OK);
         }
-        // A refused command must leave no binding, which could let the next start rewind the server.
+        // Check `--as-node` now, but store the binding only later. A refused command must leave no binding, which could
+        // let the next start rewind the server.
         if options.as_node && options.primary.is_none() {
             binding::find_declared(&options, &server, &binding::query_after_check(&options, &server)?)?;
         }
@@ -266,7 +274,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         if options.as_node {
             declare_node(options, server)?;
         }
-        // A person has declared or promoted the server.
+        // A hold ends if a person has declared the server to be the node, or has promoted it.
         if options.as_node || !server.is_held() {
             hold::end(server)?;
         }
@@ -288,7 +296,8 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
         Ok(Pass::Done)
     };
     while !standby.is_promoted() {
-        // `--install` may bring the token for which this start waits.
+        // Read the stored setup in each round: meanwhile, `--install` may have stored the API token that we need to
+        // query pgbalancer.
         let options = &options.with_stored_setup(server)?;
         let finding = match probe(options, server, &mut gate, standby.is_running()) {
             Ok(Step::Leave(why)) => return leave(&why),
@@ -376,9 +385,9 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
     standby.stop("fast").map(|()| Pass::Again)
 }
 
-/// Stores the declaration of `--as-node`.
+/// Stores the operator's declaration (`--as-node`) that this server is the node, and not a copy of it.
 fn declare_node(options: &Options, server: &LocalServer) -> Result<()> {
-    // With `--primary`, the watch binds the server later.
+    // With `--primary`, we do not query pgbalancer and so know no node. The watch binds the server later.
     if options.primary.is_none() {
         let report = query_instances(options, server)?;
         binding::bind(server, &report, binding::find_declared(options, server, &report)?)?;
@@ -433,7 +442,8 @@ fn query_instances(options: &Options, server: &LocalServer) -> Result<Report> {
     Ok(latest)
 }
 
-/// Returns the cluster of the server with its report. It has no name if the instance has only one.
+/// Finds the cluster to which the server belongs among those that this instance serves, and returns its name and
+/// report. The name is `None` if the instance serves only one cluster.
 ///
 /// A clone has the system identifier and the files of its original, so only the list of nodes decides.
 fn find_cluster(
@@ -459,7 +469,8 @@ fn find_cluster(
                 || binding.as_ref().is_some_and(|binding| binding.names(it))
         })
     };
-    // Names repeat between clusters, so they count only if all have answered, and none has the address.
+    // The `application_name` of a node may repeat in other clusters. So we match by name only if all clusters have
+    // answered, and none has the server's address.
     if found.len() < listed.len() || found.iter().any(|(_, report)| has_address(report)) {
         found.retain(|(_, report)| has_address(report));
     } else {

@@ -1,13 +1,17 @@
 //! Probes the cluster once: finds the primary, compares the server on this host with it, and checks whether
 //! the server may be changed. The result is the next [`Step`]. No data is removed here.
 //!
-//! A run is *automatic* if it precedes a start of the server or belongs to the watch, so that no person has
-//! asked for it. It may remove data only with a *rewind permit*: pgbalancer's record that a failover has left
-//! this node behind on its timeline (`rewind_permit.rs`).
+//! A run is *automatic* if it precedes a start of the server or belongs to `rejoin --watch`, so that no person has
+//! asked for it. It may remove data only with a *rewind permit*: pgbalancer's record that a failover has left this node
+//! behind on its timeline (`rewind_permit.rs`).
 //!
 //! A *fenced* server is a former primary that pgbalancer has made read-only. A *held* server is kept as a
 //! standby that streams from nowhere, until a person decides what it is (`hold.rs`). A *stranded* server is a
 //! standby that is not consistent yet after a rewind or a copy, and is not pointed at the current primary.
+//!
+//! A *waiting standby* is a former primary that this command runs as a standby while there is no primary, so that
+//! pgbalancer can query its WAL position. A host is *bound* to a node once it was proven to be that node, and not a
+//! clone (`binding.rs`).
 
 use super::binding::{Binding, Identity, runs_elsewhere};
 use super::decision::{self, Comparison, Finding, Method, Node, Relation, Role, StartGate};
@@ -44,7 +48,8 @@ impl OperatorPrompt {
         OperatorPrompt::new(hold_reason.describe(), role)
     }
 
-    /// For a server that was not compared with a primary.
+    /// Creates the prompt for a server that was not compared with a primary, so that we cannot say how many commits it
+    /// would lose.
     pub(super) fn new(why: &str, role: Role) -> OperatorPrompt {
         let removal = (role != Role::Standby).then(|| ("--accept-loss", "what only it has".to_owned()));
         OperatorPrompt { why: why.to_owned(), removal }
@@ -215,8 +220,9 @@ fn choose_step(
     Ok(Step::Rebuild(method, Box::new(primary), Box::new(replication)))
 }
 
-/// Checks an automatic change. Returns `None` if the caller may go on with `method`, including its error, and
-/// otherwise the step to take instead. `own` is the node that this host is proven to be.
+/// Checks whether `method` may be applied without asking a person. Returns the step to take instead, or `None` if the
+/// caller may go on. If `method` is an error, `None` means that the caller refuses with that error. `own` is the node
+/// that this host is proven to be.
 fn find_objection(
     options: &Options,
     server: &LocalServer,
@@ -234,7 +240,8 @@ fn find_objection(
     let method = match method {
         Ok(method) => *method,
         Err(_) if server.role == Role::Incomplete => return Ok(None),
-        // It is no replaced primary, and pgbalancer does not use it. `pg_upgrade` leaves such a server.
+        // The server belongs to another cluster, so it is no replaced primary, and pgbalancer does not use it.
+        // `pg_upgrade` leaves such a server.
         Err(why) if comparison.relation == Relation::Foreign => return Ok(Some(Step::Leave(why.clone()))),
         // This server was promoted after the primary, and pgbalancer does not know that yet. It may have the
         // right data.

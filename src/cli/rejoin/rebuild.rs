@@ -6,6 +6,9 @@
 //! | crash recovery that keeps all WAL, pg_rewind `--dry-run` | the server has all its commits; the next run repeats this |
 //! | mark as incomplete, pg_rewind or copy, own settings, last WAL, `standby.signal` | the server cannot start; only a copy helps |
 //! | remove the mark | the server is a standby that becomes consistent without its source |
+//!
+//! The *fork* is the WAL position at which the primary's history leaves the server's timeline. The server's *own* files
+//! are those that replication does not maintain, such as settings, certificates and logs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -59,7 +62,8 @@ pub(super) fn run(
     start_again(server, restart)
 }
 
-/// Starts the server as it ran before [`stop`]. It must not be changed afterwards.
+/// Starts the server as it ran before [`stop`], or tells the operator how to do that. The caller must not change the
+/// server afterwards, because another process may be starting it.
 pub(super) fn start_again(server: &LocalServer, restart: Option<Restart>) -> Result<()> {
     match restart {
         Some(Restart::Log(log)) => {
@@ -138,6 +142,7 @@ fn replace_data(
 pub(super) enum Restart {
     /// As a service that `--watch` can restart.
     Watch,
+    /// As this systemd unit, without `--watch`, so that the operator must restart it.
     Service(String),
     /// By `pg_ctl`, with this log file.
     Log(PathBuf),
@@ -172,7 +177,9 @@ fn report_lost_slots(server: &LocalServer, primary: &Primary) -> Result<()> {
     Ok(())
 }
 
-/// Saves the settings, and the WAL from the last checkpoint that both servers have. Without a primary, that is all WAL.
+/// Copies the settings and the WAL to a place outside the data directory, before recovery or a rewind can remove them.
+/// If the last checkpoint is before the fork, the WAL from its redo position is enough. Otherwise, or without a primary
+/// to compare with, all WAL is saved.
 pub(super) fn save(server: &LocalServer, primary: Option<&Primary>) -> Result<()> {
     let control = server.control()?;
     let saved = server.saved();
@@ -228,6 +235,9 @@ fn recover(server: &LocalServer, fork: Lsn) -> Result<()> {
     restore_wal(server, Lsn::MAX)
 }
 
+/// Builds the pg_rewind command. If the server has a `restore_command`, pg_rewind may fetch missing WAL from the
+/// archive. For a configuration outside the data directory, that needs `--config-file`, which exists since PostgreSQL
+/// 15.
 fn pg_rewind(server: &LocalServer, primary: &Primary) -> Result<Command> {
     let mut command = primary.login.command(server, "pg_rewind", "--source-server");
     command.args(["--no-ensure-shutdown", "--target-pgdata"]).arg(&server.data).args(sync_option(server)?);
@@ -254,7 +264,7 @@ fn rewind(server: &LocalServer, primary: &Primary, replication: &Replication, fo
     server.saved().restore_settings(&server.data)?;
     // The replay begins before the fork, and pg_rewind removes WAL files that the primary no longer has.
     restore_wal(server, fork)?;
-    // Without this file, no rewind was necessary.
+    // pg_rewind writes no `backup_label` if it finds that no rewind is necessary.
     if !server.data.join("backup_label").exists() {
         return Ok(());
     }
@@ -283,7 +293,8 @@ fn fetch_last_wal(
     let incoming = wal.join(INCOMING);
     remove(&incoming)?;
     saved::create_directory(&incoming)?;
-    // pg_receivewal begins with the last file that it finds, and ends only when it gets WAL behind the given position.
+    // pg_receivewal begins with the last file that it finds, so an empty file sets its start. It ends only when it gets
+    // WAL past `--endpos`, so we let the primary write one more record.
     let first = Segment { timeline: primary.branch.timeline, start }.name(control.segment_size);
     saved::write(&incoming, &format!("{first}.partial"), b"")?;
     primary.login.run(server, &[WRITE_WAL_RECORD])?;
@@ -309,7 +320,8 @@ fn check_wal(
     exists: impl Fn(&str) -> bool,
 ) -> Result<()> {
     let size = server.control()?.segment_size;
-    // Of several timelines that begin in one file, the last one has all of it.
+    // Find the timeline in the name of the file that contains the fork. If several timelines begin within that file,
+    // only the file of the last one is complete.
     let last = primary.branch.history.iter().flatten().find(|it| it.end / size > fork / size);
     let name =
         Segment { timeline: last.map_or(primary.branch.timeline, |it| it.timeline), start: fork }.name(size);
@@ -320,7 +332,8 @@ fn check_wal(
     }
 }
 
-/// Replaces the data by a base backup. The own files, the mark and the place of `pg_wal` stay.
+/// Replaces the data by a base backup. The server's own files, the mark in `PG_VERSION` that forbids a start, and the
+/// location of `pg_wal` stay.
 ///
 /// The old data is removed first, because the disk may not hold both. The data directory and `pg_wal` may be mount
 /// points, so the copy is made inside of them.
@@ -361,7 +374,8 @@ fn move_up(from: &Path, to: &Path, is_wanted: impl Fn(&String) -> bool) -> Resul
     saved::sync(to)
 }
 
-/// Writes the settings of a standby, and removes the fence of a former primary.
+/// Makes the server a standby of the primary. Replacing `primary_conninfo` also removes the *fence*, the mark in that
+/// setting with which pgbalancer has made a former primary read-only.
 fn configure(server: &LocalServer, replication: &Replication) -> Result<()> {
     let Replication { conninfo, slot, .. } = replication;
     server

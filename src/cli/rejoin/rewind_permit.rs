@@ -1,5 +1,5 @@
-//! Decides whether `rejoin` may destroy data when no person has asked for it, that is, before a start or in
-//! the watch. Uses no file, socket or clock.
+//! Decides whether `rejoin` may destroy data when no person has asked for it, that is, before a start of PostgreSQL or
+//! in `rejoin --watch`, which runs beside the server. Uses no file, socket or clock.
 //!
 //! A replaced primary, its clone for staging, and last week's backup all have an earlier timeline than the
 //! primary, but only the first one may be rewound. Each of three checks excludes a kind of data that a person
@@ -12,6 +12,9 @@
 //! | The WAL leads up to the promotion. | `wal` | an older backup that was restored before the node had rejoined |
 //!
 //! If a check fails, the server is kept apart from the cluster until a person decides (`hold`).
+//!
+//! The permit is part of pgbalancer's *record*, its saved knowledge of the last primary and of the servers that were
+//! replaced.
 
 use super::decision::{Comparison, Method, Node, Role};
 

@@ -1,11 +1,16 @@
-//! `--watch`: waits until the server has to be started again, which the drop-in then does.
+//! `rejoin --watch` (the *watch*) runs beside PostgreSQL, and exits when the server has to be started again. The
+//! systemd drop-in that runs the watch then restarts the service.
 //!
 //! | cause | the server is stopped by |
 //! |---|---|
 //! | a switchover, or a rejoin by hand: a server in a service cannot be started otherwise | that command |
 //! | a failover has left a primary, or a standby past the fork, running; its next start rewinds it | the watch, with `rewind_permit` |
 //!
-//! The watch also renews the `binding`, and sends the `events` that are left.
+//! The watch also renews the `binding` (the stored proof that this host is a certain node, and not a clone of it), and
+//! sends pgbalancer the `events` about earlier rewinds that it has not received yet.
+//!
+//! A *fenced* server is a replaced primary that pgbalancer has made read-only. A *held* server is a standby that is
+//! kept without a *source* to stream from, because it may be a clone or a restored backup (`hold.rs`).
 
 use std::fs::{self, File, TryLockError};
 use std::sync::Arc;
@@ -30,7 +35,9 @@ const LONG_PAUSE: Duration = Duration::from_secs(15);
 /// The result of one check of the running server.
 enum Outcome {
     Running,
+    /// The server keeps running, because only a person can decide whether it may be rewound.
     InDoubt(OperatorPrompt),
+    /// The server was stopped, so that its next start rewinds it.
     Stopped,
 }
 
@@ -39,7 +46,8 @@ pub(super) fn run(options: &Options, server: &Arc<LocalServer>) -> Result<()> {
     server.unlock()?;
     let take_request = || fs::remove_file(server.data.join(RESTART_FILE)).is_ok();
     discard_served_request(server)?;
-    // A silent instance must not delay the restart after a switchover.
+    // The checks run in their own thread, because a pgbalancer that does not answer must not delay the restart after a
+    // switchover.
     let checker = {
         let options = options.clone();
         let server = Arc::clone(server);
@@ -73,13 +81,15 @@ fn discard_served_request(server: &LocalServer) -> Result<()> {
     let Some(request) = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))? else {
         return Ok(());
     };
-    // A request without content comes from `request_start`, after the server has stopped.
+    // A switchover writes the beginning of `postmaster.pid` into its request, which identifies the run that it has
+    // stopped. A request without content comes from `request_start`, after the server has stopped.
     let is_other_run = fs::read(server.data.join("postmaster.pid"))
         .is_ok_and(|it| request.is_empty() || !it.starts_with(&request));
     if is_other_run && server.postmaster()?.is_some() { saved::remove(&path) } else { Ok(()) }
 }
 
-/// Returns the lock that tells a switchover of this watch.
+/// Takes a shared lock on a file in the data directory. From that lock, a switchover or a rejoin by hand can tell that
+/// a watch is running, and will have the server started again.
 fn announce(server: &LocalServer) -> Result<File> {
     let path = server.data.join(WATCH_FILE);
     let file = File::options().create(true).append(true).open(&path).map_err(failed("open", &path))?;
@@ -93,7 +103,8 @@ pub(super) fn is_present(server: &LocalServer) -> bool {
         .is_ok_and(|it| matches!(it.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
-/// Lets that process start the stopped server.
+/// Asks the watch, which is another process, to have the stopped server started. Our lock on the server is released
+/// first, because that start runs `rejoin` again.
 pub(super) fn request_start(server: &LocalServer) -> Result<()> {
     server.unlock()?;
     saved::write(&server.data, RESTART_FILE, b"")
@@ -136,8 +147,8 @@ fn check_until_stop(options: &Options, server: &LocalServer) -> Result<()> {
 /// Checks the running server once: renews its binding, sends stored events, and stops the server if it should
 /// be rewound.
 ///
-/// `is_in_doubt` is true if an earlier probe has found that only a person can decide. Another one would
-/// compare the WAL in vain.
+/// `is_in_doubt` is true if an earlier probe has found that only a person can decide. We then skip the probe, which
+/// would compare the WAL again in vain.
 fn check_server(
     options: &Options,
     server: &LocalServer,

@@ -1,7 +1,11 @@
 //! Waits for a new primary after the old one was lost, and finishes the change when nothing is left to do.
 //!
-//! The manager does not examine servers itself. During a *search* it only triggers the replication check more
-//! often, and accepts the primary that the check reports (`probe::primary`).
+//! The failover manager does not examine servers itself. During a *search* it only triggers the replication check (the
+//! periodic query of each node's role and WAL position) more often, and accepts the primary that the check reports
+//! (`probe::primary`).
+//!
+//! A *change* collects all detaches, attaches and promotions that overlap in time, so that they are finished together.
+//! The *main node* is the usable node with the lowest ID.
 
 use std::time::Duration;
 
@@ -92,10 +96,11 @@ impl Manager {
         }
     }
 
-    /// Starts the time limit of the search; called when no script is running.
+    /// Starts the time limit of the search, or gives the search up if no node is usable. Called when no failover or
+    /// failback script is running, so that the time for a promotion does not count towards the limit.
     pub(super) fn begin_searching(&mut self) {
-        // The promotion still waits for the leases of other members. That wait does not count towards the
-        // limit.
+        // The promotion still waits until other pgbalancer instances have lost their right to write to the old primary
+        // (their leases). That wait does not count towards the limit either.
         if self.promotion_permit == PromotionPermit::Pending && !self.scripts.postponed.is_empty() {
             return;
         }
@@ -140,8 +145,9 @@ impl Manager {
     pub(super) fn finish(&mut self) {
         let Some(change) = self.change.take() else { return };
 
-        // The other nodes must be re-pointed only if the primary is a different one now: the standbys of a
-        // primary that has returned still follow it. Among watchdog members, only the leader does this.
+        // The other nodes must be re-pointed only if the primary is a different one now: the standbys of a primary that
+        // has returned still follow it. If several instances run with the watchdog, only their leader re-points the
+        // nodes.
         if let Some(before) = change.before.filter(|before| {
             before.primary != self.primary && self.promotion_permit != PromotionPermit::Follower
         }) {

@@ -1,4 +1,8 @@
-//! Detaches nodes: after a failure, on request of an operator, or into quarantine.
+//! Detaches nodes, that is, takes them out of use: after a failure, on request of an operator, or into quarantine.
+//!
+//! With the watchdog, several pgbalancer instances (*members*) share the servers, and vote on each failure. A node
+//! whose failure the others do not confirm goes into *quarantine*: only this member stops using it. A promotion *by
+//! SQL* is one that pgbalancer makes itself (`failover_by_sql`), without a `failover_command`.
 
 use std::time::Duration;
 
@@ -15,10 +19,11 @@ use state::shm::{Cause, FailoverReason, NodeStatus};
 /// Reason of a detach by an operator.
 pub const DETACHED: &str = "detached";
 
-/// Reason of the last primary after its failure, if another process takes over its state.
+/// Reason stored with the status of a primary that has failed. From it, a process that takes over the nodes' states
+/// learns which node may return as the primary.
 pub const FAILED_PRIMARY: &str = "failed as the primary";
 
-/// Reason of a node that may be the primary, but has not answered at the start.
+/// Reason stored with the status of a node that may be the primary, but has not answered when pgbalancer started.
 pub const UNSEEN: &str = "has not answered at the start";
 
 /// True if this status and its reason result from a detach by an operator.
@@ -26,8 +31,8 @@ pub fn is_detached_by_operator(status: NodeStatus, reason: &str) -> bool {
     status == NodeStatus::Down && reason == DETACHED
 }
 
-/// Minimum interval of the log message per node.
-/// Many sessions may report the same node at once.
+/// Minimum interval per node between log messages about a refused detach. Many sessions may report the same node at
+/// once.
 const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Manager {
@@ -160,8 +165,9 @@ impl Manager {
 
     /// Handles an operator's command to detach a node. With `gracefully`, open transactions may end first.
     pub(super) fn detach(&mut self, id: NodeId, gracefully: bool, by: ProcessId) -> Reply {
-        // The node is down already because it has failed. Marking it as detached by the operator ends its
-        // rewind permit, so the operator can keep a failed primary from being rewound when it comes back.
+        // The node is down already because it has failed. Marking it as detached by the operator ends its rewind
+        // permit, which lets `pgbalancer rejoin` rewind it automatically. So the operator can keep a failed primary
+        // from being rewound when it comes back.
         let has_failed =
             self.node(id).is_some_and(|node| node.status == NodeStatus::Down && !node.is_detached);
         if has_failed && self.rules.promotes_by_sql() && self.primary.is_some() {
@@ -212,6 +218,8 @@ impl Manager {
         self.detach_node(id, NodeStatus::Down, DETACHED, None, FailoverReason::Operator);
     }
 
+    /// Returns the refusal if an operator cannot detach the node: it is unknown, is detached already, or has
+    /// `DISALLOW_TO_FAILOVER`.
     fn refuse_detach(&mut self, id: NodeId, by: ProcessId) -> Option<Reply> {
         let Some(node) = self.node(id) else { return Some(unknown_node(id)) };
         if !node.is_usable() && node.status != NodeStatus::Quarantine {
@@ -220,7 +228,8 @@ impl Manager {
         self.disallowed(id, by)
     }
 
-    /// Detaches a node after open transactions have ended. Other nodes may have been detached meanwhile.
+    /// Carries out a graceful detach once the open transactions have ended, and answers the request with this `ticket`.
+    /// Other nodes may have been detached during the wait, so we check again that the primary would have a successor.
     pub(super) fn detach_as_planned(&mut self, ticket: Ticket, id: NodeId) {
         let refused = self.refuse_detach_of_primary(id);
         if refused.is_none() && self.rules.streaming && self.primary == Some(id) {

@@ -1,5 +1,9 @@
-//! Attaches nodes: on request, or automatically if a node is streaming and `auto_failback` is on, or if a failed
-//! primary has restarted.
+//! Attaches nodes, that is, puts them into use again: on request, or automatically if a node is streaming and
+//! `auto_failback` is on, or if a failed primary has restarted.
+//!
+//! The *reports* come from the periodic checks of the servers. A node in *quarantine* is one that only this pgbalancer
+//! instance has stopped using, because the other instances have not confirmed its failure. The *main node* is the
+//! usable node with the lowest ID.
 
 use super::manager::{ChangeKind, Manager, NodeChange, unknown_node};
 use super::request::{Action, Command, Reply};
@@ -28,12 +32,14 @@ impl FailedPrimary {
 }
 
 impl Manager {
-    /// Notes that the last primary has failed, according to a process that managed the nodes before.
+    /// Remembers this node as the failed primary, so that `on_primary_returned` attaches it if it comes back before
+    /// another node is promoted. Also used to take that knowledge over from a process that managed the nodes before.
     pub fn note_failed_primary(&mut self, id: NodeId) {
         self.failed_primary = Some(FailedPrimary::new(id));
     }
 
-    /// Notes that a detached node has not answered at the start. No record can tell whether it was the primary.
+    /// Notes that a detached node has not answered when pgbalancer started, and that no saved state tells whether it
+    /// was the primary. If it later answers as the only primary, it is treated like a failed primary that has returned.
     pub fn note_unseen(&mut self, id: NodeId) {
         if !self.unseen.contains(&id) {
             self.unseen.push(id);
@@ -102,7 +108,8 @@ impl Manager {
         Reply::Done
     }
 
-    /// True if the node is the old primary of a switchover, and its return disturbs no other change or script.
+    /// True if the node is the old primary of a switchover, and attaching it now disturbs no other change or script.
+    /// Such a node is attached as a standby even without `auto_failback`.
     fn has_returned(&self, id: NodeId) -> bool {
         let has_script = !self.rules.follow_primary_command.is_empty();
         self.returning == Some(id)
@@ -112,9 +119,10 @@ impl Manager {
             && !(has_script && self.scripts.is_following())
     }
 
-    /// True if a failed standby may be attached without an operator. A failover by SQL needs its standbys, so
-    /// it implies `auto_failback`. Nothing is attached while a change is in progress or scripts are setting
-    /// up nodes.
+    /// True if a failed standby may be attached without an operator. A failover that pgbalancer makes itself
+    /// (`failover_by_sql`) needs standbys, so it implies `auto_failback`. So does the loss of all nodes
+    /// (`lost_together`), which this host's network may have caused. Nothing is attached while a change is in progress
+    /// or scripts are setting up nodes.
     fn can_auto_failback(&self, id: NodeId) -> bool {
         (self.rules.auto_failback || self.rules.promotes_by_sql() || self.lost_together.contains(&id))
             && self.rules.streaming

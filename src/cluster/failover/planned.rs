@@ -3,6 +3,9 @@
 //! Unlike a failover, such a change can wait for a good moment. It first waits for running scripts, then
 //! holds back new transactions until the open ones have ended, and for a switchover also until the standby
 //! has replayed all WAL. `switchover` continues from there.
+//!
+//! The operator's request is answered only when the change has ended; a *ticket* identifies that deferred reply. A
+//! *search* is the wait for a new primary after the old one was lost.
 
 use std::time::Duration;
 
@@ -32,6 +35,7 @@ pub(super) struct Planned {
     ticket: Ticket,
     /// Cancels the change if transactions do not end in time, instead of aborting them.
     gracefully: bool,
+    /// Deadline of the present wait.
     until: Duration,
     wait: Wait,
     next_check: Duration,
@@ -71,6 +75,7 @@ enum Wait {
 }
 
 impl Planned {
+    /// Returns when `check_planned_change` must run next.
     pub(super) fn due(&self) -> Duration {
         match self.wait {
             Wait::Standby(_) => self.until.min(self.next_check),
@@ -97,13 +102,15 @@ impl Planned {
 }
 
 impl Manager {
-    /// True while an operator replaces the primary, so that no member may begin transactions there.
+    /// True while an operator replaces the primary. The other pgbalancer instances that share these servers must then
+    /// hold back new transactions, too.
     pub fn is_switching(&self) -> bool {
         let concerns_primary = |goal| !matches!(goal, Goal::Detach(id) if Some(id) != self.primary);
         self.switchover.is_some() || self.planned.is_some_and(|it| it.holds() && concerns_primary(it.goal))
     }
 
-    /// Returns the standby of a switchover while its WAL replay is awaited.
+    /// Returns the standby whose WAL replay a switchover is waiting for. The caller measures its lag, and reports that
+    /// to `on_replay_lag`.
     pub fn awaited_standby(&self) -> Option<NodeId> {
         match self.planned {
             Some(Planned { goal: Goal::Switchover(id), wait: Wait::Standby(_), .. }) => Some(id),
@@ -124,7 +131,8 @@ impl Manager {
         accepts_slot_loss: bool,
         by: ProcessId,
     ) -> Reply {
-        // With a file of pgpool-II, the operator may name a second primary that we have kept out of use.
+        // With a configuration file of pgpool-II, the operator has the last word, and may name a second primary (a
+        // *rival*) that we have kept out of use.
         if self.rules.defers_to_site
             && !switchover
             && let Some(refused) = self.admit_rival(id)
@@ -176,9 +184,9 @@ impl Manager {
         Reply::Done
     }
 
-    /// Accepts a switchover to this node, unless there is no primary, it must not be detached, or another
-    /// change is in progress. If we have a login for it, the servers are checked first, while clients still
-    /// work.
+    /// Accepts a switchover to this node, unless there is no primary, the primary has `DISALLOW_TO_FAILOVER`, or
+    /// another change is in progress. If we have a login with which to restart the primary as a standby, both servers
+    /// are checked first, while clients still work.
     pub(super) fn schedule_switchover(
         &mut self,
         id: NodeId,
@@ -201,7 +209,8 @@ impl Manager {
         Reply::Done
     }
 
-    /// Lets the planned switchover wait for the check of its servers, while sessions continue.
+    /// Moves the deadline of the planned switchover, because the check of its servers has started and includes
+    /// checkpoints that may take long. Sessions continue meanwhile.
     pub(super) fn await_check(&mut self) {
         let until = self.now + SERVER_CHECK_TIME;
         if let Some(planned) = &mut self.planned {
@@ -216,6 +225,7 @@ impl Manager {
         }
     }
 
+    /// Accepts a graceful detach, which waits for open transactions and is cancelled if they do not end in time.
     pub(super) fn schedule_detach(&mut self, id: NodeId, by: ProcessId) -> Reply {
         if let Some(refused) = self.occupied(true) {
             return refused;
@@ -225,7 +235,8 @@ impl Manager {
         Reply::Done
     }
 
-    /// Returns the refusal if another planned change is in progress, or with `waits` also during a search.
+    /// Returns the refusal if another planned change or a switchover is in progress. With `waits`, which is for a
+    /// change that would itself have to wait, a search for a primary is a reason to refuse, too.
     pub(super) fn occupied(&self, waits: bool) -> Option<Reply> {
         let is_occupied =
             self.planned.is_some() || self.switchover.is_some() || (waits && self.search.is_some());
@@ -273,6 +284,8 @@ impl Manager {
         self.log(Level::Log, text);
     }
 
+    /// Called when no session has an open transaction any more. A switchover must now wait until the standby has
+    /// replayed those transactions; any other change is ready.
     pub(super) fn on_transactions_ended(&mut self) {
         let Some(planned) = self.planned.as_mut().filter(|planned| planned.wait == Wait::Sessions) else {
             return;
@@ -285,6 +298,8 @@ impl Manager {
         }
     }
 
+    /// Takes the number of WAL bytes that the standby of a switchover has yet to replay, if known. At 0, the switchover
+    /// can begin.
     pub(super) fn on_replay_lag(&mut self, bytes: Option<u64>) {
         let Some(planned) = &mut self.planned else { return };
         if let Wait::Standby(_) = planned.wait
@@ -294,6 +309,8 @@ impl Manager {
         }
     }
 
+    /// Called as time passes: handles the deadline, and has the standby's lag measured again while a switchover waits
+    /// for it.
     pub(super) fn check_planned_change(&mut self) {
         let now = self.now;
         let Some(planned) = &mut self.planned else { return };
@@ -383,7 +400,7 @@ impl Manager {
         target
     }
 
-    /// Cancels a planned promotion or switchover, because the primary has changed otherwise.
+    /// Cancels a planned promotion or switchover, because the primary has changed for another reason.
     pub(super) fn drop_promotion(&mut self, why: &str) {
         self.drop_planned(|goal| !matches!(goal, Goal::Detach(_)), why);
     }

@@ -1,9 +1,11 @@
 //! Postpones promotions while another pgbalancer instance may still write to the old primary.
 //!
-//! If one watchdog member promoted a standby while another still confirmed commits on the old primary, those
-//! commits would be lost. So the supervisor works out a [`PromotionPermit`] from the election and the write
-//! leases (`watchdog::lease`), and passes it to the manager. Work that promotes waits until the permit is
-//! granted, while all other work goes on.
+//! With the watchdog, several instances (*members*) share the servers and elect a leader. Each member needs a *write
+//! lease*, a right to write to one primary that expires unless it is renewed (`watchdog::lease`).
+//!
+//! If one member promoted a standby while another still confirmed commits on the old primary, those commits would be
+//! lost. So the supervisor process works out a [`PromotionPermit`] from the election and the leases, and passes it to
+//! the failover manager. Work that promotes waits until the permit is granted, while all other work goes on.
 
 use std::time::Duration;
 
@@ -95,7 +97,8 @@ impl Manager {
         }
 
         let postponed = &mut self.scripts.postponed;
-        // One attempt by SQL is enough, and jobs of a node that fails again and again must not pile up.
+        // Replace older work of the same kind: one postponed promotion by SQL is enough, and the `failover_command`
+        // jobs of a node that fails again and again must not pile up.
         postponed.retain(|old| match (old, &work) {
             (Work::Script(old), Work::Script(new)) => (old.node, old.primary) != (new.node, new.primary),
             (old, new) => !matches!((old, new), (Work::Task(_), Work::Task(_))),

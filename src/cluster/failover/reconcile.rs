@@ -1,10 +1,10 @@
-//! Compares the reports of the replication check with the wanted state, and starts the tasks that are
-//! missing. In this way a failover continues after a restart of the program, and a server that returns later
-//! is corrected, too.
+//! Compares the reports of the replication check (the periodic query of each server's role and WAL position) with the
+//! wanted state, and starts the tasks that are missing. In this way a failover continues after a restart of the
+//! program, and a server that returns later is corrected, too.
 //!
-//! This file also handles an operator who attaches a *rival*: a server that runs as a primary, but was
-//! replaced or has diverged. Normally that is refused. With a file of pgpool-II, it makes the rival the
-//! primary if no sound primary runs.
+//! This file also handles an operator who attaches a *rival*: a server that runs as a primary, but was replaced or has
+//! diverged. Normally that is refused. With a configuration file of pgpool-II (`defers_to_site`), the operators and
+//! their scripts choose the primary, so the attach makes the rival the primary if no sound primary runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -87,6 +87,8 @@ impl Reconciler {
 }
 
 impl Manager {
+    /// Acts on a new report: answers the attach requests that waited for it, and starts a failover or repair if one is
+    /// needed.
     pub(super) fn on_report(&mut self, report: Report, by: ProcessId) -> Reply {
         self.reconciler.report = report;
         self.answer_attaches(by);
@@ -142,7 +144,9 @@ impl Manager {
         }
     }
 
-    /// Completes the attach of a node that has turned out to be a rival.
+    /// Watches the nodes that an operator has just attached while they were not known as rivals. If one turns out to be
+    /// a rival within `NAMING_TIME`, it becomes the primary if rivals may return, as it would have with an up-to-date
+    /// report.
     fn check_named_nodes(&mut self) {
         for (id, until) in std::mem::take(&mut self.reconciler.named) {
             if until < self.now || !self.is_usable(id) {
@@ -165,7 +169,8 @@ impl Manager {
             && self.occupied(false).is_none()
     }
 
-    /// Makes an attached rival the primary. The replication check reports the loss.
+    /// Makes a rival that an operator has attached the primary. The replication check reports the commits that are lost
+    /// by this.
     fn reinstate(&mut self, id: NodeId) {
         self.begin_late_failover(FailoverReason::Operator);
         // As in pgpool-II, an attach runs no `follow_primary_command`. That could overwrite the only copy of the lost commits.
@@ -183,7 +188,8 @@ impl Manager {
         Reply::Refused(format!("node {id} {why}: {advice}"))
     }
 
-    /// Attaches a rival that an operator of the site names as the primary. Returns the refusal if it must not return.
+    /// Attaches a rival that an operator's promote command names as the primary. Returns the refusal if the rival must
+    /// not return, and `None` if the command may go on, also for a node that is no rival.
     pub(super) fn admit_rival(&mut self, id: NodeId) -> Option<Reply> {
         let why = self.reconciler.rivalry(id)?;
         if self.reconciler.report.replaced.contains(&id) && !self.may_rivals_return() {
@@ -226,8 +232,9 @@ impl Manager {
             self.retry_promotion_at.is_some() || self.switchover.is_some() || !self.scripts.is_idle();
         let is_lost = self.reconciler.report.lacks_primary && self.primary.is_none();
 
-        // Watchdog members without write leases agree on a failover only by voting on a failed node. There
-        // has been no such vote here, so another member may still be using the primary.
+        // Instances that run with the watchdog, but without write leases (expiring rights to write to the primary),
+        // agree on a failover only by voting on a failed node. There has been no such vote here, so another instance
+        // may still be using the primary.
         let lacks_votes = self.rules.use_watchdog && !self.rules.has_leases;
         if !self.rules.promotes_by_sql() || lacks_votes || !is_lost || may_start || is_handled {
             return;
@@ -300,7 +307,8 @@ impl Manager {
         self.rules.failover_by_sql || self.reconciler.is_completing_promotion
     }
 
-    /// Leaves the servers to the operator again when all nodes are in use and need no repair.
+    /// Without `failover_by_sql`, we repair servers only to complete a promotion that an operator has asked for. This
+    /// ends those repairs once all nodes are in use and the report lists nothing more to do.
     pub(super) fn end_completed_promotion(&mut self) {
         if self.reconciler.is_completing_promotion
             && self.reconciler.report == Report::default()
@@ -315,7 +323,8 @@ impl Manager {
     /// Starts one task that corrects the servers: a change of `synchronous_standby_names` if due, or else the
     /// reported repairs.
     fn begin_repair(&mut self) {
-        // During a failover or switchover, servers are fenced on purpose. A repair would undo that.
+        // During a failover or switchover, the WAL receivers or writes of servers are stopped on purpose. A repair
+        // would undo that.
         let is_settled = self.change.is_none() && self.planned.is_none() && self.switchover.is_none();
         let repairs = self.repairs_servers() && self.rules.streaming && is_settled;
         let Some(primary) = self.primary else { return };
@@ -323,15 +332,15 @@ impl Manager {
             return;
         }
 
-        // Only one instance may change the synchronous standbys, because each change must be in the record
-        // that a later election uses.
+        // Only one pgbalancer instance may change the synchronous standbys. Each change must be in the saved record of
+        // the primary, from which a later failover works out which standbys may have a commit.
         if !matches!(self.promotion_permit, PromotionPermit::Follower | PromotionPermit::Contested)
             && let Some(change) = self.reconciler.take_quorum_change(self.now)
         {
             return self.scripts.repairing = Some(self.start_task(ServerTask::SetQuorum(change)));
         }
 
-        // A node keeps its source if `follow_primary_command` is in charge of that, or an operator has
+        // A node keeps its `primary_conninfo` if `follow_primary_command` is in charge of that, or an operator has
         // detached it. It still gets the other repairs, such as being made read-only.
         let may_repoint = |id: NodeId| {
             self.rules.follow_primary_command.is_empty()

@@ -1,5 +1,6 @@
-//! Operators' commands for a promotion that no parameter would cause: one by SQL while `failover_by_sql` is off, and
-//! one that another program has made already.
+//! Handles two kinds of promote commands from an operator: one that pgbalancer must carry out itself (*by SQL*)
+//! although automatic failover (`failover_by_sql`) is off, and one that only announces a promotion which another
+//! program has made already.
 
 use super::manager::{Manager, PreviousRoles, unknown_node};
 use super::request::{Reply, SqlPromotion};
@@ -30,7 +31,7 @@ impl Manager {
         }
         let ticket = self.next_ticket();
         if let Some(old) = self.primary {
-            // It counts as failed, so it is attached again if it answers before the promotion.
+            // The old primary counts as failed, so it is attached again if it answers before the promotion.
             self.await_promotion(ticket, (old, true), id);
             let reason = format!("does not answer, and an operator promotes node {id}");
             self.detach_node(old, NodeStatus::Down, &reason, Some(id), FailoverReason::HealthCheck);
@@ -42,7 +43,8 @@ impl Manager {
         Reply::Done
     }
 
-    /// True if the primary has replaced another one, and no operator's command has named it yet.
+    /// True if the primary has replaced another one, and no operator's command has named it yet. A command to promote
+    /// that primary is then passed to `confirm_primary`, instead of failing because the node is the primary already.
     pub fn is_primary_unconfirmed(&self) -> bool {
         self.unconfirmed_change.is_some()
     }
@@ -68,7 +70,8 @@ impl Manager {
                 "specified node is already primary node, can't promote node id {id}"
             ));
         };
-        // After a failure of the old primary, the script has run already.
+        // Run `follow_primary_command` only if we have merely seen the roles change. After a failure of the old
+        // primary, it has run already.
         if self.failover_reason == FailoverReason::Roles && !self.rules.follow_primary_command.is_empty() {
             self.change().before.get_or_insert(before);
         }

@@ -1,5 +1,10 @@
 //! Tasks on the servers, which `server_control` executes by SQL: promotion, restart as a standby, re-pointing.
 //! They replace `failover_command` and `follow_primary_command`, and make a switchover safe.
+//!
+//! This file starts the tasks and handles their results. A promoted node is used only after the *replication check*,
+//! the periodic query of all servers, has saved it in its *record* of the primary. A *fence* is a mark in a server's
+//! `primary_conninfo` with which a task has stopped its WAL receiver or its writes, and a standby's *source* is the
+//! server from which it streams.
 
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
@@ -136,11 +141,14 @@ impl Manager {
         })
     }
 
-    /// True while a task may promote a standby, and until its result is the primary.
+    /// True while a task may promote a standby, and until the promoted node is accepted as the primary. During that
+    /// time, `rejoin` gets no permit to start a stopped primary.
     pub fn may_be_promoting(&self) -> bool {
         self.scripts.is_promoting_by_sql() || self.successor.is_some()
     }
 
+    /// Returns the arguments for a failover by SQL. Without `failover_by_sql`, we act only on an operator's command, so
+    /// no node other than `preferred` may be promoted.
     pub(super) fn replacement(&self, preferred: Option<NodeId>) -> Replacement {
         let detached = self.nodes.iter().filter(|node| node.is_detached).map(|node| node.id).collect();
         let nodes = self.nodes.iter().map(|node| node.id).collect();
@@ -176,6 +184,8 @@ impl Manager {
         Run::new(id, RunKind::Task(task), self.now)
     }
 
+    /// Continues the failover or switchover with the result of a task. Re-pointing and repairs need no reaction,
+    /// because the next report of the replication check shows what is still missing.
     pub(super) fn task_ended(&mut self, task: &ServerTask, end: &ScriptEnd) {
         let problem = end.problem();
         match (task, problem) {
@@ -241,8 +251,8 @@ impl Manager {
             self.retry_promotion_at = self.retry_promotion_at.max(Some(self.now + REACHABLE_RETRY_INTERVAL));
         }
         if self.refusal.as_ref() != Some(refusal) {
-            // After a fork, the WAL of both servers may keep growing. Each refusal then differs, so only the
-            // first is logged.
+            // If two servers have diverged, the WAL of both may keep growing. The refusal contains those amounts, so
+            // each one differs, and only the first is logged.
             let is_forked = |it: &Refusal| matches!(it.reason, RefusalReason::Forked(_));
             if !(is_forked(refusal) && self.refusal.as_ref().is_some_and(is_forked)) {
                 self.log(Level::Warning, format!("no standby is promoted: {refusal}"));
@@ -285,6 +295,8 @@ impl Manager {
         }
     }
 
+    /// Schedules another attempt at a failover by SQL: soon while sessions wait for a primary, and less often after
+    /// that.
     pub(super) fn retry_promotion_later(&mut self) {
         let interval = if self.search.is_some() { RETRY_INTERVAL } else { LATE_RETRY_INTERVAL };
         self.retry_promotion_at = Some(self.now + interval);
@@ -312,7 +324,8 @@ impl Manager {
         let is_needless = |task: &ServerTask| match task {
             ServerTask::Prepare { .. } => !has_planned_change,
             ServerTask::Promote { node } => primary.is_some_and(|primary| primary != *node),
-            // An exclusive task must still remove the fence of its node, since no periodic repair may follow.
+            // A task that may promote only its preferred node goes on if that node is the primary now. It must still
+            // remove the node's fence, since no periodic repair may follow without `failover_by_sql`.
             ServerTask::Replace(task) => {
                 primary.is_some() && !(task.is_exclusive && primary == task.preferred)
             }
@@ -337,7 +350,8 @@ impl Manager {
 }
 
 impl ScriptEnd {
-    /// True if the command of a script does not exist or is not executable.
+    /// True if a script could not be run at all. The shell exits with 126 or 127 for a command that is not executable
+    /// or does not exist.
     pub(super) fn has_not_run(&self) -> bool {
         matches!(self, ScriptEnd::Exited(126 | 127) | ScriptEnd::NotStarted(_))
     }

@@ -5,6 +5,9 @@
 //! restarted as a standby, if that is possible, and the new one is promoted. If that fails, the old primary
 //! is used again. The same state also tracks other commands that wait for a promotion, such as a detach of
 //! the primary.
+//!
+//! The *replication check* is the periodic query of all servers' roles; a promotion counts only when that check has
+//! seen it. A *server task* is work that pgbalancer does on the servers by SQL instead of through a script.
 
 use std::time::Duration;
 
@@ -22,7 +25,8 @@ pub const SWITCHOVER: &str = "switchover";
 /// Time in which the replication check finds a node that was promoted although the script has failed.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(2);
 
-/// Extra time for a promotion, so that the lease of a silent member can expire.
+/// Extra time for a promotion, so that the write lease of another pgbalancer instance that does not answer can expire.
+/// Until then, that instance may still write to the old primary.
 const LEASE_WAIT: Duration = Duration::from_secs(8);
 
 /// A switchover after the detach of the old primary.
@@ -103,7 +107,8 @@ impl Manager {
         self.detach_node(old, NodeStatus::Down, &reason, Some(new), FailoverReason::Operator);
     }
 
-    /// Detaches the primary for an operator, so that `failover_command` promotes the next main node.
+    /// Detaches the primary for an operator, and defers the reply until `failover_command` has promoted another node.
+    /// We expect the usable node with the lowest ID, but any other one counts as a success, too.
     pub(super) fn replace_primary(&mut self, ticket: Ticket, old: NodeId) {
         self.detach_for_operator(old);
         if let Some(new) = self.main() {
@@ -114,7 +119,8 @@ impl Manager {
         }
     }
 
-    /// Defers the reply until `new` becomes the primary or its promotion fails.
+    /// Defers the reply until `new` becomes the primary or its promotion fails. If it fails, we go back to `old`,
+    /// unless `has_failed` says that this node cannot simply be used again.
     pub(super) fn await_promotion(&mut self, ticket: Ticket, (old, has_failed): (NodeId, bool), new: NodeId) {
         self.switchover = Some(Switchover {
             ticket,
@@ -157,7 +163,8 @@ impl Manager {
         }
     }
 
-    /// Answers the request after a primary was found.
+    /// Ends the switchover because a primary was found, and answers the operator: with success if it is the wanted
+    /// node, and otherwise with a refusal that names the actual primary.
     pub(super) fn end_switchover(&mut self, primary: NodeId) {
         let Some(switchover) = self.switchover.take() else { return };
         let is_done = primary == switchover.new || (switchover.is_detach && primary != switchover.old);
@@ -193,7 +200,7 @@ impl Manager {
         }
     }
 
-    /// Notes that a node was detached, which may be the one to promote.
+    /// Called when a node was detached. If it is the node that was being promoted, we stop expecting it as the primary.
     pub(super) fn note_lost_node(&mut self, node: NodeId) {
         self.successor = self.successor.filter(|successor| *successor != node);
         if self.switchover.as_ref().is_some_and(|switchover| switchover.new == node) {
@@ -239,8 +246,8 @@ impl Manager {
         let Some(switchover) = self.switchover.take() else { return };
         let Switchover { ticket, old, new, .. } = switchover;
 
-        // A promotion that still waits for its permit must not start after we have gone back. Only if the old
-        // primary has really failed is `failover_command` still needed.
+        // A promotion that still waits for its permit (until no other instance can write to the old primary) must not
+        // start after we have gone back. Only if the old primary has really failed is `failover_command` still needed.
         self.scripts.postponed.retain(|work| switchover.has_failed && matches!(work, Work::Script(_)));
         let why = switchover.problem.unwrap_or_else(|| {
             if self.rules.promotes_by_sql() {
@@ -310,7 +317,7 @@ impl Manager {
         self.act(Action::CheckNodes);
     }
 
-    /// Answers the request if another process manages the nodes now.
+    /// Abandons the switchover and refuses its request, because another process manages the nodes now.
     pub(super) fn drop_switchover(&mut self, why: &str) {
         if let Some(switchover) = self.switchover.take() {
             self.act(Action::AnswerDeferred(switchover.ticket, Reply::Refused(why.to_owned())));

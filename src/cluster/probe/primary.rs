@@ -1,4 +1,9 @@
-//! Chooses the primary if several nodes, or none, claim that role.
+//! Chooses the primary from the answers of one *round* of the replication check, in which every node is queried once.
+//! Several nodes, or none, may claim that role by not being in recovery.
+//!
+//! The `Assessment` has already compared each node's timeline with the last known primary, and says which nodes may be
+//! the primary at all. The main further evidence is which node the standbys stream from. This file only chooses among
+//! running primaries, and promotes nothing.
 
 use super::{Answer, CheckedNode, Replica, Reply};
 use crate::promotion::{Assessment, Context};
@@ -18,7 +23,7 @@ pub(super) struct Choice {
     pub(super) owner: Option<NodeId>,
     /// Standbys that do not follow the primary; see [`super::following`].
     pub(super) outdated: Vec<NodeId>,
-    /// Nodes that accept writes while no member holds the leader lock of an external manager.
+    /// Nodes that accept writes while a cluster manager such as Patroni names no usable leader. They count as diverged.
     pub(super) suspended: Vec<NodeId>,
     /// Nodes whose WAL contradicts the primary's WAL; see [`Assessment::is_unfit`].
     pub(super) unfit: Vec<NodeId>,
@@ -43,9 +48,9 @@ impl Choice {
 /// Chooses the primary if a cluster manager such as Patroni names it. The manager's leader is accepted as
 /// soon as its server accepts writes, and no other server is, because writes there would be lost.
 ///
-/// If there is no such leader, servers that still accept writes are suspended. For the current primary that
-/// happens one round later, when sessions already hold back their writes; otherwise they would send them to a
-/// standby.
+/// If there is no such leader, servers that still accept writes are suspended, so that they get no queries. For the
+/// current primary that happens one round later, when sessions already hold back their writes; otherwise they would
+/// send them to a standby.
 pub(super) fn accept_leader(
     nodes: &[CheckedNode],
     current: Option<NodeId>,
@@ -144,7 +149,9 @@ fn has_superseded(
 }
 
 impl Choice {
-    /// Returns the true primary, if it can be determined, and the false ones that may be detached.
+    /// For `detach_false_primary`: if several nodes claim to be the primary, returns the true one, and the others
+    /// unless they have `DISALLOW_TO_FAILOVER`. If there are standbys, the true primary is the one that all of them
+    /// follow. If they disagree, the result is `None`, and no node is detached.
     pub(super) fn find_false_primaries(&self, nodes: &[CheckedNode]) -> Option<(NodeId, Vec<NodeId>)> {
         let primary = self.primary?;
         if self.other_primaries.is_empty() {
@@ -162,7 +169,8 @@ impl Choice {
         (!false_primaries.is_empty()).then_some((true_primary, false_primaries))
     }
 
-    /// True if there is no primary, or it did not answer in this round. More rounds do not help against a refused login.
+    /// True if further rounds may settle the choice: there is no primary, or it did not answer in this round. A primary
+    /// that only refuses our login does not count, because more rounds do not help against that.
     pub(super) fn is_uncertain(&self, nodes: &[CheckedNode]) -> bool {
         match self.primary.and_then(|id| nodes.iter().find(|node| node.id() == id)) {
             Some(node) => self.is_kept_unseen(node) && !node.is_running(),
@@ -199,9 +207,9 @@ impl Choice {
 /// Returns a detached node that should be attached as the primary, for example after a crash and restart. No
 /// primary may be in use, and the node must be the only eligible primary on the latest timeline.
 ///
-/// If there are standbys, one of them must stream from it again, because otherwise one of them may be about
-/// to be promoted. That does not apply to the `unseen` nodes, which have not answered at the start. If a
-/// cluster manager names the leader, only that node can return.
+/// If there are standbys, one of them must stream from it again, because otherwise one of them may be about to be
+/// promoted. That does not apply to the `unseen` nodes, which had not answered when pgbalancer started. If a cluster
+/// manager names the leader, only that node can return.
 pub(super) fn returned_primary(
     nodes: &[CheckedNode],
     choice: &Choice,
@@ -241,12 +249,14 @@ pub(crate) fn streams_from_standby(standby: &CheckedNode, nodes: &[CheckedNode])
         .any(|sender| sender.answer().is_some_and(|it| it.in_recovery) && receives_from(standby, sender))
 }
 
+/// True if the standby itself reports the address of `sender` as the server from which it streams.
 fn receives_from(standby: &CheckedNode, sender: &CheckedNode) -> bool {
     let upstream = standby.answer().and_then(|answer| answer.upstream.as_ref());
     standby.id() != sender.id()
         && upstream.is_some_and(|it| is_address_of(&it.host, it.port, &sender.backend))
 }
 
+/// True if `sender` lists the standby's `application_name` as streaming in `pg_stat_replication`.
 fn is_listed_by(standby: &CheckedNode, sender: &CheckedNode) -> bool {
     let name = &standby.backend.application_name;
     let is_it = |replica: &Replica| replica.application_name == *name && replica.state == "streaming";
@@ -316,7 +326,8 @@ pub fn follows(standby: &CheckedNode, primary: &CheckedNode, nodes: &[CheckedNod
     (!is_same_timeline || is_receiving.is_some()).then_some(is_same_timeline)
 }
 
-/// Returns the node with this address, if it is known by this name.
+/// Returns the node that is configured with this address. Other names of the same host are not recognized (see
+/// `is_address_of`).
 pub fn node_with_address(host: &str, port: u16, backends: &[Backend]) -> Option<NodeId> {
     backends.iter().find(|backend| is_address_of(host, port, backend)).map(|backend| backend.id)
 }

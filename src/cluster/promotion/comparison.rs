@@ -1,4 +1,6 @@
-//! Decides about a timeline that the record lacks by comparing the WAL of all nodes, once all of them answer.
+//! Decides about a timeline that the record lacks by comparing the WAL of all nodes, once all of them answer. The
+//! *record* is what pgbalancer's periodic checks have saved about the last primary, and an *election* chooses the node
+//! that replaces it.
 //!
 //! Such a timeline normally stops an election, because a silent server may have commits on it. But if no
 //! server is silent, waiting gains nothing. For example, node 1 is promoted, and reboots before the record
@@ -12,6 +14,10 @@
 //! | otherwise, also if the login may not read the histories | an operator compares the two sides |
 //!
 //! This applies only where pgbalancer alone promotes.
+//!
+//! The *fork* is the WAL position at which a later timeline leaves an earlier one. The *shared LSN* of a server is the
+//! position up to which it has the WAL of the recorded primary. A *forecast* is an election that only predicts the
+//! result, while the standbys still stream; in the real one (`is_final`), their WAL receivers are stopped.
 
 use super::{Assessment, Election, ForkSides, Loss, Refusal, RefusalReason, Successor};
 use crate::probe::{Answer, CheckedNode};
@@ -78,7 +84,8 @@ impl Election<'_> {
         Err(RefusalReason::Forked(ForkSides::of(latest, other)).into())
     }
 
-    /// Names both sides of a fork if there is no record. The later timeline may be an accident, so it is not recommended.
+    /// Without a record, looks for a node on an earlier timeline that may have WAL which the latest timeline lacks, and
+    /// returns a refusal that names both. The later timeline may be an accident, so the refusal recommends neither.
     fn refuse_unrecorded_fork(&self, assessment: &Assessment) -> Option<Refusal> {
         if self.record.primary.is_some() || !self.sees_all_servers(assessment) {
             return None;
@@ -127,7 +134,8 @@ impl Election<'_> {
             && self.nodes.iter().all(is_seen)
     }
 
-    /// True if the node may be promoted, is no known rival, and has all WAL that the record knows of.
+    /// True if the node may be promoted, is not detached, and has all WAL that the record knows of. The record must
+    /// also not exclude it as a server that was replaced or has run as a second primary.
     fn is_eligible(&self, node: &CheckedNode, assessment: &Assessment) -> bool {
         self.may_promote(node)
             && !self.detached.contains(&node.id())

@@ -1,6 +1,10 @@
 //! Detects a possible split brain: a later timeline that began while no check was watching the primary. While
 //! it is open which side is right, we call the primary *disputed*.
 //!
+//! The *record* is what pgbalancer's periodic checks have saved about the last primary and the servers that must not
+//! replace it. An *interruption* is a gap in those checks that is long enough for another pgbalancer instance to have
+//! made a failover.
+//!
 //! For example, a spare instance starts with a record from before a failover. It reaches only node 0, the old
 //! primary, and a standby that was down during that failover, so it uses node 0. Then node 1 answers on a
 //! later timeline, and node 2 follows it. Both sides may have acknowledged commits by now. Writes stop until
@@ -46,7 +50,8 @@ impl Record {
         self.unwatched.entry(node.address()).or_insert(Unwatched { known_timeline, disputed_timeline: None })
     }
 
-    /// Notes that the other nodes may have been promoted unseen.
+    /// Marks all nodes but the primary as unwatched after an interruption, because any of them may have been promoted
+    /// meanwhile.
     pub(super) fn note_interruption(&mut self, nodes: &[CheckedNode], primary: NodeId) {
         nodes.iter().filter(|node| node.id() != primary).for_each(|node| _ = self.unwatched_entry(node));
     }
@@ -96,7 +101,9 @@ impl Assessor<'_> {
         }
     }
 
-    /// True if the node may have commits of a failover that the record lacks.
+    /// True if the node may have commits of a failover that the record lacks. Unlike `is_unwatched`, this rules out the
+    /// harmless cases: a server of another cluster, a standby of a known drill, and a primary that cannot have
+    /// acknowledged a commit.
     pub(super) fn is_unexplained(&self, node: &CheckedNode) -> bool {
         let Some(answer) = node.answer() else { return false };
         let Some(timeline) = node.timeline() else { return false };
@@ -128,8 +135,8 @@ impl Assessor<'_> {
         self.is_unexplained(node) && (!node.claims_primary() || self.is_followed(node) || breaks_declaration)
     }
 
-    /// True if this is the recorded primary, and some node disputes it now or has done so since the last
-    /// choice.
+    /// True if this is the recorded primary, and some node disputes it now, or has done so since an operator or a
+    /// failover last chose the primary.
     pub(super) fn is_disputed(&self, node: &CheckedNode) -> bool {
         self.primary.is_some_and(|it| it.address == node.address())
             && (self.record.find_dispute(self.nodes).is_some()
@@ -141,8 +148,8 @@ impl Assessor<'_> {
         self.context.is_sole_promoter && !self.is_unused_promotion(node) && !self.has_no_commits(node)
     }
 
-    /// True if the record shows that no instance has used this promoted server: the checks had no break in
-    /// which a failover could have happened, or the server still has the fence of an unfinished promotion.
+    /// True if the record shows that no instance has used this promoted server: the checks had no break in which a
+    /// failover could have happened, or the promotion was never finished (`is_unfinished`).
     pub(super) fn is_unused_promotion(&self, node: &CheckedNode) -> bool {
         !self.needs_proof()
             && self.primary.is_some_and(|it| !it.watch.is_interrupted() || is_unfinished(node))
@@ -170,8 +177,9 @@ impl Assessor<'_> {
     }
 }
 
-/// True for a promoted server that no instance has used. A failover stops the WAL receivers with a fence
-/// before it promotes, and removes the new primary's fence as its last step.
+/// True for a promoted server that no instance has used. Before it promotes, a failover stops the WAL receivers with a
+/// *fence*, a mark in `primary_conninfo`. It removes the new primary's fence as its last step, so a fence that is still
+/// there shows that the failover has not finished.
 pub(super) fn is_unfinished(node: &CheckedNode) -> bool {
     node.answer().and_then(Answer::fence) == Some(Fence::Receiver)
 }
@@ -187,12 +195,14 @@ pub struct ForkSides {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Side {
     node: NodeId,
-    /// Bytes of its WAL behind the fork; `None` if the login may not read the timeline history.
+    /// Bytes of its WAL past the point where the two histories part; `None` if the login may not read the timeline
+    /// history.
     own_wal: Option<u64>,
 }
 
 impl ForkSides {
-    /// Compares the answers of two nodes.
+    /// Measures how much WAL each of two nodes has past the point where their histories part, to help an operator
+    /// choose.
     pub fn of(one: &CheckedNode, other: &CheckedNode) -> ForkSides {
         let branches = [one, other].map(|node| node.answer().and_then(Answer::branch));
         let fork = match &branches {
@@ -213,7 +223,8 @@ impl ForkSides {
         ForkSides { compared: sides, other_primaries: Vec::new() }
     }
 
-    /// Names a running primary, unless it is one of the two. An operator must not rebuild it unseen.
+    /// Adds a further running primary to the message, unless it is one of the two compared nodes. Otherwise an operator
+    /// might rebuild it without knowing that it may have commits of its own.
     pub(super) fn add_primary(&mut self, node: NodeId) {
         if self.compared.iter().all(|side| side.node != node) {
             self.other_primaries.push(node);

@@ -1,8 +1,11 @@
 //! Finds nodes that are a second address of another node's server.
 //!
-//! Such a node would count as a further standby in the quorum, and after a promotion as a rival of the primary that must be
-//! made read-only. So no decision gets to see it. The record has these addresses, since nothing can be proved while the
-//! server is down. An entry ends when both addresses answer as different servers, or when one is no longer configured.
+//! Such a node would count as a further synchronous standby. After a promotion it would look like a second primary that
+//! must be made read-only, although it is the primary itself. So no decision gets to see it.
+//!
+//! These addresses (*aliases*) are kept in the record, pgbalancer's saved knowledge of the servers, since nothing can
+//! be proved while the server is down. An entry ends when both addresses answer as different servers, or when one is no
+//! longer configured.
 
 use std::cmp::Reverse;
 
@@ -53,7 +56,8 @@ impl Record {
     }
 }
 
-/// Returns whether two nodes are the same running server, or `None` if their answers prove neither.
+/// Returns whether two nodes are the same running server, or `None` if their answers prove neither. The proof is that
+/// our connection to one node sees the backend process of our connection to the other.
 fn share_server(one: &CheckedNode, other: &CheckedNode) -> Option<bool> {
     let one = one.answer()?;
     let other = other.answer()?;

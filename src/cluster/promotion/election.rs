@@ -1,9 +1,13 @@
 //! Chooses the server that replaces a lost primary, or refuses because acknowledged commits would be lost.
 //!
 //! Start at [`Election::decide`]. `choose` goes through the steps, `rank` orders the candidates, and
-//! `find_refusal_reason` checks what the best one would lose. The page of the parent module has an example,
-//! and defines the terms *shared LSN*, *covered* and *twin*. The election changes no server;
-//! `server_control::replace` does that.
+//! `find_refusal_reason` checks what the best one would lose. The page of the parent module has an example. The
+//! election changes no server; `server_control::replace` does that.
+//!
+//! A lost primary cannot be queried, so we rely on the *record*: what the periodic replication check has saved about
+//! its timeline, WAL position and synchronous standbys. The `Assessment` compares each server with that record. A
+//! server's *shared LSN* is the position up to which it has the WAL of the recorded primary. A standby is *covered* if
+//! it receives no more WAL, and has none of that primary's WAL that the successor lacks.
 
 use std::cmp::Reverse;
 use std::fmt::{self, Display, Formatter};
@@ -33,9 +37,9 @@ pub struct Policy {
     pub max_loss_bytes: u64,
     /// `failover_max_loss_time`.
     pub max_loss_time: Duration,
-    /// Only pgbalancer promotes servers, and every promotion ends up in this record. There is no
-    /// `failover_command` and no cluster manager, and watchdog members, if any, share the record through a
-    /// store.
+    /// Only pgbalancer promotes servers, and every promotion ends up in this record. There is no `failover_command` and
+    /// no cluster manager. If several instances run with the watchdog, they share the record through etcd or
+    /// Kubernetes.
     pub is_sole_promoter: bool,
     /// The operator has declared that no spare instance and no person promotes (`only_instance`).
     pub is_only_instance: bool,
@@ -97,7 +101,7 @@ pub enum RefusalReason {
     Unwatched,
     /// This node runs as a primary, but neither the record nor the other servers show that it is the right one.
     Unproven(NodeId),
-    /// No check has watched these nodes part, so either one may have been the primary in use.
+    /// The WAL of these nodes has diverged while no check was watching, so either one may have been the primary in use.
     Forked(ForkSides),
     /// This primary has returned with older data. That may be an accident, or what an operator wants.
     RolledBack(NodeId),
@@ -109,7 +113,8 @@ pub enum RefusalReason {
     PrimaryStarts,
     /// This successor would lack synchronous standbys. Its promotion would only keep the old primary from returning.
     CannotCommit(NodeId),
-    /// This standby gets a new connection to the primary.
+    /// This standby can still open a new connection to the primary, so the primary is alive, and only we may be cut
+    /// off.
     PrimaryReachable(NodeId),
     /// This standby may still be connected to the primary.
     StillStreaming(NodeId),
@@ -411,11 +416,12 @@ impl Election<'_> {
         };
         let quorum = quorum.original();
 
-        // `rejoin` lets a former primary wait without a source, and rewinds it after the promotion.
+        // `rejoin` lets a former primary wait as a standby that streams from nowhere, and rewinds it after the
+        // promotion, so it will follow. A *held* server is one that `rejoin` leaves for a person to decide about.
         let awaits_rewind = |it: &Answer| it.in_recovery && it.has_no_source() && !it.is_held();
         let would_confirm = |other: &&CheckedNode| {
             let id = other.id();
-            // A node that an operator has detached keeps its source.
+            // A node that an operator has detached is not re-pointed, so it counts only if it points at `node` already.
             let gets_source = !self.detached.contains(&id)
                 || other.answer().is_some_and(|it| it.in_recovery && it.is_pointed_at(&node.backend));
             let can_follow =
