@@ -1,4 +1,7 @@
-//! Quorum, and votes on the failure of a node. The numbers follow pgpool-II.
+//! Decides whether the watchdog has a quorum, and counts the votes on the failure of a node (a PostgreSQL server).
+//!
+//! The *members* are the pgbalancer instances that share their servers. A member that cannot reach a node may have a network
+//! problem of its own, so it only votes, and the elected leader decides whether the node is detached. The numbers follow pgpool-II.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +22,8 @@ pub struct QuorumRules {
     pub allow_repeated_votes: bool,
     /// `enable_consensus_with_half_votes`
     pub accept_half_votes: bool,
-    /// How long a vote counts, by the health checks of this member; others may have slower ones.
+    /// How long a vote counts: long enough for the slowest health check to find the same failure. It is computed from the settings
+    /// of this member, although other members may have slower health checks.
     pub vote_lifetime: Duration,
 }
 
@@ -40,7 +44,8 @@ impl QuorumRules {
         remote / 2
     }
 
-    /// Returns 1 with a quorum, −1 without, and 0 if exactly half of the members are alive and suffice.
+    /// Returns 1 with a quorum, −1 without, and 0 if exactly half of the members are alive and `enable_consensus_with_half_votes`
+    /// accepts that. `remote` is the number of other members, and `alive` the number of those that are alive.
     pub fn quorum(&self, remote: usize, alive: usize) -> i32 {
         match alive.cmp(&Self::needed(remote)) {
             std::cmp::Ordering::Greater => 1,
@@ -66,6 +71,7 @@ impl QuorumRules {
 /// Votes of the members, counted by the leader.
 #[derive(Debug, Default)]
 pub(super) struct Votes {
+    /// For each node, the members that have voted, and when.
     given: BTreeMap<NodeId, Vec<(usize, Duration)>>,
 }
 
@@ -108,11 +114,12 @@ impl Votes {
             return Decision::Proceed;
         }
 
-        // If a member votes again and there is still no majority, the others probably reach the node. That
-        // answer makes the member put the node in quarantine.
+        // If a member votes again and there is still no majority, the others probably reach the node. That answer makes the member
+        // put the node in quarantine, which means that only this member stops using it.
         if is_repeated { Decision::ConsensusMayFail } else { Decision::BuildingConsensus }
     }
 
+    /// Drops all votes. Called when this member becomes the leader, and when the nodes get other numbers.
     pub(super) fn forget(&mut self) {
         self.given.clear();
     }

@@ -1,5 +1,9 @@
-//! Tracks the heartbeats of one child process, and decides whether it is *silent*, which is reported, or
-//! *lost*, which gets a worker killed. Does no I/O; `liveness_check` feeds it.
+//! Tracks the heartbeats of one child process, and decides whether it is *silent*, which is reported, or *lost*, which gets a
+//! worker killed. Does no I/O; `liveness_check` feeds it.
+//!
+//! A child leaves a heartbeat in shared memory in each turn of its event loop, and the supervisor collects it in a periodic
+//! *liveness check*. If the heartbeat is missing, the supervisor *pings* the child with a signal that wakes it, and the next
+//! heartbeat is the answer. A *resting* child has announced that it waits for work, so it owes no heartbeat until it is pinged.
 
 use std::time::Duration;
 
@@ -37,16 +41,18 @@ impl Liveness {
         }
     }
 
+    /// Records a ping, which even a resting child must answer. A repeated ping does not restart the time of the silence.
     pub(super) fn note_ping(&mut self) {
         self.is_resting = false;
         self.since_ping.get_or_insert(Duration::ZERO);
     }
 
-    /// Takes the kernel's view of a late child, and the load of the host per processor.
+    /// Adds to the time in which a child with an unanswered ping could have answered. `state` is the kernel's view of the process,
+    /// and `load` the load average of the host per processor.
     ///
-    /// An overloaded host must not get its workers killed. So a runnable child is charged only with the CPU
-    /// time that it has really used, and a child that waits for a disk with nothing. If the state is unknown,
-    /// the load decides.
+    /// An overloaded host must not get its workers killed. So a runnable child is charged only with the CPU time that it has really
+    /// used, and a child that waits for a disk with nothing. If the state is unknown, the interval counts only if the load is below
+    /// 1.
     pub(super) fn note_state(&mut self, state: RunState, load: f64) {
         let time_to_answer = match (self.state.replace(state), state) {
             (_, RunState::Blocked | RunState::Stopped) => Heartbeats::INTERVAL,
@@ -72,11 +78,12 @@ impl Liveness {
         self.since_ping.is_some_and(|time| !time.is_zero())
     }
 
-    /// Returns the length of the silence and the last state, if the child is silent.
+    /// Returns the length of the silence and the last state that the kernel has reported, if the child is silent.
     pub(super) fn silence(&self) -> Option<(Duration, RunState)> {
         self.since_ping.filter(|time| *time >= SILENT_AFTER).zip(self.state)
     }
 
+    /// True if the child has had enough chances to answer, so that it must be hanging rather than starved.
     pub(super) fn is_lost(&self) -> bool {
         self.time_to_answer >= LOST_AFTER
     }

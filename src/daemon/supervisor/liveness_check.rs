@@ -1,4 +1,5 @@
-//! Finds child processes that hang, and replaces such workers and gateways.
+//! Finds child processes that hang, and replaces such workers and gateways. A *gateway* exists only if pgbalancer serves several
+//! clusters, and passes each client to its cluster. The children that have no clients are called *services*.
 //!
 //! In each turn of its event loop, a child writes a heartbeat to shared memory. Every 3.5 s the supervisor
 //! collects these heartbeats in a *liveness check*. It *pings* a child that has left none: it sends a wake-up
@@ -43,14 +44,14 @@ use state::shm::Heartbeats;
 /// Time after which a resting service is pinged.
 const MAX_SERVICE_REST: Duration = Duration::from_secs(140);
 
-/// Names of the kinds that readiness depends on.
+/// Names of the two kinds of process without which this instance cannot serve clients.
 const WORKER: &str = "worker";
 const GATEWAY: &str = "gateway";
 
 /// The state that is kept between two liveness checks.
 pub(super) struct LivenessCheck {
     pub(super) due: Instant,
-    /// Every second check pings the worker that has rested longest.
+    /// Alternates, because only every second check pings the worker that has rested longest.
     pings_resting_worker: bool,
     detector: SilentProcessDetector,
 }
@@ -92,11 +93,13 @@ impl Supervisor {
         self.liveness_check.due = Instant::now() + Heartbeats::INTERVAL;
     }
 
-    /// Turns silent children into incidents, and publishes in shared memory whether this instance can still
-    /// serve clients.
+    /// Begins and ends the incidents (the problems that operators are shown) for children that do not answer their pings, and
+    /// publishes in shared memory whether this instance can still serve clients. A silent gateway affects all clusters, so it is
+    /// also described in a file that the other clusters read.
     fn report_silence(&mut self, mut groups: Vec<SilentGroup>) {
         if self.service_owner == ServiceOwner::New {
-            // They accept no clients any more, so readiness does not depend on them.
+            // An upgrade has handed the service to a new program, and our children accept no clients any more. The prefix keeps
+            // their groups from matching `WORKER` and `GATEWAY` below, so their silence does not count as an outage.
             for group in &mut groups {
                 group.name.insert_str(0, "old ");
             }
@@ -152,8 +155,8 @@ fn ping_resting_worker(children: &mut [(&Role, &mut Child)]) {
     }
 }
 
-/// Pings the children whose heartbeat is missing, and services that have rested for long. If a child is
-/// stopped or a worker is late, the cause may affect others, too, so all children are pinged.
+/// Pings the children whose heartbeat is missing, and services that have rested for long. If a child is stopped or a worker has not
+/// answered its ping, the cause may affect others, too, so all children are pinged.
 fn ping_suspects(children: &mut [(&Role, &mut Child)]) {
     let pings_all = run_state::has_stopped_child()
         || children.iter().any(|(role, child)| role.serves_clients() && child.liveness.is_late());
@@ -171,6 +174,8 @@ fn ping(child: &mut Child) {
     let _ = send_signal(child.pid, WAKE);
 }
 
+/// Groups the silent children by their kind, so that many hanging workers are reported together. The first silent child of a group
+/// supplies the cause and the duration.
 fn silent_groups(children: &[(&Role, &mut Child)]) -> Vec<SilentGroup> {
     let mut groups: Vec<SilentGroup> = Vec::new();
     for (role, child) in children {
@@ -192,7 +197,8 @@ fn silent_groups(children: &[(&Role, &mut Child)]) -> Vec<SilentGroup> {
     groups
 }
 
-/// Returns the name that the documents use. Two labels are those of pgpool-II's log.
+/// Returns the name of a kind of process as the documentation has it. For workers and the replication check, `role.label` will not
+/// do, because it has the name from pgpool-II's log.
 fn name_of(role: &Role) -> &'static str {
     if role.serves_clients() {
         WORKER

@@ -1,4 +1,9 @@
 //! Coordinates the parts of the pool when a session needs a connection: finds one, opens one, or lets the session wait.
+//!
+//! Taking a connection from the pool is called a *checkout*. A session can use only connections with its *key*: the same user,
+//! database, startup options and role defaults. In transaction pooling, the sessions that also have the same SET commands form a
+//! *shared pool*, whose connections pass between them without a reset. Each worker process has its own connections, but can ask
+//! another worker to *move* an idle one over. The *budget* is the set of pgbalancer's own connection limits.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -26,7 +31,8 @@ pub(crate) struct CheckoutRequest<'a> {
     pub is_unverified: bool,
     /// Time that the session has waited for a connection.
     pub waited: Duration,
-    /// The connection is not for the statements of one session, so only the limit of the node applies.
+    /// The connection does not count towards the limits of its pool, user and database, but only towards that of the node. An
+    /// example is the connection that listens for the notifications of several sessions.
     pub is_exempt: bool,
     /// Whether the session needs a new login to the server, even if a connection is idle.
     pub login_need: LoginNeed,
@@ -134,7 +140,7 @@ impl Pool {
         // Last: a new login, unless recent logins show that it would be slow, exceed a limit or be refused.
         if let Some(instead) = logins::avoid_slow_login(&self.connections, node, key, request, now) {
             if let Checkout::Full = instead {
-                // As at a limit, the released connections of all workers are then claimed.
+                // Pretend that the pool is full, so that the queue also gets connections that other workers release.
                 self.limits.record_budget(node, key, Limit::Pool, now);
             }
             return instead;
@@ -156,7 +162,8 @@ impl Pool {
     /// Finds the connection with this key that became idle last, because its caches are the warmest. If none is idle, finds one that
     /// is being reset, so that a client that reconnects at once gets its former connection.
     ///
-    /// `with_settings`: idle connections that have the settings of a shared pool count, too.
+    /// With `with_settings`, the result may also be an idle connection that still has the SET commands of other sessions. The
+    /// caller must then reset or change them.
     fn find_reusable_slot(
         &self,
         key: &Key,
@@ -335,8 +342,9 @@ impl Pool {
         true
     }
 
-    /// Called for a new client if this worker knows no login with its key yet. Asks another worker for a connection, from which this
-    /// worker learns the login. Otherwise each worker would log in once, and keep that connection.
+    /// Called for a new client if this worker knows no login with its key yet. Asks another worker for a connection, from which
+    /// this worker learns what the server reports at a login, such as its parameters. Otherwise each worker would log in once, and
+    /// keep that connection.
     ///
     /// Returns true if the session waits; `Outcome::MayRetry` then follows.
     pub(crate) fn ask_for_known_login(
@@ -387,7 +395,8 @@ impl Pool {
         self.waiting.revoke(&mut self.connections, &mut self.outbox, session);
     }
 
-    /// True if the sessions of this shared pool are at a limit on `node`, and none of the pool's connections is idle.
+    /// True if the sessions of this shared pool are at a limit on `node`, and none of the pool's connections is idle. A session
+    /// would have to queue there, so a read may prefer another node.
     pub(crate) fn is_exhausted(&self, member: &SharedPoolHandle, node: NodeId) -> bool {
         self.is_at_limit(node, member.pool().key()) && !member.pool().has_idle(&self.connections, node)
     }
@@ -411,12 +420,14 @@ impl Pool {
             && self.limits.has_place_for_login(table, node, key, request.waited)
     }
 
-    /// True for one session of all workers each time that a stalled pool may end a session. That session must then end.
+    /// Limits how fast the sessions of a pool are ended after `is_stalled_by_password`. In each interval, only one caller among all
+    /// workers gets true, and its session must then end.
     pub(crate) fn take_turn_to_end(&self, key: &Key, now: Instant) -> bool {
         Marks::of(&self.connections).take_turn_to_end(key, now)
     }
 
-    /// Returns how soon the event loop must call `serve_queue` again, or `None` if neither a session nor a refresh of positions waits.
+    /// Returns how soon the event loop must call `serve_queue` again, or `None` if neither a session nor a background query for WAL
+    /// positions waits.
     pub fn queue_interval(&self) -> Option<Duration> {
         let is_waiting = self.has_waiters() || self.logins.is_waiting() || self.position_refresh.is_pending();
         is_waiting.then_some(SHORT_STATEMENT)
@@ -428,7 +439,7 @@ impl Pool {
     }
 
     /// Ends the waits that have taken too long: for a slow login, for the answer of another worker, or behind statements that have
-    /// turned out to be long. Returns true if there are outcomes, or if the claims must be renewed.
+    /// turned out to be long. Returns true if sessions must be told of an `Outcome`, or if `renew_claims` has work to do.
     pub fn serve_queue(&mut self, now: Instant) -> bool {
         if !self.has_waiters() || !self.waiting.take_poll_turn(now) {
             return false;
@@ -441,7 +452,9 @@ impl Pool {
         !self.outbox.outcomes.is_empty() || self.waiting.are_claims_outdated()
     }
 
-    /// Rebuilds the claims if a queue has changed, publishes them, and asks other workers for idle connections.
+    /// Rebuilds the claims if a queue has changed, publishes them, and asks other workers for idle connections. A *claim* stands
+    /// for a queue that waits at a limit, so that connections which are released elsewhere can go to that queue
+    /// (`waiting/claims.rs`).
     pub(crate) fn renew_claims(&mut self, wire: &mut dyn Transport, now: Instant) {
         if !self.waiting.are_claims_outdated() {
             return;

@@ -1,4 +1,9 @@
-//! Hashes by which workers compare connections without their keys.
+//! Hashes by which worker processes recognise each other's connections in shared memory.
+//!
+//! A worker that lacks a connection can have an idle one *moved* to it from another worker. The connection must have the session's
+//! *key* (user, database, startup options and role defaults), so each worker publishes a hash of the key, the *class*. The class
+//! also tells whether the connection was opened with a *proof*, that is, with the password or the SCRAM keys of a client. Such a
+//! connection is only for clients that have proved a password, too.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,12 +14,14 @@ use state::shm::stable_hash;
 const PROOF: u64 = 1;
 /// Set in each class, so that none is 0.
 const PRESENT: u64 = 2;
-/// Bit with which a worker shows an idle connection that it keeps (`moves/own_connections.rs`).
+/// Bit with which a worker shows an idle connection that it keeps for its own sessions, and that others ask for only at a limit
+/// (`moves/own_connections.rs`).
 const KEPT: u64 = 4;
 /// The bits for user, database and startup options. The others stand for the defaults of the role.
 const LOGIN: u64 = u64::MAX << 32;
 
-/// Stands for a [`Key`], and for the proof of the password. A collision costs only a useless move.
+/// Stands for a [`Key`], and for the proof of the password. A collision costs only a useless move, because the whole key is
+/// compared before a session gets the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Class(pub(super) u64);
 
@@ -42,25 +49,28 @@ impl Class {
         self.0 | PROOF | KEPT == connection.0 | PROOF | KEPT && self.0 & PROOF >= connection.0 & PROOF
     }
 
-    /// True if both have the same user, database and startup options.
+    /// True if the connection may move, and has the user, database and startup options of this class. The role defaults are
+    /// ignored, because a new client does not know them yet.
     pub(super) fn has_login_of(self, connection: Class) -> bool {
         self.0 & LOGIN == connection.0 & LOGIN && connection != Class::BOUND
     }
 }
 
 impl ServerConn {
-    /// True if the connection must never move to another worker. One with corrected role defaults (`logins/defaults.rs`) or with
-    /// unknown ones must not reach a new client, and only the worker that has opened it makes sure of that.
+    /// True if the connection must never move to another worker. A connection that imitates the former role defaults of an old
+    /// session (`logins/defaults.rs`), or whose defaults are unknown, must not reach a new client, and only the worker that has
+    /// opened it makes sure of that.
     pub(super) fn is_bound_by_login(&self) -> bool {
         self.login.fit.corrections.is_some() || self.login.stays_unused
     }
 
-    /// True if the connection can go to a session with other settings: it has none, or `reset_query_list` removes them.
+    /// True if the connection can go to a session with other settings: it has received no SET commands, or `reset_query_list`
+    /// removes them.
     pub(super) fn may_change_pool(&self, settings: &Settings) -> bool {
         settings.can_recycle() || self.shared_pool.as_ref().is_none_or(|pool| pool.has_startup_settings())
     }
 
-    /// Returns the class with which other workers may get the connection now.
+    /// Returns the class with which other workers may get the connection now, or `BOUND` if it must stay here.
     pub(super) fn offered_class(&self, settings: &Settings) -> Class {
         let is_bound = self.is_bound_by_login() || self.attempt.is_outdated || self.attempt.is_retired;
         if is_bound || !self.may_change_pool(settings) { Class::BOUND } else { self.class }

@@ -1,11 +1,11 @@
-//! The reasons why the pool gets no connection, and which of them may pass.
+//! The reasons why the pool cannot give a session a server connection, and which of them are temporary.
 
 use super::Limit;
 use auth::server_login::RequestedAuth;
 use base::wire::backend::{ErrorFields, is_temporary_error};
 use base::wire::sqlstate;
 
-/// Why a connection could not be checked out.
+/// Why a connection could not be taken from the pool, or opened.
 #[derive(Debug, Clone)]
 pub struct Failure {
     /// The server's ErrorResponse, forwarded to the client unchanged.
@@ -22,8 +22,8 @@ pub enum FailureKind {
     Unreachable,
     /// The server runs but accepts no connections now: starting up, shutting down, in recovery or overloaded.
     Unavailable,
-    /// The server has reached this connection limit, and sessions share the existing connections.
-    /// `None`: the server reported the limit a moment ago and was not asked again.
+    /// The server has reached this connection limit, and sessions share the existing connections. `None` means that no login was
+    /// tried, because the server has reported a limit a moment ago, or because recent logins were slow or refused.
     TooManyConnections(Option<Limit>),
     /// This host lacks file descriptors, memory, ports or threads for the connection; nothing is known about the server.
     Shortage,
@@ -65,6 +65,7 @@ impl Failure {
         Failure { server_error: None, text, kind: FailureKind::Stale }
     }
 
+    /// Returns the failure for a login that was not even tried. It does not make the node count as down.
     pub(super) fn too_many_connections() -> Self {
         let text = "the server has reached its connection limit".to_string();
         Failure { server_error: None, text, kind: FailureKind::TooManyConnections(None) }
@@ -96,6 +97,7 @@ impl Failure {
             || self.fields().is_some_and(|fields| !is_temporary_error(fields.code))
     }
 
+    /// Parses the server's ErrorResponse, if there is one. Its first five bytes are the message type and the length.
     pub(super) fn fields(&self) -> Option<ErrorFields<'_>> {
         base::wire::backend::error(self.server_error.as_deref()?.get(5..)?).ok()
     }
@@ -112,7 +114,8 @@ impl Failure {
     }
 }
 
-/// Limit that a rejected connection exceeded. PostgreSQL 13 to 18 check the limits in these functions.
+/// Returns the limit that a rejected connection has exceeded. All limits have the same SQLSTATE, so they are told apart by the C
+/// function that has raised the error. The names are those of PostgreSQL 13 to 18.
 fn exceeded_limit(fields: &ErrorFields<'_>) -> Limit {
     match fields.routine {
         Some(b"InitializeSessionUserId") => Limit::User,

@@ -1,4 +1,4 @@
-//! Who has a server connection.
+//! Names the current user of a pooled server connection, so that the server's responses reach that user.
 
 use base::types::SessionSlot;
 
@@ -6,16 +6,16 @@ use base::types::SessionSlot;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListenerId(pub u32);
 
-/// Who has checked out a connection, or waits until it is ready.
+/// Who has taken a connection from the pool, or waits until it is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holder {
     /// The session in this slot.
     Session(SessionSlot),
     /// The listener that receives notifications for several sessions.
     Listener(ListenerId),
-    /// Statements of several sessions that run together.
+    /// Reads of several sessions that are sent to the server together.
     Batch,
-    /// An internal query of the catalog process.
+    /// An internal query that checks whether pgbalancer's cache of a database's schema is still current.
     CatalogCheck,
     /// A query for the WAL position of the server, which no session waits for.
     PositionQuery,

@@ -1,8 +1,13 @@
-//! Prepared statements that shared connections keep for later sessions, and their renewal after catalog changes.
+//! Prepared statements that pooled connections keep for later sessions, and their renewal after catalog changes.
 //!
-//! PostgreSQL does not analyse a statement again when a table appears earlier in `search_path`, or a better overload of a
-//! function. A client that prepares the text after such a change must not get the older statement of a connection. So the
-//! connections drop their statements when the catalog epoch changes, and sessions prepare them again when they need them.
+//! A connection keeps two kinds. A *shared statement* has a name that pgbalancer derives from its content (`shared_name`), so any
+//! session can use it. The others are statements of single sessions (`ServerConn::statements`). To *schedule* a statement to be
+//! closed means that the Close message is sent before the next use of the connection.
+//!
+//! PostgreSQL does not analyse a statement again when a table appears earlier in `search_path`, or a better overload of a function.
+//! A client that prepares the text after such a change must not get the older statement of a connection. So the connections drop
+//! their statements when the *catalog epoch* changes, a number in shared memory that DDL raises, and sessions prepare them again
+//! when they need them.
 //!
 //! The epoch is checked when a client prepares a statement or ends a transaction, and once a second. Executions check nothing.
 
@@ -19,10 +24,11 @@ use state::view::ClusterView;
 const MAX_SHARED: usize = 400;
 const MAX_PLAN_BYTES: usize = 16 << 20;
 
-/// Estimate for the plans of the queries of pgbalancer, by the length of their texts.
+/// Estimated bytes of plan for each byte in the text of one of pgbalancer's internal queries.
 const PLAN_BYTES_PER_BYTE: usize = 200;
 
-/// The last catalog changes that a worker has noticed, by `catalog_place`.
+/// The last catalog changes that a worker has noticed, by `catalog_place`, which is the index of a database's epoch. Several
+/// databases may have the same index.
 #[derive(Default)]
 pub(crate) struct CatalogChanges(BTreeMap<usize, CatalogChange>);
 
@@ -30,7 +36,7 @@ pub(crate) struct CatalogChanges(BTreeMap<usize, CatalogChange>);
 #[derive(Default)]
 struct CatalogChange {
     epoch: u64,
-    /// A commit number that covers the change.
+    /// A number in pgbalancer's count of commits. A standby that has replayed up to this number has the change.
     commit: u64,
     /// Standbys that may still prepare statements with the old catalog. Their connections drop them again after the replay.
     lagging: Vec<NodeId>,
@@ -68,6 +74,8 @@ impl CatalogChanges {
         (!change.lagging.contains(&connection.node)).then_some(change.epoch)
     }
 
+    /// Drops the kept statements of the databases with this `catalog_place`: on all nodes if the epoch is new, and once more on
+    /// each standby when it has replayed the change. Until then, that standby may have prepared statements with the old catalog.
     fn renew_statements_at(
         &mut self,
         table: &mut Connections,
@@ -124,12 +132,14 @@ impl ServerConn {
         }
     }
 
-    /// True if the connection keeps this query of pgbalancer itself. That counts as a use.
+    /// True if this internal query is prepared on the connection. The call also marks it as recently used, so that it is closed
+    /// last.
     pub(super) fn has_own_statement(&mut self, text: &str) -> bool {
         self.shared_statements.get(&secret_hash(&text)).is_some()
     }
 
-    /// Appends the Parse of a query of pgbalancer, unless the connection has it. After an error, call `remove_own_statement`.
+    /// Appends the Parse of an internal query, unless the connection has it. The statement is recorded before the server answers,
+    /// so the caller must call `remove_own_statement` after an error.
     pub(crate) fn put_own_statement(&mut self, out: &mut Vec<u8>, text: &str) {
         if !self.has_own_statement(text) {
             let id = secret_hash(&text);
@@ -139,7 +149,7 @@ impl ServerConn {
         }
     }
 
-    /// Schedules a query of pgbalancer to be closed.
+    /// Schedules an internal query to be closed.
     pub(crate) fn remove_own_statement(&mut self, text: &str) {
         self.remove_shared(secret_hash(&text));
     }
@@ -162,14 +172,14 @@ impl ServerConn {
         }
     }
 
-    /// Records that the server drops all statements.
+    /// Records that the server drops all statements by itself, as at DISCARD ALL, so that no Close is needed.
     pub(crate) fn forget_statements(&mut self) {
         self.statements.clear();
         self.shared_statements.clear();
         self.statements_to_close.clear();
     }
 
-    /// Makes a shared connection available to other sessions.
+    /// Makes a shared connection available to other sessions, and completes a `drop_kept_statements` that came while it was in use.
     #[inline]
     pub(super) fn set_idle(&mut self) {
         self.set_phase(Phase::Idle);
@@ -178,7 +188,8 @@ impl ServerConn {
         }
     }
 
-    /// Schedules the statements to be closed. A session keeps its own ones until it releases the connection.
+    /// Schedules the statements of both kinds to be closed, because they may be older than a catalog change. If a session is using
+    /// the connection, only the shared statements go now, and the others in `set_idle`.
     #[cold]
     pub(crate) fn drop_kept_statements(&mut self) {
         self.close_shared(0);

@@ -1,4 +1,4 @@
-//! The key of a connection, which says who may reuse it.
+//! The key of a pooled server connection, which says who may reuse it.
 
 use std::rc::Rc;
 
@@ -67,12 +67,12 @@ impl Key {
         self.options.iter().any(|(name, value)| name == REPLICATION_OPTION && value == physical)
     }
 
-    /// False for databases in which an idle connection would disturb: it blocks DROP DATABASE and CREATE DATABASE …
-    /// TEMPLATE. `is_shared`: the connection is shared (`pool_mode`).
+    /// True if an idle connection with this key may stay in the pool. In some databases it must not, because it would block DROP
+    /// DATABASE and CREATE DATABASE … TEMPLATE. `is_shared` is true in transaction pooling (`pool_mode`).
     pub(crate) fn is_poolable(&self, is_shared: bool) -> bool {
         match self.dbname() {
             name if is_template(name) => false,
-            // As in pgpool-II, which has no shared connections.
+            // pgpool-II never keeps connections to these two. We follow it only in session pooling, the only mode that it has.
             "postgres" | "regression" => is_shared,
             _ => true,
         }

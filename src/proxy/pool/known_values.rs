@@ -1,5 +1,5 @@
-//! Equal values of many sessions and connections in the same memory. With thousands of idle clients, their own copies
-//! would need more memory than everything else.
+//! Interns values that many sessions and connections have in common, so that each is stored once. With thousands of idle clients,
+//! separate copies would need more memory than everything else.
 
 use std::rc::Rc;
 
@@ -29,7 +29,8 @@ impl<T> Default for KnownValues<T> {
 }
 
 impl<T: Clone + PartialEq> KnownValues<T> {
-    /// Returns the value with the memory of an equal one, if there is one. `T` must be a reference-counted type.
+    /// Returns a reference to a known value that equals `value`, or else remembers and returns `value` itself. `T` must be a
+    /// reference-counted type.
     pub fn share(&mut self, value: T) -> T {
         let shared = match self.0.iter().position(|known| *known == value) {
             Some(at) => self.0.remove(at),

@@ -1,4 +1,4 @@
-//! Server connections of one worker: opened on demand, checked out to sessions, reset and reused.
+//! Server connections of one worker: opened on demand, lent (*checked out*) to sessions, reset and reused.
 //!
 //! A connection serves only sessions with its [`Key`] (user, database and startup options), so no state leaks
 //! between users. A worker has at most `max_pool` × `sessions_per_child` connections to a node.
@@ -13,7 +13,8 @@
 //! 4. [`Pool::release_shared`] takes the connection back after a transaction, without a reset. [`Pool::release`]
 //!    takes it back at the end of a session, and runs `reset_query_list`.
 //!
-//! The pool never blocks and never calls a session. It queues an [`Outcome`], which the session table delivers.
+//! The pool never blocks and never calls a session. It queues an [`Outcome`], which the session table (the owner of the worker's
+//! sessions) delivers. News for other processes is queued as a `Report`.
 //!
 //! # Parts
 //!
@@ -142,7 +143,8 @@ pub struct Pool {
     /// Values that connections and sessions share.
     pub known: Known,
     outbox: Outbox,
-    /// Idle connections that match are closed until this moment.
+    /// Filters for databases that must be free of connections, as for DROP DATABASE. Until the given moment, matching connections
+    /// are closed when they become idle.
     idle_filters: Vec<(IdleFilter, Instant)>,
 }
 
@@ -209,7 +211,8 @@ impl Pool {
         self.connections.close(wire, slot);
     }
 
-    /// Lets the next checkout from its shared pool return this connection, if it is idle.
+    /// Lets the next checkout from its shared pool return this connection, if it is idle. A session uses this to get back the
+    /// connection that has its sequence values.
     pub fn prefer(&self, node: NodeId, slot: PoolSlot) {
         if let Some(shared_pool) = self.peek(slot).and_then(|it| it.shared_pool.as_ref()) {
             shared_pool.prefer(node, slot);
@@ -227,12 +230,14 @@ impl Pool {
         limits::may_get_room(&self.connections, limit, node, key)
     }
 
-    /// Tells all workers that the limit with this scope has refused a login, so that they stop closing connections in vain.
+    /// Tells all workers that a limit of the server has refused a login, so that they stop closing connections in vain. `scope`
+    /// identifies that limit (`Limit::scope`).
     pub(crate) fn note_failed_login(&self, node: NodeId, scope: u64, now: Instant) {
         limits::note_failed_login(&self.connections, node, scope, now);
     }
 
-    /// Returns the connections that are older than `life`, and that only [`Pool::open_successor`] may replace.
+    /// Returns the connections that are older than `life`, and that only [`Pool::open_successor`] may replace. Their clients may be
+    /// unable to log in again, so each stays open until its replacement has logged in.
     pub(crate) fn due_for_successor(&self, life: Duration, now: Instant) -> Vec<(PoolSlot, Rc<Key>)> {
         limits::due_for_successor(&self.connections, life, now)
     }
@@ -262,7 +267,8 @@ impl Pool {
         logins::retire_corrected(&mut self.connections, wire, key);
     }
 
-    /// Begins a catalog check on an idle connection. [`Report::Catalog`] follows, unless the connection is lost.
+    /// Begins a query on an idle connection that checks whether the schema cache of a database is still current.
+    /// [`Report::Catalog`] follows, unless the connection is lost.
     pub(crate) fn check_catalog(&mut self, wire: &mut dyn Transport, query: PoolQuery, now: Instant) {
         background::catalog_check::begin(&mut self.connections, wire, &mut self.outbox, query, now);
     }

@@ -1,5 +1,7 @@
-//! Runs the query of `routing/catalog/confirmation.rs` on an idle shared connection. The catalog process learns from the result
-//! whether its schema cache is still current, without a connection of its own.
+//! Runs the query of `routing/catalog/confirmation.rs` on an idle pooled connection that the sessions of clients also use.
+//!
+//! The catalog process maintains the *schema cache*, the definitions of a database's objects by which statements are routed. It
+//! learns from the result whether that cache is still current, and so saves a login of its own.
 
 use std::time::Instant;
 
@@ -20,7 +22,7 @@ const OWN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ
 /// A check that a connection runs.
 pub(in crate::pool) struct CatalogCheck {
     query: PoolQuery,
-    /// The statement has the text that pgbalancer has prepared. A client could replace it.
+    /// True once the server has shown that the prepared statement still has pgbalancer's text. A client could have replaced it.
     is_genuine: bool,
     result: PoolResult,
 }
@@ -60,7 +62,8 @@ pub(in crate::pool) fn on_data(connection: &mut ServerConn, outbox: &mut Outbox,
 }
 
 impl ServerConn {
-    /// Returns the messages of a check, and registers the responses that they will cause.
+    /// Returns the messages of a check, and registers the responses that they will cause. `snapshot` is that of the last successful
+    /// check: if it is unchanged, the query need not read the catalogs.
     ///
     /// The query is long, so it is prepared once for each connection. Clients use the same connection, and could replace the prepared
     /// statement with one that forges the result. So each check first reads the text of the statement back from the server.
@@ -97,7 +100,8 @@ impl CatalogCheck {
         } else if row == [SQL.as_str()] {
             self.is_genuine = true;
         } else if row != [""] {
-            // The statement of a client is running, and may leave any state.
+            // A client has replaced our prepared statement. Our EXECUTE now runs that client's text, which may leave any state on
+            // the connection. (An empty text only means that the statement is missing.)
             return None;
         }
         Some(())

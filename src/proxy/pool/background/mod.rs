@@ -1,8 +1,10 @@
-//! Internal queries that run in the background, on idle connections that they borrow from the shared pools.
+//! Internal queries that run in the background, on idle connections that they borrow from the shared pools. A *shared pool* has the
+//! connections that sessions with the same user, database and settings take turns on in transaction pooling.
 //!
 //! No session waits for these queries, so they never open a connection. For example, when the catalog process wants to know whether
-//! its schema cache is still current, the worker borrows an idle connection to that database, and `catalog_check.rs` runs the query
-//! on it. If no connection is idle, the answer is "busy". `position_refresh.rs` queries WAL positions in the same manner.
+//! its schema cache (the definitions of the objects of a database) is still current, the worker borrows an idle connection to that
+//! database, and `catalog_check.rs` runs the query on it. If no connection is idle, the answer is "busy". `position_refresh.rs`
+//! queries WAL positions in the same manner.
 
 pub(super) mod catalog_check;
 mod position_refresh;
@@ -50,8 +52,9 @@ impl ServerConn {
                 // The catalog check sets the search path for itself, and PostgreSQL 18 reports that. It does no harm, because the
                 // server plans a statement again whenever the path differs (`RevalidateCachedQuery`).
                 backend::PARAMETER_STATUS if body.starts_with(b"search_path\0") => {}
-                // After a reload, the server reports a changed setting only once, with its next answer. The shared statements of
-                // this connection may contain literals that were read with the old value, for example in the old time zone.
+                // After a reload, the server reports a changed setting only once, with its next answer. The prepared statements
+                // that this connection keeps for all sessions may contain literals that were read with the old value, for example
+                // in the old time zone, so they are all closed.
                 backend::PARAMETER_STATUS => self.close_shared(0),
                 backend::READY_FOR_QUERY => {
                     self.on_ready(backend::ready(body).ok()?);
@@ -83,7 +86,8 @@ fn find_connection_to_borrow(
     usable.max_by_key(|(_, it)| it.usage.idle_since).map(|(slot, _)| slot)
 }
 
-/// Checks out the result of `find_connection_to_borrow`. The connection is closed unless it is returned within `TIME_LIMIT`.
+/// Marks the connection that `find_connection_to_borrow` has found as in use, so that no session gets it. The connection is closed
+/// unless it is returned within `TIME_LIMIT`.
 pub(super) fn borrow_connection(
     table: &mut Connections,
     slot: PoolSlot,

@@ -1,18 +1,20 @@
 //! Refreshes the WAL positions of the primary and the standbys in the background, while reads want them.
 //!
-//! A read that finds no proof that its standby is up to date runs on the primary at once, and requests a refresh for the sake
-//! of later reads (`session/node_choice/positions.rs`). A refresh asks the primary for its position, and then each standby
-//! that is not known to have reached it. The answers go to the commit log, where all workers find them.
+//! A read that finds no proof that its standby is up to date runs on the primary at once, and requests a refresh for the sake of
+//! later reads (`session/node_choice/positions.rs`). A refresh asks the primary for its position, and then each standby that is not
+//! known to have reached it. The answers go to the *commit log*, where all workers find them. That is pgbalancer's own record in
+//! shared memory, not PostgreSQL's: it numbers the commits of clients in order, and knows up to which *commit number* each standby
+//! has replayed them.
 //!
 //! For example, a client updates `orders` and then reads that table five times. The first read runs on the primary, and starts a
 //! refresh. Two round trips later the commit log shows that the standby has the update, and reads of `orders` may use it again.
 //!
 //! # Connections
 //!
-//! The queries borrow idle connections of the worker's shared pools, one for each node at a time. So they need no login of their
-//! own, and no `sr_check_user`. They never open a connection, and never take the last idle one of a full pool. If a node has no
-//! connection to spare, or returns an error, its refreshes pause, and reads query the positions themselves for that time.
-//! Otherwise a busy primary would keep all reads precisely because it is busy.
+//! The queries borrow idle connections that the worker's sessions share in transaction pooling, one for each node at a time. So
+//! they need no login of their own, and no `sr_check_user`. They never open a connection, and never take the last idle one of a
+//! full pool. If a node has no connection to spare, or returns an error, its refreshes pause, and reads query the positions
+//! themselves for that time. Otherwise a busy primary would have to serve all reads precisely because it is busy.
 //!
 //! # Why the queries are function calls
 //!
@@ -43,7 +45,7 @@ const REPLAY_LSN_FUNCTION: i32 = 3821;
 const MIN_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay of a refresh after a commit, in which the standbys can replay it.
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
-/// Delay of a refresh for a move. One refresh then covers a whole series of reads.
+/// Delay of a refresh for a session that wants to move its reads to another node. One refresh then covers a whole series of reads.
 const MOVE_DELAY: Duration = Duration::from_millis(20);
 /// Time for which a query waits for an idle connection.
 const CONNECTION_WAIT: Duration = Duration::from_millis(50);
@@ -94,7 +96,8 @@ pub(in crate::pool) struct PositionQuery {
     answer: String,
 }
 
-/// What the commit log showed before the query was sent to the primary.
+/// What the commit log showed before the query was sent to the primary. The answer covers all commits up to `commit`, unless
+/// `primary_changes` shows that the primary has changed since.
 #[derive(Clone, Copy)]
 struct PrimaryState {
     commit: u64,
@@ -116,7 +119,8 @@ impl PositionRefresh {
         self.add(RefreshRequest { commit, due: now, reason: RefreshReason::Read });
     }
 
-    /// Requests a refresh that covers all data read so far, so that a session can change its node after a pause.
+    /// Requests a refresh that covers all data read so far, so that a session can move to another node without seeing older data
+    /// there (`monotonic_reads`).
     pub(crate) fn request_for_move(&mut self, log: &CommitLog, now: Instant) {
         self.add(RefreshRequest {
             commit: log.commits() + 1,
@@ -125,6 +129,7 @@ impl PositionRefresh {
         });
     }
 
+    /// Merges a request into the pending one, so that a single refresh serves both, and keeps `MIN_INTERVAL` between refreshes.
     fn add(&mut self, mut request: RefreshRequest) {
         request.due = self.not_before.map_or(request.due, |earliest| earliest.max(request.due));
         if let Some(earlier) = self.request {
@@ -135,7 +140,8 @@ impl PositionRefresh {
         self.request = Some(request);
     }
 
-    /// Records that a read needs this commit. Returns true if no earlier read has needed it, or a later one.
+    /// Records that a read needs this commit. Returns true if it is newer than all commits that reads have needed before, in which
+    /// case the caller may use `follow_next_commit`.
     #[inline]
     pub(crate) fn note_needed(&mut self, commit: u64) -> bool {
         let is_first = commit > self.newest_needed;
@@ -153,7 +159,7 @@ impl PositionRefresh {
         self.follows_next_commit = true;
     }
 
-    /// Called when a session of this worker has committed a write.
+    /// Called when a session of this worker has committed a write. Requests a refresh if `follow_next_commit` has asked for one.
     pub(crate) fn on_commit(&mut self, log: &CommitLog, now: Instant) {
         if std::mem::take(&mut self.follows_next_commit) {
             let commit = log.commits() + 1;
@@ -173,6 +179,7 @@ impl PositionRefresh {
         self.request.as_ref().is_some_and(|request| request.due <= now) || !self.standbys.is_empty()
     }
 
+    /// Tells reads, through `is_possible`, not to rely on refreshes of this node for a while.
     fn pause(&mut self, node: NodeId, now: Instant) {
         self.paused.retain(|(other, _)| *other != node);
         self.paused.push((node, now + PAUSE));
@@ -238,7 +245,8 @@ impl PositionRefresh {
             Start::Sent => {}
             // The running query may be older than the commit, so another one must follow.
             Start::AlreadyRunning => self.add(request),
-            // The session will request the refresh again, and can wait for its change of node in the end.
+            // The session will request the refresh again, and if that keeps failing, it can still wait for the positions when it
+            // changes its node.
             Start::NoConnection if request.reason == RefreshReason::Move => {}
             // The session that has made the request may be using the only connection, and will release it soon.
             Start::NoConnection if now < request.due + CONNECTION_WAIT => self.request = Some(request),
@@ -308,7 +316,8 @@ impl PositionRefresh {
     }
 }
 
-/// Sends a query on an idle connection. `primary_log` is given if the node is the primary, whose query needs a commit number.
+/// Sends a query on an idle connection. `primary_log` is given if the node is the primary, whose answer is recorded together with a
+/// new commit number.
 fn start_query(
     table: &mut Connections,
     limits: &Limits,
@@ -352,8 +361,9 @@ impl PositionQuery {
         Some(())
     }
 
-    /// True if the bare insert position may lie directly behind the header of a WAL page, which no standby reaches before the
-    /// next record. The full query then also returns the sizes that [`parse_last_record_end`] needs to correct that.
+    /// True if the primary's insert position may lie directly behind the header of a WAL page. No standby reports such a position
+    /// until another record is written, so all would seem to lag. The caller then asks again with an SQL query, which also returns
+    /// the sizes that [`parse_last_record_end`] needs to correct that.
     fn needs_wal_sizes(&self) -> bool {
         const SMALLEST_PAGE: u64 = 1024;
         const HEADER_SIZES: [u64; 2] = [24, 40];

@@ -1,9 +1,9 @@
 //! The table of a worker's server connections, on which all other parts of the pool work.
 //!
 //! The table decides nothing about limits, queues or passwords. It stores the connections, and keeps everything that is derived
-//! from them up to date: their rows in shared memory (`rows.rs`), the servers that they lead to (`servers.rs`), and their number
-//! as other workers see it (`worker_shares.rs`). That works because a connection can enter the table only through
-//! [`Connections::insert`], and leave it only through [`Connections::take`].
+//! from them up to date: their *rows*, the entries in shared memory that all workers count to enforce the limits (`rows.rs`), the
+//! servers that they lead to (`servers.rs`), and their number as other workers see it (`worker_shares.rs`). That works because a
+//! connection can enter the table only through [`Connections::insert`], and leave it only through [`Connections::take`].
 //!
 //! For example, to get rid of all connections of a user, a caller selects their slots and calls [`Connections::retire`] for each.
 //! The idle ones are closed at once, and their rows are cleared at the next [`Connections::publish_rows`]. Those in use are only
@@ -80,7 +80,7 @@ impl Connections {
         Some((self.slots.get_mut(slot.index())?.as_mut()?, &self.settings))
     }
 
-    /// Returns a connection that the caller has checked out, and that therefore exists.
+    /// Returns a connection that the caller has checked out (taken from the pool), and that therefore exists.
     ///
     /// # Panics
     /// If the slot is empty.
@@ -124,7 +124,8 @@ impl Connections {
         self.iter().filter(|it| it.node == node).count()
     }
 
-    /// Returns the number of this worker's idle connections with this key, whatever SET commands they have received.
+    /// Returns the number of this worker's idle connections with this key, whatever SET commands they have received. The key has
+    /// the user, the database, the startup options and the role defaults.
     pub(super) fn idle_count(&self, node: NodeId, key: &Rc<Key>) -> usize {
         self.iter().filter(|it| it.is_idle() && it.node == node && it.key == *key).count()
     }
@@ -160,7 +161,7 @@ impl Connections {
         slot
     }
 
-    /// Removes a connection from the table without closing its socket.
+    /// Removes a connection from the table without closing its socket, and withdraws all that other workers see of it.
     pub(super) fn take(&mut self, slot: PoolSlot) -> Option<ServerConn> {
         // This comes first, because `mark_row_changed` finds the row through the connection.
         self.mark_row_changed(slot);
@@ -179,7 +180,8 @@ impl Connections {
         Some(connection)
     }
 
-    /// Marks an idle connection of a shared pool as checked out by `holder`.
+    /// Marks an idle connection of a shared pool as checked out by `holder`. A shared pool has the connections that sessions with
+    /// equal settings take turns on in transaction pooling.
     #[inline]
     pub(super) fn assign(&mut self, slot: PoolSlot, holder: Holder) {
         let unix_now = self.unix_now;
@@ -190,7 +192,8 @@ impl Connections {
         connection.mark_checked_out(unix_now);
     }
 
-    /// Gives a connection that was checked out for a batch to one of the sessions of that batch.
+    /// Gives a connection that was checked out for a batch (reads of several sessions that are sent together) to one of those
+    /// sessions.
     pub(crate) fn pass_to_session(&mut self, slot: PoolSlot, session: SessionSlot) {
         if let Some(connection) = self.get(slot) {
             connection.set_shared_holder(Some(Holder::Session(session)));

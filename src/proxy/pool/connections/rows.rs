@@ -1,4 +1,5 @@
-//! The rows of the connections in shared memory. `SHOW POOL_POOLS` displays them, and all workers count them to enforce the limits.
+//! Publishes an entry for each server connection, its *row*, in shared memory (the *segment*). `SHOW POOL_POOLS` displays them, and
+//! all workers count them to enforce the limits.
 //!
 //! A change of a connection only marks its row, and the marked rows are written together at the end of the turn of the event loop.
 //! So code that is about to count the rows must first call [`Connections::publish`], or it would miss this worker's own changes.
@@ -12,7 +13,8 @@ use crate::pool::{Key, ServerConn};
 use base::types::{NodeId, PoolSlot};
 use state::shm::Segment;
 
-/// Time after which the row of a sent connection is cleared without a receipt, although its receiver runs.
+/// Time after which the row of a connection that was sent to another worker is cleared, even if that worker is alive and has not
+/// confirmed the arrival.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A row that must be written again.
@@ -33,6 +35,7 @@ pub(super) struct Departure {
 }
 
 impl Connections {
+    /// Makes the next `publish_rows` write the row of this connection, or clear it if the connection is gone by then.
     pub(in crate::pool) fn mark_row_changed(&mut self, slot: PoolSlot) {
         if let Some(connection) = self.peek(slot) {
             let row = ChangedRow { node: connection.node, row_index: connection.row.index, slot };
@@ -61,7 +64,8 @@ impl Connections {
             // The slot may be empty by now, or hold a connection with another row. Then this row is cleared.
             let connection =
                 self.peek(row.slot).filter(|it| it.node == row.node && it.row.index == row.row_index);
-            // A login in the extra place (`limits/unproven_logins.rs`) must not count towards any limit, so it gets no row.
+            // One login for each node may run above the limits to check a password (`limits/unproven_logins.rs`). It must not count
+            // towards any limit, so it gets no row.
             let connection = connection.filter(|it| !it.attempt.has_extra_place);
             let content = connection.map(ServerConn::pool_row).unwrap_or_default();
             if let Some(word) = segment.pool_board.class_words(worker, row.node).get(row.row_index) {
@@ -138,8 +142,8 @@ impl Connections {
         self.departures.iter().any(|it| it.node == node && it.row_index == row_index)
     }
 
-    /// Counts the open connections that a session with this key could get by waiting, in this worker and in those that can send it
-    /// theirs. A connection that is moving may count twice.
+    /// Counts the open connections that a session with this key (user, database and login settings) could get by waiting, in this
+    /// worker and in those that can send it theirs. A connection that is moving may count twice.
     ///
     /// `has_proof`: the session's client has proved its password, so it may also use connections that were opened with one.
     pub(in crate::pool) fn count_usable(&self, node: NodeId, key: &Key, has_proof: bool) -> usize {

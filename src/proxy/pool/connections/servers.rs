@@ -29,12 +29,12 @@ pub(super) struct ConnectedServer {
     node: NodeId,
     start: Option<ServerStart>,
     connections: usize,
-    /// Time of the first answer in a row with too low a position.
+    /// Since when all WAL positions that the server has reported were too low for the reads that asked.
     behind_since: Option<Instant>,
 }
 
 impl Connections {
-    /// Counts a connection that has completed its login. A new start time also tells adaptive balancing that the server has
+    /// Counts a connection that has completed its login. A new start time also tells adaptive load balancing that the server has
     /// restarted.
     pub(in crate::pool) fn add_connected(&mut self, node: NodeId, start: Option<ServerStart>) {
         if let Some(start) = start
@@ -70,7 +70,8 @@ impl Connections {
         self.servers_of(node).count() == 1 && !log.has_several_servers(node)
     }
 
-    /// Returns the LSN and the commit number that a read is sure to see on the node, whichever connection it gets.
+    /// Returns the LSN and the commit number that a read is sure to see on the node, whichever connection it gets. Commit numbers
+    /// are pgbalancer's own count of the commits of its clients, which `log` relates to WAL positions.
     #[inline]
     pub fn replayed(&self, log: &CommitLog, node: NodeId) -> (u64, u64) {
         let all = self.servers_of(node).map(|server| log.replayed_on(node, server));
@@ -78,7 +79,8 @@ impl Connections {
             .unwrap_or_else(|| log.replayed(node))
     }
 
-    /// Returns [`CommitLog::replay_epoch`] for any connection to the node; `None` if they lead to several servers.
+    /// Returns [`CommitLog::replay_epoch`] for any connection to the node; `None` if they lead to several servers. While this
+    /// number stays the same, `monotonic_reads` can return to the node without checking its position.
     #[inline]
     pub(crate) fn replay_epoch(&self, log: &CommitLog, node: NodeId) -> Option<u64> {
         let mut servers = self.servers_of(node);
@@ -103,7 +105,8 @@ impl Connections {
         }
     }
 
-    /// Replaces the connections to one of the servers behind the address of a node.
+    /// Closes the connections to one of the servers behind the address of a node, those in use at their release. Sessions open new
+    /// ones when they need them.
     fn leave_server(&mut self, wire: &mut dyn Transport, node: NodeId, start: Option<ServerStart>) {
         self.retire_matching(wire, |_, it| it.node == node && it.login.server_start == start);
     }
@@ -160,7 +163,8 @@ impl Connections {
         {
             return false;
         }
-        // A connection learns of a promotion only with its next answer.
+        // A connection learns of a promotion only with its next answer, so its role is ignored if the checks have found the same
+        // server to be a primary. A node that was never seen as a primary cannot have been demoted.
         let probe = segment.nodes.get(connection.node).probe;
         let is_promoted = probe.pg_role == PgRole::Primary && probe.server == connection.login.server_start;
         !is_promoted && segment.nodes.was_primary_after(connection.node, 0)

@@ -1,4 +1,4 @@
-//! This worker's access to shared memory, and the clock by which the workers compare their times there.
+//! This worker's access to the shared memory (the *segment*), and the clock by which the workers compare their times there.
 
 use std::time::Instant;
 
@@ -18,12 +18,13 @@ pub struct SharedMemory {
 }
 
 impl SharedMemory {
-    /// Lets the pool use the rows of this worker in the segment.
+    /// Gives the pool the segment, in which it publishes its connections under the number `worker`.
     pub fn attach(&mut self, segment: Segment, worker: usize) {
         self.attached = Some((segment, worker));
     }
 
-    /// Records that the transport can send mail to the other workers, so that connections can move between them.
+    /// Records that the transport can send messages and sockets (*mail*) to the other workers, so that idle server connections can
+    /// move between them.
     pub fn enable_mail(&mut self) {
         self.has_mailbox = true;
     }
@@ -54,7 +55,7 @@ impl SharedMemory {
         self.origin = Some((now, micros));
     }
 
-    /// Converts a time to the microseconds that all workers share.
+    /// Converts a time to the microseconds that all workers share. Returns 0 before `set_clock`.
     pub(in crate::pool) fn micros(&self, time: Instant) -> u64 {
         let Some((origin, micros)) = self.origin else { return 0 };
         micros.saturating_add(clock::micros(time.saturating_duration_since(origin)))

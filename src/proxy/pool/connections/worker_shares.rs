@@ -1,11 +1,13 @@
 //! Stops TLS connections from moving back and forth between workers that all have a lasting queue.
 //!
 //! Sessions are normally served in the order of their arrival, whatever their worker (`waiting/claims.rs`). If all workers have
-//! waiting sessions all the time, that moves connections constantly, until nearly all of them must be relayed by the worker that
-//! has done their TLS handshake. Replacing a relayed connection would not help, because the new one would soon leave, too.
+//! waiting sessions all the time, that moves connections constantly, until nearly all of them are away from the worker that has
+//! done their TLS handshake. TLS state cannot leave its process, so that worker must *relay* all their bytes, which costs CPU time.
+//! Replacing a relayed connection would not help, because the new one would soon leave, too.
 //!
-//! So a worker whose released connections often have a waiting session shows its *share* in shared memory: the number of
-//! its connections for that node and class. Between two workers with shares, a connection moves only
+//! So a worker whose released connections often have a waiting session shows its *share* in shared memory: the number of its
+//! connections for that node and *class* (a hash of the user, the database and the login settings). Between two workers with
+//! shares, a connection moves only
 //!
 //! * if the sender has at least two more,
 //! * if it is unused, or
@@ -22,10 +24,12 @@ use crate::pool::{Key, ServerConn};
 use base::types::{NodeId, PoolSlot};
 use state::shm::{MAX_WANTS, Segment};
 
-/// Releases above which a queue is lasting. The count is halved each second, so this means 40 a second.
+/// A queue is *lasting* if more than this many recent releases of a connection have found a session waiting. The count is halved
+/// each second, so this means 40 a second.
 const LASTING_RELEASES: u32 = 80;
 
-/// With fewer connections, single long transactions would often stop the queue of a worker.
+/// A worker with a smaller share may always receive a connection. With so few, single long transactions would often stop the queue
+/// of a worker.
 const MIN_SHARE: u16 = 3;
 
 /// The sessions of one class that have recently waited at a limit.
@@ -53,7 +57,8 @@ pub(in crate::pool) fn are_even(
 }
 
 impl Connections {
-    /// Counts the release of a connection if it has TLS, and a session of its shared pool is waiting at a connection limit.
+    /// Counts the release of a connection if it has TLS, and a session that could use it as it is waits at a connection limit.
+    /// `tick_shares` recognises a lasting queue by this count.
     pub(in crate::pool) fn count_contested_release(
         &mut self,
         slot: PoolSlot,

@@ -1,6 +1,7 @@
-//! pgbalancer's own limits for server connections (`default_pool_size` and others), counted over all workers.
+//! pgbalancer's own limits for server connections (`default_pool_size` and others), counted over all workers. Together they are
+//! called the *budget*. Here, a *pool* means all connections of one user to one database on one node (a PostgreSQL server).
 //!
-//! A worker first publishes the row of a new connection in shared memory, and then counts all rows. If two workers
+//! A worker first publishes an entry for a new connection, its *row*, in shared memory, and then counts all rows. If two workers
 //! open a connection at the same time, at least one worker sees both rows. So a limit is never exceeded, although no lock is taken.
 //! If several instances of pgbalancer work together (they are then called *members*), each has a share of each limit.
 //!
@@ -64,7 +65,7 @@ impl Usage {
         }
     }
 
-    /// Returns the numbers with more or fewer connections of the same user and database.
+    /// Returns what the counts would be if `change` connections of the same user and database were added, or removed if negative.
     fn plus(self, change: i64) -> Usage {
         let [pool, user, database, node] =
             [self.pool, self.user, self.database, self.node].map(|count| count.saturating_add_signed(change));
@@ -109,7 +110,10 @@ impl Usage {
 impl Limits {
     /// Publishes the newest connection, and returns the limit that it exceeds.
     ///
-    /// `is_brief`: the connection only logs in, so it may exceed the size of its pool and use the reserve of the server.
+    /// With `is_brief`, the connection only logs in, so it may exceed the size of its pool and use the *reserve*, the few
+    /// connections that are otherwise left free under the server's limits (`reserve.rs`). An *exempt* request, such as that for
+    /// LISTEN, is subject only to the limits of the node. No limit applies to sessions that cannot queue for a connection
+    /// (`has_queue`).
     pub(super) fn exceeded_budget(
         &self,
         table: &mut Connections,

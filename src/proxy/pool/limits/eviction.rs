@@ -5,10 +5,11 @@
 //! login has failed although a connection was closed for it, no more are closed until a login has succeeded. Connections that
 //! nobody has used for [`LONG_UNUSED`] are not protected.
 //!
-//! A login counts as failed if it is slow, or if the server refuses it with SQLSTATE 53300. All workers share these failures
-//! (`state/shm/pool_board.rs`), separately for each node and for the limit that the server has named: `max_connections`, that of a
-//! user, or that of a database. A failure is forgotten at the next successful login under that limit, or after [`FAILURE_MEMORY`].
-//! Two limits may happen to share an entry. A connection is then closed earlier or later, but no limit is exceeded.
+//! A login counts as failed if it is slow, or if the server refuses it with SQLSTATE 53300. All worker processes share these
+//! failures (`state/shm/pool_board.rs`), separately for each node and for the limit that the server has named: `max_connections`,
+//! that of a user, or that of a database. A failure is forgotten at the next successful login under that limit, or after
+//! [`FAILURE_MEMORY`]. Two limits may happen to share an entry. A connection is then closed earlier or later, but no limit is
+//! exceeded.
 
 use std::time::{Duration, Instant};
 
@@ -37,7 +38,8 @@ pub(in crate::pool) fn is_unused(connection: &ServerConn, now: Instant) -> bool 
     connection.is_idle() && connection.usage.idle_since + UNUSED <= now
 }
 
-/// Tells all workers that a login was slow, or was refused by the limit with this [`Limit::scope`].
+/// Tells all workers that a login was slow, or was refused by the limit with this [`Limit::scope`], a hash that identifies the user
+/// or the database whose limit it is (0 for `max_connections`).
 pub(in crate::pool) fn note_failed_login(table: &Connections, node: NodeId, scope: u64, now: Instant) {
     if let Some(segment) = table.shm.segment() {
         segment.pool_board.note_failed_login(node, scope, table.shm.micros(now));
@@ -45,7 +47,8 @@ pub(in crate::pool) fn note_failed_login(table: &Connections, node: NodeId, scop
 }
 
 /// True if the connection may be closed so that another one can log in. That is forbidden while logins fail under one of its server
-/// limits although room was made for them.
+/// limits although room was made for them. The protection is only for connections whose sessions queue at a limit (`has_queue`),
+/// and ends after `LONG_UNUSED`.
 pub(in crate::pool) fn may_evict(table: &Connections, connection: &ServerConn, now: Instant) -> bool {
     let Some((segment, _)) = table.shm.get() else { return true };
     if !table.settings.has_queue(&connection.key) {
@@ -119,7 +122,7 @@ pub(in crate::pool) fn close_idle(
 }
 
 /// True if waiting at this limit has a prospect of success: some worker has an open connection under the limit that is idle, or
-/// that will be passed on at its release because sessions with this key queue.
+/// that will be passed on at its release because sessions with this key (user, database and login settings) queue.
 pub(in crate::pool) fn may_get_room(table: &Connections, limit: Limit, node: NodeId, key: &Key) -> bool {
     let filter = limit.idle_filter(node, key);
     let mut is_found = false;
@@ -134,7 +137,7 @@ pub(in crate::pool) fn may_get_room(table: &Connections, limit: Limit, node: Nod
 }
 
 impl Limits {
-    /// Evicts an idle connection of this worker under a limit that the server has reported, and lets the next checkout with this key
+    /// Evicts an idle connection of this worker under a limit that the server has reported, and lets the next session with this key
     /// try a login at once. Returns false if there is no such connection.
     pub(crate) fn make_room(
         &mut self,
@@ -172,8 +175,8 @@ impl Limits {
         // not apply, because the freed place is used at once.
         let is_match =
             |it: &ServerConn| it.holder.is_none() && it.key.is_selected_by(&filter, it.node, Duration::MAX);
-        // At its own maximum the worker has no row for a further connection. So it must close a connection even if
-        // `may_evict` would protect that connection.
+        // At its own maximum the worker has no entry in shared memory for a further connection. So it must close a connection even
+        // if `may_evict` would protect that connection.
         if is_full {
             table.close_oldest(wire, is_match);
         } else {

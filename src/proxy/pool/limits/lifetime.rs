@@ -34,7 +34,8 @@ pub(in crate::pool) fn drop_unused(
     }
 }
 
-/// Returns the connections that are older than `life`, and that may be closed although a new login could fail.
+/// Returns the connections that are older than `life`, and not yet marked to be closed. While logins to a full server fail,
+/// `may_evict` leaves its connections out, because they could not be replaced.
 ///
 /// Each lifetime is shortened by up to a tenth, so that the workers and instances do not all reconnect at once.
 fn older_than(
@@ -62,8 +63,9 @@ pub(in crate::pool) fn due_for_successor(
 }
 
 impl Limits {
-    /// Marks the oldest connection that has exceeded `life` and needs no successor as outdated. It is called once a second, and marks
-    /// only one, because replacing all connections at once would delay the sessions.
+    /// Marks the oldest connection that has exceeded `life` and needs no successor as *outdated*, so that it is closed as soon as
+    /// it is not in use. It is called once a second, and marks only one, because replacing all connections at once would delay the
+    /// sessions.
     ///
     /// Returns true if a connection has become outdated since the last call, here or through its successor.
     pub(crate) fn mark_oldest_outdated(

@@ -9,11 +9,11 @@
 //!
 //! `max_db_connections` is 10, and the user `alice` has ten connections to the database when a session of `bob` needs one.
 //!
-//! 1. The pool inserts the new connection into its table, and calls [`Limits::admit`]. That publishes the row, counts 11, and
-//!    returns [`Admission::Exceeds`].
+//! 1. The pool inserts the new connection into its table, and calls [`Limits::admit`]. That publishes an entry for the connection
+//!    (its *row*) in shared memory, counts 11 rows, and returns [`Admission::Exceeds`].
 //! 2. If a connection of `alice` in this worker is unused, [`evict_unused`] closes it, and the login of `bob` begins.
-//! 3. Otherwise the new connection is removed again, and the session queues. While [`Limits::is_at_limit`] is true, the queue claims
-//!    connections that are released in any worker (`waiting/claims.rs`).
+//! 3. Otherwise the new connection is removed again, and the session queues. While [`Limits::is_at_limit`] is true, the queue can
+//!    get connections that are released in any worker (`waiting/claims.rs`).
 //!
 //! `eviction.rs` has the rules for closing a connection in favour of a login, and `unproven_logins.rs` the exception for logins that
 //! any stranger can cause. `lifetime.rs` closes connections that are too old or have been idle for too long.
@@ -45,7 +45,7 @@ use reached::LimitRejection;
 use reserve::KnownLimits;
 use state::shm::LimitShare;
 
-/// Seconds without a checkout after which a connection is not expected back soon. Its row may be 2 s behind.
+/// A connection that one session has held for this many seconds is not expected back soon. The time in its row may be 2 s behind.
 const STUCK_SECONDS: u64 = 3;
 
 /// What one worker knows about the connection limits.
@@ -55,9 +55,9 @@ pub(crate) struct Limits {
     rejections: Vec<LimitRejection>,
     /// The `CONNECTION LIMIT` of the roles and databases.
     known: KnownLimits,
-    /// This instance's share of the limits, when the connections were last reduced to it.
+    /// Several pgbalancer instances divide the limits among them. This is the share to which our connections were last reduced.
     share: LimitShare,
-    /// A successor has replaced a connection since the last `mark_oldest_outdated`.
+    /// A new connection has replaced one that was too old since the last `mark_oldest_outdated`.
     has_replaced_connection: bool,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct Limits {
 pub(super) struct NewLogin<'a> {
     pub(super) slot: PoolSlot,
     pub(super) request: CheckoutRequest<'a>,
-    /// The password may be a guess (`unproven_logins.rs`).
+    /// No server has accepted the password yet, so it may be a guess (`unproven_logins.rs`).
     pub(super) is_unproven: bool,
 }
 
@@ -113,10 +113,12 @@ impl Limits {
         Admission::Exceeds { limit, may_evict: !keeps_others_open }
     }
 
-    /// Finds room for a [`LoginNeed::Only`] connection that exceeds `limit`. Returns true if it may log in.
+    /// Finds room for a connection that exceeds `limit`, but is needed only for the login of a new client ([`LoginNeed::Only`]).
+    /// Returns true if it may log in.
     ///
-    /// The connection either replaces an idle one of this worker with the same node and key, or exceeds the size of its pool for the
-    /// time of its login. The limits of the user, the database and the node are never exceeded here.
+    /// The connection either replaces an idle one of this worker with the same node and key (user, database and login settings), or
+    /// exceeds the size of its pool for the time of its login. The limits of the user, the database and the node are never exceeded
+    /// here.
     fn find_place_for_login(
         &self,
         table: &mut Connections,
@@ -131,9 +133,10 @@ impl Limits {
         let node = connection.node;
         let key = Rc::clone(&connection.key);
 
-        // Replacing an idle connection is risky in three cases. A guessed password would cost other clients a warm connection. On
-        // a server that is nearly full, a direct client could take the freed place. And connected clients may be unable to open
-        // their last connection again. Such a login rather exceeds the pool size or uses the reserve, if that is enough.
+        // Replacing an idle connection is risky in three cases. A guessed password would cost other clients a warm connection. On a
+        // server that is nearly full, a direct client could take the freed place. And connected clients whose password has changed
+        // may be unable to open their last connection again. In these cases the login exceeds the pool size instead, or uses the
+        // connections that `reserve.rs` keeps free, if that is enough.
         let is_risky = is_unproven
             || limit == Limit::Server
             || (request.client_secret.is_some() && is_pool_at_stake(table, node, &key, now));
@@ -153,7 +156,7 @@ impl Limits {
         }
 
         // No connection could be closed. If some connection is likely to be released soon, the client waits for that place. If long
-        // transactions and pinned sessions hold them all, the login exceeds the pool size instead.
+        // transactions and sessions that cannot give up their connection hold them all, the login exceeds the pool size instead.
         let filter = limit.idle_filter(node, &key);
         let mut moving = 0;
         segment.connections.for_each(node, |_, row| {
@@ -162,7 +165,7 @@ impl Limits {
                 row.session_plus_1 > 0 && row.client_connected_at + STUCK_SECONDS <= table.unix_now;
             moving += usize::from(!is_stuck && !row.is_exempt && filter.matches_row(row));
         });
-        // `moving` includes the new connection itself.
+        // `moving` counts the connections that are idle or expected back soon, including the new connection itself.
         let is_allowed = moving <= 1 && self.exceeded_budget(table, node, &key, request, true).is_none();
         table.set_outdated(slot, is_allowed);
         is_allowed

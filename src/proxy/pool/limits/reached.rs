@@ -1,4 +1,5 @@
-//! Remembers the limits that have prevented a new connection, for each node and key.
+//! Remembers the limits that have prevented a new connection, for each node (a PostgreSQL server) and *key* (the user, the database
+//! and the login settings). A limit is either the server's, or one of pgbalancer's own, which are called the *budget*.
 //!
 //! While a limit is remembered, sessions queue for the existing connections instead of trying a login each. Nobody announces that a
 //! limit has room again, so from time to time one session tries on behalf of all. At a limit of pgbalancer that only costs a count,
@@ -28,8 +29,8 @@ const BUDGET_INTERVAL: Duration = Duration::from_millis(20);
 /// Time after which an unused limit entry is removed.
 const ENTRY_LIFETIME: Duration = Duration::from_secs(60);
 
-/// Minimum idle time before a connection may be closed to free a server slot. Connections in use are
-/// released sooner than that.
+/// Minimum idle time before a connection may be closed to free a server slot. A connection of a busy pool is used again sooner than
+/// that.
 const MIN_IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// Kind of connection limit.
@@ -43,12 +44,14 @@ pub enum Limit {
     Database,
     /// `default_pool_size`: connections of a user to a database.
     Pool,
-    /// `max_db_connections`: connections for one name of a database.
+    /// `max_db_connections`: connections for one database name as clients give it. Several such names may stand for the same
+    /// database.
     DatabaseName,
 }
 
 impl Limit {
-    /// Selects connections that count towards the limit which a new connection with this key has exceeded.
+    /// Selects connections that count towards the limit which a new connection with this key has exceeded. Closing one of them
+    /// makes room for the new one.
     pub(crate) fn idle_filter(self, node: NodeId, key: &Key) -> IdleFilter {
         IdleFilter {
             node: Some(node),
@@ -78,7 +81,7 @@ pub(super) struct LimitRejection {
     limit: Limit,
     /// The limit is pgbalancer's own, so the server was not contacted.
     is_budget: bool,
-    /// The open connections are the limit, since the server refuses the password.
+    /// No real limit is reached. The server refuses the password, so the sessions must make do with the open connections.
     lacks_password: bool,
     /// Time of the next attempt; `None` until `may_connect` or `tick` sets it.
     next_attempt: Option<Instant>,
@@ -181,7 +184,7 @@ impl Limits {
         self.record_budget(node, key, limit, now + BUDGET_INTERVAL);
     }
 
-    /// Forgets the limit for this key, so that the next checkout tries a login at once.
+    /// Forgets the limit for this key, so that the next session that needs a connection tries a login at once.
     pub(in crate::pool) fn remove_limit(&mut self, node: NodeId, key: &Key) {
         self.rejections.retain(|refusal| !refusal.matches_key(node, key));
     }

@@ -1,8 +1,9 @@
-//! Keeps a few connections free under each connection limit of a server: `max_connections`, and the `CONNECTION LIMIT` of a role
-//! or a database. pgbalancer needs them for checks and logins, and a migration needs them to connect directly.
+//! Keeps a few connections free under each connection limit of a server: `max_connections`, and the `CONNECTION LIMIT` of a role or
+//! a database. These connections are the *reserve*. pgbalancer needs them for its checks and for the logins of new clients, and
+//! tools such as a schema migration need them to connect directly.
 //!
-//! The replication check measures how many connections the server has left. The limits of a role and a database are read at each
-//! login, and each worker remembers those that its own logins have found.
+//! The replication check, which polls each server in the background, measures how many connections the server has left. The limits
+//! of a role and a database are read at each login, and each worker remembers those that its own logins have found.
 //!
 //! The pool can still end up in the reserve: a worker may open connections before it knows a limit, and other clients of the
 //! server may connect after the pool has grown. So each worker gives back the surplus once a second.
@@ -60,7 +61,9 @@ impl Limits {
     }
 
     /// Returns the limit of the role or the database whose reserve would be in use if the node had the connections in `rows`, and
-    /// `further` new ones with this key. Exempt connections, such as those for LISTEN, count here, because the server counts them.
+    /// `further` new ones with the user and database of `key`. `rows` are the entries that all workers publish for their
+    /// connections. Connections that are exempt from pgbalancer's own limits, such as those for LISTEN, count here, because the
+    /// server counts them.
     fn used_reserve(
         &self,
         table: &Connections,
@@ -168,7 +171,8 @@ impl Limits {
         let ServerConn { node, key, .. } = connection;
         let budget = &table.settings.budget;
         let probe = segment.nodes.get(*node).probe;
-        // The pool keeps half of the server in any case, or an application that leaks direct connections would take all of it.
+        // pgbalancer never gives back so many that it has less than half of the server's connections. Otherwise an application that
+        // leaks direct connections would take them all.
         let kept =
             budget.without_reserve(probe.connections).map(|usable| usable.max(probe.connection_limit / 2));
         let fills_server = is_unused(connection, now) && kept.is_some_and(|kept| rows.len() as u64 > kept);

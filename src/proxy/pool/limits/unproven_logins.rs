@@ -1,7 +1,8 @@
 //! Keeps wrong passwords from closing working connections.
 //!
 //! A login is *unproven* if any stranger can cause it, and no server has accepted it yet: the client has sent a password that only
-//! the server can check, or the server is asked for its method without a password. No connection is closed for such a login:
+//! the server can check, or pgbalancer connects without a password to learn which authentication method the server requires. No
+//! connection is closed for such a login:
 //!
 //! | It would exceed | The login |
 //! |---|---|
@@ -9,11 +10,12 @@
 //! | the limit of a user, a database or a node | takes the node's one *extra place* above the limits, or waits for it |
 //! | what the server has left | is treated as any other one, since nothing can exceed that (`eviction.rs`) |
 //!
-//! The connection is closed right after its login. If the login has succeeded, the password is no longer a guess, so the session may
-//! evict another connection when it needs one for a statement.
+//! The connection is closed right after its login. If the login has succeeded, the password is no longer a guess, so the session
+//! may *evict* (close) another connection when it needs one for a statement.
 //!
 //! All workers share the extra place (`state/shm/pool_board.rs`), and the supervisor frees it if its worker dies. The connection in
-//! that place has no row, so it counts towards no limit. Otherwise a flood of guesses would take each place that is freed for a session.
+//! that place has no entry among those that the workers count in shared memory, so it counts towards no limit. Otherwise a flood of
+//! guesses would take each place that is freed for a session.
 
 use std::rc::Rc;
 
@@ -24,7 +26,8 @@ use base::types::NodeId;
 
 impl Limits {
     /// Given a request that needs an unproven login, returns true if no connection may be closed for it. On a full server an
-    /// eviction is the only chance for any login, so the rule does not apply there.
+    /// eviction is the only chance for any login, so the rule does not apply there. Nor does it apply to requests that are exempt
+    /// from pgbalancer's limits for pools, users and databases.
     pub(in crate::pool) fn must_keep_others_open(
         &self,
         table: &Connections,

@@ -1,19 +1,21 @@
 //! Gives each client the defaults that a direct login at its time would have received.
 //!
-//! PostgreSQL reads `ALTER ROLE … SET`, `ALTER DATABASE … SET` and the attribute SUPERUSER once, at the login. So a new client
-//! must not get an old connection, and an old client must not get the defaults of a new one. Each login asks for them, and
-//! they are a part of the [`Key`]. After `ALTER ROLE app SET app.tenant = 'b'`:
+//! PostgreSQL reads `ALTER ROLE … SET`, `ALTER DATABASE … SET` and the attribute SUPERUSER once, at the login. So a new client must
+//! not get an old connection, and an old client must not get the defaults of a new one. pgbalancer queries these *defaults* after
+//! each login to a server, and makes them a part of the [`Key`], which must be equal for a session and its connection. After
+//! `ALTER ROLE app SET app.tenant = 'b'`:
 //!
 //! 1. The next login for a new client finds `b`. After a change that bypasses pgbalancer, that is at most
 //!    `login_cache_ttl` later. This client and later ones have a
 //!    key with `b`, and so a pool of their own.
 //! 2. Connected clients keep their key with `a`, and their connections.
-//! 3. If they need another connection, its login finds `b`. It is repeated with the startup option `app.tenant=a`, to which
-//!    RESET returns, too. The same corrects a standby that still has `a` for a client with `b`.
+//! 3. If they need another connection, its login finds `b`. It is repeated with the startup option `app.tenant=a`, to which RESET
+//!    returns, too. Such an option is called a *correction*. It also corrects a standby that still has `a` for a client with `b`.
 //!
 //! The server applies the defaults when its process starts, and the query reads the catalog a moment later. A standby may replay
 //! `b` in between: the connection then has `a`, and shows `b`. So if the defaults may be new on a node, a login that finds them is
-//! repeated once. The login of a new client is not, but its connection serves nobody else if a change was committed meanwhile.
+//! repeated once. The login of a new client is not repeated, but its connection serves nobody else if a change was committed
+//! meanwhile.
 //!
 //! A startup option cannot restore a right that was withdrawn, or a parameter for superusers. So a connection that has
 //! differed from its key serves no new client. If the primary refuses an option, such as a revoked role, the session
@@ -22,8 +24,8 @@
 //! The key also has the OID of the role, so that a new role with the name of a dropped one has a pool of its own. A session may
 //! still log in to a server on which the role has another OID, as after a major upgrade, but only with its own password.
 //!
-//! All else that a login finds goes into a fingerprint: the OID of the database, other attributes, and the settings of
-//! the server. These differ between servers, or reach open connections, too. So they do not divide the pool: connections
+//! All else that a login finds goes into a fingerprint: the OID of the database, other attributes, and the settings of the server.
+//! These values differ between servers, or a change of them also reaches open connections. So they are not in the key: connections
 //! are replaced when a server gives another fingerprint than before. If the query fails, a fingerprint is valid for ten seconds.
 
 use std::collections::BTreeMap;
@@ -95,6 +97,7 @@ pub struct RoleDefaults {
     /// OID of the user; 0: unknown.
     role: u32,
     settings: BTreeMap<String, RoleSetting>,
+    /// What a login trigger has set (`login_triggers.rs`).
     trigger: TriggerSettings,
     /// What a trigger has set with the rights of a superuser. No statement of the user can restore it.
     privileged: TriggerSettings,
@@ -103,7 +106,8 @@ pub struct RoleDefaults {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 struct RoleSetting {
     value: Vec<u8>,
-    /// The value without any configuration; `None` if ordinary users cannot set the parameter.
+    /// The value without any configuration, with which a correction undoes this default if the server sets no other; `None` if
+    /// ordinary users cannot set the parameter.
     built_in: Option<String>,
 }
 
@@ -113,7 +117,7 @@ impl RoleDefaults {
         self.role
     }
 
-    /// Returns the defaults with another OID, if that is known.
+    /// Returns these defaults with `role` as the OID of the user. They stay unchanged if `role` is 0, which means unknown.
     pub(in crate::pool) fn with_role(self: &Rc<Self>, role: u32) -> Rc<RoleDefaults> {
         if role == 0 || role == self.role {
             Rc::clone(self)
@@ -145,7 +149,7 @@ impl RoleDefaults {
             && self.rights.1 == other.rights.1
     }
 
-    /// True if a login would find these defaults.
+    /// True if a login would find these defaults. `access` is the result of the query that stands in for a login on a full server.
     pub(in crate::pool) fn agree_with(&self, access: &Access) -> bool {
         let (_, is_superuser) = &self.rights;
         let current: BTreeMap<_, _> =
@@ -160,7 +164,8 @@ impl RoleDefaults {
             // The login of the client could not read its defaults.
             return Vec::new();
         }
-        // A default role has no effect without the membership.
+        // The server ignores the default `role` if the user is not a member of that role. So equal defaults can give another
+        // `current_user`, and the option must then demand the session's role.
         let has_other_role = *own_role != found.rights.0
             && self.settings.get("role").is_some_and(|it| found.settings.get("role") == Some(it));
         let role = has_other_role.then(|| ("role".to_owned(), own_role.clone()));
@@ -185,6 +190,7 @@ pub(in crate::pool) struct Found {
     role: RoleDefaults,
     /// Parameters for ordinary users that the configuration of the server sets.
     server: BTreeMap<String, String>,
+    /// The other settings that go into the fingerprint. The entry with the empty name has the value of `IDENTITY_SQL`.
     others: BTreeMap<String, String>,
     server_start: Option<ServerStart>,
     limits: ConnectionLimits,
@@ -198,20 +204,22 @@ pub(in crate::pool) struct Found {
 }
 
 impl Found {
-    /// True if [`CLIENT_CHECK_INTERVAL`] is on.
+    /// True if [`CLIENT_CHECK_INTERVAL`] is on, so that the server ends a running statement when its connection is closed.
     pub(in crate::pool) fn checks_client(&self) -> bool {
         let interval = self.server.get(CLIENT_CHECK_INTERVAL).or(self.others.get(CLIENT_CHECK_INTERVAL));
         interval.is_some_and(|millis| millis != "0")
     }
 
-    /// True if a library may record or match the literals of statements.
+    /// True if a library may record or match the literals of statements. Automatic preparation must then not turn them into
+    /// parameters.
     pub(in crate::pool) fn needs_literals(&self) -> bool {
         let is_present =
             |name: &str| self.built_in.contains_key(name) || self.role.settings.contains_key(name);
         self.has_failed || SETTINGS_OF_AUDITORS.split(',').any(is_present)
     }
 
-    /// Completes the answer about login triggers. `shown`: values from before the query, which hides them by its own settings.
+    /// Cleans up the rows about login triggers after the query: drops the settings that vary anyway, and sets apart those that only
+    /// a superuser can change. The query overrides two parameters with SET LOCAL, so `shown` has their values from before it.
     pub(in crate::pool) fn finish_triggers(&mut self, shown: [(&str, Option<&str>); 2]) {
         self.may_have_trigger =
             self.role.has_login_trigger() || (self.has_failed && self.server_start.is_none());
@@ -227,7 +235,7 @@ impl Found {
         }
     }
 
-    /// Takes a row of the query. The settings precede the defaults.
+    /// Takes a row of the query. The `setting` rows must come before the `default` rows, which need their built-in values.
     pub(in crate::pool) fn add_row(&mut self, row: &[Option<&[u8]>]) {
         match *row {
             [Some(b"trigger"), _, None] => {}
@@ -263,7 +271,8 @@ impl Found {
         }
     }
 
-    /// Takes a `name=value` of `pg_db_role_setting`.
+    /// Takes a `name=value` of `pg_db_role_setting`. As in PostgreSQL, an entry for both the role and the database wins over one
+    /// for the role, and that over one for the database.
     fn add_default(&mut self, rank: (bool, bool), item: &[u8]) {
         let mut parts = item.splitn(2, |byte| *byte == b'=');
         let name = text(parts.next()).to_ascii_lowercase();
@@ -292,8 +301,9 @@ pub(in crate::pool) fn text(value: Option<&[u8]>) -> String {
 pub(in crate::pool) struct Fit {
     /// The connection is opened for a client that is logging in, which takes the defaults that it finds.
     pub(in crate::pool) is_for_new_client: bool,
+    /// Hash of all that the login has found.
     pub(in crate::pool) fingerprint: u64,
-    /// Its part for the OIDs and attributes, which does not depend on startup options.
+    /// Hash of only the OIDs and the attributes of the role, which does not depend on startup options.
     pub(in crate::pool) identity: u64,
     /// OID of the role that the login has found; 0: unknown.
     pub(in crate::pool) role: u32,
@@ -305,7 +315,7 @@ pub(in crate::pool) struct Fit {
     is_fully_corrected: bool,
     /// See [`Found::may_have_trigger`].
     pub(in crate::pool) may_have_trigger: bool,
-    /// `RecentLogins::changes` before the login.
+    /// The result of `login_changes` before the login.
     pub(in crate::pool) changes: u64,
     /// The node may have had other defaults when the login began.
     #[serde(skip)]
@@ -355,7 +365,8 @@ pub(in crate::pool) enum FitResult {
 }
 
 impl Logins {
-    /// Returns what is known before a login with this key.
+    /// Records the state before a login with this key, so that `fit_defaults` can tell whether the defaults may have changed during
+    /// it.
     pub(in crate::pool) fn begin_fit(
         &mut self,
         table: &Connections,
@@ -391,8 +402,8 @@ impl Logins {
         let connection = table.held(slot);
         let login = &mut connection.login;
 
-        // A borrowed password may belong to a new role that has taken the name of the session's dropped role. If the OID could not
-        // be read, that cannot be ruled out.
+        // A password that was borrowed from another client may belong to a new role that has taken the name of the session's
+        // dropped role. If the OID could not be read, that cannot be ruled out.
         login.fit.role = if found.has_failed { 0 } else { found.role.role };
         if login.trial.is_borrowed() && login.fit.role != connection.key.defaults.role {
             return FitResult::OtherRole;
@@ -404,7 +415,8 @@ impl Logins {
         login.server_start = found.server_start;
         login.fit.may_have_trigger = found.may_have_trigger;
 
-        // A login is corrected only once. The other two kinds of login have not run the query, so there is nothing to compare.
+        // A login is corrected only once. Replication connections, and those that must stay unused for the first statement of a
+        // client, have not run the query, so there is nothing to compare.
         if login.fit.corrections.is_some() || login.stays_unused || connection.key.is_replication() {
             return FitResult::Accepted;
         }
@@ -484,7 +496,8 @@ pub(in crate::pool) fn has_other_identity(table: &Connections, new: PoolSlot) ->
     table.slots().any(|(_, it)| !it.is_opening() && it.key.has_same_role(&new.key) && differs(it))
 }
 
-/// Called when the login in `new` has found a change. Retires all other connections of its role and database, on all nodes.
+/// Called when the login in `new` has found a change. Retires all other connections of its role and database, on all nodes: they
+/// are closed as soon as they are not in use.
 ///
 /// Fingerprints cannot tell which of them have the change, because they also differ with the startup options.
 pub(in crate::pool) fn retire_earlier(table: &mut Connections, wire: &mut dyn Transport, new: PoolSlot) {

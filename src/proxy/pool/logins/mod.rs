@@ -1,5 +1,5 @@
 //! Remembers what logins to servers have found, so that further clients of the same user can start their sessions without a server
-//! connection (`pool_mode`).
+//! connection (`pool_mode`). A login is remembered by its *key*: the user, the database and the startup options.
 //!
 //! Only a login shows whether a user still has access. So a client may start without one only for `login_cache_ttl` after
 //! the last login of any worker. On a full server, a query stands in for that login (`proxy/session/login/full_server.rs`).
@@ -9,11 +9,11 @@
 //! ([`Logins::wait_for_login`]). When it is complete, [`Logins::record`] keeps the parameters that the server has reported, the
 //! waiting sessions are woken, and all of them answer their clients from [`Logins::known_login`].
 //!
-//! The same memory serves to check passwords of which pgbalancer has no hash. If a server has received exactly this password in a
-//! login, and has accepted it, shared memory gets a keyed hash of the node, the user, the database, the password and the requested
-//! authentication method. A login with `backend_password_command` does not count, because it sends another password. The hash is
-//! valid for `login_cache_ttl`, unless the server refuses the password or an operator ends the sessions of the user before that.
-//! Without a valid hash, the client causes a login, and never gets a pooled connection before that login has succeeded.
+//! Remembered logins also serve to check passwords of which pgbalancer has no hash. If a server has received exactly this password
+//! in a login, and has accepted it, shared memory gets a keyed hash of the node, the user, the database, the password and the
+//! requested authentication method. A login with `backend_password_command` does not count, because it sends another password. The
+//! hash is valid for `login_cache_ttl`, unless the server refuses the password or an operator ends the sessions of the user before
+//! that. Without a valid hash, the client causes a login, and never gets a pooled connection before that login has succeeded.
 //!
 //! `defaults.rs` compares the defaults of the role that a login has found with those of its session, and `slow_logins.rs` keeps
 //! sessions from waiting for a login that takes too long.
@@ -74,23 +74,25 @@ pub(crate) struct KnownLogin {
     pub default_isolation: Option<Isolation>,
     pub path: Rc<SessionPath>,
     pub defaults: Rc<RoleDefaults>,
-    /// Stands for all that the login has found.
+    /// Hash of the role's attributes and the settings that the login has found (`defaults.rs`).
     fingerprint: u64,
-    /// Its part that is equal on all nodes.
+    /// Hash of only the OIDs and the attributes of the role, which are equal on all nodes.
     identity: u64,
-    /// `RecentLogins::changes` before the login.
+    /// How often roles, databases or event triggers had been changed before the login (`RecentLogins::changes`).
     changes: u64,
 }
 
 impl KnownLogin {
-    /// Returns the ID of a login that has found the same as this one. Only such a login of another worker confirms it.
+    /// Returns the ID of a login that has found the same as this one. If shared memory shows that a server has recently accepted
+    /// that ID in any worker, new clients may still start from this login.
     ///
     /// `changes`: `RecentLogins::changes` before that login.
     pub(crate) fn confirmed_by(&self, login: LoginId, changes: u64) -> LoginId {
         login.and((self.fingerprint, self.auth_kind, changes))
     }
 
-    /// True if a login would find the same role, database and defaults as this one.
+    /// True if a login would find the same role, database and defaults as this one. `access` is the result of the query that stands
+    /// in for a login on a full server.
     ///
     /// `changes`: `RecentLogins::changes` before the query. After a change, only a login shows what a trigger does.
     pub(crate) fn agrees_with(&self, access: &Access, changes: u64) -> bool {
@@ -101,7 +103,8 @@ impl KnownLogin {
             && self.defaults.agree_with(access)
     }
 
-    /// Returns the ID of a login that has let the server decide about a client's password, by the same method as this one.
+    /// Returns the ID of a login that has let the server decide about a client's password, by the same method as this one. If
+    /// shared memory has that ID as accepted, the password is known to be right without another login.
     pub(crate) fn password_checked_by(&self, login: LoginId) -> LoginId {
         login.and(self.auth_kind)
     }
@@ -131,7 +134,7 @@ pub(crate) struct Logins {
     known: LruCache<(NodeId, Rc<Key>), KnownLogin>,
     /// Sessions that wait for the result of another session's login.
     waiters: Vec<SessionSlot>,
-    /// Logins of any worker that they wait for.
+    /// The logins, in any worker, that the `waiters` wait for.
     awaited: Vec<LoginId>,
     /// Accepted logins that the other workers do not know yet.
     accepted: Vec<LoginId>,
@@ -167,7 +170,8 @@ impl Logins {
     /// Records the completed login of a connection. Returns whether the previous login with this key on this node has found something
     /// else, or `None` if no previous one is known.
     pub(super) fn record(&mut self, connection: &ServerConn, segment: Option<Segment>) -> Option<bool> {
-        // A corrected login has the defaults of an old session, and so does not show what a new client would get.
+        // A corrected login imitates the role defaults of an old session (`defaults.rs`), and so does not show what a new client
+        // would get.
         if connection.login.fit.corrections.is_some() {
             return Some(false);
         }
@@ -215,6 +219,7 @@ impl Logins {
         true
     }
 
+    /// Forgets all logins, so that the next client with each key causes a new one.
     pub(super) fn forget_all(&mut self) {
         self.known.clear();
     }
@@ -273,7 +278,8 @@ impl Logins {
         must_wait
     }
 
-    /// Lets the session wait for a login that a session of any worker has claimed in shared memory. `Outcome::MayRetry` follows.
+    /// Lets the session wait for a login that a session of any worker has *claimed*, that is, announced in shared memory so that
+    /// the other sessions need not log in, too. `Outcome::MayRetry` follows.
     pub(crate) fn wait_for_claimed_login(&mut self, id: LoginId, session: SessionSlot) {
         self.add_waiter(session);
         if !self.awaited.contains(&id) {

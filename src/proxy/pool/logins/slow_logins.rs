@@ -1,8 +1,9 @@
 //! Keeps sessions working on the open connections while new logins to their server are slow.
 //!
 //! After [`SLOW_LOGIN`], a login goes on without its session, and the session queues for an open connection of its user and
-//! database. While the slow login runs, other sessions of this worker with that key queue, too, instead of adding to the load of
-//! the server. After [`HUNG_LOGIN`], a read that finds no idle connection to a standby goes to another node.
+//! database. While the slow login runs, other sessions of this worker with the same *key* (user, database and login settings)
+//! queue, too, instead of adding to the load of the server. After [`HUNG_LOGIN`], a read that finds no idle connection to a standby
+//! goes to another node.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -20,7 +21,8 @@ use base::types::NodeId;
 /// Time after which a session leaves its login for an open connection. pgbouncer's clients wait about as long.
 const SLOW_LOGIN: Duration = Duration::from_millis(200);
 
-/// Time after which a login no longer keeps other sessions from opening a connection, or a read on its node.
+/// Time after which a login counts as hung. It then no longer keeps other sessions from opening a connection, and a read that
+/// another node can serve goes there.
 pub(in crate::pool) const HUNG_LOGIN: Duration = Duration::from_secs(1);
 
 /// What a session can do instead of waiting for its login.
@@ -59,7 +61,8 @@ impl Alternatives {
     }
 }
 
-/// If a login with this key is already slow, returns the result that a checkout has instead of beginning another one.
+/// If a login with this key is already slow, returns what a session that needs a connection does instead of beginning another
+/// login: it queues (`Checkout::Full`), or tries another node (`Checkout::Failed`).
 pub(in crate::pool) fn avoid_slow_login(
     table: &Connections,
     node: NodeId,
@@ -90,7 +93,8 @@ impl Logins {
         }
     }
 
-    /// Logs the failure of a login that its session has left, since no client gets that error.
+    /// Logs the failure of a login that its session has left, since no client gets that error. A refusal is also remembered for
+    /// `alternatives`.
     pub(in crate::pool) fn note_unheard_failure(&mut self, connection: &ServerConn, failure: &Failure) {
         let node = connection.node;
         base::log!(Log, "a login to backend {} has failed without its session: {}", node, failure.text);
@@ -99,8 +103,8 @@ impl Logins {
         }
     }
 
-    /// Detaches the sessions from their slow logins, and lets them repeat their checkouts. The logins go on, and their connections
-    /// join the pool. Returns the number of sessions whose logins must still be watched.
+    /// Detaches the sessions from their slow logins, and lets them ask the pool for a connection again. The logins go on, and their
+    /// connections join the pool. Returns the number of sessions whose logins must still be watched.
     pub(in crate::pool) fn leave_slow(
         &mut self,
         table: &mut Connections,

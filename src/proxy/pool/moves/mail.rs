@@ -1,4 +1,9 @@
-//! The messages between workers, and the sending side of a move.
+//! The messages between worker processes, and the sending side of a *move*, in which an idle server connection passes to another
+//! worker (`mod.rs`).
+//!
+//! Workers name the connections that they need by their *class*, a hash of the user, the database and the login settings. A *place*
+//! is room for one connection under a limit, and a *row* is the entry in shared memory by which a connection counts towards the
+//! limits. A TLS connection cannot leave its process, so after a move the worker that has opened it *relays* its bytes.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +25,8 @@ use base::types::{NodeId, PoolSlot};
 pub(in crate::pool) enum Wish {
     /// An idle connection that a session of the class can use.
     Connection,
-    /// An idle connection with the same login. A new client can start with what the server has reported then.
+    /// An idle connection with the same user, database and startup options. A new client can start its session with the parameters
+    /// that the server has reported at the login of that connection.
     Login,
     /// The place of a matching connection that is unused; for [`LoginNeed::Only`], of any that is idle.
     Place(IdleFilter, LoginNeed),
@@ -30,8 +36,8 @@ impl Wish {
     /// True if a worker that asks with `class` is content with a connection of the class `idle`.
     pub(super) fn is_met_by(&self, class: Class, idle: Class) -> bool {
         match self {
-            // A wish for a place accepts a usable connection, too. The asking worker has missed that connection
-            // because a third worker had marked it.
+            // A wish for a place accepts a usable connection, too. The asking worker has missed that connection because a third
+            // worker had marked it as asked for.
             Wish::Connection | Wish::Place(_, LoginNeed::None) => class.may_use(idle),
             Wish::Login => class.has_login_of(idle),
             Wish::Place(..) => false,
@@ -39,7 +45,8 @@ impl Wish {
     }
 }
 
-/// A message between two workers. Each answer names the node and the class of its ask or want.
+/// A message between two workers. Each answer names the node and the class of the `Ask`, or of the waiting sessions in shared
+/// memory, that it responds to.
 #[derive(Serialize, Deserialize)]
 pub(in crate::pool) enum Message {
     Ask(NodeId, Class, Wish),
@@ -49,12 +56,13 @@ pub(in crate::pool) enum Message {
     /// A connection was closed, so that the receiver can open one.
     Place(NodeId, Class),
     Refusal(NodeId, Class),
-    /// The row with this index can be cleared.
+    /// An offered connection has arrived, so the worker that has offered it can clear its row with this index.
     Receipt(NodeId, usize),
     /// The sender is about to end, so the connections that it relays must be closed.
     Recall,
     /// The newest password of a role.
     Password(Proof),
+    /// A message about an `auth_query` lookup, which only shares the mailbox with the moves.
     Lookup(LookupMail),
 }
 

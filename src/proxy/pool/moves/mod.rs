@@ -37,11 +37,15 @@
 //! # Why it is safe
 //!
 //! * Only an idle connection moves, and not while a cancel request for it is on its way.
-//! * The receiver adds it to its pool as one of its own. A checkout then compares the whole key and the proof of the password.
+//! * The receiver adds it to its pool as one of its own. A checkout then compares the whole key and whether the client must have
+//!   proved its password.
 //! * The receiver closes a connection if it knows of a change that the sender may have missed: other attributes of the role
 //!   (`logins/`), or a crash, a new address or a command to reconnect (`distrust_older`).
-//! * Kept statements come with their catalog epoch, and are dropped unless it is the receiver's.
+//! * Prepared statements come with their catalog epoch, a number that DDL raises, and are dropped unless the receiver has the same.
 //! * A lost message costs time, not a connection: an ask ends after `ASK_TIMEOUT`, and the session logs in or waits on.
+//!
+//! Workers name connections by their *class*, a hash of the user, the database and the login settings (the *key*). A *claim* stands
+//! for a queue of sessions that waits at a limit, and a *place* is room for one connection under a limit.
 //!
 //! [`Moves`] has the state of the asking side. `mail.rs` has the messages, and `record.rs` the description of a connection that
 //! travels with its socket. The pool reacts to arriving messages in `proxy/pool/on_mail.rs`.
@@ -137,7 +141,7 @@ impl Moves {
         !self.asks.is_empty()
     }
 
-    /// Records that a session waits at a limit, so that the estimated time of a move stays relevant.
+    /// Records that a session waits at a limit, so that the next `tick` does not lower the estimated time of a move.
     pub(super) fn note_claims(&mut self) {
         self.had_claims = true;
     }
@@ -240,8 +244,8 @@ impl Moves {
             return false;
         }
 
-        // A worker is left the connection that it keeps for itself, and its share of a contested pool. A new client is the
-        // exception: it needs a connection only once for each worker.
+        // A worker is left the connection that it keeps for itself, and its fair share of the connections while both workers have a
+        // lasting queue (`are_even`). A new client is the exception: it needs a connection only once for each worker.
         let takes_kept = matches!(wish, Wish::Login);
         let Some((segment, own)) = shm.get() else { return false };
         let is_fit = |idle: Class, worker: usize, _| {
@@ -302,6 +306,7 @@ impl Moves {
         self.asks.extract_if(.., |ask| (ask.node, ask.class) == (node, class)).next()?.holder
     }
 
+    /// Counts an ask that another worker has refused. `MAX_REFUSALS` keeps a claim from asking again and again.
     pub(super) fn count_refusal(&mut self) {
         self.refusals += 1;
     }
@@ -313,7 +318,7 @@ impl Moves {
         self.asks.extract_if(.., |ask| ask.until <= now).count() > 0
     }
 
-    /// Called once a second.
+    /// Called once a second. Ages the costs in `own_connections.rs` and the estimated time of a move.
     pub(super) fn tick(&mut self, table: &mut Connections, now: Instant) {
         self.tick_own_connections(table, now);
         self.date_distrust(now);
