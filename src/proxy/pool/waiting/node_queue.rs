@@ -1,5 +1,10 @@
 //! Connections of a shared pool to one node, and the sessions that wait for them.
 //!
+//! A *shared pool* has the server connections of sessions with the same login and settings. A session *checks out* a connection to
+//! run a statement, and releases it afterwards. `pool_concurrency` limits how many short statements run on the node (a PostgreSQL
+//! server) at once, so a session may have to wait even though a connection is idle. That limit is either fixed, or found by
+//! repeated trials with a higher one (`concurrency.rs`).
+//!
 //! Short reads of several sessions are sent together as a batch (`session/batching/mod.rs`). While
 //! batches keep all processors of the server busy, further reads wait: the server could not run them earlier
 //! anyway.
@@ -15,11 +20,12 @@ use routing::statement::route_cache::RouteEntry;
 /// Time after which a checkout no longer counts as a short statement.
 pub(in crate::pool) const SHORT_STATEMENT: Duration = Duration::from_millis(10);
 
-/// Longest round trip that is added to that time. The trials of `concurrency` are too short to measure longer statements.
+/// The network round trip is added to `SHORT_STATEMENT`, but no more than this. The trials of `concurrency.rs` are too short to
+/// measure longer statements.
 const MAX_ADDED_DELAY: Duration = Duration::from_millis(5);
 
-/// Each multiple of this round trip allows one more batch at a time: the local address leads to a tunnel or a
-/// proxy.
+/// Each multiple of this round trip allows one more batch at a time. Batches are limited only for servers with an address of this
+/// host, so such a delay means that the address leads to a tunnel or a proxy.
 const TRAVEL_TIME: Duration = Duration::from_micros(500);
 
 /// Each multiple of this read time allows one more batch at a time: the server waits for its disk, not for a
@@ -37,7 +43,8 @@ pub(super) struct NodeQueue {
     pub(super) idle: Vec<PoolSlot>,
     /// Connections checked out recently, the oldest checkout first.
     busy: Vec<BusySlot>,
-    /// Older checkouts, while the limit is measured. Without them, an overload that makes statements long would look like a gain.
+    /// Checkouts that have outlasted `short_time`, kept only as input for `adaptive`. Without them, an overload that makes
+    /// statements long would look like a gain in speed.
     long: Vec<BusySlot>,
     /// Sessions waiting for a connection, in the order of the time since which they wait.
     pub(super) waiting: VecDeque<Waiter>,
@@ -46,13 +53,15 @@ pub(super) struct NodeQueue {
     read_time: Duration,
     /// [`SHORT_STATEMENT`] with the delay of the network.
     short_time: Duration,
-    /// Measured limit that replaces [`ConcurrencyLimits::all`] once that limit is reached, unless `pool_concurrency` is fixed.
+    /// Measured limit that replaces [`ConcurrencyLimits::all`] once that many connections are busy, unless `pool_concurrency` is
+    /// fixed.
     adaptive: Option<AdaptiveLimit>,
 }
 
 /// What a connection is checked out for.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Work {
+    /// More than one for a batch.
     pub(super) statements: usize,
     pub(super) runs_reads: bool,
     /// The session was not allowed to queue, so no limit has applied.
@@ -84,6 +93,7 @@ pub(super) struct Waiter {
 /// A read that may be sent together with others.
 #[derive(Debug)]
 pub(crate) struct BatchOffer {
+    /// What the route cache knows about the text of the read, including which reads it may be batched with.
     pub entry: Rc<RouteEntry>,
     /// The read uses the simple query protocol.
     pub is_simple: bool,
@@ -91,20 +101,21 @@ pub(crate) struct BatchOffer {
     pub application_name: Option<Rc<str>>,
 }
 
-/// Short statements that may run at the same time.
+/// How many short statements may run on a node at the same time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConcurrencyLimits {
-    /// 0: no limit.
+    /// Limit for short statements of any kind. 0: no limit.
     pub(super) all: usize,
-    /// Start of a cycle of `concurrency`; `None`: `all` is fixed.
+    /// Time from which `concurrency.rs` counts its cycles of measurement and trial. `None` if `all` is fixed and nothing is
+    /// measured.
     pub(super) cycle_origin: Option<Instant>,
     /// Delay of the network to the node and back.
     pub(super) round_trip: Duration,
-    /// Batches of reads, and short reads that run alone. `usize::MAX`: no limit.
+    /// Limit for batches and single short reads together, given by the number of processors. `usize::MAX`: no limit.
     pub(super) reads: usize,
     /// Batches and short reads that run on other nodes with the same processors.
     pub(super) reads_elsewhere: usize,
-    /// Reads in a batch.
+    /// Largest number of reads in one batch.
     pub(super) batch_size: usize,
 }
 
@@ -125,6 +136,8 @@ impl Successor {
 }
 
 impl BatchOffer {
+    /// True if this read may be added to the batch that begins with `first`. It must have been fast so far, and read the same
+    /// relations. The reads share one connection, so they must also agree in protocol and `application_name`.
     fn may_join(&self, first: &BatchOffer) -> bool {
         self.entry.batch_limit.get() > 1
             && self.is_simple == first.is_simple
@@ -172,6 +185,8 @@ impl NodeQueue {
     }
 
     /// Gives the adaptive limit a sample of the load. `started`: number of statements that have just started.
+    ///
+    /// Drops the adaptive limit when it is back at its minimum and has not been reached for a while, which ends the measurements.
     fn measure(&mut self, started: usize, now: Instant) {
         self.remove_long(now);
         self.long.retain(|busy| busy.is_recent(CYCLE, now));
@@ -198,8 +213,10 @@ impl NodeQueue {
 
     /// Stops counting a released connection, and gives it to the next sessions if they may start.
     ///
-    /// A measured limit must be able to fall while sessions wait, so the connection stays idle above it. That does not apply next to
-    /// exempt work, which could fill the limit forever. A fixed limit only keeps further connections from being used.
+    /// A measured limit must be able to fall while sessions wait. So if the other busy connections already reach that limit, this
+    /// returns `None` and the connection stays idle. The exception is while exempt work runs: it ignores the limit, and could keep
+    /// the queue waiting forever. A fixed limit never stops a connection from being passed on; it only keeps further ones from
+    /// being used.
     pub(super) fn pass_on(
         &mut self,
         slot: PoolSlot,
@@ -238,7 +255,7 @@ impl NodeQueue {
         self.busy.len()
     }
 
-    /// Records the time that each read of a batch has needed.
+    /// Updates `read_time` with the time per read of a finished batch. `free_places` allows more batches at once if reads are slow.
     pub(super) fn note_read_time(&mut self, time: Duration) {
         let rise = time.saturating_sub(self.read_time) / 64;
         self.read_time = time.min(self.read_time + rise);
@@ -276,7 +293,8 @@ impl NodeQueue {
         self.busy.iter().filter(|busy| busy.work.runs_reads && busy.is_recent(self.short_time, now)).count()
     }
 
-    /// Returns since when the first session waits, if it does so with a short read.
+    /// Returns since when the first session waits, if it does so with a short read. Among nodes that share processors, this decides
+    /// whose read goes next.
     pub(super) fn first_read_waits_since(&self) -> Option<Instant> {
         self.waiting.front().filter(|first| first.has_short_read()).map(|first| first.since)
     }

@@ -1,5 +1,10 @@
-//! A *shared pool* has the connections of all sessions that a server cannot tell apart: they have the same key, and have run the
-//! same SET commands. A connection can pass between these sessions without a reset.
+//! A *shared pool* has the connections of all sessions that a server cannot tell apart: they have the same `Key` (user, database,
+//! startup options and role defaults), and have run the same SET commands. A connection can pass between these sessions without a
+//! reset. Each worker has its own shared pools.
+//!
+//! A session *checks out* a connection when it needs one. If none is idle, or too many statements are running, it waits in the
+//! queue for that node (a PostgreSQL server). Waiting *short reads*, which have been fast so far, can then be sent together on one
+//! connection as a *batch* (`node_queue.rs`).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -13,7 +18,8 @@ use crate::pool::{Key, ServerConn, Settings};
 use base::sys::random::secret_hash;
 use base::types::{NodeId, PoolSlot, SessionSlot};
 
-/// Sessions per server of this host above which short reads wait for a processor.
+/// Short reads are limited to the number of processors only if the pool has more than this many sessions for each server on this
+/// host (`has_read_limit`).
 const SESSIONS_PER_NODE: usize = 4;
 
 /// Session properties that a server can see, except prepared statements and the startup `application_name`.
@@ -31,9 +37,10 @@ pub struct SharedPoolKey {
 pub struct SharedPool {
     pool_key: SharedPoolKey,
     pub(in crate::pool) class: Class,
-    /// Secret hashes of the two parts of the key.
+    /// Secret hashes of `pool_key.key` and of `pool_key.settings`.
     login_id: u64,
     settings_id: u64,
+    /// Number of sessions that belong to the pool, whether or not they hold a connection.
     member_count: Cell<usize>,
     queues: RefCell<Vec<NodeQueue>>,
 }
@@ -79,7 +86,7 @@ impl SharedPoolHandle {
         self.0.settings()
     }
 
-    /// Allows the statement of a queued session to be sent together with others.
+    /// Marks the statement of a queued session as a read that may join a batch. Does nothing if the session is not queued.
     pub(crate) fn offer_for_batch(&self, session: SessionSlot, read: BatchOffer) {
         let mut queues = self.0.queues.borrow_mut();
         let mut waiters = queues.iter_mut().flat_map(|queue| queue.waiting.iter_mut().rev());
@@ -117,7 +124,7 @@ impl SharedPool {
         }
     }
 
-    /// Returns the bytes of its settings.
+    /// Returns the total length of the pool's SET statements, as an estimate of its memory.
     pub(in crate::pool) fn memory(&self) -> usize {
         self.pool_key.settings.iter().map(|it| it.sql.len()).sum()
     }
@@ -176,12 +183,14 @@ impl SharedPool {
         self.with_queue(node, |queue| queue.remove_busy(slot));
     }
 
-    /// Records the time that each read of a batch has needed.
+    /// Records the time per read of a finished batch. If reads are slow, the server presumably waits for its disk, and the queue
+    /// allows more batches at once.
     pub(in crate::pool) fn note_read_time(&self, node: NodeId, time: Duration) {
         self.with_queue(node, |queue| queue.note_read_time(time));
     }
 
-    /// Lets the next checkout return this connection, if it is idle.
+    /// Lets the next checkout return this connection, if it is idle. A session uses this to get back the connection that has its
+    /// sequence values, for example.
     pub(in crate::pool) fn prefer(&self, node: NodeId, slot: PoolSlot) {
         self.with_queue(node, |queue| {
             if let Some(at) = queue.idle.iter().rposition(|it| *it == slot) {
@@ -243,14 +252,17 @@ impl SharedPool {
     }
 
     /// True if the short reads on `node` and on the other servers of this host are limited by the processors of this host, so that
-    /// the waiting ones form batches. With few sessions there is no such limit: batches would be too short to be worth the wait.
+    /// the waiting ones form batches. With few sessions there is no such limit, because batches would be too short to be worth the
+    /// wait.
     fn has_read_limit(&self, settings: &Settings, queues: &[NodeQueue], node: NodeId) -> bool {
         let is_local = |node: NodeId| own_processors(settings, node).is_some();
         let local = queues.iter().filter(|queue| is_local(queue.node)).count();
         settings.read_batch_size > 1 && is_local(node) && self.member_count.get() > local * SESSIONS_PER_NODE
     }
 
-    /// Returns the node with the longest-waiting short read, among the nodes that share processors with `node`.
+    /// Returns the node with the longest-waiting short read, among the nodes that share processors with `node`. A processor that a
+    /// read on `node` has freed can serve any of them. Returns `None` if no such read waits, or if reads on `node` are not limited
+    /// by processors.
     pub(super) fn first_waiting_with_same_limit(&self, settings: &Settings, node: NodeId) -> Option<NodeId> {
         let queues = self.queues.borrow();
         if !self.has_read_limit(settings, &queues, node) {
@@ -289,14 +301,14 @@ impl SharedPool {
     }
 }
 
-/// Returns the number of processors for a worker, if the node runs on this host.
+/// Returns one worker's share of this host's processors, or `None` if the node runs on another host.
 fn own_processors(settings: &Settings, node: NodeId) -> Option<usize> {
     settings.node_address(node)?.processors
 }
 
 impl ServerConn {
-    /// Moves the connection to another shared pool, or to none. Returns the statements that change its settings to
-    /// match.
+    /// Moves the connection to another shared pool, or to none. Returns the statements that the caller must send, so that the
+    /// connection has the settings of the new pool instead of those of the old one.
     pub(crate) fn change_pool(&mut self, to: Option<&SharedPoolHandle>) -> Vec<Rc<str>> {
         let from = std::mem::replace(&mut self.shared_pool, to.map(|handle| Rc::clone(&handle.0)));
         self.is_from_shared_pool = false;

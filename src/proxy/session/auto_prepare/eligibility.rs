@@ -1,5 +1,13 @@
 //! Decides whether a read is prepared automatically.
 //!
+//! A frequent read runs as a prepared statement (its *prepared form*) in the place of the client's own text (the *original*), so
+//! that the server need not plan it again. The answer is held back until it is complete, and if anything goes wrong, the original
+//! runs after all. This is a *speculative execution*. The original is timed first, so that we can tell whether preparation saves
+//! time.
+//!
+//! A *route* says on which servers a statement may run, and the *route cache* has one `RouteEntry` with what we know about each
+//! text. A *sync group* is the extended-protocol messages up to a Sync.
+//!
 //! Most functions return the reason why a read is *not* prepared, so `None` means that it is. The reasons appear in the statistics
 //! and in `PGPOOL EXPLAIN ROUTE`. A few more reasons depend on the connection or on the parameter values, and show only when the
 //! messages are built (`substitute.rs`).
@@ -33,14 +41,15 @@ pub(crate) fn unprepared_reason_of_request(
 ) -> Option<Unprepared> {
     let lacks_sync = request.execution().is_some_and(|execution| !execution.has_sync);
     match unprepared_reason_of_text(ctx, core, &request.query, request.text()) {
-        // The original is still being timed. The reads of a pipeline are timed only within a speculative execution, so they get one,
-        // which then carries their original texts.
+        // The original is still being timed. The reads of a pipeline are timed only within a speculative execution, so we allow one
+        // here. It then sends their original texts instead of prepared forms.
         Some(Unprepared::Measuring) if lacks_sync => {}
         Some(reason) => return Some(reason),
         None => {}
     }
 
     let has_later_request = !lacks_sync && !request.is_last();
+    // A simple query behind unanswered messages ends their sync group in the place of a Sync.
     let ends_sync_group = request.is_simple() && !core.requests.is_all_answered();
     if write != WriteKind::No {
         Some(Unprepared::Statement)
@@ -50,6 +59,7 @@ pub(crate) fn unprepared_reason_of_request(
         // Nothing may be sent behind a speculative execution until it is answered. That would cost the later requests a round trip.
         Some(Unprepared::Pipeline)
     } else if core.requests.is_replaying() {
+        // The request is being repeated after its first connection was lost.
         Some(Unprepared::Connection)
     } else {
         None
@@ -92,7 +102,8 @@ pub(crate) fn wants_kept_description(ctx: &Ctx<'_>, core: &Core, request: &Decod
         && core.requests.is_all_answered()
         // Within a transaction, the client's Parse must reach the server, because it may take the snapshot.
         && core.state.transaction().is_none()
-        // We would notice a changed table, but not a changed function of a user. A read that may be batched calls none.
+        // The kept statement fails if a table has changed, but not if a user-defined function has. `batch_group` succeeds only for
+        // reads that call no such function.
         && ctx.client.route_entry_of(&request.query).is_some_and(|entry| entry.batch_group().is_ok())
         && unprepared_reason_of_text(ctx, core, &request.query, request.text()).is_none()
 }
@@ -106,14 +117,16 @@ pub(crate) fn explain_not_prepared(
 ) -> Option<Unprepared> {
     match unprepared_reason(ctx, core, entry, (query, text)) {
         reason @ Some(Unprepared::Configuration | Unprepared::Statement | Unprepared::Session) => reason,
-        // A real execution finds these two reasons only when it builds the prepared form.
+        // A real execution finds these two reasons only when it builds the prepared form: that form might succeed where the
+        // original raises an error, or an audit log would lose the literals that become parameters.
         _ if entry.effects.may_skip_error(&String::from_utf8_lossy(text), &[]) => Some(Unprepared::Text),
         _ if core.state.gucs().needs_literals() && !text.contains(&b'$') => Some(Unprepared::Audited),
         reason => reason,
     }
 }
 
-/// Routes a new read ahead of time if `debug_batches` asks for every read to be prepared, however rare or slow it is.
+/// Routes a new read ahead of time if the test setting `debug_batches` asks for every read to be prepared, however rare or slow it
+/// is.
 ///
 /// Only a read with a cached route can be prepared, and normally its first execution stores that route. The random tests want the
 /// first execution to be prepared, too.
@@ -220,6 +233,9 @@ fn unprepared_reason(
 
 /// True if a text means the same for this session as for all other sessions with its settings, and if its transaction, should it
 /// have one, can take the savepoint of a speculative execution.
+///
+/// Temporary tables, settings that we could not track, and other state that ties the session to its connection rule that out.
+/// Advisory locks do not, because they change the meaning of no statement.
 #[inline(always)]
 fn has_usual_state(ctx: &Ctx<'_>, core: &Core) -> bool {
     let is_special = || {

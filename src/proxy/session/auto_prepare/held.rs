@@ -1,5 +1,9 @@
 //! Holds back the answers to reads until they are complete, for speculative executions and read batches.
 //!
+//! A *speculative execution* runs a read as an automatically prepared statement, its *prepared form*. That statement stays on the
+//! server connection for all sessions, and is called a *kept statement*. A *read batch* sends the reads of several sessions
+//! together on one connection.
+//!
 //! In both cases the server has received other messages than the client has sent. The client may get an answer only if its own
 //! messages would have produced the same one, and we know that only when the answer is complete. Otherwise the answer is dropped,
 //! and the client's own messages, the *original*, are sent after all.
@@ -48,7 +52,8 @@ pub(crate) enum Held {
     Error,
     /// A notice, which may concern any read: the server parses all texts of a simple query before it runs the first one.
     Notice,
-    /// The server has a new configuration. A kept statement still has its literals as they were read before.
+    /// A ParameterStatus, which shows that the server has reloaded its configuration. A kept statement still has its literals as
+    /// they were read with the old settings, so its answer may be wrong.
     Setting,
     /// The response is complete.
     Ready,
@@ -71,7 +76,8 @@ pub(crate) struct HeldAnswers {
 }
 
 impl HeldAnswers {
-    /// Takes the next message. It must be complete, unless it exceeds `MAX_HELD`.
+    /// Stores the next server message if it is part of an answer, and returns what it means. The message must be complete, unless
+    /// it exceeds `MAX_HELD`.
     #[inline(always)]
     pub(super) fn push(&mut self, header: Header, message: &[u8]) -> Held {
         let is_end = match header.kind {
@@ -142,6 +148,7 @@ impl HeldAnswers {
         self.bytes.get(start..end_of(index)).unwrap_or_default()
     }
 
+    /// Drops the complete answers once the caller has used them. An incomplete answer stays, and gets the index 0.
     pub(crate) fn remove_complete(&mut self) {
         self.bytes.drain(..self.ends.last().copied().unwrap_or(0));
         self.ends.clear();
@@ -162,6 +169,7 @@ impl HeldAnswers {
         self.bytes.capacity()
     }
 
+    /// True if no answer is partly received. After an error that is always so, because the failed answer will not be continued.
     fn is_between_answers(&self) -> bool {
         self.has_failed || self.ends.last().copied().unwrap_or(0) == self.bytes.len()
     }
@@ -205,8 +213,8 @@ impl HeldRead {
         self.substitute.is_some()
     }
 
-    /// Returns the response that the client's own messages would have received, in two parts. The error is the reason why the
-    /// answer cannot be used for that.
+    /// Returns the response that the client's own messages would have received, as two slices to send one after the other. The
+    /// error is the reason why the answer cannot be used for that.
     pub(crate) fn response<'a>(&self, ctx: &Ctx<'_>, answer: &'a [u8]) -> Result<[&'a [u8]; 2], Unprepared> {
         // The LIMIT has cut off rows, and the original's plan might have kept other ones. That will probably happen again, so the
         // statement is no longer prepared.
@@ -222,8 +230,9 @@ impl HeldRead {
         self.substitute.map(Substitute::values)
     }
 
-    /// Records how long the read has taken in a batch of this size, for the comparison of its prepared form with its original.
-    /// The caller must have reported the answer to `stalls` before.
+    /// Records how long the read has taken in a batch of this size, for the comparison of its prepared form with its original. The
+    /// caller must have reported the answer to `stalls` before. `stalls` tracks delays of a whole server, for which a single
+    /// statement is not to blame.
     pub(crate) fn note_time(&self, stalls: &mut Stalls, node: NodeId, wait: Wait, batch_size: u32) {
         if let Some(values) = self.values() {
             self.entry.preparation.borrow_mut().note_prepared(wait.share(), batch_size, values);
@@ -280,7 +289,8 @@ impl Form {
             Form::Named => Some([&[], answer]),
             Form::Parsed => Some([PARSE_COMPLETE, answer]),
             Form::ParsedEarlier { describes } => {
-                // The statement was parsed again, and its tables may have changed since the client's Describe.
+                // The statement was parsed again, and its tables may have changed since the client's Describe. So we always ask for
+                // the columns and compare them. The client gets that description only if it has asked for it, too.
                 let (header, columns) = frame::messages(bound)
                     .next()
                     .filter(|(it, _)| matches!(it.kind, backend::ROW_DESCRIPTION | backend::NO_DATA))?;

@@ -26,8 +26,9 @@
 //! | `pipeline.rs` | several reads of a pipeline in one speculative execution |
 //!
 //! A session builds a [`Speculation`], and sends it with [`AutoPrepare::send`]. It then passes the server's replies to
-//! [`AutoPrepare::hold_message`], until that returns [`Progress::Finished`]. A read that has joined a read batch uses the same
-//! messages, but the batch takes the place of the speculative execution (`proxy/session/batching`).
+//! [`AutoPrepare::hold_message`], until that returns [`Progress::Finished`]. A read that is sent together with those of other
+//! sessions, in a *read batch*, uses the same messages, but the batch takes the place of the speculative execution
+//! (`proxy/session/batching`).
 
 mod eligibility;
 mod held;
@@ -76,8 +77,8 @@ impl AutoPrepare {
 
     /// Sends a speculative execution in the place of the client's messages `original`.
     ///
-    /// `end` is the queue entry for the last of those messages, if that is a Query or a Sync. It is `None` if the client's sync
-    /// group continues afterwards.
+    /// `end` is the entry that the connection's queue of expected replies gets for the last of those messages, if that is a Query
+    /// or a Sync. It is `None` if the client's Sync is still to come.
     #[inline(always)]
     pub(crate) fn send(
         &mut self,
@@ -90,7 +91,8 @@ impl AutoPrepare {
         self.running = Some(speculation);
     }
 
-    /// Takes a message that the server has sent in reply to the speculative execution.
+    /// Holds back a message that the server has sent in reply to the speculative execution, and returns what the session must do
+    /// next.
     #[inline(always)]
     pub(crate) fn hold_message(
         &mut self,
@@ -105,14 +107,16 @@ impl AutoPrepare {
         Progress::after(next, &mut self.running)
     }
 
-    /// Called when a cancel request for the session is about to be sent, no matter who has asked for it.
+    /// Called when a cancel request for the session is about to be sent, no matter who has asked for it. Unless the request is our
+    /// own (`cancel_if_slow`), the client's statement must then not start again as the original.
     pub(crate) fn on_cancel_begun(&mut self) {
         if let Some(speculation) = &mut self.running {
             speculation.on_cancel_begun();
         }
     }
 
-    /// Called when a cancel request has ended. Returns `None` unless the speculative execution has been waiting for that.
+    /// Called when a cancel request has ended. Returns `None` unless the speculative execution has been waiting for that. It waits
+    /// after it has cancelled a slow prepared form, because that request could otherwise hit the next command.
     pub(crate) fn on_cancel_done(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) -> Option<Progress> {
         let next = self.running.as_mut()?.on_cancel_done(ctx, core)?;
         Some(Progress::after(next, &mut self.running))
@@ -125,8 +129,8 @@ impl AutoPrepare {
         }
     }
 
-    /// Forgets a speculative execution whose connection is lost. The replay buffer has the client's own messages, so the session
-    /// handles the loss as it does for any other request.
+    /// Forgets a speculative execution whose connection is lost. The replay buffer, from which a request can be repeated on another
+    /// node, has the client's own messages, so the session handles the loss as it does for any other request.
     pub(crate) fn on_connection_lost(&mut self, node: NodeId) {
         self.running.take_if(|it| it.node() == node);
     }

@@ -1,12 +1,17 @@
 //! Prepares the reads of a pipeline: several executions before one Sync or Flush, as psycopg sends them.
 //!
+//! Automatic preparation runs a frequent read as a prepared statement that the connection keeps (its *prepared form*). The answer
+//! is held back, so that the client's original text can still run if anything goes wrong. This is a *speculative execution*. An
+//! *execution* here is the messages from a Parse to its Execute.
+//!
 //! No message may follow a speculative execution until it has been answered. One speculative execution for each read would therefore
 //! cost the round trips that the pipeline is meant to save. So all reads up to the Sync or Flush share one, and if it fails, all their
 //! original texts run. A pipeline that contains any other statement is forwarded as it is, with the reason `pipeline`.
 //!
-//! Outside of a transaction block there are no savepoints, and an error ends the implicit transaction of the sync group (the messages
-//! up to the next Sync). That is safe only if no earlier statement of the group can notice it. The rule is the same as for read
-//! batches.
+//! Outside of a transaction block there are no savepoints, and an error ends the implicit transaction of the sync group (the
+//! messages up to the next Sync). That is safe only if no earlier statement of the group can notice it. The rule is the same as for
+//! read batches, in which reads of several sessions share a transaction: a read qualifies if `RouteEntry::batch_group` succeeds for
+//! it.
 
 use std::rc::Rc;
 
@@ -30,8 +35,8 @@ use state::shm::Unprepared;
 /// A speculative execution ends after this many bytes of a pipeline. The next reads get their own, a round trip later.
 const MAX_LENGTH: usize = 48 * 1024;
 
-/// While the first read is still being timed, a speculative execution ends after this many reads. The rest of a long pipeline can
-/// then be prepared already.
+/// A text is prepared only after its original has been timed. While that is still under way for the first read, a speculative
+/// execution ends after this many reads. The rest of a long pipeline can then be prepared already.
 const MEASURED_READS: usize = 16;
 
 /// An execution, and its messages without a Sync.
@@ -40,7 +45,8 @@ type Execution<'a> = (SingleExecution<'a>, &'a [u8]);
 /// The statement of a read, and its entry in the route cache.
 type AdmittedRead = (Rc<Prepared>, Rc<RouteEntry>);
 
-/// The part of a pipeline that one speculative execution serves, while its reads are added to that.
+/// The part of a pipeline that one speculative execution serves, while its reads are being added. The caller uses `admit`, then
+/// `add_next` for each read, and then `finish`.
 pub(crate) struct Pipeline<'a> {
     series: Series<'a>,
     /// One entry for each execution of `series` that has not been added yet, and possibly for later ones.
@@ -93,8 +99,9 @@ impl<'a> Pipeline<'a> {
         let (prepared, entry) = self.reads.next()?;
         self.added += 1;
 
-        // After a reload of the server, a kept statement may have outdated literals. The server reports a reload only at a Sync, and
-        // outside of a transaction block we send none unless the client has.
+        // A kept statement has read its literals with the settings at its Parse, such as TimeZone, and a configuration reload may
+        // have changed those. The server reports a reload only at a Sync, and outside of a transaction block we send none unless
+        // the client has. If we would not see the report, a text with such literals runs as the original.
         let sees_reload = self.series.has_sync || core.state.transaction().is_some();
         ctx.client.set_last_route_entry(&entry);
         let result = match unprepared_reason_of_text(ctx, core, prepared.query(), prepared.text()) {
@@ -110,7 +117,10 @@ impl<'a> Pipeline<'a> {
         Some((next, prepared))
     }
 
-    /// Called after the last read. Returns all messages that the speculative execution stands for, and whether they end with a Sync.
+    /// Called after the last read. Returns all messages that the speculative execution stands for, and whether they end with a
+    /// Sync.
+    ///
+    /// If one of the reads depends on the implicit transaction, that is recorded for `can_undo_in_sync_group`.
     pub(crate) fn finish(self, ctx: &mut Ctx<'_>, core: &mut Core) -> (&'a [u8], bool) {
         let Series { messages, has_sync, executions } = self.series;
         if !self.is_independent {
@@ -131,7 +141,9 @@ struct Series<'a> {
 }
 
 impl<'a> Series<'a> {
-    /// Reads up to `limit` executions. Returns `None` if the input has anything else than those and a final Flush or Sync.
+    /// Reads up to `limit` executions. Returns `None` if the input has anything else than those and a final Flush or Sync. If
+    /// `limit` or `MAX_LENGTH` is reached, the series ends there without a Sync. Fails with `Halt::Incomplete` if more input is
+    /// needed to decide.
     fn read(input: &'a [u8], limit: usize) -> Result<Option<Series<'a>>, Halt> {
         let mut executions = Vec::new();
         let mut rest = input;
@@ -176,6 +188,7 @@ pub(crate) fn is_pipeline(request: &Decoded<'_>) -> Result<bool, Halt> {
 /// True if a speculative execution can fail within the open sync group without any effect on the earlier messages of that group.
 pub(crate) fn can_undo_in_sync_group(core: &Core) -> bool {
     let Core { requests, state, .. } = core;
+    // An unanswered statement such as SET or BEGIN may be about to change the state on which the following checks rely.
     if requests.has_effects() {
         return false;
     }
@@ -190,7 +203,7 @@ pub(crate) fn can_undo_in_sync_group(core: &Core) -> bool {
 }
 
 /// Checks one read of a pipeline. It must be safe to run twice, and it must need nothing that could make it wait: its text has been
-/// parsed and routed before, no statement rule applies to it, and it may run on this connection as it is.
+/// parsed and routed before, no rule of an operator applies to it, and it may run on this connection as it is.
 fn admit_pipelined_read(
     ctx: &mut Ctx<'_>,
     core: &mut Core,

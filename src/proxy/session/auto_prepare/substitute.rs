@@ -1,7 +1,9 @@
-//! Builds the messages that run the prepared form of a read in the place of its original.
+//! Builds the messages that run the prepared form of a read in the place of its original. The *original* is what the client has
+//! sent. The *prepared form* is the same read as a named prepared statement, so that the server can reuse its plan. In a simple
+//! query, literals become parameters for that.
 //!
 //! The prepared statements belong to their server connection, and all sessions that use the connection share them
-//! (`pool::kept_statements`).
+//! (`pool::kept_statements`). We call them *kept statements*.
 //!
 //! * The name of a statement is a hash of its text, its parameter types, and the settings of the session and its transaction.
 //! * A statement is no longer used after the catalog has changed, after the server has reported a setting that no client has
@@ -82,7 +84,7 @@ pub(crate) struct Substitute {
     id: u64,
     /// The connection did not have the statement, so its Parse travels with this execution.
     is_new: bool,
-    /// Hash of the parameter values.
+    /// Hash of the parameter values, by which we remember values for which the generic plan has been slow.
     values: u64,
     /// The LIMIT of the read. If the result has that many rows, another plan could have returned other rows.
     limit: Option<u64>,
@@ -176,6 +178,7 @@ impl<'a> Read<'a> {
         out: &mut Vec<u8>,
     ) -> Result<Substitute, Unprepared> {
         let settings = core.settings_id().ok_or(Unprepared::Session)?;
+        // With `allows_ties`, an operator's rule accepts that the choice among rows that sort equally depends on the plan.
         let allows_ties = core.state.rules(ctx, query, self.text).allows_ties();
         let node = ctx.pool.held(destination.slot).node;
         let round_trip = ctx.pool.connections.round_trips.get(node);
@@ -192,6 +195,7 @@ impl<'a> Read<'a> {
 
         // Behind a read that we may have to cancel, the savepoint is released in a round trip of its own
         // (`speculation/watch.rs`). That is worthwhile only if planning takes longer than the round trip.
+        // The test setting `debug_batches` skips all checks of whether preparation is worthwhile.
         let is_forced = ctx.config.debug_batches;
         let needs_round_trip = core.state.transaction().is_some()
             && !entry.effects.is_bounded_by_keys
@@ -258,8 +262,9 @@ impl<'a> Read<'a> {
         Ok(Substitute { id, is_new, values, limit: (limit < u64::MAX).then_some(limit) })
     }
 
-    /// Returns the prepared form, or `None` if the text must not be prepared. For a simple query, `parameters` receives the
-    /// values of the literals that have become parameters.
+    /// Returns the prepared form, or `None` if the text must not be prepared. For a simple query, `parameters` receives the values
+    /// of the literals that have become parameters. The forms are cached with the `entry` of the text, so a new one is built only
+    /// if none of them fits.
     #[inline(always)]
     fn form(
         &self,
@@ -287,7 +292,8 @@ impl<'a> Read<'a> {
         })
     }
 
-    /// Returns the row count below which every plan returns the same rows, or `None` if that is unknown.
+    /// Returns the row count below which every plan returns the same rows, or `None` if that is unknown. A result that reaches this
+    /// count may have been cut off, and another plan might have kept other rows.
     fn limit(&self, form: &PreparedForm) -> Option<u64> {
         let in_text = match form.limit? {
             FinalLimit::Rows(rows) => rows,
@@ -359,7 +365,8 @@ fn guard_of(effects: &Effects) -> Option<String> {
     (text.is_ascii() && !tables.is_empty()).then_some(text)
 }
 
-/// Estimates the bytes that a server needs for a statement with its generic plan.
+/// Estimates the bytes that a server needs for a statement with its generic plan. The estimate counts towards the connection's
+/// limit for kept statements.
 fn plan_bytes(effects: &Effects, text: &[u8]) -> usize {
     (16 << 10) + effects.plan_bytes + 50 * text.len()
 }

@@ -1,4 +1,5 @@
-//! Connects read batches (`proxy/session/batching`) with the requests of a session.
+//! Connects read batches (`proxy/session/batching`) with the requests of a `Balanced` session, the usual kind that runs each
+//! statement on one server.
 //!
 //! A session that waits for a connection can have its read sent together with the reads of other sessions. `add_to_batch` only
 //! copies the request, which stays in the session's input until `on_batched_answer` consumes it. If the batch is given up, the
@@ -15,7 +16,8 @@ use base::wire::frame;
 use routing::route::WriteKind;
 
 impl Balanced {
-    /// Adds the request that is waiting for a connection to a batch. Returns `None` if it must run alone.
+    /// Adds the request that is waiting for a connection to a batch. Returns the session's entry in the batch, which comes back
+    /// with the answer in `on_batched_answer`, or `None` if the request must run alone.
     pub(crate) fn add_to_batch(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -36,7 +38,8 @@ impl Balanced {
         member
     }
 
-    /// Sends a batch's answer to the client, if the session is still waiting for it.
+    /// Sends the answer that a batch has got for this session's read (`member`) to the client, if the session is still waiting for
+    /// it. Then consumes the request, and lets the session continue.
     pub(crate) fn on_batched_answer(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -46,7 +49,8 @@ impl Balanced {
         let Some(response) = member.accept(ctx, &mut self.core, answer) else { return };
         let node = answer.node();
 
-        // The request is recorded only now, with the same steps as any other, so that an abandoned batch leaves nothing to undo.
+        // The request is recorded only now, with the same steps as any other, so that an abandoned batch leaves nothing to undo. A
+        // batched read is *plain*, which means that it changes no session state, and it leaves no transaction open.
         let input = ctx.client.take_input();
         self.begin_request(ctx, None);
         self.begin_statement(

@@ -1,5 +1,10 @@
 //! Returns the server connections that a balanced session does not need, and closes those that it must not use any longer.
 //!
+//! A *balanced* session is the usual kind, which runs each statement on one node (a PostgreSQL server). Between transactions, it
+//! releases its connections to its *shared pool*, which serves all sessions with the same login and settings. State that cannot be
+//! restored elsewhere, such as a temporary table, *pins* a connection to the session instead. An *internal query* is one that
+//! pgbalancer sends for its own purposes.
+//!
 //! Several parts can have a reason to keep a connection after its transaction: the check for state that a function has left,
 //! `lastval()`, and notifications that have not arrived yet. This file consults each of them before `Core` releases anything.
 //! `proxy/session/failover/unusable_connections.rs` decides which connections must be closed.
@@ -24,9 +29,9 @@ impl Balanced {
     /// Called after each response, and whenever else one of these reasons may have ended.
     #[inline(always)]
     pub(super) fn update_shared_pooling(&mut self, ctx: &mut Ctx<'_>) {
-        // Each of these steps may send an internal query, which keeps the connection attached. Its response leads here again.
-        // They find the session state that a function has left, offer to drop empty temporary tables, and save the values
-        // for `lastval()`.
+        // Each of these steps may send an internal query, which keeps the connection with the session. Its response leads here
+        // again. The first finds the session state that a function has left. The second drops empty temporary tables that pin the
+        // connection while others wait (`drop_empty_temp_tables`). The third saves the values for `lastval()`.
         if self.core.state.check().used().is_some() && !ctx.client.is_closed() {
             check_left_state(ctx, &mut self.core);
         }
@@ -49,8 +54,8 @@ impl Balanced {
     /// Called at the end of each step of a session that has more connections than its running request needs. For example, it
     /// has queried a WAL position on the primary, and now reads on a standby.
     ///
-    /// If the session is in a queue itself, it returns even connections that must be reset first. Otherwise sessions could wait for
-    /// each other's connections forever.
+    /// If the session is itself waiting for a connection, or for its turn under a rule with `max_concurrent`, it returns even
+    /// connections that must be reset first. Otherwise sessions could wait for each other's connections forever.
     #[inline(never)]
     pub(crate) fn return_spare_connections(&mut self, ctx: &mut Ctx<'_>) {
         watch_described_sync_group(ctx, &self.core);
@@ -81,7 +86,8 @@ impl Balanced {
         }
     }
 
-    /// Closes the connections that the pool wants to replace, as far as the session loses nothing with them.
+    /// Closes the connections that the pool wants to replace, for example because their server has a new address. A connection
+    /// stays open if the session would lose something with it.
     fn drop_outdated_servers(&mut self, ctx: &mut Ctx<'_>) {
         for node in outdated_nodes(ctx, &self.core) {
             if prepare_to_replace(ctx, &mut self.core, node) {
@@ -91,6 +97,9 @@ impl Balanced {
     }
 
     /// Called when `node` has refused to restore a setting of the session. `error` is the body of its ErrorResponse.
+    ///
+    /// A connection that the session takes gets its earlier SET commands again. If one of them fails, we replace the connection,
+    /// avoid the node, or end the session, as `judge_refused_setting` decides.
     pub(super) fn on_refused_setting(&mut self, ctx: &mut Ctx<'_>, node: NodeId, error: &[u8]) {
         let fields = backend::error(error).unwrap_or_default();
         let reason = fields.to_string();
@@ -125,7 +134,8 @@ impl Balanced {
             return;
         }
         if has_sent_nothing && Some(node) == ctx.view.default_node() {
-            // No other node can replace the default node, so each retry of the waiting statement would fail in the same way.
+            // No other node can replace the default node (normally the primary), so each retry of the waiting statement would fail
+            // in the same way.
             let message = format!("could not apply the session state to backend {node}: {reason}");
             self.reject_waiting_message(ctx, ErrorReply::Local(sqlstate::CONNECTION_FAILURE, message));
         } else {
@@ -133,8 +143,8 @@ impl Balanced {
         }
     }
 
-    /// Called after an event that a message may have waited for. A waiting message is retried, and keeps the connections for that.
-    /// Without one, the session returns the connections that it no longer needs.
+    /// Called after an event that a client message may have waited for. If a message is waiting, the session is woken to retry it,
+    /// and keeps its connections for that retry. Otherwise the session returns the connections that it no longer needs.
     #[inline(always)]
     pub(super) fn wake_or_release(&mut self, ctx: &mut Ctx<'_>) {
         if ctx.client.is_blocked() { ctx.client.wake() } else { self.update_shared_pooling(ctx) }
@@ -158,8 +168,8 @@ impl Balanced {
         }
     }
 
-    /// Called when the host of `node` has stopped acknowledging packets. Returns true if the connection to it can be closed
-    /// without the client noticing, and then prepares the replay of its requests.
+    /// Called when the host of `node` has stopped acknowledging packets. Returns true if the connection to it can be closed without
+    /// the client noticing, and then prepares to run its unanswered requests again on another node.
     pub(crate) fn can_leave(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
         prepare_to_leave(ctx, &mut self.core, &self.chooser, node)
     }

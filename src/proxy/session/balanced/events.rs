@@ -1,5 +1,9 @@
 //! Passes the events that do not come from the client to the parts of a balanced session: data and failures of servers, changes of
 //! the cluster, timers, and the results of internal queries. It also tells the worker which of these events a session needs.
+//!
+//! A *balanced* session is the usual kind, which runs each statement on one node (a PostgreSQL server). Its *parts* are the fields
+//! of `Balanced`, one for each feature. The *worker* runs the event loop for many sessions. An *internal query* is one that
+//! pgbalancer sends for its own purposes.
 
 use super::Balanced;
 use super::reader::has_completed_statement;
@@ -47,8 +51,9 @@ impl Balanced {
                     || !client.input().is_empty()))
     }
 
-    /// True if the session must hear of a change of the cluster even though all its connections are usable. It then remembers a
-    /// WAL position of a former primary, or is still testing whether a server has shut down.
+    /// True if the session must hear of a change of the cluster even though all its connections are usable. That is so if it
+    /// remembers a WAL position of a former primary, or if it has lost a connection and is still testing whether that server has
+    /// shut down.
     pub(crate) fn is_outdated(&self, view: &ClusterView) -> bool {
         self.core.state.writes().has_outdated_position(view) || self.termination.is_pending()
     }
@@ -77,15 +82,19 @@ impl Balanced {
             SessionEvent::TimeLimit => {
                 self.check_time_limits(ctx);
                 if !ctx.client.is_closed() {
+                    // A client that has sent Parse and Describe without a Sync must not keep a connection that others need.
                     if end_described_sync_group(ctx, &mut self.core) {
                         // The time spent waiting for the client must not count as that of a running statement.
                         self.limits.restart_request_time(ctx.shared, TxStatus::Idle);
                     }
+                    // The same timer serves a slow automatically prepared read, a read that WAL replay blocks on a standby, and
+                    // empty temporary tables that keep a connection from other sessions.
                     self.auto_prepare.cancel_if_slow(ctx, &mut self.core);
                     self.check_overdue_read(ctx);
                     watch_temporary_tables(ctx, &mut self.core);
                 }
             }
+            // The session is still waiting for a connection. Fail after the timeout, or try a node that has a free one.
             SessionEvent::StillQueued => {
                 match self.core.check_connection_wait(ctx, self.limits.wait_timeout()) {
                     Err(error) => self.reject_waiting_message(ctx, error),
@@ -97,8 +106,8 @@ impl Balanced {
         }
     }
 
-    /// Ends a hold for `lastval()` whose time is up, and acts on an exceeded time limit. `TimeLimits` cancels a running statement
-    /// itself, and returns the cases that need more than that.
+    /// Stops keeping a connection for a possible `lastval()` call once the time for that is up, and acts on an exceeded time limit.
+    /// `TimeLimits` cancels a running statement itself, and returns the cases that need more than that.
     fn check_time_limits(&mut self, ctx: &mut Ctx<'_>) {
         if self.sequences.is_holding() {
             self.sequences.review_hold(ctx, &mut self.core);
@@ -174,7 +183,7 @@ impl Balanced {
         }
     }
 
-    /// Handles an event of the connection that listens for this session.
+    /// Handles an event, such as a notification, of the shared server connection that runs LISTEN on behalf of this session.
     pub(crate) fn on_listener_event(&mut self, ctx: &mut Ctx<'_>, event: &ListenerEvent) {
         self.channels.on_event(ctx, &self.core, &mut self.cache, event);
     }
@@ -220,6 +229,7 @@ impl Handler for Balanced {
         self.wake_or_release(ctx);
     }
 
+    /// Called when a connection to `node` could not be opened. Fails the waiting message if `Core` has an error for it.
     fn on_server_failed(&mut self, ctx: &mut Ctx<'_>, node: NodeId, failure: &Failure) {
         self.chooser.give_up_move();
         if let Some(error) = self.core.on_connect_failure(ctx, node, failure) {
@@ -227,6 +237,7 @@ impl Handler for Balanced {
         }
     }
 
+    /// Called when an established connection is gone. If the session can continue, it is woken to handle its input.
     fn on_server_lost(&mut self, ctx: &mut Ctx<'_>, lost: LostConnection) {
         if self.handle_connection_loss(ctx, lost) {
             ctx.client.wake();
@@ -244,6 +255,7 @@ impl Handler for Balanced {
         self.drop_unused_nodes(ctx);
     }
 
+    /// Called when the session ends. Gives back its connections and channels, and counts an open transaction as aborted.
     fn end(&mut self, ctx: &mut Ctx<'_>) {
         self.channels.leave_channels(ctx);
         self.decide_termination(ctx, false);

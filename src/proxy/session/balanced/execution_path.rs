@@ -17,6 +17,8 @@
 //! the problem that someone is looking for.
 //!
 //! A *sync group* is the series of extended-protocol messages up to a Sync. A statement is *plain* if it changes no session state.
+//! Its *route* says on which nodes (PostgreSQL servers) it may run, and only the routes of plain statements are cached. A statement
+//! that the client has prepared is prepared again on each connection that needs it; that is a *copy* of the statement.
 
 use super::Balanced;
 use super::local::LocalAnswer;
@@ -54,7 +56,8 @@ enum ExecutionPath {
 #[derive(Clone, Copy)]
 pub(super) struct Routed {
     pub(super) route: ResolvedRoute,
-    /// Which copy of the client's prepared statement the execution may use.
+    /// Whether the execution needs a newly parsed copy of the client's prepared statement, may use the session's own copy, or may
+    /// use one that all sessions share. This decides whose cached plan it gets.
     pub(super) scope: PlanScope,
     /// The process ID that a simple query passes to `pg_cancel_backend()` or `pg_terminate_backend()`.
     pub(super) signaled_pid: Option<i32>,
@@ -100,6 +103,7 @@ impl Balanced {
             return Ok(ExecutionPath::Local(answer));
         }
 
+        // Unit tests force a wait here, to check that the steps so far are safe to repeat.
         ctx.may_wait_here()?;
         route_if_forced(ctx, &mut self.core, &mut self.chooser, request)?;
         let mut signaled_pid = None;
@@ -167,9 +171,10 @@ impl Balanced {
             ),
         };
 
-        // Only the handlers of single messages learn a new statement name or its types from the replies, follow a pipeline behind
-        // unanswered requests, and feed the query cache. They are also needed if `lastval()` must be replaced by a saved value,
-        // and if a parameter such as `now` needs the transaction time of the primary.
+        // Only the handlers of single messages (`extended.rs`) learn a new statement name or its types from the replies
+        // (`teaches_statement`), follow a pipeline behind unanswered requests, and feed the query cache. They are also needed if
+        // `lastval()` must be replaced by a saved value, and if a parameter such as `now` needs the transaction time of the
+        // primary.
         if teaches_statement
             || self.core.requests.outstanding() > 0
             || ctx.query_cache().is_some()
@@ -183,8 +188,9 @@ impl Balanced {
         if is_whole && is_plain {
             return Ok(Some(Messages::SingleExecution));
         }
-        // Any other request is worth handling as a unit only if we can prepare it automatically. Without a Sync, that also
-        // requires that a failure of the prepared form can be undone within the open sync group.
+        // Any other request is worth handling as a unit only if we can prepare it automatically. Without a Sync, that also requires
+        // that a failure of the prepared form can be undone within the open sync group. The candidates are the unnamed statement,
+        // and a named one in its first five executions, which PostgreSQL would still plan one by one.
         let is_new = matches!(&request.protocol, Protocol::Known(_, prepared) if prepared.is_new());
         let is_unprepared = execution.statement.is_empty() || (is_new && is_whole);
         if !is_unprepared || !execution.portal.is_empty() || !may_be_prepared(ctx, &self.core, request) {
@@ -197,7 +203,8 @@ impl Balanced {
         Ok(is_served.then_some(Messages::PartOfSyncGroup))
     }
 
-    /// Chooses the node for a request that is only a part of its sync group, and opens or continues the group on that node.
+    /// Chooses the node for a request that is only a part of its sync group, and opens or continues the group on that node. A Bind
+    /// without a Parse is routed by the statement that the client has prepared earlier, and anything else by its text.
     #[inline(never)]
     fn resolve_in_sync_group(
         &mut self,

@@ -1,8 +1,12 @@
 //! Forwards the extended query protocol message by message, if the messages were not recognized as one request
 //! (`decode.rs`).
 //!
-//! This file chooses the node for each message, and `session::prepared` gives that node the statements that it needs.
-//! Parse and Bind are routed by their statement, and Execute follows its portal.
+//! This file chooses the node for each message, and `session::prepared` gives that node the statements that it needs. Parse and
+//! Bind are routed by their statement, and Execute follows its portal.
+//!
+//! A *node* is a PostgreSQL server. The *write node* is the one that has the open transaction, or else the primary. A prepared
+//! statement belongs to the session, and is prepared again on each connection that needs it; that is a *copy* of the statement.
+//! *Console* commands, such as `SHOW POOL_NODES`, are answered by pgbalancer itself.
 //!
 //! The messages up to a Sync are a *sync group*, which is open on one node at a time. If a group has begun with reads
 //! on a standby and then needs the primary, pgbalancer ends it on the standby with a Sync of its own, and continues on
@@ -55,8 +59,8 @@ impl Balanced {
     #[inline(never)]
     pub(super) fn parse_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         let is_long = header.length > MAX_STATEMENT_LENGTH;
-        // With shared connections, even a long statement is kept if memory allows, because it would otherwise pin the
-        // session. The input and the kept text take twice its length, and the factor 6 leaves room for other
+        // With shared connections, even a long statement is kept if memory allows, because it would otherwise tie the session to
+        // the one connection that has it. The input and the kept text take twice its length, and the factor 6 leaves room for other
         // statements.
         if is_long && (!ctx.config.shares_connections() || ctx.exceeds_memory_limit(6 * header.length)) {
             return self.long_parse(ctx, header, rest);
@@ -77,6 +81,8 @@ impl Balanced {
         };
         self.begin_repetition(ctx, &query, parse.text, rest)?;
         let (node, write) = self.route_in_sync_group(ctx, &query, parse.text)?;
+        // If we have answered a Describe of this text from memory, a server must confirm those types before a second Parse replaces
+        // the statement. A request that asks for the description again needs no such check.
         if read_description(rest).is_none() {
             self.copies.confirm_description(ctx, &mut self.core, node, parse.text)?;
         }
@@ -93,9 +99,11 @@ impl Balanced {
         Ok(header.length)
     }
 
-    /// If the sync group at the start of `rest` consists of one SET, tries to open it on a pooled connection that has
-    /// this setting already, without resetting that connection (`settings/repeated.rs`). Otherwise the caller routes
-    /// the message as usual.
+    /// If the sync group at the start of `rest` consists of one SET, tries to open it on a pooled connection that has this setting
+    /// already, without resetting that connection (`settings/repeated.rs`). Otherwise the caller routes the message as usual.
+    ///
+    /// Clients often send the same SET commands after each login. Resetting a connection only to give it the same settings again
+    /// would waste round trips.
     fn begin_repetition(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -169,7 +177,8 @@ impl Balanced {
         let (node, write, signaled_pid) = self.route_bind(ctx, portal, prepared.as_ref(), header, rest)?;
         wait_for_copy(ctx, &self.core, node, statement)?;
         if let Some(prepared) = &prepared {
-            // Routing normally checks the connection's cached plans, but a Bind can get its node without being routed.
+            // A plan that another session has cached on this connection may have that session's settings built in, and must then be
+            // discarded. Routing normally checks this, but a Bind can get its node without being routed.
             if let Some(statement) = note_plan_use(ctx, &mut self.core, false, prepared.query(), true) {
                 discard_foreign_plans(ctx, &mut self.core, node, prepared.query(), &statement)?;
             }
@@ -202,7 +211,8 @@ impl Balanced {
         Ok(forward_renamed_bind(ctx, &mut self.core, node, header, rest, &head, name_on_server))
     }
 
-    /// Returns the node for the Bind at the start of `rest`, what its statement writes, and the process that it signals.
+    /// Returns the node for the Bind at the start of `rest`, what its statement writes, and the process ID that it passes to
+    /// `pg_cancel_backend()` or `pg_terminate_backend()`.
     fn route_bind(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -231,7 +241,8 @@ impl Balanced {
                 self.set_sync_group_node(ctx, Some(node)).map(|node| (node, WriteKind::No))
             }
             (None, Some(prepared)) if binds_transaction_time(ctx, &self.core, prepared, body)? => {
-                // A rejection ends the open sync group, so the statement is admitted before the group is opened.
+                // An operator's rule may reject the statement, which ends the open sync group. So that check comes before the group
+                // is opened.
                 self.admit_statement(ctx, prepared.query(), prepared.text(), false)?;
                 // Opening the sync group on the write node forces the route: a group that runs there stays there.
                 self.set_sync_group_node(ctx, None)?;
@@ -276,8 +287,8 @@ impl Balanced {
         Ok(whole.len())
     }
 
-    /// Handles Execute. Only now does the statement run, so this is where rules apply, and where it is counted, logged
-    /// and timed.
+    /// Handles Execute. Only now does the statement run, so this is where an operator's statement rules apply, and where it is
+    /// counted, logged and timed.
     pub(super) fn execute_message(&mut self, ctx: &mut Ctx<'_>, execute: Execute<'_>, whole: &[u8]) -> Step {
         let portal = execute.portal;
         if self.core.state.prepared_mut().console_portal(portal).is_some() {
@@ -325,7 +336,8 @@ impl Balanced {
                 self.core.requests.note_signaled_process(pid);
             }
         } else {
-            // The portal is a cursor, or was opened by a function.
+            // The portal is a cursor, or was opened by a function. We do not know its statement, so we must assume that it writes,
+            // and that it depends on the implicit transaction.
             self.core.requests.note_unproven_statement();
             self.core.requests.note_dependent_statement();
         }
@@ -347,9 +359,9 @@ impl Balanced {
         Ok(whole.len())
     }
 
-    /// Records for the statistics why this execution is not prepared automatically. Also records if the statement
-    /// depends on the implicit transaction of its sync group, because later reads of the group then cannot be prepared
-    /// either.
+    /// Records for the statistics why this execution is not prepared automatically. Also records if the statement depends on the
+    /// implicit transaction of its sync group, because later reads of the group then cannot be prepared either: a failure of their
+    /// prepared form would end that transaction.
     fn note_stepwise_execution(&mut self, ctx: &mut Ctx<'_>, prepared: &Prepared, portal: &[u8]) {
         if ctx.client.route_entry_of(prepared.query()).is_none_or(|entry| entry.batch_group().is_err()) {
             self.core.requests.note_dependent_statement();
@@ -359,7 +371,7 @@ impl Balanced {
             return ctx.client.note_unprepared(None);
         }
         let of_messages = if portal.is_empty() { Unprepared::Pipeline } else { Unprepared::Protocol };
-        // `on_request` may have found a reason in the values.
+        // `on_request` may have tried to prepare this execution, and found a reason against that in its parameter values.
         let reason = unprepared_reason_of_text(ctx, &self.core, prepared.query(), prepared.text())
             .or(ctx.client.unprepared());
         let cause = cause_of_planning(ctx, prepared, scope, reason.unwrap_or(of_messages));
@@ -377,7 +389,7 @@ impl Balanced {
             check_statement_name(target.name)?;
         }
         if target.kind == frontend::STATEMENT && self.core.requests.outstanding() > 0 {
-            // Which statement has the name is known only after the outstanding requests.
+            // An outstanding Parse, PREPARE or DEALLOCATE may still change which statement has this name.
             return Err(WaitFor::Responses.into());
         }
         let node = if target.kind == frontend::STATEMENT {
@@ -439,9 +451,11 @@ impl Balanced {
         prepared: Option<&Prepared>,
     ) -> Result<(NodeId, WriteKind), Halt> {
         match prepared {
+            // We have not kept the text, so the statement can run nowhere else, and may write anything.
             Some(prepared) if let PrepareSource::OnlyOnNode(node) = prepared.source() => {
                 self.set_sync_group_node(ctx, Some(*node)).map(|node| (node, WriteKind::AnyTable))
             }
+            // Directly after its Parse, the statement need not be routed again. But an outstanding BEGIN or SET must finish first.
             Some(prepared) => match self.copies.route_of_parsed(&self.core.requests, prepared.id()) {
                 Some(_) if self.core.requests.must_wait_for_effects() => Err(WaitFor::Responses.into()),
                 Some(route) => Ok(route),
@@ -496,6 +510,7 @@ impl Balanced {
         ctx.may_wait_here()?;
         // This ends a group on another node with an internal Sync, and waits for the responses of that node.
         self.core.drain(ctx, Some(node))?;
+        // No new work begins during a pause or a switchover.
         if self.core.must_wait_to_begin(ctx) {
             return Err(wait_to_begin(ctx, &self.core.requests));
         }

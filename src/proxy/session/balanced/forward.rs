@@ -1,10 +1,15 @@
-//! Sends a request to its node as the client has written it. The node has been chosen and attached before.
+//! Sends a request to its node (a PostgreSQL server) as the client has written it. The node has been chosen before, and the session
+//! holds a connection to it. A *request* is the messages that one ReadyForQuery answers.
 //!
 //! A simple query, or a complete `[Parse] Bind [Describe] Execute Sync`, is sent in one piece. Other messages of the
 //! extended protocol go to `extended.rs` one by one. `finish_request` ends the request when the response has arrived.
 //!
-//! Sometimes the server gets another statement name or text. The replay buffer, which is sent to another node if this
-//! one is lost, always gets the client's own messages.
+//! Sometimes the server gets another statement name or text. The replay buffer, which is sent to another node if this one is lost,
+//! always gets the client's own messages.
+//!
+//! A statement that the client has prepared is prepared again on each connection that needs it. That is a *copy* of the statement,
+//! and it has another name if sessions share it. A *sync group* is the extended-protocol messages up to a Sync. A *plain* statement
+//! changes no session state.
 
 use std::rc::Rc;
 
@@ -53,7 +58,9 @@ impl Balanced {
                         execution,
                         prepared,
                         routed.scope,
-                        // A rejected execution must leave no trace, and no later request may have been sent behind it.
+                        // If a new copy turns out to have other columns than the client knows, we replace its result by an error.
+                        // This closure tells whether that is safe: the execution must be a read or within a transaction, and no
+                        // later request may follow it.
                         |ctx| {
                             request.is_last()
                                 && (self.core.state.transaction().is_some()
@@ -102,8 +109,8 @@ impl Balanced {
     fn forward_query(&mut self, ctx: &mut Ctx<'_>, request: &Decoded<'_>, routed: Routed) -> Step {
         let route = routed.route;
         let query = &request.query;
-        // The text may need a rewrite: saved values replace `lastval()` and `currval()`, or added statements restore
-        // settings.
+        // The text may need a rewrite. Saved values replace `lastval()` and `currval()`, because this connection may not have run
+        // the `nextval()`. And after a statement that resets the client's startup settings, added statements set them again.
         let with_values = self.sequences.rewrite_text(ctx, &self.core, query, request.text());
         ctx.may_wait_here()?;
         let restoring = if route.is_plain {
@@ -160,6 +167,7 @@ impl Balanced {
         if !copy.exists() {
             send_copy(ctx, &self.core, node, prepared, copy.shared_id(), CopyUse::Follows);
         }
+        // This statement must never get a generic plan, so its copy is closed, and the next execution parses it again.
         if routed.scope == PlanScope::Execution {
             close_after_use(ctx, &self.core, node, prepared);
         }
@@ -169,8 +177,8 @@ impl Balanced {
         let sync = OutstandingRequest::Sync { reply: Reply::Forward };
         self.close_request(&sync);
 
-        // The connection's queue gets an entry for each reply that the session must act on. A Bind that uses a shared
-        // copy is renamed in a scratch buffer.
+        // The connection's queue of expected replies gets an entry for each reply that the session must act on. A Bind that uses a
+        // shared copy is renamed in a scratch buffer.
         let backend = self.core.servers.connection(ctx.pool, node);
         if execution.parse.is_some() {
             backend.statements.insert(b"", prepared.id());
@@ -192,7 +200,8 @@ impl Balanced {
         }
     }
 
-    /// Adds a simple query to the open request, without sending it.
+    /// Adds a simple query to the open request, without sending it. Automatic preparation also calls this, and then sends other
+    /// messages in the place of the query.
     #[inline(always)]
     pub(super) fn record_query(&mut self, ctx: &mut Ctx<'_>, request: &Decoded<'_>, route: ResolvedRoute) {
         // In PostgreSQL, a simple query drops the unnamed prepared statement.
@@ -254,8 +263,8 @@ impl Balanced {
         self.core.requests.time(ctx, route.node, StatementKind::Simple(query), text, self.chooser.rule());
     }
 
-    /// Routes and sends a message that cannot be parsed, which counts as a write to unknown tables. `name` stands for
-    /// its text in rules and in the log. If the message is incomplete, its rest is streamed.
+    /// Routes and sends a FunctionCall, or a Query that is too long to be parsed. Such a message counts as a write to unknown
+    /// tables. `name` stands for its text in rules and in the log. If the message is incomplete, its rest is streamed.
     #[inline(never)]
     fn send_unparsed(
         &mut self,

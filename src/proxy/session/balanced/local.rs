@@ -19,13 +19,16 @@ use sql::BeginOptions;
 
 /// An answer that needs no server.
 pub(super) enum LocalAnswer {
-    /// A simple query with a console command. In the extended protocol, `proxy/session/commands/messages.rs` answers each message.
+    /// A simple query with a console command, such as `SHOW POOL_NODES`, which pgbalancer implements itself. In the extended
+    /// protocol, `proxy/session/commands/messages.rs` answers each message.
     Console(Box<ConsoleCommand>),
-    /// The servers no longer have the transaction, so pgbalancer answers for it until the client ends it.
+    /// The servers no longer have the transaction, for example after a lost connection or a time limit. So pgbalancer answers for
+    /// it until the client ends it.
     Aborted,
     /// A response of the query cache.
     Cached(Vec<u8>),
-    /// A BEGIN that each node will get together with its first statement. The statistics count it for this write node.
+    /// A BEGIN that is *deferred*: we confirm it now, and each server gets it together with the transaction's first statement
+    /// there. The statistics count it for the given node, which is normally the primary.
     Begin(BeginOptions, NodeId),
     /// A command that cannot fail, such as most SET commands.
     Predictable(PredictableAnswer),
@@ -33,6 +36,8 @@ pub(super) enum LocalAnswer {
 
 impl Balanced {
     /// Returns the answer to a request if it needs no server. It is safe to call this again after a wait.
+    ///
+    /// `drain_all` waits for the responses to earlier messages, which a local answer must not overtake.
     #[inline(always)]
     pub(super) fn find_local_answer(
         &mut self,
@@ -62,6 +67,7 @@ impl Balanced {
         {
             return Ok(Some(LocalAnswer::Begin(options, node)));
         }
+        // A cheap first test: only a `Parse Describe Sync`, or a single utility command such as SET or COMMIT, can be predictable.
         let may_be_known = match request.protocol {
             Protocol::Described { .. } => ctx.config.describe_from_memory,
             _ => request.query.single().is_some_and(|it| !it.kind.has_plan()),
@@ -114,8 +120,9 @@ impl Balanced {
         }
     }
 
-    /// Handles a message about a statement or portal that does not begin a complete request, such as a Close, or a Bind
-    /// in the middle of a pipeline. Most of these are forwarded.
+    /// Handles a message about a statement or portal that does not begin a complete request, such as a Close, or a Bind in the
+    /// middle of a pipeline. Most of these are forwarded. We answer only a Close that needs no server, and the messages of a
+    /// transaction that the servers no longer have.
     #[inline(never)]
     pub(super) fn on_undecoded_message(&mut self, ctx: &mut Ctx<'_>, header: Header, input: &[u8]) -> Step {
         if header.kind == frontend::CLOSE

@@ -1,4 +1,5 @@
-//! A session in which each statement runs on one node: streaming replication, and all other modes that do not replicate.
+//! A session in which each statement runs on one node (a PostgreSQL server). It serves streaming replication, and all other modes
+//! in which pgbalancer does not itself send each write to several nodes.
 //!
 //! [`Balanced`] only coordinates. Each feature is a part with its own state, in its own folder of `proxy/session`. The files here
 //! call these parts in the right order, and act on what they return. For example, a `SELECT` passes through them like this:
@@ -13,6 +14,10 @@
 //! | `connections` | returns the connection to the pool |
 //!
 //! `events` has everything that does not begin with a message of the client.
+//!
+//! A *request* is the messages that one ReadyForQuery answers, and a *sync group* is the extended-protocol messages up to a Sync.
+//! An *internal query* is one that pgbalancer sends for its own purposes. A *replay* runs an unanswered request again on another
+//! node. A handler that cannot finish a message returns a `Halt`, which says whether to wait, to query a server first, or to fail.
 
 mod batch;
 mod connections;
@@ -88,17 +93,24 @@ fn must_be_short(kind: u8) -> bool {
 #[derive(Default)]
 pub(crate) struct Balanced {
     core: Core,
+    /// Chooses the node for each statement.
     chooser: NodeChooser,
     limits: TimeLimits,
+    /// LISTEN and the delivery of notifications.
     channels: Channels,
     cache: ResultCache,
+    /// Prepares the client's statements on the connections that lack them.
     copies: StatementCopies,
+    /// Commands that pgbalancer answers itself, such as `SHOW POOL_NODES`.
     commands: Commands,
     failover: Failover,
+    /// Keeps `lastval()` and `currval()` working although the connection changes.
     sequences: Sequences,
     auto_prepare: AutoPrepare,
     answer_recorder: predictable::AnswerRecorder,
+    /// Decides whether the loss of a connection ends the session.
     termination: TerminationCheck,
+    /// Notices a read that WAL replay blocks on a standby.
     blocked_read: BlockedReadWatch,
 }
 
@@ -128,6 +140,7 @@ impl Balanced {
         self.core.check_invariants(ctx, self.auto_prepare.node(), self.termination.is_pending());
     }
 
+    /// True if one of the parts that are allocated only on first use exists.
     #[cfg(test)]
     pub(crate) fn has_rare_components(&self) -> bool {
         self.cache.used().is_some()
@@ -189,15 +202,16 @@ impl Balanced {
         if !self.core.requests.is_all_answered() && self.core.servers.is_backlogged(ctx) {
             return Err(WaitFor::Output.into());
         }
-        // The outstanding request may need further messages of pgbalancer, which no later message must overtake. If a
-        // speculative execution fails, the original text must run. If a statement that was prepared again has other columns
-        // than the client knows, the client must get an error.
+        // The outstanding request may need further messages of pgbalancer, which no later message must overtake. If a speculative
+        // execution (a read that we have prepared automatically) fails, the client's original text must run. If a statement that
+        // was prepared again has other columns than the client knows, the client must get an error.
         if !self.core.requests.is_all_answered()
             && (self.auto_prepare.is_running() || self.core.servers.may_reject_last_request(ctx))
         {
             return Err(WaitFor::Responses.into());
         }
-        // After a lost connection, a test login may still have to tell whether the session survives.
+        // After a lost connection, we may log in to its server to see whether it has shut down. The result decides whether the
+        // session survives, so no message is handled before it.
         if self.termination.is_pending() {
             return Err(WaitFor::InternalQuery.into());
         }
@@ -211,6 +225,7 @@ impl Balanced {
         // In the middle of a long message, `rest` does not begin with a header.
         if ctx.client.is_streaming() {
             let length = self.core.stream(ctx, rest);
+            // The query may set custom parameters. We collect their names, so that we can read their values afterwards.
             if self.core.requests.last_was_simple() && self.core.requests.copy_in().is_none() {
                 note_setting_names(&mut self.core.state, rest.get(..length).unwrap_or_default());
             }
@@ -241,6 +256,7 @@ impl Balanced {
     fn on_halt(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8], mut halt: Halt) -> Step {
         if let Halt::QueryFirst(info_query) = halt {
             halt = query_catalog(ctx, &mut self.core, (*info_query).clone());
+            // If the query asks for a WAL position, other sessions can wait for its result instead of sending their own.
             self.chooser.offer_position_query(ctx, &info_query, &halt);
             if matches!(halt, Halt::Wait(reason) if reason.is_polled()) {
                 self.chooser.give_up_move();
@@ -292,8 +308,8 @@ impl Balanced {
         ctx.hide_wait(self.core.state.status());
     }
 
-    /// Called after `bytes` of the input have been consumed. Drops what the message has kept while it waited, so that the next
-    /// message cannot inherit it.
+    /// Called after `bytes` of the input have been consumed. Advances a replay, and drops the state that the session has kept for
+    /// this message while it waited, so that the next message cannot inherit that state.
     #[inline(always)]
     fn on_consumed(&mut self, ctx: &mut Ctx<'_>, bytes: usize) {
         if self.core.requests.is_replaying() {

@@ -3,6 +3,8 @@
 //! Most messages pass unchanged, so consecutive ones are forwarded as a single range of the received bytes, without a copy. Short
 //! messages, and those that pgbalancer must parse, are handled only when they are complete. Others, such as a large row, are
 //! streamed as their parts arrive, so that they need no memory.
+//!
+//! Forwarded bytes go through `cache.forward_to_client`, so that the query cache can record a response on its way.
 
 use std::borrow::Cow;
 
@@ -20,8 +22,8 @@ use base::wire::{Piece, backend};
 
 /// Maximum length of a message that is parsed; longer ones are streamed.
 const MAX_PARSED_MESSAGE: usize = 1 << 20;
-/// Maximum length of a message that is forwarded only when it is complete.
-/// If the server fails before that, the session can continue.
+/// Messages up to this length are forwarded only when they are complete. If the server fails in the middle of one, the client has
+/// seen no partial message, so the session can continue.
 const MAX_BUFFERED_MESSAGE: usize = 16 * 1024;
 
 impl Balanced {
@@ -37,7 +39,8 @@ impl Balanced {
         }
     }
 
-    /// Handles server output message by message. This is the general path, for all that `forward_plain_response` declines.
+    /// Handles server output message by message. This is the general path, for all output that the fast path for ordinary results,
+    /// `forward_plain_response`, declines.
     #[inline(never)]
     fn process_server_messages(&mut self, ctx: &mut Ctx<'_>, node: NodeId, slot: PoolSlot, bytes: &[u8]) {
         // Consecutive messages are forwarded as one range. The bytes from `unsent` up to `rest` still have to be forwarded.
@@ -72,8 +75,9 @@ impl Balanced {
                 }
             };
 
-            // The responses to a speculative execution are held back until it is complete, because the original statement
-            // may still have to run instead. What precedes them is forwarded first.
+            // A speculative execution runs an automatically prepared statement in the place of the client's own. Its responses are
+            // held back until it is complete, because the client's statement may still have to run instead. What precedes them is
+            // forwarded first.
             if backend.outstanding.is_holding() {
                 backend.stream.drop_message();
                 if unsent.len() > start.len() {
@@ -165,6 +169,7 @@ impl Balanced {
             }
             ResponseAction::ReplaceSender(sender) => {
                 let mut message = message.to_vec();
+                // These bytes are the process ID in a NotificationResponse.
                 if let Some(place) = message.get_mut(5..9) {
                     place.copy_from_slice(&sender.to_be_bytes());
                 }
@@ -182,8 +187,8 @@ impl Balanced {
                 return false;
             }
             ResponseAction::RepeatOnPrimary => {
-                // The work that the standby has thrown away does not count. Otherwise a report that needs most of its timeout
-                // would fail after each conflict, although it succeeds on a direct connection.
+                // The read gets its full timeout again on the primary. Otherwise a report that needs most of its timeout would fail
+                // after each conflict with recovery, although it succeeds on a direct connection.
                 self.limits.limit_repeated_read(ctx, &self.core.state, ctx.shared.now);
                 self.drop_node(
                     ctx,
@@ -202,7 +207,8 @@ impl Balanced {
     }
 }
 
-/// True if `bytes`, which must begin at a message boundary, contain the header of a CommandComplete.
+/// True if `bytes`, which must begin at a message boundary, contain the header of a CommandComplete. The caller uses this to keep
+/// the client from seeing a statement succeed on a server that is no longer the primary.
 pub(super) fn has_completed_statement(bytes: &[u8]) -> bool {
     let mut rest = bytes;
     while let Ok(Some(header)) = frame::header(rest) {
@@ -214,7 +220,9 @@ pub(super) fn has_completed_statement(bytes: &[u8]) -> bool {
     false
 }
 
-/// True if a message with this header is buffered until it is complete, and false if it is streamed.
+/// True if a message with this header is buffered until it is complete, and false if it is streamed. The length limit is higher
+/// while a response is held back, and for messages that pgbalancer must parse. `outstanding` lists the requests that the server has
+/// yet to answer.
 fn must_be_complete(outstanding: &Outstanding, header: Header) -> bool {
     header.length <= MAX_BUFFERED_MESSAGE
         || (header.length <= MAX_HELD && outstanding.is_holding())

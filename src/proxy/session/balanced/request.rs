@@ -2,11 +2,14 @@
 //! the extended-protocol messages up to a Sync.
 //!
 //! The order is `begin_request`, then `begin_statement` for each statement, `close_request` at the Query or Sync, and
-//! `finish_request` at the ReadyForQuery. These steps are the same whether a server, a read batch or the query cache provides the
-//! response.
+//! `finish_request` at the ReadyForQuery. These steps are the same whether a server, a read batch (reads of several sessions that
+//! are sent together) or the query cache provides the response.
 //!
 //! What a statement will change is noted when it is sent. But the statement may still fail, so changes of the session state are
 //! applied only in `finish_request`. A *plain* statement is known to change no such state, and skips most of this work.
+//!
+//! A statement's *effects* are what it reads, writes and leaves in the session. A session is *pinned* to a server connection while
+//! that has state which cannot be restored elsewhere, such as a temporary table.
 
 use std::rc::Rc;
 
@@ -96,11 +99,13 @@ impl Balanced {
             self.core.state.note_plain_write(write);
         }
 
+        // Unless the statement provably only reads, cancelling this request could lose a write.
         if query.effect > StatementEffect::Reads
             || !self.core.facts_of(ctx, route.is_plain, query).is_proven_read
         {
             self.core.requests.note_unproven_statement();
         }
+        // The statement has waited and still runs alone. The statistics show why it has not joined a read batch.
         if ctx.client.has_waited() {
             count_unbatched(ctx, &self.core, self.channels.is_used(), query, text);
         }
@@ -109,9 +114,11 @@ impl Balanced {
             self.core.state.rules(ctx, query, text).count();
         }
         if !only_unlocks {
+            // The session's later reads must not see older data than this statement does.
             self.chooser.begin_read(ctx, &self.core.servers, Some(node), query, text);
         }
         if !is_plain {
+            // Idle pooled connections would block a statement such as DROP DATABASE.
             let status = self.core.state.status();
             close_blocking_connections(ctx, &mut self.core, query, status);
         }
@@ -147,7 +154,8 @@ impl Balanced {
         let replaced = self.core.state.replace_executes(&self.core.requests, query);
         let executed_query =
             executed.as_ref().map(|known| known.query()).or(replaced.as_ref()).unwrap_or(query);
-        // Look the entry up again, because the one that the client remembers may belong to another message of the sync group.
+        // Look up the route cache's entry for this text again. The entry that `ctx.client` remembers may belong to another message
+        // before the same Sync.
         let known = self.core.state.route_entry(ctx, executed_query);
         if write.is_write() {
             let has_snapshot_elsewhere = self.core.has_snapshot_elsewhere(ctx);
@@ -164,6 +172,8 @@ impl Balanced {
             self.cache.note_cached_statement(ctx, &mut self.core.state, node, executed_query);
         }
         self.core.state.note_changed_settings(executed_query, &known.effects);
+        // A function, trigger or DO block may leave state that the text does not show, so the connection is checked after the
+        // transaction. That check needs the names of the custom settings that the text mentions.
         let runs_code = note_code(ctx, &mut self.core, node, executed_query, write);
         if runs_code {
             note_setting_names(&mut self.core.state, text);
@@ -218,6 +228,7 @@ impl Balanced {
         let Some(mut request) = self.core.requests.finish(ctx) else { return };
         self.chooser.on_request_finished(ctx, &self.core.requests);
         ctx.shared.rules.release(ctx.client.slot());
+        // These writes belong to a transaction that begins within this request.
         if let Some(writes) = request.take_writes() {
             self.core.state.writes_mut().keep_for_next_transaction(&writes);
         }
@@ -246,8 +257,8 @@ impl Balanced {
                 );
             }
             if !is_unchanged && status == TxStatus::Idle && self.core.state.prepared().used().is_some() {
-                // The transaction may have run DDL and then prepared statements, which must not be shared before they are checked
-                // against the catalog.
+                // The transaction may have run DDL, and prepared statements afterwards. Pooled connections keep prepared statements
+                // for all sessions, so let them drop those that a change of the catalog has outdated.
                 ctx.renew_kept_statements();
             }
             if !is_unchanged && self.core.requests.is_all_answered() {
@@ -274,6 +285,8 @@ impl Balanced {
             if self.core.requests.is_all_answered() {
                 self.core.state.close_portals();
                 self.cache.clear_tables_to_invalidate();
+                // Give the session's last commit its place in the order of commits. A later read needs that to find a standby that
+                // has replayed the commit.
                 if ctx.routes.read_after_write == ReadAfterWrite::Session
                     && self.core.requests.sync_group_node().is_none()
                 {
@@ -293,7 +306,8 @@ fn shows_state(statement: &Statement) -> bool {
         || matches!(statement.kind, Kind::Listen(_) | Kind::Declare { hold: true, .. } | Kind::Prepare { .. })
 }
 
-/// True for a call such as `SELECT for_all_tenants('ALTER TABLE …')`, which gives DDL to code with dynamic SQL.
+/// True for a call such as `SELECT for_all_tenants('ALTER TABLE …')`, which gives DDL to code with dynamic SQL. The caller must
+/// then assume that any definition in the catalog has changed.
 fn passes_ddl(query: &ParsedQuery, effects: &Effects, text: &[u8]) -> bool {
     let is_call = |it: &Statement| matches!(it.kind, Kind::Call | Kind::Select) && !it.functions.is_empty();
     effects.writes_any && query.statements.iter().any(is_call) && Code::has_ddl_literal(text)

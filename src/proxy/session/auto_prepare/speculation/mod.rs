@@ -1,5 +1,10 @@
 //! A speculative execution: the server runs the prepared form of a read, and then the original if that has failed.
 //!
+//! The *original* is the client's own messages. The *prepared form* is the same read as a prepared statement that the server
+//! connection keeps for all sessions (a *kept statement*), which saves planning. A *guard* is a second kept statement, `SELECT *
+//! FROM` the same tables. It is only described, which fails if a column has changed its type. A *sync group* is the
+//! extended-protocol messages up to a Sync.
+//!
 //! The session records the client's request as usual, so cancel requests, time limits and lost connections need no rules of their
 //! own. Only the bytes differ: the server gets the prepared form, and its replies are held back. In the end, the session either
 //! gets the response that the client's own messages would have received, or the server gets those messages after all.
@@ -92,8 +97,8 @@ pub(crate) struct Speculation {
     describes_statement: bool,
     /// The description of a guard (`substitute.rs`) comes before that of the statement.
     has_guard: bool,
-    /// Set if pgbalancer has told the client the parameter types from its own memory. A kept statement is then described before
-    /// the read, and must confirm those types.
+    /// Set if pgbalancer has answered the client's Describe with remembered parameter types, without asking a server. This kept
+    /// statement, the *proof*, is then described before the read, and must confirm those types.
     proof: Option<Substitute>,
     /// The client's own messages.
     original: Vec<u8>,
@@ -107,7 +112,7 @@ pub(crate) struct Speculation {
     sent: Instant,
     awaited: Awaited,
     answers: HeldAnswers,
-    /// Why the client must not get the answers, and the index of the answer in which that has shown.
+    /// Why the client must not get the answers, and the index of the answer in which the problem appeared.
     flaw: Option<(Unprepared, usize)>,
     /// The first ErrorResponse.
     error: Option<Vec<u8>>,
@@ -131,7 +136,8 @@ impl Speculation {
         let slot = core.servers.link(node).pool_slot();
         let connection = ctx.pool.held(slot);
 
-        // If an earlier message failed, the server would skip ours, and we would blame the prepared form for that error.
+        // If an earlier message failed, the server would skip ours, and we would blame the prepared form for that error. So only
+        // our own BEGIN, our statements that restore settings (`Prelude`), and our Close messages may be unanswered.
         let cannot_fail = |it: &OutstandingRequest| {
             matches!(
                 it,
@@ -217,7 +223,8 @@ impl Speculation {
         prepared: &Rc<Prepared>,
     ) -> Result<(), Unprepared> {
         // No server has confirmed the parameter types that the client was given for this statement, and a table may have changed
-        // since pgbalancer has learned them.
+        // since pgbalancer has learned them. So we describe a kept statement first, and `replies.rs` compares its types with the
+        // client's.
         if let Some(parse) = prepared.unconfirmed_parse() {
             if self.is_in_transaction() {
                 return Err(Unprepared::Protocol);
@@ -267,7 +274,7 @@ impl Speculation {
     /// Adds a request `Parse Describe Sync` as the only read.
     ///
     /// lib/pq sends such a request before each execution, and the server would analyse the text each time. We let it describe a
-    /// kept statement instead. After any change to the columns of its tables that fails, and the original runs.
+    /// kept statement instead. If the columns of its tables have changed, the Describe of the guard fails, and the original runs.
     pub(crate) fn add_description(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -325,8 +332,8 @@ impl Speculation {
             self.awaited = Awaited::LastAnswer;
         }
 
-        // The connection's queue gets one entry for our messages, which holds their replies back. Behind it come the entries for
-        // the client's messages, whether we will answer those ourselves or send them later.
+        // The connection's queue of expected replies gets one entry for our messages, which holds their replies back. Behind it
+        // come the entries for the client's messages, whether we will answer those ourselves or send them later.
         let mut entries = SmallVec::<[_; 4]>::new();
         entries.push(OutstandingRequest::Speculation);
         let mut statements = self.reads.iter().filter_map(HeldRead::prepared);
@@ -342,7 +349,8 @@ impl Speculation {
                 frontend::DESCRIBE if self.is_description || self.describes_statement => {
                     entries.push(describe_entry(parsed))
                 }
-                // With neither an entry nor a Sync, its RowDescription would be taken for the reply to a later Describe.
+                // With neither an entry nor a Sync, the RowDescription for this Describe would be taken for the reply to a later
+                // Describe.
                 frontend::DESCRIBE if end.is_none() => entries.push(describe_entry(None)),
                 _ => {}
             }
@@ -368,8 +376,9 @@ impl Speculation {
         !matches!(self.undo, Undo::Nothing)
     }
 
-    /// True if we must be able to cancel the reads. Within a transaction that costs a round trip, so we do without it if unique
-    /// keys bound their work. Outside of a transaction it costs nothing.
+    /// True if we must be able to cancel the reads, because a generic plan may be far slower than the plan for the actual values.
+    /// Within a transaction, being able to cancel costs a round trip for the RELEASE, so we do without it if unique keys bound the
+    /// work of the reads. Outside of a transaction it costs nothing.
     fn needs_watch(&self) -> bool {
         let may_be_slow = |read: &HeldRead| {
             read.has_substitute() && !(self.is_in_transaction() && read.entry().effects.is_bounded_by_keys)
@@ -378,7 +387,8 @@ impl Speculation {
     }
 
     /// Returns the index of the first read's answer in `answers`. The answers to a SAVEPOINT, to guards and to the proof come
-    /// before it. The proof has two answers, because it has a guard of its own.
+    /// before it. The proof has two answers, because it has a guard of its own. A request that only describes (`is_description`)
+    /// always has one guard, and never a savepoint.
     fn first_answer(&self) -> usize {
         usize::from(matches!(self.undo, Undo::Savepoint) || self.is_description)
             + 2 * usize::from(self.proof.is_some())
@@ -386,6 +396,7 @@ impl Speculation {
     }
 }
 
+/// Appends the RELEASE of our savepoint. It runs in a portal of its own, so that the portal of the read survives.
 fn put_release(connection: &mut ServerConn, out: &mut Vec<u8>) {
     put_command(connection, RELEASE, RELEASE_PORTAL, out);
     frontend::put_close(out, frontend::PORTAL, RELEASE_PORTAL);

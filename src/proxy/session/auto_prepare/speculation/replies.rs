@@ -1,7 +1,8 @@
 //! Collects the server's replies to a speculative execution, and decides what the client gets.
 //!
 //! A speculative execution runs the *prepared form* of one or more reads in the place of the client's own messages, the *original*.
-//! Within a transaction, it runs behind a savepoint.
+//! Within a transaction, it runs behind a savepoint. The prepared form is a prepared statement that the server connection keeps for
+//! all sessions (a *kept statement*). Its answers are held back, so that the original can still run.
 //!
 //! | The prepared form | Then |
 //! |---|---|
@@ -103,7 +104,7 @@ impl Finished {
             Outcome::Failed => {
                 ctx.shared.scratch.buffers().recycle(speculation.out);
                 // After an error, a server skips all messages up to the next Sync. This server has had our Sync already, so the
-                // session must skip the rest of the client's sync group itself.
+                // session must skip the client's messages up to its Sync itself.
                 if core.requests.sync_group_node() == Some(node) && core.requests.query_failed() {
                     core.end_sync_group(ctx, node);
                 }
@@ -170,15 +171,17 @@ impl Speculation {
         }
     }
 
-    /// Records a cancel request, unless it is our own. The request may reach the server between two of our commands, where it has
-    /// no effect. The client's statement must fail nevertheless, instead of starting again as the original.
+    /// Records a cancel request, unless it is our own. Our own is the one with which `watch.rs` stops a slow prepared form. Any
+    /// other request may reach the server between two of our commands, where it has no effect. The client's statement must fail
+    /// nevertheless, instead of starting again as the original.
     pub(crate) fn on_cancel_begun(&mut self) {
         if !self.watch.take_own_cancel() {
             self.is_cancelled = true;
         }
     }
 
-    /// Called when a cancel request has ended. Returns `None` unless we have been waiting for that.
+    /// Called when a cancel request has ended. If we have delayed the next step so that our own request cannot hit it, takes that
+    /// step now. Otherwise returns `None`.
     pub(crate) fn on_cancel_done(&mut self, ctx: &mut Ctx<'_>, core: &mut Core) -> Option<Next> {
         let Awaited::CancelDone(status) = self.awaited else {
             self.watch.note_cancel_done(ctx.shared.now);
@@ -188,7 +191,9 @@ impl Speculation {
         Some(self.decide(ctx, core, status))
     }
 
-    /// Called when the server has answered everything that we have sent. `status` is `None` if the server's was invalid.
+    /// Called when the server has answered everything that we have sent. `status` is the transaction status that it has reported,
+    /// or `None` if that was invalid. The connection is given up as broken in that case, and also if the server has left the
+    /// client's transaction.
     #[inline(never)]
     fn on_last_reply(&mut self, ctx: &mut Ctx<'_>, core: &mut Core, status: Option<TxStatus>) -> Next {
         ctx.pool.held(self.slot()).on_speculation_complete();
@@ -277,6 +282,7 @@ impl Speculation {
         }
     }
 
+    /// Stores the response that the session will read, with a ReadyForQuery if the original ends with a Query or a Sync.
     fn set_response(&mut self, mut response: Vec<u8>, status: TxStatus) {
         if self.ends_request {
             backend::put_ready(&mut response, status);
@@ -293,6 +299,7 @@ impl Speculation {
     /// Appends the client's responses to the first `count` reads. Stops with an error at an answer that the client must not get.
     fn put_responses(&self, ctx: &Ctx<'_>, count: usize, out: &mut Vec<u8>) -> Result<(), Unprepared> {
         // The client has encoded its values for parameter types that pgbalancer remembered. The server must have the same ones.
+        // Answer 1 is the description that we have requested for this comparison (`proof`).
         if self.proof.is_some() && count > 0 {
             let confirmed =
                 frame::messages(self.answers.get(1)).next().map(|(_, message)| frame::body(message));
@@ -345,6 +352,7 @@ impl Speculation {
         let has_savepoint =
             needs_savepoint && (1..=self.first_answer() + self.reads.len()).contains(&self.answers.count());
 
+        // An error is final if the client gets it, so that the original does not run.
         let is_final = match self
             .error
             .as_deref()
@@ -377,7 +385,8 @@ impl Speculation {
         }
     }
 
-    /// Returns the statement of the only read and the form of its messages, if the client has been told its types.
+    /// Returns the statement of the only read and the form of its messages, if the client has been told its types. Such a statement
+    /// must not simply be parsed again (see `send_original`).
     fn statement_with_known_types(&self) -> Option<(&Prepared, Form)> {
         let [read] = &*self.reads else { return None };
         Some((read.prepared().filter(|it| it.types().is_some())?, read.form()))
@@ -388,7 +397,8 @@ impl Speculation {
         let mut original = &*self.original;
 
         // The client relies on the types that it was told. The failure may have released the locks on the tables, so a new Parse
-        // could find other types. We send a copy of the statement with the known types instead, whose columns are checked.
+        // could find other types. Instead of the client's Parse, we therefore prepare the statement with the known parameter types
+        // (a *copy*), and check that its result columns are still the same.
         if let Some((prepared, form)) = self.statement_with_known_types() {
             if form == Form::Parsed {
                 original = prepared.strip_parse(original).unwrap_or(original);
@@ -422,6 +432,7 @@ impl Speculation {
             // After a wait for a lock, the time says nothing about the plan.
             if !self.watch.has_waited_for_lock() {
                 read.note_time(&mut ctx.shared.stalls, self.node, wait, 1);
+                // A read may be batched with those of other sessions only once it has proved to be fast and small.
                 if read.entry().awaits_batches() {
                     let length = self.answers.get(self.first_answer() + index).len();
                     let time = ctx.pool.connections.round_trips.server_time(self.node, wait.share());
@@ -434,7 +445,8 @@ impl Speculation {
         }
     }
 
-    /// Records that all reads have been given up, and drops the kept statements that we can no longer trust.
+    /// Records that all reads have been given up, and drops the kept statements that we can no longer trust. Only the read whose
+    /// answer was unusable is charged with the lost time.
     fn note_failure(&self, ctx: &mut Ctx<'_>, core: &mut Core, reason: Unprepared) {
         if let Some(proof) = self.proof {
             proof.forget(ctx.pool.held(self.slot()));

@@ -1,5 +1,9 @@
 //! Cancels the prepared form of a read if it takes too long, so that the client's original text can run instead.
 //!
+//! `auto_prepare` runs a frequent read as a prepared statement, its *prepared form*, and holds the answer back until it is
+//! complete. This is a *speculative execution*. Within a transaction, it runs behind a savepoint, or directly behind a BEGIN that
+//! can be repeated.
+//!
 //! A generic plan can run for hours where the plan for the actual values needs a millisecond. So there is one rule: **a generic
 //! plan that `auto_prepare` introduces runs only where unique keys bound its work, or where pgbalancer can cancel it and run the
 //! original.**
@@ -34,7 +38,8 @@ use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::worker_state::{LockState, WorkerState, WorkerTask};
 
-/// Time that each read of a speculative execution may take. Only reads that have needed less than 100 ms are prepared.
+/// Time for each read of a speculative execution after which the first check is due. Only reads that have needed less than 100 ms
+/// are prepared.
 const OVERDUE: Duration = Duration::from_millis(250);
 
 /// Longest time between two checks of the same speculative execution.
@@ -71,7 +76,8 @@ impl SlowWatch {
         self.has_waited_for_lock
     }
 
-    /// Returns true once for each cancel request that `cancel_if_slow` has asked for.
+    /// Returns true once for each cancel request that `cancel_if_slow` has asked for. The caller can thus tell our own request,
+    /// after which the original runs, from one that must fail the client's statement.
     pub(super) fn take_own_cancel(&mut self) -> bool {
         std::mem::take(&mut self.expects_own_cancel)
     }
@@ -90,6 +96,7 @@ impl SlowWatch {
         self.due = self.due.map(|due| due.max(now + LockState::POLL_INTERVAL));
     }
 
+    /// Schedules the next check after `interval`, or after `patience` if that is shorter.
     fn wait(&mut self, shared: &mut WorkerState, interval: Duration) {
         let due = shared.now + interval.min(self.patience);
         self.interval = interval;
@@ -128,6 +135,7 @@ impl Speculation {
                 self.watch.has_cancelled = true;
                 self.watch.expects_own_cancel = true;
                 let mut targets = core.cancel_targets(ctx);
+                // In a transaction, we must know that the server has handled the request (step 3 above).
                 for target in &mut targets {
                     target.must_be_confirmed = self.is_in_transaction();
                 }

@@ -1,4 +1,4 @@
-//! Answers requests that cannot fail without a server, which saves a round trip and often a connection.
+//! Answers certain requests without asking a server, because they cannot fail. That saves a round trip and often a connection.
 //!
 //! For example, a framework may send `SET NAMES`, `BEGIN`, `COMMIT` and `DEALLOCATE s` around the one query that
 //! matters. Such a request is answered here only if the session knows everything on which a server's answer would
@@ -35,7 +35,7 @@ pub(super) enum PredictableAnswer {
     Set(Rc<[u8]>),
     /// SHOW, with its RowDescription and DataRow.
     Show(Rc<[u8]>),
-    /// DEALLOCATE of this statement. The connections close their copies before their next statement.
+    /// DEALLOCATE of this statement. Server connections on which it has been prepared close it before their next statement.
     Deallocate(Rc<Prepared>),
     /// `Parse Describe Sync` of this statement, with the answer to the Describe.
     Description(Rc<Prepared>, Rc<[u8]>),
@@ -43,6 +43,8 @@ pub(super) enum PredictableAnswer {
 
 impl PredictableAnswer {
     /// Returns the answer to a request if it is known without a server. The session does not change before `send`.
+    ///
+    /// COMMIT and ROLLBACK qualify only if pgbalancer has also answered the BEGIN, and no statement has reached a server since.
     #[inline(never)]
     pub(super) fn find(ctx: &mut Ctx<'_>, core: &mut Core, request: &Decoded<'_>) -> Option<Self> {
         let kind = &request.query.single()?.kind;
@@ -141,11 +143,15 @@ impl PredictableAnswer {
 }
 
 /// True if the session knows everything on which a server's answer could depend. No request may be outstanding, no function may
-/// have left state that only the server knows, and a server must be available, since the client would otherwise have to wait or
-/// get an error.
+/// have left state that only the server knows, and a server must be available, since the client would otherwise have to wait or get
+/// an error.
+///
+/// The session must also be one whose BEGIN we may answer ourselves, and must share its connections with other sessions. During a
+/// pause or a switchover, and with the query cache, nothing is answered here.
 fn knows_servers(ctx: &Ctx<'_>, core: &Core) -> bool {
     let Core { state, requests, servers } = core;
-    // The server restarts `idle_in_transaction_session_timeout` only if it gets the statement.
+    // The server restarts `idle_in_transaction_session_timeout` only if it gets the statement. If we answered instead, it could end
+    // a session that is not idle.
     let is_timed = core.has_open_transaction() && state.gucs().transaction_limits()[0].get().is_some();
     prefers_deferred_begin(ctx, core)
         && servers.has_shared_pool()
@@ -166,8 +172,8 @@ fn has_unused_transaction(core: &Core) -> bool {
         && !core.has_open_transaction()
 }
 
-/// Returns the named statement if the session can drop it without a server. That excludes a console command, and a statement
-/// that only one node has.
+/// Returns the named statement if the session can drop it without a server. That excludes a command that pgbalancer implements
+/// itself, such as `SHOW POOL_NODES`, and a statement that only one node has.
 fn find_closable<'a>(core: &'a Core, name: &[u8]) -> Option<&'a Rc<Prepared>> {
     core.state.prepared().statements().get(name).filter(|it| !name.is_empty() && it.can_be_copied(true))
 }

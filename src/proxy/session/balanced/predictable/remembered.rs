@@ -1,4 +1,5 @@
-//! Repeats a server's earlier answer to the same request in the same state.
+//! Repeats a server's earlier answer to the same request in the same state. That saves the round trip for commands that drivers and
+//! frameworks send again and again.
 //!
 //! The first time, the request goes to a server, and [`AnswerRecorder`] stores the answer for all sessions of the
 //! worker (`known_answers`). The key is a hash of the request and of everything else that the answer depends on.
@@ -6,15 +7,18 @@
 //! **SET, RESET and SHOW** are answered if `settings/deferred.rs` allows it. The recorded answer proves that the server
 //! accepts the value, and shows how it spells it.
 //!
-//! **Parse and Describe** of an unnamed read are answered with `describe_from_memory`. DDL that bypasses pgbalancer can
-//! make the remembered types outdated, and a server would silently convert the parameters. So the types are checked
-//! together with each Bind, and the client gets no row before that check has succeeded:
+//! **Parse and Describe** of an unnamed read are answered if the setting `describe_from_memory` is on. DDL that bypasses pgbalancer
+//! can make the remembered types outdated, and a server would silently convert the parameters. So the types are checked together
+//! with each Bind, and the client gets no row before that check has succeeded:
 //!
 //! | The read is | Check | If it fails |
 //! |---|---|---|
 //! | prepared automatically | a guard on the columns of its tables, and a kept description (`put_description`) | the read is forwarded |
 //! | forwarded | the server parses the client's own message, and describes it | 0A000, and the answer is forgotten |
 //! | parsed a second time | the same, in a round trip of its own | the same |
+//!
+//! A *guard* is a prepared `SELECT * FROM` the tables of the read, whose Describe fails once a column has changed its type. A *kept
+//! description* is the Describe of a statement with the same text that stays prepared on the connection.
 
 use std::hash::Hash;
 use std::rc::Rc;
@@ -59,8 +63,8 @@ impl AnswerRecorder {
 
     /// Adds a message that is forwarded to the client; `message` is `None` if it is too long to be held in memory.
     ///
-    /// Only the messages that cannot be generated are kept. A notice or a long message ends the recording, because a repeated
-    /// answer would lack it.
+    /// Only descriptions and rows are kept, because we can build the other messages ourselves. A notice or a long message ends the
+    /// recording, because a repeated answer would lack it.
     pub(crate) fn add(&mut self, kind: u8, message: Option<&[u8]>) {
         let Some(recording) = &mut self.0 else { return };
         match (kind, message) {
@@ -88,6 +92,8 @@ impl AnswerRecorder {
 }
 
 impl Recording {
+    /// Stores the answer under its key. The answer to a SET or RESET is completed first, and a description is dropped if it may be
+    /// outdated.
     #[inline(never)]
     fn store(mut self, ctx: &mut Ctx<'_>, core: &Core, node: NodeId, request: &Finished) {
         if let Some(name) =
@@ -100,7 +106,8 @@ impl Recording {
                 backend::put_parameter_status(&mut self.messages, name, value);
             }
         } else if self.messages.first() == Some(&backend::PARAMETER_DESCRIPTION) {
-            // A standby that has not replayed the latest DDL would describe the old types.
+            // A standby that has not replayed the latest DDL would describe the old types. The catalog epoch is a number that DDL
+            // raises, so the connection must be known to have reached the current one.
             let connection = ctx.pool.peek(core.servers.link(node).pool_slot());
             if connection.and_then(|it| ctx.pool.catalog_changes.epoch_of(it)) != Some(ctx.catalog_epoch()) {
                 return;
@@ -110,7 +117,8 @@ impl Recording {
     }
 }
 
-/// Returns the remembered answer to a SET, RESET or SHOW.
+/// Returns the remembered answer to a SET, RESET or SHOW. Returns `None` if a server must run the command: no answer is known yet,
+/// or the command changes a reported setting in a way that we cannot imitate, for example within a transaction.
 pub(super) fn find_setting(
     ctx: &mut Ctx<'_>,
     core: &Core,
@@ -134,7 +142,8 @@ pub(super) fn find_setting(
     (!is_change || may_change_reported_value(state, name)).then_some(PredictableAnswer::Set(messages))
 }
 
-/// Returns the remembered answer to `Parse Describe Sync` of an unnamed read.
+/// Returns the remembered answer to `Parse Describe Sync` of an unnamed read. Only a read whose types can change through nothing
+/// but DDL on its tables qualifies, because the later check would miss a replaced function.
 pub(super) fn find_description(
     ctx: &mut Ctx<'_>,
     core: &mut Core,
@@ -157,7 +166,8 @@ pub(super) fn find_description(
     Some(PredictableAnswer::Description(Rc::new(prepared), messages))
 }
 
-/// Returns the key and the messages of the remembered answer to `request`, for this login and this primary.
+/// Returns the key and the messages of the remembered answer to `request`, for this user, database and primary. `request` is
+/// everything else on which the answer depends.
 ///
 /// If there is none, the key is left with the client's message, so that [`AnswerRecorder`] records the server's answer.
 fn look_up_answer(ctx: &mut Ctx<'_>, core: &Core, request: impl Hash) -> Option<(u64, Rc<[u8]>)> {
