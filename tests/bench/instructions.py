@@ -28,7 +28,7 @@ LOADS = {
     "simple": Load(READ, 0.99),
     "extended": Load([*READ, "-M", "extended"], 0.99),
     "prepared": Load(MODES["prepared"], 0),
-    "tpcb": Load(MODES["tpcb"], 0),
+    "tpcb": Load(MODES["tpcb"], 1 / 6),
     "page": Load(["-f", str(pages.SHOP / "page.sql")], 1, "page"),
 }
 SHARE_TOLERANCE = 0.01
@@ -82,8 +82,8 @@ def measure(servers, targets):
                 "read_after_write = off"]
     found = {}
     for mode in LOADS:
-        # The reads of the page plan faster than callgrind prepares them.
-        targets.more = [*settings, "debug_batches = on"] if mode == "page" else settings
+        # These loads have simple reads. Under callgrind, it would depend on the machine whether auto_prepare finds them worth preparing.
+        targets.more = [*settings, "debug_batches = on"] if mode in ("tpcb", "page") else settings
         found[mode] = {name: measure_load(servers, targets, name, mode) for name in TARGETS}
     targets.more = []
     return found
