@@ -47,7 +47,7 @@ struct ListenerEntry {
     lost_at: Option<Instant>,
     /// Number of failed logins since the connection was last open.
     failures: usize,
-    /// Since when `find_hung` has always found an unanswered query.
+    /// When `find_hung` first found an unanswered query, if the server has sent nothing since.
     busy_since: Option<Instant>,
 }
 
@@ -192,6 +192,8 @@ impl Listeners {
         let mut deliveries = Vec::new();
         let Some(entry) = self.get(id) else { return (deliveries, None) };
         let Connection::Open { pid, .. } = entry.listener.connection else { return (deliveries, None) };
+        // Under load, the connection may have an unanswered query at each check, although the server answers all the time.
+        entry.busy_since = None;
         for event in entry.listener.on_data(bytes) {
             deliveries.push(match event {
                 Event::Notification { notification, sessions } => {
@@ -353,6 +355,7 @@ impl ListenerEntry {
 
     fn on_open(&mut self, slot: PoolSlot, connection: &ServerConn) {
         self.failures = 0;
+        self.busy_since = None;
         self.listener.on_open(slot, connection.node, connection.pid);
     }
 
@@ -387,4 +390,31 @@ pub(super) fn listener_key(login: &Key, major_version: u32) -> Rc<Key> {
     let mut key = Key { options, ..login.clone() };
     key.target.connect_query = None;
     Rc::new(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::wire::backend::{TxStatus, put_ready};
+
+    #[test]
+    fn busy_connection_is_hung_only_if_its_server_is_silent() {
+        let mut listeners = Listeners::default();
+        let login = Key::new("ann", "db");
+        let mut now = Instant::now();
+        listeners.subscribe(&login, "jobs", SessionSlot(1), now);
+        let id = listeners.entries[0].id;
+        listeners.entries[0].listener.on_open(PoolSlot(7), 0, 100);
+        let mut answer = Vec::new();
+        put_ready(&mut answer, TxStatus::Idle);
+
+        // The next query is always sent before the previous one is answered.
+        for _ in 0..3 {
+            assert!(listeners.request_sync(&login, SessionSlot(1)));
+            listeners.on_data(id, &answer);
+            assert_eq!(listeners.find_hung(now), []);
+            now += RESPONSE_TIMEOUT + Duration::from_secs(1);
+        }
+        assert_eq!(listeners.find_hung(now), [id]);
+    }
 }
