@@ -201,7 +201,7 @@ pub struct LeaseVote {
     pub backed: Option<Primary>,
     /// The primary that the member backs, or else the one that it has backed last.
     pub last: Option<Primary>,
-    /// The term of the stored record.
+    /// The term of the roster that the member has last read from etcd or Kubernetes, or 0 if the members elect their leader by votes.
     pub term: u64,
     /// The member has no lease, except for `backed`.
     pub has_no_other_lease: bool,
