@@ -33,7 +33,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         r#"{"Cancel":{"pid":7,"key":[1,2,3,4]}}"#,
         r#"{"view":[4294967297,7,4294967297,7,1,1,0,0],"sessions":2,"settings":[["Pause",{"time":7,"value":""}]]}"#,
         r#"{"format":1,"markers":[0,300,5000]}"#,
-        r#"{"nodes":[[1,"a"]],"sessions":[]}"#,
+        r#"{"nodes":[[1,"a"]],"address_hashes":{"1":7},"sessions":[]}"#,
     ];
     messages.map(Vec::from).into()
 }
