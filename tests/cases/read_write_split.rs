@@ -134,6 +134,27 @@ fn settings_apply_to_both_nodes_of_a_session() {
     assert_eq!(client.query_value("SELECT current_setting('work_mem') FROM t"), "4MB");
 }
 
+/// The standby gets a generated command if the client's text is not ASCII. That command must be as local as the original.
+#[test]
+fn local_reset_that_is_not_ascii_ends_with_the_transaction_on_the_standby() {
+    // By default, SET LOCAL counts as a write, and the rest of its transaction stays on the primary.
+    let fixture = Fixture::new("local_reset", |conf| {
+        reads_on_node_1(conf).set("pool_mode", "session").set("disable_load_balance_on_write", "off")
+    });
+    for (name, default) in [("work_mem", "4MB"), ("app.größe", "")] {
+        let read = format!("SELECT current_setting('{name}') FROM t");
+        let since = fixture.log_positions();
+        let mut client = fixture.client();
+        client.run(&[&format!("SET {name} = '9MB'"), "BEGIN READ ONLY"]);
+        client.run(&[&format!("SET LOCAL {name} /* zurück */ TO DEFAULT")]);
+        assert_eq!(client.query_value(&read), default);
+        client.run(&["COMMIT"]);
+        assert_eq!(client.query_value(&read), "9MB", "{name}");
+        let on_standby = fixture.cluster.nodes[1].log.statements(since[1], &fixture.database);
+        assert_eq!(on_standby.iter().filter(|text| **text == read).count(), 2, "{on_standby:?}");
+    }
+}
+
 #[test]
 fn a_transaction_reads_on_the_standby_until_it_writes() {
     Fixture::new("tx", |conf| reads_on_node_1(conf).set("pool_mode", "session")).expect(&[

@@ -590,12 +590,21 @@ impl GucTracker {
 fn rebuild(kind: &Kind, encoding: ClientEncoding) -> String {
     match kind {
         Kind::Set { name, local, value: Some(value) } => set_config(name, value, *local, encoding),
-        Kind::Set { name, value: None, .. } | Kind::Reset { name } => {
-            format!("RESET \"{}\"", name.replace('"', "\"\""))
-        }
+        Kind::Set { name, local, value: None } => set_to_default(name, *local, encoding),
+        Kind::Reset { name } => set_to_default(name, false, encoding),
         Kind::ResetAll => "RESET ALL".to_string(),
         _ => DISCARD_SQL.to_string(),
     }
+}
+
+/// Returns a statement in ASCII that resets a setting, for the session or only for the transaction (`local`).
+fn set_to_default(name: &str, local: bool, encoding: ClientEncoding) -> String {
+    if !name.is_ascii() {
+        // SET takes no expression as the name. `set_config` does, and treats a NULL value as a reset.
+        return format!("SELECT pg_catalog.set_config({}, NULL, {local})", encoding.sql_expression(name));
+    }
+    let scope = if local { "LOCAL" } else { "SESSION" };
+    format!("SET {scope} \"{}\" TO DEFAULT", name.replace('"', "\"\""))
 }
 
 /// Returns a call of `set_config` that consists of ASCII characters only, so that it means the same in every client
