@@ -290,6 +290,7 @@ impl Manager {
         let before = self.before_quarantine.filter(|before| before.primary == Some(id));
         let before =
             before.unwrap_or(PreviousRoles { primary: self.primary, main: self.main().or(self.last_main) });
+        // If the primary fails while a switchover is waiting, the failover takes over the switchover's target.
         let target = target.or_else(|| self.cancel_conflicting_change(id));
 
         let (what, kind) = match to {

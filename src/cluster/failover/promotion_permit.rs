@@ -90,6 +90,8 @@ impl Manager {
             Work::Script(job) => job.command == Command::Failover,
             Work::Task(task) => task.promotes(),
         };
+        // With an unchanged `pgpool.conf` (`defers_to_site`), the site's scripts decide about promotions, as they
+        // do in pgpool-II. Another instance then causes only a warning.
         let is_permitted = self.promotion_permit == PromotionPermit::Granted
             || (self.promotion_permit == PromotionPermit::Contested && self.rules.defers_to_site);
         if !promotes || self.primary.is_some() || is_permitted {

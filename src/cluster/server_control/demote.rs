@@ -140,7 +140,10 @@ impl ServerControl {
         self.run_here(command)
     }
 
-    /// Runs `server_restart_command` on pgbalancer's host, and waits for it. The command stays in the process group of this task.
+    /// Runs `server_restart_command` on pgbalancer's host, and waits for it for up to [`STOP_LIMIT`].
+    ///
+    /// The command stays in the process group of the process that runs this switchover. If the supervisor ends that process, its
+    /// signal therefore reaches the command, too.
     fn run_here(&self, line: &str) -> Result<(), String> {
         self.say(&format!("execute command: {line}"));
         let failed = |error: std::io::Error| format!("server_restart_command: {error}");

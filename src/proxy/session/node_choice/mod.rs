@@ -163,8 +163,11 @@ impl NodeChooser {
     }
 
     /// Returns the node that satisfies the operator's rule for this read. `usual` is the node that it would use without the
-    /// rule. Returns `None` if the rule cannot be followed, because the transaction or sync group is bound to a node, or no
-    /// standby is usable.
+    /// rule. The caller still checks that a standby has replayed the writes that the read must see.
+    ///
+    /// Returns `None` if the rule cannot be followed, and the read then uses `usual`. That happens if the transaction has its
+    /// snapshot on `usual`. A rule for a standby also fails if none is usable, or if the transaction or the sync group is
+    /// bound to the primary.
     #[cold]
     fn demanded_node(&mut self, ctx: &Ctx<'_>, core: &Core, usual: Option<NodeId>) -> Option<NodeId> {
         let write_node = core.state.write_node(ctx);

@@ -146,7 +146,8 @@ impl<'a, 'c> Imitation<'a, 'c> {
     }
 }
 
-/// Creates the statement of a Parse message, without adding it to the session.
+/// Creates the statement of a Parse message, without adding it to the session. The statement remembers the session's current
+/// settings if they can change the meaning of its literals, because a server may parse it only much later.
 pub(crate) fn new_statement(
     ctx: &mut Ctx<'_>,
     core: &mut Core,

@@ -239,7 +239,10 @@ impl WorkerState {
         }
     }
 
-    /// Empties the parse cache and the route cache if they have more than this many bytes.
+    /// Frees memory that the worker can do without. The worker calls this when the memory budget is nearly used up.
+    ///
+    /// The scratch buffers are always freed, because they keep the size of the largest message. The parse cache and the route
+    /// cache are emptied only if together they exceed `bytes`, because all statements must then be parsed and routed again.
     pub(crate) fn limit_caches(&mut self, bytes: u64) {
         if (self.parsed_queries.memory() + self.route_cache.memory()) as u64 > bytes {
             self.parsed_queries = sql::ParseCache::new(PARSE_CACHE_SIZE);

@@ -172,7 +172,8 @@ impl TrackedStatements {
             if Rc::strong_count(statement) > 1 {
                 self.probation.push_back(key);
             } else {
-                // Without a call, the statement is still waiting for a connection. It will come back, but not as a repetition.
+                // A statement without a call is still waiting for a connection, and will be looked up again when it gets one. That
+                // lookup must not count as a repetition, so we remember only statements that have run.
                 if statement.slot.get(StatementCount::Calls) > 0 {
                     self.evicted.add(key);
                 }

@@ -26,6 +26,9 @@ impl LiteralSettings {
     ///
     /// Earlier messages that are not answered yet may have changed the current values, so that only the server knows them. The
     /// first statement therefore saves them there, in custom settings named `pgbalancer.…`.
+    ///
+    /// All changes are local, so both statements must run in the same transaction or sync group. `concat` only evaluates the
+    /// calls: its result is never NULL, so the statements return no row.
     pub(crate) fn apply_and_restore(&self) -> [String; 2] {
         let set = |name: &str, value: &str| format!("pg_catalog.set_config('{name}', {value}, true)");
         let current = |name: &str| format!("pg_catalog.current_setting('{name}')");
