@@ -1,5 +1,7 @@
 //! Whether a standby is promoted, and which one, on clusters that are not ideal.
 
+use std::fs;
+
 use super::safe_failover::{ANY_ONE, Trial, assert_contains, prepare_failover};
 use crate::harness::history::Workload;
 use crate::harness::namespace::HostsFile;
@@ -20,6 +22,11 @@ fn server_with_two_addresses_is_not_its_own_rival() {
         prepare_failover(&site.cluster, "").set("backend_hostname2", "'db1'").set("backend_port2", "5432");
     let trial = Trial::start_on(site, conf);
     trial.balancer.wait_log("node 2 has the same server as another node");
+    // `doctor` learns the second address from the record, which a thread writes shortly after that line of the log.
+    let record = trial.balancer.dir.path().join("pgbalancer_primary.json");
+    wait::until_true("the alias is recorded", || {
+        fs::read_to_string(&record).is_ok_and(|text| text.contains("db1"))
+    });
     assert_contains(&trial.doctor(), "remove backend_hostname2");
     let workload = trial.start_workload();
     trial.site.cluster.nodes[0].kill();
