@@ -147,6 +147,11 @@ impl Upgrade {
         wait::until_equal(self.new.nodes[1].port.to_string(), || {
             Client::connect(&self.balancer.target(DB)).query_value(read)
         });
+        // It also keeps them. A delay that was measured against the old WAL would grow until it exceeds the limit.
+        let mut admin = Client::connect(&self.balancer.target(DB));
+        wait::until_equal("0.000000 second".to_owned(), || {
+            admin.query("SHOW POOL_NODES").column("replication_delay").remove(1)
+        });
         report
     }
 }

@@ -29,6 +29,11 @@ impl PositionHistory {
         }
         let position =
             nodes.iter().find(|node| Some(node.id()) == primary).and_then(|node| node.answer()?.lsn);
+        // The position of a primary never falls. If it seems to, the node is now a server with another WAL, for example after a
+        // major upgrade with logical replication. Its standbys would lack the earlier positions for good, and get no reads.
+        if position.zip(self.positions.back()).is_some_and(|(lsn, (last, _))| lsn < *last) {
+            self.positions.clear();
+        }
         let is_new = |lsn: &Lsn| is_used && self.positions.back().is_none_or(|(last, _)| last < lsn);
         self.positions.extend(position.filter(is_new).map(|lsn| (lsn, now)));
         // One position beyond the limit is enough to exceed it.

@@ -512,6 +512,22 @@ fn delay_is_logged_according_to_log_standby_delay() {
 }
 
 #[test]
+fn delay_is_not_estimated_from_the_wal_of_a_replaced_cluster() {
+    let rules = Rules { delay_threshold_micros: 5_000_000, ..RULES };
+    let mut tracker = Tracker::default();
+    let mut delay = |written, replayed, now| {
+        let nodes = [node(0, primary(written)), node(1, standby(replayed))];
+        tracker.round(&nodes, Some(0), &rules, now).probes[1].1.lag_micros
+    };
+    assert_eq!(delay(9000, 9000, 1), Some(0));
+
+    // Both nodes are servers of a new cluster now. A standby that really falls behind is still noticed.
+    assert_eq!(delay(100, 100, 20), Some(0));
+    assert_eq!(delay(200, 100, 21), Some(0));
+    assert_eq!(delay(200, 100, 25), Some(3_000_000));
+}
+
+#[test]
 fn delay_command_overrides_delay_reported_by_primary() {
     let asked = [node(0, primary(1000)), node(1, standby(0)), node(2, standby(0))];
     let given = Delays::from([(1, Some(2_500_000)), (2, None)]);
