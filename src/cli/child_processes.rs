@@ -75,7 +75,10 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
         // its lack of privileges before the next change of the leader.
         keeps_network_capabilities: |_| true,
         clear: |segment, _| segment.watchdog.repair(),
-        watches: |segment| segment.lease.upgrade_stage() as u64,
+        // Both decide whether the process takes part in the election.
+        watches: |segment| {
+            2 * segment.lease.upgrade_stage() as u64 + u64::from(segment.watchdog.is_stopped())
+        },
         ..role(WatchdogCommand::PROCESS, "watchdog", watchdog::run)
     },
     Role {

@@ -221,4 +221,23 @@ mod interop {
         wait::until("it is back", wait::LIMIT * 2, || (state(seen, other) == "standby").then_some(()));
         assert_eq!(info(&all[other])["status"], "active");
     }
+
+    #[test]
+    fn last_of_several_stops_and_starts_counts() {
+        let all = started(&Conf::of(shared()).set("rest_api_enabled", "on"), 3);
+        let leading = &all[leader(&all)];
+        // The process gets all commands at once when it continues.
+        let send_at_once = |commands: &[&str]| {
+            let watchdog = leading.child_titled("watchdog").expect("its watchdog");
+            process::stop(watchdog);
+            for command in commands {
+                post(leading, &format!("/api/v1/watchdog/{command}"), "").success_json();
+            }
+            process::resume(watchdog);
+        };
+        send_at_once(&["stop"]);
+        leading.wait_log("the watchdog is stopped until it is started");
+        send_at_once(&["start", "stop", "start"]);
+        wait::until_equal(json!("active"), || info(leading)["status"].clone());
+    }
 }

@@ -87,8 +87,6 @@ impl ServiceCommand for CheckCommand {
 /// Commands for the watchdog process.
 #[derive(Serialize, Deserialize)]
 pub enum WatchdogCommand {
-    /// Join (true) or leave the watchdog cluster.
-    SetMembership(bool),
     /// Send this command to the other members.
     Broadcast(ClusterCommand),
     /// Store this record of the primary while this member leads.

@@ -278,7 +278,6 @@ impl Watchdog {
         let remote = self.remote();
         let whole = WatchdogRow {
             is_running: true,
-            is_stopped: false,
             started_at: self.epoch,
             own: number(self.setup.own),
             leader_plus_1: self.leader.map_or(0, |leader| number(leader + 1)),

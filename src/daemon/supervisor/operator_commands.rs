@@ -11,6 +11,7 @@ use base::sys::clock;
 use base::sys::process::ProcessId;
 use base::types::exit;
 use cluster::failover;
+use state::shm::UpgradeStage;
 
 impl Supervisor {
     /// Handles a request of a process that has clients. Also returns the command that the other members must follow.
@@ -88,11 +89,11 @@ impl Supervisor {
                 }
             }
             Command::ResetAdaptive => answer = self.reset_adaptive_state(),
-            Command::SetWatchdog(on) => {
-                if !self.send_to_watchdog(WatchdogCommand::SetMembership(on)) {
-                    answer = Answer::Refused("the watchdog process does not answer: try again".to_owned());
-                }
+            // The program from before the upgrade is still the member.
+            Command::SetWatchdog(_) if self.segment.lease.upgrade_stage() == UpgradeStage::Waiting => {
+                answer = Answer::Refused(UPGRADE_IN_PROGRESS.to_owned());
             }
+            Command::SetWatchdog(on) => self.segment.watchdog.set_stopped(!on),
             Command::OnAllMembers(what) => {
                 if !self.send_to_watchdog(WatchdogCommand::Broadcast(what)) {
                     base::log!(

@@ -275,7 +275,7 @@ impl Worker {
         let shared = &self.sessions.shared;
         let watchdog = shared.segment.watchdog.get();
         let will_search = !watchdog.is_running
-            && !watchdog.is_stopped
+            && !shared.segment.watchdog.is_stopped()
             && !shared.common.config.has_member_store()
             && shared.segment.lease.upgrade_stage() != UpgradeStage::Waiting;
         if will_search {

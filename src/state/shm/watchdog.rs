@@ -3,7 +3,7 @@
 
 use super::encoding::{code, row};
 use super::fixed_str::FixedStr;
-use super::region::{Entries, Row, Table, region};
+use super::region::{Entries, Row, Table, Word, region};
 use base::types::MAX_NODES;
 
 /// Maximum number of members in a watchdog cluster.
@@ -98,8 +98,6 @@ row! {
     pub struct WatchdogRow {
         /// True if the watchdog process is running.
         pub is_running: bool,
-        /// True if an operator has made this member leave the cluster.
-        pub is_stopped: bool,
         /// Start time (Unix seconds).
         pub started_at: u64,
         /// Number of this member.
@@ -176,6 +174,7 @@ region! {
     /// The watchdog cluster as this member sees it.
     pub struct WatchdogRegion(_) {
         state: &'static Row<WatchdogRow>,
+        is_stopped: &'static Word<bool>,
         members: Table<Row<MemberRow>> = [MAX_MEMBERS],
     }
 }
@@ -191,10 +190,17 @@ impl WatchdogRegion {
         self.state.set(row);
     }
 
-    /// Records that an operator has made this member leave or rejoin the cluster. Only for the watchdog
-    /// process.
+    /// True if an operator has told this member to leave the cluster, and not yet to join it again.
+    pub fn is_stopped(&self) -> bool {
+        self.is_stopped.get()
+    }
+
+    /// Tells the watchdog process to leave or to join the cluster. Only for the supervisor.
+    ///
+    /// This is a flag and not a message, because the process exits when it leaves the cluster. A message that arrived just
+    /// before that exit would be lost, and no process could take one until the supervisor has started the next.
     pub fn set_stopped(&self, is_stopped: bool) {
-        self.set(&WatchdogRow { is_stopped, ..self.get() });
+        self.is_stopped.set(is_stopped);
     }
 
     /// Returns a member by number.
@@ -214,11 +220,10 @@ impl WatchdogRegion {
         self.members.with(id, |member| member.set(row));
     }
 
-    /// Marks the watchdog as stopped and all members as dead, after the watchdog process has died. Only for
+    /// Marks the watchdog as not running and all members as dead, after the watchdog process has died. Only for
     /// the supervisor.
     pub fn repair(&self) {
-        let WatchdogRow { own, is_stopped, .. } = self.get();
-        self.set(&WatchdogRow { own, is_stopped, quorum: -2, ..WatchdogRow::default() });
+        self.set(&WatchdogRow { own: self.get().own, quorum: -2, ..WatchdogRow::default() });
         for (id, row) in self.members() {
             self.set_member(id, &MemberRow { state: MemberState::Dead, ..row });
         }

@@ -54,8 +54,8 @@ const TICK: Duration = Duration::from_millis(200);
 
 /// Runs the watchdog until a stop signal or the end of the supervisor.
 pub fn run(context: ChildContext) -> ! {
-    let mut idle = Idle { is_stopped: context.segment.watchdog.get().is_stopped, may_join: false, context };
-    if idle.is_stopped {
+    let mut idle = Idle { may_join: false, context };
+    if idle.context.segment.watchdog.is_stopped() {
         base::log!(Log, "the watchdog is stopped until it is started by bctl or the REST API");
     }
     let Err(reason) = service::serve(&mut idle);
@@ -72,7 +72,6 @@ pub fn run(context: ChildContext) -> ! {
 /// Waits while an operator has stopped the watchdog, or while the program before an upgrade is the member.
 struct Idle {
     context: ChildContext,
-    is_stopped: bool,
     /// True if the wait is over, and this process continues as the member.
     may_join: bool,
 }
@@ -85,18 +84,10 @@ impl Service for Idle {
     }
 
     fn advance(&mut self, _: Instant) -> Flow<Option<Duration>> {
+        let segment = self.context.segment;
         self.may_join =
-            !self.is_stopped && self.context.segment.lease.upgrade_stage() != UpgradeStage::Waiting;
+            !segment.watchdog.is_stopped() && segment.lease.upgrade_stage() != UpgradeStage::Waiting;
         if self.may_join { Err(Exit::Stopped) } else { Ok(Some(SLOW_CHECK)) }
-    }
-
-    fn on_command(&mut self, command: WatchdogCommand) -> Flow {
-        if self.is_stopped && matches!(command, WatchdogCommand::SetMembership(true)) {
-            // The next process joins.
-            self.context.segment.watchdog.set_stopped(false);
-            return Err(Exit::Stopped);
-        }
-        Ok(())
     }
 }
 
@@ -127,6 +118,10 @@ impl Service for WatchdogProcess {
     }
 
     fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
+        if self.context.segment.watchdog.is_stopped() {
+            // `finish` leaves the cluster, and the next process stays `Idle`.
+            return Err(Exit::Stopped);
+        }
         // Before any packet: the leader's statuses are compared with them, and other members ask for them.
         self.update_node_statuses();
         while let Some(event) = self.net.next_event() {
@@ -175,12 +170,7 @@ impl Service for WatchdogProcess {
         match command {
             WatchdogCommand::Propose(proposal) => self.input(Input::Proposal(proposal)),
             WatchdogCommand::Broadcast(what) => self.input(Input::ClusterCommand(what)),
-            // Leaves the cluster; the next process stays `Idle`.
-            WatchdogCommand::SetMembership(false) => {
-                self.context.segment.watchdog.set_stopped(true);
-                return Err(Exit::Stopped);
-            }
-            WatchdogCommand::SetMembership(true) | WatchdogCommand::OfferRecord(_) => {}
+            WatchdogCommand::OfferRecord(_) => {}
         }
         Ok(())
     }

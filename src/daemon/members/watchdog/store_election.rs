@@ -67,6 +67,10 @@ impl Service for Election {
 
     fn advance(&mut self, now: Instant) -> Flow<Option<Duration>> {
         let segment = self.context.segment;
+        if segment.watchdog.is_stopped() {
+            // `finish` leaves the list of members, and the next process stays `Idle`.
+            return Err(Exit::Stopped);
+        }
         let answer = self.requests.next_result();
         let has_new_votes = matches!(answer, Some(Ok(_)));
         if let Some(answer) = answer {
@@ -112,12 +116,8 @@ impl Service for Election {
                     self.request(failover::Request::Quarantine { node, reason });
                 }
             }
-            WatchdogCommand::SetMembership(false) => {
-                self.row.is_stopped = true;
-                return Err(Exit::Stopped);
-            }
             WatchdogCommand::OfferRecord(offer) => self.participant.offer = Some(*offer),
-            WatchdogCommand::SetMembership(true) | WatchdogCommand::Broadcast(_) => {}
+            WatchdogCommand::Broadcast(_) => {}
         }
         Ok(())
     }
