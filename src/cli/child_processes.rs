@@ -75,7 +75,8 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
         // its lack of privileges before the next change of the leader.
         keeps_network_capabilities: |_| true,
         clear: |segment, _| segment.watchdog.repair(),
-        // Both decide whether the process takes part in the election.
+        // The process must wake up when an upgrade advances, and when an operator stops or starts the watchdog. The sum
+        // changes in either case.
         watches: |segment| {
             2 * segment.lease.upgrade_stage() as u64 + u64::from(segment.watchdog.is_stopped())
         },

@@ -147,7 +147,8 @@ impl Upgrade {
         wait::until_equal(self.new.nodes[1].port.to_string(), || {
             Client::connect(&self.balancer.target(DB)).query_value(read)
         });
-        // It also keeps them. A delay that was measured against the old WAL would grow until it exceeds the limit.
+        // The standby must also keep its reads. If its delay were measured against the WAL of the old cluster, it would grow
+        // beyond `delay_threshold_by_time`.
         let mut admin = Client::connect(&self.balancer.target(DB));
         wait::until_equal("0.000000 second".to_owned(), || {
             admin.query("SHOW POOL_NODES").column("replication_delay").remove(1)

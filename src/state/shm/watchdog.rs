@@ -1,5 +1,5 @@
-//! State of the watchdog cluster: its members, leader and quorum. Written by the watchdog process, and by the
-//! supervisor after it has died.
+//! State of the watchdog cluster: its members, leader and quorum. The watchdog process writes it, and the supervisor
+//! repairs it after that process has died. The supervisor also records here whether an operator has stopped the watchdog.
 
 use super::encoding::{code, row};
 use super::fixed_str::FixedStr;
