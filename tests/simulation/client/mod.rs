@@ -43,6 +43,8 @@ pub(super) struct LossError {
     pub(super) explicit: bool,
     /// COMMIT or ROLLBACK was outstanding.
     pub(super) ends: bool,
+    /// An earlier statement of the transaction had failed.
+    pub(super) in_failed_transaction: bool,
     /// COPY FROM STDIN was running.
     pub(super) in_copy: bool,
     pub(super) since: Micros,
@@ -325,6 +327,7 @@ impl Client {
                 || undone.iter().any(|sent| sent.statement.is_savepoint_command()),
             explicit: !outside || undone.iter().any(|sent| sent.statement.controls_transaction()),
             ends: undone.iter().any(|sent| sent.statement.ends_transaction()),
+            in_failed_transaction: self.model.status() == base::wire::backend::TxStatus::Failed,
             in_copy: undone.iter().any(|sent| sent.statement == Statement::CopyIn),
             since: self.model.requested_at,
         });

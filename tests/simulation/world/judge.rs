@@ -80,6 +80,13 @@ impl World {
         if *lone_read && !is_fatal && code == "08006" && losses < 2 && !is_ended && !is_refused {
             return self.fail(format!("client {client}: {code} {message} for a read that could be replayed"));
         }
+        // The COMMIT of a lost transaction repeats the error of the loss at once. The wait was checked with that first error.
+        let is_commit_of_lost_transaction = complaint.in_failed_transaction
+            && complaint.ends
+            && message.ends_with("the transaction was rolled back");
+        if is_commit_of_lost_transaction {
+            return;
+        }
         let waited = self.now() - since;
         if code == "57P03" && !self.had_no_usable_node(*since) && waited + SECOND < WAIT_TIMEOUT * SECOND {
             self.fail(format!("client {client}: {code} {message} after {} ms only", waited / MILLISECOND));

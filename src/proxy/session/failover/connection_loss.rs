@@ -188,9 +188,12 @@ fn begin_lost_transaction(ctx: &Ctx<'_>, core: &mut Core, message: &str) {
 }
 
 /// True if the client has set a savepoint in its transaction, or waits for the result of a savepoint command.
+///
+/// A savepoint command does not count if the client already knows that it has failed, or that the server has skipped it after an
+/// error. The client then has no savepoint, whether or not ReadyForQuery arrived before the connection broke.
 fn uses_savepoints(core: &Core) -> bool {
     core.state.transaction().is_some_and(|tx| tx.has_used_savepoints())
-        || core.requests.effects().flat_map(|it| &it.query().statements).any(may_be_savepoint_command)
+        || core.requests.unskipped_statements().any(may_be_savepoint_command)
 }
 
 /// Ends a session that has lost a transaction with savepoints; `transaction::aborted` gives the reason.

@@ -49,6 +49,39 @@ fn savepoint_that_is_still_unanswered_counts() {
     assert_ended(&mut fixture, "E 57P01");
 }
 
+/// Runs `sql` in a transaction. The server completes the statements with `tags`, reports an error for the next one, and is lost
+/// before its ReadyForQuery. The client has taken the responses up to that error.
+fn lost_after_error(sql: &str, tags: &[&str]) -> SessionFixture {
+    let mut fixture = in_transaction(PRIMARY);
+    fixture.client_sends(&query(sql));
+    let mut responses = Vec::new();
+    for tag in tags {
+        backend::put_command_complete(&mut responses, tag);
+    }
+    let notice = Notice { severity: "ERROR", code: "3B001", message: "failed", detail: None, hint: None };
+    backend::put_error(&mut responses, &notice);
+    fixture.node_sends(PRIMARY, &responses);
+    assert_eq!(fixture.client_got().last().map(String::as_str), Some("E 3B001"));
+    fixture.lose_connection(PRIMARY);
+    fixture
+}
+
+#[test]
+fn savepoint_command_that_has_failed_or_was_skipped_does_not_count() {
+    for sql in ["ROLLBACK TO missing", "RELEASE missing; SAVEPOINT s"] {
+        let mut fixture = lost_after_error(sql, &[]);
+        assert_eq!(fixture.client_got(), ["Z E"], "{sql}");
+        fixture.client_sends(&query("ROLLBACK"));
+        assert_eq!(fixture.client_got(), ["C", "Z I"], "{sql}");
+    }
+}
+
+#[test]
+fn savepoint_before_a_failed_statement_counts() {
+    let mut fixture = lost_after_error("SAVEPOINT s; RELEASE missing", &["SAVEPOINT"]);
+    assert_ended(&mut fixture, "E 57P01");
+}
+
 #[test]
 fn savepoint_command_after_the_loss_ends_the_session() {
     for request in [
