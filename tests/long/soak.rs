@@ -12,6 +12,8 @@ const WRITERS: usize = 4;
 const ROUND_SECONDS: u64 = 50;
 /// A short run has shorter rounds, so that each third has several samples.
 const MIN_ROUNDS: u64 = 12;
+/// Number of events that pgbalancer keeps (doc/monitoring.md).
+const KEPT_EVENTS: usize = 1024;
 
 /// Name and tolerated growth of each value of a sample. The allocator and the pools vary with the load.
 ///
@@ -57,6 +59,18 @@ fn reload(balancer: &Balancer) {
     process::write(&draft, changed);
     std::fs::rename(draft, path).unwrap();
     balancer.reload();
+}
+
+/// Reloads the configuration until pgbalancer's history of events is full.
+///
+/// Each reload adds an event. The history has a fixed size, but it takes memory only as it fills, both in shared memory and in the
+/// process that saves it to a file. The mixed load alone would fill it late in the run, and that would look like a leak.
+fn fill_event_history(balancer: &Balancer) {
+    let mut log_position = balancer.log().len();
+    for _ in 0..KEPT_EVENTS {
+        reload(balancer);
+        balancer.wait_log_after(&mut log_position, "changed: backend_weight1");
+    }
 }
 
 /// Replaces a table and its view.
@@ -117,6 +131,7 @@ fn resources_stay_level_under_mixed_load() {
     let target = fixture.balancer.target("postgres");
     // A new worker would hide a leak. These sessions would end with the old one.
     let mut residents = fixture.balancer.clients_of_workers(2, |_| Client::connect(&target));
+    fill_event_history(&fixture.balancer);
     let workload = Workload::start(&[target], WRITERS, fixture.cluster.targets());
 
     let started = Instant::now();
