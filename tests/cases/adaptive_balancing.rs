@@ -364,19 +364,25 @@ mod hosts {
         let mut client = Client::connect(&target);
         let is_on_standby =
             |client: &mut Client| client.query("SELECT cold()").value().as_deref() == Some("t");
-        wait::until_true("a read on the standby", || is_on_standby(&mut client));
-        wait::until_true("the reads to avoid it", || (0..300).all(|_| !is_on_standby(&mut client)));
-        drop(client);
-
-        standby.stop();
-        standby.start();
-        // An exploration opens the connection that reveals the restart. Explorations do not count as a share.
-        let mut client = Client::connect(&target);
+        // An avoided node is still explored about once a second, so the number of explorations depends on the speed of the machine.
+        // Only the other reads show its share.
         let regular_reads = |client: &mut Client| {
             let shown = client.query("SHOW POOL_AI");
             let count = |column| shown.column(column)[1].parse::<i64>().unwrap();
             count("chosen_queries") - count("exploration_queries")
         };
+        wait::until_true("a read on the standby", || is_on_standby(&mut client));
+        wait::until_true("the reads to avoid it", || {
+            let before = regular_reads(&mut client);
+            (0..300).for_each(|_| _ = is_on_standby(&mut client));
+            regular_reads(&mut client) == before
+        });
+        drop(client);
+
+        standby.stop();
+        standby.start();
+        // An exploration opens the connection that reveals the restart.
+        let mut client = Client::connect(&target);
         let before = regular_reads(&mut client);
         wait::until_true("reads on the slow standby", || {
             (0..100).for_each(|_| _ = is_on_standby(&mut client));
