@@ -73,6 +73,25 @@ fn standby_column(client: &mut Client, column: &str) -> [f64; 2] {
     [1, 2].map(|node: usize| column[node].parse().unwrap())
 }
 
+/// Returns how many reads have been sent to a node, without the explorations.
+///
+/// An avoided node is still explored about once a second, so the number of explorations depends on the speed of the machine.
+/// Only the other reads show the node's share.
+fn regular_reads(client: &mut Client, node: usize) -> i64 {
+    let shown = client.query("SHOW POOL_AI");
+    let count = |column| shown.column(column)[node].parse::<i64>().unwrap();
+    count("chosen_queries") - count("exploration_queries")
+}
+
+/// Repeats a read until the node gets none of 300 in a row, apart from explorations.
+fn wait_reads_avoid(client: &mut Client, node: usize, sql: &str) {
+    wait::until_true("the reads to avoid the slow node", || {
+        let before = regular_reads(client, node);
+        (0..300).for_each(|_| drop(client.query_value(sql)));
+        regular_reads(client, node) == before
+    });
+}
+
 #[test]
 fn reads_of_a_slow_node_are_measured_and_shown() {
     for algorithm in ["adaptive", "peak_ewma"] {
@@ -324,9 +343,7 @@ fn default_keeps_weights_until_a_node_is_slow() {
     fixture.balancer.rewrite(|conf| conf.unset("monotonic_reads"));
     fixture.balancer.reload();
     wait::until_true("a read on the slow node", || client.query_value("SELECT slow()") == fixture.ports[0]);
-    wait::until_true("the reads to avoid it", || {
-        (0..200).all(|_| client.query_value("SELECT slow()") != fixture.ports[0])
-    });
+    wait_reads_avoid(&mut client, 1, "SELECT slow()");
     assert!(standby_column(&mut client, "total_queries")[0] > 0.0);
 }
 
@@ -364,29 +381,18 @@ mod hosts {
         let mut client = Client::connect(&target);
         let is_on_standby =
             |client: &mut Client| client.query("SELECT cold()").value().as_deref() == Some("t");
-        // An avoided node is still explored about once a second, so the number of explorations depends on the speed of the machine.
-        // Only the other reads show its share.
-        let regular_reads = |client: &mut Client| {
-            let shown = client.query("SHOW POOL_AI");
-            let count = |column| shown.column(column)[1].parse::<i64>().unwrap();
-            count("chosen_queries") - count("exploration_queries")
-        };
         wait::until_true("a read on the standby", || is_on_standby(&mut client));
-        wait::until_true("the reads to avoid it", || {
-            let before = regular_reads(&mut client);
-            (0..300).for_each(|_| _ = is_on_standby(&mut client));
-            regular_reads(&mut client) == before
-        });
+        wait_reads_avoid(&mut client, 1, "SELECT cold()");
         drop(client);
 
         standby.stop();
         standby.start();
         // An exploration opens the connection that reveals the restart.
         let mut client = Client::connect(&target);
-        let before = regular_reads(&mut client);
+        let before = regular_reads(&mut client, 1);
         wait::until_true("reads on the slow standby", || {
             (0..100).for_each(|_| _ = is_on_standby(&mut client));
-            regular_reads(&mut client) >= before + 10
+            regular_reads(&mut client, 1) >= before + 10
         });
     }
 }
