@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base::sys::host;
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use super::upgrade::UpgradeFixture;
@@ -226,9 +227,13 @@ fn corrupt_file_of_events_is_reported_and_replaced() {
 #[test]
 fn shutdown_does_not_wait_for_a_hanging_writer() {
     let mut balancer = Balancer::start(Conf::of(shared()));
-    process::stop(wait::until("the process", wait::LIMIT, || balancer.child_titled("incident watch")));
+    let writer = wait::until("the process", wait::LIMIT, || balancer.child_titled("incident watch"));
+    process::stop(writer);
     assert!(balancer.stop_by_command("fast").1.success());
     assert!(!balancer.log_contains("signal 9"), "{}", balancer.log());
+    // Linux kills the writer when its parent exits. With the portable system layer, the writer must run again to notice that.
+    process::signal_with_children(writer, Signal::SIGCONT);
+    wait::until_true("the writer to exit", || !process::is_alive(writer));
 }
 
 mod hosts {
