@@ -218,6 +218,27 @@ fn killed_primary_affects_clients_as_documented() {
 }
 
 #[test]
+fn lost_transaction_ends_the_session_only_if_a_savepoint_command_succeeded() {
+    let fixture = CrashFixture::new(0, |conf| conf);
+    // Without a Sync, the server sends the result of the command, but no ReadyForQuery.
+    let awaiting_sync = |sql, last_message| {
+        let mut client = session_after(&fixture, &["BEGIN", "INSERT INTO t VALUES (100)"]);
+        client.parse("", sql).bind("", "", &[]).execute("", 0).flush().send().read_until(last_message);
+        client
+    };
+    let mut succeeded = awaiting_sync("SAVEPOINT s", 'C');
+    let mut failed = awaiting_sync("ROLLBACK TO missing", 'E');
+
+    fixture.cluster.nodes[0].kill();
+
+    succeeded.assert_ends("57P01");
+    assert_eq!(failed.sync().send().read_until_ready().status(), 'E');
+    assert_eq!(failed.query("ROLLBACK").succeeded().status(), 'I');
+    assert_usable(&mut failed);
+    assert_eq!(failed.query_value("SELECT count(*) FROM t WHERE n >= 100"), "0");
+}
+
+#[test]
 fn writes_wait_for_a_restarted_primary() {
     let fixture = CrashFixture::new(0, |conf| {
         conf.set("failover_on_backend_error", "off").set("log_min_messages", "debug1")
