@@ -142,8 +142,8 @@ pub struct Effects {
     pub settings_left_by_code: SettingGroups,
     /// One of its relations has partitions or children.
     pub has_descendants: bool,
-    /// The text is a read in which unique keys restrict each table to one row, so its work does not depend on its values.
-    pub is_bounded_by_keys: bool,
+    /// The text reads one row of a single table by a unique key. Whatever its values are, no plan does more than scan that table once.
+    pub is_key_lookup: bool,
     /// Its code has a literal such as `'now'`. The planner reads that literal when it inlines the function.
     pub has_unstable_literal: bool,
     /// Estimate of the memory that its relations take in a plan on the server.

@@ -170,7 +170,7 @@ impl<'a> Walk<'a> {
             let found = self.examine_choice(choice, &origin.path);
             self.add_row_choice(found);
         }
-        self.effects.is_bounded_by_keys = self.is_bounded_by_keys(query, &origin.path);
+        self.effects.is_key_lookup = self.is_key_lookup(query, &origin.path);
         if self.inexact.is_possible() {
             self.add_row_choice(RowChoice::ByExtension);
         }
@@ -365,16 +365,21 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Returns [`Effects::is_bounded_by_keys`]. Without an order, the proof that no rows tie shows that there is at most one row.
+    /// Returns [`Effects::is_key_lookup`]. Without an order, the proof that no rows tie shows that there is at most one row.
+    ///
+    /// Keys bound the rows of a join, but not its work. A plan that was made while the tables were empty is a nested loop over
+    /// sequential scans, and takes quadratic time after an import. A subquery can be repeated in the same way. So only one table
+    /// may be scanned, and only once.
     ///
     /// The result does not depend on [`NameMask::KEYS`], or each DROP INDEX would make all reads by key wait for a new
     /// schema cache. An outdated result cannot change an answer.
-    fn is_bounded_by_keys(&mut self, query: &ParsedQuery, path: &Path) -> bool {
+    fn is_key_lookup(&mut self, query: &ParsedQuery, path: &Path) -> bool {
         let Some(statement) = query.single().filter(|it| it.kind == Kind::Select) else { return false };
         // The scans of views, policies and functions are not in the text, so nothing is known about their conditions.
         !self.has_hidden_scan
             && !self.effects.reads_any
             && !self.repeats_rows
+            && statement.scans.iter().flatten().map(|join| join.tables.len()).sum::<usize>() <= 1
             && statement.scans.iter().all(|scan| scan.as_ref().is_some_and(|join| self.is_unique(join, path)))
     }
 

@@ -5,7 +5,7 @@
 //! counted against the prepared form, the server would have to plan all its reads again for many seconds afterwards. So a
 //! slow execution is [attributed to a stall](super::preparation::Preparation::attribute_delay_to_stall) in two cases:
 //!
-//! * The read finds its rows by unique keys, so its parameter values cannot have made it slow.
+//! * The read finds one row of a single table by a unique key, so its parameter values cannot have made it slow.
 //! * Most of its wait falls into a *response gap*, a time in which the node has answered no request at all, and a different
 //!   request has waited through that gap for about as long. A bad plan does not look like that: while it runs, the server
 //!   keeps answering other requests.
@@ -16,8 +16,8 @@
 //! ```
 //!
 //! When the answer to A arrives, nothing is known about B yet. So the delay of A counts against its plan at first, and is
-//! taken back when the answer to B arrives. Each worker sees only its own requests. If A was the only one and does not use
-//! unique keys, there is no evidence of a stall, and the delay counts.
+//! taken back when the answer to B arrives. Each worker sees only its own requests. If A was the only one and is no such
+//! lookup, there is no evidence of a stall, and the delay counts.
 
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
@@ -125,7 +125,7 @@ impl Stalls {
         if !is_long(wait.total) {
             return;
         }
-        if entry.effects.is_bounded_by_keys {
+        if entry.effects.is_key_lookup {
             return entry.preparation.borrow_mut().attribute_delay_to_stall(wait);
         }
         if let Some(Answers { gap: Some(gap), .. }) = self.0.iter_mut().find(|it| it.node == node)
@@ -164,9 +164,9 @@ mod tests {
 
     impl Scene {
         /// Returns the scene after this many executions.
-        fn after(executions: u32, is_bounded_by_keys: bool) -> Scene {
+        fn after(executions: u32, is_key_lookup: bool) -> Scene {
             let mut entry = RouteEntry::batched_read(1, 1);
-            Rc::get_mut(&mut entry).unwrap().effects.is_bounded_by_keys = is_bounded_by_keys;
+            Rc::get_mut(&mut entry).unwrap().effects.is_key_lookup = is_key_lookup;
             let mut scene = Scene { entry, stalls: Stalls::default(), now: Instant::now(), last_values: 0 };
             scene.run(executions);
             scene
@@ -220,13 +220,13 @@ mod tests {
 
     #[test]
     fn reads_stay_prepared_if_the_server_stalls_regularly() {
-        for (is_bounded, requests, reads) in
+        for (is_lookup, requests, reads) in
             [(true, 1, 1), (true, 16, 1), (true, 1, 8), (false, 2, 1), (false, 16, 1), (false, 4, 8)]
         {
-            let mut scene = Scene::after(1000, is_bounded);
+            let mut scene = Scene::after(1000, is_lookup);
             for _ in 0..5 {
                 scene.delay(STALL, requests, reads);
-                assert!(scene.run(20_000) > 19_600, "{is_bounded} {requests} {reads}");
+                assert!(scene.run(20_000) > 19_600, "{is_lookup} {requests} {reads}");
             }
         }
     }

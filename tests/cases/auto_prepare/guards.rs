@@ -168,7 +168,7 @@ fn lock_of_another_partition_blocks_no_read() {
 }
 
 #[test]
-fn release_waits_for_a_read_unless_keys_bound_its_work() {
+fn release_waits_for_a_read_unless_it_is_a_key_lookup() {
     let network = RecordingProxy::start(&shared().target(0, "postgres"));
     let port = network.target().port.to_string();
     let mut pair = Pair::with(shared(), |conf| conf.set("debug_batches", "on").set("backend_port0", &port))
@@ -186,8 +186,10 @@ fn release_waits_for_a_read_unless_keys_bound_its_work() {
     };
     for (sql, expected) in [
         ("SELECT * FROM p WHERE id = 3", 1),
-        ("SELECT * FROM p JOIN q ON q.id = p.day WHERE p.id = 3 ORDER BY p.id LIMIT 1", 1),
+        ("SELECT * FROM p JOIN q ON q.id = p.day WHERE p.id = 3 ORDER BY p.id LIMIT 1", 2),
         ("SELECT EXISTS (SELECT FROM p WHERE id = 3)", 1),
+        ("SELECT (SELECT day FROM q WHERE id = 3) FROM p WHERE id = 3", 2),
+        ("SELECT a.day FROM p a JOIN p b ON b.id = a.day WHERE a.id = 3", 2),
         ("SELECT * FROM p WHERE shop = 3", 2),
         ("SELECT max(id) FROM p WHERE shop = 3", 2),
         ("SELECT count(*) FROM p JOIN q ON q.day = p.day WHERE p.id = 3", 2),
@@ -239,6 +241,30 @@ fn bad_generic_plan_is_given_up_in_a_transaction() {
     }
     let reasons = client.query("SHOW POOL_STATEMENTS").column("not_prepared_because");
     assert!(reasons.iter().any(|reason| reason.starts_with("slower")), "{reasons:?}");
+}
+
+#[test]
+fn join_by_keys_that_was_planned_for_empty_tables_is_given_up() {
+    const JOIN: &str = "SELECT b.v FROM batch b JOIN line l ON b.id = l.batch WHERE l.id = 7";
+    let mut pair = Pair::forced();
+    pair.crowd.holder.run(&[
+        "CREATE TABLE batch (id int PRIMARY KEY, v int) WITH (autovacuum_enabled = off)",
+        "CREATE TABLE line (id int PRIMARY KEY, batch int) WITH (autovacuum_enabled = off)",
+        "VACUUM batch, line",
+    ]);
+    pair.run("SET statement_timeout = '4s'");
+    // The server keeps the generic plan after five executions.
+    wait::until_true("a generic plan", || pair.count_prepared(|pair| pair.compare(JOIN)) > 6);
+
+    let client = &mut pair.crowd.clients[0];
+    client.run(&[
+        "BEGIN",
+        "INSERT INTO batch SELECT n, -n FROM generate_series(1, 15000) n",
+        "INSERT INTO line SELECT n, n FROM generate_series(1, 15000) n",
+    ]);
+    assert_eq!(client.query_value(JOIN), "-7");
+    assert_eq!(client.query("COMMIT").tags(), ["COMMIT"]);
+    assert_eq!(pair.direct.query_value("SELECT count(*) FROM line"), "15000");
 }
 
 #[test]

@@ -197,9 +197,8 @@ impl<'a> Read<'a> {
         // (`speculation/watch.rs`). That is worthwhile only if planning takes longer than the round trip.
         // The test setting `debug_batches` skips all checks of whether preparation is worthwhile.
         let is_forced = ctx.config.debug_batches;
-        let needs_round_trip = core.state.transaction().is_some()
-            && !entry.effects.is_bounded_by_keys
-            && !begins_now(connection);
+        let needs_round_trip =
+            core.state.transaction().is_some() && !entry.effects.is_key_lookup && !begins_now(connection);
         if needs_round_trip && !is_forced && !entry.preparation.borrow().may_repay(round_trip) {
             return Err(Unprepared::Unbounded);
         }

@@ -377,11 +377,11 @@ impl Speculation {
     }
 
     /// True if we must be able to cancel the reads, because a generic plan may be far slower than the plan for the actual values.
-    /// Within a transaction, being able to cancel costs a round trip for the RELEASE, so we do without it if unique keys bound the
-    /// work of the reads. Outside of a transaction it costs nothing.
+    /// Within a transaction, being able to cancel costs a round trip for the RELEASE, so we do without it if each read looks up one
+    /// row of a single table by a unique key. Outside of a transaction it costs nothing.
     fn needs_watch(&self) -> bool {
         let may_be_slow = |read: &HeldRead| {
-            read.has_substitute() && !(self.is_in_transaction() && read.entry().effects.is_bounded_by_keys)
+            read.has_substitute() && !(self.is_in_transaction() && read.entry().effects.is_key_lookup)
         };
         !self.is_description && self.reads.iter().any(may_be_slow)
     }

@@ -5,11 +5,11 @@
 //! can be repeated.
 //!
 //! A generic plan can run for hours where the plan for the actual values needs a millisecond. So there is one rule: **a generic
-//! plan that `auto_prepare` introduces runs only where unique keys bound its work, or where pgbalancer can cancel it and run the
-//! original.**
+//! plan that `auto_prepare` introduces runs only where pgbalancer can cancel it and run the original, unless it looks up one row of
+//! a single table by a unique key.** The worst plan for such a lookup scans that table once. A join has no such bound, even by keys.
 //!
 //! Outside of a transaction, we can always cancel. Inside, the cancel request must hit nothing but the read, because an error in
-//! BEGIN, SAVEPOINT, RELEASE or a later statement would abort the client's transaction. So a read that keys do not bound takes
+//! BEGIN, SAVEPOINT, RELEASE or a later statement would abort the client's transaction. So any read but such a lookup takes
 //! these steps:
 //!
 //! 1. A Flush follows the SAVEPOINT or the BEGIN. No cancel request is sent before the server has confirmed that command.
