@@ -142,8 +142,11 @@ fn utility_statement(node: Node<'_>) -> Statement {
             let body = body.and_then(|option| constant(option.arg())).unwrap_or_default();
             let mut code = Code::scan(&body);
             let language = s.args().iter().find(|option| option.defname() == Some("language"));
-            if language.and_then(|option| constant(option.arg())).is_some_and(|name| &*name != "plpgsql") {
-                code.add(StateChange::Unknown);
+            if let Some(name) = language.and_then(|option| constant(option.arg()))
+                && &*name != "plpgsql"
+            {
+                code.unnamed_settings.clear();
+                code.merge(&Code::scan_other_language(&name, Some(&body)));
             }
             Statement {
                 affects_other_databases: may_change_shared_objects(&body),

@@ -9,6 +9,7 @@ use std::ops::{BitOr, BitOrAssign};
 
 use serde::{Deserialize, Serialize};
 
+use super::computed_settings::{self, COMPUTED_NAME};
 use super::setting_groups::{SettingGroups, may_be_time};
 use super::statement::{Kind, Name, SetConfig, Statement, is_false};
 use super::time_dependent::has_time_keyword;
@@ -196,8 +197,11 @@ pub struct Code {
     pub reads_time: bool,
     /// The statement uses a cursor, or raises a notice or an error. So a client can tell how often it has run.
     pub shows_calls: bool,
-    /// Custom settings that it reads or writes by name.
+    /// Custom settings that it reads or writes by name, and [`COMPUTED_NAME`] if it may read others.
     pub custom_settings: BTreeSet<Box<str>>,
+    /// Its dynamic SQL may set custom settings for the session, of whose names only these beginnings are known, such as `app.`.
+    /// An empty one stands for any name.
+    pub unnamed_settings: BTreeSet<Box<str>>,
     /// The settings that it may change, at least until the end of the transaction.
     pub changed_settings: SettingGroups,
     /// The statement asks for the value of a setting, or for its role.
@@ -213,15 +217,51 @@ impl Code {
     pub fn scan(text: &str) -> Code {
         let mut code = Code::default();
         let tokens = code.read(text);
-        code.custom_settings.extend(
-            super::named_settings(text.as_bytes())
-                .filter_map(|(name, is_certain)| is_certain.then_some(name))
-                .take(MAX_ITEMS),
-        );
+        code.note_custom_settings(text);
         if code.changes.contains(&StateChange::Unknown) {
             code.read_literals(&tokens);
+            code.unnamed_settings = computed_settings::unnamed_settings(&tokens);
         }
         code
+    }
+
+    /// Reads the little that the words of another procedural language tell. `source` is `None` if it is too long to be read.
+    pub fn scan_other_language(language: &str, source: Option<&str>) -> Code {
+        let mut code = Code::default();
+        code.add(StateChange::Unknown);
+        // These variables live as long as the server process, and any later session could read them.
+        let has_word = |word: &str| {
+            source.is_none_or(|text| {
+                text.split(|it: char| !it.is_alphanumeric() && it != '_').any(|it| it == word)
+            })
+        };
+        if (language.contains("perl") && has_word("_SHARED"))
+            || (language.contains("python") && has_word("GD"))
+        {
+            code.add(StateChange::Process);
+        }
+        if let Some(source) = source {
+            code.note_custom_settings(source);
+            code.unnamed_settings = computed_settings::unnamed_settings_in_strings(source);
+        }
+        code
+    }
+
+    /// Reads a piece of dynamic SQL, without its own literals.
+    pub(super) fn of_piece(text: &str) -> Code {
+        let mut code = Code::default();
+        code.read(text);
+        code
+    }
+
+    fn note_custom_settings(&mut self, text: &str) {
+        let names: BTreeSet<Box<str>> = super::named_settings(text.as_bytes())
+            .filter_map(|(name, is_certain)| is_certain.then_some(name))
+            .collect();
+        if names.len() > MAX_ITEMS || computed_settings::reads_computed_name(text) {
+            self.custom_settings.insert(COMPUTED_NAME.into());
+        }
+        self.custom_settings.extend(names.into_iter().take(MAX_ITEMS));
     }
 
     /// True if a literal in the text may begin with CREATE, ALTER or DROP.
@@ -269,6 +309,7 @@ impl Code {
         self.has_time_literal |= other.has_time_literal;
         self.has_unstable_literal |= other.has_unstable_literal;
         self.custom_settings.extend(other.custom_settings.iter().cloned());
+        self.unnamed_settings.extend(other.unnamed_settings.iter().cloned());
     }
 
     /// Adds the change of a setting that ends with the transaction.
@@ -441,8 +482,7 @@ impl Code {
         let mut is_executed = false;
         for token in tokens {
             if let Some(text) = literal(token) {
-                let mut inner = Code::default();
-                inner.read(&text);
+                let mut inner = Code::of_piece(&text);
                 // Another literal that begins with SET is usually a part of an UPDATE.
                 let is_meant = |change: &StateChange| match change {
                     StateChange::Setting(name) => is_executed || name.contains('.'),
@@ -571,7 +611,7 @@ fn tokenize(text: &str) -> (Vec<String>, bool) {
     (tokens, true)
 }
 
-fn is_name(token: &str) -> bool {
+pub(super) fn is_name(token: &str) -> bool {
     token.starts_with(|first: char| first.is_alphabetic() || first == '_' || first == '"')
         && !token.ends_with('\'')
 }
@@ -598,7 +638,7 @@ pub fn identifier(text: &str) -> String {
 }
 
 /// Returns the content of a string literal.
-fn literal(token: &str) -> Option<String> {
+pub(super) fn literal(token: &str) -> Option<String> {
     match token.strip_prefix('$') {
         Some(rest) => {
             let (tag, rest) = rest.split_once('$')?;

@@ -15,6 +15,7 @@
 //! | Which kind of statement is this? | `sql/classify.rs` |
 //! | Which relations, functions and locks does a query name? | `sql/collect.rs` |
 //! | What does the body of a function or a DO block use and leave behind? | `sql/code.rs` |
+//! | Does code set or read a setting by a computed name? | `sql/computed_settings.rs` |
 //! | Where is PostgreSQL's grammar called, and with how much text? | `sql/pg_parse.rs` |
 //! | How is the syntax of PostgreSQL 19 parsed? | `sql/newer_syntax.rs` |
 //! | How is a text classified that the grammar refuses? | by its words, in `sql/unparsed.rs` |
@@ -32,6 +33,7 @@
 mod classify;
 mod code;
 mod collect;
+mod computed_settings;
 mod copy_defaults;
 mod defined_names;
 mod effect;
@@ -65,6 +67,7 @@ mod volatile_calls;
 
 pub use code::{Access, Code, Events, StateChange, identifier, is_path_setting};
 pub use collect::is_role_setting;
+pub use computed_settings::COMPUTED_NAME;
 pub use copy_defaults::{AddedValue, CopyAdditions, RowFormat};
 pub use effect::{StatementEffect, WriteKind};
 pub use evicted_keys::EvictedKeys;

@@ -6,10 +6,12 @@ use crate::harness::{Balancer, Client, Cluster, ConnectTarget, grown_schema, wai
 mod batches;
 mod changes;
 mod effects;
+mod hidden_state;
 mod loading;
 mod migrations;
 mod names;
 mod own_work;
+mod replaced_code;
 mod state;
 
 const PRIMARY: usize = 0;

@@ -8,6 +8,7 @@ use auth::pool_passwd::Secret;
 use base::types::NodeId;
 use routing::catalog::loader::{Connection, Loader};
 use routing::catalog::schema_cache::Image;
+use routing::catalog::stateful_code::StatefulCode;
 use routing::catalog::table_changes::NewTables;
 use state::config::Backend;
 use state::shm::NameMask;
@@ -49,6 +50,7 @@ pub(super) struct Checked {
     pub(super) schema_cache: Option<Arc<Image>>,
     /// The tables of that schema cache.
     pub(super) tables: Option<NewTables>,
+    pub(super) stateful_code: Option<StatefulCode>,
     /// Only the marked objects were read.
     pub(super) is_partial: bool,
 }
@@ -123,8 +125,9 @@ impl Check {
         let is_limited = connection.is_limited()?;
         state.connection = (!is_limited).then_some((connection, opened_at));
         let builtins = schema_cache.as_mut().and_then(|it| it.builtins.take());
+        let stateful_code = schema_cache.as_mut().map(|it| std::mem::take(&mut it.stateful_code));
         let (schema_cache, tables) = schema_cache.map(|it| (it.image, it.tables)).unzip();
-        Ok(Checked { node, major_version, builtins, schema_cache, tables, is_partial })
+        Ok(Checked { node, major_version, builtins, schema_cache, tables, stateful_code, is_partial })
     }
 }
 

@@ -1,7 +1,8 @@
 //! The catalog process: checks the databases that other processes ask for, and writes their schema caches to shared memory.
 //!
 //! It has no schedule of its own, so unused databases cause no work. One check serves all requests that came before it.
-//! Differences between the tables of two schema caches are reported as a migration.
+//! Differences between the tables of two schema caches are reported as a migration. If code has begun to leave session state, the
+//! workers replace their connections.
 
 mod check;
 mod pooled;
@@ -27,7 +28,8 @@ use check::{Check, CheckState, Checked};
 use pooled::PooledCheck;
 use routing::catalog::freshness::{CHECK_INTERVAL, Moment};
 use routing::catalog::request::{CatalogMessage, CheckRequest};
-use routing::catalog::store::{MAX_DATABASES, SchemaCacheWriter, TooLarge, find_row};
+use routing::catalog::stateful_code::Facts;
+use routing::catalog::store::{MAX_DATABASES, SchemaCacheWriter, TooLarge, find_row, read_schema_cache};
 use routing::catalog::table_changes::{NewTables, Tables};
 use state::config::{Backend, is_template};
 use state::shm::{NameMask, SchemaCacheRow, Segment, Written, catalog_place, database_id};
@@ -89,6 +91,10 @@ struct Database {
     is_resident: bool,
     /// The tables at the last check of the default node.
     tables: Option<Tables>,
+    /// The code that leaves session state, according to the last schema cache.
+    stateful_code: Option<Facts>,
+    /// No last check has followed the other ones yet; see `Running::is_last`.
+    needs_last_check: bool,
 }
 
 impl Database {
@@ -126,6 +132,9 @@ struct Running {
     start: Moment,
     first_choice: Option<NodeId>,
     is_for_standbys: bool,
+    /// Statements may use a schema cache for a second without requesting a check. This check follows when they have ceased, in case
+    /// they have run changed code. It does not renew the schema cache, or yet another check would have to follow.
+    is_last: bool,
 }
 
 struct Finished {
@@ -357,7 +366,8 @@ impl Catalog {
                 state.loader.forget_tables();
             }
             database.pooled.end();
-            let running = *database.running.insert(Running { start, first_choice, is_for_standbys });
+            let is_last = *moment == Moment::default();
+            let running = *database.running.insert(Running { start, first_choice, is_for_standbys, is_last });
             self.tasks.start("catalog".to_owned(), move || {
                 let dbname = check.dbname.clone();
                 let result = check.run(&mut state);
@@ -387,8 +397,15 @@ impl Catalog {
         let is_burst = database.count_ddl_check(running.start, &find_row(&self.context.segment, &dbname));
         let published = result.and_then(|mut checked| {
             self.find_migration(&dbname, &mut database, running, &mut checked);
-            self.publish(&dbname, running, interval, &checked).map_err(|it| it.to_string())
+            let has_new_state = self.compare_code(&dbname, &mut database, running, &mut checked);
+            let published = self.publish(&dbname, running, interval, &checked);
+            // Only now do statements get the new effects, so that later connections are safe.
+            if has_new_state {
+                self.replace_connections(&dbname);
+            }
+            published.map_err(|it| it.to_string())
         });
+        database.needs_last_check = !running.is_last;
         let row = find_row(&self.context.segment, &dbname);
         match published {
             Ok(()) => {
@@ -438,7 +455,37 @@ impl Catalog {
         }
     }
 
-    /// Checks the databases in which no statement has followed the last DDL, so that their migration gets the right time.
+    /// True if statements may have left session state that the former schema cache did not show. Must run before the new schema
+    /// cache is published.
+    fn compare_code(
+        &self,
+        dbname: &str,
+        database: &mut Database,
+        running: Running,
+        checked: &mut Checked,
+    ) -> bool {
+        let Some(code) = checked.stateful_code.take() else { return false };
+        let segment = &self.context.segment;
+        let is_announced = running.start.epoch != find_row(segment, dbname).epoch;
+        let has_new_state = database.stateful_code.as_ref().is_some_and(|known| {
+            read_schema_cache(segment, dbname, |old| code.exceeds(known, old, is_announced)).0
+        });
+        database.stateful_code = Some(code.into_facts());
+        has_new_state
+    }
+
+    fn replace_connections(&self, dbname: &str) {
+        base::log!(
+            Log,
+            "replacing the server connections to database \"{dbname}\": code that may leave session state has changed"
+        );
+        let segment = &self.context.segment;
+        segment.catalog.note_code_change(catalog_place(dbname));
+        self.wake((0..segment.sizes().workers).collect());
+    }
+
+    /// Checks the databases in which no statement has followed the last DDL, so that their migration gets the right time. Also
+    /// begins the last check of a database whose statements have ceased (`Running::is_last`).
     fn check_after_ddl(&mut self) {
         let segment = &self.context.segment;
         for (dbname, database) in &mut self.databases {
@@ -451,14 +498,19 @@ impl Catalog {
             }
             let row = find_row(segment, dbname);
             let epoch = segment.catalog.epoch(catalog_place(dbname));
-            if row.version == 0 || row.epoch == epoch {
+            let is_last_due = database.needs_last_check
+                && database.state.connection.is_some()
+                && database.is_idle_for(LINGER)
+                && !database.state.loader.is_pausing()
+                && pooled_databases(segment).contains(&database_id(dbname));
+            if row.version == 0 || (row.epoch == epoch && !is_last_due) {
                 continue;
             }
             let (user, secret) =
                 database.confirmed_request.take().map(|it| (it.user, it.secret)).unwrap_or_default();
             database.request = Some(CheckRequest {
                 dbname: dbname.clone(),
-                moment: Moment { epoch, time: 0 },
+                moment: if row.epoch == epoch { Moment::default() } else { Moment { epoch, time: 0 } },
                 worker: None,
                 is_read_only: row.is_for_standbys,
                 user,
@@ -506,7 +558,7 @@ impl Catalog {
     fn publish(
         &mut self,
         dbname: &str,
-        Running { start, is_for_standbys, .. }: Running,
+        Running { start, is_for_standbys, is_last, .. }: Running,
         interval: u64,
         checked: &Checked,
     ) -> Result<(), TooLarge> {
@@ -524,7 +576,7 @@ impl Catalog {
             Some(checked.node) != self.default_node && (old.is_from_standby || has_changed || is_announced);
         // After a slow check, for example one that has waited for a frozen primary, the schema cache must not be overdue at once.
         let duration = clock::monotonic_micros().saturating_sub(start.time);
-        let (checked_at, interval) = if checked.is_partial {
+        let (checked_at, interval) = if checked.is_partial || is_last {
             (old.checked_at, old.interval)
         } else {
             (start.time, interval.max(duration))

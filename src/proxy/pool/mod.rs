@@ -43,6 +43,7 @@
 //! * The *class* of a connection is a hash of its key, by which other workers recognise it (`class.rs`).
 
 mod background;
+mod changed_code;
 mod checkout;
 mod class;
 mod connections;
@@ -143,6 +144,8 @@ pub struct Pool {
     /// Values that connections and sessions share.
     pub known: Known,
     outbox: Outbox,
+    /// The last change of code for which connections have been replaced (`changed_code.rs`).
+    code_changed_at: u64,
     /// Filters for databases that must be free of connections, as for DROP DATABASE. Until the given moment, matching connections
     /// are closed when they become idle.
     idle_filters: Vec<(IdleFilter, Instant)>,
@@ -170,6 +173,7 @@ impl Pool {
             roles: UserRoles::default(),
             known: Known::default(),
             outbox: Outbox::default(),
+            code_changed_at: 0,
             idle_filters: Vec::new(),
         }
     }

@@ -7,6 +7,7 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use super::changed_code::predates_code;
 use super::class::Class;
 use super::moves::{self, Message, Record};
 use super::waiting::Head;
@@ -154,6 +155,7 @@ impl Pool {
             connection.drop_kept_statements();
         }
         let is_trusted = !self.moves.is_distrusted(&connection, now)
+            && !predates_code(table, &connection)
             && self.logins.accept_arrived(&table.settings, &connection, self.roles.are_needed);
 
         // Even an untrusted connection is inserted first, so that it is closed properly, with Terminate.

@@ -173,6 +173,8 @@ pub struct Results {
     pub internal_error: Option<Rc<[u8]>>,
     /// Result of a catalog query.
     pub catalog_result: Option<Vec<u8>>,
+    /// The role may not read `pg_proc`, so the versions of functions cannot be compared.
+    pub hides_functions: bool,
     pub(super) catalog_check: Option<Box<CatalogCheck>>,
     pub(super) position_query: Option<Box<PositionQuery>>,
     /// Names of the settings in `InternalQuery::ShowSettings`, with the values that have arrived.

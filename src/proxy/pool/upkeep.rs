@@ -25,6 +25,7 @@ const MIN_AGE_FOR_RENEWAL: Duration = Duration::from_secs(1);
 impl Pool {
     /// Lets all parts expire their state, closes outdated idle connections, and handles timeouts. Called once a second.
     pub fn tick(&mut self, wire: &mut dyn Transport, now: Instant) {
+        self.follow_code_changes(wire);
         let table = &mut self.connections;
         self.waiting.remove_unused_pools(table);
         table.shm.turn_micros(now);

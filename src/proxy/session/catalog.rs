@@ -10,6 +10,7 @@ use crate::session::halt::{Halt, WaitFor};
 use base::log;
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::{self, TxStatus};
+use base::wire::sqlstate;
 use routing::catalog::found_state::SAVE_JIT;
 use routing::catalog::info_query;
 use routing::route::InfoQuery;
@@ -51,6 +52,7 @@ fn reads_tables(info_query: &InfoQuery) -> bool {
         | InfoQuery::OwnSequences(_)
         | InfoQuery::SequenceValues(_)
         | InfoQuery::DatabaseRights(_)
+        | InfoQuery::FunctionVersions(..)
         | InfoQuery::SignalRights { .. } => true,
         InfoQuery::SessionState(_, requested) => requested.with_objects || requested.with_settings,
         InfoQuery::InsertLsn
@@ -180,6 +182,10 @@ pub(crate) fn on_catalog_result(
     let answer = ctx.pool.held(slot).results.catalog_result.take();
     let (info_query, epoch) = core.servers.end_catalog_query()?;
     ctx.pool.count_own_queries(info_query.purpose(), 1);
+    if let (InfoQuery::FunctionVersions(..), Some(error)) = (&info_query, error) {
+        ctx.pool.held(slot).results.hides_functions |=
+            backend::error(error).is_ok_and(|it| it.sqlstate() == sqlstate::INSUFFICIENT_PRIVILEGE);
+    }
     if error.is_some() && info_query.is_kept() {
         // The query is repeated.
         ctx.pool.held(slot).remove_own_statement(&info_query::info_query_sql(&info_query));

@@ -12,7 +12,7 @@ use super::schema_cache::{
 };
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, is_system_schema};
 use super::{built_in_settings, known_functions, table_code};
-use sql::{Access, Events, Name, SettingGroups, StateChange, is_transaction_time_function};
+use sql::{Access, COMPUTED_NAME, Events, Name, SettingGroups, StateChange, is_transaction_time_function};
 use state::shm::{NameMask, TableId, stable_hash};
 
 /// OID of the role `pg_database_owner`.
@@ -101,7 +101,10 @@ impl Parts {
         assembly.join_families();
         let types_with_code = assembly.put_types();
         let relations_with_type_code = assembly.put_row_types(&types_with_code);
-        let Assembly { mut image, relations, table_keys, summary, custom_settings, .. } = assembly;
+        let Assembly { mut image, relations, table_keys, summary, mut custom_settings, .. } = assembly;
+        if custom_settings.len() > MAX_CUSTOM_SETTINGS {
+            custom_settings.insert(COMPUTED_NAME);
+        }
         image
             .put(Key::CustomSettings, &Vec::from_iter(custom_settings.into_iter().take(MAX_CUSTOM_SETTINGS)));
         image.put(Key::Summary, &summary);
@@ -176,12 +179,16 @@ impl<'a> Assembly<'a> {
             Definition::Function(row) => self.add_function(key, row)?,
             Definition::Type { schema, name, base, array, default } => {
                 let name = self.name(*schema, name)?;
+                self.note_settings(default);
                 self.image.put_name(Class::Type, &name, key);
                 self.types
                     .insert(key, Type { checks: (**default).clone(), casts: Vec::new(), parts: vec![*base] });
                 self.types.entry(*array).or_default().parts.push(key);
             }
-            Definition::DomainCheck { domain, body } => self.types.get_mut(domain)?.checks.merge(body),
+            Definition::DomainCheck { domain, body } => {
+                self.note_settings(body);
+                self.types.get_mut(domain)?.checks.merge(body);
+            }
             Definition::Operator { schema, name, function, types } => {
                 if name == "=" {
                     self.summary.comparisons =
@@ -316,21 +323,19 @@ impl<'a> Assembly<'a> {
             // An IMMUTABLE function that it calls may return the name of the owner. The rights of the owner are the same for all callers.
             function.own_settings |= SettingGroups::OTHER;
         }
-        let change = match &row.language {
-            Language::Readable => None,
+        match &row.language {
+            Language::Readable | Language::Other => function.version = row.version,
             Language::Internal => {
                 // `table_to_xml` and its relatives read the tables that their arguments name.
                 function.is_opaque = row.name.contains("_to_xml");
                 function.body.code.reads_time = is_transaction_time_function(&row.name);
-                known_functions::by_name(&row.name)
             }
             Language::C(library) => {
                 function.is_opaque = !is_immutable && known_functions::may_use_tables(library);
                 self.summary.has_links |= library.ends_with("dblink");
-                known_functions::in_library(&row.name, library, is_immutable)
             }
-            Language::Other => Some(StateChange::Unknown),
-        };
+        }
+        let change = row.change_by_language();
         function.is_compiled = matches!(row.language, Language::Internal | Language::C(_));
         let is_active = if is_immutable {
             row.language == Language::Readable && self.asking_functions.contains(&oid)

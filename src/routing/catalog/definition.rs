@@ -1,8 +1,8 @@
 //! Rows of the system catalogs, reduced to what the schema cache needs. Sources and stored trees are scanned already.
 
-use super::known_functions::is_known_library;
+use super::known_functions::{self, is_known_library};
 use super::schema_cache::{Body, Oid};
-use sql::{Events, SettingGroups};
+use sql::{Events, SettingGroups, StateChange};
 
 /// A row of a catalog. Its key is its OID, unless a variant names another one.
 #[derive(Clone, Debug, PartialEq)]
@@ -175,9 +175,20 @@ pub(crate) struct FunctionRow {
     pub role: Option<String>,
     /// The groups of all settings in its SET clauses.
     pub own_settings: SettingGroups,
+    /// See [`super::function_versions`]; 0 for the functions of PostgreSQL.
+    pub version: u32,
 }
 
 impl FunctionRow {
+    /// Returns the state that a compiled function may leave. That of other functions is in their body.
+    pub(super) fn change_by_language(&self) -> Option<StateChange> {
+        match &self.language {
+            Language::Internal => known_functions::by_name(&self.name),
+            Language::C(library) => known_functions::in_library(&self.name, library, self.volatility == 'i'),
+            Language::Readable | Language::Other => None,
+        }
+    }
+
     /// True if it is written in C, and belongs to a library that pgbalancer does not know.
     pub(super) fn is_in_unknown_library(&self) -> bool {
         matches!(&self.language, Language::C(file) if !is_known_library(file))

@@ -2,6 +2,7 @@
 
 use regex::Regex;
 
+use super::function_versions::FunctionVersions;
 use super::known_functions;
 use super::row_choice::{Comparisons, RowChoice};
 use super::schema_cache::{Oid, RelationKind, SchemaCache, Volatility};
@@ -102,6 +103,10 @@ pub struct Effects {
     pub writing_function: Option<Name>,
     /// State that the code leaves on the connection, each change once. That of the text itself is not listed.
     pub states: Vec<LeftState>,
+    /// The functions that a session compares with its server after the transaction, in case they were replaced directly there.
+    /// Empty for a statement that names a relation and reaches no VOLATILE function: those are the frequent and cheap ones,
+    /// which may be batched or prepared automatically.
+    pub compared_functions: FunctionVersions,
     /// The code changes a setting until the end of the transaction.
     pub sets_locally: bool,
     /// The code may change `search_path` or the role.
@@ -170,6 +175,7 @@ impl Effects {
     /// Returns the effects of unknown code, together with these.
     pub fn without_facts(mut self) -> Effects {
         self.lacks_facts = true;
+        self.compared_functions = FunctionVersions::default();
         self.row_choice = self.row_choice.max(RowChoice::ByPlan);
         self.built_in_settings = SettingGroups::ALL;
         self.changed_settings = SettingGroups::ALL;
@@ -286,7 +292,9 @@ impl Effects {
     /// Estimates its memory in bytes.
     pub fn memory(&self) -> usize {
         let items = self.relations.len() + self.calls.len() + self.states.len();
-        items * (size_of::<UsedRelation>() + Name::MEMORY) + size_of_val(self.written.as_slice())
+        items * (size_of::<UsedRelation>() + Name::MEMORY)
+            + size_of_val(self.written.as_slice())
+            + self.compared_functions.len() * size_of::<[u64; 2]>()
     }
 }
 

@@ -2,6 +2,7 @@
 //! They run on a connection of the session.
 
 use super::found_state::{StateQuery, decode_hex, qualified};
+use super::function_versions::FunctionVersions;
 use super::saved_sequences::SequenceCandidates;
 use base::types::NodeId;
 use sql::{Columns, DatabaseAction, Name, quote_literal};
@@ -26,6 +27,8 @@ pub enum InfoQuery {
     Columns(Name),
     /// State of the session's connection to this node.
     SessionState(NodeId, StateQuery),
+    /// Whether the functions that the session has called on this node still have these versions.
+    FunctionVersions(NodeId, FunctionVersions),
     /// True if the open transaction has taken a value from any sequence, and from each one that these SQL expressions name.
     OwnSequences(Vec<String>),
     /// The results of `lastval()` and `currval()`.
@@ -47,17 +50,18 @@ impl InfoQuery {
                 Purpose::WalPositions
             }
             InfoQuery::OwnSequences(_) | InfoQuery::SequenceValues(_) => Purpose::Sequences,
-            InfoQuery::Columns(_) => Purpose::Catalog,
+            InfoQuery::Columns(_) | InfoQuery::FunctionVersions(..) => Purpose::Catalog,
             InfoQuery::SignalRights { .. } | InfoQuery::DatabaseRights(_) => Purpose::Other,
         }
     }
 
-    /// True if connections keep this query prepared. Such a query is frequent, and never runs after
-    /// unknown code, which could have replaced the statement.
+    /// True if connections keep this query prepared. Such a query is frequent. Unknown code could replace the statement, so
+    /// it either never runs after such code, or the query for the state follows, which would find the replacement.
     pub fn is_kept(&self) -> bool {
         match self {
             InfoQuery::SessionState(_, requested) => requested.with_only_locks,
             InfoQuery::SequenceValues(candidates) => candidates.is_single,
+            InfoQuery::FunctionVersions(..) => true,
             _ => false,
         }
     }
@@ -88,6 +92,7 @@ pub fn signal_function(terminates: bool) -> u32 {
 pub fn info_query_sql(info_query: &InfoQuery) -> String {
     match info_query {
         InfoQuery::SessionState(_, info_query) => info_query.sql(),
+        InfoQuery::FunctionVersions(_, versions) => versions.sql(),
         InfoQuery::OwnSequences(names) => qualified(OWN_SEQUENCES_SQL).replace("{names}", &names.join(", ")),
         InfoQuery::SignalRights { terminates } => {
             qualified(SIGNAL_RIGHTS_SQL).replace("{function}", &signal_function(*terminates).to_string())
@@ -115,6 +120,7 @@ pub fn describe_info_query(info_query: &InfoQuery) -> String {
         InfoQuery::ReplayLsn(..) => ("pg_last_wal_replay_lsn()", None),
         InfoQuery::InRecovery(_) => ("pg_is_in_recovery()", None),
         InfoQuery::SessionState(..) | InfoQuery::OwnSequences(_) => ("pg_lock_status()", None),
+        InfoQuery::FunctionVersions(..) => ("pg_proc", None),
         InfoQuery::SequenceValues(_) => ("pg_sequence", None),
         InfoQuery::DatabaseRights(_) => ("pg_database", None),
         InfoQuery::SignalRights { .. } => ("pg_roles", None),

@@ -2,6 +2,7 @@
 //!
 //! Volatility does not tell: `isn_weak(boolean)` and the setters of hll and orafce are IMMUTABLE.
 
+use super::schema_cache::Oid;
 use sql::StateChange;
 
 /// Libraries that leave no state, apart from the functions in `by_name`. Without the version in their file names.
@@ -18,7 +19,13 @@ const WITH_PROCESS_STATE: &str = "setseed pg_backup_start pg_start_backup pg_rep
     pg_create_physical_replication_slot pg_create_logical_replication_slot pg_copy_physical_replication_slot \
     pg_copy_logical_replication_slot";
 
-/// Prefixes of further such functions. Only the process that has launched a job of pg_background can get its result.
+/// OIDs of the functions of PostgreSQL with which [`by_name`] expects state. They are the same in all versions.
+pub(super) const STATEFUL_OIDS: [Oid; 24] = [
+    1599, 2172, 2880, 2881, 2882, 2883, 2886, 2887, 2888, 2889, 2924, 2930, 3684, 3685, 3689, 3690, 3779,
+    3786, 4220, 4221, 4222, 4223, 4224, 6006,
+];
+
+/// Prefixes of further functions with state that DISCARD ALL does not remove. Only the process that has launched a job of pg_background can get its result.
 const PROCESS_STATE_PREFIXES: [&str; 4] =
     ["pgv_set", "pg_background_launch", "pg_background_submit", "curl_easy_setopt"];
 

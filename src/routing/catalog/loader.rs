@@ -31,6 +31,7 @@ use super::sources::{
     BUILTINS, Fields, Keys, LITERAL_CATALOGS_SQL, MAX_TREE, Partial, RANGE, ROLE_CATALOGS, SOURCES, Source,
     row_count,
 };
+use super::stateful_code::StatefulCode;
 use super::table_changes::{NewTables, Tables};
 use super::watch::Watch;
 use auth::pgclient::client::{Client, ClientError, Row, Target};
@@ -501,6 +502,7 @@ impl Scan {
 pub struct NewSchemaCache {
     pub image: Arc<Image>,
     pub tables: NewTables,
+    pub stateful_code: StatefulCode,
     /// The schema cache of PostgreSQL's own objects, if the check was asked for it.
     pub builtins: Option<Image>,
 }
@@ -620,6 +622,7 @@ impl Loader {
         NewSchemaCache {
             image: Arc::clone(&self.last_schema_cache.insert(schema_cache).image),
             tables,
+            stateful_code: StatefulCode::of(&Vec::from_iter(definitions(&self.rows, &[]))),
             builtins,
         }
     }

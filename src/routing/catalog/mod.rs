@@ -19,6 +19,7 @@
 //! | [`loader`] | catalog process | reads the rows of the catalogs that have changed, as [`definition`]s |
 //! | [`assemble`] | catalog process | joins them into the [`schema_cache`] of one database, by OID; `patch` replaces single relations |
 //! | [`confirmation`] | both | finds on a pooled connection that nothing has changed |
+//! | [`stateful_code`] | catalog process | finds changes after which connections may have unnoticed state |
 //! | [`store`] | all | keeps the schema caches in shared memory |
 //! | [`effects`] | worker | a pure function: statement × [`scope`] × schema cache → [`Effects`] |
 //! | [`freshness`] | worker | decides whether a schema cache may be used, and requests checks |
@@ -42,7 +43,7 @@
 //!
 //! DDL that bypasses pgbalancer raises no epoch, so only regular checks can find it. A worker requests one when it uses a
 //! schema cache that is a second old, so a database that is not used causes no work. After another second, statements wait
-//! for that check.
+//! for that check. One last check follows when the statements have ceased, because they may have run changed code.
 //!
 //! | [`freshness::Freshness`] | When | The statement |
 //! |---|---|---|
@@ -76,7 +77,8 @@
 //! # Assumptions and limits
 //!
 //! * DDL that bypasses pgbalancer is unknown until a check finds it: usually for up to 2 s, and longer with large catalogs,
-//!   many databases or failing checks (`doc/catalog.md`). Statements in between get the old effects.
+//!   many databases or failing checks (`doc/catalog.md`). Statements in between get the old effects, unless a session finds a
+//!   replaced function first ([`function_versions`]). The state that they leave ends with the check ([`stateful_code`]).
 //! * The argument about epochs needs a check on the primary. A standby may lack the DDL, so its schema cache is marked
 //!   (`is_from_standby`).
 //! * A change of a catalog changes its fingerprint, the sum of the `xmin` of its rows.
@@ -118,6 +120,7 @@ pub mod extensions;
 pub(crate) mod fixtures;
 pub mod found_state;
 pub mod freshness;
+pub mod function_versions;
 pub mod info_query;
 pub(crate) mod known_functions;
 pub mod loader;
@@ -130,6 +133,7 @@ pub mod schema_cache;
 pub mod scope;
 pub mod sketch;
 mod sources;
+pub mod stateful_code;
 pub mod store;
 pub mod table_changes;
 pub mod table_code;

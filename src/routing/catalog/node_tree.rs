@@ -5,7 +5,7 @@
 //! and also names the built-in functions, which `pg_depend` omits.
 
 use super::schema_cache::{Body, Oid};
-use sql::{Access, Events, StateChange, is_role_setting};
+use sql::{Access, COMPUTED_NAME, Events, StateChange, is_role_setting};
 
 /// OID of `set_config`.
 const SET_CONFIG: Oid = 2078;
@@ -108,9 +108,9 @@ fn end_node(node: &Node<'_>, body: &mut Body) {
             if is_local { body.code.add_local(&change) } else { body.code.add(change) }
         }
         Some((Access::Call, oid)) if CURRENT_SETTING.contains(&oid) => {
-            body.code
-                .custom_settings
-                .extend(setting().filter(|name| sql::is_placeholder(name)).map(Box::from));
+            let name = setting()
+                .map_or(Some(COMPUTED_NAME.into()), |it| sql::is_placeholder(&it).then(|| it.into()));
+            body.code.custom_settings.extend(name);
             body.code.reads_settings = true;
             body.reads_role_setting |= setting().is_none_or(|name| is_role_setting(name.as_bytes()));
         }

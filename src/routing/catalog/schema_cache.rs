@@ -175,6 +175,8 @@ pub(super) struct Function {
     pub(super) search_path: Option<String>,
     /// The role that it runs as, unless that is the caller.
     pub(super) role: Option<String>,
+    /// See [`super::function_versions`]; 0 if it is compiled.
+    pub(super) version: u32,
 }
 
 /// A type with code. The schema cache has no other types by OID.
@@ -231,7 +233,7 @@ pub enum Key<'a> {
     FormerPath(&'a str, &'a str),
     /// The [`Summary`].
     Summary,
-    /// Names of the custom settings that code reads or writes.
+    /// Names of the custom settings that code reads or writes, and [`sql::COMPUTED_NAME`] if it may read others.
     CustomSettings,
     /// The built-in functions that relations call. It is missing if relations or types have other code.
     TableCalls,

@@ -324,7 +324,7 @@ pub(super) const SOURCES: [Source; 18] = [
              CASE WHEN pronargs > 0 AND pronargs - pronargdefaults <= 1 THEN proargtypes[0] ELSE 0 END, \
              CASE WHEN prosecdef THEN proowner ELSE 0 END, \
              CASE WHEN pg_column_size(proconfig) > 1024 OR pg_is_other_temp_schema(pronamespace) THEN '?' \
-             ELSE array_to_string(proconfig, chr(1)) END, proretset"
+             ELSE array_to_string(proconfig, chr(1)) END, proretset, xmin"
         ),
         function,
     )
@@ -453,11 +453,11 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
     let schema = row.number()?;
     let name = row.string()?;
     let volatility = row.letter()?;
-    let language = row.text()?;
+    let language_name = row.text()?;
     let library = row.string()?;
     let source = row.text()?;
-    let chooses_rows = language == "sql" && may_choose_rows(source);
-    let language = match language {
+    let chooses_rows = language_name == "sql" && may_choose_rows(source);
+    let language = match language_name {
         "internal" => Language::Internal,
         "c" => Language::C(library),
         "sql" | "plpgsql" => Language::Readable,
@@ -481,6 +481,8 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
         if let Some(change) = known_functions::by_symbol(source) {
             body.code.add(change);
         }
+    } else if language == Language::Other {
+        body.code.merge(&Code::scan_other_language(language_name, Some(source).filter(|it| *it != UNREAD)));
     }
     // The steps of an aggregate.
     body.objects
@@ -516,6 +518,7 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
         search_path,
         role,
         own_settings,
+        version: row.number()?,
     };
     Some(Definition::Function(Box::new(row)))
 }

@@ -7,6 +7,7 @@ use foldhash::HashSet;
 
 use super::default_paths::MAX_PATH;
 use super::effects::{Call, Declarations, Effects, UsedRelation, Via};
+use super::function_versions::FunctionVersions;
 use super::known_functions;
 use super::row_choice::{ANY_OPERATOR, RowChoice, TableKeys, has_no_ties};
 use super::schema_cache::{
@@ -15,8 +16,8 @@ use super::schema_cache::{
 };
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, NameScope, SearchPath, is_system_schema};
 use sql::{
-    Access, Choice, Code, DdlCode, Events, Kind, Name, OrderedJoin, ParsedQuery, SettingGroups, StateChange,
-    Statement,
+    Access, COMPUTED_NAME, Choice, Code, DdlCode, Events, Kind, Name, OrderedJoin, ParsedQuery,
+    SettingGroups, StateChange, Statement,
 };
 use state::config::FunctionState;
 use state::shm::{NameMask, TableId};
@@ -93,6 +94,8 @@ pub(super) struct Walk<'a> {
     has_hidden_scan: bool,
     /// Some code may call any function of the database.
     may_call_any: bool,
+    /// One of [`Effects::compared_functions`] is VOLATILE.
+    has_volatile_code: bool,
     inexact: InexactScans,
 }
 
@@ -140,6 +143,7 @@ impl<'a> Walk<'a> {
             repeats_rows: false,
             has_hidden_scan: false,
             may_call_any: false,
+            has_volatile_code: false,
             inexact: InexactScans::default(),
         }
     }
@@ -189,6 +193,9 @@ impl<'a> Walk<'a> {
             effects.depends_on = NameMask::ALL;
         }
         effects.may_leave_database |= summary.is_none_or(|it| it.has_links);
+        if !self.has_volatile_code && effects.relations.iter().any(|it| it.via == Via::Text) {
+            effects.compared_functions = FunctionVersions::default();
+        }
         // The functions of a cursor run with the search path of each FETCH.
         effects.writes_any |= effects.writing_function.is_some()
             && query.statements.iter().any(|it| matches!(it.kind, Kind::Declare { .. }));
@@ -343,6 +350,7 @@ impl<'a> Walk<'a> {
             {
                 self.note_time(&Name::default(), origin);
             }
+            self.note_unnamed_settings(code, || "DO block".to_owned());
             self.visit_code(code, &origin.in_code());
         }
         if statement.changes_definitions() && statement.creates_temp.is_empty() {
@@ -606,6 +614,11 @@ impl<'a> Walk<'a> {
         self.effects.shows_calls |= function.volatility == Volatility::StableUserDefined
             && (function.is_compiled || function.body.code.shows_calls);
 
+        if function.version != 0 && !inner.is_stateless {
+            self.effects.compared_functions.add(oid, function.version);
+            self.has_volatile_code |= may_write;
+        }
+
         // Follow its body.
         if function.is_opaque {
             self.add_unknown_tables(may_write, &inner);
@@ -653,6 +666,7 @@ impl<'a> Walk<'a> {
             for change in code.changes.iter() {
                 self.effects.add_state(change.clone(), || format!("{kind} {}", name.name));
             }
+            self.note_unnamed_settings(code, || format!("{kind} {}", name.name));
         }
         if code.changes.contains(&StateChange::Unknown) || code.changes_definitions {
             self.add_unknown_tables(may_write, origin);
@@ -692,6 +706,22 @@ impl<'a> Walk<'a> {
         for (access, oid) in &body.objects {
             self.inexact.has_unnamed_operator |= *access == Access::Operator && *oid >= FIRST_USER_OID;
             self.push(class_of(*access), *access, *oid, origin, None);
+        }
+    }
+
+    /// Pins the session if dynamic SQL may set a custom setting that matters, and that the query after unknown code would miss. That
+    /// query tries the names that the database mentions. They are enough, unless the database also reads computed names, or has no
+    /// name with the known beginning, so that the setting must be meant for the clients.
+    fn note_unnamed_settings(&mut self, code: &Code, source: impl FnOnce() -> String) {
+        if code.unnamed_settings.is_empty() {
+            return;
+        }
+        self.effects.depends_on |= NameMask::OTHER_OBJECTS | NameMask::TABLE_CODE;
+        let Some(known) = self.schema_cache.get::<Vec<String>>(Key::CustomSettings) else { return };
+        let is_new = |prefix: &str| !prefix.is_empty() && !known.iter().any(|name| name.starts_with(prefix));
+        if known.iter().any(|name| name == COMPUTED_NAME) || code.unnamed_settings.iter().any(|it| is_new(it))
+        {
+            self.effects.add_state(StateChange::Setting("".into()), source);
         }
     }
 

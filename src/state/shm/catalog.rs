@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::peers::{Change, ChangeMarkers};
 use super::region::{Entries, Grid, Row, Table, Word, region};
 use super::rows::{SchemaCacheRow, database_id};
+use base::sys::clock;
 
 /// Words with marks for each epoch: one for each bit of a [`NameMask`].
 const MARKS: usize = u64::BITS as usize;
@@ -95,6 +96,9 @@ region! {
         epochs: Table<Word> = [EPOCHS],
         /// Epoch of the last DDL for the names with each bit.
         name_marks: Grid<Word> = [EPOCHS, MARKS],
+        /// For each epoch, when a check has last found code that may have left state unnoticed; and the latest of these times.
+        code_changes: Table<Word> = [EPOCHS],
+        last_code_change: &'static Word,
         directory: Table<Row<SchemaCacheRow>> = [sizes.catalog_entries],
         /// Images of `catalog::schema_cache`.
         schema_caches: Table<AtomicU64> = [sizes.catalog_words],
@@ -156,6 +160,23 @@ impl CatalogRegion {
         marks.filter(move |(bit, _)| names.0 >> bit & 1 == 1).map(|(_, mark)| mark)
     }
 
+    /// Records that statements in the databases with this index may have left state on their connections unnoticed, up to now.
+    pub fn note_code_change(&self, place: usize) {
+        let now = clock::monotonic_micros();
+        self.code_changes.with(place, |time| time.raise(now));
+        self.last_code_change.raise(now);
+    }
+
+    /// Returns the time of the last [`Self::note_code_change`] for this index, in microseconds of CLOCK_MONOTONIC.
+    pub fn code_changed_at(&self, place: usize) -> u64 {
+        self.code_changes.with(place, Word::get)
+    }
+
+    /// Returns the latest such time of all databases.
+    pub fn last_code_change(&self) -> u64 {
+        self.last_code_change.get()
+    }
+
     /// Returns a row of the directory of schema caches; an empty one if it cannot be read.
     pub fn schema_cache_row(&self, index: usize) -> SchemaCacheRow {
         self.directory.with(index, Row::get)
@@ -166,8 +187,9 @@ impl CatalogRegion {
         self.directory.with(index, |entry| entry.set(row));
     }
 
-    /// Empties the directory, after the catalog process has ended.
+    /// Empties the directory, after the catalog process has ended. The next one cannot tell which code has changed meanwhile.
     pub fn clear_schema_caches(&self) {
+        (0..EPOCHS).for_each(|place| self.note_code_change(place));
         self.directory.iter().for_each(|entry| entry.set(&SchemaCacheRow::default()));
     }
 

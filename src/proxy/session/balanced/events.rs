@@ -11,7 +11,9 @@ use crate::pool::Failure;
 use crate::session::cache::on_fetched;
 use crate::session::catalog::CatalogAnswer;
 use crate::session::client::{Client, Ctx};
-use crate::session::code::{has_tables_to_offer, on_found_state, watch_temporary_tables};
+use crate::session::code::{
+    has_tables_to_offer, is_comparing, on_found_state, on_function_versions, watch_temporary_tables,
+};
 use crate::session::commands::on_command_done;
 use crate::session::core::Core;
 use crate::session::core::servers::LostConnection;
@@ -161,6 +163,9 @@ impl Balanced {
             Some(CatalogAnswer::Value(InfoQuery::SessionState(node, requested), value, _)) => {
                 on_found_state(ctx, &mut self.core, node, &requested, &value)
             }
+            Some(CatalogAnswer::Value(InfoQuery::FunctionVersions(node, expected), value, _)) => {
+                on_function_versions(ctx, &mut self.core, node, &expected, &value)
+            }
             Some(CatalogAnswer::Value(InfoQuery::OwnSequences(_), value, _)) => {
                 self.sequences.on_proof(&value)
             }
@@ -216,7 +221,9 @@ impl Handler for Balanced {
         // If it completes instead, the new primary lacks its writes, so the client must not see it succeed. Bytes that begin
         // within a message cannot be searched, and count as a completed statement.
         let is_within = || ctx.pool.peek(slot).is_some_and(|backend| !backend.stream.is_between_messages());
-        if is_former_primary && (is_within() || has_completed_statement(bytes)) {
+        let requests =
+            || if is_comparing(&self.core) { self.core.requests.outstanding() } else { usize::MAX };
+        if is_former_primary && (is_within() || has_completed_statement(bytes, requests())) {
             return self.drop_node(ctx, node, "another node is the primary now", true);
         }
         self.read_response(ctx, node, slot, bytes);

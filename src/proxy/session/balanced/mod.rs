@@ -39,6 +39,7 @@ use crate::session::auto_prepare::AutoPrepare;
 use crate::session::cache::ResultCache;
 use crate::session::catalog::query_catalog;
 use crate::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded};
+use crate::session::code::compare_behind_request;
 use crate::session::commands::{Commands, SessionSignal};
 use crate::session::core::Core;
 use crate::session::core::requests::Requests;
@@ -247,6 +248,9 @@ impl Balanced {
         let used =
             self.dispatch_message(ctx, header, rest).or_else(|halt| self.on_halt(ctx, header, rest, halt))?;
         self.on_consumed(ctx, used);
+        if self.core.state.check().used().is_some() && used == rest.len() && !self.channels.is_used() {
+            compare_behind_request(ctx, &mut self.core);
+        }
         Ok(used)
     }
 

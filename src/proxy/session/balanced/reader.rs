@@ -208,10 +208,14 @@ impl Balanced {
 }
 
 /// True if `bytes`, which must begin at a message boundary, contain the header of a CommandComplete. The caller uses this to keep
-/// the client from seeing a statement succeed on a server that is no longer the primary.
-pub(super) fn has_completed_statement(bytes: &[u8]) -> bool {
+/// the client from seeing a statement succeed on a server that is no longer the primary. Only the responses to this many `requests`
+/// are searched, because an internal query may follow them.
+pub(super) fn has_completed_statement(bytes: &[u8], mut requests: usize) -> bool {
     let mut rest = bytes;
-    while let Ok(Some(header)) = frame::header(rest) {
+    while requests > 0
+        && let Ok(Some(header)) = frame::header(rest)
+    {
+        requests -= usize::from(header.kind == backend::READY_FOR_QUERY);
         if header.kind == backend::COMMAND_COMPLETE {
             return true;
         }

@@ -18,7 +18,7 @@ use crate::pool::OutstandingRequest;
 use crate::session::batching::count_unbatched;
 use crate::session::cache::CacheHit;
 use crate::session::client::Ctx;
-use crate::session::code::note_code;
+use crate::session::code::{note_calls, note_code};
 use crate::session::core::requests::{PendingEffect, Source};
 use crate::session::core::state::{RequestOutcome, changes_session};
 use crate::session::decode::Decoded;
@@ -99,10 +99,12 @@ impl Balanced {
             self.core.state.note_plain_write(write);
         }
 
+        let known = self.core.facts_of(ctx, route.is_plain, query);
+        if !known.effects.compared_functions.is_empty() || self.core.state.check().used().is_some() {
+            note_calls(ctx, &mut self.core, node, query, &known.effects);
+        }
         // Unless the statement provably only reads, cancelling this request could lose a write.
-        if query.effect > StatementEffect::Reads
-            || !self.core.facts_of(ctx, route.is_plain, query).is_proven_read
-        {
+        if query.effect > StatementEffect::Reads || !known.is_proven_read {
             self.core.requests.note_unproven_statement();
         }
         // The statement has waited and still runs alone. The statistics show why it has not joined a read batch.

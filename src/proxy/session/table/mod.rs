@@ -150,6 +150,7 @@ impl SessionTable {
 
     /// Retries the sessions that wait for the schema cache.
     pub fn wake_catalog_waiters(&mut self, wire: &mut dyn Transport) {
+        self.pool.follow_code_changes(wire);
         for slot in std::mem::take(&mut self.shared.catalog_waiters) {
             self.run_step(wire, slot, |_, ctx| ctx.client.on_catalog_checked());
         }

@@ -89,6 +89,7 @@ pub(crate) fn is_in_use(core: &Core, link: &AttachedServer) -> bool {
     link.is_pinned(&core.state)
         || link.in_transaction
         || link.is_held
+        || core.state.has_uncompared_calls(link.node)
         || core.requests.sync_group_node() == Some(link.node)
         || core.state.transaction().is_some_and(|tx| tx.aborted().is_none() && tx.depends_on(link.node))
 }

@@ -313,7 +313,9 @@ pub(crate) fn reason_not_to_share(ctx: &Ctx<'_>, state: &ServerState) -> Option<
 
 /// True if the reset at the end of the session removes all that it may have left on the connection.
 pub(crate) fn can_reset(ctx: &Ctx<'_>, state: &ServerState, link: &AttachedServer) -> bool {
-    let has_state = link.cleanup != Cleanup::default() || link.pin(state).is_some();
+    let has_state = link.cleanup != Cleanup::default()
+        || link.pin(state).is_some()
+        || state.has_uncompared_calls(link.node);
     let is_reset_complete = ctx.pool.settings().can_recycle() || !ctx.config.shares_connections();
     !has_state
         || (is_reset_complete && !link.cleanup.must_look_up && !state.pinned().has(PinCause::ProcessState))

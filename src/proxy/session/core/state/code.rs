@@ -8,6 +8,7 @@ use super::pinned::Pin;
 use base::types::NodeId;
 use routing::catalog::Effects;
 use routing::catalog::effects::LeftState;
+use routing::catalog::function_versions::FunctionVersions;
 use routing::catalog::scope::NameScope;
 use sql::{Kind, NAME_CONTEXT, ParsedQuery, StateChange, Statement, named_settings};
 
@@ -31,6 +32,17 @@ pub(crate) struct StateCheck {
     setting_names: BTreeSet<Box<str>>,
     /// The end of the last text, since a long one comes in parts.
     last_bytes: Vec<u8>,
+    calls: Vec<Calls>,
+    /// The query that compares the called functions must wait for the answer to the transaction's last request.
+    is_comparison_postponed: bool,
+}
+
+/// The functions that have run on one node and are still to be compared with the schema cache, and the texts that have called them.
+#[derive(Debug)]
+struct Calls {
+    node: NodeId,
+    versions: FunctionVersions,
+    queries: Vec<Rc<ParsedQuery>>,
 }
 
 share_default!(StateCheck);
@@ -77,6 +89,35 @@ impl StateCheck {
         (self.setting_names.len() < MAX_NAMES).then_some(&self.setting_names)
     }
 
+    /// Records that a text calls these functions on a node.
+    pub(crate) fn add_calls(&mut self, node: NodeId, query: Rc<ParsedQuery>, versions: &FunctionVersions) {
+        let Some(calls) = self.calls.iter_mut().find(|calls| calls.node == node) else {
+            return self.calls.push(Calls { node, versions: versions.clone(), queries: vec![query] });
+        };
+        calls.versions.merge(versions);
+        if calls.queries.len() < MAX_UNRESOLVED && !calls.queries.iter().any(|it| Rc::ptr_eq(it, &query)) {
+            calls.queries.push(query);
+        }
+    }
+
+    /// Returns the functions that must be compared before the connection to a node is released.
+    pub(crate) fn called_functions(&self, node: NodeId) -> Option<&FunctionVersions> {
+        self.calls.iter().find(|calls| calls.node == node).map(|calls| &calls.versions)
+    }
+
+    /// Forgets these functions, and returns the texts that have called them.
+    pub(crate) fn take_calls(&mut self, node: NodeId) -> Vec<Rc<ParsedQuery>> {
+        self.calls.extract_if(.., |calls| calls.node == node).flat_map(|calls| calls.queries).collect()
+    }
+
+    pub(crate) fn postpone_comparison(&mut self) {
+        self.is_comparison_postponed = true;
+    }
+
+    pub(crate) fn is_comparison_postponed(&self) -> bool {
+        self.is_comparison_postponed
+    }
+
     pub(crate) fn source(&self) -> &str {
         &self.source
     }
@@ -112,10 +153,17 @@ impl ServerState {
         }
     }
 
+    /// True if the connection to a node has run functions that may have been replaced unnoticed.
+    #[inline]
+    pub(crate) fn has_uncompared_calls(&self, node: NodeId) -> bool {
+        self.check.used().is_some_and(|check| check.called_functions(node).is_some())
+    }
+
     /// Forgets the code that a lost connection has run.
     pub(crate) fn forget_code_on(&mut self, node: NodeId) {
         if let Some(check) = self.check.used_mut() {
             check.unresolved.0.retain(|(.., (it, _))| *it != node);
+            check.take_calls(node);
         }
         if let Some(pinned) = self.pinned.used_mut() {
             pinned.set_found(node, &[], "");

@@ -8,7 +8,11 @@
 //!    With `drop_empty_temp_tables`, a session that only temporary tables pin then offers them while others wait.
 //! 4. A connection that has run unknown code gets the settings of the session again before it is released.
 //!
+//! The catalog may be a moment behind, so functions are first compared with those of the server (`replaced_functions`).
+//!
 //! The client's next request waits for these steps. Otherwise a busy client would never release its connection.
+
+mod replaced_functions;
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -22,6 +26,7 @@ use crate::session::core::state::{Pin, is_stateless, is_stateless_ddl, is_statel
 use crate::session::halt::WaitFor;
 use crate::session::settings::{on_found_settings, pin_for, state_query};
 use base::types::NodeId;
+use replaced_functions::send_comparison;
 use routing::catalog::Effects;
 use routing::catalog::effects::LeftState;
 use routing::catalog::found_state::{FoundState, StateQuery};
@@ -29,6 +34,8 @@ use routing::catalog::schema_cache::Volatility;
 use routing::route::{InfoQuery, WriteKind};
 use sql::{Advisory, ParsedQuery, StateChange, is_path_setting};
 use state::shm::{CountedFailure, PinCause};
+
+pub(crate) use replaced_functions::{compare_behind_request, is_comparing, note_calls, on_function_versions};
 
 /// Interval in which an idle session with temporary tables looks for waiting sessions. They may be in other workers.
 const OFFER_INTERVAL: Duration = Duration::from_millis(100);
@@ -280,6 +287,9 @@ fn on_found_objects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, found: &Fo
 /// Takes the next step of the check after a transaction. Returns true while the session must wait for it.
 #[inline(never)]
 pub(crate) fn check_left_state(ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
+    if is_comparing(core) {
+        return true;
+    }
     let can_check = core.state.check().used().is_some()
         && core.requests.is_all_answered()
         && (core.state.transaction().is_none() || core.state.is_aborted())
@@ -292,7 +302,10 @@ pub(crate) fn check_left_state(ctx: &mut Ctx<'_>, core: &mut Core) -> bool {
     if resolve_earlier_code(ctx, core).is_err() {
         return true;
     }
-    let links = core.servers.links().iter().filter(|link| link.cleanup() != Cleanup::default());
+    let links =
+        core.servers.links().iter().filter(|link| {
+            link.cleanup() != Cleanup::default() || core.state.has_uncompared_calls(link.node())
+        });
     let nodes: Vec<NodeId> = links.map(|link| link.node()).collect();
     if core.servers.catalog_query().is_some()
         || nodes.into_iter().any(|node| clean_up(ctx, core, node))
@@ -311,6 +324,10 @@ fn clean_up(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
     let link = core.servers.attached_server(node).expect("only attached nodes are cleaned up");
     let slot = link.pool_slot();
     if ctx.pool.peek(slot).is_some_and(|backend| !backend.has_all_responses()) {
+        return true;
+    }
+    if core.state.has_uncompared_calls(node) {
+        send_comparison(ctx, core, node);
         return true;
     }
     link.note_unresolved_code(false);
