@@ -21,7 +21,7 @@ Recommends: ca-certificates, logrotate, postgresql
 
 %description
 Clients connect to pgbalancer as to a PostgreSQL server. It sends writes to the
-primary and balances reads over all servers. Clients stay connected if a server
+primary and balances reads over all servers. Idle clients stay connected if a server
 fails. It replaces pgpool-II and reads the same configuration files.
 
 %install

@@ -142,12 +142,12 @@ fn waiting_client_gets_a_notice_and_then_an_error() {
     let target = balancer.target(&database);
     let (mut holder, mut waiter) = (Client::connect(&target), Client::connect(&target));
     holder.query("BEGIN; CREATE TABLE t ()").succeeded();
-    let reply = waiter.query("SELECT 1");
+    let reply = waiter.simple("SELECT 1").send().read_until('N');
     let notice = reply.messages.iter().find(|message| message.kind == 'N').expect("a notice");
     assert!(String::from_utf8_lossy(&notice.body).contains("all server connections are in use"));
-    assert_eq!(reply.error_code(), "53Q01");
+    waiter.assert_ends("53Q01");
     holder.query("COMMIT").succeeded();
-    assert_eq!(waiter.query_value("SELECT 1"), "1");
+    assert_eq!(Client::connect(&target).query_value("SELECT 1"), "1");
 }
 
 #[test]

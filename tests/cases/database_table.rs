@@ -109,7 +109,7 @@ fn each_name_has_its_pool_mode_size_and_limits() {
     let pid = "SELECT pg_backend_pid() + 0";
     assert_ne!(one.query_value(pid), other.query_value(pid));
     one.simple("UPDATE t SET n = 3").send();
-    assert_eq!(ann.query("SELECT n FROM t").error_code(), "53Q01");
+    ann.assert_query_ends("SELECT n FROM t", "53Q01");
     assert_eq!(one.read_until_ready().error_code(), "57014");
 }
 

@@ -86,12 +86,13 @@ fn pause_outlives_worker_and_rejects_after_pause_timeout() {
     let mut waiting: Vec<Client> =
         (0..2).map(|_| blocked_client(&target, "CREATE TEMP TABLE made (n int)")).collect();
     operator.query("PGPOOL SET pause_timeout TO 1").succeeded();
-    let refused = operator.query("SELECT 1");
+    let refused = operator.simple("SELECT 1").send().read_until('E');
     assert_eq!(
         (refused.error_code().as_str(), error(&refused).as_str()),
         ("57P03", "pgbalancer is paused: waited 1 s for RESUME (pause_timeout)")
     );
     assert!(waiting.iter().all(|client| !client.has_unread_data()));
+    let mut operator = Client::connect(&target);
     operator.query("PGPOOL RESUME").succeeded();
     waiting.iter_mut().for_each(|client| drop(client.read_until_ready().succeeded()));
     assert_eq!(operator.query_value("SELECT 1"), "1");

@@ -1,7 +1,7 @@
 //! `pool_mode = session` with a pool size, and `pool_mode = statement`.
 
 use super::fixture::Fixture;
-use crate::harness::{tools, wait};
+use crate::harness::tools;
 
 #[test]
 fn session_waits_until_another_one_has_ended() {
@@ -34,9 +34,9 @@ fn wait_in_session_mode_ends_at_query_wait_timeout() {
     });
     let [mut first, mut second] = [(); 2].map(|()| fixture.client());
     first.query("SELECT 1").succeeded();
-    assert_eq!(second.query("SELECT 1").error_code(), "53Q01");
+    second.assert_query_ends("SELECT 1", "53Q01");
     drop(first);
-    wait::until_true("a free connection", || second.query("SELECT 1").error().is_none());
+    fixture.client().query("SELECT 1").succeeded();
 }
 
 #[test]

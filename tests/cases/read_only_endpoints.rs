@@ -164,11 +164,11 @@ fn primary_steps_in_only_if_allowed_and_stays_read_only() {
         });
         assert_eq!(client.query_value("FETCH c"), "1");
         client.query("COMMIT").succeeded();
-        assert_eq!(client.query(PORT).error_code(), "57P03");
+        client.assert_query_ends(PORT, "57P03");
 
         balancer.rewrite(|conf| conf.set("read_only_fallback", "on"));
         balancer.reload();
-        wait::until_true("the fallback", || client.query("DISCARD ALL").error().is_none());
+        let mut client = wait::until("the fallback", wait::LIMIT, || Client::try_connect(&target, &[]).ok());
         assert_writes_fail(&mut client);
         let replication = Client::try_connect(&target, &[("replication", "database")]);
         assert_eq!(replication.err().map(|error| error.code).as_deref(), Some("57P03"));
@@ -190,6 +190,7 @@ fn primary_steps_in_only_if_allowed_and_stays_read_only() {
 
 mod hosts {
     use super::*;
+    use crate::harness::load::{self, WorkError};
 
     #[test]
     fn sessions_survive_their_standby_and_the_primary() {
@@ -212,8 +213,8 @@ mod hosts {
         cluster.nodes[1].kill();
         assert_eq!(cluster.node_of_port(&reading.read_until_ready().succeeded().value().unwrap()), 2);
         assert_eq!(idle.query_value("EXECUTE p"), "7MB");
-        assert_eq!(in_transaction.query("FETCH c").error_code(), "08006");
-        in_transaction.query("ROLLBACK").succeeded();
+        in_transaction.assert_ends("08006");
+        let mut in_transaction = Client::connect(&target);
         in_transaction.query("BEGIN; DECLARE c CURSOR FOR SELECT 1").succeeded();
 
         cluster.primary().kill();
@@ -227,7 +228,10 @@ mod hosts {
         });
         assert_eq!(node_of(&cluster, &mut Client::connect(&target)), 2);
         cluster.nodes[2].promote();
-        wait::until_true("no standby", || idle.query(PORT).error().is_some_and(|it| it.code == "57P03"));
+        wait::until_true(
+            "no standby",
+            || matches!(load::run(&mut idle, PORT), Err(WorkError::ErrorResponse(it)) if it.code == "57P03"),
+        );
         assert_eq!(in_transaction.query_value("FETCH c"), "1");
     }
 }

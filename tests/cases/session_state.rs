@@ -326,7 +326,7 @@ fn pinned_session_is_named_and_shares_its_standby() {
     let cause = "advisory_lock (function pg_advisory_lock)";
     let sessions = get(&fixture.balancer, "/api/v1/sessions").success_json();
     let pinned = sessions["sessions"].as_array().unwrap().iter().find(|it| it["pinned_by"] == cause).unwrap();
-    let reply = other.query("INSERT INTO t VALUES (2)");
+    let reply = other.simple("INSERT INTO t VALUES (2)").send().read_until('E');
     assert_eq!(reply.error_code(), "53Q01");
     let detail = format!("\0DPinned sessions: {} by {cause}.", pinned["id"].as_str().unwrap());
     assert!(reply.messages.iter().any(|message| message.text().contains(&detail)), "{reply:?}");

@@ -212,7 +212,7 @@ fn time_limits_end_running_and_queued_statements() {
     setup.limit(1);
     let _running = setup.update();
     setup.wait_counts(1, 0);
-    assert_eq!(client.query(UPDATE).error_code(), "53Q01");
+    client.assert_query_ends(UPDATE, "53Q01");
     setup.wait_counts(1, 0);
 }
 

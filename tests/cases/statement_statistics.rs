@@ -191,7 +191,7 @@ fn timeouts_in_the_queue_and_lost_calls_are_errors() {
     let mut crowd = Crowd::with("statistics", 1, |conf| conf.set("query_wait_timeout", "1"));
     crowd.holder.query("BEGIN").succeeded();
     crowd.holder.query(crowd.hold).succeeded();
-    assert_eq!(crowd.clients[0].query("DELETE FROM t").error_code(), "53Q01");
+    crowd.clients[0].assert_query_ends("DELETE FROM t", "53Q01");
     assert_eq!(counts(&crowd.balancer, "DELETE"), [1, 1, 0]);
     assert!(row(&crowd.balancer, "DELETE")["wait_ms"].as_f64() > Some(0.0));
     crowd.holder.simple("SELECT pg_terminate_backend(pg_backend_pid()), pg_sleep(9)").send();

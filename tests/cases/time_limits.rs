@@ -1,8 +1,9 @@
-//! Time limits of statements and transactions: they end the work on the servers, and the session continues.
+//! Time limits of statements and transactions: they end the work on the servers. A limit for transactions also ends the session.
 
 use std::time::{Duration, Instant};
 
 use crate::harness::balancer::Conf;
+use crate::harness::load::{self, WorkError};
 use crate::harness::message::{Body, Reply};
 use crate::harness::{Balancer, Client, ConnectTarget, POOL_ACTIVITY, shared, wait};
 use crate::hosts::native_replication::independent_servers;
@@ -55,19 +56,6 @@ fn assert_ended(reply: &Reply, code: &str, status: char) {
     assert_eq!((reply.error_code().as_str(), reply.status()), (code, status), "{:?}", reply.error());
 }
 
-fn has_code(reply: &Reply, code: &str) -> bool {
-    reply.error().is_some_and(|error| error.code == code)
-}
-
-/// Ends a failed transaction.
-#[track_caller]
-fn roll_back(client: &mut Client, is_simple: bool) {
-    assert_ended(&run(client, is_simple, "SELECT 1"), "25P02", 'E');
-    let reply = run(client, is_simple, "ROLLBACK").succeeded();
-    assert_eq!((reply.tags(), reply.status()), (vec!["ROLLBACK".to_owned()], 'I'));
-    assert_eq!(client.query_value("SELECT 1"), "1");
-}
-
 #[test]
 fn connection_of_an_ended_transaction_passes_no_setting_on() {
     let database = shared().database("idle_transaction_setting");
@@ -118,11 +106,18 @@ fn transaction_timeout_ends_running_and_idle_ones() {
         start(|conf| conf.set("transaction_timeout_list", &format!("'database:{database}:300ms'")));
     let target = balancer.target(&database);
     for is_simple in [true, false] {
+        for before in [&[][..], &["BEGIN"]] {
+            let mut client = Client::connect(&target);
+            client.run(before);
+            if is_simple {
+                client.simple(SLEEP)
+            } else {
+                client.parse("", SLEEP).bind("", "", &[]).execute("", 0).sync()
+            }
+            .send();
+            client.assert_ends("25P04");
+        }
         let mut client = Client::connect(&target);
-        assert_ended(&run(&mut client, is_simple, SLEEP), "25P04", 'I');
-        run(&mut client, is_simple, "BEGIN").succeeded();
-        assert_ended(&run(&mut client, is_simple, SLEEP), "25P04", 'E');
-        roll_back(&mut client, is_simple);
         run(&mut client, is_simple, "BEGIN").succeeded();
         run(&mut client, is_simple, "SELECT pg_advisory_xact_lock(1)").succeeded();
         wait::until_equal("0".to_owned(), || active(&target, 0));
@@ -130,9 +125,7 @@ fn transaction_timeout_ends_running_and_idle_ones() {
         let mut client = Client::connect(&target);
         // Short statements do not extend it.
         run(&mut client, is_simple, "BEGIN").succeeded();
-        wait::until_true("the end of the transaction", || {
-            client.try_query("SELECT 1").map_or(true, |reply| has_code(&reply, "25P04"))
-        });
+        wait::until_true("the end of the transaction", || client.try_query("SELECT 1").is_err());
     }
 }
 
@@ -143,23 +136,18 @@ fn batch_without_sync_ends_with_its_transaction() {
     cluster.prepare(&database, "CREATE TABLE t (n int)");
     let balancer = start(|conf| conf.set("transaction_timeout", "300ms"));
     let target = balancer.target(&database);
-    let mut client = Client::connect(&target);
     for begins in [false, true] {
+        let mut client = Client::connect(&target);
         if begins {
             client.query("BEGIN").succeeded();
         }
         client.parse("", "INSERT INTO t VALUES (1)").bind("", "", &[]).execute("", 0);
         client.parse("", "SELECT generate_series(1, 9)").bind("p", "", &[]).execute("p", 2).flush().send();
         assert_eq!(client.read_until('s').rows().len(), 2);
-        assert_eq!(client.read_until('E').error_code(), "25P04");
+        client.assert_ends("25P04");
         cluster.on_node(0, &database, "BEGIN; LOCK TABLE t; COMMIT");
-        let reply = client.execute("p", 2).sync().send().read_until_ready();
-        assert_eq!((reply.kinds().as_str(), reply.status()), ("Z", if begins { 'E' } else { 'I' }));
-        if begins {
-            roll_back(&mut client, true);
-        }
     }
-    assert_eq!(client.query_value("SELECT count(*) FROM t"), "0");
+    assert_eq!(Client::connect(&target).query_value("SELECT count(*) FROM t"), "0");
 }
 
 #[test]
@@ -240,7 +228,14 @@ fn timeout_never_cancels_another_statement() {
                 for round in 0..60 {
                     // About as long as the limit, so that many cancel requests come too late.
                     let sleep = format!("SELECT pg_sleep(0.0{})", 45 + (round + number) % 40);
-                    cancelled += usize::from(has_code(&client.query(&sleep), "57014"));
+                    match load::run(&mut client, &sleep) {
+                        Err(WorkError::ErrorResponse(error)) if error.code == "57014" => cancelled += 1,
+                        // The function counts as a write, so the cancel request may have hit its commit.
+                        Err(WorkError::ErrorResponse(error)) if error.code == "08007" => {
+                            client = Client::connect(&target)
+                        }
+                        result => drop(result.unwrap()),
+                    }
                     for is_simple in [true, false, true] {
                         let begun = Instant::now();
                         if let Some(error) = run(&mut client, is_simple, "SELECT 1").error() {
@@ -320,9 +315,13 @@ fn batch_without_sync_is_limited_and_frees_its_connection() {
         }
         assert_eq!(client.send().read_until('E').error_code(), code, "{case:?}");
         assert_eq!(other.query_value("SELECT 1"), "1", "{case:?}");
-        assert_eq!(client.execute("", 0).sync().send().read_until_ready().kinds(), "Z", "{case:?}");
+        if limit == "query_timeout" {
+            assert_eq!(client.execute("", 0).sync().send().read_until_ready().kinds(), "Z", "{case:?}");
+            assert_eq!(client.query_value("SELECT 1"), "1");
+        } else {
+            assert!(client.is_closed_within(wait::LIMIT));
+        }
         assert_eq!(shared().on_primary(&database, "SELECT count(*) FROM t"), "0", "{case:?}");
-        assert_eq!(client.query_value("SELECT 1"), "1");
     }
 }
 

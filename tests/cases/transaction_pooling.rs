@@ -378,7 +378,7 @@ fn session_waits_for_a_connection_at_the_server_limit() {
     for client in holders.iter_mut() {
         client.query("BEGIN; SELECT count(*) FROM pg_class").succeeded();
     }
-    let reply = others[0].query("SELECT 1");
+    let reply = others[0].simple("SELECT 1").send().read_until('E');
     let error = reply.error().expect("no connection comes free");
     assert_eq!(error.code, "57P03");
     assert!(error.message.contains("has reached its connection limit"), "{}", error.message);

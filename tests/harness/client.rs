@@ -52,6 +52,14 @@ impl Client {
         assert!(self.is_closed_within(Duration::from_secs(10)));
     }
 
+    /// Sends a query, and checks that it ends the session with this code.
+    #[track_caller]
+    pub(crate) fn assert_query_ends(&mut self, sql: &str, code: &str) {
+        // The connection may be closed already.
+        let _ = self.simple(sql).try_send();
+        self.assert_ends(code);
+    }
+
     #[track_caller]
     pub(crate) fn connect(target: &ConnectTarget) -> Client {
         Client::try_connect(target, &[]).unwrap_or_else(|error| panic!("connecting: {error:?}"))
@@ -289,13 +297,18 @@ impl Client {
     pub(crate) fn try_query(&mut self, sql: &str) -> io::Result<Reply> {
         self.simple(sql).try_send()?;
         let mut reply = Reply::default();
+        self.try_read_until_ready(&mut reply).map(|()| reply)
+    }
+
+    /// Adds messages to `reply`, which keeps them if the connection ends first.
+    pub(crate) fn try_read_until_ready(&mut self, reply: &mut Reply) -> io::Result<()> {
         while reply.messages.last().is_none_or(|message| message.kind != 'Z') {
             match self.read()? {
                 message if message.kind == 'S' => self.note_parameter(&message),
                 message => reply.messages.push(message),
             }
         }
-        Ok(reply)
+        Ok(())
     }
 
     #[track_caller]

@@ -110,7 +110,7 @@ impl Verdict {
         assert!(self.not_following.is_empty(), "do not follow the primary: {:?}", self.not_following);
     }
 
-    /// Fails if a client was disconnected, or got more than one error per crash, or one that a crash does not explain.
+    /// Fails if a client was disconnected without a lost request, or got more than one error per crash, or one that a crash does not explain.
     #[track_caller]
     pub(crate) fn assert_only_open_transactions_failed(&self, limit: usize) {
         let LoadReport { disconnects, errors, .. } = &self.clients;
@@ -251,8 +251,8 @@ fn write(client: &mut Client, value: Value, history: &Mutex<History>) -> Result<
         },
     };
     history.lock().unwrap().writes.insert(value, Write { outcome, ended: Instant::now(), timeline });
-    if matches!(result, Err(WorkError::ErrorResponse(_))) {
-        assert_eq!(client.try_query("ROLLBACK")?.status(), 'I', "after {result:?}");
+    if result.as_ref().is_err_and(|error| !error.is_fatal()) {
+        assert_eq!(load::run(client, "ROLLBACK")?.status(), 'I', "after {result:?}");
     }
     result
 }

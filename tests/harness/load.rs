@@ -13,6 +13,9 @@ use super::{Client, ConnectTarget};
 /// Pause after a refused connection, while the program restarts.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
 
+/// SQLSTATEs with which a session ends if a request has lost its server, or has found none.
+const LOSS_CODES: [&str; 5] = ["08006", "08007", "57P03", "53Q01", "40001"];
+
 /// The password for new connections of all loads. Each test is a process of its own.
 pub(crate) static PASSWORD: Mutex<Option<String>> = Mutex::new(None);
 
@@ -23,7 +26,7 @@ pub(crate) struct LoadReport {
     pub(crate) completed_rounds: u64,
     /// Error responses of a server or the program, with their time.
     pub(crate) errors: Vec<(Duration, Report)>,
-    /// Broken connections, with their time.
+    /// Connections that have ended for another reason than a request that has lost its server, with their time.
     pub(crate) disconnects: Vec<(Duration, String)>,
 }
 
@@ -40,10 +43,17 @@ impl LoadReport {
 /// Why a round failed.
 #[derive(Debug)]
 pub(crate) enum WorkError {
-    /// Error response; the client continues with the next round.
+    /// Error response; the client continues with the next round, on a new connection if the error is FATAL.
     ErrorResponse(Report),
     /// Broken connection; the client reconnects.
     ConnectionLost(io::Error),
+}
+
+impl WorkError {
+    /// True if the client must reconnect.
+    pub(crate) fn is_fatal(&self) -> bool {
+        !matches!(self, WorkError::ErrorResponse(report) if report.severity != "FATAL")
+    }
 }
 
 impl From<io::Error> for WorkError {
@@ -52,9 +62,16 @@ impl From<io::Error> for WorkError {
     }
 }
 
-/// Runs a statement and returns an error response as `Err`.
+/// Runs a statement and returns an error response as `Err`. That includes the FATAL error of a request that has lost its server.
 pub(crate) fn run(client: &mut Client, sql: &str) -> Result<Reply, WorkError> {
-    let reply = client.try_query(sql)?;
+    // A FATAL error may wait in the socket although nothing can be sent any more.
+    let _ = client.simple(sql).try_send();
+    let mut reply = Reply::default();
+    if let Err(error) = client.try_read_until_ready(&mut reply) {
+        let last = reply.messages.last().filter(|it| it.kind == 'E').map(|it| it.report());
+        let loss = last.filter(|it| LOSS_CODES.contains(&it.code.as_str()));
+        return Err(loss.map_or(error.into(), WorkError::ErrorResponse));
+    }
     match reply.error() {
         Some(report) => Err(WorkError::ErrorResponse(report)),
         None => Ok(reply),
@@ -134,7 +151,7 @@ fn run_client(
         let result = match client.take().map_or_else(|| connect(target), Ok) {
             Ok(mut connected) => {
                 let result = work(&mut connected, round);
-                client = (!matches!(result, Err(WorkError::ConnectionLost(_)))).then_some(connected);
+                client = (!result.as_ref().is_err_and(WorkError::is_fatal)).then_some(connected);
                 result
             }
             Err(error) => Err(error),

@@ -95,6 +95,20 @@ impl Node {
         self.pg_ctl(&["promote", "-w"]);
     }
 
+    /// Stops this primary, promotes its standby `successor`, and starts again as the standby of that one, as Patroni does.
+    pub(crate) fn hand_over_to(&self, successor: &Node) {
+        self.stop();
+        successor.promote();
+        let source = format!(
+            "primary_conninfo = 'host={} port={} user=postgres application_name=node{}'\n",
+            successor.host, successor.port, self.id
+        );
+        let conf = self.data().join("postgresql.auto.conf");
+        process::write(&conf, std::fs::read_to_string(&conf).unwrap() + &source);
+        process::write(&self.data().join("standby.signal"), "");
+        self.start();
+    }
+
     fn pg_ctl(&self, arguments: &[&str]) {
         // libpq looks for certificates in the home directory, and fails on one that it may not read.
         let mut command = as_server_user(Path::new("env"));

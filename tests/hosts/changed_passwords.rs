@@ -194,7 +194,7 @@ mod long {
         let mut balancer = site.balancer;
         balancer.rewrite(|conf| conf.set("default_pool_size", "1"));
         balancer.reload();
-        assert_eq!(clients[1].read_until_ready().error_code(), "53Q01");
+        clients[1].assert_ends("53Q01");
     }
 
     #[test]

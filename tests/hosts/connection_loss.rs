@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use super::failover_under_load::promote_script;
 use crate::harness::balancer::Conf;
-use crate::harness::message::Reply;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, tools, wait};
 
 /// Returns a million rows, more than fit into all buffers between server and client.
 const MANY_ROWS: &str = "SELECT a.filler FROM rows a, rows b";
@@ -72,10 +71,6 @@ impl CrashFixture {
     }
 }
 
-fn code_and_status(reply: &Reply) -> (String, char) {
-    (reply.error_code(), reply.status())
-}
-
 /// Opens a session and runs these statements.
 fn session_after(fixture: &CrashFixture, statements: &[&str]) -> Client {
     let mut client = fixture.client();
@@ -132,21 +127,15 @@ fn killed_standby_affects_clients_as_documented() {
         let all = ["TDCZ", "12TDCZ", "2DCZ"];
         assert_eq!((reply.kinds().as_str(), reply.rows().len()), (all[at], 1));
     }
-    let reply = rows.read_until_ready();
-    assert_eq!(code_and_status(&reply), ("08006".into(), 'I'));
-    assert!(reply.rows().len() < 1_000_000);
-    assert_eq!(code_and_status(&busy_tx.read_until_ready()), ("08006".into(), 'E'));
-    assert_eq!(code_and_status(&busy_tx.query("SELECT n FROM t")), ("25P02".into(), 'E'));
-    assert_eq!(code_and_status(&busy_tx.query("COMMIT")), ("08006".into(), 'I'));
+    rows.assert_ends("08006");
+    busy_tx.assert_ends("08006");
     assert_eq!(idle_tx.query("SELECT n FROM t").succeeded().status(), 'T');
     let end = idle_tx.extended("ROLLBACK", &[]).succeeded();
     assert_eq!((end.kinds().as_str(), end.status()), ("12nCZ", 'I'));
     // Objects on the primary are not affected.
     holder.query("INSERT INTO mine VALUES (1)").succeeded();
     assert_eq!(holder.query_value("SELECT n FROM mine"), "1");
-    for client in
-        [&mut idle, &mut rows, &mut idle_tx, &mut busy_tx, &mut holder].into_iter().chain(&mut readers)
-    {
+    for client in [&mut idle, &mut idle_tx, &mut holder].into_iter().chain(&mut readers) {
         assert_usable(client);
     }
 }
@@ -158,8 +147,8 @@ fn killed_primary_affects_clients_as_documented() {
     idle.parse("q", "SELECT current_user, current_setting('search_path'), $1::int").sync().send();
     idle.read_until_ready().succeeded();
     let mut readers = readers(&fixture);
-    let mut rows = slow_reader(&fixture);
-    let mut idle_tx = session_after(&fixture, &["BEGIN", "INSERT INTO t VALUES (100)"]);
+    let rows = slow_reader(&fixture);
+    let idle_tx = session_after(&fixture, &["BEGIN", "INSERT INTO t VALUES (100)"]);
     let mut busy_tx = session_after(&fixture, &["BEGIN", "INSERT INTO t VALUES (100)"]);
     busy_tx.simple("UPDATE t SET n = n + 1 WHERE pg_sleep(20) IS NULL").send();
     let mut committing = session_after(&fixture, &["BEGIN", "INSERT INTO slow VALUES (1)"]);
@@ -198,44 +187,40 @@ fn killed_primary_affects_clients_as_documented() {
     for reader in &mut readers {
         assert_eq!(reader.read_until_ready().succeeded().rows().len(), 1);
     }
-    assert_eq!(code_and_status(&rows.read_until_ready()), ("08006".into(), 'I'));
-    assert_eq!(code_and_status(&busy_tx.read_until_ready()), ("08006".into(), 'E'));
-    assert_eq!(busy_tx.query("ROLLBACK").succeeded().status(), 'I');
-    assert_eq!(code_and_status(&idle_tx.query("COMMIT")), ("08006".into(), 'I'));
-    assert_eq!(code_and_status(&committing.read_until_ready()), ("08007".into(), 'I'));
-    assert_eq!(code_and_status(&writer.read_until_ready()), ("08007".into(), 'I'));
+    for (mut client, code) in
+        [(rows, "08006"), (busy_tx, "08006"), (idle_tx, "08006"), (committing, "08007"), (writer, "08007")]
+    {
+        client.assert_ends(code);
+    }
     for holder in &mut holders {
         let last = holder.read_until('E');
         assert_eq!(last.error_code(), "57P01");
         assert!(holder.is_closed_within(Duration::from_secs(5)));
     }
-    let living =
-        [&mut idle, &mut rows, &mut idle_tx, &mut busy_tx, &mut committing, &mut writer, &mut newcomer];
-    for client in living.into_iter().chain(&mut readers).chain(&mut others) {
+    for client in [&mut idle, &mut newcomer].into_iter().chain(&mut readers).chain(&mut others) {
         assert_usable(client);
     }
     assert_eq!(idle.query_value("SELECT count(*) FROM t WHERE n >= 100"), "0");
 }
 
 #[test]
-fn lost_transaction_ends_the_session_only_if_a_savepoint_command_succeeded() {
-    let fixture = CrashFixture::new(0, |conf| conf);
-    // Without a Sync, the server sends the result of the command, but no ReadyForQuery.
-    let awaiting_sync = |sql, last_message| {
-        let mut client = session_after(&fixture, &["BEGIN", "INSERT INTO t VALUES (100)"]);
-        client.parse("", sql).bind("", "", &[]).execute("", 0).flush().send().read_until(last_message);
-        client
-    };
-    let mut succeeded = awaiting_sync("SAVEPOINT s", 'C');
-    let mut failed = awaiting_sync("ROLLBACK TO missing", 'E');
+fn psql_script_stops_when_its_transaction_is_lost() {
+    let cluster = Cluster::without_standbys();
+    cluster.prepare("postgres", "CREATE TABLE live AS SELECT 1 AS n; CREATE TABLE archive (n int)");
+    let balancer = Balancer::start(Conf::of(&cluster));
+    let script = tempfile::NamedTempFile::new().unwrap();
+    let text = "BEGIN; INSERT INTO archive SELECT * FROM live; SELECT pg_sleep(60); COMMIT; TRUNCATE live;";
+    std::fs::write(&script, text).unwrap();
+    let mut psql = tools::psql(&balancer.target("postgres"));
+    let mut psql = psql.args(["-v", "ON_ERROR_STOP=0", "-f"]).arg(script.path()).spawn().unwrap();
+    let sleepers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+    wait::until_true("the transaction", || cluster.on_primary("postgres", sleepers) == "1");
 
-    fixture.cluster.nodes[0].kill();
+    cluster.primary().stop();
+    cluster.primary().start();
 
-    succeeded.assert_ends("57P01");
-    assert_eq!(failed.sync().send().read_until_ready().status(), 'E');
-    assert_eq!(failed.query("ROLLBACK").succeeded().status(), 'I');
-    assert_usable(&mut failed);
-    assert_eq!(failed.query_value("SELECT count(*) FROM t WHERE n >= 100"), "0");
+    assert_eq!(psql.wait().unwrap().code(), Some(2));
+    assert_eq!(cluster.on_primary("postgres", "SELECT count(*) FROM live"), "1");
 }
 
 #[test]
@@ -266,15 +251,13 @@ fn write_fails_after_failover_wait_timeout() {
         CrashFixture::new(0, |conf| conf.set("failover_wait_timeout", "2").set("failover_command", "''"));
     let mut client = session_after(&fixture, &["SELECT n FROM t"]);
     fixture.cluster.nodes[0].kill();
-    for _ in 0..2 {
-        let reply = client.query("INSERT INTO t VALUES (2)");
-        let error = reply.error().unwrap();
-        assert_eq!((error.code.as_str(), error.severity.as_str(), reply.status()), ("57P03", "ERROR", 'I'));
-    }
+    fixture.client().assert_query_ends("INSERT INTO t VALUES (2)", "57P03");
     assert_eq!(client.query_value("SELECT n FROM t"), "1");
     // Writes work again when a standby is promoted, however late.
     fixture.cluster.nodes[1].promote();
-    wait::until_true("the new primary", || client.query("INSERT INTO t VALUES (2)").error().is_none());
+    wait::until_true("the new primary", || {
+        fixture.client().try_query("INSERT INTO t VALUES (2)").is_ok_and(|it| it.error().is_none())
+    });
 }
 
 #[test]
@@ -354,9 +337,7 @@ fn write_refused_by_former_primary_goes_to_the_new_one() {
     }
     assert_eq!(fixture.cluster.on_node(1, "postgres", "SELECT count(*) FROM t WHERE n IN (3, 4)"), "2");
     // A transaction on the former primary is lost.
-    assert_eq!(in_tx.query("INSERT INTO t VALUES (5)").error_code(), "08006");
-    in_tx.query("ROLLBACK").succeeded();
-    assert_usable(&mut in_tx);
+    in_tx.assert_ends("08006");
 }
 
 #[test]

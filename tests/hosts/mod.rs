@@ -23,6 +23,7 @@ mod operator_promotion;
 mod operator_table;
 mod outages;
 mod primary_record;
+mod promoted_transactions;
 mod read_batches_under_load;
 mod reboots;
 pub(crate) mod recipe;

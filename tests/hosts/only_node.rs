@@ -189,9 +189,10 @@ fn write_does_not_wait_for_a_node_that_nothing_attaches() {
     let balancer = Balancer::start_unready(conf);
     let mut client = Client::connect(&balancer.target("postgres"));
     client.run(&[WRITE]);
+    let mut writer = Client::connect(&balancer.target("postgres"));
     cluster.primary().stop();
-    assert_eq!(client.query("SELECT 1").error_code(), "57P03");
-    assert_eq!(client.query(WRITE).error_code(), "57P03");
+    client.assert_query_ends("SELECT 1", "57P03");
+    writer.assert_query_ends(WRITE, "57P03");
 }
 
 mod long {

@@ -96,7 +96,8 @@ fn synchronous_commits_are_read_without_a_primary() {
     wait::until_true("the WAL", || outage.cluster.on_node(2, "postgres", &has_all) == "t");
     client.run(&[BUSY]);
     outage.kill_primary();
-    assert_eq!(client.query(BUSY).error_code(), "57P03", "no standby has replayed the commit");
+    // No standby has replayed the commit.
+    outage.connect().assert_query_ends(BUSY, "57P03");
     outage.cluster.on_node(2, "postgres", "SELECT pg_wal_replay_resume()");
     assert_served(&mut client, BUSY, "1");
     assert_served(&mut outage.connect(), "SELECT max(n) FROM busy", "1");
@@ -118,7 +119,7 @@ fn only_reads_of_missing_commits_wait_for_a_primary() {
     for client in &mut waiting {
         client.simple(BUSY).send();
     }
-    waiting.iter_mut().for_each(|client| assert_eq!(client.read_until_ready().error_code(), "57P03"));
+    waiting.iter_mut().for_each(|client| client.assert_ends("57P03"));
 }
 
 /// Asserts that the standbys prove nothing about a commit that has not waited for them.
@@ -129,7 +130,7 @@ fn assert_local_commit_is_awaited(setup: &str, options: &[(&str, &str)], write: 
     outage.stop_senders();
     Client::try_connect(&outage.balancer.target("postgres"), options).unwrap().run(write);
     outage.kill_primary();
-    assert_eq!(outage.connect().query(BUSY).error_code(), "57P03", "{setup} {options:?}");
+    outage.connect().assert_query_ends(BUSY, "57P03");
 }
 
 #[test]
@@ -148,8 +149,8 @@ fn cancel_request_to_a_silent_server_blocks_no_session() {
     trial.site.servers[0].silence();
     let started = Instant::now();
     client.cancel();
-    assert_eq!(client.read_until_ready().error_code(), "08007");
-    client.run(&["SELECT 1"]);
+    client.assert_ends("08007");
+    Client::connect(&trial.balancer.target("postgres")).run(&["SELECT 1"]);
     assert!(started.elapsed() < Duration::from_secs(25), "{:?}", started.elapsed());
 }
 
@@ -217,6 +218,6 @@ mod long {
         client.cancel();
         client.read_until_ready();
         outage.kill_primary();
-        assert_eq!(client.query(BUSY).error_code(), "57P03");
+        client.assert_query_ends(BUSY, "57P03");
     }
 }

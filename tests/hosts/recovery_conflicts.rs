@@ -140,7 +140,7 @@ fn restart_of_a_standby_repeats_the_reads_of_transactions() {
         let reply = client.read_until_ready().succeeded();
         assert_eq!((reply.value().as_deref(), reply.status()), (Some("100"), 'T'));
     }
-    assert_eq!(second.read_until_ready().error_code(), "08006");
+    second.assert_ends("08006");
 }
 
 #[test]

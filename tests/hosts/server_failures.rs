@@ -301,15 +301,15 @@ fn impatient_conf(cluster: &Cluster) -> Conf {
     conf(cluster).set("failover_wait_timeout", "2").set("monotonic_reads", "off")
 }
 
-/// Kills the primary, and returns a client with a write that failed after `failover_wait_timeout` (2 s).
+/// Kills the primary, checks that a write fails after `failover_wait_timeout` (2 s), and returns a new client.
 fn client_without_primary(balancer: &Balancer, cluster: &Cluster) -> Client {
     cluster.nodes[0].kill();
     wait_log_lines(balancer, &["execute command: "]);
-    let mut client = Client::connect(&balancer.target("postgres"));
+    let connect = || Client::connect(&balancer.target("postgres"));
     let begun = Instant::now();
-    assert_eq!(client.query("INSERT INTO t VALUES (1)").error_code(), "57P03");
+    connect().assert_query_ends("INSERT INTO t VALUES (1)", "57P03");
     assert!(begun.elapsed() < Duration::from_secs(6));
-    client
+    connect()
 }
 
 #[test]

@@ -110,23 +110,26 @@ fn commit_without_its_standby_is_no_success_after_timeout() {
     wait::until_equal("quorum".to_owned(), || site.cluster.on_primary("postgres", state));
     let mut client = Client::connect(&balancer.target("postgres"));
     let insert = "INSERT INTO ledger VALUES (1, 1)";
-    client.query("SET client_min_messages = error").succeeded();
     client
         .query("CREATE FUNCTION append() RETURNS void LANGUAGE sql AS 'INSERT INTO ledger VALUES (1, 1)'")
         .succeeded();
     site.servers[1].silence();
     for sql in [insert, "SELECT append()", "COMMIT", "COMMIT AND CHAIN"] {
         for is_simple in [true, false] {
+            let mut client = Client::connect(&balancer.target("postgres"));
+            client.query("SET client_min_messages = error").succeeded();
             if sql.starts_with("COMMIT") {
                 client.query("BEGIN").succeeded();
                 client.query(insert).succeeded();
             }
-            let reply = if is_simple { client.query(sql) } else { client.extended(sql, &[]) };
-            assert_eq!(
-                (reply.error_code(), reply.tags(), reply.status()),
-                ("08007".into(), vec![], 'I'),
-                "{sql}"
-            );
+            if is_simple {
+                client.simple(sql)
+            } else {
+                client.parse("", sql).bind("", "", &[]).execute("", 0).sync()
+            }
+            .send();
+            let reply = client.read_until('E');
+            assert_eq!((reply.error_code(), reply.tags()), ("08007".into(), vec![]), "{sql}");
         }
     }
     site.heal();

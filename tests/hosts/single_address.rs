@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::harness::balancer::{Conf, Program};
+use crate::harness::load;
 use crate::harness::namespace::HostsFile;
 use crate::harness::network::Site;
 use crate::harness::{Client, process, tools, wait};
@@ -48,8 +49,10 @@ fn fail_over(site: &Site, conf: Conf, redirect: impl FnOnce(&str)) {
     let begun = Instant::now();
     writer.simple("COMMIT").send();
     // The read is repeated only if the schema cache is still recent enough to prove that it writes nothing.
-    let code = reader.query(READ).error().map(|error| error.code);
-    assert!(code.as_ref().is_none_or(|code| code == "08007"), "{code:?}");
+    if let Err(error) = load::run(&mut reader, READ) {
+        assert!(matches!(&error, load::WorkError::ErrorResponse(it) if it.code == "08007"), "{error:?}");
+        reader = Client::connect(&target);
+    }
     assert_eq!(reader.query_value(READ), "0");
     assert_eq!(writer.read_until('E').error_code(), "08007");
     assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());

@@ -262,10 +262,10 @@ fn commit_after_the_end_of_the_lease_is_uncertain() {
     });
     let replies = after_lease(&member, || {
         rival.query("ROLLBACK").succeeded();
-        clients.each_mut().map(|client| client.read_until_ready())
+        clients.each_mut().map(|client| client.read_until('E'))
     });
     replies.into_iter().for_each(|reply| assert_eq!(reply.error_code(), "08007"));
-    clients[1].query("INSERT INTO keys VALUES (3)").succeeded();
+    Client::connect(&member.target("postgres")).query("INSERT INTO keys VALUES (3)").succeeded();
 }
 
 #[test]

@@ -107,6 +107,9 @@ pub(crate) enum ErrorReply {
     Local(&'static str, String),
     /// Complete ErrorResponse, usually of a server.
     FromServer(Vec<u8>),
+    /// The statement fails only because it has no server or no connection. A direct connection would be closed by now, and clients
+    /// rely on that, so this error ends the session (`proxy/session/failover/connection_loss.rs`).
+    Fatal { code: &'static str, message: String, detail: Option<String> },
 }
 
 impl WaitFor {
@@ -143,6 +146,11 @@ impl Halt {
         ErrorReply::Local(code, message.into()).into()
     }
 
+    /// Rejects the statement with an [`ErrorReply::Fatal`]. Unlike `close`, this lets the client get its earlier responses first.
+    pub(super) fn fatal(code: &'static str, message: impl Into<String>) -> Halt {
+        ErrorReply::fatal(code, message).into()
+    }
+
     /// Ends the session with this SQLSTATE.
     #[cold]
     pub(super) fn close(code: &'static str, message: impl ToString) -> Halt {
@@ -158,7 +166,16 @@ impl Halt {
 impl ErrorReply {
     /// Error if no node can run the statement.
     pub(super) fn no_node_available() -> ErrorReply {
-        ErrorReply::Local(sqlstate::CANNOT_CONNECT_NOW, NO_NODE_AVAILABLE.to_owned())
+        ErrorReply::fatal(sqlstate::CANNOT_CONNECT_NOW, NO_NODE_AVAILABLE)
+    }
+
+    /// Creates an [`ErrorReply::Fatal`] without a DETAIL.
+    pub(super) fn fatal(code: &'static str, message: impl Into<String>) -> ErrorReply {
+        ErrorReply::Fatal { code, message: message.into(), detail: None }
+    }
+
+    pub(super) fn is_fatal(&self) -> bool {
+        matches!(self, ErrorReply::Fatal { .. })
     }
 
     /// Error of pgbalancer that may have a DETAIL.
@@ -170,7 +187,7 @@ impl ErrorReply {
 
     pub(super) fn sqlstate(&self) -> &[u8] {
         match self {
-            ErrorReply::Local(code, _) => code.as_bytes(),
+            ErrorReply::Local(code, _) | ErrorReply::Fatal { code, .. } => code.as_bytes(),
             ErrorReply::FromServer(error) => {
                 backend::error(base::wire::frame::body(error)).unwrap_or_default().code
             }
@@ -181,6 +198,11 @@ impl ErrorReply {
         match self {
             ErrorReply::Local(code, message) => {
                 let notice = Notice { severity: "ERROR", code, message, detail: None, hint: None };
+                backend::put_error(out, &notice);
+            }
+            ErrorReply::Fatal { code, message, detail } => {
+                let notice =
+                    Notice { severity: "FATAL", code, message, detail: detail.as_deref(), hint: None };
                 backend::put_error(out, &notice);
             }
             ErrorReply::FromServer(frame) => out.extend_from_slice(frame),

@@ -174,7 +174,6 @@ mod hosts {
         cluster.primary().stop();
         cluster.primary().start();
         balancer.resume();
-        assert_eq!(client.query("SELECT 1").error_code(), "08006");
-        client.run(&["ROLLBACK", "SELECT 1"]);
+        client.assert_query_ends("SELECT 1", "08006");
     }
 }

@@ -203,7 +203,7 @@ fn error_of_a_pinned_pool_names_the_choice() {
     let fixture = start("", |conf| one_connection(conf).set("query_wait_timeout", "1"));
     let [mut keeper, mut other] = clients(&fixture.target());
     keeper.run(&["CREATE TEMP TABLE own ()"]);
-    let reply = other.query("SELECT n FROM t");
+    let reply = other.simple("SELECT n FROM t").send().read_until('E');
     assert_eq!(reply.error_code(), "53Q01");
     assert!(reply.messages.iter().any(|it| it.text().contains("drop_empty_temp_tables = on")));
     keeper.run(&["TABLE own"]);

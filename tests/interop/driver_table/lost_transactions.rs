@@ -119,14 +119,6 @@ impl Outcome {
     fn is_partial(&self) -> bool {
         !self.stored.is_empty() && self.stored != VALID_ROWS
     }
-
-    /// True if only the first row has failed, and the program knows that.
-    ///
-    /// psqlODBC sets no savepoint for the first statement. If that statement fails, the driver rolls back, and begins a new
-    /// transaction with the next row. pgbalancer cannot tell that from an application that repeats its transaction.
-    fn has_begun_again(&self) -> bool {
-        self.answer == "committed 2 3" && self.stored == "2 3"
-    }
 }
 
 /// A server behind a `CuttingRelay`, and pgbalancer in front of that relay.
@@ -194,9 +186,7 @@ fn check_drivers(command: impl FnOnce(&ConnectTarget) -> Command, drivers: &[&st
             eprintln!("{driver} reports a false commit on a direct connection");
         }
         for outcome in outcomes {
-            let is_partial =
-                outcome.is_partial() && !(driver.starts_with("psqlODBC") && outcome.has_begun_again());
-            if is_partial || (outcome.is_false_commit() && !is_beyond_help) {
+            if outcome.is_partial() || (outcome.is_false_commit() && !is_beyond_help) {
                 let Outcome { cut, answer, stored } = outcome;
                 faults += &format!("{driver}, {cut:?}: {answer}; the table has [{stored}]\n");
             }
@@ -265,8 +255,6 @@ fn import_that_a_switchover_aborts_fails_as_a_whole() {
             if *driver == "psqlODBC" { answer == "committed 1 2" } else { answer.starts_with("failed") };
         assert!(is_expected, "{driver}: {answer}");
     }
-    for sql in ["INSERT INTO imported VALUES (1, 2)", "COMMIT"] {
-        assert_eq!(without_savepoints.query(sql).error_code(), "08006", "{sql}");
-    }
-    assert_eq!(stored_rows(&mut without_savepoints, 1), "");
+    without_savepoints.assert_ends("08006");
+    assert_eq!(stored_rows(&mut Client::connect(&target), 1), "");
 }

@@ -14,8 +14,8 @@ use crate::session::client::Ctx;
 use crate::session::code::{check_left_state, has_tables_to_offer, watch_temporary_tables};
 use crate::session::core::servers::is_in_use;
 use crate::session::failover::{
-    RefusedSetting, judge_refused_setting, outdated_nodes, prepare_to_leave, prepare_to_replace,
-    review_former_primary,
+    RefusedSetting, judge_refused_setting, leave_unsynced_node, outdated_nodes, prepare_to_leave,
+    prepare_to_replace, review_former_primary,
 };
 use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::handler::Handler;
@@ -124,12 +124,7 @@ impl Balanced {
         self.core.servers.avoid_node(ctx, node);
         let has_sent_nothing =
             lost.client_request_count() == 0 && self.core.requests.sync_group_node() != Some(node);
-        if let Some(link) = self.core.servers.links_mut().iter_mut().find(|link| link.node() == node)
-            && self.core.state.transaction().is_some_and(|tx| !tx.depends_on(node))
-        {
-            // The transaction has at most read on this node, so it must not count as lost with the connection.
-            link.leave_transaction(false);
-        }
+        leave_unsynced_node(&mut self.core, node);
         if !self.handle_connection_loss(ctx, lost) {
             return;
         }
@@ -137,7 +132,7 @@ impl Balanced {
             // No other node can replace the default node (normally the primary), so each retry of the waiting statement would fail
             // in the same way.
             let message = format!("could not apply the session state to backend {node}: {reason}");
-            self.reject_waiting_message(ctx, ErrorReply::Local(sqlstate::CONNECTION_FAILURE, message));
+            self.reject_waiting_message(ctx, ErrorReply::fatal(sqlstate::CONNECTION_FAILURE, message));
         } else {
             ctx.client.wake();
         }

@@ -17,12 +17,10 @@ use crate::session::code::{
 use crate::session::commands::on_command_done;
 use crate::session::core::Core;
 use crate::session::core::servers::LostConnection;
-use crate::session::core::state::Aborted;
 use crate::session::handler::{Handler, SessionEvent};
 use crate::session::limits::{IGNORED_CANCEL, Overdue};
 use crate::session::listen::connections::ListenerEvent;
 use crate::session::prepared::end_described_sync_group;
-use crate::session::transaction::{roll_back_aborted, savepoint_loss_error};
 use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::TxStatus;
@@ -54,10 +52,12 @@ impl Balanced {
     }
 
     /// True if the session must hear of a change of the cluster even though all its connections are usable. That is so if it
-    /// remembers a WAL position of a former primary, or if it has lost a connection and is still testing whether that server has
-    /// shut down.
+    /// remembers a WAL position of a former primary, if it has a connection that is to be replaced, or if it has lost a connection
+    /// and is still testing whether that server has shut down.
     pub(crate) fn is_outdated(&self, view: &ClusterView) -> bool {
-        self.core.state.writes().has_outdated_position(view) || self.termination.is_pending()
+        self.core.state.writes().has_outdated_position(view)
+            || self.core.servers.links().iter().any(|link| link.is_detached())
+            || self.termination.is_pending()
     }
 
     /// Passes an event of the worker to the parts that it concerns.
@@ -131,26 +131,6 @@ impl Balanced {
             Some(Overdue::HungServers(nodes)) => {
                 for node in nodes {
                     self.drop_node(ctx, node, IGNORED_CANCEL, true);
-                }
-            }
-            // A failed transaction has exceeded its limit, and is rolled back on the servers. With savepoints, the client may
-            // intend to continue with ROLLBACK TO, and would not notice that its earlier work is gone. So its session ends.
-            Some(Overdue::Transaction(code, text))
-                if self.core.state.transaction().is_some_and(|tx| tx.has_used_savepoints()) =>
-            {
-                let (code, message) = savepoint_loss_error(code, text);
-                ctx.fatal(code, &message);
-            }
-            Some(Overdue::Transaction(code, text)) => {
-                // A client that has received an error expects 25P02.
-                let aborted =
-                    Aborted::lost(code, text.to_owned(), self.core.state.status() == TxStatus::Failed);
-                self.core.state.abort_transaction(aborted);
-                roll_back_aborted(ctx, &mut self.core);
-                self.core.state.end(false);
-                self.update_shared_pooling(ctx);
-                if ctx.client.is_blocked() {
-                    ctx.client.wake();
                 }
             }
             None => {}
@@ -276,6 +256,6 @@ impl Handler for Balanced {
             ctx.count_transaction(node, false);
         }
         self.core.release_all(ctx);
-        self.core.requests.abandon(ctx.shared, None, None);
+        self.core.requests.abandon(ctx.shared, None, false);
     }
 }

@@ -273,6 +273,12 @@ impl Balanced {
         let failing_node = self.core.requests.sync_group_to_fail(header.kind == frontend::EXECUTE);
         let is_extended = !matches!(header.kind, frontend::QUERY | frontend::FUNCTION_CALL);
         match (failing_node, is_extended) {
+            // Closing the connection rolls the group back. The client first gets the responses to its earlier messages.
+            _ if error.is_fatal() => {
+                if self.core.must_answer_before_end(ctx) {
+                    return Err(WaitFor::Responses.into());
+                }
+            }
             (Some(node), true) => {
                 self.core.count_rejected(ctx, rest);
                 ctx.count_own_error();
@@ -291,20 +297,16 @@ impl Balanced {
 
     /// Answers a message of the type `kind` with an error instead of sending it to a server, and releases what was reserved for
     /// its statement.
-    fn reject(&mut self, ctx: &mut Ctx<'_>, kind: u8, error: ErrorReply) {
-        let error = match error {
+    fn reject(&mut self, ctx: &mut Ctx<'_>, kind: u8, mut error: ErrorReply) {
+        if let ErrorReply::Fatal { code, message, .. } = &mut error {
             // A replay has found no server. Its first run was on the lost primary and may have written there, so the client must
-            // get 08007 (outcome unknown) instead of 08006, which would invite a retry.
-            ErrorReply::Local(sqlstate::CONNECTION_FAILURE, text)
-                if self.core.requests.must_confirm_read() && !ctx.client.is_read_only() =>
-            {
-                ErrorReply::Local(
-                    sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
-                    format!("{text}; whether it took effect before is not known"),
-                )
+            // get 08007 (outcome unknown) instead of a code that would invite a retry.
+            if self.core.requests.must_confirm_read() && !ctx.client.is_read_only() {
+                *code = sqlstate::TRANSACTION_RESOLUTION_UNKNOWN;
+                message.push_str("; whether it took effect before is not known");
             }
-            error => error,
-        };
+            return ctx.end_with_error(&error);
+        }
         self.cache.stop_recording();
         reject_message(ctx, &mut self.core, kind, error);
         self.chooser.forget_placement();

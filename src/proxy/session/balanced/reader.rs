@@ -14,7 +14,7 @@ use crate::pool::{InternalQuery, Outstanding, OutstandingRequest};
 use crate::session::auto_prepare::MAX_HELD;
 use crate::session::client::Ctx;
 use crate::session::handler::Handler;
-use crate::session::limits::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
+use crate::session::limits::{confirms_cancelled_commit, report_cancelled_commit};
 use crate::session::prepared::changed_types_error;
 use base::types::{NodeId, PoolSlot};
 use base::wire::frame::{self, Header};
@@ -95,30 +95,22 @@ impl Balanced {
 
             // A cancel request can end the wait for a synchronous standby. PostgreSQL then confirms a commit that the
             // standby may lack. The client must not be told of such a commit as a success.
-            let mut commit = CancelledCommit::Unaffected;
-            if self.core.requests.is_cancelled() {
-                commit = check_cancelled_commit(
+            if self.core.requests.is_cancelled()
+                && confirms_cancelled_commit(
                     ctx,
                     &mut self.core,
                     slot,
                     if is_in_input { start } else { &message },
-                );
+                )
+            {
                 self.cache.forward_to_client(ctx, frame::before(unsent, start));
-                unsent = start;
-                if commit == CancelledCommit::Report {
-                    report_cancelled_commit(ctx, &mut self.core, &mut self.cache, node);
-                } else if commit == CancelledCommit::Disconnect {
-                    return self.drop_node(ctx, node, "a commit was cancelled", true);
-                }
+                return report_cancelled_commit(ctx, &self.core, &self.cache);
             }
 
             // Let the session act on the message, and then either extend the range or send what replaces the message.
-            let mut action = self.on_server_message(ctx, node, slot, header, whole);
+            let action = self.on_server_message(ctx, node, slot, header, whole);
             if self.answer_recorder.is_recording() && matches!(action, ResponseAction::Forward) {
                 self.answer_recorder.add(header.kind, whole);
-            }
-            if commit == CancelledCommit::Withhold {
-                action = ResponseAction::Drop;
             }
             if !matches!(action, ResponseAction::Forward) {
                 // The range ends before this message. Sending the range now keeps it ahead of any replacement.
@@ -134,7 +126,7 @@ impl Balanced {
                 unsent = rest;
             }
             if !matches!(action, ResponseAction::Forward)
-                && !self.replace_message(ctx, node, action, &message)
+                && (!self.replace_message(ctx, node, action, &message) || ctx.client.is_closed())
             {
                 return;
             }

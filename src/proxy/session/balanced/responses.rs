@@ -373,6 +373,9 @@ impl Balanced {
         } else {
             None
         };
+        if ctx.client.is_closed() {
+            return ResponseAction::Drop;
+        }
         if let Some(body) = &own_error {
             fields = backend::error(body).unwrap_or_default();
         }
@@ -452,7 +455,7 @@ impl Balanced {
         let of_prepare =
             self.core.state.prepared().error_of_failed_prepare(&self.core.requests, node, fields);
         of_prepare
-            .or_else(|| self.limits.time_limit_error(fields))
+            .or_else(|| self.limits.time_limit_error(ctx, fields))
             .or_else(|| with_original_position(ctx, &self.core, node, body))
     }
 

@@ -3,7 +3,7 @@
 //! The decisions are made in `proxy/session/failover`: `termination.rs` tells whether the session survives a loss, and
 //! `blocked_read.rs` whether a read is stuck on a standby.
 //!
-//! A server sends the same error for a fast shutdown, which the session survives, as for `pg_terminate_backend()`, which must end
+//! A server sends the same error for a fast shutdown, which the session may survive, as for `pg_terminate_backend()`, which must end
 //! it. To tell them apart, the session tries a *test login*: a server that is shutting down accepts none.
 
 use super::Balanced;
@@ -34,7 +34,7 @@ impl Balanced {
         self.decide_termination(ctx, false);
         let survived = self.termination.begin(ctx, &self.core, lost, link, is_busy);
         survived.is_some_and(|(lost, link)| {
-            self.failover.continue_without(ctx, &mut self.core, &mut self.copies, &self.cache, lost, &link)
+            self.failover.continue_without(ctx, &mut self.core, &mut self.copies, lost, &link)
         })
     }
 
@@ -55,7 +55,7 @@ impl Balanced {
     /// true if the server has proved that it is not shutting down.
     pub(super) fn decide_termination(&mut self, ctx: &mut Ctx<'_>, is_running: bool) {
         if let Some((lost, link)) = self.termination.finish(ctx, is_running)
-            && self.failover.continue_without(ctx, &mut self.core, &mut self.copies, &self.cache, lost, &link)
+            && self.failover.continue_without(ctx, &mut self.core, &mut self.copies, lost, &link)
         {
             ctx.client.wake();
         }

@@ -4,6 +4,7 @@ use super::Client;
 use super::activity::IDLE_TITLE;
 use super::context::Ctx;
 use super::input::Input;
+use crate::session::halt::ErrorReply;
 use crate::session::worker_state::WorkerTask;
 use base::net::ConnId;
 use base::wire::backend::{self, Notice};
@@ -69,6 +70,17 @@ impl Ctx<'_> {
         backend::put_error(&mut out, &Notice { severity: "FATAL", code, message, detail, hint });
         self.count_own_error();
         log_fatal(message, detail, hint);
+        self.client.end(Ending::Message(out));
+    }
+
+    /// Sends this error and ends the session.
+    pub(crate) fn end_with_error(&mut self, error: &ErrorReply) {
+        if let ErrorReply::Fatal { message, detail, .. } = error {
+            log_fatal(message, detail.as_deref(), None);
+        }
+        let mut out = Vec::new();
+        error.put(&mut out);
+        self.count_own_error();
         self.client.end(Ending::Message(out));
     }
 

@@ -134,9 +134,9 @@ impl Client {
         received
     }
 
-    /// Drops the rest of a message for a lost node, unless the message `is_replayed` from its start.
-    pub(crate) fn stop_streaming(&mut self, node: NodeId, is_replayed: bool) {
-        if self.input.streaming.to.take_if(|to| *to == node).is_some() && is_replayed {
+    /// Called when the requests of a lost node are replayed. If the last one was being streamed there, its message begins again.
+    pub(crate) fn restart_streaming(&mut self, node: NodeId) {
+        if self.input.streaming.to == Some(node) {
             self.input.streaming = Streaming::default();
         }
     }

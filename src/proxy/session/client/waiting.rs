@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use super::Client;
-use super::close::Ending;
 use super::context::Ctx;
 use crate::session::halt::{ClusterChange, Halt, NO_NODE_AVAILABLE, NO_STANDBY, WaitFor};
 use crate::session::message_state::{ClusterWait, ConnectionWait, MessageState};
@@ -244,12 +243,7 @@ impl Ctx<'_> {
             Halt::Incomplete => {}
             Halt::Wait(reason) => self.client.begin_wait(reason),
             Halt::QueryFirst(_) => self.fatal(sqlstate::CANNOT_CONNECT_NOW, NO_NODE_AVAILABLE),
-            Halt::Reject(error) => {
-                let mut out = Vec::new();
-                error.put(&mut out);
-                self.count_own_error();
-                self.client.end(Ending::Message(out));
-            }
+            Halt::Reject(error) => self.end_with_error(&error),
             Halt::Close(error) => {
                 let (code, message, hint) = *error;
                 self.fatal_with(code, &message, None, hint);

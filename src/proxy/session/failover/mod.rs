@@ -3,7 +3,6 @@
 
 mod blocked_read;
 mod connection_loss;
-mod lost_state;
 mod primary_search;
 mod read_only_error;
 mod recovery_conflict;
@@ -22,7 +21,8 @@ pub(super) use recovery_conflict::{is_recovery_conflict, on_recovery_conflict};
 pub(super) use suspect_node::prepare_to_leave;
 pub(super) use termination::TerminationCheck;
 pub(super) use unusable_connections::{
-    RefusedSetting, judge_refused_setting, outdated_nodes, prepare_to_replace, review_former_primary,
+    RefusedSetting, judge_refused_setting, leave_unsynced_node, outdated_nodes, prepare_to_replace,
+    review_former_primary,
 };
 
 /// Requests that can be replayed, and what the message at the head of the input waits for.

@@ -204,7 +204,7 @@ impl Failover {
             // Only this node's part of the transaction has failed, not the write node's part.
             link.roll_back(ctx);
         }
-        let messages = core.requests.abandon(ctx.shared, None, Some(0));
+        let messages = core.requests.abandon(ctx.shared, None, true);
         // The rejected request has changed nothing.
         core.requests.confirm_read();
         requeue_messages(ctx, core, messages);

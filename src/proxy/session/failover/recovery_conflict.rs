@@ -15,7 +15,7 @@ use crate::session::core::Core;
 use crate::session::core::servers::AttachedServer;
 use crate::session::node_choice::{MarkedRead, NodeChooser};
 use base::types::NodeId;
-use base::wire::backend::{ErrorFields, TxStatus};
+use base::wire::backend::ErrorFields;
 use base::wire::sqlstate;
 use routing::route::Mode;
 use state::shm::ConflictOutcome;
@@ -95,7 +95,7 @@ fn repeat_on_primary(ctx: &mut Ctx<'_>, core: &mut Core, chooser: &NodeChooser, 
     }
     let link = core.servers.link(node);
     let backend = ctx.pool.held(link.pool_slot());
-    if backend.stream.is_mid_message() || !can_repeat(core, link, backend.tx) {
+    if backend.stream.is_mid_message() || !can_repeat(core, link) {
         return false;
     }
 
@@ -116,14 +116,11 @@ fn is_answering(ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> bool {
         || core.servers.backend(ctx.pool, node).is_some_and(|backend| backend.has_client_request())
 }
 
-/// True if all requests can run again, and the session loses nothing else with the connection that has them. `status`: the last
-/// one that the standby has reported.
-pub(crate) fn can_repeat(core: &Core, link: &AttachedServer, status: TxStatus) -> bool {
-    // If the transaction has begun there with the failed request, the client has seen nothing of its snapshot.
-    let has_used_snapshot = core.state.keeps_snapshot() && status != TxStatus::Idle;
+/// True if all requests can run again, and the session loses nothing else with the connection that has them.
+pub(crate) fn can_repeat(core: &Core, link: &AttachedServer) -> bool {
     core.requests.can_replay_all()
         && !core.requests.is_cancelled()
-        && !has_used_snapshot
+        && !core.has_used_snapshot(link)
         && can_continue_without(core, link, core.requests.outstanding() > 0)
 }
 

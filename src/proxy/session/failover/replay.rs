@@ -1,7 +1,7 @@
 //! Replays the requests of a lost node on another node, if that is harmless.
 //!
 //! A request is replayed at most once, and only if it is a read that needs no snapshot of its transaction, and the client
-//! has received no row. `first_replayable` in `proxy/session/core/requests/replay_buffer.rs` selects these requests.
+//! has received no row. `is_all_replayable` in `proxy/session/core/requests/replay_buffer.rs` checks that.
 //!
 //! Requests that were routed to a standby only read. For requests to the primary the catalog must confirm
 //! that when the statement is routed again (`check_replay`).
@@ -27,11 +27,6 @@ pub(crate) struct Replay {
 }
 
 impl Failover {
-    fn reject_replay(&self, code: &'static str, why: &str) -> Halt {
-        let message = self.replay.as_ref().map_or("", |replay| &replay.message);
-        Halt::reject(code, format!("{message}; {why}"))
-    }
-
     /// Puts the messages back into the client's input, so that they are routed again.
     pub(super) fn replay_messages(
         &mut self,
@@ -84,10 +79,8 @@ impl Failover {
         if apply_rule(ctx, core, None, (query, text), route::only_reads) {
             Ok(())
         } else {
-            Err(self.reject_replay(
-                sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
-                "whether it took effect is not known",
-            ))
+            let message = self.replay.as_ref().map_or("", |replay| &replay.message);
+            Err(Halt::fatal(sqlstate::TRANSACTION_RESOLUTION_UNKNOWN, message))
         }
     }
 

@@ -1,12 +1,12 @@
 //! Tells whether a server has closed a connection because it is going away, or because this session was meant to end.
 //!
-//! A session survives the loss of a server, but it must not survive an end that was meant for it. Applications rely on that. For
+//! A session can survive the loss of a server, but it must not survive an end that was meant for it. Applications rely on that. For
 //! example, `idle_in_transaction_session_timeout` removes a leaked transaction from an application's pool only because the
 //! connection is closed.
 //!
 //! The server's timeouts have error codes of their own. But a fast shutdown sends the same 57P01 as `pg_terminate_backend()`. A
 //! server stops accepting logins before it signals its processes, so one *test login* right after the error tells which of the two
-//! it was. The client gets nothing until then. In doubt, the session survives.
+//! it was. The client gets nothing until then. In doubt, it counts as a shutdown.
 //!
 //! The error can arrive late, for example behind the rows for a slow client. The server may be running again by then, so we also
 //! compare its start time.
@@ -18,8 +18,8 @@ use crate::session::core::servers::{AttachedServer, LostConnection};
 use base::types::{NodeId, PoolSlot};
 use state::shm::QueryHold;
 
-/// A connection whose loss the session survives, with the session's record of it. The caller must still report an error for what
-/// was running on it, or run that again.
+/// A lost connection that was not closed in order to end the session, with the session's record of it. The session still ends if
+/// its client would notice the loss (`connection_loss`).
 pub(crate) type SurvivedLoss = (LostConnection, AttachedServer);
 
 /// Decides whether the loss of a connection ends the session, and holds the loss while a test login is under way.

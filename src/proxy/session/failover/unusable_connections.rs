@@ -6,6 +6,7 @@
 //!
 //! State that cannot be restored on another connection, such as a temporary table, *pins* a session to its connection.
 
+use super::suspect_node::can_continue_without;
 use crate::session::client::Ctx;
 use crate::session::code::{check_left_state, query_server_later};
 use crate::session::core::Core;
@@ -70,6 +71,16 @@ pub(crate) fn outdated_nodes(ctx: &Ctx<'_>, core: &Core) -> Vec<NodeId> {
 /// Prepares to close the connection to one of the `outdated_nodes`. Returns false if it must stay open for now; the session
 /// looks at it again after its next response.
 pub(crate) fn prepare_to_replace(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId) -> bool {
+    // After a reload has renumbered the nodes, the number of a standby may stand for the primary. Reads on the old connection
+    // would then skip the check whether the standby has the latest commits. Only a transaction that keeps its snapshot does not
+    // need that check.
+    let has_number_of_primary = Some(node) == ctx.view.default_node()
+        && core.servers.backend(ctx.pool, node).is_some_and(|it| it.attempt.is_replaced_server)
+        && core.servers.link(node).in_transaction();
+    if has_number_of_primary && !core.state.keeps_snapshot() && core.requests.is_all_answered() {
+        return true;
+    }
+
     // Let a running statement or transaction finish, and mark the connection to be closed afterwards.
     if core.is_busy_on(ctx, node) {
         if let Some(link) = core.servers.attached_server(node) {
@@ -92,6 +103,18 @@ pub(crate) fn prepare_to_replace(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeI
         return false;
     }
     !ctx.client.is_closed()
+}
+
+/// Called when the connection to a node is closed because it could not be given the state of the session. Lets the transaction
+/// continue without that node if it has only read there, and the client depends on no snapshot or portal of it.
+pub(crate) fn leave_unsynced_node(core: &mut Core, node: NodeId) {
+    let link = core.servers.link(node);
+    if !core.has_used_snapshot(link)
+        && can_continue_without(core, link, core.requests.outstanding() > 0)
+        && let Some(link) = core.servers.attached_server(node).filter(|link| link.in_transaction())
+    {
+        link.leave_transaction(false);
+    }
 }
 
 /// Decides what to do after `node` has refused a setting. pgbalancer repeats the session's SET commands on each connection that

@@ -4,14 +4,13 @@
 //! the commit. Its warning can be suppressed, so each commit counts that was outstanding at the time of the cancel request.
 //! This includes those after a 57014: before version 18, one cancel request can reach two statements.
 //!
-//! The server has committed, so the session records a success. Only the client gets an error.
+//! The error ends the session, like every 08007 (`proxy/session/failover/connection_loss.rs`).
 
-use crate::pool::{OutstandingRequest, Reply};
 use crate::session::cache::ResultCache;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
-use base::types::{NodeId, PoolSlot};
-use base::wire::backend::{self, Notice};
+use base::types::PoolSlot;
+use base::wire::backend;
 use base::wire::{frame, sqlstate};
 
 /// Command tags of statements that wait for synchronous standbys.
@@ -22,35 +21,22 @@ const READY_IDLE: &[u8] = b"Z\0\0\0\x05I";
 /// SQLSTATE of the warning about a cancelled wait.
 const WARNING: &[u8] = sqlstate::WARNING.as_bytes();
 
-/// Handling of a server message for a cancelled request.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CancelledCommit {
-    /// The message confirms no commit.
-    Unaffected,
-    /// The last CommandComplete: the client does not get it.
-    Withhold,
-    /// The ReadyForQuery: the error precedes it.
-    Report,
-    /// The request continues after its commit, but a client expects that an error ends it. So the connection is closed.
-    Disconnect,
-}
-
-/// Judges the server message at the start of `bytes`, before it is handled.
+/// True if the server message at the start of `bytes` would confirm a commit of a cancelled request to the client.
 #[cold]
-pub(crate) fn check_cancelled_commit(
+pub(crate) fn confirms_cancelled_commit(
     ctx: &Ctx<'_>,
     core: &mut Core,
     slot: PoolSlot,
     bytes: &[u8],
-) -> CancelledCommit {
+) -> bool {
     let is_primary = !ctx.client.is_read_only()
         && core.servers.links().iter().any(|link| link.pool_slot() == slot && link.was_primary());
     let is_for_client = ctx.pool.peek(slot).is_some_and(|backend| backend.internal_query().is_none());
     if !is_primary || !is_for_client {
-        return CancelledCommit::Unaffected;
+        return false;
     }
     let Some((kind, body, rest)) = split_message(bytes) else {
-        return CancelledCommit::Unaffected;
+        return false;
     };
     let is_commit = kind == backend::COMMAND_COMPLETE && COMMIT_TAGS.contains(&body);
     // The warning also reveals a write that routing has taken for a read.
@@ -60,46 +46,20 @@ pub(crate) fn check_cancelled_commit(
     {
         core.requests.note_revealed_write();
     }
-    match kind {
-        _ if core.requests.query_failed() || !core.requests.has_unanswered_write() => {
-            CancelledCommit::Unaffected
-        }
-        backend::COMMAND_COMPLETE if is_ready_next(rest) => CancelledCommit::Withhold,
-        backend::COMMAND_COMPLETE if is_commit => CancelledCommit::Disconnect,
-        backend::READY_FOR_QUERY if bytes.starts_with(READY_IDLE) => CancelledCommit::Report,
-        _ => CancelledCommit::Unaffected,
-    }
+    let is_confirmation = match kind {
+        backend::COMMAND_COMPLETE => is_commit || is_ready_next(rest),
+        _ => bytes.starts_with(READY_IDLE),
+    };
+    is_confirmation && !core.requests.query_failed() && core.requests.has_unanswered_write()
 }
 
-/// Sends the error for a commit that standbys may lack.
-pub(crate) fn report_cancelled_commit(
-    ctx: &mut Ctx<'_>,
-    core: &mut Core,
-    cache: &mut ResultCache,
-    node: NodeId,
-) {
+/// Ends the session after a commit that standbys may lack.
+pub(crate) fn report_cancelled_commit(ctx: &mut Ctx<'_>, core: &Core, cache: &ResultCache) {
+    // The client may reconnect and look for its rows at once, so other sessions must know of the writes before it gets the error.
+    cache.announce_writes(ctx, &core.state, true);
     let message = "the request was cancelled during its commit; whether the commit is durable is not known";
     let detail = "The primary has committed, but synchronous standbys may lack the commit.";
-    base::log!(Log, "backend {}: {}", node, message);
-    cache.stop_recording();
-    let notice = Notice {
-        severity: "ERROR",
-        code: sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
-        message,
-        detail: Some(detail),
-        hint: None,
-    };
-    ctx.count_own_error();
-    ctx.group_error(notice.code.as_bytes(), ctx.last_fingerprint());
-    ctx.send_to_client(|out| backend::put_error(out, &notice));
-    let end = core
-        .servers
-        .backend(ctx.pool, node)
-        .and_then(|backend| backend.outstanding.iter().find(|request| request.ends_with_ready()));
-    // After a Sync of pgbalancer, the client's sync group is still open.
-    if end == Some(&OutstandingRequest::Sync { reply: Reply::Hide }) {
-        core.requests.begin_skipping();
-    }
+    ctx.fatal_with(sqlstate::TRANSACTION_RESOLUTION_UNKNOWN, message, Some(detail), None);
 }
 
 /// Returns type and body of the first message, and the bytes after it.

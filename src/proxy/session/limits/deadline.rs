@@ -29,7 +29,7 @@ impl TimeLimit {
                 (sqlstate::QUERY_CANCELED, "canceling statement due to statement timeout")
             }
             TimeLimit::Transaction => {
-                (sqlstate::TRANSACTION_TIMEOUT, "terminating transaction due to transaction timeout")
+                (sqlstate::TRANSACTION_TIMEOUT, "terminating connection due to transaction timeout")
             }
             TimeLimit::IdleTransaction => (
                 sqlstate::IDLE_IN_TRANSACTION_SESSION_TIMEOUT,
@@ -38,14 +38,9 @@ impl TimeLimit {
         }
     }
 
-    /// Returns PostgreSQL's error for a session that the limit ends.
-    pub(super) fn fatal_error(self) -> (&'static str, &'static str) {
-        match self {
-            TimeLimit::Transaction => {
-                (sqlstate::TRANSACTION_TIMEOUT, "terminating connection due to transaction timeout")
-            }
-            _ => self.error(),
-        }
+    /// True if the limit ends the session, and not only a statement.
+    pub(super) fn ends_session(self) -> bool {
+        matches!(self, TimeLimit::Transaction | TimeLimit::IdleTransaction)
     }
 
     /// Returns the name of the parameter.

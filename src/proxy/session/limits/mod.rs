@@ -4,11 +4,11 @@
 //! * A running statement is cancelled on its servers. The client's next messages wait until the cancel request is done,
 //!   as it could cancel the next statement otherwise. The server's error is replaced by that of the limit.
 //!   A commit that succeeds nevertheless is uncertain (`cancelled_commit`).
-//! * An idle transaction ends its session, as in PostgreSQL: it may have leaked into the pool of an application.
+//! * A transaction that exceeds a limit ends its session, as in PostgreSQL. It may have leaked into the pool of an application, and
+//!   a script must not continue as if only one statement had failed.
 //! * The limits of the server also count the time before a transaction begins there.
 //! * `statement_timeout` also counts the time that a repeated read has waited, on a blocked standby and in the queue of repeats.
-//! * A sync group without its Sync is made to fail, and is then ended on its server, which frees the connection.
-//! * Replicated sessions end, as with PostgreSQL's own limits for transactions.
+//! * After `query_timeout`, a sync group without its Sync is made to fail, and is then ended on its server, which frees the connection.
 
 mod cancelled_commit;
 mod deadline;
@@ -30,7 +30,7 @@ use base::wire::{frame, sqlstate};
 use deadline::{Occupation, TimeLimit};
 use state::config::{Timeout, Timeouts};
 
-pub(super) use cancelled_commit::{CancelledCommit, check_cancelled_commit, report_cancelled_commit};
+pub(super) use cancelled_commit::{confirms_cancelled_commit, report_cancelled_commit};
 pub(super) use statement_rules::{outline_long_text, release_unused_permits};
 
 /// Time after which a statement that still runs gets another cancel request: a server ignores those that arrive
@@ -92,8 +92,6 @@ pub(crate) enum Overdue {
     WaitingMessage(ErrorReply),
     /// Close the connections to these nodes, which have ignored the cancel requests.
     HungServers(Vec<NodeId>),
-    /// End the transaction, in which no statement runs, with this SQLSTATE and text.
-    Transaction(&'static str, &'static str),
     /// End the session with this SQLSTATE and text.
     Session(&'static str, &'static str),
 }
@@ -217,7 +215,7 @@ impl TimeLimits {
         let (end, limit) =
             occupation.first_deadline(&Timeouts { idle_transaction, transaction, ..self.timeouts })?;
         ctx.shared.limit_schedule.check_at(end);
-        let (code, text) = limit.fatal_error();
+        let (code, text) = limit.error();
         (end <= ctx.shared.now).then_some(Overdue::Session(code, text))
     }
 
@@ -310,16 +308,11 @@ impl TimeLimits {
         match (occupation.statement, core.requests.sync_group_node()) {
             _ if end > now => None,
             (Some(started), _) => self.cancel_statement(ctx, core, limit, started),
-            (None, Some(node)) => self.fail_open_sync_group(ctx, core, limit, node),
-            (None, None) if status != TxStatus::Failed || limit == TimeLimit::IdleTransaction => {
+            (None, Some(node)) if !limit.ends_session() => self.fail_open_sync_group(ctx, core, limit, node),
+            (None, _) => {
                 report_time_limit(ctx, limit);
-                let (code, text) = limit.fatal_error();
-                Some(Overdue::Session(code, text))
-            }
-            // The client knows of the failure, and will roll back.
-            (None, None) => {
                 let (code, text) = limit.error();
-                Some(Overdue::Transaction(code, text))
+                Some(Overdue::Session(code, text))
             }
         }
     }
@@ -418,7 +411,11 @@ impl TimeLimits {
         }
         if core.requests.is_all_answered() {
             let (code, text) = limit.error();
-            return Some(Overdue::WaitingMessage(ErrorReply::Local(code, text.to_owned())));
+            return Some(if limit.ends_session() {
+                Overdue::Session(code, text)
+            } else {
+                Overdue::WaitingMessage(ErrorReply::Local(code, text.to_owned()))
+            });
         }
         if core.requests.copy_in().is_some_and(|node| !ctx.client.is_mid_message(node)) {
             // A server that waits for data ignores cancel requests.
@@ -485,8 +482,13 @@ impl TimeLimits {
         None
     }
 
-    /// Returns the error of the exceeded limit, if this error of a server comes from the cancel request.
-    pub(crate) fn time_limit_error(&mut self, error: &ErrorFields<'_>) -> Option<Rc<[u8]>> {
+    /// Returns the error of the exceeded limit, if this error of a server comes from the cancel request. A limit for
+    /// transactions ends the session instead. It has waited for this error, which shows that the statement has not committed.
+    pub(crate) fn time_limit_error(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        error: &ErrorFields<'_>,
+    ) -> Option<Rc<[u8]>> {
         let progress = self.progress.as_mut()?;
         let cancelled = progress
             .cancelled
@@ -494,6 +496,10 @@ impl TimeLimits {
         let (code, message) = cancelled.limit.error();
         let detail = format!("The limit is set by {} of pgbalancer.", cancelled.limit.parameter());
         let detail = (cancelled.limit != TimeLimit::RepeatedRead).then_some(detail.as_str());
+        if cancelled.limit.ends_session() {
+            ctx.fatal_with(code, message, detail, None);
+            return None;
+        }
         let notice = Notice { severity: "ERROR", code, message, detail, hint: None };
         let mut out = Vec::new();
         backend::put_error(&mut out, &notice);

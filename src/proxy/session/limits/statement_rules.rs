@@ -122,7 +122,7 @@ impl TimeLimits {
         let text = format!("waited {} s in the queue of rule \"{name}\"", waited.as_secs());
         base::log!(Log, "could not run statement: {text}");
         ctx.shared.segment.failures.count(CountedFailure::QueryWaitTimeout);
-        Halt::reject(WAITED_TOO_LONG, text)
+        Halt::fatal(WAITED_TOO_LONG, text)
     }
 }
 

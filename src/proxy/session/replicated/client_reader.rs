@@ -189,6 +189,9 @@ impl Replicated {
 
     /// Answers messages that end in this way with an error.
     pub(super) fn reject_replicated(&mut self, ctx: &mut Ctx<'_>, end: RequestEnd, error_reply: ErrorReply) {
+        if error_reply.is_fatal() {
+            return ctx.end_with_error(&error_reply);
+        }
         ctx.count_own_error();
         self.discard_sync_group();
         if self.in_internal_transaction {

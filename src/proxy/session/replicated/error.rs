@@ -9,9 +9,17 @@ use base::wire::sqlstate;
 const CHECK_DATA_HINT: &str = "check data consistency between master and other db node";
 
 impl FlowError {
+    /// True if the request has failed only because a node was lost, which ends the session.
+    pub(super) fn is_fatal(&self) -> bool {
+        matches!(self, FlowError::ConnectionLost(_) | FlowError::NodeNotDetached)
+    }
+
     /// Builds the ErrorResponse and logs it. `statement`: beginning of the last statement.
     pub(super) fn error_response(&self, statement: &[u8]) -> Vec<u8> {
         let statement = String::from_utf8_lossy(statement);
+        let error = |code: &str, message: &str, hint: Option<&str>| {
+            log_and_build(self.is_fatal(), code, message, hint)
+        };
         match self {
             FlowError::ServerError(frame) => frame.clone(),
             FlowError::ResultsDiffer { only_row_counts: true } => error(
@@ -52,10 +60,12 @@ impl FlowError {
     }
 }
 
-fn error(code: &str, message: &str, hint: Option<&str>) -> Vec<u8> {
-    let line = log::Line::new(log::Level::Error, message);
+fn log_and_build(is_fatal: bool, code: &str, message: &str, hint: Option<&str>) -> Vec<u8> {
+    let (level, severity) =
+        if is_fatal { (log::Level::Fatal, "FATAL") } else { (log::Level::Error, "ERROR") };
+    let line = log::Line::new(level, message);
     hint.into_iter().fold(line, log::Line::hint).emit();
     let mut out = Vec::new();
-    backend::put_error(&mut out, &Notice { severity: "ERROR", code, message, detail: None, hint });
+    backend::put_error(&mut out, &Notice { severity, code, message, detail: None, hint });
     out
 }

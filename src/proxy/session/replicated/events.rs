@@ -141,9 +141,7 @@ impl Replicated {
                             self.drop_node(ctx, node, IGNORED_CANCEL, true);
                         }
                     }
-                    Some(Overdue::Transaction(code, text) | Overdue::Session(code, text)) => {
-                        ctx.fatal(code, text)
-                    }
+                    Some(Overdue::Session(code, text)) => ctx.fatal(code, text),
                     // The next statement of a script begins without a message of the client.
                     None if self.script.is_some() => self.limits.schedule_check(ctx.shared),
                     None => {}

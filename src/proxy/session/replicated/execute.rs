@@ -362,6 +362,9 @@ impl Replicated {
         let failed = error.is_some();
         if let Some(error) = &error {
             response = error.error_response(ctx.client.last_statement());
+            if error.is_fatal() {
+                return ctx.client.end(Ending::Message(response));
+            }
         }
         ctx.group_error_in(&response, if executed.is_empty() { 0 } else { ctx.last_fingerprint() });
         let offset = self.script.as_ref().map_or(0, |script| script.offset());

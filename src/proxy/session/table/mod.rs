@@ -802,7 +802,7 @@ impl SessionTable {
         if let Some(mut it) = self.slots.get_mut(slot.index()).and_then(Option::take) {
             it.session.with_core(|core| core.servers.stop_waiting_for_connection(&mut self.pool, slot));
             if let Some(session) = it.session.balanced() {
-                session.core_mut().requests.abandon(&self.shared, None, None);
+                session.core_mut().requests.abandon(&self.shared, None, false);
             }
         }
         self.end_dormancy(slot);

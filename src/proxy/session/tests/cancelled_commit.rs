@@ -1,6 +1,5 @@
 //! Commits that succeed after a cancel request. The servers send no warning, as with `client_min_messages = error`.
 
-use super::NO_MESSAGES;
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, query};
 use super::time_limits::{WRITE, cancelled_by_server, wait_and_check};
 use crate::session::SessionEvent;
@@ -53,12 +52,6 @@ fn time_out(fixture: &mut SessionFixture, request: &[u8], response: &[u8]) -> St
     fixture.client_got().join(", ")
 }
 
-fn assert_next_write_succeeds(fixture: &mut SessionFixture) {
-    fixture.client_sends(&query(WRITE));
-    fixture.node_sends(PRIMARY, &complete("INSERT 0 1", TxStatus::Idle));
-    assert_eq!(fixture.client_got(), ["C", "Z I"]);
-}
-
 #[test]
 fn cancelled_commit_is_uncertain_in_both_protocols() {
     for (start, sql, tag) in [
@@ -69,10 +62,10 @@ fn cancelled_commit_is_uncertain_in_both_protocols() {
     ] {
         let mut fixture = start();
         let response = complete(tag, TxStatus::Idle);
-        assert_eq!(time_out(&mut fixture, &query(sql), &response), "E 08007, Z I", "{sql}");
-        assert!(fixture.has_connection(PRIMARY));
+        assert_eq!(time_out(&mut fixture, &query(sql), &response), "E 08007", "{sql}");
+        assert!(fixture.client.is_closed());
         let response = [BOUND, &response].concat();
-        assert_eq!(time_out(&mut start(), &sync_group(sql), &response), "1, 2, E 08007, Z I", "{sql}");
+        assert_eq!(time_out(&mut start(), &sync_group(sql), &response), "1, 2, E 08007", "{sql}");
     }
 }
 
@@ -82,42 +75,40 @@ fn request_that_continues_after_its_commit_is_ended() {
     let with_write = [tag("COMMIT"), complete("INSERT 0 1", TxStatus::Idle)].concat();
     for (sql, response) in [("COMMIT AND CHAIN", chained), ("COMMIT; INSERT INTO t VALUES (1)", with_write)] {
         let mut fixture = in_transaction();
-        assert_eq!(time_out(&mut fixture, &query(sql), &response), "E 08007, Z I", "{sql}");
-        assert_next_write_succeeds(&mut fixture);
+        assert_eq!(time_out(&mut fixture, &query(sql), &response), "E 08007", "{sql}");
+        assert!(fixture.client.is_closed());
     }
 }
 
 #[test]
-fn cancelled_commit_without_sync_fails_its_sync_group() {
+fn cancelled_commit_without_sync_is_uncertain() {
     for (mut fixture, sql, name) in
         [(in_transaction(), "COMMIT", "COMMIT"), (idle(), "COMMIT PREPARED 'a'", "COMMIT PREPARED")]
     {
         assert_eq!(time_out(&mut fixture, &execute(sql), &[BOUND, &tag(name)].concat()), "1, 2, E 08007");
-        fixture.client_sends(&sync_group(WRITE));
-        assert_eq!(fixture.client_got(), ["Z I"]);
+        assert!(fixture.client.is_closed());
     }
 }
 
 #[test]
-fn cancelled_commit_at_own_sync_fails_the_sync_group() {
+fn cancelled_commit_at_own_sync_is_uncertain() {
     // Routing does not look for writes then. A known write would get no such Sync.
     let mut fixture = SessionFixture::new("query_timeout = 5\nload_balance_mode = off");
     fixture.client_sends(&execute("SELECT 1"));
     fixture.step(|session, ctx| session.balanced().unwrap().core_mut().drain_all(ctx).unwrap_or_default());
     let response = [BOUND, &complete("INSERT 0 1", TxStatus::Idle)].concat();
-    assert_eq!(time_out(&mut fixture, &sync_group(WRITE), &response), "1, 2, E 08007, Z I");
-    assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);
+    assert_eq!(time_out(&mut fixture, &sync_group(WRITE), &response), "1, 2, E 08007");
 }
 
 #[test]
-fn each_commit_of_a_cancelled_pipeline_is_uncertain() {
+fn cancelled_pipeline_ends_at_its_first_commit() {
     let mut fixture = idle();
     let request = [execute(WRITE), sync_group(WRITE), sync_group(WRITE)].concat();
     let committed = [BOUND, &complete("INSERT 0 1", TxStatus::Idle)].concat();
     let response = [BOUND, &tag("INSERT 0 1"), &committed, &committed].concat();
-    let expected = "1, 2, C, 1, 2, E 08007, Z I, 1, 2, E 08007, Z I";
+    let expected = "1, 2, C, 1, 2, E 08007";
     assert_eq!(time_out(&mut fixture, &request, &response), expected);
-    assert_next_write_succeeds(&mut fixture);
+    assert!(fixture.client.is_closed());
 }
 
 #[test]
@@ -127,7 +118,7 @@ fn commit_in_single_bytes_is_uncertain() {
     for byte in complete("INSERT 0 1", TxStatus::Idle).chunks(1) {
         fixture.node_sends(PRIMARY, byte);
     }
-    assert_eq!(fixture.client_got(), ["C", "E 08007", "Z I"]);
+    fixture.assert_ended(&["C", "E 08007"]);
 }
 
 #[test]
@@ -153,6 +144,5 @@ fn only_the_client_cancels_a_commit_without_error() {
     fixture.client_sends(&query(WRITE));
     fixture.step(|session, ctx| assert_eq!(session.cancel_for_operator(ctx).len(), 1));
     fixture.node_sends(PRIMARY, &complete("INSERT 0 1", TxStatus::Idle));
-    assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
-    assert_next_write_succeeds(&mut fixture);
+    fixture.assert_ended(&["E 08007"]);
 }

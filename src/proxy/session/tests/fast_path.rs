@@ -235,9 +235,7 @@ fn failure_of_a_delayed_begin_fails_the_transaction() {
     // The server skips the INSERT and waits for a Sync.
     answer.truncate(answer.len() - 6);
     fixture.node_sends(PRIMARY, &answer);
-    assert_eq!(fixture.client_got(), ["E 08006", "Z E"]);
-    fixture.client_sends(&query("COMMIT"));
-    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
+    fixture.assert_ended(&["E 08006"]);
 }
 
 #[test]

@@ -381,6 +381,15 @@ impl SessionFixture {
         format_messages(&self.wire.sent.remove(&CLIENT).unwrap_or_default(), false)
     }
 
+    /// Asserts that the client has got these messages since the last call, of which the last is FATAL and has ended the session.
+    #[track_caller]
+    pub(super) fn assert_ended(&mut self, expected: &[&str]) {
+        let bytes = self.client_bytes();
+        assert_eq!(format_messages(&bytes, false), expected);
+        let (_, last) = frame::messages(&bytes).last().unwrap();
+        assert!(backend::error(frame::body(last)).unwrap().is_fatal() && self.client.is_closed());
+    }
+
     pub(super) fn client_bytes(&mut self) -> Vec<u8> {
         self.wire.sent.remove(&CLIENT).unwrap_or_default()
     }

@@ -158,7 +158,7 @@ fn error_while_types_are_compared_skips_the_sync_group() {
 
 #[test]
 fn replayed_read_with_other_columns_is_an_error() {
-    for (type_oid, expected) in [(INTEGER, &["D", "C", "Z I"][..]), (FLOAT, &["E 08006", "Z I"])] {
+    for (type_oid, expected) in [(INTEGER, &["D", "C", "Z I"][..]), (FLOAT, &["E 08006"])] {
         let mut fixture = SessionFixture::new("");
         fixture.client_sends(&query("SELECT 1"));
         fixture.node_sends(STANDBY, &columns(INTEGER));

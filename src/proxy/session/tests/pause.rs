@@ -38,16 +38,15 @@ fn open_transaction_continues_during_a_pause() {
 }
 
 #[test]
-fn pause_timeout_applies_to_each_statement() {
+fn pause_timeout_counts_from_the_statement_and_ends_the_session() {
     let mut fixture = SessionFixture::new("pause_timeout = 5");
     pause(&mut fixture, true);
-    for _ in 0..2 {
-        fixture.client_sends(&query(WRITE));
-        fixture.wait(4);
-        assert_eq!(fixture.client_got(), NO_MESSAGES);
-        fixture.wait(1);
-        assert_eq!(fixture.client_got(), ["E 57P03", "Z I"]);
-    }
+    fixture.wait(4);
+    fixture.client_sends(&query(WRITE));
+    fixture.wait(4);
+    assert_eq!(fixture.client_got(), NO_MESSAGES);
+    fixture.wait(1);
+    fixture.assert_ended(&["E 57P03"]);
 }
 
 #[test]

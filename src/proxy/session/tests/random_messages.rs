@@ -224,7 +224,7 @@ impl FragmentedSession {
     }
 
     pub(super) fn send(&mut self, mut bytes: &[u8]) {
-        while !bytes.is_empty() {
+        while !bytes.is_empty() && !self.fixture.client.is_closed() {
             let (now, later) = bytes.split_at((self.random.next(100) + 1).min(bytes.len()));
             self.fixture.client_sends(now);
             bytes = later;
@@ -260,11 +260,7 @@ pub(super) fn format_sent(bytes: &[u8]) -> String {
 impl FragmentedSession {
     /// Checks that all requests were answered and that one more Sync gets one more response.
     pub(super) fn check_answered(&mut self, bytes: &[u8]) -> Result<(), TestCaseError> {
-        // The fake server cannot tell which state the function has left.
-        let has_lost_unknown_state = String::from_utf8_lossy(bytes).contains("f(1)")
-            && String::from_utf8_lossy(&self.client_received)
-                .contains("lost state that only the server knows");
-        if self.has_lost_committed_state() || has_lost_unknown_state || self.has_lost_savepoints(bytes) {
+        if self.has_ended_after_loss() {
             return Ok(());
         }
         if self.servers.iter().any(FakeServer::is_copying) {
@@ -287,20 +283,12 @@ impl FragmentedSession {
         Ok(())
     }
 
-    /// True if the session was closed because it has lost a transaction with savepoints. That is right only if the client has
-    /// sent a savepoint command, or a text that cannot be parsed and so may hide one.
-    fn has_lost_savepoints(&self, sent: &[u8]) -> bool {
-        let sent = String::from_utf8_lossy(sent);
-        ["SAVEPOINT s", "ROLLBACK TO s", "BAD"].iter().any(|text| sent.contains(text))
-            && self.fixture.client.is_closed()
-            && String::from_utf8_lossy(&self.client_received).contains("has lost its savepoints")
-    }
-
-    /// True if the session was closed because the primary crashed between a COMMIT of a SET and its ReadyForQuery.
-    pub(super) fn has_lost_committed_state(&self) -> bool {
+    /// True if the session was closed with the error for a lost connection. No other session may have got that error.
+    pub(super) fn has_ended_after_loss(&self) -> bool {
         let got = String::from_utf8_lossy(&self.client_received);
-        let since_ready = got.rsplit("Z\0\0\0\x05").next().unwrap_or_default();
-        since_ready.contains("COMMIT\0") && since_ready.contains("lost the state of its last transaction")
+        let is_told = got.contains("was lost: reset");
+        assert!(!is_told || (got.contains("FATAL") && self.fixture.client.is_closed()), "{got:?}");
+        is_told
     }
 }
 

@@ -3,8 +3,7 @@
 use super::fixture::{PRIMARY, STANDBY, SessionFixture, catalog, complete, error, query};
 use super::{extended_response, parse_bind_execute};
 use base::wire::backend::{
-    TxStatus, put_bind_complete, put_command_complete, put_data_row, put_parameter_status,
-    put_parse_complete, put_ready,
+    TxStatus, put_bind_complete, put_command_complete, put_data_row, put_parameter_status, put_parse_complete,
 };
 
 /// Runs `sql` on the primary, which reports a new `search_path`.
@@ -129,60 +128,4 @@ fn function_called_after_failed_transaction_is_checked() {
     fixture.node_sends(PRIMARY, &response);
     let read = Some("Q SELECT 1".to_owned());
     assert_eq!(read_after_function(&mut fixture, Some(b" ")), [read, None]);
-}
-
-#[test]
-fn client_learns_that_a_lost_transaction_has_restored_a_setting() {
-    let mut fixture = SessionFixture::new("");
-    let inside = TxStatus::InTransaction;
-    change_search_path(&mut fixture, "SET search_path TO a", "SET", "a", TxStatus::Idle);
-    fixture.run_query("BEGIN", PRIMARY, "BEGIN", inside);
-    fixture.run_query("INSERT INTO t VALUES (1)", PRIMARY, "INSERT 0 1", inside);
-    change_search_path(&mut fixture, "SET search_path TO b", "SET", "b", inside);
-    fixture.lose_connection(PRIMARY);
-    fixture.client_sends(&query("ROLLBACK"));
-    assert_eq!(fixture.client_got(), ["S", "C", "Z I"]);
-}
-
-/// A string of statements, and the `search_path` that the server reports after it; empty if it reports none.
-type Request = (&'static str, &'static str);
-
-/// Runs requests on the primary. Returns the values that the client is told of when it rolls back after its loss.
-fn restored_after(requests: &[Request]) -> Vec<String> {
-    let mut fixture = SessionFixture::new("load_balance_mode = off");
-    change_search_path(&mut fixture, "SET search_path TO a", "SET", "a", TxStatus::Idle);
-    for (sql, value) in requests {
-        fixture.client_sends(&query(sql));
-        let mut answer = Vec::new();
-        for statement in sql.split("; ") {
-            put_command_complete(&mut answer, statement.split(' ').next().unwrap());
-        }
-        if !value.is_empty() {
-            put_parameter_status(&mut answer, b"search_path", value.as_bytes());
-        }
-        put_ready(&mut answer, TxStatus::InTransaction);
-        fixture.node_sends(PRIMARY, &answer);
-    }
-    fixture.lose_connection(PRIMARY);
-    fixture.client_got();
-    fixture.client_sends(&query("ROLLBACK"));
-    let reports = fixture.client_got().iter().filter(|message| *message == "S").count();
-    vec![fixture.state().settings().reported_value("search_path").unwrap(); reports]
-}
-
-#[test]
-fn lost_transaction_restores_settings_of_the_string_that_began_it() {
-    let changed = ("BEGIN; SET search_path TO b", "b");
-    let cases: [(&[Request], &[&str]); 7] = [
-        (&[changed], &["a"]),
-        (&[("SET search_path TO b; BEGIN", "b")], &["a"]),
-        (&[("SET search_path TO b; COMMIT; BEGIN", "b")], &[]),
-        (&[changed, ("SET search_path TO c; SET work_mem = 64", "c")], &["a"]),
-        (&[changed, ("COMMIT; BEGIN", "")], &[]),
-        (&[changed, ("COMMIT; BEGIN; SET search_path TO c", "c")], &["b"]),
-        (&[changed, ("ROLLBACK; BEGIN; SET search_path TO b", "")], &["a"]),
-    ];
-    for (requests, restored) in cases {
-        assert_eq!(restored_after(requests), restored, "{requests:?}");
-    }
 }

@@ -86,6 +86,8 @@ fn reported_results(bytes: &[u8]) -> Vec<Vec<String>> {
             _ => {}
         }
     }
+    // A FATAL error has no ReadyForQuery.
+    units.push(open);
     units
 }
 
@@ -98,12 +100,18 @@ fn split_by_outcome(sent: &[u8], got: &[u8]) -> (Vec<String>, Vec<String>) {
     let mut committed = vec![];
     let mut rolled_back = vec![];
     let mut open = vec![];
-    for (statements, results) in sent_statements(sent).into_iter().zip(reported_results(got)) {
+    let mut units = sent_statements(sent).into_iter();
+    for results in reported_results(got) {
+        let Some(statements) = units.next() else { break };
         let mut statements = statements.into_iter();
         for answer in results {
             if let Some(code) = answer.strip_prefix("E ") {
                 // All statements since the last commit are rolled back, and the rest of the sync group is skipped.
                 open.extend(statements.by_ref());
+                if code == "08006" {
+                    // The session has ended, and none of its later requests may have committed either.
+                    open.extend(units.by_ref().flatten());
+                }
                 if code != "08007" {
                     rolled_back.append(&mut open);
                 }
@@ -156,7 +164,9 @@ proptest! {
         world.crashes_left = deaths;
         world.send(&bytes);
         world.deliver_all();
-        prop_assume!(!world.has_lost_committed_state());
+        if world.has_ended_after_loss() {
+            return Ok(());
+        }
         let asked = format_messages(&bytes, true).iter().filter(|word| word.starts_with(['Q', 'S'])).count();
         let got = format_messages(&world.client_received, false);
         prop_assert_eq!(count(&got, 'Z'), asked, "{} for {}", got.join(" "), format_sent(&bytes));

@@ -40,7 +40,7 @@ fn next_statement_waits_for_a_late_cancel_request() {
     assert_eq!(wait_and_check(&mut fixture, 4), 0);
     assert_eq!(wait_and_check(&mut fixture, 1), 1);
     fixture.sent_to(PRIMARY);
-    fixture.node_sends(PRIMARY, &complete("INSERT 0 1", TxStatus::Idle));
+    fixture.node_sends(PRIMARY, &super::fixture::error(TxStatus::Idle));
     fixture.client_sends(&query(WRITE));
     assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);
     assert_eq!(wait_and_check(&mut fixture, 9), 0, "the waiting statement has not begun");
@@ -53,7 +53,7 @@ fn next_statement_waits_for_a_late_cancel_request() {
 }
 
 #[test]
-fn transaction_is_rolled_back_after_its_statement() {
+fn transaction_timeout_ends_the_session_after_the_cancellation() {
     let mut fixture = SessionFixture::new("transaction_timeout = 5");
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
     fixture.run_query(WRITE, PRIMARY, "INSERT 0 1", TxStatus::InTransaction);
@@ -62,35 +62,18 @@ fn transaction_is_rolled_back_after_its_statement() {
     fixture.step(|session, ctx| session.on_event(ctx, SessionEvent::CancelDone));
     fixture.sent_to(PRIMARY);
     fixture.node_sends(PRIMARY, &cancelled_by_server(TxStatus::Failed));
-    assert_eq!(fixture.client_got(), ["E 25P04", "Z E"]);
-    assert_eq!(wait_and_check(&mut fixture, 0), 0);
-    assert_eq!(fixture.sent_to(PRIMARY), ["Q ROLLBACK"]);
-    fixture.node_sends(PRIMARY, &complete("ROLLBACK", TxStatus::Idle));
-    fixture.client_sends(&query(WRITE));
-    assert_eq!(fixture.client_got(), ["E 25P02", "Z E"]);
-    fixture.client_sends(&query("ROLLBACK"));
-    assert_eq!((fixture.client_got(), fixture.sent_to(PRIMARY)), (vec!["C".into(), "Z I".into()], vec![]));
+    fixture.assert_ended(&["E 25P04"]);
 }
 
 #[test]
-fn transaction_that_the_limit_has_rolled_back_is_lost() {
-    for (has_savepoint, expected) in [(false, &["E 25P04", "Z I"][..]), (true, &["E 25P04"])] {
-        let mut fixture = SessionFixture::new("transaction_timeout = 5");
-        fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
-        if has_savepoint {
-            fixture.run_query("SAVEPOINT a", PRIMARY, "SAVEPOINT", TxStatus::InTransaction);
-        }
-        fixture.client_sends(&query(WRITE));
-        fixture.node_sends(PRIMARY, &super::fixture::error(TxStatus::Failed));
-        fixture.client_got();
-        wait_and_check(&mut fixture, 5);
-        if !has_savepoint {
-            fixture.node_sends(PRIMARY, &complete("ROLLBACK", TxStatus::Idle));
-            fixture.client_sends(&query("COMMIT"));
-        }
-        assert_eq!(fixture.client_got(), expected);
-        assert_eq!(fixture.client.is_closed(), has_savepoint);
-    }
+fn transaction_timeout_ends_the_session_of_a_failed_transaction() {
+    let mut fixture = SessionFixture::new("transaction_timeout = 5");
+    fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
+    fixture.client_sends(&query(WRITE));
+    fixture.node_sends(PRIMARY, &super::fixture::error(TxStatus::Failed));
+    fixture.client_got();
+    wait_and_check(&mut fixture, 5);
+    fixture.assert_ended(&["E 25P04"]);
 }
 
 #[test]
@@ -103,7 +86,7 @@ fn server_that_ignores_cancel_requests_is_left() {
     assert_eq!(wait_and_check(&mut fixture, 1), 1, "the server may have got it before the statement");
     assert_eq!(wait_and_check(&mut fixture, 7), 0);
     // The write may have taken effect.
-    assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
+    fixture.assert_ended(&["E 08007"]);
     assert!(!fixture.has_connection(PRIMARY));
 }
 
@@ -159,8 +142,9 @@ fn incomplete_request_does_not_prolong_a_transaction() {
     stall_in_sync_group(&mut fixture, true);
     wait_and_check(&mut fixture, 4);
     assert_eq!(fixture.sent_to(PRIMARY), NO_MESSAGES);
+    fixture.client_got();
     wait_and_check(&mut fixture, 1);
-    assert_eq!(fixture.sent_to(PRIMARY).first().map(String::as_str), Some("P"), "the text that fails");
+    fixture.assert_ended(&["E 25P04"]);
 }
 
 #[test]

@@ -1,39 +1,31 @@
-//! A transaction after the loss of its server connection, or after a time limit: pgbalancer answers for the server
-//! until it ends.
+//! A failed transaction that no server answers for: pgbalancer does that until the client ends it.
 //!
-//! The responses are those of a server in a failed transaction: 25P02 to everything except COMMIT and ROLLBACK. A
-//! client that does not know of the cause yet gets that error first.
+//! pgbalancer answers BEGIN itself, so one of its own errors can fail a transaction that the primary does not know yet. The
+//! responses are then those of a server in a failed transaction: 25P02 to everything except COMMIT and ROLLBACK.
 //!
-//! On a direct connection, a transaction is lost only together with its connection, and clients rely on that. Consider an
-//! import that sets a savepoint for each row and skips the rows that fail. It takes our error for the failure of one row,
-//! and continues. Two rules keep such a client from believing in a commit that did not happen:
-//!
-//! * COMMIT of a lost transaction always fails. PostgreSQL answers COMMIT in a failed transaction with the tag ROLLBACK,
-//!   which psycopg, SQLAlchemy and many others count as success.
-//! * The session ends if the lost transaction has used savepoints, or if the client sends a savepoint command in it. An
-//!   error is not enough: when its own savepoint command fails, psqlODBC rolls back, silently begins a new transaction,
-//!   and commits the remaining rows.
+//! A transaction also ends up here if it has lost one node while another one was answering the client. Its next message then ends
+//! the session (`proxy/session/failover/connection_loss.rs`).
 
 use std::rc::Rc;
 
 use super::end_transaction;
 use crate::session::client::{Ctx, MAX_STATEMENT_LENGTH, bind_names};
 use crate::session::core::Core;
-use crate::session::core::state::{Aborted, ServerState, starts_with_transaction_end};
+use crate::session::core::state::{ServerState, starts_with_transaction_end};
 use crate::session::halt::{ErrorReply, Halt, Step};
 use crate::session::prepared::{Imitation, Portal, Prepared};
 use base::wire::backend::{self, TxStatus};
 use base::wire::frame::{self, Header};
 use base::wire::{frontend, sqlstate};
 use routing::route::WriteKind;
-use sql::{Kind, ParseOutcome, ParsedQuery, Statement};
+use sql::{Kind, ParseOutcome, ParsedQuery};
 
 /// A statement that is allowed in a failed transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AllowedStatement {
     Empty,
-    Commit,
-    Rollback,
+    /// COMMIT, PREPARE TRANSACTION or ROLLBACK, all of which roll back.
+    End,
 }
 
 impl AllowedStatement {
@@ -42,8 +34,9 @@ impl AllowedStatement {
             return Some(AllowedStatement::Empty);
         }
         match query.single()?.kind {
-            Kind::Commit { chain: false } | Kind::PrepareTransaction => Some(AllowedStatement::Commit),
-            Kind::Rollback { chain: false } => Some(AllowedStatement::Rollback),
+            Kind::Commit { chain: false } | Kind::Rollback { chain: false } | Kind::PrepareTransaction => {
+                Some(AllowedStatement::End)
+            }
             _ => None,
         }
     }
@@ -53,64 +46,24 @@ impl AllowedStatement {
     }
 }
 
-/// True for SAVEPOINT, RELEASE and ROLLBACK TO, and for a statement that could not be parsed and may be one of them.
-pub(crate) fn may_be_savepoint_command(statement: &Statement) -> bool {
-    matches!(
-        statement.run_statement().kind,
-        Kind::Savepoint(_) | Kind::Release(_) | Kind::RollbackTo(_) | Kind::Unknown
-    )
-}
-
-/// Returns the SQLSTATE and the message of the FATAL error for a lost transaction with savepoints.
-///
-/// Our 08006 promises that the session continues, so it becomes 57P01, as for a pinned session. Other codes tell the
-/// client more than that, and are kept.
-pub(crate) fn savepoint_loss_error(code: &'static str, message: &str) -> (&'static str, String) {
-    let code = if code == sqlstate::CONNECTION_FAILURE { sqlstate::ADMIN_SHUTDOWN } else { code };
-    (code, format!("{message}; the session has lost its savepoints"))
-}
-
-/// Ends the session if its transaction was lost and `uses_savepoints` is true.
-fn check_savepoints(state: &ServerState, uses_savepoints: bool) -> Result<(), Halt> {
-    match state.transaction().and_then(|tx| tx.aborted()?.loss()) {
-        Some((code, message)) if uses_savepoints => {
-            let (code, message) = savepoint_loss_error(code, message);
-            Err(Halt::close(code, message))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Ends the session if its transaction was lost and the query has a savepoint command.
-fn check_savepoint_commands(state: &ServerState, query: &ParsedQuery) -> Result<(), Halt> {
-    check_savepoints(state, query.statements.iter().any(may_be_savepoint_command))
-}
-
-/// Returns the error for a query that is not allowed in a failed transaction.
-fn refusal_of(state: &mut ServerState, query: &ParsedQuery) -> ErrorReply {
-    let commits = query
-        .statements
-        .first()
-        .is_some_and(|it| matches!(it.kind, Kind::Commit { .. } | Kind::PrepareTransaction));
-    let commit_error = if commits { state.aborted().and_then(Aborted::commit_error) } else { None };
-    commit_error.unwrap_or_else(|| state.aborted_transaction_error())
+/// Returns PostgreSQL's error for a statement that is not allowed in a failed transaction.
+fn refusal() -> ErrorReply {
+    let text = "current transaction is aborted, commands ignored until end of transaction block";
+    ErrorReply::Local(sqlstate::IN_FAILED_SQL_TRANSACTION, text.to_owned())
 }
 
 /// Handles a client message in a transaction without server.
 #[inline(never)]
 pub(crate) fn aborted_message(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]) -> Step {
     core.drain(ctx, None)?;
+    if let Some(loss) = core.state.transaction().and_then(|tx| tx.aborted()?.loss()) {
+        return Err(loss.into());
+    }
     roll_back_aborted(ctx, core);
-    // The session is still open in this case only if another node was answering the client at the time of the loss.
-    check_savepoints(&core.state, core.state.transaction().is_some_and(|tx| tx.has_used_savepoints()))?;
     match header.kind {
         frontend::BIND => aborted_bind(ctx, core, header, rest),
-        frontend::FUNCTION_CALL => Err(core.state.aborted_transaction_error().into()),
-        _ if header.length > MAX_STATEMENT_LENGTH => {
-            // Such a text is not parsed, and a driver may have put its SAVEPOINT in front of it.
-            check_savepoints(&core.state, true)?;
-            Err(core.state.aborted_transaction_error().into())
-        }
+        frontend::FUNCTION_CALL => Err(refusal().into()),
+        _ if header.length > MAX_STATEMENT_LENGTH => Err(refusal().into()),
         frontend::QUERY => aborted_query(ctx, core, header, rest),
         _ => aborted_short(ctx, core, header, rest),
     }
@@ -122,49 +75,36 @@ fn aborted_query(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]
     let query = ctx.parse(text, core.state.gucs().encoding())?;
     ctx.log_statement(text);
     let Some(statement) = AllowedStatement::of(&query) else {
-        check_savepoint_commands(&core.state, &query)?;
-        let refusal = refusal_of(&mut core.state, &query);
         if starts_with_transaction_end(&query) {
             // The rest of the string is rejected, too.
             end_aborted(ctx, core);
         }
-        return Err(refusal.into());
+        return Err(refusal().into());
     };
     let mut out = Vec::new();
-    run_in_aborted(ctx, core, statement, &mut out)?;
+    run_in_aborted(ctx, core, statement, &mut out);
     backend::put_ready(&mut out, core.state.status());
     ctx.send(&out);
     Ok(header.length)
 }
 
 /// Runs a statement that is allowed in a failed transaction.
-fn run_in_aborted(
-    ctx: &mut Ctx<'_>,
-    core: &mut Core,
-    portal: AllowedStatement,
-    out: &mut Vec<u8>,
-) -> Result<(), ErrorReply> {
-    if portal == AllowedStatement::Empty {
-        backend::put_empty_query(out);
-        return Ok(());
+fn run_in_aborted(ctx: &mut Ctx<'_>, core: &mut Core, statement: AllowedStatement, out: &mut Vec<u8>) {
+    match statement {
+        AllowedStatement::Empty => backend::put_empty_query(out),
+        AllowedStatement::End => {
+            end_aborted(ctx, core);
+            backend::put_command_complete(out, "ROLLBACK");
+        }
     }
-    let commits = portal == AllowedStatement::Commit;
-    let refusal = core.state.aborted().filter(|_| commits).and_then(Aborted::commit_error);
-    end_aborted(ctx, core);
-    if let Some(refusal) = refusal {
-        return Err(refusal);
-    }
-    backend::put_command_complete(out, "ROLLBACK");
-    Ok(())
 }
 
 fn aborted_bind(ctx: &mut Ctx<'_>, core: &mut Core, header: Header, rest: &[u8]) -> Step {
-    let state = &mut core.state;
+    let state = &core.state;
     let head = bind_names(header, rest)?;
     let prepared = existing_statement(state, head.statement)?;
     if AllowedStatement::of_prepared(&prepared).is_none() {
-        check_savepoint_commands(state, prepared.query())?;
-        return Err(refusal_of(state, prepared.query()).into());
+        return Err(refusal().into());
     }
     Imitation::new(ctx, core)
         .bind(head.portal, Portal::new(None, Some(prepared), WriteKind::No, None))
@@ -194,8 +134,7 @@ fn aborted_parse(
 ) -> Result<(), Halt> {
     let query = ctx.parse(parse.text, core.state.gucs().encoding())?;
     if AllowedStatement::of(&query).is_none() {
-        check_savepoint_commands(&core.state, &query)?;
-        return Err(refusal_of(&mut core.state, &query).into());
+        return Err(refusal().into());
     }
     Imitation::new(ctx, core).parse(&query, whole)?.send();
     Ok(())
@@ -206,27 +145,24 @@ fn aborted_describe(
     core: &mut Core,
     target: frontend::Target<'_>,
 ) -> Result<(), ErrorReply> {
-    let state = &mut core.state;
+    let state = &core.state;
     let prepared;
     let parameters = if target.kind == frontend::STATEMENT {
         prepared = existing_statement(state, target.name)?;
-        Some(prepared.parameters_without_result().ok_or_else(|| state.aborted_transaction_error())?)
+        Some(prepared.parameters_without_result().ok_or_else(refusal)?)
     } else if allowed_portal(state, target.name).is_some() {
         None
     } else {
-        return Err(state.aborted_transaction_error());
+        return Err(refusal());
     };
     Imitation::new(ctx, core).describe(parameters, backend::put_no_data).send();
     Ok(())
 }
 
 /// Returns a prepared statement. PostgreSQL reports a missing one even in a failed transaction.
-fn existing_statement(state: &mut ServerState, name: &[u8]) -> Result<Rc<Prepared>, ErrorReply> {
+fn existing_statement(state: &ServerState, name: &[u8]) -> Result<Rc<Prepared>, ErrorReply> {
     if let Some(prepared) = state.prepared().statements().get(name) {
         return Ok(Rc::clone(prepared));
-    }
-    if state.aborted().is_some_and(|aborted| !aborted.is_client_informed()) {
-        return Err(state.aborted_transaction_error());
     }
     let text = match name {
         b"" => "unnamed prepared statement does not exist".to_owned(),
@@ -242,21 +178,15 @@ fn allowed_portal(state: &ServerState, name: &[u8]) -> Option<AllowedStatement> 
 }
 
 fn aborted_execute(ctx: &mut Ctx<'_>, core: &mut Core, portal: &[u8]) -> Result<(), Halt> {
-    let Some(portal) = allowed_portal(&core.state, portal) else {
-        // The client may have bound the portal before the loss.
-        if let Some(prepared) = core.state.prepared().portals().get(portal).and_then(|it| it.prepared()) {
-            check_savepoint_commands(&core.state, prepared.query())?;
-        }
-        return Err(core.state.aborted_transaction_error().into());
-    };
+    let portal = allowed_portal(&core.state, portal).ok_or_else(refusal)?;
     let mut out = Vec::new();
-    run_in_aborted(ctx, core, portal, &mut out)?;
+    run_in_aborted(ctx, core, portal, &mut out);
     ctx.send(&out);
     Ok(())
 }
 
 /// Rolls back the transaction on its other nodes at once, to release its locks.
-pub(crate) fn roll_back_aborted(ctx: &mut Ctx<'_>, core: &mut Core) {
+pub(super) fn roll_back_aborted(ctx: &mut Ctx<'_>, core: &mut Core) {
     if core.state.aborted().is_none_or(|aborted| !aborted.begin_rollback()) {
         return;
     }
@@ -269,7 +199,7 @@ pub(crate) fn roll_back_aborted(ctx: &mut Ctx<'_>, core: &mut Core) {
 }
 
 /// Handles the end of the transaction by the client.
-pub(crate) fn end_aborted(ctx: &mut Ctx<'_>, core: &mut Core) {
+fn end_aborted(ctx: &mut Ctx<'_>, core: &mut Core) {
     roll_back_aborted(ctx, core);
     let write_node = core.state.transaction().and_then(|tx| tx.write_node());
     end_transaction(ctx, core, write_node, false, false);

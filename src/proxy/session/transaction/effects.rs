@@ -28,7 +28,7 @@ pub(crate) fn apply_request(
     status: TxStatus,
     request: &Finished,
 ) -> bool {
-    core.state.settings_mut().note_initial_parameters(status, request);
+    core.state.settings_mut().note_initial_parameters(status);
     let unexplained = core.state.settings_mut().take_unexplained_settings(request);
     let was_open = core.state.transaction().is_some();
     let has_earlier_set = was_open && core.state.gucs().is_changed_by_transaction();
@@ -105,9 +105,6 @@ fn apply(
             start_transaction(core, ctx.shared.now, Some(node), alone.then_some(*options));
         }
         Kind::Savepoint(name) => {
-            if let Some(tx) = core.state.transaction_mut() {
-                tx.note_savepoint();
-            }
             // Each savepoint copies the state. Above the limit, the session ends before its next statement.
             if !ctx.is_state_too_large() {
                 core.state.savepoint(name);

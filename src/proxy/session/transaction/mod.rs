@@ -20,9 +20,7 @@ use routing::catalog::effects::LeftState;
 use routing::route::WriteKind;
 use sql::{BeginOptions, Kind, Name, ParsedQuery, StateChange, Statement};
 
-pub(super) use aborted::{
-    aborted_message, end_aborted, may_be_savepoint_command, roll_back_aborted, savepoint_loss_error,
-};
+pub(super) use aborted::aborted_message;
 pub(super) use deferred_begin::{
     defer_begin, deferrable_begin, is_worth_deferring, may_defer_begin, prefers_deferred_begin,
 };
@@ -31,7 +29,7 @@ pub(super) use exclusive_database::{
     close_blocking_connections, find_rights_query, wait_for_exclusive_database,
 };
 pub(super) use modes::report_earlier_reads;
-pub(super) use reject::{fail_transaction, reject_message, reject_query, reject_until_sync};
+pub(super) use reject::{fail_transaction, reject_message};
 pub(super) use start_time::{
     begin_before_cached_read, binds_transaction_time, keep_transaction_time, needs_time_of_primary,
 };

@@ -6,14 +6,14 @@ use crate::session::core::Core;
 use crate::session::core::state::Aborted;
 use crate::session::halt::ErrorReply;
 use base::wire::backend::{self, TxStatus};
-use base::wire::{frontend, sqlstate};
+use base::wire::frontend;
 
 /// Answers a simple query with an error and ReadyForQuery.
-pub(crate) fn reject_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply) {
+fn reject_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply) {
     core.requests.end_response();
     ctx.count_own_error();
     ctx.group_error(refusal.sqlstate(), ctx.last_fingerprint());
-    fail_or_lose_transaction(ctx, core, &refusal);
+    fail_transaction(ctx, core);
     let status = core.state.status();
     ctx.send_to_client(|out| {
         refusal.put(out);
@@ -22,11 +22,11 @@ pub(crate) fn reject_query(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorRep
 }
 
 /// Answers an extended query with an error; further messages are skipped until Sync.
-pub(crate) fn reject_until_sync(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply) {
+fn reject_until_sync(ctx: &mut Ctx<'_>, core: &mut Core, refusal: ErrorReply) {
     core.requests.end_response();
     ctx.count_own_error();
     ctx.group_error(refusal.sqlstate(), ctx.last_fingerprint());
-    fail_or_lose_transaction(ctx, core, &refusal);
+    fail_transaction(ctx, core);
     ctx.send_to_client(|out| refusal.put(out));
     core.requests.begin_skipping();
 }
@@ -36,21 +36,6 @@ pub(crate) fn reject_message(ctx: &mut Ctx<'_>, core: &mut Core, kind: u8, refus
     match kind {
         frontend::QUERY | frontend::FUNCTION_CALL => reject_query(ctx, core, refusal),
         _ => reject_until_sync(ctx, core, refusal),
-    }
-}
-
-/// Fails the client's transaction after `refusal`.
-///
-/// pgbalancer answers BEGIN itself, so the first statement of a transaction may find that there is no server for it.
-/// That is no fault of the statement: a direct connection would be closed by now. So the transaction counts as lost.
-fn fail_or_lose_transaction(ctx: &mut Ctx<'_>, core: &mut Core, refusal: &ErrorReply) {
-    let was_open = core.state.status() == TxStatus::InTransaction;
-    fail_transaction(ctx, core);
-    if let ErrorReply::Local(code @ (sqlstate::CONNECTION_FAILURE | sqlstate::CANNOT_CONNECT_NOW), message) =
-        refusal
-        && let Some(aborted) = core.state.aborted().filter(|_| was_open)
-    {
-        aborted.note_loss(code, message.clone());
     }
 }
 

@@ -197,15 +197,6 @@ impl Requests {
         effects.flat_map(move |effect| effect.statements_among_first(count))
     }
 
-    /// Returns the statements with effects that the server has run or may still run, oldest first. After an error, the
-    /// server skips the rest of the oldest request.
-    pub(crate) fn unskipped_statements(&self) -> impl Iterator<Item = &Statement> {
-        self.queue.iter().enumerate().flat_map(move |(at, request)| {
-            let count = if at == 0 && self.query_failed() { self.completed_statements() } else { usize::MAX };
-            request.effects.iter().flat_map(move |effect| effect.statements_among_first(count))
-        })
-    }
-
     /// True if outstanding requests may change where the next statement goes.
     pub(crate) fn must_wait_for_effects(&self) -> bool {
         self.outstanding() > 0 && (self.has_effects() || self.query_failed())

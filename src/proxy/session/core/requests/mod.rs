@@ -516,18 +516,18 @@ impl Requests {
         &self.response.commit_tags
     }
 
-    /// Removes all requests, since no answer will come. Returns the messages of those from position `replayed` on.
+    /// Removes all requests, since no answer will come. Returns their messages if `is_replayed` is true.
     /// `lost`: their node, if its connection is lost.
     pub(crate) fn abandon(
         &mut self,
         shared: &WorkerState,
         lost: Option<NodeId>,
-        replayed: Option<usize>,
+        is_replayed: bool,
     ) -> Vec<u8> {
-        if replayed != Some(0) {
+        if !is_replayed {
             self.count_abandoned(shared.now);
         }
-        let messages = self.take_messages(replayed);
+        let messages = self.take_messages(is_replayed);
         self.first_number = self.request_number();
         for request in self.queue.drain(..) {
             request.running.discard(shared, lost);

@@ -265,39 +265,33 @@ impl Requests {
     }
 
     /// Returns what each request does to data and transactions.
-    pub(crate) fn data_effects(&self) -> Vec<StatementEffect> {
-        self.queue.iter().map(|request| request.outcome).collect()
+    pub(crate) fn outcomes(&self) -> impl Iterator<Item = StatementEffect> {
+        self.queue.iter().map(|request| request.outcome)
     }
 
-    /// Returns the position of the first request from which on all only read, and may be replayed.
-    pub(crate) fn first_replayable(&self) -> Option<usize> {
+    /// True if there are requests, all of them only read, and the client has received nothing but metadata for them.
+    pub(crate) fn is_all_replayable(&self) -> bool {
         let may_replay = |entry: &ReplayEntry| {
             entry.is_replayable && !entry.is_replay && entry.effect <= StatementEffect::Reads
         };
-        let first =
-            self.queue.iter().rposition(|request| !may_replay(&request.replay)).map_or(0, |at| at + 1);
-        // A forwarded error completes the request.
-        let first = first.max(self.query_failed().into());
-        (first < self.queue.len()).then_some(first)
+        !self.queue.is_empty() && !self.query_failed() && self.queue.iter().all(|it| may_replay(&it.replay))
     }
 
-    /// Returns the messages from request `first` on, to be replayed.
-    pub(super) fn take_messages(&mut self, first: Option<usize>) -> Vec<u8> {
-        let mut messages = Vec::new();
+    /// Returns the messages of all requests if they are to be replayed, and otherwise none.
+    pub(super) fn take_messages(&mut self, is_replayed: bool) -> Vec<u8> {
         let is_spared = std::mem::take(&mut self.replay.spares_next_replay);
-        let mut replayed_requests = self.queue.iter().skip(first.unwrap_or(usize::MAX));
-        self.replay.must_confirm_read |= replayed_requests
-            .any(|request| !request.replay.to_standby && request.replay.effect != StatementEffect::Nothing);
-        let surplus = if first == Some(0) {
-            self.replay.forwarded_metadata + self.replay.duplicate_metadata
+        let mut messages = Vec::new();
+        if is_replayed && let Some(first) = self.queue.front() {
+            messages = self.replay.messages.split_off(first.replay.offset);
+            self.replay.duplicate_metadata += self.replay.forwarded_metadata;
+            self.replay.must_confirm_read |= self
+                .queue
+                .iter()
+                .any(|it| !it.replay.to_standby && it.replay.effect != StatementEffect::Nothing);
         } else {
-            0
-        };
-        if let Some(request) = first.and_then(|first| self.queue.get(first)) {
-            messages = self.replay.messages.split_off(request.replay.offset);
+            self.replay.duplicate_metadata = 0;
         }
 
-        self.replay.duplicate_metadata = surplus;
         self.replay.replaying_bytes += messages.len();
         self.replay.is_replay_spared = is_spared;
         self.replay.is_for_primary &= self.is_replaying();
@@ -331,7 +325,7 @@ impl Requests {
 
     /// True if all requests can run again on another node.
     pub(crate) fn can_replay_all(&self) -> bool {
-        self.first_replayable() == Some(0)
+        self.is_all_replayable()
             && !self.is_replaying()
             && !self.starts_with_portal()
             && !self.has_effects()
@@ -363,24 +357,28 @@ mod tests {
         requests.release_replay_buffer();
     }
 
-    fn replay(requests: &mut Requests, first: usize) -> Vec<u8> {
-        let messages = requests.take_messages(Some(first));
+    fn replay(requests: &mut Requests) -> Vec<u8> {
+        let messages = requests.take_messages(true);
         requests.queue.clear();
         requests.release_replay_buffer();
         messages
     }
 
     #[test]
-    fn requests_after_last_unrepeatable_one_are_replayed() {
+    fn requests_are_replayed_only_if_all_of_them_read() {
         let mut requests = Requests::default();
         for text in ["SELECT 1", "INSERT INTO t VALUES (1)", "SELECT 2", "SELECT 3"] {
             send(&mut requests, text);
         }
-        assert_eq!(requests.first_replayable(), Some(2));
-        assert_eq!(replay(&mut requests, 2), b"SELECT 2SELECT 3");
+        for _ in 0..2 {
+            assert!(!requests.is_all_replayable());
+            answer(&mut requests);
+        }
+        assert!(requests.is_all_replayable());
+        assert_eq!(replay(&mut requests), b"SELECT 2SELECT 3");
         assert!(requests.is_replaying());
         send(&mut requests, "SELECT 2");
-        assert_eq!(requests.first_replayable(), None, "replayed once only");
+        assert!(!requests.is_all_replayable(), "replayed once only");
         requests.note_consumed(16);
         assert!(!requests.is_replaying());
     }
@@ -393,13 +391,13 @@ mod tests {
         for kind in [b'1', b'2', b'T'] {
             assert!(!requests.note_answer(kind));
         }
-        assert_eq!(requests.first_replayable(), Some(0));
+        assert!(requests.is_all_replayable());
         assert!(!requests.note_answer(b'D'));
-        assert_eq!(requests.first_replayable(), Some(1));
+        assert!(!requests.is_all_replayable());
         answer(&mut requests);
         requests.note_answer(b'T');
-        assert_eq!(requests.first_replayable(), Some(0));
-        assert_eq!(replay(&mut requests, 0), b"SELECT 2");
+        assert!(requests.is_all_replayable());
+        assert_eq!(replay(&mut requests), b"SELECT 2");
         // The client has one RowDescription already; the response to the replay repeats it.
         requests.begin(Source::WriteNode);
         assert_eq!([b'T', b'T'].map(|kind| requests.note_answer(kind)), [true, false]);
@@ -413,7 +411,7 @@ mod tests {
             assert!(
                 !requests.note_answer(b'2') && requests.note_columns(b"a") && !requests.note_answer(b'T')
             );
-            replay(&mut requests, 0);
+            replay(&mut requests);
             requests.begin(Source::WriteNode);
             assert!(requests.note_answer(b'2'));
             assert_eq!(requests.note_columns(columns), is_same);
@@ -425,9 +423,9 @@ mod tests {
         let mut requests = Requests::default();
         send(&mut requests, "");
         requests.note_sent(&[0; MAX_BUFFERED]);
-        assert_eq!(requests.first_replayable(), Some(0));
+        assert!(requests.is_all_replayable());
         requests.note_sent(b"x");
-        assert_eq!((requests.first_replayable(), requests.replay.messages.len()), (None, 0));
+        assert_eq!((requests.is_all_replayable(), requests.replay.messages.len()), (false, 0));
         // Answered requests are removed even if requests follow without a pause.
         answer(&mut requests);
         send(&mut requests, "SELECT 1");
@@ -435,7 +433,7 @@ mod tests {
             send(&mut requests, "SELECT 1");
             answer(&mut requests);
         }
-        assert_eq!(requests.first_replayable(), Some(0));
+        assert!(requests.is_all_replayable());
         answer(&mut requests);
         assert!(requests.replay.messages.capacity() <= MAX_IDLE);
     }

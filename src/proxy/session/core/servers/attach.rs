@@ -158,8 +158,8 @@ impl Core {
     /// If `node` is not attached. The panic ends only this session.
     pub(crate) fn update_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId, needs_name: bool) -> Attach {
         let is_write_node = self.state.write_node(ctx) == Some(node);
-        if is_write_node {
-            self.restart_transaction_if_promoted(ctx, node);
+        if is_write_node && let Err(reason) = self.follow_promotion(ctx, node) {
+            return Attach::Wait(reason);
         }
 
         let explicit = self.state.transaction().is_some();
@@ -241,6 +241,7 @@ impl Core {
         let at_begin = self.state.gucs().at_begin();
         // A node joins the client's transaction only when a statement of that transaction needs the node.
         if !inside && let Some(tx) = self.state.transaction_mut() {
+            link.joined_in_request = self.requests.request_number();
             let begin = link.join(tx, backend, at_begin, is_write_node, out);
             log_internal(&ctx.config, node, backend.pid, &begin);
             if self.state.gucs().has_newer_than(link.guc_version, is_write_node) {
@@ -312,18 +313,32 @@ impl Core {
         }
     }
 
-    /// Restarts the transaction on a node that joined it as a standby and was promoted since.
-    /// The old transaction there is read-only.
-    fn restart_transaction_if_promoted(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
-        if self
-            .state
-            .transaction()
-            .is_some_and(|tx| tx.write_node().is_none() && tx.failed_on() != Some(node))
-            && self.requests.sync_group_node() != Some(node)
-            && let Some(link) = self.servers.attached_server(node).filter(|link| link.in_transaction)
-        {
-            link.roll_back(ctx);
+    /// Called before a statement goes to the write node. Handles a transaction that has joined this node as a standby, before its
+    /// promotion. PostgreSQL keeps such a transaction read-only for good.
+    #[inline]
+    fn follow_promotion(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Result<(), WaitFor> {
+        let Some(tx) = self.state.transaction().filter(|tx| tx.write_node().is_none()) else { return Ok(()) };
+        let links = &self.servers.links;
+        let Some(at) = links.iter().position(|link| link.node == node && link.in_transaction) else {
+            return Ok(());
+        };
+        // An earlier request may still fail the transaction, and beginning it again would hide that failure.
+        if self.requests.outstanding() > 0 {
+            return Err(WaitFor::Responses);
         }
+
+        // A transaction that may write must begin again in order to do so. We do that only if the client cannot tell, that is,
+        // without a snapshot or an open portal. Its start time needs no check here (`transaction::start_time`). Any other
+        // transaction continues where it is, and the server rejects its writes.
+        let may_restart = !tx.is_read_only() && self.is_dispensable(&links[at]);
+        let link = &mut self.servers.links[at];
+        match self.state.transaction_mut() {
+            Some(tx) if !may_restart => link.take_over(tx),
+            // No internal query fits in before the Sync.
+            _ if self.requests.sync_group_node() == Some(node) => {}
+            _ => link.roll_back(ctx),
+        }
+        Ok(())
     }
 
     /// Checks out a connection from the session's shared pool, or else from the whole pool of the worker.
@@ -375,7 +390,7 @@ impl Core {
         } else if failure.is_refusal() {
             end_without_password(ctx, &failure.text);
         } else if !failure.is_transient() {
-            return Some(ErrorReply::Local(sqlstate::CONNECTION_FAILURE, message));
+            return Some(ErrorReply::fatal(sqlstate::CONNECTION_FAILURE, message));
         } else if ctx.config.failover_session_policy == FailoverSessionPolicy::Disconnect {
             ctx.fatal(sqlstate::ADMIN_SHUTDOWN, &message);
         } else if ctx.client.is_blocked() {

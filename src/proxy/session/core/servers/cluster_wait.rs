@@ -56,14 +56,7 @@ pub(crate) fn wait_for(ctx: &mut Ctx<'_>, requests: &Requests, awaited: ClusterC
     }
     let text = ctx.wait_timeout_message(awaited);
     base::log!(Log, "could not run statement: {}", text);
-    if requests.must_confirm_read() && !ctx.client.is_read_only() {
-        Halt::reject(
-            sqlstate::TRANSACTION_RESOLUTION_UNKNOWN,
-            format!("{text}; whether it took effect before is not known"),
-        )
-    } else {
-        Halt::reject(sqlstate::CANNOT_CONNECT_NOW, text)
-    }
+    Halt::fatal(sqlstate::CANNOT_CONNECT_NOW, text)
 }
 
 /// Lets the message at the head of the input wait for the end of a pause or switchover.
@@ -81,5 +74,5 @@ pub(crate) fn wait_to_begin(ctx: &mut Ctx<'_>, requests: &Requests) -> Halt {
     };
     let text = format!("pgbalancer is paused: waited {} s for RESUME (pause_timeout)", limit.as_secs());
     base::log!(Log, "could not run statement: {}", text);
-    Halt::reject(sqlstate::CANNOT_CONNECT_NOW, text)
+    Halt::fatal(sqlstate::CANNOT_CONNECT_NOW, text)
 }

@@ -82,12 +82,8 @@ impl Servers {
             let text = format!("no server connection became free in {} s", waited.as_secs());
             base::log!(Log, "could not run statement: {}", text);
             ctx.shared.segment.failures.count(CountedFailure::QueryWaitTimeout);
-            let error = ErrorReply::with_detail(
-                WAITED_TOO_LONG,
-                &text,
-                ctx.shared.describe_pinned_sessions(ctx.client.key()).as_deref(),
-            );
-            return Err(error);
+            let detail = ctx.shared.describe_pinned_sessions(ctx.client.key());
+            return Err(ErrorReply::Fatal { code: WAITED_TOO_LONG, message: text, detail });
         }
         if config.query_wait_notify.is_some_and(|limit| waited >= limit)
             && !ctx.client.message().connection.has_told_client

@@ -24,6 +24,8 @@ pub(crate) struct AttachedServer {
     pub(super) is_unadjusted: bool,
     /// The client's explicit transaction has joined this node.
     pub(super) in_transaction: bool,
+    /// Number of the request with which the transaction has joined.
+    pub(super) joined_in_request: u64,
     /// Reading is paused because the client reads slowly.
     pub(super) paused: bool,
     /// The connection was used as the primary: it may have state that cannot be restored on another node.
@@ -164,6 +166,12 @@ impl AttachedServer {
         if !committed {
             self.guc_version = self.guc_version_at_begin;
         }
+    }
+
+    /// Makes this node the write node of a transaction that has joined it as a standby.
+    pub(super) fn take_over(&mut self, tx: &mut Transaction) {
+        self.in_transaction = false;
+        tx.open_on_write_node(self.node);
     }
 
     /// Records that AND CHAIN has begun the next transaction on this node, which is not its write node.

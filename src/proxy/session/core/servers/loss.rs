@@ -32,8 +32,6 @@ pub(crate) struct LostConnection {
     is_mid_message: bool,
     /// pgbalancer has closed the connection although the server is running.
     is_server_running: bool,
-    /// The last status that the server has reported.
-    status: backend::TxStatus,
     /// When the server had started.
     server_start: Option<state::shm::ServerStart>,
     /// Unanswered requests.
@@ -49,10 +47,6 @@ impl LostConnection {
         self.node
     }
 
-    pub(crate) fn status(&self) -> backend::TxStatus {
-        self.status
-    }
-
     /// Takes the data from a connection that is closed, or will be.
     pub(crate) fn of(backend: &mut ServerConn, reason: &str) -> LostConnection {
         LostConnection {
@@ -62,7 +56,6 @@ impl LostConnection {
             fatal_error: backend.results.fatal_error.take(),
             is_mid_message: backend.stream.is_mid_message(),
             is_server_running: false,
-            status: backend.tx,
             server_start: backend.login.server_start,
             outstanding: backend.on_lost(),
         }

@@ -202,6 +202,14 @@ impl Core {
                 .any(|it| it.node() == Some(link.node) && !it.is_exhausted())
     }
 
+    /// True if the client may have seen data of the snapshot that its transaction keeps on this standby. That is not so while the
+    /// request with which the transaction has joined is still unanswered, so another node can then take the snapshot instead.
+    pub(crate) fn has_used_snapshot(&self, link: &AttachedServer) -> bool {
+        link.in_transaction
+            && self.state.keeps_snapshot()
+            && self.requests.oldest_unanswered() > link.joined_in_request
+    }
+
     /// Ends the dispensable parts of a transaction that moves to its write node.
     ///
     /// Their locks would block the replay of its own TRUNCATE or DDL, until the standby terminates them.

@@ -96,6 +96,7 @@ impl Core {
             guc_version_at_begin: GucVersion::default(),
             is_unadjusted: false,
             in_transaction: false,
+            joined_in_request: 0,
             paused: false,
             was_primary: false,
             is_former_primary: false,

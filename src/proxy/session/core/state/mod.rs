@@ -305,15 +305,6 @@ impl ServerState {
         self.pinned.used().is_some_and(PinnedState::has_hidden_state)
     }
 
-    /// True if a commit of the open transaction would leave new settings, temporary tables or pinned objects.
-    pub(crate) fn is_changed_by_transaction(&self) -> bool {
-        let has_objects = |pinned: &PinnedState| pinned.objects.kind(&pinned.shared_channels).is_some();
-        !self.savepoints.is_empty()
-            && (self.gucs().is_changed_by_transaction()
-                || self.temp_tables.used().is_some_and(TempTables::is_any_after_commit)
-                || self.pinned.used().is_some_and(has_objects))
-    }
-
     fn pinned_objects(&self) -> Option<PinCause> {
         let pinned = self.pinned.used()?;
         let objects = self.committed_objects();

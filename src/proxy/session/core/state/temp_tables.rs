@@ -86,11 +86,6 @@ impl TempTables {
         self.count() > 0
     }
 
-    /// True if at least one remains after a commit.
-    pub(super) fn is_any_after_commit(&self) -> bool {
-        self.names.names().any(|name| !self.dropped_at_commit.contains(name))
-    }
-
     /// True if a write to one of the listed names may reach a permanent table.
     pub(super) fn may_have_code(&self) -> bool {
         self.has_code || self.is_uncertain

@@ -16,7 +16,6 @@ use crate::session::core::requests::{Requests, WriteSet};
 use crate::session::halt::ErrorReply;
 use base::types::NodeId;
 use base::wire::backend::TxStatus;
-use base::wire::sqlstate;
 use routing::route::{RouteConfig, WriteKind};
 use sql::{BeginOptions, Isolation, Kind, ParsedQuery, StateChange};
 
@@ -51,19 +50,15 @@ pub(crate) struct Transaction {
     /// Fingerprint of the load-balanced read that has chosen the node of its snapshot.
     first_read: Cell<Option<u64>>,
     started: Instant,
-    /// The client has set a savepoint in this transaction, even if it has released that savepoint since.
-    has_used_savepoints: bool,
-    /// Set after the loss of its server connection, or after a time limit.
+    /// Set if it has failed, and no server answers for it.
     aborted: Option<Box<Aborted>>,
 }
 
 /// State of a transaction without server.
 pub(crate) struct Aborted {
-    /// SQLSTATE and message of the event that has ended the whole transaction. `None` if only a statement has failed,
-    /// before any server knew of the transaction.
+    /// SQLSTATE and message for the loss of one of its nodes. `None` if a statement has failed before the write node knew of the
+    /// transaction.
     loss: Option<(&'static str, String)>,
-    /// The client has received the error.
-    is_client_informed: bool,
     /// The transaction was rolled back on its other nodes.
     rolled_back: bool,
 }
@@ -75,14 +70,6 @@ impl Transaction {
 
     pub(crate) fn writes(&self) -> &WriteSet {
         &self.writes
-    }
-
-    pub(crate) fn has_used_savepoints(&self) -> bool {
-        self.has_used_savepoints
-    }
-
-    pub(crate) fn note_savepoint(&mut self) {
-        self.has_used_savepoints = true;
     }
 
     pub(crate) fn has_lost_snapshot(&self) -> bool {
@@ -140,7 +127,6 @@ impl Transaction {
             snapshot_commit: Cell::new(0),
             first_read: Cell::new(None),
             started,
-            has_used_savepoints: false,
             aborted: None,
         }
     }
@@ -421,7 +407,7 @@ impl ServerState {
         Some(if runs { (write_node, true) } else { (failed, false) })
     }
 
-    /// True if the server of the client's transaction is lost.
+    /// True if the client's transaction has failed, and no server answers for it.
     #[inline]
     pub(crate) fn is_aborted(&self) -> bool {
         self.transaction.as_ref().is_some_and(|tx| tx.aborted.is_some())
@@ -429,10 +415,6 @@ impl ServerState {
 
     pub(crate) fn aborted(&mut self) -> Option<&mut Aborted> {
         self.transaction.as_mut()?.aborted.as_deref_mut()
-    }
-
-    pub(crate) fn aborted_transaction_error(&mut self) -> ErrorReply {
-        self.aborted().map_or_else(ErrorReply::no_node_available, Aborted::next_error)
     }
 
     /// Lets pgbalancer answer for the transaction until it ends.
@@ -461,49 +443,23 @@ impl ServerState {
 }
 
 impl Aborted {
-    pub(crate) fn is_client_informed(&self) -> bool {
-        self.is_client_informed
-    }
-
-    /// Creates the state of a transaction that is gone as a whole, with its server or after a time limit.
-    pub(crate) fn lost(code: &'static str, message: String, is_client_informed: bool) -> Aborted {
-        Aborted { loss: Some((code, message)), is_client_informed, rolled_back: false }
+    /// Creates the state of a transaction that has lost a node, of which the client does not know yet.
+    pub(crate) fn lost(code: &'static str, message: String) -> Aborted {
+        Aborted { loss: Some((code, message)), rolled_back: false }
     }
 
     /// Creates the state of a transaction after an ordinary statement error, which the client has received.
     pub(crate) fn after_error() -> Aborted {
-        Aborted { loss: None, is_client_informed: true, rolled_back: false }
+        Aborted { loss: None, rolled_back: false }
     }
 
-    /// Records that the error which the client has received was the loss of the whole transaction.
-    pub(crate) fn note_loss(&mut self, code: &'static str, message: String) {
-        self.loss = Some((code, message));
-    }
-
-    /// Returns the SQLSTATE and the message of the loss, or `None` after an ordinary statement error.
-    pub(crate) fn loss(&self) -> Option<(&'static str, &str)> {
-        self.loss.as_ref().map(|(code, message)| (*code, message.as_str()))
-    }
-
-    /// Returns the error for a COMMIT of a lost transaction, however often the client has been told of the loss.
-    pub(crate) fn commit_error(&mut self) -> Option<ErrorReply> {
-        self.is_client_informed = true;
-        let (code, message) = self.loss()?;
-        Some(ErrorReply::Local(code, format!("{message}; the transaction was rolled back")))
+    /// Returns the error that ends the session after a loss, or `None` after an ordinary statement error.
+    pub(crate) fn loss(&self) -> Option<ErrorReply> {
+        self.loss.as_ref().map(|(code, message)| ErrorReply::fatal(code, message))
     }
 
     pub(crate) fn is_rolled_back(&self) -> bool {
         self.rolled_back
-    }
-
-    /// Returns the error for a rejected statement.
-    pub(crate) fn next_error(&mut self) -> ErrorReply {
-        let was_informed = std::mem::replace(&mut self.is_client_informed, true);
-        let (code, text) = self.loss().filter(|_| !was_informed).unwrap_or((
-            sqlstate::IN_FAILED_SQL_TRANSACTION,
-            "current transaction is aborted, commands ignored until end of transaction block",
-        ));
-        ErrorReply::Local(code, text.to_owned())
     }
 
     /// Records the rollback on the other nodes; returns false if that was done before.

@@ -84,42 +84,17 @@ impl SessionSettings {
         encoding.decode(value).map(Cow::into_owned)
     }
 
-    /// Called when a request has ended with `status`. If a transaction is open now, works out which values its rollback
-    /// would restore, for `restore_parameters`.
-    ///
-    /// That is not always visible, because servers report only the values at the end of a request. If the request has
-    /// ended one transaction and begun another, a change counts as part of the new transaction if a statement after
-    /// that end names the setting.
-    pub(crate) fn note_initial_parameters(&mut self, status: TxStatus, request: &Finished) {
+    /// Called when a request has ended with `status`. If a transaction is open now, keeps the values from before its first change
+    /// for `restore_parameters`.
+    pub(crate) fn note_initial_parameters(&mut self, status: TxStatus) {
         let Some(reported) = self.reported.used_mut() else { return };
-        let at_begin = reported.at_begin.take();
-        let before = reported.before_request.take();
-        if status == TxStatus::Idle || (at_begin.is_none() && before.is_none()) {
-            return;
-        }
-        let before = before.unwrap_or_else(|| self.parameters.clone());
-        let has_committed = request.has_commit_tag();
-        let restored = if has_committed { before } else { at_begin.unwrap_or(before) };
-        let done = request.succeeded_statements();
-        let statements: Vec<&Statement> =
-            request.effects().iter().flat_map(|effect| effect.statements_among_first(done)).collect();
-        // Without an end of a transaction in this request, all its changes belong to the open transaction.
-        let Some(last_end) = statements.iter().rposition(|statement| statement.kind.ends_transaction())
-        else {
-            reported.at_begin = Some(restored);
-            return;
-        };
-        let open = &statements[last_end + 1..];
-        let at_begin = reported.at_begin.insert(self.parameters.clone());
-        for (name, value) in restored.iter() {
-            if open.iter().any(|statement| sets(statement, name)) {
-                at_begin.set(name, value);
-            }
-        }
+        let earliest = reported.at_begin.take().or(reported.before_request.take());
+        reported.before_request = None;
+        reported.at_begin = earliest.filter(|_| status != TxStatus::Idle);
     }
 
     /// Tells the client which parameters have their former values again after a rollback that no server reports,
-    /// because the connection was lost or because pgbalancer itself has rolled back.
+    /// because the transaction has failed before the primary knew of it.
     pub(crate) fn restore_parameters(&mut self, ctx: &mut Ctx<'_>) {
         let Some(reported) = self.reported.used_mut() else { return };
         let Some(parameters) = reported.at_begin.take().or(reported.before_request.take()) else { return };

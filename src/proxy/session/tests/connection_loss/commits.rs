@@ -7,48 +7,26 @@ use crate::session::tests::fixture::catalog;
 use base::wire::backend::TxStatus;
 
 #[test]
-fn commit_of_a_lost_transaction_fails_although_the_loss_was_reported() {
-    for (commit, expected) in [
-        (query("COMMIT"), &["E 08006", "Z I"][..]),
-        (query("END"), &["E 08006", "Z I"]),
-        (query("PREPARE TRANSACTION 'x'"), &["E 08006", "Z I"]),
-        (query("COMMIT; SELECT 1"), &["E 08006", "Z I"]),
-        (query("COMMIT AND CHAIN"), &["E 08006", "Z E"]),
-        (parse_bind_execute("", "COMMIT"), &["1", "2", "E 08006", "Z I"]),
-        (parse_bind_execute("", "COMMIT AND CHAIN"), &["E 08006", "Z E"]),
-    ] {
-        let mut fixture = in_transaction(PRIMARY);
-        fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
-        fixture.lose_connection(PRIMARY);
-        assert_eq!(fixture.client_got(), ["E 08006", "Z E"]);
-        fixture.client_sends(&commit);
-        assert_eq!(fixture.client_got(), expected, "{}", String::from_utf8_lossy(&commit));
-    }
-}
-
-/// If the session were idle after the error, the client's next statements would be committed one by one.
-#[test]
-fn transaction_that_a_lost_request_leaves_open_stays_failed() {
+fn error_tells_whether_the_lost_request_may_have_committed() {
+    let write = "INSERT INTO t VALUES (1)";
     let unparsed = "INSERT INTO t VALUES (1) WITH A FUTURE CLAUSE";
     for (is_open, sql, code) in [
         (false, "BEGIN; INSERT INTO t VALUES (1)", "E 08007"),
+        (true, write, "E 08006"),
         (true, "ROLLBACK AND CHAIN", "E 08006"),
         (true, "COMMIT; BEGIN; INSERT INTO t VALUES (1)", "E 08007"),
+        (true, "RELEASE s; COMMIT", "E 08007"),
         (true, unparsed, "E 08007"),
     ] {
         let mut fixture = if is_open { in_transaction(PRIMARY) } else { SessionFixture::new("") };
         fixture.client_sends(&query(sql));
         fixture.lose_connection(PRIMARY);
-        assert_eq!(fixture.client_got(), [code, "Z E"], "{sql}");
-        fixture.client_sends(&query("INSERT INTO t VALUES (2)"));
-        assert_eq!(fixture.client_got(), ["E 25P02", "Z E"], "{sql}");
-        fixture.client_sends(&query("COMMIT"));
-        assert_eq!(fixture.client_got(), ["E 08006", "Z I"], "{sql}");
+        fixture.assert_ended(&[code]);
     }
 }
 
 #[test]
-fn commit_fails_if_the_transaction_has_found_no_primary() {
+fn transaction_that_finds_no_primary_ends_its_session() {
     let mut fixture = SessionFixture::new("failover_wait_timeout = 5");
     // After this read, pgbalancer answers BEGIN itself.
     fixture.run_query("SELECT 1", STANDBY, "SELECT 1", TxStatus::Idle);
@@ -57,9 +35,7 @@ fn commit_fails_if_the_transaction_has_found_no_primary() {
     fixture.start_failover();
     fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
     fixture.wait(6);
-    assert_eq!(fixture.client_got(), ["E 57P03", "Z E"]);
-    fixture.client_sends(&query("COMMIT"));
-    assert_eq!(fixture.client_got(), ["E 57P03", "Z I"]);
+    fixture.assert_ended(&["E 57P03"]);
 }
 
 #[test]
@@ -73,8 +49,7 @@ fn lost_commit_has_unknown_result() {
             parse_bind_execute("", "COMMIT")
         });
         fixture.lose_connection(PRIMARY);
-        assert_eq!(fixture.client_got(), ["E 08007", "Z I"], "{form}");
-        fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
+        fixture.assert_ended(&["E 08007"]);
     }
     // Executed, but no Sync yet.
     let mut fixture = in_transaction(PRIMARY);
@@ -82,8 +57,7 @@ fn lost_commit_has_unknown_result() {
     sync_group.truncate(sync_group.len() - SYNC.len());
     fixture.client_sends(&sync_group);
     fixture.lose_connection(PRIMARY);
-    fixture.client_sends(SYNC);
-    assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
+    fixture.assert_ended(&["E 08007"]);
     // COMMIT in a pipeline: a client that applies the first error to all of it must not repeat the whole
     // pipeline.
     let mut fixture = in_transaction(PRIMARY);
@@ -91,7 +65,7 @@ fn lost_commit_has_unknown_result() {
     two.extend(parse_bind_execute("", "COMMIT"));
     fixture.client_sends(&two);
     fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got(), ["E 08007", "Z E", "E 08007", "Z I"]);
+    fixture.assert_ended(&["E 08007"]);
 }
 
 #[test]
@@ -99,14 +73,14 @@ fn lost_rollback_ends_transaction_but_later_writes_are_unknown() {
     let mut fixture = in_transaction(PRIMARY);
     fixture.client_sends(&query("ROLLBACK"));
     fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
+    fixture.assert_ended(&["E 08006"]);
     let mut fixture = in_transaction(PRIMARY);
     let mut sync_group = parse_bind_execute("", "ROLLBACK");
     sync_group.truncate(sync_group.len() - SYNC.len());
     sync_group.extend(parse_bind_execute("", "INSERT INTO t VALUES (1)"));
     fixture.client_sends(&sync_group);
     fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
+    fixture.assert_ended(&["E 08007"]);
 }
 
 #[test]
@@ -142,6 +116,6 @@ fn function_that_writes_may_have_committed_after_its_row() {
         base::wire::backend::put_data_row(&mut row, &[Some(b"1")]);
         fixture.node_sends(PRIMARY, &row);
         fixture.lose_connection(PRIMARY);
-        assert_eq!(fixture.client_got(), ["D", "E 08007", "Z I"], "{conf}");
+        fixture.assert_ended(&["D", "E 08007"]);
     }
 }

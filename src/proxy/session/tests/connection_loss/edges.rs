@@ -79,50 +79,25 @@ fn replay_does_not_get_a_connection_that_was_busy_when_its_server_died() {
 }
 
 #[test]
-fn forwarded_error_completes_a_lost_statement() {
-    let mut fixture = SessionFixture::new("");
-    fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
-    fixture.node_sends(PRIMARY, &error_without_ready());
-    assert_eq!(fixture.client_got(), ["E 22012"]);
-    fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got(), ["Z I"]);
-
-    // The sync group after it is replayed, the failed one is not.
+fn request_that_has_failed_is_not_replayed() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&[parse_bind_execute("", "SELECT 1"), parse_bind_execute("", "SELECT 2")].concat());
     assert_eq!(fixture.sent_to(STANDBY).len(), 8);
     fixture.node_sends(STANDBY, &error_without_ready());
-    assert_eq!(fixture.client_got(), ["E 22012"]);
     fixture.lose_connection(STANDBY);
-    assert_eq!((fixture.client_got(), fixture.sent_to(PRIMARY).len()), (vec!["Z I".to_owned()], 4));
-    fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));
-    assert_eq!(fixture.client_got(), ["1", "2", "C", "Z I"]);
-}
-
-#[test]
-fn sync_group_is_skipped_up_to_sync_after_error_and_node_loss() {
-    let mut fixture = SessionFixture::new("");
-    let mut sync_group = parse_bind_execute("", "INSERT INTO t VALUES (1)");
-    sync_group.truncate(sync_group.len() - SYNC.len());
-    fixture.client_sends(&sync_group);
-    fixture.client_sends(FLUSH);
-    fixture.node_sends(PRIMARY, &error_without_ready());
-    assert_eq!(fixture.client_got(), ["E 22012"]);
-    fixture.lose_connection(PRIMARY);
-    fixture.client_sends(&sync_group);
-    assert_eq!((fixture.client_got(), fixture.has_connection(PRIMARY)), (vec![], false));
-    fixture.client_sends(SYNC);
-    assert_eq!((fixture.client_got(), fixture.has_connection(PRIMARY)), (vec!["Z I".to_owned()], false));
+    fixture.assert_ended(&["E 22012", "E 08006"]);
 }
 
 #[test]
 fn reads_after_an_unknown_commit_see_its_writes() {
-    let mut fixture = SessionFixture::new("read_after_write = session");
+    let mut fixture = SessionFixture::new("read_after_write = global");
     fixture.run_query("BEGIN", PRIMARY, "BEGIN", TxStatus::InTransaction);
+    fixture.run_query("INSERT INTO t VALUES (1)", PRIMARY, "INSERT 0 1", TxStatus::InTransaction);
     fixture.client_sends(&query("COMMIT"));
     fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
-    fixture.client_sends(&query("SELECT 1"));
+    fixture.assert_ended(&["E 08007"]);
+    fixture.another_session();
+    fixture.client_sends(&query("SELECT * FROM t"));
     assert_eq!(fixture.sent_to(PRIMARY), [format!("Q {}", info_query_sql(&InfoQuery::InsertLsn))]);
 }
 
@@ -130,10 +105,8 @@ fn reads_after_an_unknown_commit_see_its_writes() {
 fn detaching_the_primary_fails_an_idle_transaction() {
     let mut fixture = in_transaction(PRIMARY);
     fixture.detach_node(PRIMARY, true);
-    assert_eq!(fixture.client_got(), NO_MESSAGES);
     assert!(!fixture.has_connection(PRIMARY));
-    fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
-    assert_eq!(fixture.client_got(), ["E 08006", "Z E"]);
+    fixture.assert_ended(&["E 08006"]);
 }
 
 #[test]
@@ -149,5 +122,5 @@ fn failover_timeout_starts_after_outstanding_responses() {
     fixture.wait(4);
     assert_eq!(fixture.client_got(), NO_MESSAGES);
     fixture.wait(2);
-    assert_eq!(fixture.client_got(), ["E 57P03", "Z I"]);
+    fixture.assert_ended(&["E 57P03"]);
 }

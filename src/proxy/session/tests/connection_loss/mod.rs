@@ -5,9 +5,9 @@ mod commits;
 mod copying;
 mod edges;
 mod pinned_sessions;
+mod promotion;
 mod read_only_primary;
 mod reading;
-mod savepoints;
 mod shutdown_notices;
 mod state_restore;
 mod sync_groups;
@@ -113,6 +113,23 @@ fn in_transaction(node: NodeId) -> SessionFixture {
         fixture.client_got();
         fixture.sent_to(STANDBY);
     }
+    fixture
+}
+
+const SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+
+/// Returns a session that is idle in a transaction that has read on the standby, and that the primary does not know of.
+fn reading_on_standby(begin: &str) -> SessionFixture {
+    let mut fixture = SessionFixture::new("");
+    // pgbalancer answers a BEGIN itself if it is part of a sync group.
+    let begin = parse_bind_execute("", begin);
+    fixture.client_sends(
+        &[begin.strip_suffix(SYNC).unwrap(), &parse_bind_execute("", "SELECT * FROM t")].concat(),
+    );
+    fixture.sent_to(STANDBY);
+    fixture
+        .node_sends(STANDBY, &[BEGIN_RESPONSE, &extended_response(true, TxStatus::InTransaction)].concat());
+    assert_eq!(fixture.client_got(), ["1", "2", "C", "1", "2", "C", "Z T"]);
     fixture
 }
 

@@ -53,73 +53,21 @@ fn session_without_pinned_state_survives() {
         fixture.lose_connection(PRIMARY);
         assert!(!fixture.client.is_closed(), "{texts:?}");
     }
-    for sql in ["CREATE TEMP TABLE x (n int)", "LISTEN x", "DECLARE c CURSOR WITH HOLD FOR SELECT 1"] {
-        let mut fixture = in_transaction(PRIMARY);
-        fixture.run_query(sql, PRIMARY, "DONE", TxStatus::InTransaction);
-        fixture.lose_connection(PRIMARY);
-        fixture.client_sends(&query("ROLLBACK"));
-        assert_eq!(fixture.client_got(), ["C", "Z I"], "{sql} was not committed");
-    }
 }
 
-/// Runs `earlier` in a transaction. Then sends `texts` without a Sync, answers the first `answered` of them, and
-/// loses the primary. Returns whether the session is closed.
-fn is_closed_within_request(earlier: Option<&str>, texts: &[&str], answered: usize) -> bool {
-    let mut fixture = earlier.map_or_else(|| SessionFixture::new(""), |_| in_transaction(PRIMARY));
-    std::rc::Rc::make_mut(&mut fixture.shared.common.routes).load_balance = false;
-    if let Some(sql) = earlier {
-        fixture.run_query(sql, PRIMARY, "DONE", TxStatus::InTransaction);
-    }
-    for sql in texts {
+/// The effects of a request are recorded at its ReadyForQuery, but the client may rely on a statement as soon as it has its result.
+#[test]
+fn state_of_an_unfinished_request_is_not_lost_silently() {
+    for sql in ["SELECT pg_advisory_lock(1)", "SET search_path TO s", "LISTEN x", "DISCARD ALL"] {
+        let mut fixture = SessionFixture::new("load_balance_mode = off");
         fixture.client_sends(parse_bind_execute("", sql).strip_suffix(SYNC).unwrap());
-    }
-    for tag in &texts[..answered] {
         let mut response = response_start("extended", true);
-        backend::put_command_complete(&mut response, tag);
+        backend::put_command_complete(&mut response, sql);
         fixture.node_sends(PRIMARY, &response);
+        assert_eq!(fixture.client_got(), ["1", "2", "C"], "{sql}");
+        fixture.lose_connection(PRIMARY);
+        assert!(fixture.client.is_closed(), "{sql}");
     }
-    assert_eq!(fixture.client_got().iter().filter(|kind| *kind == "C").count(), answered, "{texts:?}");
-    fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got() == ["E 57P01"], fixture.client.is_closed(), "{texts:?}");
-    fixture.client.is_closed()
-}
-
-#[test]
-fn advisory_lock_pins_the_session_as_soon_as_the_client_has_its_result() {
-    let lock = "SELECT pg_advisory_lock(1)";
-    let write = "DELETE FROM t";
-    for earlier in [None, Some(write)] {
-        assert!(is_closed_within_request(earlier, &[lock], 1));
-        assert!(is_closed_within_request(earlier, &[write, lock, write], 2));
-        assert!(!is_closed_within_request(earlier, &[write, lock], 1));
-        assert!(!is_closed_within_request(earlier, &[lock, "SELECT pg_advisory_unlock(1)"], 2));
-        assert!(is_closed_within_request(earlier, &["UNKNOWN COMMAND"], 1), "it may have taken a lock");
-    }
-}
-
-#[test]
-fn state_of_a_confirmed_commit_is_not_lost_silently() {
-    for (sql, outlasts_commit) in [
-        ("CREATE TEMP TABLE x (n int)", true),
-        ("LISTEN x", true),
-        ("DECLARE c CURSOR WITH HOLD FOR SELECT 1", true),
-        ("SET search_path TO s", true),
-        ("RESET ALL", true),
-        ("SELECT set_config('a.x', 'y', false)", true),
-        ("CREATE TEMP TABLE x (n int) ON COMMIT DROP", false),
-        ("SET LOCAL search_path TO s", false),
-        ("SELECT set_config('a.x', 'y', true)", false),
-        ("DELETE FROM t", false),
-    ] {
-        assert_eq!(is_closed_within_request(Some(sql), &["COMMIT"], 1), outlasts_commit, "{sql}");
-        assert_eq!(is_closed_within_request(None, &[sql, "COMMIT"], 2), outlasts_commit, "{sql}");
-        let prepare = "PREPARE TRANSACTION 'x'";
-        assert_eq!(is_closed_within_request(Some(sql), &[prepare], 1), outlasts_commit, "{sql}");
-        assert!(!is_closed_within_request(Some(sql), &["COMMIT"], 0), "{sql}");
-        assert!(!is_closed_within_request(None, &[sql, "COMMIT"], 1), "{sql}");
-        assert!(!is_closed_within_request(None, &[sql, "ROLLBACK"], 2), "{sql}");
-    }
-    assert!(is_closed_within_request(None, &["DISCARD ALL"], 1), "it commits by itself");
 }
 
 #[test]
@@ -141,10 +89,7 @@ fn write_on_the_former_primary_is_not_reported_as_done() {
     fixture.promote();
     assert_eq!(fixture.client_got(), NO_MESSAGES);
     fixture.node_sends(PRIMARY, &complete("UPDATE 1", TxStatus::Idle));
-    assert_eq!(
-        (fixture.client_got(), fixture.has_connection(PRIMARY)),
-        (vec!["E 08007".to_owned(), "Z I".to_owned()], false)
-    );
+    assert_eq!((fixture.client_got(), fixture.has_connection(PRIMARY)), (vec!["E 08007".to_owned()], false));
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&query("UPDATE t SET n = 1"));
     fixture.promote();
@@ -155,8 +100,7 @@ fn write_on_the_former_primary_is_not_reported_as_done() {
     );
     let mut fixture = in_transaction(PRIMARY);
     fixture.promote();
-    fixture.client_sends(&query("COMMIT"));
-    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
+    fixture.assert_ended(&["E 08006"]);
     let mut fixture = SessionFixture::new("load_balance_mode = off");
     fixture.client_sends(&query("SELECT 1"));
     fixture.promote();

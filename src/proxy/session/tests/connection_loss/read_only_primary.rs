@@ -47,7 +47,7 @@ fn withheld_read_only_error_does_not_complete_a_statement() {
     fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
     fixture.node_sends(PRIMARY, half);
     fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got(), ["E 08007", "Z I"]);
+    fixture.assert_ended(&["E 08007"]);
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn read_without_forwarded_rows_is_replayed() {
 }
 
 #[test]
-fn read_with_forwarded_rows_fails_but_session_survives() {
+fn read_with_forwarded_rows_ends_the_session() {
     for_each_node_and_form(|node, form| {
         let mut fixture = session_reading_on(node, form);
         fixture.client_sends(&read_messages(form));
@@ -36,10 +36,8 @@ fn read_with_forwarded_rows_fails_but_session_survives() {
         fixture.node_sends(node, &begun);
         fixture.client_got();
         let other = fail_over(&mut fixture, node);
-        assert_eq!(fixture.client_got(), ["E 08006", "Z I"], "{form} on {node}");
-        assert_eq!(fixture.sent_to(other), NO_MESSAGES);
-        fixture.client_sends(&read_messages(form));
-        assert_eq!(fixture.sent_to(other), expected_messages(form), "{form} on {node}");
+        fixture.assert_ended(&["E 08006"]);
+        assert!(!fixture.has_connection(other));
     });
 }
 
@@ -79,24 +77,11 @@ fn function_call_is_replayed_only_if_it_is_read_only() {
             if letter != 'v' {
                 assert_eq!((fixture.sent_to(other), fixture.client_got()), (first, vec![]), "{form}");
             } else {
-                assert_eq!(fixture.client_got(), ["E 08007", "Z I"], "{form} {letter}");
+                fixture.assert_ended(&["E 08007"]);
                 assert_eq!(fixture.sent_to(other), NO_MESSAGES);
             }
         }
     }
-}
-
-#[test]
-fn statement_after_a_failed_replay_is_described() {
-    let mut fixture = session_reading_on(PRIMARY, "simple");
-    call_function(&mut fixture, "simple");
-    fixture.node_sends(PRIMARY, b"T\0\0\0\x06\0\0");
-    let other = fail_over(&mut fixture, PRIMARY);
-    fixture.set_catalog(&catalog().functions("f", 'v', ""));
-    assert_eq!(fixture.client_got(), ["T", "E 08007", "Z I"]);
-    fixture.client_sends(&query("SELECT 1"));
-    fixture.node_sends(other, &read_response("simple", true));
-    assert_eq!(fixture.client_got(), ["T", "D", "C", "Z I"]);
 }
 
 #[test]
@@ -110,7 +95,7 @@ fn timeout_of_possible_write_reports_unknown_result() {
         fixture.wait(4);
         assert_eq!(fixture.client_got(), NO_MESSAGES);
         fixture.wait(1);
-        assert_eq!(fixture.client_got(), ["E 08007", "Z I"], "{form}");
+        fixture.assert_ended(&["E 08007"]);
     }
 }
 
@@ -133,9 +118,8 @@ fn possible_writes_are_not_replayed() {
             fixture.client_sends(&if form == "simple" { query(sql) } else { parse_bind_execute("", sql) });
             fixture.sent_to(PRIMARY);
             let other = fail_over(&mut fixture, PRIMARY);
-            assert_eq!(fixture.client_got(), ["E 08007", "Z I"], "{sql}");
+            fixture.assert_ended(&["E 08007"]);
             assert_eq!(fixture.sent_to(other), NO_MESSAGES, "{sql}");
-            fixture.run_query("INSERT INTO t VALUES (2)", other, "INSERT 0 1", TxStatus::Idle);
         }
     }
 }
@@ -158,8 +142,14 @@ fn statement_is_replayed_only_once() {
     fixture.lose_connection(STANDBY);
     assert_eq!(fixture.sent_to(PRIMARY), ["Q SELECT 1"]);
     fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
+    fixture.assert_ended(&["E 08006"]);
     // The next statement may be replayed again.
+    let mut fixture = SessionFixture::new("");
+    fixture.client_sends(&query("SELECT 1"));
+    fixture.lose_connection(STANDBY);
+    fixture.sent_to(PRIMARY);
+    fixture.node_sends(PRIMARY, &complete("SELECT 1", TxStatus::Idle));
+    assert_eq!(fixture.client_got(), ["C", "Z I"]);
     fixture.client_sends(&query("SELECT 2"));
     assert_eq!(fixture.sent_to(PRIMARY), ["Q SELECT 2"]);
     fixture.lose_connection(PRIMARY);
@@ -167,7 +157,7 @@ fn statement_is_replayed_only_once() {
 }
 
 #[test]
-fn error_before_the_loss_leaves_the_transaction_failed() {
+fn commit_that_the_server_has_skipped_is_not_uncertain() {
     let mut fixture = in_transaction(PRIMARY);
     let mut sync_group = parse_bind_execute("", "INSERT INTO t VALUES (1)");
     sync_group.truncate(sync_group.len() - SYNC.len());
@@ -176,5 +166,5 @@ fn error_before_the_loss_leaves_the_transaction_failed() {
     let refusal = error(TxStatus::Failed);
     fixture.node_sends(PRIMARY, &refusal[..refusal.len() - 6]);
     fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got(), ["E 22012", "Z E"]);
+    fixture.assert_ended(&["E 22012", "E 08006"]);
 }

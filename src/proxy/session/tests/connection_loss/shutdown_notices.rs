@@ -104,7 +104,7 @@ fn detaching_a_hung_node_replays_the_waiting_read() {
     let mut fixture = in_transaction(PRIMARY);
     fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
     fixture.start_failover();
-    assert_eq!(fixture.client_got(), ["E 08006", "Z E"]);
+    fixture.assert_ended(&["E 08006"]);
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn switchover_holds_new_transactions_but_not_open_ones() {
     fixture.change_cluster(|view| view.hold = QueryHold::Transactions);
     fixture.client_sends(&query("BEGIN"));
     fixture.wait(5);
-    assert_eq!(fixture.client_got(), ["E 57P03", "Z I"]);
+    fixture.assert_ended(&["E 57P03"]);
 }
 
 #[test]

@@ -14,9 +14,7 @@ fn lost_sync_group_without_sync_was_not_committed() {
     sync_group.truncate(sync_group.len() - SYNC.len());
     fixture.client_sends(&sync_group);
     fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got(), ["E 08006"]);
-    fixture.client_sends(&parse_bind_execute("", "INSERT INTO t VALUES (2)"));
-    assert_eq!((fixture.client_got(), fixture.has_connection(PRIMARY)), (vec!["Z I".to_owned()], false));
+    fixture.assert_ended(&["E 08006"]);
 }
 
 #[test]
@@ -27,24 +25,20 @@ fn lost_sync_group_with_its_own_commit_has_unknown_result() {
         fixture.client_sends(&statement[..statement.len() - SYNC.len()]);
     }
     fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got(), ["E 08007"]);
+    fixture.assert_ended(&["E 08007"]);
 }
 
 #[test]
-fn pipelined_sync_groups_are_replayed_from_the_first_possible() {
+fn pipelined_sync_groups_are_replayed_together() {
     let mut fixture = SessionFixture::new("");
     let mut all = parse_bind_execute("", "SELECT 1");
     all.extend(parse_bind_execute("a", "SELECT 2"));
     all.extend(parse_bind_execute("", "SELECT 3"));
     fixture.client_sends(&all);
     assert_eq!(fixture.sent_to(STANDBY).len(), 12);
-    let mut begun = b"1\0\0\0\x042\0\0\0\x04".to_vec();
-    begun.extend_from_slice(ROW);
-    fixture.node_sends(STANDBY, &begun);
+    fixture.node_sends(STANDBY, &extended_response(true, TxStatus::Idle));
     fixture.client_got();
     fixture.lose_connection(STANDBY);
-    // The client has rows of the first sync group only.
-    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
     assert_eq!(fixture.sent_to(PRIMARY), ["P", "B", "E", "S", "P", "B", "E", "S"]);
     fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));
     fixture.node_sends(PRIMARY, &extended_response(true, TxStatus::Idle));
@@ -55,7 +49,7 @@ fn pipelined_sync_groups_are_replayed_from_the_first_possible() {
 }
 
 #[test]
-fn each_lost_sync_group_gets_its_own_error() {
+fn lost_pipeline_is_uncertain_if_any_of_its_groups_is() {
     let mut fixture = SessionFixture::new("");
     let mut all = parse_bind_execute("", "INSERT INTO t VALUES (1)");
     all.extend(parse_bind_execute("", "INSERT INTO t VALUES (2)"));
@@ -64,9 +58,7 @@ fn each_lost_sync_group_gets_its_own_error() {
     all.extend(open);
     fixture.client_sends(&all);
     fixture.lose_connection(PRIMARY);
-    assert_eq!(fixture.client_got(), ["E 08007", "Z I", "E 08007", "Z I", "E 08006"]);
-    fixture.client_sends(SYNC);
-    assert_eq!(fixture.client_got(), ["Z I"]);
+    fixture.assert_ended(&["E 08007"]);
 }
 
 #[test]
@@ -100,17 +92,7 @@ fn partly_forwarded_message_is_replayed_completely() {
 }
 
 #[test]
-fn name_of_a_lost_parse_is_free() {
-    let mut fixture = SessionFixture::new("");
-    fixture.client_sends(&parse_bind_execute("a", "INSERT INTO t VALUES (1)"));
-    fixture.lose_connection(PRIMARY);
-    fixture.client_got();
-    fixture.client_sends(&parse_bind_execute("a", "INSERT INTO t VALUES (2)"));
-    assert_eq!(fixture.sent_to(PRIMARY), ["P", "B", "E", "S"]);
-}
-
-#[test]
-fn buffered_partial_row_does_not_end_the_session() {
+fn buffered_partial_row_does_not_garble_the_error() {
     let mut fixture = SessionFixture::new("");
     fixture.client_sends(&query("SELECT 1"));
     let mut row = b"D\0\0\x20\0\0\x01".to_vec();
@@ -121,16 +103,16 @@ fn buffered_partial_row_does_not_end_the_session() {
     fixture.node_sends(STANDBY, b"more");
     assert_eq!(fixture.client_got(), ["D"], "a partial row is not forwarded");
     fixture.lose_connection(STANDBY);
-    assert_eq!(fixture.client_got(), ["E 08006", "Z I"]);
+    fixture.assert_ended(&["E 08006"]);
     // A complete row is forwarded.
+    let mut fixture = SessionFixture::new("");
     fixture.client_sends(&query("SELECT 2"));
-    let node = if fixture.has_connection(STANDBY) { STANDBY } else { PRIMARY };
-    fixture.node_sends(node, &row);
+    fixture.node_sends(STANDBY, &row);
     assert_eq!(fixture.client_got(), NO_MESSAGES);
     row.resize(0x2001, b'y');
     let mut rest = row.split_off(5000);
     rest.extend(complete("SELECT 1", TxStatus::Idle));
-    fixture.node_sends(node, &rest);
+    fixture.node_sends(STANDBY, &rest);
     assert_eq!(fixture.client_got(), ["D", "C", "Z I"]);
 }
 

@@ -44,8 +44,8 @@ fn write_waits_for_the_new_primary_while_reads_continue() {
 }
 
 #[test]
-fn write_times_out_without_primary_and_session_survives() {
-    for (form, told) in [("simple", &["E 57P03", "Z I"][..]), ("extended", &["E 57P03", "Z I"])] {
+fn write_that_finds_no_primary_in_time_ends_the_session() {
+    for form in ["simple", "extended"] {
         let mut fixture = SessionFixture::new("failover_wait_timeout = 5");
         fixture.start_failover();
         let write = "INSERT INTO t VALUES (1)";
@@ -56,13 +56,8 @@ fn write_times_out_without_primary_and_session_survives() {
         let bytes = fixture.client_bytes();
         let text = String::from_utf8_lossy(&bytes).into_owned();
         assert!(text.contains("no primary: waited 5 s for a new one"), "{text}");
-        assert_eq!(super::super::fixture::format_messages(&bytes, false), told, "{form}");
-        fixture.run_query("SELECT 1", STANDBY, "SELECT 1", TxStatus::Idle);
-        // Each statement has its own timeout.
-        fixture.client_sends(&query(write));
-        fixture.wait(4);
-        fixture.promote();
-        assert_eq!(fixture.sent_to(STANDBY), ["Q INSERT INTO t VALUES (1)"]);
+        assert_eq!(super::super::fixture::format_messages(&bytes, false), ["E 57P03"], "{form}");
+        assert!(text.contains("FATAL") && fixture.client.is_closed(), "{text}");
     }
 }
 
@@ -71,7 +66,7 @@ fn write_fails_at_once_if_timeout_is_zero() {
     let mut fixture = SessionFixture::new("failover_wait_timeout = 0");
     fixture.start_failover();
     fixture.client_sends(&query("INSERT INTO t VALUES (1)"));
-    assert_eq!(fixture.client_got(), ["E 57P03", "Z I"]);
+    fixture.assert_ended(&["E 57P03"]);
 }
 
 #[test]
