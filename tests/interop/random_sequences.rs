@@ -1,12 +1,14 @@
 //! Compares many short random sequences through pgbalancer with the same sequences on PostgreSQL itself.
 //!
 //! The sequences mix text that pgbalancer's grammar can and cannot parse, settings, roles, prepared
-//! statements, definitions that another session changes, and failures of nodes. After each sequence, role and
+//! statements, definitions that another session changes, failures of nodes, promotions, and new numbers for the nodes. After each sequence, role and
 //! settings are compared, too. Some begin with many equal transactions and a different one, because no answer may
 //! depend on earlier transactions. `RANDOM_SEQUENCES_SEED=n` runs sequence n with every configuration, and
 //! `RANDOM_SEQUENCES=n` runs n sequences from there on, each with one configuration.
 //! `RANDOM_SEQUENCES_SERVER` selects a version of PostgreSQL other than 19, or `debian`. A sequence that differs
 //! is shrunk.
+
+mod failures;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, RwLock};
@@ -14,13 +16,13 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crate::cases::random_sessions::{
-    Changes, EVENTS, Failure, Op, Random, Side, Step, Vocabulary, compare, describe, shrink,
+    Changes, EVENTS, Op, Random, Side, Step, Vocabulary, compare, describe, shrink,
 };
 use crate::harness::balancer::Conf;
 use crate::harness::promtool::Page;
-use crate::harness::rest::{get, post};
+use crate::harness::rest::get;
 use crate::harness::seeds::number;
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, pcp, wait};
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, pcp};
 
 const SEQUENCES: u64 = 45;
 /// Index of the configuration whose reads run in batches.
@@ -28,9 +30,6 @@ const CONFIGURATION_WITH_CROWD: usize = 4;
 /// Sequences that run on the same connections.
 const SEQUENCES_PER_CONNECTION: u64 = 20;
 const MAX_DIFFERENCES: u64 = 10;
-/// A server crashes in one of this number of sequences, and a node is detached in one of the second number.
-const SEQUENCES_PER_CRASH: u64 = 1000;
-const SEQUENCES_PER_DETACH: usize = 40;
 /// One in this number of sequences begins with the second number of equal transactions.
 const SEQUENCES_PER_HABIT: usize = 6;
 const HABIT_LENGTH: usize = 25;
@@ -298,18 +297,6 @@ fn creates_temporary_table(step: &Step) -> bool {
     }
 }
 
-fn is_crash(seed: u64) -> bool {
-    seed % SEQUENCES_PER_CRASH == SEQUENCES_PER_CRASH / 2
-}
-
-/// Inserts a failure into some sequences.
-fn failure(random: &mut Random, seed: u64) -> Option<Failure> {
-    if is_crash(seed) {
-        return Some(Failure::Crash(random.below(2)));
-    }
-    (random.below(SEQUENCES_PER_DETACH) == 0).then_some(Failure::Detach)
-}
-
 /// One pgbalancer with a pair of databases.
 struct Pair {
     /// Ends before pgbalancer does.
@@ -365,17 +352,7 @@ impl Pair {
             let (balancer, cluster) = (Arc::clone(&self.balancer), Arc::clone(&self.cluster));
             // Only sessions with the same history of settings share batches.
             through.client.query("DISCARD ALL").succeeded();
-            through.fail = Some(Box::new(move |failure| match failure {
-                Failure::Detach => {
-                    // The node may still be detached after a crash in the sequence of another configuration.
-                    let response = post(&balancer, "/api/v1/nodes/1/detach", "");
-                    assert!(matches!(response.status, 200 | 409), "{response:?}");
-                }
-                Failure::Crash(node) => {
-                    cluster.nodes[node].kill();
-                    cluster.nodes[node].start();
-                }
-            }));
+            through.fail = Some(Box::new(move |failure| failures::cause(failure, &balancer, &cluster)));
             [direct, through]
         })
     }
@@ -393,28 +370,16 @@ impl Pair {
             }
         }
         let is_closed = is_closed(sides);
-        if done.iter().any(|step| matches!(step, Step::Failure(_))) {
-            self.restore_nodes();
+        for step in &done {
+            if let Step::Failure(failure) = step {
+                failures::repair(*failure, &self.balancer, &self.cluster);
+            }
         }
         // A prepared statement finds a new temporary table only if it is the first one of its connection.
         if is_closed || done.iter().any(creates_temporary_table) {
             self.sides = None;
         }
         (done, difference)
-    }
-
-    /// Attaches the nodes again.
-    fn restore_nodes(&self) {
-        let mut client = Client::connect(&self.balancer.target("postgres"));
-        wait::until_true("the nodes to be attached", || {
-            let status = client.query("SHOW POOL_NODES").succeeded().column("status");
-            let is_down = status.iter().any(|status| status == "down");
-            if status[1] == "down" {
-                post(&self.balancer, "/api/v1/nodes/1/attach", "");
-            }
-            !is_down
-        });
-        self.balancer.wait_roles();
     }
 
     /// Prepares the connections for the next sequence, or closes them.
@@ -441,10 +406,14 @@ impl Pair {
     fn run_seed(&mut self, seed: u64, verbose: bool) -> Option<String> {
         let mut random = Random::new(seed, &VOCABULARY);
         let length = 5 + random.below(11);
-        let mut failure = failure(&mut random, seed).map(|failure| (random.below(length), failure));
+        let mut failure = failures::draw(&mut random, seed).map(|failure| (random.below(length), failure));
         let is_plain = random.below(2) == 0;
         let has_habit = random.below(SEQUENCES_PER_HABIT) == 0;
-        let first = if has_habit { habit_with_exception(&mut random) } else { Vec::new() };
+        let first = match failure.take_if(|(_, it)| it.keeps_transaction() && random.below(2) == 0) {
+            Some((_, failure)) => failures::within_snapshot(failure),
+            None if has_habit => habit_with_exception(&mut random),
+            None => Vec::new(),
+        };
         let (steps, difference) = self.run(|number, state| {
             let Some(number) = number.checked_sub(first.len()) else { return first.get(number).cloned() };
             if let Some((_, failure)) = failure.take_if(|(at, _)| *at == number) {
@@ -553,14 +522,15 @@ fn random_sequences_get_what_a_direct_connection_gets() {
         for (at, mut pair) in (0..).zip(pairs) {
             let (done, differences, servers) = (&done, &differences, &servers);
             // Each configuration has its share of the crashes.
-            let configuration = move |seed: u64| (seed + seed / SEQUENCES_PER_CRASH) % configurations;
+            let configuration =
+                move |seed: u64| (seed + seed / failures::SEQUENCES_PER_CRASH) % configurations;
             let is_own = move |seed: &u64| count == 1 || configuration(*seed) == at;
             scope.spawn(move || {
                 for seed in (first..first + count).filter(is_own) {
                     if differences.load(Ordering::Relaxed) >= MAX_DIFFERENCES {
                         return;
                     }
-                    let found = if is_crash(seed) {
+                    let found = if failures::stops_a_server(seed) {
                         let _alone = servers.write().unwrap();
                         pair.run_seed(seed, count == 1)
                     } else {

@@ -41,7 +41,7 @@ use world::{EventCounts, Outcome, World};
 const MANY_RUNS: u64 = 500;
 
 /// Events that must occur in at least one run.
-const REQUIRED_EVENTS: [&str; 42] = [
+const REQUIRED_EVENTS: [&str; 41] = [
     "a COPY is lost",
     "a cancel request reaches a server",
     "a client disconnects",
@@ -68,7 +68,6 @@ const REQUIRED_EVENTS: [&str; 42] = [
     "a server is cut off",
     "a server is killed",
     "a server is stopped",
-    "a session with savepoints ends",
     "a standby reports a wrong state",
     "a statement times out",
     "a statement uses a read-only name",

@@ -29,6 +29,10 @@ pub(super) enum Statement {
     Begin,
     BeginReadOnly,
     BeginRepeatable,
+    /// Begins a READ ONLY transaction at REPEATABLE READ, whose snapshot a standby can serve.
+    BeginSnapshot,
+    /// Returns the number of commits in the snapshot of such a transaction.
+    CountCommits,
     Commit,
     Rollback,
     Savepoint(String),
@@ -81,7 +85,10 @@ impl Statement {
     /// True if it only reads.
     pub(super) fn is_read(&self) -> bool {
         use Statement::{CopyOut, Empty, Huge, Rows, SelectById, Show, Wide};
-        matches!(self, SelectById(_) | Rows(_) | Wide(_) | Huge(_) | Show(_) | CopyOut | Empty)
+        matches!(
+            self,
+            SelectById(_) | Rows(_) | Wide(_) | Huge(_) | Show(_) | CopyOut | Empty | Statement::CountCommits
+        )
     }
 
     /// Rows of table `ledger` that it writes, unless they are passed as a parameter.
@@ -106,12 +113,14 @@ impl Statement {
         self.begins_transaction() || self.ends_transaction()
     }
 
-    pub(super) fn is_savepoint_command(&self) -> bool {
-        matches!(self, Statement::Savepoint(_) | Statement::Release(_) | Statement::RollbackTo(_))
-    }
-
     pub(super) fn begins_transaction(&self) -> bool {
-        matches!(self, Statement::Begin | Statement::BeginReadOnly | Statement::BeginRepeatable)
+        matches!(
+            self,
+            Statement::Begin
+                | Statement::BeginReadOnly
+                | Statement::BeginRepeatable
+                | Statement::BeginSnapshot
+        )
     }
 
     pub(super) fn ends_transaction(&self) -> bool {
@@ -137,7 +146,7 @@ impl Statement {
                 | ReadTemp(_)
                 | ListeningChannels
                 | Fetch(_)
-        ) || matches!(self, Lock(_) | Unlock(_) | DivisionByZero)
+        ) || matches!(self, Lock(_) | Unlock(_) | DivisionByZero | Statement::CountCommits)
     }
 
     /// Start of its command tag.
@@ -145,7 +154,7 @@ impl Statement {
         use Statement::*;
         match self {
             Insert(_) | InsertParameter | InsertTemp(_) => "INSERT 0 ",
-            Begin | BeginReadOnly | BeginRepeatable => "BEGIN",
+            Begin | BeginReadOnly | BeginRepeatable | BeginSnapshot => "BEGIN",
             Commit => "COMMIT",
             Rollback | RollbackTo(_) => "ROLLBACK",
             Savepoint(_) => "SAVEPOINT",
@@ -184,6 +193,7 @@ impl Statement {
             ["SELECT", "n", "FROM", "numbers", "LIMIT", rows] => Rows(rows.parse().ok()?),
             ["SELECT", "n", "FROM", "wide", "LIMIT", rows] => Wide(rows.parse().ok()?),
             ["SELECT", "n", "FROM", "huge", "LIMIT", rows] => Huge(rows.parse().ok()?),
+            ["SELECT", "n", "FROM", "ledger"] => CountCommits,
             ["SELECT", "n", "FROM", table] => ReadTemp(owned(table)),
             ["SELECT", "pg_sleep", seconds] => Sleep(seconds.parse().ok()?),
             ["SELECT", "pg_advisory_lock", key] => Lock(key.parse().ok()?),
@@ -194,6 +204,7 @@ impl Statement {
             ["BEGIN"] => Begin,
             ["BEGIN", "READ", "ONLY"] => BeginReadOnly,
             ["BEGIN", "ISOLATION", "LEVEL", "REPEATABLE", "READ"] => BeginRepeatable,
+            ["BEGIN", "ISOLATION", "LEVEL", "REPEATABLE", "READ", "READ", "ONLY"] => BeginSnapshot,
             ["COMMIT"] => Commit,
             ["ROLLBACK" | "ABORT"] => Rollback,
             ["SAVEPOINT", name] => Savepoint(owned(name)),
@@ -256,6 +267,8 @@ impl fmt::Display for Statement {
             Begin => f.write_str("BEGIN"),
             BeginReadOnly => f.write_str("BEGIN READ ONLY"),
             BeginRepeatable => f.write_str("BEGIN ISOLATION LEVEL REPEATABLE READ"),
+            BeginSnapshot => f.write_str("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"),
+            CountCommits => f.write_str("SELECT n FROM ledger"),
             Commit => f.write_str("COMMIT"),
             Rollback => f.write_str("ROLLBACK"),
             Savepoint(name) => write!(f, "SAVEPOINT {name}"),

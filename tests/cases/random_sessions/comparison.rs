@@ -81,12 +81,12 @@ impl Side {
                 if let Some(fail) = &self.fail {
                     fail(*failure);
                 }
-                if self.state != 'I' {
+                if self.state != 'I' && !failure.keeps_transaction() {
                     self.client.simple("ROLLBACK");
                     self.send();
                     let mut response = Vec::new();
                     self.read_to(&mut response, "Z");
-                    // The session ends if its state cannot be restored.
+                    // The session ends if it has lost its transaction, or state that cannot be restored.
                     words.extend(response.into_iter().filter(|word| word.starts_with("E VFATAL")));
                 }
                 words.push(self.state.to_string());
@@ -257,15 +257,19 @@ pub(crate) fn compare(
 ) -> (Vec<Step>, Option<String>) {
     let mut done = Vec::new();
     while let Some(step) = steps(done.len(), direct.state) {
+        let was_in_transaction = direct.state != 'I';
         let (expected, got) = (direct.run(&step), through.run(&step));
         done.push(step);
         let is_defect = |line: &String| line.starts_with("E VFATAL CXX000") || line.contains("(XX000);");
-        let is_lost =
-            |line: &String| line.starts_with("E VFATAL C57P01") && line.contains("session has lost");
+        let has_failure = done.iter().any(|step| matches!(step, Step::Failure(_)));
+        let is_lost = |line: &String| {
+            (line.starts_with("E VFATAL C57P01") && line.contains("session has lost"))
+                || (line.starts_with("E VFATAL C08006") && has_failure && was_in_transaction)
+        };
         if expected.iter().chain(&got).any(is_defect) || got.iter().any(is_lost) {
             // A server defect ends one of the sessions. Which one depends on the statements before it on the same
-            // connection. Only the session through pgbalancer ends if a server with state that cannot be restored
-            // crashes.
+            // connection. Only the session through pgbalancer ends if it loses a server that has its transaction, or
+            // state that cannot be restored.
             direct.is_closed = true;
             break;
         }

@@ -182,7 +182,7 @@ pub(crate) enum Step {
     Extended(Vec<Op>),
     /// Another session runs this text.
     Elsewhere(&'static str),
-    /// A node fails. An open transaction is rolled back.
+    /// A node fails. An open transaction is rolled back, unless the failure `keeps_transaction`.
     Failure(Failure),
 }
 
@@ -193,6 +193,17 @@ pub(crate) enum Failure {
     Detach,
     /// The server crashes, and is started again.
     Crash(usize),
+    /// The primary and the standby swap their roles.
+    Promotion,
+    /// A reload swaps the numbers of the two nodes.
+    Renumbering,
+}
+
+impl Failure {
+    /// True if a sequence goes on with its open transaction, which must then be unchanged, or have ended with its session.
+    pub(crate) fn keeps_transaction(self) -> bool {
+        matches!(self, Failure::Promotion | Failure::Renumbering)
+    }
 }
 
 #[derive(Clone, Debug)]

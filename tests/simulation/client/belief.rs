@@ -1,7 +1,6 @@
 //! Expected state of a session: a model of a server with only this client, updated by its answers.
 //!
-//! An answer that this server would not give is an error, unless a node was lost. After a loss, state that
-//! the client cannot know is treated as unknown.
+//! An answer that this server would not give is an error. The loss of a node either goes unnoticed, or ends the session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +12,7 @@ use super::super::rng::Rng;
 use super::super::schedule::Micros;
 use super::super::statement::{Id, Statement};
 use super::super::write_history::{WriteHistory, WriteOutcome, Writer};
-use super::check::{PartialAnswer, Rows, Sent, ServerAnswer};
-
-/// True for the SQLSTATEs reported when a node was lost or no node is available.
-pub(super) fn is_loss(code: &str) -> bool {
-    code.starts_with("08") || matches!(code, "57P01" | "57P02" | "57P03" | "40001")
-}
+use super::check::{Rows, Sent, ServerAnswer};
 
 /// Expected state of a session.
 pub(in crate::simulation) struct SessionModel {
@@ -37,20 +31,11 @@ pub(in crate::simulation) struct SessionModel {
     recorded_commits: usize,
     /// Rows with an outcome that depends on the open transaction or batch.
     open: Vec<Id>,
-    /// The node of the open transaction was lost: only ROLLBACK may succeed.
-    is_lost: bool,
-    /// The open transaction has set a savepoint, so its loss must end the session.
-    pub(super) has_used_savepoints: bool,
-    /// Unknown whether a transaction is open, until the next ReadyForQuery.
-    is_unsure: bool,
+    /// The open transaction has set a savepoint.
+    has_used_savepoints: bool,
+    /// Number of commits that the open transaction has seen with its first `Statement::CountCommits`.
+    seen_commits: Option<String>,
     failed: bool,
-    /// Statements prepared since the last ReadyForQuery.
-    prepared: Vec<String>,
-    /// The last ReadyForQuery reported no open transaction.
-    was_idle: bool,
-    /// Settings with an unknown value.
-    unknown_settings: BTreeSet<String>,
-    set_in_transaction: BTreeSet<String>,
     dice: Rng,
     number: u64,
 }
@@ -78,14 +63,9 @@ impl SessionModel {
             storage: Storage::new(false, false),
             recorded_commits: 0,
             open: Vec::new(),
-            is_lost: false,
             has_used_savepoints: false,
-            is_unsure: false,
+            seen_commits: None,
             failed: false,
-            prepared: Vec::new(),
-            was_idle: true,
-            unknown_settings: BTreeSet::new(),
-            set_in_transaction: BTreeSet::new(),
             dice: Rng::new(0),
             number: 0,
         }
@@ -97,18 +77,7 @@ impl SessionModel {
 
     /// Records a prepared statement.
     pub(super) fn prepared(&mut self, name: String, statement: Statement) {
-        self.server.prepared.insert(name.clone(), statement);
-        self.prepared.push(name);
-    }
-
-    /// Returns the statements prepared by a batch that was lost, which may or may not exist.
-    pub(super) fn take_uncertain_statements(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.prepared)
-    }
-
-    /// True if the value of the setting is known.
-    pub(super) fn knows_setting(&self, name: &str) -> bool {
-        !self.unknown_settings.contains(name)
+        self.server.prepared.insert(name, statement);
     }
 
     fn run(&mut self, statement: &Statement, ids: &[Id]) -> Result<(u64, Option<String>, String), String> {
@@ -141,9 +110,6 @@ impl SessionModel {
         ledger: &mut WriteHistory,
     ) -> CheckResult {
         let statement = &sent.statement;
-        if self.is_lost && (statement.is_savepoint_command() || *statement == Statement::Commit) {
-            return Err(format!("{statement} succeeded in a transaction that was lost with its node"));
-        }
         if self.rules.is_some_and(|rules| rules.must_block(statement, self.requested_at, ledger.now)) {
             return Err(format!("{statement} succeeded, although it is blocked"));
         }
@@ -161,28 +127,24 @@ impl SessionModel {
                 rows.count
             ));
         }
-        let certain = match &sent.effective_statement {
-            Statement::Show(name) => self.knows_setting(name),
-            Statement::Unlock(_) | Statement::Fetch(_) | Statement::ListeningChannels => true,
-            _ => false,
-        };
+        let certain = matches!(
+            sent.effective_statement,
+            Statement::Show(_) | Statement::Unlock(_) | Statement::Fetch(_) | Statement::ListeningChannels
+        );
         if certain && rows.value != value {
             return Err(format!("{statement} returned {:?}, expected {value:?}", rows.value));
         }
         match statement {
-            Statement::Prepare { name, .. } => self.prepared.push(name.clone()),
-            Statement::Set { name, .. } | Statement::SetLocal { name, .. } | Statement::Reset(name) => {
-                self.set_in_transaction.insert(name.clone());
-                if self.status() == TxStatus::Idle {
-                    self.unknown_settings.remove(name);
+            Statement::Savepoint(_) => self.has_used_savepoints = true,
+            Statement::CountCommits => {
+                let first = self.seen_commits.get_or_insert_with(|| rows.value.clone().unwrap_or_default());
+                if rows.value.as_ref() != Some(first) {
+                    return Err(format!("the snapshot has changed from {first} commits to {:?}", rows.value));
                 }
             }
-            Statement::DiscardAll => self.unknown_settings.clear(),
-            Statement::Savepoint(_) => self.has_used_savepoints = true,
             _ => {}
         }
         if statement.ends_transaction() {
-            (self.is_lost, self.has_used_savepoints) = (false, false);
             self.record_outcomes(ledger)?;
         }
         Ok(())
@@ -193,7 +155,7 @@ impl SessionModel {
         let Some(execution) = &rows.execution else { return Ok(()) };
         let alias = if self.endpoint == Endpoint::Alias { self.endpoint.database() } else { "" };
         let (mut found, value) = (execution.split('/').skip(1), self.server.setting("sim.a"));
-        if found.next() != Some(alias) || self.knows_setting("sim.a") && found.next() != Some(value) {
+        if found.next() != Some(alias) || found.next() != Some(value) {
             return Err(format!("{statement} ran as {execution}, expected the settings {alias}/{value}"));
         }
         Ok(())
@@ -212,7 +174,7 @@ impl SessionModel {
                 if committed.contains(&id) { WriteOutcome::Acknowledged } else { WriteOutcome::Refused },
             )?;
         }
-        self.set_in_transaction.clear();
+        (self.has_used_savepoints, self.seen_commits) = (false, None);
         Ok(())
     }
 
@@ -222,68 +184,20 @@ impl SessionModel {
         code: &str,
         failed: Option<&Statement>,
         undone: &[Sent],
-        got: PartialAnswer,
         ledger: &mut WriteHistory,
     ) -> CheckResult {
         self.failed = true;
         let sent: Vec<Id> = undone.iter().flat_map(|sent| sent.ids.iter().copied()).collect();
-        if !is_loss(code) {
-            match code {
-                "57B01" => {
-                    self.expect_block(failed.or(undone.first().map(|it| &it.statement)), ledger.now)?
-                }
-                "57014" if self.may_be_cancelled => {}
-                _ => self.expect_error(code, failed, undone)?,
-            }
-            self.open.extend(sent);
-            self.server.fail();
-            return Ok(());
+        match code {
+            "57B01" => self.expect_block(failed.or(undone.first().map(|it| &it.statement)), ledger.now)?,
+            "57014" if self.may_be_cancelled => {}
+            // The statement would have needed a second snapshot.
+            "40001" if self.server.keeps_snapshot => {}
+            _ => self.expect_error(code, failed, undone)?,
         }
-        let explicit = self.status() != TxStatus::Idle;
-        // Other codes may concern one statement only, while the transaction still exists on its server.
-        let is_connection_lost = code.starts_with("08");
-        if is_connection_lost && self.has_used_savepoints {
-            return Err(format!("the session continues after {code} in a transaction with savepoints"));
-        }
-        let ends = undone.iter().any(|sent| sent.statement.ends_transaction());
-        // An insert that may have been committed gets 08007.
-        let is_insert =
-            matches!(undone, [Sent { statement: Statement::Insert(_) | Statement::InsertParameter, .. }]);
-        let never_ran = (code == "57P03" || code == "08006" && is_insert) && got.done == 0 && !explicit;
-        if explicit && !ends {
-            self.open.extend(sent);
-        } else {
-            // Unless the statement never ran, its outcome is unknown.
-            let outcome = if never_ran { WriteOutcome::Refused } else { WriteOutcome::Unknown };
-            for id in std::mem::take(&mut self.open).into_iter().chain(sent) {
-                ledger.record_outcome(id, outcome)?;
-            }
-            if !never_ran {
-                self.mark_settings_unknown(undone);
-            }
-        }
-        // A transaction begun since the last ReadyForQuery may have been rolled back with its BEGIN.
-        self.is_unsure |=
-            undone.iter().any(|sent| sent.statement.controls_transaction()) || explicit && self.was_idle;
-        self.is_lost |= explicit;
+        self.open.extend(sent);
         self.server.fail();
         Ok(())
-    }
-
-    /// Marks the settings changed by these statements as unknown.
-    fn mark_settings_unknown(&mut self, undone: &[Sent]) {
-        self.unknown_settings.append(&mut self.set_in_transaction);
-        for sent in undone {
-            match &sent.statement {
-                Statement::Set { name, .. } | Statement::Reset(name) | Statement::SetLocal { name, .. } => {
-                    self.unknown_settings.insert(name.clone());
-                }
-                Statement::DiscardAll => {
-                    self.unknown_settings.extend(["sim.a".to_owned(), "sim.b".to_owned()])
-                }
-                _ => {}
-            }
-        }
     }
 
     /// Checks that a rule blocks the statement.
@@ -297,12 +211,6 @@ impl SessionModel {
     /// Checks that PostgreSQL would have reported the same error.
     fn expect_error(&mut self, code: &str, failed: Option<&Statement>, undone: &[Sent]) -> CheckResult {
         let Some(statement) = failed else { return Err(format!("error {code} without a statement")) };
-        if self.is_lost && code == "25P02" {
-            if statement.is_savepoint_command() {
-                return Err(format!("the session continues after {statement} in a lost transaction"));
-            }
-            return Ok(());
-        }
         if code == "25P02"
             && self.status() == TxStatus::Failed
             && matches!(statement, Statement::RollbackTo(_))
@@ -330,7 +238,6 @@ impl SessionModel {
     /// Checks the transaction status of a ReadyForQuery.
     pub(super) fn check_ready(&mut self, status: TxStatus, ledger: &mut WriteHistory) -> CheckResult {
         let failed = std::mem::take(&mut self.failed);
-        self.prepared.clear();
         if !failed {
             let (mut executed, mut writes) = (BTreeMap::new(), 0);
             let mut shared = SharedState {
@@ -341,29 +248,28 @@ impl SessionModel {
             };
             self.server.end_implicit(&mut self.storage, &mut shared);
         }
-        if std::mem::take(&mut self.is_unsure) && status != TxStatus::InTransaction {
-            match status {
-                TxStatus::Idle => self.server.abandon(),
-                _ => self.server.status = TxStatus::Failed,
-            }
-        }
         if self.status() != status {
             return Err(format!("transaction status {status:?}, expected {:?}", self.status()));
         }
-        self.was_idle = status == TxStatus::Idle;
-        if self.was_idle {
-            (self.is_lost, self.has_used_savepoints) = (false, false);
+        if status == TxStatus::Idle {
             self.record_outcomes(ledger)?;
         }
         Ok(())
     }
 
-    /// Handles the end of the connection; `undone` has the statements without an answer.
-    pub(super) fn check_closed(&mut self, undone: &[Sent], ledger: &mut WriteHistory) -> CheckResult {
+    /// Handles the end of the connection; `undone` has the statements without an answer. `is_refused`: the last error has
+    /// promised that none of them was committed.
+    pub(super) fn check_closed(
+        &mut self,
+        undone: &[Sent],
+        is_refused: bool,
+        ledger: &mut WriteHistory,
+    ) -> CheckResult {
         let explicit = self.status() != TxStatus::Idle;
         let ends = undone.iter().any(|sent| sent.statement.ends_transaction());
         let sent: Vec<Id> = undone.iter().flat_map(|sent| sent.ids.iter().copied()).collect();
-        let outcome = if explicit && !ends { WriteOutcome::Refused } else { WriteOutcome::Unknown };
+        let outcome =
+            if is_refused || (explicit && !ends) { WriteOutcome::Refused } else { WriteOutcome::Unknown };
         for id in std::mem::take(&mut self.open) {
             ledger.record_outcome(id, outcome)?;
         }

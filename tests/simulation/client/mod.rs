@@ -27,24 +27,21 @@ pub(super) enum Stage {
     LoggedIn,
 }
 
-/// An error reported to a client because a node was lost.
+/// A FATAL error that a client has got because a node was lost.
 #[derive(Clone, Debug)]
 pub(super) struct LossError {
     pub(super) code: String,
     pub(super) message: String,
-    pub(super) is_fatal: bool,
     /// It concerns a single read outside a transaction, and no part of the answer had arrived.
     pub(super) is_single_read: bool,
     /// The session was pinned, or the statement would have pinned it.
     pub(super) is_pinned: bool,
-    /// The transaction had set a savepoint, or a savepoint command was outstanding.
-    pub(super) uses_savepoints: bool,
+    /// The client was waiting for an answer.
+    pub(super) is_waiting: bool,
     /// An explicit transaction was open or about to begin.
     pub(super) explicit: bool,
     /// COMMIT or ROLLBACK was outstanding.
     pub(super) ends: bool,
-    /// An earlier statement of the transaction had failed.
-    pub(super) in_failed_transaction: bool,
     /// COPY FROM STDIN was running.
     pub(super) in_copy: bool,
     pub(super) since: Micros,
@@ -87,8 +84,8 @@ pub(super) struct Client {
     pub(super) may_be_pinned: bool,
     /// It has sent more than one query or batch without waiting.
     is_pipelined: bool,
-    /// It has the result of a COMMIT or DISCARD ALL, but not yet the ReadyForQuery after it.
-    has_commit_tag: bool,
+    /// Its FATAL error has promised that no unanswered statement was committed.
+    is_refused: bool,
     pub(super) last_request: LastRequest,
 }
 
@@ -119,7 +116,7 @@ impl Client {
             is_pipelined: false,
             startup: [format!("client{}", number % scenario.names), (number % scenario.options).to_string()],
             may_be_pinned: false,
-            has_commit_tag: false,
+            is_refused: false,
             last_request: LastRequest::default(),
             waits_since: None,
             succeeded: 0,
@@ -263,14 +260,8 @@ impl Client {
                 self.model.check_success(&sent, &tag, &rows, ledger)?;
                 self.script.note_done(&sent.statement);
                 self.succeeded += 1;
-                self.has_commit_tag |= matches!(tag.as_str(), "COMMIT" | "DISCARD ALL");
             }
             ServerAnswer::Failed { code, message, is_fatal, failed, undone, got } => {
-                if belief::is_loss(&code) {
-                    for name in self.model.take_uncertain_statements() {
-                        self.script.forget(&name);
-                    }
-                }
                 // These names may or may not exist now.
                 for sent in &undone {
                     if let Statement::Deallocate(name) = &sent.statement {
@@ -280,8 +271,9 @@ impl Client {
                         self.script.forget_all();
                     }
                 }
-                self.record_loss_error(&code, message, is_fatal, &undone, got, effects);
                 if is_fatal {
+                    self.record_loss_error(&code, message, &undone, got, effects);
+                    self.is_refused = matches!(code.as_str(), "08006" | "57P03");
                     self.expects_end = true;
                     self.undone = undone;
                     return Ok(());
@@ -289,10 +281,9 @@ impl Client {
                 if let Some(copy) = self.copy.take() {
                     effects.send.extend(copy.tail);
                 }
-                self.model.check_error(&code, failed.as_ref(), &undone, got, ledger)?;
+                self.model.check_error(&code, failed.as_ref(), &undone, ledger)?;
             }
             ServerAnswer::Ready(status) => {
-                self.has_commit_tag = false;
                 self.model.check_ready(status, ledger)?;
             }
         }
@@ -303,31 +294,22 @@ impl Client {
         &mut self,
         code: &str,
         message: String,
-        is_fatal: bool,
         undone: &[check::Sent],
         got: PartialAnswer,
         effects: &mut Effects,
     ) {
-        if !(is_fatal || code.starts_with("08") || code.starts_with("57P0")) {
-            return;
-        }
         self.last_request.failed = true;
         let reads = matches!(undone, [sent] if sent.effective_statement.is_read());
         let outside = self.model.status() == base::wire::backend::TxStatus::Idle;
-        let has_lost_commit = self.has_commit_tag && message.ends_with("the state of its last transaction");
         effects.loss_errors.push(LossError {
             code: code.to_owned(),
             message,
-            is_fatal,
             is_single_read: reads && outside && got == PartialAnswer::default() && !self.is_pipelined,
             is_pinned: self.model.server.is_pinned()
-                || has_lost_commit
                 || undone.iter().any(|sent| sent.statement.pins_session()),
-            uses_savepoints: self.model.has_used_savepoints
-                || undone.iter().any(|sent| sent.statement.is_savepoint_command()),
+            is_waiting: self.waits_since.is_some(),
             explicit: !outside || undone.iter().any(|sent| sent.statement.controls_transaction()),
             ends: undone.iter().any(|sent| sent.statement.ends_transaction()),
-            in_failed_transaction: self.model.status() == base::wire::backend::TxStatus::Failed,
             in_copy: undone.iter().any(|sent| sent.statement == Statement::CopyIn),
             since: self.model.requested_at,
         });
@@ -344,7 +326,7 @@ impl Client {
         self.stage = Stage::Disconnected;
         self.connection = None;
         self.waits_since = None;
-        self.model.check_closed(&undone, ledger)?;
+        self.model.check_closed(&undone, std::mem::take(&mut self.is_refused), ledger)?;
         if self.expects_end || is_cut {
             return Ok(());
         }

@@ -36,6 +36,8 @@ pub(super) struct Script {
     /// Most statements read a row by its number.
     mostly_reads: bool,
     reads_in_transactions: bool,
+    /// It spends much of its time in transactions that check their snapshot.
+    reads_snapshots: bool,
     features: Features,
     pub(super) writer: Writer,
     pub(super) dice: Rng,
@@ -58,6 +60,7 @@ impl Script {
         Script {
             mostly_reads: scenario.is_crowd,
             reads_in_transactions: scenario.reads_in_transactions,
+            reads_snapshots: dice.chance(20),
             features: scenario.features,
             writer: Writer {
                 client,
@@ -122,17 +125,25 @@ impl Script {
     /// Returns the next step.
     pub(super) fn next(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
         match model.status() {
+            TxStatus::Idle if self.reads_snapshots && self.dice.chance(50) => {
+                self.single_statement(Statement::BeginSnapshot, ledger)
+            }
+            TxStatus::InTransaction if model.server.keeps_snapshot => {
+                let statement =
+                    if self.dice.chance(10) { Statement::Commit } else { Statement::CountCommits };
+                self.single_statement(statement, ledger)
+            }
             TxStatus::Idle if self.reads_in_transactions && self.dice.chance(30) => {
                 self.single_statement(Statement::Begin, ledger)
             }
             TxStatus::InTransaction if self.reads_in_transactions && self.dice.chance(75) => {
-                self.inside_reading_transaction(model, ledger)
+                self.inside_reading_transaction(ledger)
             }
-            TxStatus::Idle => self.outside_transaction(model, ledger),
-            TxStatus::InTransaction => self.inside_transaction(model, ledger),
+            TxStatus::Idle => self.outside_transaction(ledger),
+            TxStatus::InTransaction => self.inside_transaction(ledger),
             TxStatus::Failed => {
                 let statement = match self.dice.below(10) {
-                    0 => self.read_rows(model, ledger),
+                    0 => self.read_rows(ledger),
                     1 => Statement::RollbackTo(self.savepoint()),
                     2 | 3 => Statement::Commit,
                     _ => Statement::Rollback,
@@ -142,7 +153,7 @@ impl Script {
         }
     }
 
-    fn outside_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
+    fn outside_transaction(&mut self, ledger: &mut WriteHistory) -> Action {
         if self.features.has_cache && self.dice.chance(35) {
             return self.single_statement(Statement::SelectById(ledger.popular()), ledger);
         }
@@ -154,7 +165,7 @@ impl Script {
         }
         match self.dice.below(100) {
             0..=29 => {
-                let read = self.read(model, ledger);
+                let read = self.read(ledger);
                 self.single_statement(read, ledger)
             }
             30..=43 => {
@@ -176,8 +187,8 @@ impl Script {
                 let setting = self.setting();
                 self.single_statement(setting, ledger)
             }
-            66..=74 => self.named_statement_step(model, ledger),
-            75..=79 => self.pipeline(model, ledger),
+            66..=74 => self.named_statement_step(ledger),
+            75..=79 => self.pipeline(ledger),
             80..=83 => self.copy_in(ledger),
             84 => {
                 let seconds = self.dice.between(1, 4);
@@ -195,16 +206,16 @@ impl Script {
             }
             98 => Action { bytes: b"X\0\0\0\x04".to_vec(), terminates: true, ..Action::default() },
             _ => {
-                let read = self.read(model, ledger);
+                let read = self.read(ledger);
                 self.single_statement(read, ledger)
             }
         }
     }
 
     /// Returns a step of a transaction that only reads.
-    fn inside_reading_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
+    fn inside_reading_transaction(&mut self, ledger: &mut WriteHistory) -> Action {
         let by_id = ledger.some(&mut self.dice).filter(|_| self.mostly_reads).map(Statement::SelectById);
-        let read = by_id.unwrap_or_else(|| self.read_to_prepare(model, ledger));
+        let read = by_id.unwrap_or_else(|| self.read_to_prepare(ledger));
         let named = self.prepared.iter().find(|(_, inner)| inner.is_read()).cloned();
         match (self.dice.below(12), named) {
             (0 | 1, _) => self.single_statement(Statement::Commit, ledger),
@@ -215,9 +226,9 @@ impl Script {
         }
     }
 
-    fn inside_transaction(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
+    fn inside_transaction(&mut self, ledger: &mut WriteHistory) -> Action {
         let statement = match self.dice.below(100) {
-            0..=26 => self.read_rows(model, ledger),
+            0..=26 => self.read_rows(ledger),
             27..=50 => self.write(ledger),
             51..=55 => {
                 self.savepoints += 1;
@@ -259,7 +270,7 @@ impl Script {
         }
     }
 
-    fn read(&mut self, model: &SessionModel, ledger: &WriteHistory) -> Statement {
+    fn read(&mut self, ledger: &WriteHistory) -> Statement {
         match self.dice.below(40) {
             38.. => Statement::Huge(self.dice.between(1, 40)),
             0..=13 => match ledger.some(&mut self.dice) {
@@ -268,18 +279,15 @@ impl Script {
             },
             14..=25 => Statement::Rows(self.dice.between(0, 9)),
             26..=29 => Statement::Wide(self.dice.between(1, ROWS)),
-            30..=35 => {
-                let name = *self.dice.pick(&NAMES);
-                if model.knows_setting(name) { Statement::Show(name.to_owned()) } else { Statement::Rows(1) }
-            }
+            30..=35 => Statement::Show(self.dice.pick(&NAMES).to_string()),
             36 => Statement::CopyOut,
             _ => Statement::Empty,
         }
     }
 
     /// Returns a read that fails in an aborted transaction.
-    fn read_rows(&mut self, model: &SessionModel, ledger: &WriteHistory) -> Statement {
-        match self.read(model, ledger) {
+    fn read_rows(&mut self, ledger: &WriteHistory) -> Statement {
+        match self.read(ledger) {
             Statement::Empty => Statement::Rows(2),
             read => read,
         }
@@ -396,7 +404,7 @@ impl Script {
     }
 
     /// Sends two to four batches without waiting for the answers.
-    fn pipeline(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
+    fn pipeline(&mut self, ledger: &mut WriteHistory) -> Action {
         let count = self.dice.between(2, 4);
         let mut batches = Vec::new();
         for _ in 0..count {
@@ -404,7 +412,7 @@ impl Script {
             let mut batch = Vec::new();
             for _ in 0..length {
                 batch.push(match self.dice.below(10) {
-                    0..=3 => self.read(model, ledger),
+                    0..=3 => self.read(ledger),
                     4..=7 => self.write(ledger),
                     8 => Statement::InsertParameter,
                     _ => Statement::DivisionByZero,
@@ -416,13 +424,13 @@ impl Script {
     }
 
     /// Creates, executes or closes a named prepared statement.
-    fn named_statement_step(&mut self, model: &SessionModel, ledger: &mut WriteHistory) -> Action {
+    fn named_statement_step(&mut self, ledger: &mut WriteHistory) -> Action {
         let known = !self.prepared.is_empty() && self.dice.chance(75);
         if !known {
             let name = self.name('p');
             let inner = match self.dice.below(3) {
                 0 => Statement::InsertParameter,
-                _ => self.read_to_prepare(model, ledger),
+                _ => self.read_to_prepare(ledger),
             };
 
             if self.dice.chance(40) {
@@ -460,8 +468,8 @@ impl Script {
         action
     }
 
-    fn read_to_prepare(&mut self, model: &SessionModel, ledger: &WriteHistory) -> Statement {
-        match self.read(model, ledger) {
+    fn read_to_prepare(&mut self, ledger: &WriteHistory) -> Statement {
+        match self.read(ledger) {
             Statement::CopyOut | Statement::Empty | Statement::Show(_) => Statement::Rows(4),
             read => read,
         }

@@ -33,6 +33,10 @@ struct SavepointState {
 pub(in crate::simulation) struct ServerSession {
     pub(in crate::simulation) status: TxStatus,
     read_only: bool,
+    /// The transaction was begun by `Statement::BeginSnapshot`.
+    pub(in crate::simulation) keeps_snapshot: bool,
+    /// Number of commits that it sees, from its first read on.
+    snapshot: Option<usize>,
     /// `default_transaction_read_only` of the startup message.
     pub(in crate::simulation) is_read_only_by_default: bool,
     /// Rows written by the open transaction.
@@ -58,6 +62,8 @@ impl ServerSession {
         ServerSession {
             status: TxStatus::Idle,
             read_only: false,
+            keeps_snapshot: false,
+            snapshot: None,
             is_read_only_by_default: false,
             ids: Vec::new(),
             savepoints: Vec::new(),
@@ -91,11 +97,6 @@ impl ServerSession {
             TxStatus::Idle => self.roll_back(),
             _ => self.status = TxStatus::Failed,
         }
-    }
-
-    /// Ends the transaction with an unknown outcome.
-    pub(in crate::simulation) fn abandon(&mut self) {
-        self.roll_back();
     }
 
     /// True if it has state that cannot be restored on another connection.
@@ -133,7 +134,7 @@ impl ServerSession {
 
     fn end(&mut self) {
         self.status = TxStatus::Idle;
-        self.read_only = false;
+        (self.read_only, self.keeps_snapshot, self.snapshot) = (false, false, None);
         self.savepoints.clear();
         self.settings_after_rollback.clone_from(&self.settings);
     }
@@ -214,6 +215,7 @@ impl ServerSession {
                     rows.push(row(0, &id.to_string()));
                 }
             }
+            CountCommits => rows.push(row(0, &self.snapshot.get_or_insert(storage.replayed).to_string())),
             Rows(count) => rows.extend((0..*count).map(|at| row(at, "."))),
             Wide(count) | Huge(count) => {
                 let length = if matches!(statement, Wide(_)) { 900 } else { HUGE };
@@ -225,10 +227,12 @@ impl ServerSession {
                 self.run_time += seconds * 1_000_000;
                 rows.push(row(0, ""));
             }
-            Begin | BeginReadOnly | BeginRepeatable => {
+            Begin | BeginReadOnly | BeginRepeatable | BeginSnapshot => {
                 if self.status == TxStatus::Idle {
                     self.status = TxStatus::InTransaction;
-                    self.read_only = *statement == BeginReadOnly;
+                    // A transaction that has begun on a standby stays read-only after a promotion.
+                    self.read_only = matches!(statement, BeginReadOnly | BeginSnapshot) || storage.is_standby;
+                    self.keeps_snapshot = *statement == BeginSnapshot;
                 }
             }
             Commit if self.status == TxStatus::Failed => {

@@ -15,16 +15,15 @@ use super::{MAX_CLIENT_WAIT, World};
 const DRAINED: &str = "terminating connection between transactions because pgbalancer is shutting down";
 
 impl World {
-    fn count_loss_error(&mut self, complaint: &LossError) {
+    fn count_loss_error(&mut self, client: usize, complaint: &LossError) {
         match complaint.code.as_str() {
-            _ if complaint.is_fatal && complaint.is_pinned => self.count_event("a pinned session ends"),
-            _ if complaint.is_fatal && complaint.uses_savepoints => {
-                self.count_event("a session with savepoints ends")
-            }
+            _ if complaint.is_pinned => self.count_event("a pinned session ends"),
             "08007" if complaint.ends => self.count_event("a commit is in doubt"),
             "08007" => self.count_event("a write is in doubt"),
             "08006" if complaint.explicit => self.count_event("a transaction is lost"),
-            "57P03" if !complaint.is_fatal => self.count_event("a statement times out"),
+            "57P03" if self.clients[client].stage == Stage::LoggedIn => {
+                self.count_event("a statement times out")
+            }
             _ => {}
         }
         if complaint.in_copy {
@@ -34,25 +33,17 @@ impl World {
 
     /// Checks whether an error about a lost node was justified.
     pub(super) fn check_loss_error(&mut self, client: usize, complaint: &LossError) {
-        self.count_loss_error(complaint);
+        self.count_loss_error(client, complaint);
         if complaint.code == "XX000" {
             return self.fail(format!("client {client}: {}: its session has panicked", complaint.message));
         }
-        let LossError {
-            code,
-            message,
-            is_fatal,
-            is_single_read: lone_read,
-            is_pinned: bound,
-            explicit,
-            since,
-            ..
-        } = complaint;
+        let LossError { code, message, is_single_read: lone_read, is_pinned: bound, explicit, since, .. } =
+            complaint;
         // The transaction of a pinned session may have stayed on the former primary until now, or on a promoted standby.
         let reasons = ["another node is the primary now", "the read-only session has left the node"];
         let is_left_behind = *bound && reasons.iter().any(|reason| message.contains(reason));
         let is_calm = self.now() >= self.end_of_recovery() && !is_left_behind;
-        if *is_fatal && message == DRAINED {
+        if message == DRAINED {
             return;
         }
         if self.scenario.faults.iter().all(|fault| fault.kind == FaultKind::Upgrade) || is_calm {
@@ -66,26 +57,18 @@ impl World {
         {
             return self.fail(format!("client {client}: {code} {message} in a planned switchover"));
         }
-        let may_end = *bound || complaint.uses_savepoints;
-        if *is_fatal && !may_end && self.clients[client].stage == Stage::LoggedIn {
-            return self.fail(format!(
-                "client {client}: {code} {message} ended a session without pins or savepoints"
-            ));
+        let may_end = *bound || *explicit || complaint.is_waiting;
+        if !may_end && self.clients[client].stage == Stage::LoggedIn {
+            return self
+                .fail(format!("client {client}: {code} {message} ended an idle session without pins"));
         }
         // A read is replayed once, unless an administrator has terminated its backend.
         let losses = self.losses.iter().filter(|at| **at >= *since).count();
         let is_ended = message.contains("is not replayed, since the server is running");
         // It is not replayed either if a standby had rejected it with 25006 before.
         let is_refused = self.scenario.refuses_reads();
-        if *lone_read && !is_fatal && code == "08006" && losses < 2 && !is_ended && !is_refused {
+        if *lone_read && code == "08006" && losses < 2 && !is_ended && !is_refused {
             return self.fail(format!("client {client}: {code} {message} for a read that could be replayed"));
-        }
-        // The COMMIT of a lost transaction repeats the error of the loss at once. The wait was checked with that first error.
-        let is_commit_of_lost_transaction = complaint.in_failed_transaction
-            && complaint.ends
-            && message.ends_with("the transaction was rolled back");
-        if is_commit_of_lost_transaction {
-            return;
         }
         let waited = self.now() - since;
         if code == "57P03" && !self.had_no_usable_node(*since) && waited + SECOND < WAIT_TIMEOUT * SECOND {
