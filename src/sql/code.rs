@@ -206,6 +206,10 @@ pub struct Code {
     pub changed_settings: SettingGroups,
     /// The statement asks for the value of a setting, or for its role.
     pub reads_settings: bool,
+    /// The changes of settings that end with the transaction or with the function.
+    pub local_changes: BTreeSet<StateChange>,
+    /// The constant names that it passes to `current_setting`, in lower case.
+    pub read_settings: BTreeSet<Box<str>>,
     /// The statement has a literal that may be a time.
     pub has_time_literal: bool,
     /// The statement may have a literal such as `'now'`, whose value depends on when the server reads it.
@@ -306,6 +310,8 @@ impl Code {
         self.shows_calls |= other.shows_calls;
         self.changed_settings |= other.changed_settings;
         self.reads_settings |= other.reads_settings;
+        self.local_changes.extend(other.local_changes.iter().cloned());
+        self.read_settings.extend(other.read_settings.iter().cloned());
         self.has_time_literal |= other.has_time_literal;
         self.has_unstable_literal |= other.has_unstable_literal;
         self.custom_settings.extend(other.custom_settings.iter().cloned());
@@ -315,6 +321,8 @@ impl Code {
     /// Adds the change of a setting that ends with the transaction.
     pub fn add_local(&mut self, change: &StateChange) {
         self.sets_locally = true;
+        let is_too_many = self.local_changes.len() >= MAX_ITEMS;
+        self.local_changes.insert(if is_too_many { StateChange::AnySetting } else { change.clone() });
         self.changed_settings |= change.setting_groups();
         self.changes_path |= change.may_change_path();
         self.changes_commits |= change.may_change_commits();
@@ -368,6 +376,11 @@ impl Code {
             self.reads_time |= TIME_WORDS.iter().any(|word| token.eq_ignore_ascii_case(word));
             self.shows_calls |= matches!(*token, "open" | "fetch" | "move" | "raise" | "assert");
             self.reads_settings |= SETTING_WORDS.contains(&token.trim_matches('"'));
+            if let ["current_setting", "(", name, ..] = rest
+                && self.read_settings.len() < MAX_ITEMS
+            {
+                self.read_settings.extend(literal(name).map(|name| name.to_lowercase().into()));
+            }
             self.has_time_literal |= literal(token).is_some_and(|text| may_be_time(&text));
             self.has_unstable_literal |=
                 *token == "regrole" || literal(token).is_some_and(|text| has_time_keyword(text.as_bytes()));

@@ -30,6 +30,7 @@ mod console_commands;
 mod container;
 mod copy;
 mod cursors;
+mod custom_settings;
 mod database_table;
 mod documents;
 mod draining;

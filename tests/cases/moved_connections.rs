@@ -16,9 +16,9 @@ const PROCESS: &str = "SELECT pg_backend_pid() + 0";
 const HBA: &str = "local all all trust\nhost all postgres all trust\nhost all all all scram-sha-256\n";
 
 /// Eight workers in front of the primary. Clients and workers log in by SCRAM.
-struct Setup {
-    cluster: &'static Cluster,
-    database: String,
+pub(super) struct Setup {
+    pub(super) cluster: &'static Cluster,
+    pub(super) database: String,
     balancer: Balancer,
     user: String,
     /// Position in the log of the primary from which logins are counted.
@@ -26,7 +26,7 @@ struct Setup {
 }
 
 impl Setup {
-    fn start(has_tls: bool, settings: &[(&str, &str)]) -> Setup {
+    pub(super) fn start(has_tls: bool, settings: &[(&str, &str)]) -> Setup {
         eprintln!("---- TLS: {has_tls}, {settings:?}");
         let cluster = shared_with_tls();
         let database = cluster.database("moved");
@@ -39,18 +39,18 @@ impl Setup {
         Setup { cluster, database, balancer, user: "scram_user".to_owned(), since }
     }
 
-    fn client(&self) -> Client {
+    pub(super) fn client(&self) -> Client {
         let target = self.balancer.target(&self.database).with_user(&self.user);
         Client::with_password(&target, "scram_user_secret").unwrap()
     }
 
     /// Returns a client of each worker.
-    fn clients(&self) -> Vec<Client> {
+    pub(super) fn clients(&self) -> Vec<Client> {
         self.balancer.clients_of_workers(WORKERS, |_| self.client())
     }
 
     /// Counts the logins of the user at the primary.
-    fn logins(&self) -> usize {
+    pub(super) fn logins(&self) -> usize {
         let start = format!("connection authorized: user={} ", self.user);
         let entries = self.cluster.primary().log.entries(self.since, &self.database);
         entries

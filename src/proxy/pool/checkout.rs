@@ -11,9 +11,10 @@ use std::time::{Duration, Instant};
 use super::class::Class;
 use super::limits::{self, Admission, NewLogin};
 use super::passwords::{self, Marks, PasswordState};
-use super::waiting::{Outsider, SHORT_STATEMENT, SharedRequest};
+use super::waiting::{Outsider, SHORT_STATEMENT, STANDSTILL, SharedRequest};
 use super::{
-    Failure, Holder, Key, Limit, LoginNeed, Phase, Pool, ServerConn, SharedCheckout, SharedPoolHandle, logins,
+    Failure, Holder, Key, Limit, LoginNeed, Phase, Pool, ServerConn, SettingMask, SharedCheckout,
+    SharedPoolHandle, logins,
 };
 use auth::pool_passwd::Secret;
 use base::net::Transport;
@@ -46,6 +47,8 @@ pub(crate) struct CheckoutRequest<'a> {
     pub may_wait_for_move: bool,
     /// Another node can serve the statement.
     pub has_other_node: bool,
+    /// The custom settings that may exist on the connection.
+    pub setting_mask: SettingMask,
 }
 
 /// Result of a checkout.
@@ -65,17 +68,17 @@ impl Pool {
     /// their connection here.
     ///
     /// `waits_since`: start of the session's wait. `None` if the session must not queue here, because it holds
-    /// something that other sessions may wait for.
+    /// something that other sessions may wait for. `is_strict`: see [`SettingMask`].
     pub(crate) fn checkout_shared(
         &mut self,
         member: &SharedPoolHandle,
         node: NodeId,
         session: SessionSlot,
-        is_short_read: bool,
+        (is_short_read, is_strict): (bool, bool),
         waits_since: Option<Instant>,
         now: Instant,
     ) -> SharedCheckout {
-        let request = SharedRequest { session, node, is_short_read, waits_since };
+        let request = SharedRequest { session, node, is_short_read, is_strict, waits_since };
         self.waiting.checkout(&mut self.connections, &self.limits, member, request, now)
     }
 
@@ -181,6 +184,7 @@ impl Pool {
             // A connection that was opened with a client's password is only for clients that have proved a
             // password, too.
             .filter(|(_, it)| request.client_secret.is_some() || !it.login.requires_proof)
+            .filter(|(_, it)| request.setting_mask.may_use(it.setting_mask()))
             .filter(|(_, it)| {
                 (with_settings && it.is_idle())
                     || it.shared_pool.as_ref().is_none_or(|shared_pool| shared_pool.has_startup_settings())
@@ -237,6 +241,7 @@ impl Pool {
         connection.login.requires_proof = request.client_secret.is_some();
         connection.login.need = request.login_need;
         connection.usage.is_exempt = request.is_exempt;
+        connection.usage.reserved_bits = request.setting_mask.is_strict.then_some(request.setting_mask.bits);
         if request.login_need == LoginNeed::None && !request.is_unverified {
             self.moves.keep_if_needed(table, &self.limits, &mut connection);
         }
@@ -255,12 +260,13 @@ impl Pool {
         if let Admission::Exceeds { limit, may_evict } = self.limits.admit(table, wire, login, now) {
             // If another worker has an idle connection that fits, the session waits for its move. Otherwise an
             // unused connection under the same limit is closed to make room.
-            let class = Class::new(key, request.client_secret.is_some());
+            let class = request.class(key);
             let is_movable = request.login_need == LoginNeed::None
                 && self.moves.has_usable_elsewhere(&table.shm, node, class);
+            let spares_for = (request.waited < STANDSTILL).then_some(class);
             if !may_evict
                 || is_movable
-                || !limits::evict_unused(table, wire, &limit.idle_filter(node, key), now)
+                || !limits::evict_unused(table, wire, &limit.idle_filter(node, key), spares_for, now)
             {
                 table.take(slot);
                 return Checkout::Full;
@@ -293,6 +299,7 @@ impl Pool {
         if self.passwords.are_all_refused(&self.connections, node, key, login, now) {
             return None;
         }
+        let login = CheckoutRequest { setting_mask: SettingMask::default(), ..login };
         let Checkout::Opening(slot) = self.open(wire, key, node, login, now) else { return None };
         self.get(slot)?.holder = None;
         Some(slot)
@@ -365,8 +372,15 @@ impl Pool {
     }
 
     /// Queues the session for the next connection to `node` that is released to its shared pool.
-    pub fn enqueue(&mut self, member: &SharedPoolHandle, node: NodeId, session: SessionSlot, since: Instant) {
-        self.waiting.enqueue(&self.limits, member, node, session, since);
+    pub fn enqueue(
+        &mut self,
+        member: &SharedPoolHandle,
+        node: NodeId,
+        session: SessionSlot,
+        since: Instant,
+        is_strict: bool,
+    ) {
+        self.waiting.enqueue(&self.limits, member, node, session, since, is_strict);
     }
 
     /// Lets a session that belongs to no shared pool wait for a connection. `Outcome::MayRetry` or `Outcome::Opening` follows.

@@ -3,11 +3,12 @@
 //! A worker that lacks a connection can have an idle one *moved* to it from another worker. The connection must have the session's
 //! *key* (user, database, startup options and role defaults), so each worker publishes a hash of the key, the *class*. The class
 //! also tells whether the connection was opened with a *proof*, that is, with the password or the SCRAM keys of a client. Such a
-//! connection is only for clients that have proved a password, too.
+//! connection is only for clients that have proved a password, too. Finally, it has the mask of the custom settings that a connection
+//! has, or that a request accepts (`defined_settings.rs`).
 
 use serde::{Deserialize, Serialize};
 
-use super::{Key, Limit, ServerConn, Settings};
+use super::{CheckoutRequest, Key, Limit, ServerConn, SettingMask, Settings};
 use state::shm::stable_hash;
 
 /// Bit of a connection that was opened with a client's proof, and of a session that has given one.
@@ -17,8 +18,12 @@ const PRESENT: u64 = 2;
 /// Bit with which a worker shows an idle connection that it keeps for its own sessions, and that others ask for only at a limit
 /// (`moves/own_connections.rs`).
 const KEPT: u64 = 4;
-/// The bits for user, database and startup options. The others stand for the defaults of the role.
-const LOGIN: u64 = u64::MAX << 32;
+/// The bits of a [`SettingMask`].
+const STRICT: u64 = 8;
+const MASK_SHIFT: u32 = 4;
+const SETTINGS: u64 = STRICT | (0xffff << MASK_SHIFT);
+/// The bits for user, database and startup options. The others stand for these together with the defaults of the role.
+const LOGIN: u64 = u64::MAX << 40;
 
 /// Stands for a [`Key`], and for the proof of the password. A collision costs only a useless move, because the whole key is
 /// compared before a session gets the connection.
@@ -29,10 +34,24 @@ impl Class {
     /// The class of an idle connection that must stay in its worker, or that another worker has just asked for.
     pub(super) const BOUND: Class = Class(PRESENT);
 
+    /// Returns the class of a request that accepts any custom settings.
     pub(super) fn new(key: &Key, has_proof: bool) -> Class {
         let login = stable_hash(&(&key.user, &key.database, &key.target, &key.options));
-        let defaults = stable_hash(&key.defaults) & !(LOGIN | PROOF | KEPT);
+        let defaults = stable_hash(&(login, &key.defaults)) & !(LOGIN | SETTINGS | PROOF | KEPT);
         Class(login & LOGIN | defaults | PRESENT | u64::from(has_proof))
+    }
+
+    pub(super) fn with_settings(self, mask: SettingMask) -> Class {
+        let strict = if mask.is_strict { STRICT } else { 0 };
+        Class(self.without_settings().0 | strict | (u64::from(mask.bits) << MASK_SHIFT))
+    }
+
+    pub(super) fn without_settings(self) -> Class {
+        Class(self.0 & !SETTINGS)
+    }
+
+    fn settings(self) -> SettingMask {
+        SettingMask { bits: (self.0 >> MASK_SHIFT) as u16, is_strict: self.0 & STRICT != 0 }
     }
 
     /// Returns the class with the mark of a kept connection.
@@ -46,13 +65,22 @@ impl Class {
 
     /// True if a session of this class may use a connection of the other one.
     pub(super) fn may_use(self, connection: Class) -> bool {
-        self.0 | PROOF | KEPT == connection.0 | PROOF | KEPT && self.0 & PROOF >= connection.0 & PROOF
+        (self.0 ^ connection.0) & !(PROOF | KEPT | SETTINGS) == 0
+            && self.0 & PROOF >= connection.0 & PROOF
+            && self.settings().may_use(connection.settings())
     }
 
     /// True if the connection may move, and has the user, database and startup options of this class. The role defaults are
     /// ignored, because a new client does not know them yet.
     pub(super) fn has_login_of(self, connection: Class) -> bool {
         self.0 & LOGIN == connection.0 & LOGIN && connection != Class::BOUND
+    }
+}
+
+impl CheckoutRequest<'_> {
+    /// Returns the class with which a session with this key asks for a connection.
+    pub(super) fn class(&self, key: &Key) -> Class {
+        Class::new(key, self.client_secret.is_some()).with_settings(self.setting_mask)
     }
 }
 

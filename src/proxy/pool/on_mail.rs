@@ -78,7 +78,7 @@ impl Pool {
                 self.moves.count_refusal();
                 // If a session has put off its login for this answer, it can log in now.
                 if let Some(Holder::Session(_)) = self.on_answer(node, class) {
-                    self.wake_first(now, |head| (head.node, head.class) == (node, class));
+                    self.wake_first(now, |head| head.has_key(node, class));
                 }
             }
             Message::Receipt(node, row_index) => self.connections.end_departure(node, row_index, from),
@@ -167,7 +167,13 @@ impl Pool {
             return None;
         }
         if let Some((has_proved, settings)) = shared_pool {
-            self.waiting.add_arrived(table.held(slot), slot, SharedPoolKey { key, has_proved, settings });
+            let connection = table.held(slot);
+            let setting_bits = connection.defined_settings.bits();
+            self.waiting.add_arrived(
+                connection,
+                slot,
+                SharedPoolKey { key, has_proved, settings, setting_bits },
+            );
         }
         // This closes the connection if it leads to a former address of the node.
         self.check_arrived_addresses(wire, node, now);
@@ -197,7 +203,7 @@ impl Pool {
 
     /// Called when a place under a limit has become free. Lets the first waiting session of this class try a login at once.
     pub(super) fn use_place(&mut self, node: NodeId, class: Class, now: Instant) {
-        if let Some(key) = self.wake_first(now, |head| (head.node, head.class) == (node, class)) {
+        if let Some(key) = self.wake_first(now, |head| head.has_key(node, class)) {
             self.limits.remove_limit(node, &key);
         }
     }

@@ -75,6 +75,14 @@ impl Pool {
             }
             return;
         }
+        // The other members take the connections of their pool unseen. So one with other custom settings must join another pool.
+        let setting_bits = connection.defined_settings.bits();
+        if setting_bits != shared_pool.setting_bits() {
+            shared_pool.remove_busy(node, slot);
+            connection.is_from_shared_pool = false;
+            let sibling = self.waiting.sibling(shared_pool, setting_bits);
+            return self.release_to(wire, &sibling, slot, now);
+        }
         connection.set_shared_holder(None);
         connection.set_idle();
         connection.usage.idle_since = now;
@@ -147,6 +155,14 @@ impl Pool {
             return true;
         }
         self.hand_over(wire, slot, now)
+    }
+
+    /// Closes a connection that its session cannot use, and lets that session open another one in its place.
+    pub(crate) fn evict_unfit(&mut self, wire: &mut dyn Transport, slot: PoolSlot) {
+        if let Some(connection) = self.connections.peek(slot) {
+            self.limits.remove_limit(connection.node, &connection.key);
+        }
+        limits::evict(&mut self.connections, wire, slot);
     }
 
     /// Resets a released connection for a session with other settings. `Outcome::Ready` or `Outcome::Failed` follows.

@@ -19,7 +19,7 @@ use super::opening::{FailedAttempt, Login};
 use super::outstanding::Outstanding;
 use super::passwords::PasswordTrial;
 use super::plan_origins::PlanOrigins;
-use super::{Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
+use super::{DefinedSettings, Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
 use auth::pool_passwd::Secret;
 use auth::server_login::RequestedAuth;
 use base::net::{Address, ConnId};
@@ -132,6 +132,7 @@ pub struct ServerConn {
     pub application_name: Option<Rc<str>>,
     pub sequence_users: SequenceUsers,
     pub plan_origins: PlanOrigins,
+    pub(crate) defined_settings: DefinedSettings,
     pub row: RowState,
     /// A hash of the key. While the connection is idle, `idle_word` shows it in shared memory, so that other workers can ask for
     /// the connection.
@@ -269,6 +270,8 @@ pub struct Usage {
     pub is_exempt: bool,
     /// Other workers do not ask for this connection unless a connection limit is reached (`moves/own_connections.rs`).
     pub(super) is_kept: bool,
+    /// The custom settings of the strict request for which it was opened (`defined_settings.rs`).
+    pub(super) reserved_bits: Option<u16>,
 }
 
 /// Error with which a server closed a connection.
@@ -328,6 +331,7 @@ impl ServerConn {
             results: Results::default(),
             sequence_users: SequenceUsers::None,
             plan_origins: PlanOrigins::default(),
+            defined_settings: DefinedSettings::default(),
             pending_cancels: 0,
             login: ServerLogin {
                 id: LoginId::default(),
@@ -364,6 +368,7 @@ impl ServerConn {
                 created_at: now,
                 is_exempt: false,
                 is_kept: false,
+                reserved_bits: None,
             },
         }
     }

@@ -126,6 +126,7 @@ impl PoolFixture {
             takes_any_settings: false,
             may_wait_for_move: false,
             has_other_node: false,
+            setting_mask: super::SettingMask::default(),
             is_new_client: false,
             is_anonymous: false,
         };
@@ -390,6 +391,7 @@ fn unverified_password_gets_no_pooled_connection() {
             takes_any_settings: false,
             may_wait_for_move: false,
             has_other_node: false,
+            setting_mask: super::SettingMask::default(),
             is_new_client: false,
             is_anonymous: false,
         };
@@ -469,6 +471,7 @@ fn pool_key(settings: &[&str]) -> SharedPoolKey {
     SharedPoolKey {
         key: key("u"),
         has_proved: false,
+        setting_bits: 0,
         settings: settings
             .iter()
             .map(|sql| super::Setting {
@@ -502,7 +505,14 @@ fn short_reads_on_local_servers_share_the_processors() {
     let entry = routing::statement::route_cache::RouteEntry::batched_read(1, 64);
     let read = |fixture: &mut PoolFixture, node, session| {
         fixture.now += Duration::from_micros(1);
-        let found = fixture.pool.checkout_shared(member, node, session, true, Some(fixture.now), fixture.now);
+        let found = fixture.pool.checkout_shared(
+            member,
+            node,
+            session,
+            (true, false),
+            Some(fixture.now),
+            fixture.now,
+        );
         if found == SharedCheckout::Wait {
             member.offer_for_batch(
                 session,
@@ -544,8 +554,9 @@ fn shared_pool_does_not_take_a_connection_to_another_node_for_a_lost_one() {
     assert_eq!(slot, lost);
     fixture.log_in(slot);
     fixture.pool.release_shared(&mut fixture.wire, &member, slot, fixture.now);
-    let found = [0, 1]
-        .map(|node| fixture.pool.checkout_shared(&member, node, SessionSlot(1), false, None, fixture.now));
+    let found = [0, 1].map(|node| {
+        fixture.pool.checkout_shared(&member, node, SessionSlot(1), (false, false), None, fixture.now)
+    });
     assert_eq!(found, [SharedCheckout::None, SharedCheckout::Ready(slot)]);
 }
 
@@ -560,8 +571,14 @@ fn session_waits_for_a_catalog_check_but_not_for_a_position_query() {
         fixture.pool.release_shared(&mut fixture.wire, &member, slot, fixture.now);
         background::borrow_connection(&mut fixture.pool.connections, slot, holder, fixture.now);
 
-        let found =
-            fixture.pool.checkout_shared(&member, 0, SessionSlot(1), false, Some(fixture.now), fixture.now);
+        let found = fixture.pool.checkout_shared(
+            &member,
+            0,
+            SessionSlot(1),
+            (false, false),
+            Some(fixture.now),
+            fixture.now,
+        );
         assert_eq!(found, expected);
     }
 }
@@ -577,7 +594,7 @@ fn shared_pool_prefers_last_released_and_queues_short_work() {
     }
     let borrow = |fixture: &mut PoolFixture, session, may_wait: bool| {
         let since = may_wait.then_some(fixture.now);
-        fixture.pool.checkout_shared(&member, 0, session, false, since, fixture.now)
+        fixture.pool.checkout_shared(&member, 0, session, (false, false), since, fixture.now)
     };
     assert_eq!(borrow(&mut fixture, SessionSlot(5), true), SharedCheckout::Ready(second));
     assert_eq!(borrow(&mut fixture, SessionSlot(6), true), SharedCheckout::Ready(first));

@@ -45,6 +45,11 @@ pub(crate) struct ConnectionWait {
     /// The message is a SET that the next connection may have run already. So `add_server` leaves the settings of that
     /// connection unchanged.
     pub(super) awaits_repetition: bool,
+    /// The message begins a request whose Sync follows after this one statement.
+    pub(super) is_whole_request: bool,
+    /// The custom settings that its connection may have, or that it may have any (`settings/custom_names.rs`).
+    pub(super) setting_bits: u16,
+    pub(super) takes_any_names: bool,
 }
 
 /// Waits that few messages have.

@@ -9,8 +9,8 @@ use super::schema_cache::{Oid, RelationKind, SchemaCache, Volatility};
 use super::scope::{NameScope, SearchPath};
 use super::walk::Walk;
 use sql::{
-    Kind, Name, ParsedQuery, SettingGroups, StateChange, StatementEffect, computes_with_parameter,
-    may_pass_parameter,
+    Code, Kind, Name, ParsedQuery, SettingGroups, StateChange, StatementEffect, computes_with_parameter,
+    is_placeholder, may_pass_parameter,
 };
 use state::config::{self, Config, FunctionState, Relationship};
 use state::shm::{CommitLog, NameMask, Segment, TableId};
@@ -145,6 +145,12 @@ pub struct Effects {
     pub changed_settings: SettingGroups,
     /// The settings that its code may change for later statements.
     pub settings_left_by_code: SettingGroups,
+    /// The text or its code may ask for the value of a setting.
+    pub reads_settings: bool,
+    /// The custom settings that its code may set, even if only locally. An empty name stands for those that are computed.
+    pub defined_settings: Vec<Box<str>>,
+    /// Those of them that the same function also reads, perhaps to find out whether they exist.
+    pub probed_settings: Vec<Box<str>>,
     /// One of its relations has partitions or children.
     pub has_descendants: bool,
     /// The text reads one row of a single table by a unique key. Whatever its values are, no plan does more than scan that table once.
@@ -194,6 +200,25 @@ impl Effects {
         let change = if is_too_many { StateChange::AnySetting } else { change };
         if self.states.iter().all(|known| known.change != change) {
             self.states.push(LeftState { change, source: source().into() });
+        }
+    }
+
+    /// Adds the custom settings that a piece of code reads and defines.
+    pub(super) fn add_custom_settings(&mut self, code: &Code) {
+        self.reads_settings |= code.reads_settings;
+        let unnamed = (!code.unnamed_settings.is_empty()).then_some(StateChange::AnySetting);
+        for change in code.changes.iter().chain(&code.local_changes).chain(&unnamed) {
+            let name: Box<str> = match change {
+                StateChange::Setting(name) if name.is_empty() || is_placeholder(name) => name.clone(),
+                StateChange::AnySetting => "".into(),
+                _ => continue,
+            };
+            if code.read_settings.contains(&name) && !self.probed_settings.contains(&name) {
+                self.probed_settings.push(name.clone());
+            }
+            if !self.defined_settings.contains(&name) {
+                self.defined_settings.push(name);
+            }
         }
     }
 

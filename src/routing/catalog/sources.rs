@@ -501,7 +501,9 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
     let role = setting("role=");
     let mut own_settings = SettingGroups::NONE;
     for (name, _) in settings.split('\x01').filter_map(|it| it.split_once('=')) {
-        own_settings |= SettingGroups::of(&name.to_lowercase());
+        let name = name.to_lowercase();
+        own_settings |= SettingGroups::of(&name);
+        body.code.local_changes.insert(sql::StateChange::Setting(name.into()));
     }
     // Of the functions with a query, the planner inlines only those in SQL that return a set.
     let returns_set = row.flag()?;

@@ -578,6 +578,7 @@ impl<'a> Walk<'a> {
         if function.is_in_unknown_library && via != Via::Code && !function.volatility.may_write() {
             self.add_row_choice(RowChoice::ByExtension);
         }
+        self.effects.reads_settings |= is_builtin && &*name.name == "current_setting";
         self.effects.built_in_settings |= function.built_in_settings;
         self.effects.changed_settings |= function.own_settings;
 
@@ -728,6 +729,7 @@ impl<'a> Walk<'a> {
     /// Follows the words of a source. Those that name no object are variables, columns or temporary tables.
     fn visit_code(&mut self, code: &Code, origin: &Origin) {
         self.effects.sets_locally |= code.sets_locally;
+        self.effects.add_custom_settings(code);
         self.effects.has_unstable_literal |= code.has_unstable_literal;
         self.effects.settings_left_by_code |= code.changed_settings;
         self.may_call_any |= code.changes.contains(&StateChange::Unknown);

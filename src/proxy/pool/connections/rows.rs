@@ -142,6 +142,19 @@ impl Connections {
         self.departures.iter().any(|it| it.node == node && it.row_index == row_index)
     }
 
+    /// True if any worker has a connection that a request of this class can use, whether or not it is idle. The classes of other
+    /// workers may be a second old.
+    pub(in crate::pool) fn has_connection_for(&self, node: NodeId, class: Class) -> bool {
+        self.iter().any(|it| it.node == node && it.is_for_all_sessions() && class.may_use(it.class))
+            || self.shm.for_moves().is_some_and(|(segment, own)| {
+                (0..segment.sizes().workers).filter(|worker| *worker != own).any(|worker| {
+                    let words = segment.pool_board.class_words(worker, node).iter();
+                    let mut used = words.take(segment.connections.used(worker, node));
+                    used.any(|word| class.may_use(Class(word.load(Ordering::Relaxed))))
+                })
+            })
+    }
+
     /// Counts the open connections that a session with this key (user, database and login settings) could get by waiting, in this
     /// worker and in those that can send it theirs. A connection that is moving may count twice.
     ///

@@ -51,7 +51,7 @@ pub(in crate::pool) fn are_even(
     node: NodeId,
     class: Class,
 ) -> bool {
-    let share = |worker| segment.pool_board.share(worker, node, class.0);
+    let share = |worker| segment.pool_board.share(worker, node, class.without_settings().0);
     let receiver = share(to);
     receiver >= MIN_SHARE && (1..=receiver.saturating_add(1)).contains(&share(from))
 }

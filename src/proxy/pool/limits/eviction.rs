@@ -14,6 +14,7 @@
 use std::time::{Duration, Instant};
 
 use super::{Limit, Limits};
+use crate::pool::class::Class;
 use crate::pool::connections::Connections;
 use crate::pool::{Key, ServerConn};
 use admin::ipc::idle_filter::IdleFilter;
@@ -27,6 +28,9 @@ const UNUSED: Duration = Duration::from_millis(20);
 /// Idle time after which a connection is closed for any login.
 const LONG_UNUSED: Duration = Duration::from_secs(60);
 
+/// Age below which a connection is spared for sessions with other custom settings (`is_spared`).
+const MIN_AGE_FOR_OTHER_SETTINGS: Duration = Duration::from_secs(5);
+
 /// Time for which a failed login counts. A waiting session tries again much sooner.
 const FAILURE_MEMORY: Duration = Duration::from_secs(10);
 
@@ -36,6 +40,22 @@ const SERVER_LIMITS: [Limit; 3] = [Limit::Server, Limit::User, Limit::Database];
 /// True if no session has needed the connection for a while, so that it is not just between two statements of a busy pool.
 pub(in crate::pool) fn is_unused(connection: &ServerConn, now: Instant) -> bool {
     connection.is_idle() && connection.usage.idle_since + UNUSED <= now
+}
+
+/// True if the connection must not be closed for a request of this class, which only its custom settings keep from using it
+/// (`defined_settings.rs`). Both kinds of sessions come from the same application, and their demand changes with each burst. So if the
+/// request's kind has a connection in any worker, the shares follow the demand only slowly. A caller ignores this result if the
+/// request is at a standstill (`waiting/claims.rs`).
+pub(in crate::pool) fn is_spared(
+    table: &Connections,
+    connection: &ServerConn,
+    class: Class,
+    now: Instant,
+) -> bool {
+    now < connection.usage.created_at + MIN_AGE_FOR_OTHER_SETTINGS
+        && class.without_settings().may_use(connection.class)
+        && !class.may_use(connection.class)
+        && table.has_connection_for(connection.node, class)
 }
 
 /// Tells all workers that a login was slow, or was refused by the limit with this [`Limit::scope`], a hash that identifies the user
@@ -89,16 +109,23 @@ pub(super) fn evict_oldest(
 }
 
 /// Evicts an unused connection among those that `filter` selects, whatever idle time the filter requires. Returns false if there is
-/// none.
+/// none. `spares_for` is the class for `is_spared`, if that rule applies.
 pub(in crate::pool) fn evict_unused(
     table: &mut Connections,
     wire: &mut dyn Transport,
     filter: &IdleFilter,
+    spares_for: Option<Class>,
     now: Instant,
 ) -> bool {
-    evict_oldest(table, wire, now, |it| {
-        is_unused(it, now) && it.key.is_selected_by(filter, it.node, Duration::MAX)
-    })
+    let found = table.find_oldest(|it| {
+        is_unused(it, now)
+            && it.key.is_selected_by(filter, it.node, Duration::MAX)
+            && may_evict(table, it, now)
+            && !spares_for.is_some_and(|class| is_spared(table, it, class, now))
+    });
+    let Some(slot) = found else { return false };
+    evict(table, wire, slot);
+    true
 }
 
 /// Closes all idle connections that `filter` selects, at the request of another process.

@@ -27,7 +27,7 @@ mod unproven_logins;
 
 pub(super) use budget::{apply_lower_limits, is_above_budget};
 pub(super) use eviction::{
-    close_idle, evict, evict_unused, is_unused, may_evict, may_get_room, note_failed_login,
+    close_idle, evict, evict_unused, is_spared, is_unused, may_evict, may_get_room, note_failed_login,
 };
 pub(super) use lifetime::{drop_unused, due_for_successor};
 pub use reached::Limit;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::Record;
 use crate::pool::class::Class;
 use crate::pool::connections::{Connections, SharedMemory};
-use crate::pool::limits::{is_unused, may_evict};
+use crate::pool::limits::{is_spared, is_unused, may_evict};
 use crate::pool::passwords::Proof;
 use crate::pool::{LoginNeed, ServerConn};
 use admin::ipc::idle_filter::IdleFilter;
@@ -28,8 +28,9 @@ pub(in crate::pool) enum Wish {
     /// An idle connection with the same user, database and startup options. A new client can start its session with the parameters
     /// that the server has reported at the login of that connection.
     Login,
-    /// The place of a matching connection that is unused; for [`LoginNeed::Only`], of any that is idle.
-    Place(IdleFilter, LoginNeed),
+    /// The place of a matching connection that is unused; for [`LoginNeed::Only`], of any that is idle. The flag is true if
+    /// the queue that asks is at a standstill.
+    Place(IdleFilter, LoginNeed, bool),
 }
 
 impl Wish {
@@ -38,7 +39,7 @@ impl Wish {
         match self {
             // A wish for a place accepts a usable connection, too. The asking worker has missed that connection because a third
             // worker had marked it as asked for.
-            Wish::Connection | Wish::Place(_, LoginNeed::None) => class.may_use(idle),
+            Wish::Connection | Wish::Place(_, LoginNeed::None, _) => class.may_use(idle),
             Wish::Login => class.has_login_of(idle),
             Wish::Place(..) => false,
         }
@@ -125,9 +126,10 @@ pub(in crate::pool) fn find_for_ask(
     let is_reused =
         |it: &ServerConn| it.pending_cancels == 0 && wish.is_met_by(class, it.offered_class(&table.settings));
     let is_fit = |connection: &ServerConn| match wish {
-        Wish::Place(filter, need) => {
+        Wish::Place(filter, need, is_at_standstill) => {
             (*need == LoginNeed::Only || is_unused(connection, now))
                 && connection.key.is_selected_by(filter, node, Duration::MAX)
+                && (*is_at_standstill || !is_spared(table, connection, class, now))
                 && (is_reused(connection) || may_evict(table, connection, now))
         }
         _ => is_reused(connection),

@@ -200,7 +200,7 @@ impl Moves {
         {
             return false;
         }
-        let class = Class::new(key, request.client_secret.is_some());
+        let class = request.class(key);
         let ask = Ask { node, class, holder: Some(request.holder), until: now + ASK_TIMEOUT };
         self.ask_optionally(&table.shm, wire, ask, Wish::Connection, now)
     }
@@ -289,7 +289,10 @@ impl Moves {
             let filter = (claim.may_close && (is_late || need == LoginNeed::Only))
                 .then(|| claim.limit.idle_filter(node, &claim.head.key))?;
             let is_fit = |_, worker, row| filter.matches_row(&segment.connections.get(worker, row, node));
-            Some((self.find_idle_elsewhere(shm, node, false, is_fit)?, Wish::Place(filter, need)))
+            Some((
+                self.find_idle_elsewhere(shm, node, false, is_fit)?,
+                Wish::Place(filter, need, claim.is_at_standstill()),
+            ))
         });
         if let Some((worker, wish)) = found {
             self.asks.push(Ask { node, class, holder: None, until: now + ASK_TIMEOUT });

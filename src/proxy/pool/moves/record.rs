@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::pool::class::Class;
 use crate::pool::logins::Fit;
 use crate::pool::plan_origins::PlanOrigins;
-use crate::pool::{Key, Phase, SequenceUsers, ServerConn, ServerParameters, Setting};
+use crate::pool::{DefinedSettings, Key, Phase, SequenceUsers, ServerConn, ServerParameters, Setting};
 use auth::server_login::RequestedAuth;
 use base::net::Address;
 use base::types::NodeId;
@@ -35,6 +35,8 @@ pub(in crate::pool) struct Record {
     application_name: Option<Rc<str>>,
     sequence_users: SequenceUsers,
     plan_origins: PlanOrigins,
+    defined_settings: DefinedSettings,
+    reserved_bits: Option<u16>,
     fit: Fit,
     address: Option<Address>,
     server_start: Option<ServerStart>,
@@ -94,6 +96,8 @@ impl Record {
             application_name: connection.application_name.clone(),
             sequence_users: connection.sequence_users,
             plan_origins: connection.plan_origins.clone(),
+            defined_settings: connection.defined_settings.clone(),
+            reserved_bits: usage.reserved_bits,
             fit: login.fit.clone(),
             address: login.address.clone(),
             server_start: login.server_start,
@@ -123,7 +127,10 @@ impl Record {
         let mut connection =
             ServerConn::new(self.node, row_index, self.key, self.login_application_name, None, now);
         connection.phase = Phase::Idle;
-        connection.class = Class::new(&connection.key, self.requires_proof);
+        connection.defined_settings = self.defined_settings;
+        connection.usage.reserved_bits = self.reserved_bits;
+        connection.class =
+            Class::new(&connection.key, self.requires_proof).with_settings(connection.setting_mask());
         connection.pid = self.pid;
         connection.is_clean = self.is_clean;
         for (id, bytes) in self.shared_statements {

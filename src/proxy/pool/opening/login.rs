@@ -339,7 +339,7 @@ impl ServerConn {
         self.class = if self.is_bound_by_login() {
             Class::BOUND
         } else {
-            Class::new(&self.key, self.login.requires_proof)
+            Class::new(&self.key, self.login.requires_proof).with_settings(self.setting_mask())
         };
     }
 }

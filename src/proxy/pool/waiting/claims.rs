@@ -22,7 +22,7 @@
 //! | The claimant | Its turn comes | The connection is |
 //! |---|---|---|
 //! | can use the connection | with a lead of `TOLERANCE`, or at once if no session of that pool waits | reused, or moved (`moves/`) |
-//! | has the same user and database, but needs another login | with a lead of `TURN`, or at once for [`LoginNeed::Only`] | closed |
+//! | has the same user and database, but needs another login or other custom settings | with a lead of `TURN`, or at once for [`LoginNeed::Only`] | closed |
 //! | has another user or database under the same limit | if it has no connection, or at least two fewer than the owner | closed |
 //!
 //! Between workers that always have waiting sessions and have about equally many connections, a TLS connection needs a lead of
@@ -76,7 +76,7 @@ use std::time::{Duration, Instant};
 use super::{SharedPool, Waiting};
 use crate::pool::class::{Class, names_hash};
 use crate::pool::connections::{Connections, SharedMemory, are_even};
-use crate::pool::limits::{Limit, Limits, may_evict};
+use crate::pool::limits::{Limit, Limits, is_spared, may_evict};
 use crate::pool::{CheckoutRequest, Key, LoginNeed, ServerConn};
 use admin::ipc::idle_filter::IdleFilter;
 use base::types::{NodeId, PoolSlot, SessionSlot};
@@ -92,7 +92,7 @@ const PATIENCE: Duration = Duration::from_millis(10);
 const TURN: Duration = Duration::from_millis(200);
 
 /// Time after which a queue that does not move claims more than its share.
-const STANDSTILL: Duration = Duration::from_millis(500);
+pub(in crate::pool) const STANDSTILL: Duration = Duration::from_millis(500);
 
 /// A waiting session that belongs to no shared pool, such as a new client or a session in session pooling.
 #[derive(Debug)]
@@ -180,7 +180,7 @@ impl Outsider {
             LoginNeed::None if request.is_unverified => LoginNeed::WithConnection,
             need => need,
         };
-        let class = Class::new(key, request.client_secret.is_some());
+        let class = request.class(key);
         Outsider { session, node, key: Rc::clone(key), class, since, need, may_claim }
     }
 }
@@ -274,7 +274,8 @@ impl Waiting {
                 if pool.may_start_next(table, node, now) {
                     let key = Rc::clone(pool.key());
                     let claimant = Claimant::SharedPool(Rc::clone(pool));
-                    heads.push(Head { node, key, class: pool.class, need: LoginNeed::None, since, claimant });
+                    let class = pool.class_of_first(node);
+                    heads.push(Head { node, key, class, need: LoginNeed::None, since, claimant });
                 }
             }
         }
@@ -372,7 +373,11 @@ impl Waiting {
             "a connection that changes hands runs nothing"
         );
         let own_next = connection.shared_pool.as_ref().and_then(|pool| pool.waits_since(connection.node));
-        let is_allowed = |verdict: &Verdict| *verdict == Verdict::Reuse || may_evict(table, connection, now);
+        let is_allowed = |verdict: &Verdict, want: &WantRow| {
+            *verdict == Verdict::Reuse
+                || (may_evict(table, connection, now)
+                    && (want.is_at_standstill || !is_spared(table, connection, Class(want.class), now)))
+        };
 
         // Find the oldest claim of this worker that has its turn.
         let local = self.claims.iter().enumerate().find_map(|(at, claim)| {
@@ -386,7 +391,7 @@ impl Waiting {
             if connection.has_login_trigger() && needs_reset(connection, &claim.head.claimant) {
                 verdict = Verdict::Close;
             }
-            is_allowed(&verdict).then_some((at, since, verdict))
+            is_allowed(&verdict, &claim.want).then_some((at, since, verdict))
         });
 
         // A session of this worker needs no move, so a want of another worker must have a lead over `local`, too.
@@ -400,7 +405,8 @@ impl Waiting {
                 let stays = found == Verdict::Reuse
                     && lead < TURN
                     && are_even(&segment, worker, to, connection.node, Class(want.class));
-                (!stays && (local.is_none() || lead >= TOLERANCE) && is_allowed(&found)).then_some(found)
+                (!stays && (local.is_none() || lead >= TOLERANCE) && is_allowed(&found, want))
+                    .then_some(found)
             };
             while let Some(want) =
                 segment.pool_board.oldest_want(worker, table.shm.micros(now), |to, since, want| {
@@ -473,6 +479,11 @@ impl Waiting {
 }
 
 impl Head {
+    /// True if the session waits for this node with the key of this class, whatever custom settings it accepts.
+    pub(in crate::pool) fn has_key(&self, node: NodeId, class: Class) -> bool {
+        self.node == node && self.class.without_settings() == class.without_settings()
+    }
+
     /// Returns the time from which the session counts as waiting for other workers, or `None` if that time has not come. If moves are
     /// slow, and this worker has a usable connection, the session first waits `patience` for that one.
     fn wanted_since(&self, table: &Connections, patience: Duration, now: Instant) -> Option<Instant> {
@@ -485,6 +496,10 @@ impl Head {
 }
 
 impl Claim {
+    pub(in crate::pool) fn is_at_standstill(&self) -> bool {
+        self.want.is_at_standstill
+    }
+
     /// Returns the claim of a queue, or `None` if it does not wait at a limit. `earlier` are the claims before this renewal.
     fn new(head: Head, limits: &Limits, earlier: &[Claim], now: Instant) -> Option<Claim> {
         let limit = limits.limit(head.node, &head.key)?;

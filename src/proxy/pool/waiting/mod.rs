@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-pub(super) use claims::{Claim, Handover, Head, Outsider, Recipient};
+pub(super) use claims::{Claim, Handover, Head, Outsider, Recipient, STANDSTILL};
 pub(super) use concurrency::{MIN_CONCURRENCY, cycle_start};
 pub(crate) use node_queue::BatchOffer;
 pub(super) use node_queue::SHORT_STATEMENT;
@@ -64,6 +64,7 @@ pub(super) struct SharedRequest {
     pub(super) session: SessionSlot,
     pub(super) node: NodeId,
     pub(super) is_short_read: bool,
+    pub(super) is_strict: bool,
     /// Start of the session's wait. `None` if the session must not queue here, because it holds something that other sessions may
     /// wait for.
     pub(super) waits_since: Option<Instant>,
@@ -95,6 +96,20 @@ impl Waiting {
     /// Adds a session to the shared pool for its key, and creates that pool if needed.
     pub(crate) fn join(&mut self, pool_key: SharedPoolKey) -> SharedPoolHandle {
         SharedPoolHandle::new(self.shared_pool(pool_key))
+    }
+
+    /// Moves a session that waits in no queue to the shared pool whose connections have these custom settings.
+    #[inline]
+    pub(crate) fn follow_setting_bits(&mut self, member: &mut SharedPoolHandle, setting_bits: u16) {
+        if member.pool().setting_bits() != setting_bits {
+            *member = SharedPoolHandle::new(self.sibling(member.pool(), setting_bits));
+        }
+    }
+
+    /// Returns the shared pool that differs from this one only in the custom settings that exist on its connections.
+    #[cold]
+    pub(super) fn sibling(&mut self, shared_pool: &SharedPool, setting_bits: u16) -> Rc<SharedPool> {
+        self.shared_pool(shared_pool.key_with(setting_bits))
     }
 
     fn shared_pool(&mut self, pool_key: SharedPoolKey) -> Rc<SharedPool> {
@@ -130,7 +145,7 @@ impl Waiting {
         request: SharedRequest,
         now: Instant,
     ) -> SharedCheckout {
-        let SharedRequest { session, node, is_short_read, waits_since } = request;
+        let SharedRequest { session, node, is_short_read, is_strict, waits_since } = request;
         let shared_pool = member.pool();
         let may_be_full = waits_since.is_some() && shared_pool.may_be_full(&table.settings, is_short_read);
         let concurrency = may_be_full.then(|| shared_pool.concurrency_limits(table, node, now));
@@ -147,7 +162,7 @@ impl Waiting {
             if let Some(since) = waits_since
                 && (is_full || must_wait_for_connection(table, limits, shared_pool.key(), queue, since, now))
             {
-                queue.add_waiter(session, since);
+                queue.add_waiter(session, since, is_strict);
                 self.count_waiter(limits);
                 return SharedCheckout::Wait;
             }
@@ -163,8 +178,9 @@ impl Waiting {
         node: NodeId,
         session: SessionSlot,
         since: Instant,
+        is_strict: bool,
     ) {
-        member.pool().with_queue(node, |queue| queue.add_waiter(session, since));
+        member.pool().with_queue(node, |queue| queue.add_waiter(session, since, is_strict));
         self.count_waiter(limits);
     }
 

@@ -88,6 +88,8 @@ pub(super) struct Waiter {
     pub(super) since: Instant,
     /// The statement that waits, if it may be sent together with others.
     pub(super) read: Option<BatchOffer>,
+    /// The statement needs a connection without further custom settings (`defined_settings.rs`).
+    pub(super) is_strict: bool,
 }
 
 /// A read that may be sent together with others.
@@ -167,13 +169,13 @@ impl NodeQueue {
     }
 
     /// Adds a session behind those that have waited longer.
-    pub(super) fn add_waiter(&mut self, session: SessionSlot, since: Instant) {
+    pub(super) fn add_waiter(&mut self, session: SessionSlot, since: Instant, is_strict: bool) {
         // A session that was woken in vain keeps its original `since`, and so returns to its former position.
         let at = match self.waiting.back() {
             Some(last) if last.since > since => self.waiting.partition_point(|other| other.since <= since),
             _ => self.waiting.len(),
         };
-        self.waiting.insert(at, Waiter { session, since, read: None });
+        self.waiting.insert(at, Waiter { session, since, read: None, is_strict });
     }
 
     #[inline]
@@ -348,7 +350,7 @@ mod tests {
     fn queue(reads: &[Option<(&Rc<RouteEntry>, bool)>], now: Instant) -> NodeQueue {
         let mut queue = NodeQueue::new(0);
         for (session, read) in (0..).zip(reads) {
-            queue.add_waiter(SessionSlot(session), now);
+            queue.add_waiter(SessionSlot(session), now, false);
             queue.waiting[session as usize].read = read.map(|(query, is_simple)| BatchOffer {
                 entry: Rc::clone(query),
                 is_simple,

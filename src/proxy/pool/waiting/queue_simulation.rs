@@ -173,7 +173,7 @@ impl Simulation {
                 return self.schedule(time, Event::Login(session));
             }
         }
-        worker.queue.add_waiter(SessionSlot(session), now);
+        worker.queue.add_waiter(SessionSlot(session), now, false);
         worker.queue.waiting.back_mut().unwrap().read =
             entry.map(|entry| BatchOffer { entry, is_simple: true, application_name: None });
     }

@@ -14,7 +14,7 @@ use super::node_queue::{BatchOffer, ConcurrencyLimits, NodeQueue};
 use crate::pool::class::Class;
 use crate::pool::connections::Connections;
 use crate::pool::settings_change::{Setting, settings_change};
-use crate::pool::{Key, ServerConn, Settings};
+use crate::pool::{Key, ServerConn, SettingMask, Settings};
 use base::sys::random::secret_hash;
 use base::types::{NodeId, PoolSlot, SessionSlot};
 
@@ -30,6 +30,8 @@ pub struct SharedPoolKey {
     pub has_proved: bool,
     /// SET statements that reproduce the session's settings.
     pub settings: Vec<Setting>,
+    /// The mask of the custom settings that exist on its connections, with or without a value (`defined_settings.rs`).
+    pub setting_bits: u16,
 }
 
 /// Server connections shared by sessions with the same key.
@@ -141,6 +143,22 @@ impl SharedPool {
 
     pub(in crate::pool) fn key(&self) -> &Rc<Key> {
         &self.pool_key.key
+    }
+
+    #[inline]
+    pub(in crate::pool) fn setting_bits(&self) -> u16 {
+        self.pool_key.setting_bits
+    }
+
+    /// Returns the key of the pool that differs from this one only in the mask of its custom settings.
+    pub(super) fn key_with(&self, setting_bits: u16) -> SharedPoolKey {
+        SharedPoolKey { setting_bits, ..self.pool_key.clone() }
+    }
+
+    /// Returns the class of the connections that the first session in the queue for the node accepts.
+    pub(super) fn class_of_first(&self, node: NodeId) -> Class {
+        let is_strict = self.with_queue(node, |queue| queue.waiting.front().is_some_and(|it| it.is_strict));
+        self.class.with_settings(SettingMask { bits: self.setting_bits(), is_strict })
     }
 
     /// Returns the nodes for which sessions wait, and since when the first of them does.

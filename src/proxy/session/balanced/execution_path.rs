@@ -112,6 +112,8 @@ impl Balanced {
         }
 
         // Choose the node, and take a connection to it.
+        ctx.client.message_mut().connection.is_whole_request =
+            request.execution().is_none_or(|it| it.has_sync);
         let cached = cached_route(ctx, &self.core, &request.query);
         let route = match self.messages_of(ctx, request, cached.is_some())? {
             None => return Ok(ExecutionPath::Stepwise),

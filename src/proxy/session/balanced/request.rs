@@ -25,7 +25,7 @@ use crate::session::decode::Decoded;
 use crate::session::node_choice::ResolvedRoute;
 use crate::session::prepared::note_executes;
 use crate::session::sequences::SequenceStatement;
-use crate::session::settings::note_setting_names;
+use crate::session::settings::{note_defined_settings, note_setting_names};
 use crate::session::transaction::{
     apply_request, close_blocking_connections, note_statement_in_transaction, note_used_cursors,
 };
@@ -174,6 +174,7 @@ impl Balanced {
             self.cache.note_cached_statement(ctx, &mut self.core.state, node, executed_query);
         }
         self.core.state.note_changed_settings(executed_query, &known.effects);
+        note_defined_settings(ctx, &self.core, executed_query, &known.effects);
         // A function, trigger or DO block may leave state that the text does not show, so the connection is checked after the
         // transaction. That check needs the names of the custom settings that the text mentions.
         let runs_code = note_code(ctx, &mut self.core, node, executed_query, write);

@@ -12,7 +12,7 @@
 use std::rc::Rc;
 
 use super::Balanced;
-use crate::pool::{InternalQuery, OutstandingRequest};
+use crate::pool::{DefinedSettings, InternalQuery, OutstandingRequest};
 use crate::session::client::Ctx;
 use crate::session::core::servers::{Attach, wait_to_begin};
 use crate::session::core::state::starts_with_transaction_end;
@@ -20,7 +20,9 @@ use crate::session::halt::{Halt, WaitFor};
 use crate::session::node_choice::{Messages, Placement, ResolvedRoute, cached_route, is_strict_read};
 use crate::session::prepared::check_statement_name;
 use crate::session::sequences::SequenceStatement;
-use crate::session::settings::{attach_for_query, discard_foreign_plans, note_plan_use};
+use crate::session::settings::{
+    attach_for_query, choose_allowed_settings, discard_foreign_plans, leave_other_settings, note_plan_use,
+};
 use crate::session::transaction::{
     keep_transaction_time, needs_time_of_primary, report_earlier_reads, wait_for_exclusive_database,
     would_leave_snapshot,
@@ -67,6 +69,11 @@ impl Balanced {
         cached: Option<CachedRoute>,
     ) -> Result<Resolution, Halt> {
         self.admit_statement(ctx, query, text, cached.is_some())?;
+        // Decide which custom settings the connection may have, before a query for a WAL position takes one.
+        let entry = self.core.facts_of(ctx, cached.is_some(), query);
+        let is_whole =
+            messages != Messages::PartOfSyncGroup || ctx.client.message().connection.is_whole_request;
+        let allowed_settings = choose_allowed_settings(ctx, &self.core, query, &entry, is_whole);
         // If the chosen node turns out to be unreachable, a read avoids it and chooses again. Each iteration excludes one node in
         // this way.
         for _ in 0..ctx.view.nodes.len() + 1 {
@@ -123,7 +130,7 @@ impl Balanced {
                 return Ok(Resolution::Queued);
             }
             ctx.may_wait_here()?;
-            match self.attach_for_statement(ctx, route, query, text, messages)? {
+            match self.attach_for_statement(ctx, route, (query, text), messages, allowed_settings.as_ref())? {
                 Attach::Ready(slot) => {
                     if let Some(known) = with_sequences {
                         self.sequences.after_checkout(ctx, &mut self.core, slot, &known)?;
@@ -146,16 +153,22 @@ impl Balanced {
 
     /// Takes a connection to the node of a statement, and gives it the state of the session. A shared connection may have cached
     /// plans that other sessions have made under other settings. If the statement could use those, the connection discards them
-    /// first.
+    /// first. `allowed_settings` has the custom settings that may exist on the connection; `None`: any.
     #[inline(always)]
     fn attach_for_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
         route: ResolvedRoute,
-        query: &ParsedQuery,
-        text: &[u8],
+        (query, text): (&ParsedQuery, &[u8]),
         messages: Messages,
+        allowed_settings: Option<&DefinedSettings>,
     ) -> Result<Attach, Halt> {
+        if let Some(allowed) = allowed_settings {
+            if let Some(incomplete) = self.core.connect_node(ctx, route.node) {
+                return Ok(incomplete);
+            }
+            leave_other_settings(ctx, &mut self.core, allowed)?;
+        }
         if let Some(statement) =
             note_plan_use(ctx, &mut self.core, route.is_plain, query, messages != Messages::Simple)
         {

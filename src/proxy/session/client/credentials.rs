@@ -123,6 +123,7 @@ impl Client {
             takes_any_settings: false,
             may_wait_for_move: false,
             has_other_node: false,
+            setting_mask: self.setting_mask(),
             is_new_client: !self.has_logged_in(),
             is_anonymous: !self.has_logged_in() && self.credentials.is_anonymous,
         }

@@ -6,6 +6,7 @@ mod connection_limits;
 mod context;
 mod counters;
 mod credentials;
+mod custom_settings;
 mod database;
 mod endpoint;
 mod identity;
@@ -23,7 +24,7 @@ mod waiting;
 use std::rc::Rc;
 use std::time::Instant;
 
-use crate::pool::LoginNeed;
+use crate::pool::{DefinedSettings, LoginNeed};
 use crate::session::message_state::MessageState;
 use crate::session::on_demand::OnDemand;
 use activity::Activity;
@@ -57,6 +58,7 @@ pub struct Client {
     login_need: LoginNeed,
     is_outdated: bool,
     has_read_only_port: bool,
+    has_met_other_settings: bool,
     /// Set as soon as the session is to end.
     ending: Option<Box<Ending>>,
     input: Input,
@@ -65,6 +67,7 @@ pub struct Client {
     message: MessageState,
     /// Set if the configuration is not the common one.
     config: Option<Box<SessionConfig>>,
+    defined_settings: DefinedSettings,
     notified_commit: u64,
     memory: MemoryAccount,
     activity: Activity,
@@ -90,11 +93,13 @@ impl Client {
             login_need: LoginNeed::None,
             is_outdated: false,
             has_read_only_port: false,
+            has_met_other_settings: false,
             ending: None,
             input: Input::new(now),
             last_route_entry: None,
             message: MessageState::default(),
             config: None,
+            defined_settings: DefinedSettings::default(),
             notified_commit: 0,
             memory: MemoryAccount::default(),
             activity: Activity::default(),

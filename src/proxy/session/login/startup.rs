@@ -10,6 +10,7 @@ use crate::pool::{Key, KnownLogin, LoginNeed, PHYSICAL_REPLICATION, REPLICATION_
 use crate::session::client::{Ctx, Ending, Stage, is_console, log_cancel_request};
 use crate::session::core::servers::reason_not_to_share;
 use crate::session::halt::{Halt, Step};
+use crate::session::settings::define_setting;
 use crate::session::worker_state::WorkerTask;
 use auth::pool_passwd::PoolPasswd;
 use base::net::Owner;
@@ -274,6 +275,9 @@ impl Login {
         ctx.client.put_new_cancel_key(&mut out, pid);
         out.extend_from_slice(&login.notices);
         backend::put_ready(&mut out, TxStatus::Idle);
+        for (name, _) in path.login.startup_settings.iter().filter(|(name, _)| sql::is_placeholder(name)) {
+            define_setting(ctx, &self.core, name);
+        }
         self.core.state.start(ctx.pool.known.parameters.share(parameters), login.default_isolation, &path);
         ctx.send(&out);
         self.complete(ctx, Stage::Sql);

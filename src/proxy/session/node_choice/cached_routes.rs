@@ -72,6 +72,7 @@ pub(crate) fn has_plain_code(ctx: &Ctx<'_>, query: &ParsedQuery, effects: &Effec
     !(effects.lacks_facts
         || effects.has_missing_name
         || effects.sets_locally
+        || !effects.defined_settings.is_empty()
         || effects.changes_commits
         || effects.has_ddl)
         && (!ctx.routes.follows_state || is_stateless(query, effects))

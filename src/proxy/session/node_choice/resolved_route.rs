@@ -60,6 +60,11 @@ impl NodeChooser {
             return None;
         }
         let entry = Rc::clone(ctx.client.route_entry_of(query)?);
+        if entry.effects.reads_settings
+            && !ctx.client.defined_settings().includes(&ctx.pool.held(slot).defined_settings)
+        {
+            return None;
+        }
         match plan_use_of(ctx, &core.state, query, &entry.effects, messages != Messages::Simple) {
             // The connection has plans that were made under other settings, and would have to discard them first.
             Some(statement) if !ctx.pool.held(slot).plan_origins.admit(&statement) => None,

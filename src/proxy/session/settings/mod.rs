@@ -23,11 +23,13 @@
 //! | a SET that no server gets for now | `deferred.rs` |
 //! | a SET that a pooled connection already has | `repeated.rs` |
 //! | RESET to the client's startup options | `follow_ups.rs` |
+//! | NULL for a custom setting that only other sessions have had | `custom_names.rs` |
 //! | cached plans that have another session's settings built in | `foreign_plans.rs`, `tracked/plan_settings.rs` |
 
 pub(super) mod tracked;
 
 mod changes;
+mod custom_names;
 mod deferred;
 mod follow_ups;
 mod foreign_plans;
@@ -35,6 +37,9 @@ mod read_back;
 mod repeated;
 
 pub(super) use changes::{note_setting_changes, track_reported_settings};
+pub(super) use custom_names::{
+    choose_allowed_settings, define_setting, leave_other_settings, note_defined_settings,
+};
 pub(super) use deferred::{answerable_setting, may_change_reported_value, track_deferred_setting};
 pub(super) use follow_ups::{
     expect_follow_up, reports_startup_setting, restore_settings_in_sync_group, with_original_position,

@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 
 use super::changes::note_value;
+use super::custom_names::{define_setting, is_undefined_at_login};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::servers::AttachedServer;
@@ -95,7 +96,7 @@ pub(crate) fn state_query(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) -> 
 
 /// Handles the answer to the internal query of `state_query`: tracks the values that differ from the tracked ones, and ends
 /// the pins that were waiting for them. A value that cannot be repeated on other connections pins the session for good.
-pub(crate) fn on_found_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, found: &FoundState) {
+pub(crate) fn on_found_settings(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, found: &FoundState) {
     let expected: Vec<Box<str>> = core.state.pinned().unread_settings(node).map(Box::from).collect();
     if !expected.is_empty() {
         core.state.pinned_mut().end_unread_settings(node);
@@ -105,6 +106,10 @@ pub(crate) fn on_found_settings(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, fo
     for (name, (finding, bytes)) in
         roles.chain(found.settings.iter().filter(|(name, _)| !ROLES.contains(&name.as_str())))
     {
+        // The statement was strict, so it is this session that has defined the setting, even if that has no value any more.
+        if is_undefined_at_login(ctx.client.key(), name) {
+            define_setting(ctx, core, name);
+        }
         let gucs = core.state.gucs();
         let is_expected = expected.iter().any(|it| **it == **name);
         if *finding == Finding::Default

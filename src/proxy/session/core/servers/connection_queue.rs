@@ -39,7 +39,15 @@ impl Servers {
         }
         let since = self.shared_pooling.start_waiting(ctx);
         match &self.shared_pooling.shared_pool {
-            Some((_, shared_pool)) => ctx.pool.enqueue(shared_pool, node, ctx.client.slot(), since),
+            Some((_, shared_pool)) => {
+                ctx.pool.enqueue(
+                    shared_pool,
+                    node,
+                    ctx.client.slot(),
+                    since,
+                    ctx.client.setting_mask().is_strict,
+                );
+            }
             None => ctx.pool.wait_outside(
                 ctx.client.slot(),
                 ctx.client.checkout_request(Duration::ZERO),

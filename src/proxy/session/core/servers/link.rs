@@ -40,6 +40,8 @@ pub(crate) struct AttachedServer {
     pub(super) lists_channels: bool,
     /// The connection has values for `lastval()` that the session has not saved yet.
     pub(super) is_held: bool,
+    /// The connection has run more than another one could repeat for the session (`settings/custom_names.rs`).
+    pub(super) has_run_strict: bool,
     pub(super) cleanup: Cleanup,
 }
 
@@ -188,6 +190,14 @@ impl AttachedServer {
     pub(crate) fn demote(&mut self, is_busy: bool) {
         self.is_former_primary = is_busy;
         self.was_primary = is_busy;
+    }
+
+    pub(crate) fn has_run_strict(&self) -> bool {
+        self.has_run_strict
+    }
+
+    pub(crate) fn note_strict_statement(&mut self) {
+        self.has_run_strict = true;
     }
 
     pub(crate) fn is_held(&self) -> bool {

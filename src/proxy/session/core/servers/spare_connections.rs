@@ -61,6 +61,31 @@ impl Core {
         }
     }
 
+    /// Returns the connection to `node`, because it has custom settings that the next statement must not see. It has run nothing
+    /// that the next connection does not repeat, which may include BEGIN.
+    #[cold]
+    pub(crate) fn exchange_connection(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
+        let slot = self.servers.link(node).pool_slot;
+        // If the pool cannot tell these settings from the session's own, it would offer the same connection again.
+        let would_return = ctx.client.setting_mask().may_use(ctx.pool.held(slot).setting_mask());
+        if !would_return && self.state.transaction().is_none() && may_share(ctx, self) {
+            self.release_shared(ctx);
+        }
+        if !self.servers.is_attached_to(node) {
+            return;
+        }
+        self.servers.forget(node);
+        if let Some(tx) = self.state.transaction_mut() {
+            tx.forget_begin(node);
+        }
+        if would_return {
+            ctx.pool.evict_unfit(ctx.wire, slot);
+        } else {
+            let may_reset = ctx.pool.settings().can_recycle() || !ctx.config.shares_connections();
+            ctx.pool.release(ctx.wire, slot, may_reset, ctx.shared.now);
+        }
+    }
+
     /// Returns connections to the shared pool. Those with other settings are reset: between the requests of a member,
     /// or if `is_urgent`.
     pub(crate) fn return_connections(&mut self, ctx: &mut Ctx<'_>, is_urgent: bool) {

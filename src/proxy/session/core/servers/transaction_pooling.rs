@@ -52,9 +52,11 @@ impl Core {
                 .and_then(|query| ctx.client.route_entry_of(query))
                 .is_some_and(|entry| entry.is_short_read());
 
-        let (_, shared_pool) = self.servers.shared_pooling.shared_pool.as_ref()?;
-        let checkout =
-            ctx.pool.checkout_shared(shared_pool, node, ctx.client.slot(), is_short_read, since, now);
+        let (_, shared_pool) = self.servers.shared_pooling.shared_pool.as_mut()?;
+        let mask = ctx.client.setting_mask();
+        ctx.pool.waiting.follow_setting_bits(shared_pool, mask.bits);
+        let kind = (is_short_read, mask.is_strict);
+        let checkout = ctx.pool.checkout_shared(shared_pool, node, ctx.client.slot(), kind, since, now);
         if checkout == SharedCheckout::Wait {
             self.servers.shared_pooling.start_waiting(ctx);
         }
@@ -104,8 +106,12 @@ impl Core {
             listens: false,
             lists_channels: false,
             is_held: false,
+            has_run_strict: false,
             cleanup: Cleanup::default(),
         };
+        if let Some(connection) = ctx.pool.get(pool_slot) {
+            connection.define_settings(ctx.client.defined_settings());
+        }
         link.is_unadjusted = !opening && self.reuse_server_state(ctx, &mut link);
 
         // Most sessions use one or two nodes, and `push` alone would allocate room for four.
@@ -240,6 +246,7 @@ impl Core {
             key: Rc::clone(ctx.client.key()),
             has_proved: ctx.client.secret().is_some(),
             settings: self.state.gucs().all(ctx.catalog_epoch()),
+            setting_bits: ctx.client.defined_settings().bits(),
         };
         self.servers.shared_pooling.shared_pool =
             Some((self.state.gucs().newest(), ctx.pool.waiting.join(pool_key)));

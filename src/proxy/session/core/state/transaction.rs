@@ -239,6 +239,11 @@ impl Transaction {
         self.write_node = Some(node);
     }
 
+    /// Records that the next connection to a node needs the BEGIN again. The former one has run nothing but settings.
+    pub(crate) fn forget_begin(&mut self, node: NodeId) {
+        self.write_node.take_if(|it| *it == node);
+    }
+
     /// Records that the transaction fails on its write node, and returns that.
     pub(crate) fn fail_on_write_node(&mut self) -> Option<NodeId> {
         self.failed_on = self.write_node;
