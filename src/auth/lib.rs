@@ -22,6 +22,7 @@
 //! | How does pgbalancer log in to a server? | `auth/server_login.rs`; with expiring passwords, `auth/server_password.rs` |
 //! | Who may log in to the REST API and to PCP? | `auth/rest_users.rs`, `auth/token.rs`, `auth/pcp_conf.rs` |
 //! | When is the login link of the dashboard valid? | `auth/login_link.rs` |
+//! | Which parameters must be equal on all servers? | `auth/pgclient/server_defaults.rs` |
 //! | Is a user still a superuser? | `auth/pgclient/superuser.rs` |
 //!
 //! # Passwords and files

@@ -100,6 +100,7 @@ mod schema_cache;
 mod second_way_in;
 mod secrets;
 mod sent_passwords;
+mod server_defaults;
 mod session_isolation;
 mod session_limits;
 mod session_overrides;

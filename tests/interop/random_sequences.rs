@@ -6,7 +6,7 @@
 //! depend on earlier transactions. `RANDOM_SEQUENCES_SEED=n` runs sequence n with every configuration, and
 //! `RANDOM_SEQUENCES=n` runs n sequences from there on, each with one configuration.
 //! `RANDOM_SEQUENCES_SERVER` selects a version of PostgreSQL other than 19, or `debian`. A sequence that differs
-//! is shrunk.
+//! is shrunk. The standby has other defaults than the primary, such as another time zone, which no sequence may notice.
 
 mod failures;
 
@@ -33,6 +33,12 @@ const MAX_DIFFERENCES: u64 = 10;
 /// One in this number of sequences begins with the second number of equal transactions.
 const SEQUENCES_PER_HABIT: usize = 6;
 const HABIT_LENGTH: usize = 25;
+
+/// The defaults of the first primary and of the direct server. The standby keeps the built-in values of these.
+const PRIMARY_DEFAULTS: [&str; 2] = ["timezone = 'Asia/Tokyo'", "DateStyle = 'SQL, DMY'"];
+/// The defaults that only the standby has.
+const STANDBY_DEFAULTS: [&str; 3] =
+    ["bytea_output = escape", "search_path = other, public", "array_nulls = off"];
 
 /// Definitions that no sequence changes.
 const SETUP: &str = "
@@ -502,9 +508,10 @@ fn random_sequences_get_what_a_direct_connection_gets() {
         let target = ConnectTarget { port: node.port, ..direct.target(0, "postgres") };
         let mut client = Client::connect(&target);
         // A crashed server must recover within the time limit.
-        for setting in
-            ["log_statement = none", "wal_retrieve_retry_interval = 100", "checkpoint_timeout = '30s'"]
-        {
+        let common =
+            ["log_statement = none", "wal_retrieve_retry_interval = 100", "checkpoint_timeout = '30s'"];
+        let own = if node.id == 0 { &PRIMARY_DEFAULTS[..] } else { &STANDBY_DEFAULTS };
+        for setting in common.iter().chain(own) {
             client.query(&format!("ALTER SYSTEM SET {setting}")).succeeded();
         }
         client.query("SELECT pg_reload_conf()").succeeded();

@@ -14,6 +14,7 @@ pub mod ports;
 pub mod postmaster;
 pub mod repeated_queries;
 pub mod same_server;
+pub mod server_defaults;
 pub mod settings;
 pub mod stream;
 pub mod superuser;

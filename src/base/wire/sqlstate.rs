@@ -39,6 +39,8 @@ pub const CRASH_SHUTDOWN: &str = "57P02";
 pub const CANNOT_CONNECT_NOW: &str = "57P03";
 pub const IDLE_SESSION_TIMEOUT: &str = "57P05";
 pub const SYSTEM_ERROR: &str = "58000";
+pub const UNDEFINED_FILE: &str = "58P01";
+pub const CONFIG_FILE_ERROR: &str = "F0000";
 pub const INTERNAL_ERROR: &str = "XX000";
 pub const DATA_CORRUPTED: &str = "XX001";
 

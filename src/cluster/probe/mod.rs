@@ -31,6 +31,7 @@ use serde::{Deserialize, Serialize};
 use auth::pgclient::client::ClientError;
 use auth::pgclient::conninfo::{Fence, Source};
 use auth::pgclient::same_server::Processes;
+use auth::pgclient::server_defaults::SeenDefaults;
 use base::log::{Level, Line};
 use base::types::NodeId;
 use state::config::{Backend, LogStandbyDelay};
@@ -127,8 +128,8 @@ pub struct Answer {
     pub processes: Option<Processes>,
     /// Time at which the configuration was read last, in the server's format.
     pub reloaded_at: String,
-    /// `default_transaction_isolation` without the settings of the check; empty if it was not queried.
-    pub default_isolation: String,
+    /// The defaults of the server without the settings of the check; empty if they were not queried.
+    pub defaults: SeenDefaults,
     /// Where `synchronous_standby_names` is set; `None` if that was not queried, or the login may not see it.
     pub standby_names_origin: Option<SettingOrigin>,
 }

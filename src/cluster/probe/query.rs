@@ -9,6 +9,7 @@ use auth::pgclient::client::{Client, ClientError, Row};
 use auth::pgclient::conninfo::Source;
 use auth::pgclient::repeated_queries::RepeatedQueries;
 use auth::pgclient::same_server::{PROCESSES_SQL, Processes, SERVER_START_SQL};
+use auth::pgclient::server_defaults::{self, SeenDefaults};
 use base::sys::clock;
 use state::position::{INSERT_POSITION_SQL, Lsn, parse_last_record_end, parse_lsn, parse_timeline};
 use state::shm::ServerStart;
@@ -227,14 +228,12 @@ pub fn query_server(client: &mut Client, limit: Duration) -> Result<Option<Serve
     Ok(rows.and_then(|rows| single(&rows)?.parse().ok()))
 }
 
-/// Returns [`Answer::default_isolation`].
+/// Returns [`Answer::defaults`].
 ///
 /// # Errors
 /// The connection fails, or the time is over.
-pub fn query_isolation(client: &mut Client, limit: Duration) -> Result<String, ClientError> {
-    let rows =
-        client.rows("SELECT reset_val FROM pg_settings WHERE name = 'default_transaction_isolation'", limit);
-    Ok(single(&none_if_refused(rows)?.unwrap_or_default()).unwrap_or_default().to_owned())
+pub fn query_defaults(client: &mut Client, limit: Duration) -> Result<SeenDefaults, ClientError> {
+    Ok(none_if_refused(server_defaults::query(client, limit))?.unwrap_or_default())
 }
 
 fn add_activity(answer: &mut Answer, rows: &[Row]) {
@@ -264,7 +263,7 @@ fn add_setup(answer: &mut Answer, rows: &[Row]) {
 
 /// Replaces the error of a refused query by `None`.
 /// The function may be missing, or the user may lack the privilege.
-fn none_if_refused(rows: Result<Vec<Row>, ClientError>) -> Result<Option<Vec<Row>>, ClientError> {
+fn none_if_refused<T>(rows: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
     match rows {
         Err(error) if error.is_connection_usable() => {
             base::log!(Debug1, "replication check: {error}");

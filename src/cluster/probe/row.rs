@@ -44,7 +44,7 @@ pub(super) fn probe(
         server: node.answer().and_then(|answer| answer.server),
         has_other_instance: node.answer().is_some_and(|answer| answer.has_other_instance),
         lacks_standbys: node.answer().is_some_and(lacks_standbys),
-        default_isolation: node.answer().map_or("", |answer| &answer.default_isolation).into(),
+        default_isolation: node.answer().map_or("", |answer| &answer.defaults.isolation).into(),
         root: root(node, nodes).map(|root| root as u64),
         why: FixedStr::from(why(node, nodes, choice).as_str()),
         ..Probe::default()

@@ -17,12 +17,13 @@ use crate::service::background_tasks::BackgroundTasks;
 use auth::pgclient::client::{Client, ClientError, Limits, Target};
 use auth::pgclient::repeated_queries::RepeatedQueries;
 use auth::pgclient::same_server::{POOLER, shares_processes};
+use auth::pgclient::server_defaults::SeenDefaults;
 use auth::pool_passwd::Secret;
 use base::log;
 use base::sys::clock;
 use base::types::NodeId;
 use cluster::health;
-use cluster::probe::query::{query_history, query_isolation, query_node_again, query_origin, query_server};
+use cluster::probe::query::{query_defaults, query_history, query_node_again, query_origin, query_server};
 use cluster::probe::{Answer, Reply, SettingOrigin, Unreachable};
 use cluster::promotion::{Branch, QuorumChange, QuorumKeeper};
 use state::shm::ServerStart;
@@ -107,8 +108,8 @@ struct Connection {
     client: Client,
     queries: RepeatedQueries,
     branch: Option<Branch>,
-    /// The time of a reload, and the default isolation level after it.
-    isolation: (String, String),
+    /// The time of a reload, and the defaults of the server after it.
+    defaults: (String, SeenDefaults),
     /// Where `synchronous_standby_names` is set, with the time of the reload before that was read.
     origin: Option<(String, Option<SettingOrigin>)>,
     /// Time of the last login for [`Renewal`], or else of its own.
@@ -415,7 +416,7 @@ impl Connection {
             },
             client,
             branch: None,
-            isolation: Default::default(),
+            defaults: Default::default(),
             origin: None,
             renewed_at: Instant::now(),
             is_standby: false,
@@ -475,11 +476,10 @@ impl Connection {
         self.is_standby = answer.in_recovery;
         answer.server = self.server;
         answer.is_pooler = self.is_pooled;
-        if self.isolation.0 != answer.reloaded_at {
-            self.isolation =
-                (answer.reloaded_at.clone(), query_isolation(&mut self.client, job.limits.whole)?);
+        if self.defaults.0 != answer.reloaded_at {
+            self.defaults = (answer.reloaded_at.clone(), query_defaults(&mut self.client, job.limits.whole)?);
         }
-        answer.default_isolation.clone_from(&self.isolation.1);
+        answer.defaults.clone_from(&self.defaults.1);
         if job.keeps_quorum && QuorumKeeper::needs_origin(&answer) {
             if self.origin.as_ref().is_none_or(|(read_after, _)| *read_after != answer.reloaded_at) {
                 let origin = self.run_query(job, |client| {

@@ -36,7 +36,9 @@ use cluster::promotion::{Policy, Record};
 use state::config::{
     Backend, BackendDiscovery, ClusteringMode, Config, LogStandbyDelay, ReadAfterWrite, WorkFile, is_template,
 };
-use state::shm::{Cause, Leadership, NodeAddresses, NodeStatus, PgRole, Purpose, QueryHold, Renumbering};
+use state::shm::{
+    Cause, Leadership, NodeAddresses, NodeDefaults, NodeStatus, PgRole, Purpose, QueryHold, Renumbering,
+};
 
 /// Stands for an `sr_check_period` of 0 where a period is needed.
 const DEFAULT_PERIOD: Duration = Duration::from_secs(10);
@@ -486,6 +488,7 @@ impl Check {
         let first_primary = if is_first { findings.new_primary.flatten() } else { None };
         // The position of a restored or upgraded primary does not cover the earlier commits.
         let is_rejected = findings.probes.iter().any(|(id, probe)| Some(*id) == current && probe.diverged);
+        self.publish_defaults(&nodes);
         self.apply(findings);
         self.sleep.note_round(&self.context.segment, &nodes);
         if !is_rejected {
@@ -693,6 +696,18 @@ impl Check {
                 self.context.segment.nodes.leadership()
             },
             external_delays: self.delays.delays(config),
+        }
+    }
+
+    /// Shows the workers the defaults of the servers, such as the time zone, so that they notice a reload.
+    fn publish_defaults(&self, nodes: &[CheckedNode]) {
+        let segment = &self.context.segment;
+        for (id, answer) in nodes.iter().filter_map(|node| Some((node.id(), node.answer()?))) {
+            let values = answer.defaults.values.0.clone();
+            let read = NodeDefaults { server: answer.server, is_standby: answer.in_recovery, values };
+            if segment.checked_defaults.set(id, &read) {
+                service::wake_workers(segment);
+            }
         }
     }
 

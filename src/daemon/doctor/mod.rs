@@ -17,6 +17,7 @@ mod rehearsal;
 mod rejoin;
 mod replication;
 mod server;
+mod server_defaults;
 mod settings;
 mod single_sign_on;
 mod ties;
@@ -190,6 +191,7 @@ fn diagnose_loaded(
     let accounts = Accounts::read(launch, config);
     let facts = examine_cluster(config, &accounts);
     problems.extend(server::problems(launch, config, &facts));
+    problems.extend(server_defaults::problems(&facts));
     problems.extend(logins::problems(launch, config, &facts));
     problems.extend(replication::problems(launch, config, &facts, &instance));
     problems.extend(recovery_targets::problems(config, &facts));

@@ -7,6 +7,7 @@ use super::logins::{Account, Accounts, quote};
 use crate::supervisor::Launch;
 use auth::pgclient::auth_query::query_password;
 use auth::pgclient::client::{Client, ClientError, Target};
+use auth::pgclient::server_defaults::{self, ServerValues};
 use auth::server_login::LoginError;
 use base::tls::Validity;
 use base::types::NodeId;
@@ -81,6 +82,8 @@ pub(super) struct ServerFacts {
     /// Connections that only superusers or certain roles get.
     pub(super) reserved_connections: u64,
     pub(super) pending_restart: Vec<String>,
+    /// The values of the parameters that change results, such as the time zone.
+    pub(super) defaults: ServerValues,
     /// The recovery targets with which the server has started, each with whether it is on the command line.
     pub(super) recovery_targets: Vec<(String, bool)>,
     /// True for a standby with `hot_standby_feedback = off`.
@@ -214,6 +217,7 @@ impl ServerFacts {
     fn read(&mut self, client: &mut Client, users: &[&str]) {
         self.certificate = client.server_certificate();
         self.answer = query_node_with_history(client, STEP_TIMEOUT).ok();
+        self.defaults = server_defaults::query(client, STEP_TIMEOUT).unwrap_or_default().values;
         let mut rows = |sql: &str| client.rows(sql, STEP_TIMEOUT).unwrap_or_default();
         let directory = rows("SELECT setting FROM pg_catalog.pg_settings WHERE name = 'data_directory'");
         self.data_directory = directory.into_iter().flatten().flatten().next();

@@ -141,6 +141,12 @@ impl Pool {
         }
 
         // Last: a new login, unless recent logins show that it would be slow, exceed a limit or be refused.
+        if request.has_other_node
+            && let Some(failure) =
+                self.logins.server_defaults.recent_refusal(node, key, self.connections.unix_now)
+        {
+            return Checkout::Failed(failure);
+        }
         if let Some(instead) = logins::avoid_slow_login(&self.connections, node, key, request, now) {
             if let Checkout::Full = instead {
                 // Pretend that the pool is full, so that the queue also gets connections that other workers release.

@@ -26,7 +26,7 @@
 //! | `connections` | `Connections` | the table of connections, and their rows in shared memory |
 //! | `passwords` | `Passwords` | the password for each login, also after it has been changed |
 //! | `limits` | `Limits` | whether another connection may be opened, and which one is closed for it |
-//! | `logins` | `Logins` | what logins have found, the defaults of roles, and slow logins |
+//! | `logins` | `Logins` | what logins have found, the defaults of roles and servers, and slow logins |
 //! | `opening` | `Opener` | name lookup, TCP, TLS and the login of a new connection |
 //! | `waiting` | `Waiting` | shared pools, their queues, and which session gets a released connection |
 //! | `moves` | `Moves` | moving idle connections between workers |

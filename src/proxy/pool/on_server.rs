@@ -162,7 +162,10 @@ impl Pool {
     /// session's own password (`logins/defaults.rs`).
     fn on_defaults_found(&mut self, wire: &mut dyn Transport, slot: PoolSlot, found: Found, now: Instant) {
         let table = &mut self.connections;
-        match self.logins.fit_defaults(table, &mut self.limits, &mut self.known.keys, slot, found) {
+        let result = self.logins.fit_defaults(table, &mut self.limits, &mut self.known.keys, slot, found);
+        self.replace_after_reloads(wire);
+        let table = &mut self.connections;
+        match result {
             FitResult::Accepted => return self.on_login_complete(wire, slot, now),
             FitResult::Repeat => {
                 table.held(slot).send_terminate(wire);
@@ -170,6 +173,9 @@ impl Pool {
                     let failure = Failure::shortage("could not connect a second time".to_owned());
                     self.fail_connection(wire, slot, failure);
                 }
+            }
+            FitResult::OtherValues(reason) => {
+                self.fail_connection(wire, slot, Failure::permanent(reason.to_owned()))
             }
             FitResult::OtherRole => {
                 if !passwords::retry_with_own_password(table, wire, slot) {

@@ -127,6 +127,30 @@ impl Pool {
         self.moves.distrust_older(&self.connections.settings, None);
     }
 
+    /// Acts on the reloads of servers that the replication check has found. Returns true if connections have become outdated since the
+    /// last call, so that their sessions must replace them.
+    pub(crate) fn follow_server_defaults(&mut self, wire: &mut dyn Transport) -> bool {
+        self.logins.server_defaults.follow_check(&self.connections);
+        self.replace_after_reloads(wire);
+        std::mem::take(&mut self.logins.server_defaults.has_outdated)
+    }
+
+    /// Replaces the connections that no longer have the server defaults of their sessions (`logins/server_defaults.rs`).
+    pub(super) fn replace_after_reloads(&mut self, wire: &mut dyn Transport) {
+        for change in self.logins.server_defaults.take_changes() {
+            if change.affects_new_clients() {
+                self.logins.forget_all();
+            }
+            let table = &mut self.connections;
+            self.moves.distrust_older(&table.settings, None);
+            for slot in table.select(|it| change.outdates(it)) {
+                table.set_outdated(slot, true);
+            }
+            table.drop_idle(wire, |it| it.attempt.is_outdated);
+            self.logins.server_defaults.has_outdated = true;
+        }
+    }
+
     /// Called when an operator has ended the sessions of a user. Forgets the user's password, and closes the user's connections: now,
     /// or at their release.
     pub(crate) fn forget_user(&mut self, wire: &mut dyn Transport, user: &str) {

@@ -9,6 +9,7 @@
 
 mod auth_throttle;
 mod catalog;
+mod checked_defaults;
 mod commit_log;
 mod connections;
 mod counters;
@@ -61,6 +62,7 @@ mod workers;
 
 pub use auth_throttle::{AuthThrottle, throttled_address};
 pub use catalog::{CatalogRegion, NameMask, TableId, catalog_place, stable_hash};
+pub use checked_defaults::{CheckedDefaults, NodeDefaults};
 pub use commit_log::{CommitLog, ServerStart, Written};
 pub use connections::{ConnectionRegion, SessionWord};
 pub use counters::{Counters, NodeCounters, Totals};

@@ -19,12 +19,12 @@ use super::peers::ChangeMarkers;
 use super::processes::ProcessRegion;
 use super::region::Allocator;
 use super::{
-    AuthThrottle, CacheRegion, CatalogRegion, CommitLog, ConnectionRegion, Counters, DatabaseHolds,
-    EventRings, FailureCounts, Generation, LeaseRegion, MemberWrites, MemoryRegion, MqttRegion, NodeRegion,
-    OriginalTimes, PauseRegion, PeerRegion, PoolBoard, Program, RecentLogins, RecoveryConflicts,
-    RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion, ScramKeyCache, SequenceMarks,
-    SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns, StatementStats, TrafficStats,
-    UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
+    AuthThrottle, CacheRegion, CatalogRegion, CheckedDefaults, CommitLog, ConnectionRegion, Counters,
+    DatabaseHolds, EventRings, FailureCounts, Generation, LeaseRegion, MemberWrites, MemoryRegion,
+    MqttRegion, NodeRegion, OriginalTimes, PauseRegion, PeerRegion, PoolBoard, Program, RecentLogins,
+    RecoveryConflicts, RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion, ScramKeyCache,
+    SequenceMarks, SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns, StatementStats,
+    TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
 };
 use base::sys::clock;
 
@@ -108,6 +108,7 @@ pub struct Regions {
     pub member_writes: MemberWrites,
     pub throttle: AuthThrottle,
     pub logins: RecentLogins,
+    pub checked_defaults: CheckedDefaults,
     pub scram_keys: ScramKeyCache,
     pub fetched: SharedResults,
     pub host_names: HostNames,
@@ -175,6 +176,7 @@ impl Regions {
             member_writes: MemberWrites::declare(memory, commit_log, catalog),
             throttle: AuthThrottle::declare(memory, program),
             logins: RecentLogins::declare(memory, program),
+            checked_defaults: CheckedDefaults::declare(memory, generation),
             scram_keys: ScramKeyCache::declare(memory),
             fetched: SharedResults::declare(memory),
             host_names: HostNames::declare(memory),

@@ -24,6 +24,8 @@
 //! The key also has the OID of the role, so that a new role with the name of a dropped one has a pool of its own. A session may
 //! still log in to a server on which the role has another OID, as after a major upgrade, but only with its own password.
 //!
+//! The settings of the server that change results, such as its time zone, are in the key, too (`server_defaults.rs`).
+//!
 //! All else that a login finds goes into a fingerprint: the OID of the database, other attributes, and the settings of the server.
 //! These values differ between servers, or a change of them also reaches open connections. So they are not in the key: connections
 //! are replaced when a server gives another fingerprint than before. If the query fails, a fingerprint is valid for ten seconds.
@@ -35,20 +37,22 @@ use serde::{Deserialize, Serialize};
 
 use super::Logins;
 use super::login_triggers::{self, TriggerSettings};
+use super::server_defaults::{FoundValues, KeptValues, ServerFit};
 use crate::pool::connections::Connections;
 use crate::pool::known_values::KnownValues;
 use crate::pool::limits::{ConnectionLimits, Limits};
 use crate::pool::{Key, ServerConn};
 use auth::pgclient::access::{Access, IDENTITY_SQL};
 use auth::pgclient::same_server::SERVER_START_SQL;
+use auth::pgclient::server_defaults::{EXTENSION_PARAMETERS, PARAMETERS};
 use base::net::Transport;
 use base::types::{NodeId, PoolSlot};
 use sql::{CLIENT_CHECK_INTERVAL, quote_literal};
 use state::shm::{ServerStart, stable_hash};
 
 /// Begins the query, so that no setting of the role disturbs it. The encoding leaves the bytes as the server has them.
-const OWN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL search_path = pg_catalog, pg_temp; \
-    SET LOCAL statement_timeout = 0; SET LOCAL client_encoding = SQL_ASCII";
+const OWN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = 0; \
+    SET LOCAL client_encoding = SQL_ASCII";
 
 /// Time for which connections with unknown defaults count as equal.
 const UNKNOWN_SECONDS: u64 = 10;
@@ -65,6 +69,7 @@ const SETTINGS_OF_AUDITORS: &str =
 /// Returns the queries for the defaults. Their rows begin with their kind; see [`Found::add_row`].
 ///
 /// A new server process must first load each operator and function that they use, so they have no joins, patterns or sorts.
+/// The settings are read before the query sets its own search path, which would hide where the previous one has come from.
 pub(in crate::pool) fn query(user: &str, with_triggers: bool) -> String {
     let triggers = if with_triggers { login_triggers::SQL } else { "" };
     // A provider may map the user to a role with another name.
@@ -73,12 +78,16 @@ pub(in crate::pool) fn query(user: &str, with_triggers: bool) -> String {
         quote_literal(user)
     );
     let database = "(SELECT oid FROM pg_database WHERE datname = current_database())";
+    let of_extensions =
+        EXTENSION_PARAMETERS.map(|(name, _)| format!("current_setting('{name}', true)")).join(", ");
     format!(
-        "{OWN_SETTINGS}; {triggers}SELECT 'start', {SERVER_START_SQL}; \
+        "{OWN_SETTINGS}; SELECT 'setting', name, reset_val, context, source, boot_val FROM pg_catalog.pg_show_all_settings() \
+         WHERE source OPERATOR(pg_catalog.<>) 'default' \
+         OR name OPERATOR(pg_catalog.=) ANY ('{{{SETTINGS_OF_AUDITORS},{PARAMETERS}}}'); \
+         SET LOCAL search_path = pg_catalog, pg_temp; \
+         {triggers}SELECT 'start', {SERVER_START_SQL}, pg_is_in_recovery(), {of_extensions}; \
          SELECT 'rights', current_user, rolsuper, oid, {IDENTITY_SQL}, rolconnlimit, datconnlimit FROM pg_roles, \
          (SELECT oid AS db, datconnlimit FROM pg_database WHERE datname = current_database() OFFSET 0) own WHERE oid = {role}; \
-         SELECT 'setting', name, reset_val, context, source, boot_val FROM pg_show_all_settings() \
-         WHERE source <> 'default' OR name = ANY ('{{{SETTINGS_OF_AUDITORS}}}'); \
          SELECT 'default', setrole, setdatabase, unnest(setconfig) FROM pg_db_role_setting \
          WHERE setrole IN (0, {role}) AND setdatabase IN (0, {database})"
     )
@@ -101,6 +110,8 @@ pub struct RoleDefaults {
     trigger: TriggerSettings,
     /// What a trigger has set with the rights of a superuser. No statement of the user can restore it.
     privileged: TriggerSettings,
+    /// What the primary has given the session from its own configuration.
+    server: KeptValues,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -129,6 +140,10 @@ impl RoleDefaults {
     /// Returns names and values, in the encoding of the server.
     pub fn settings(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.settings.iter().map(|(name, it)| (name.as_str(), it.value.as_slice()))
+    }
+
+    pub(super) fn kept_values(&self) -> &KeptValues {
+        &self.server
     }
 
     /// True if the database had a login trigger.
@@ -192,6 +207,7 @@ pub(in crate::pool) struct Found {
     server: BTreeMap<String, String>,
     /// The other settings that go into the fingerprint. The entry with the empty name has the value of `IDENTITY_SQL`.
     others: BTreeMap<String, String>,
+    values: FoundValues,
     server_start: Option<ServerStart>,
     limits: ConnectionLimits,
     /// [`RoleSetting::built_in`] of the parameters that are set.
@@ -242,7 +258,11 @@ impl Found {
             [Some(b"trigger"), name, Some(value)] => {
                 self.role.trigger.0.insert(text(name).to_ascii_lowercase(), value.to_vec());
             }
-            [Some(b"start"), time] => self.server_start = text(time).parse().ok(),
+            [Some(b"start"), time, is_standby, ref of_extensions @ ..] => {
+                self.server_start = text(time).parse().ok();
+                self.values.is_standby = text(is_standby) == "t";
+                self.values.add_of_extensions(of_extensions);
+            }
             [Some(b"rights"), name, is_superuser, oid, identity, of_role, of_database] => {
                 // -1 means no limit, and superusers are exempt from both.
                 let limit = |value| text(value).parse().ok().filter(|_| text(is_superuser) != "t");
@@ -254,6 +274,7 @@ impl Found {
             [Some(b"setting"), name, value, Some(context), Some(source), built_in] => {
                 let name = text(name).to_ascii_lowercase();
                 self.built_in.insert(name.clone(), (context == b"user").then(|| text(built_in)));
+                self.values.add(&name, text(value), source);
                 let settings = match (context, source) {
                     _ if VARYING_SETTINGS.contains(&name.as_str()) => return,
                     (b"postmaster" | b"sighup", _) | (_, b"override") => return,
@@ -309,6 +330,7 @@ pub(in crate::pool) struct Fit {
     pub(in crate::pool) role: u32,
     /// Its first login has found other defaults; these are the startup options of the next one.
     pub(in crate::pool) corrections: Option<Vec<(String, String)>>,
+    pub(in crate::pool) server: ServerFit,
     /// The statements that the next login runs, because a login trigger has left other settings.
     pub(in crate::pool) trigger_correction: Option<String>,
     /// These statements remove all differences, so that new clients may use the connection.
@@ -320,6 +342,9 @@ pub(in crate::pool) struct Fit {
     /// The node may have had other defaults when the login began.
     #[serde(skip)]
     may_precede_defaults: bool,
+    /// `ServerDefaults::epoch` when the login began.
+    #[serde(skip)]
+    reload_epoch: u64,
 }
 
 impl Key {
@@ -344,6 +369,11 @@ impl Key {
             .any(|(own, value)| own.eq_ignore_ascii_case(name) || (own == "options" && is_in(value)))
     }
 
+    /// True if the role, the database or the client sets this parameter, so that the value of the server does not count.
+    pub(super) fn overrides(&self, name: &str) -> bool {
+        self.defaults.settings.contains_key(name) || self.may_set(name)
+    }
+
     /// Returns the key with other defaults.
     pub fn with_defaults(self: &Rc<Key>, defaults: &Rc<RoleDefaults>) -> Rc<Key> {
         if self.defaults == *defaults {
@@ -362,6 +392,8 @@ pub(in crate::pool) enum FitResult {
     Repeat,
     /// The password of another client has led to another role than that of the session.
     OtherRole,
+    /// The connection cannot be given the server defaults of its session, for this reason.
+    OtherValues(&'static str),
 }
 
 impl Logins {
@@ -382,7 +414,22 @@ impl Logins {
                 Some(last) => last.defaults.settings != key.defaults.settings,
                 None => changes > 0 && !key.defaults.settings.is_empty(),
             };
-        Fit { is_for_new_client, changes, may_precede_defaults, ..Fit::default() }
+        let reload_epoch = self.server_defaults.epoch();
+        Fit { is_for_new_client, changes, may_precede_defaults, reload_epoch, ..Fit::default() }
+    }
+
+    /// Takes note of the server defaults that a login has found. If a server has been reloaded meanwhile, drops all corrections, and
+    /// returns true: the login must begin again.
+    fn restart_after_reload(&mut self, table: &mut Connections, slot: PoolSlot, found: &Found) -> bool {
+        let ServerConn { node, key, login, .. } = table.held(slot);
+        let (node, key) = (*node, Rc::clone(key));
+        let Fit { is_for_new_client, reload_epoch, .. } = login.fit;
+        let must_restart =
+            !self.server_defaults.note_login(table, (node, found.server_start), &found.values, reload_epoch);
+        if must_restart {
+            table.held(slot).login.fit = self.begin_fit(table, node, &key, is_for_new_client);
+        }
+        must_restart
     }
 
     /// Compares the defaults that a login has found with those in the key of its connection.
@@ -399,6 +446,10 @@ impl Logins {
     ) -> FitResult {
         let changes = login_changes(table);
         let unix_now = table.unix_now;
+        let primary = table.shm.segment().and_then(|segment| segment.nodes.primary());
+        if !found.has_failed && self.restart_after_reload(table, slot, &found) {
+            return FitResult::Repeat;
+        }
         let connection = table.held(slot);
         let login = &mut connection.login;
 
@@ -415,30 +466,45 @@ impl Logins {
         login.server_start = found.server_start;
         login.fit.may_have_trigger = found.may_have_trigger;
 
+        if login.fit.server.is_ignored(&found.values) {
+            return FitResult::OtherValues("the server has ignored the startup options");
+        }
         // A login is corrected only once. Replication connections, and those that must stay unused for the first statement of a
         // client, have not run the query, so there is nothing to compare.
         if login.fit.corrections.is_some() || login.stays_unused || connection.key.is_replication() {
             return FitResult::Accepted;
         }
-        login.fit.fingerprint = stable_hash(&(
-            &found.role,
-            &found.server,
-            &found.others,
-            found.has_failed.then_some(unix_now / UNKNOWN_SECONDS),
-        ));
+        // Options for the server defaults hide the server's own values, so the fingerprint stays that of the first login.
+        let has_server_options = !login.fit.server.options.is_empty();
+        if !has_server_options {
+            login.fit.fingerprint = stable_hash(&(
+                &found.role,
+                &found.server,
+                &found.others,
+                found.has_failed.then_some(unix_now / UNKNOWN_SECONDS),
+            ));
+        }
         login.fit.identity = identity_hash(found.others.get(""));
         if found.has_failed {
+            // Nothing shows that this node has the values of the session, and reads can go elsewhere.
+            let is_other_node = primary.is_some_and(|it| it != connection.node);
+            if is_other_node && !login.fit.is_for_new_client && connection.key.defaults.role != 0 {
+                return FitResult::OtherValues("could not read the settings of the server");
+            }
             return FitResult::Accepted;
         }
 
-        // Remember the server's own values, which a correction needs to undo a default that was added later. The query sets two
-        // parameters for itself, which hides their source. Their value is the server's unless the role or the client overrides it.
-        for name in ["search_path", "statement_timeout"] {
-            let is_own = found.role.settings.contains_key(name) || connection.key.may_set(name);
-            if !is_own && let Some(value) = found.others.get(name) {
-                found.server.insert(name.to_owned(), value.clone());
-            }
+        // Remember the server's own values, which a correction needs to undo a default that was added later. The query sets its own
+        // timeout, which hides the source. The value is the server's unless the role or the client overrides it.
+        let is_overridden =
+            |name: &str| found.role.settings.contains_key(name) || connection.key.may_set(name);
+        let timeout = "statement_timeout";
+        if !is_overridden(timeout)
+            && let Some(value) = found.others.get(timeout)
+        {
+            found.server.insert(timeout.to_owned(), value.clone());
         }
+        let of_new_client = self.server_defaults.keep(&found.values, is_overridden);
         let server = self.server_settings.get_or_insert_mut(connection.key.user.clone(), BTreeMap::new);
         server.retain(|name, _| found.others.contains_key(name));
         server.extend(found.server);
@@ -447,31 +513,43 @@ impl Logins {
         if !login.fit.is_for_new_client {
             found.role.role = connection.key.defaults.role;
         }
-        // Even if the catalog shows the right defaults, the server process may have started just before they were replayed.
-        if *connection.key.defaults == found.role {
-            let may_be_older = std::mem::take(&mut login.fit.may_precede_defaults);
-            return if may_be_older { FitResult::Repeat } else { FitResult::Accepted };
-        }
+        let takes_values = login.fit.is_for_new_client && !has_server_options;
+        found.role.server =
+            if takes_values { &of_new_client } else { &connection.key.defaults.server }.clone();
 
         // A new client adopts what was found. If a change was committed during the login, the process may still have the values
         // from before it, so no other session gets this connection.
-        if login.fit.is_for_new_client {
+        if login.fit.is_for_new_client && *connection.key.defaults != found.role {
             connection.attempt.is_retired |=
                 changes != login.fit.changes && connection.key.defaults.settings != found.role.settings;
-            connection.key = keys.share(connection.key.with_defaults(&Rc::new(found.role)));
-            return FitResult::Accepted;
+            connection.key = keys.share(connection.key.with_defaults(&Rc::new(found.role.clone())));
+        }
+        if !has_server_options {
+            login.fit.server = self.server_defaults.fit(&connection.key, &found.values, &of_new_client);
+        }
+        let needs_server_options = !has_server_options && !login.fit.server.options.is_empty();
+
+        // Even if the catalog shows the right defaults, the server process may have started just before they were replayed.
+        if *connection.key.defaults == found.role {
+            let may_be_older = std::mem::take(&mut login.fit.may_precede_defaults);
+            return if may_be_older || needs_server_options {
+                FitResult::Repeat
+            } else {
+                FitResult::Accepted
+            };
         }
 
         // A connected client gets its old defaults back through startup options, except where its own options override them anyway.
         let mut corrections = connection.key.defaults.corrections(&found.role, server);
-        corrections.retain(|(name, _)| !connection.key.may_set(name));
         let own = &connection.key.defaults;
+        corrections.retain(|(name, _)| !connection.key.may_set(name) && !own.server.has(name));
         // Without a role, the login of the client could not read its defaults.
         if own.role != 0 {
             login.fit.trigger_correction = own.trigger.correction(&found.role.trigger);
             login.fit.is_fully_corrected = own.differ_only_by_trigger(&found.role);
         }
-        if login.fit.corrections.insert(corrections).is_empty() && login.fit.trigger_correction.is_none() {
+        let needs_options = !login.fit.corrections.insert(corrections).is_empty() || needs_server_options;
+        if !needs_options && login.fit.trigger_correction.is_none() {
             return FitResult::Accepted;
         }
         FitResult::Repeat

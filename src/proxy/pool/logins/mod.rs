@@ -15,11 +15,12 @@
 //! hash is valid for `login_cache_ttl`, unless the server refuses the password or an operator ends the sessions of the user before
 //! that. Without a valid hash, the client causes a login, and never gets a pooled connection before that login has succeeded.
 //!
-//! `defaults.rs` compares the defaults of the role that a login has found with those of its session, and `slow_logins.rs` keeps
-//! sessions from waiting for a login that takes too long.
+//! `defaults.rs` compares the defaults of the role that a login has found with those of its session, and `server_defaults.rs`
+//! those of the server. `slow_logins.rs` keeps sessions from waiting for a login that takes too long.
 
 mod defaults;
 mod login_triggers;
+mod server_defaults;
 mod slow_logins;
 
 use std::collections::BTreeMap;
@@ -43,6 +44,7 @@ use auth::server_login::RequestedAuth;
 use base::types::{NodeId, SessionSlot};
 use defaults::identity_hash;
 use routing::catalog::scope::SessionPath;
+use server_defaults::ServerDefaults;
 use sql::Isolation;
 use state::shm::{LoginId, Segment};
 
@@ -74,6 +76,9 @@ pub(crate) struct KnownLogin {
     pub default_isolation: Option<Isolation>,
     pub path: Rc<SessionPath>,
     pub defaults: Rc<RoleDefaults>,
+    /// The node was a standby, and startup options have replaced its defaults by those of the primary. Once it is promoted, new
+    /// clients must get its own.
+    pub has_values_of_primary: bool,
     /// Hash of the role's attributes and the settings that the login has found (`defaults.rs`).
     fingerprint: u64,
     /// Hash of only the OIDs and the attributes of the role, which are equal on all nodes.
@@ -121,6 +126,7 @@ impl ServerConn {
             default_isolation: self.login.default_isolation,
             path: Rc::clone(&self.login.path),
             defaults: self.key.defaults.with_role(self.login.fit.role),
+            has_values_of_primary: !self.login.fit.server.options.is_empty(),
             fingerprint: self.login.fit.fingerprint,
             identity: self.login.fit.identity,
             changes: self.login.fit.changes,
@@ -142,6 +148,7 @@ pub(crate) struct Logins {
     /// role, which hides the server's value. They are kept by user, since a user can influence what its logins find. Without an
     /// entry, the built-in value counts.
     server_settings: LruCache<String, BTreeMap<String, String>>,
+    pub(crate) server_defaults: ServerDefaults,
     /// Unix time of the last `Report::FailingLogins` for each node.
     reported_failures: BTreeMap<NodeId, u64>,
     /// Keys for which a login was refused after its session had stopped waiting, so that no client got the error.
@@ -157,6 +164,7 @@ impl Logins {
             awaited: Vec::new(),
             accepted: Vec::new(),
             server_settings: LruCache::sparse(MAX_KNOWN),
+            server_defaults: ServerDefaults::new(),
             reported_failures: BTreeMap::new(),
             unheard_failures: LruCache::sparse(MAX_KNOWN),
         }
@@ -173,6 +181,10 @@ impl Logins {
         // A corrected login imitates the role defaults of an old session (`defaults.rs`), and so does not show what a new client
         // would get.
         if connection.login.fit.corrections.is_some() {
+            return Some(false);
+        }
+        if connection.login.fit.server.is_unlike_new_login {
+            self.accepted.push(connection.login.id);
             return Some(false);
         }
         let login = connection.known_login();
@@ -210,10 +222,12 @@ impl Logins {
                     || (known.node == node && known.fingerprint != arrived.fingerprint))
         };
         let mut nodes = settings.node_addresses.iter().map(|address| address.node);
-        if nodes.any(|node| self.known.peek(&(node, Rc::clone(&key))).is_some_and(differs)) {
+        if nodes.any(|node| self.known.peek(&(node, Rc::clone(&key))).is_some_and(differs))
+            || !self.server_defaults.accepts_arrived(connection)
+        {
             return false;
         }
-        if !needs_roles {
+        if !needs_roles && !connection.login.fit.server.is_unlike_new_login {
             self.known.get_or_insert((node, key), || arrived);
         }
         true
@@ -233,6 +247,9 @@ impl Logins {
         connection: &ServerConn,
         failure: &Failure,
     ) {
+        if connection.is_opening() {
+            self.server_defaults.note_failure(connection, failure, table.unix_now);
+        }
         // A wrong password or a full server says nothing about the health of the node.
         if connection.is_opening() && failure.is_transient() && failure.exceeded_limit().is_none() {
             self.report_failing(outbox, connection.node, table.unix_now);

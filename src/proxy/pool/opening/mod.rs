@@ -289,9 +289,10 @@ impl Opener {
             .with_require_auth(node.require_auth);
 
         // If `ALTER ROLE … SET` or the like has changed a default since the session began, the corrections are the startup options
-        // that restore the session's value (`logins/defaults.rs`).
+        // that restore the session's value (`logins/defaults.rs`). Further ones replace defaults of the server.
         let fit = &connection.login.fit;
-        let options = [fit.corrections.as_deref().unwrap_or_default(), &key.options].concat();
+        let options =
+            [fit.corrections.as_deref().unwrap_or_default(), &fit.server.options, &key.options].concat();
         let options = auth::pgclient::conninfo::with_options(options, &node.options);
         let application = connection.login.application_name.as_deref();
         let stays_unused = connection.login.stays_unused;

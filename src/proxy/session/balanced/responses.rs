@@ -20,13 +20,14 @@ use crate::session::commands::{ResultChange, adapt_process_call, missing_signal_
 use crate::session::core::Core;
 use crate::session::core::servers::{begin_copy_in, end_internal_query, on_internal_message};
 use crate::session::core::state::ServerState;
-use crate::session::failover::{is_recovery_conflict, on_recovery_conflict};
+use crate::session::failover::{is_recovery_conflict, on_recovery_conflict, repeat_for_missing_file};
 use crate::session::listen::is_on_shared_channel;
 use crate::session::prepared::{CHANGED_TYPES, forget_description, on_statement_closed};
 use crate::session::settings::{
     expect_follow_up, on_shown_setting, report_shown_settings, reports_startup_setting,
     with_original_position,
 };
+use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::{self, ErrorFields, TxStatus};
 use base::wire::frame::{self, Header};
@@ -413,6 +414,9 @@ impl Balanced {
         let reported = own_error.as_deref().unwrap_or(body);
         let will_be_retried = self.failover.retry_read_only_error(ctx, &mut self.core, node, reported);
         if !will_be_retried {
+            if repeat_for_missing_file(ctx, &mut self.core, &self.chooser, node, &fields) {
+                return ResponseAction::RepeatOnPrimary;
+            }
             ctx.client.log_error(node, pid, &fields, simple);
             self.core.count_failed_message(ctx, slot);
         }
@@ -523,6 +527,10 @@ fn on_parameter(
         // No statement of the session explains this change, so the server has reloaded its configuration. That may have changed
         // how literals are read, so drop the statements that the connection keeps for all sessions.
         backend.close_shared(0);
+        let name = backend::parameter_status(body).map(|(name, _)| name).unwrap_or_default();
+        if ctx.pool.logins.server_defaults.suspects_reload(name, ctx.shared.now) {
+            ctx.shared.tasks.push(WorkerTask::CheckNodeRoles);
+        }
     }
     let is_for_client = core.state.settings_mut().on_parameter(ctx, node, body, is_internal);
     if is_for_client { ResponseAction::Forward } else { ResponseAction::Drop }

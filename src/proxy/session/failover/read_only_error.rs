@@ -5,11 +5,14 @@
 //! answer for the client. If the presumed primary returns 25006, it may have become a standby: its role is
 //! queried, and the statement waits if a new primary can be expected (`primary_search.rs`). A retry is possible as long as
 //! the client has received only metadata of the response.
+//!
+//! A read is also retried on the primary if the host of the standby lacks a file that it needs, such as the library of an extension.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Failover;
+use super::recovery_conflict::is_missing_file;
 use crate::session::catalog::query_catalog;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
@@ -105,7 +108,7 @@ impl Failover {
     ) -> bool {
         let fields = backend::error(body).unwrap_or_default();
         let read_only = fields.sqlstate() == sqlstate::READ_ONLY_SQL_TRANSACTION;
-        if (!read_only && fields.sqlstate() != sqlstate::FEATURE_NOT_SUPPORTED)
+        if !(read_only || fields.sqlstate() == sqlstate::FEATURE_NOT_SUPPORTED || is_missing_file(&fields))
             || fields.is_changed_result_type()
         {
             // The client knows the old types: it must prepare the statement again.

@@ -31,8 +31,7 @@ const RAISE_ROUTINE: &[u8] = b"exec_stmt_raise";
 pub(crate) fn is_recovery_conflict(ctx: &Ctx<'_>, node: NodeId, error: &ErrorFields<'_>) -> bool {
     matches!(error.code, SERIALIZATION_FAILURE | DEADLOCK_DETECTED)
         && error.routine != Some(RAISE_ROUTINE)
-        && ctx.routes.mode == Mode::StreamingReplication
-        && ctx.shared.cluster.primary.is_some_and(|primary| primary != node)
+        && is_standby(ctx, node)
 }
 
 /// Handles a conflict on a standby. After `RepeatedOnPrimary` the caller must withhold the error, and close the connection.
@@ -43,22 +42,73 @@ pub(crate) fn on_recovery_conflict(
     chooser: &NodeChooser,
     node: NodeId,
 ) -> ConflictOutcome {
-    if repeat_on_primary(ctx, core, chooser, node) {
+    if repeat_after_conflict(ctx, core, chooser, node) {
         return ConflictOutcome::RepeatedOnPrimary;
     }
 
-    let conflicts = ctx.shared.segment.recovery_conflicts;
+    // An idle transaction that has only read there continues without an error.
+    if mark_failed_reads(ctx, core, chooser, node) || is_answering(ctx, core, node) {
+        ctx.shared.segment.recovery_conflicts.count(node, ConflictOutcome::NotRepeated);
+    }
+    ConflictOutcome::NotRepeated
+}
+
+/// True if the server has not found a file on its host: the library of an extension, or a dictionary for text search. Replication
+/// copies the definitions that refer to such files, but not the files.
+pub(super) fn is_missing_file(error: &ErrorFields<'_>) -> bool {
+    matches!(error.sqlstate(), sqlstate::UNDEFINED_FILE | sqlstate::CONFIG_FILE_ERROR)
+        && error.routine != Some(RAISE_ROUTINE)
+}
+
+/// Treats a missing file on a standby like a conflict, for the requests that `read_only_error.rs` cannot retry, such as those of a
+/// pipeline. After true, the caller must withhold the error, and close the connection.
+pub(crate) fn repeat_for_missing_file(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    chooser: &NodeChooser,
+    node: NodeId,
+    error: &ErrorFields<'_>,
+) -> bool {
+    if !is_missing_file(error) || !is_standby(ctx, node) {
+        return false;
+    }
+    // Unlike a conflict, this would fail on the standby each time. So the read runs on the primary whatever its weight is, like
+    // any statement that a standby has rejected.
+    let primary =
+        ctx.view.primary.filter(|it| !ctx.client.is_read_only() && core.state.write_node(ctx) == Some(*it));
+    let is_repeated = repeat_on_primary(ctx, core, primary, node);
+    if is_repeated {
+        core.requests.note_rejection(node);
+    } else {
+        mark_failed_reads(ctx, core, chooser, node);
+    }
+    is_repeated
+}
+
+fn is_standby(ctx: &Ctx<'_>, node: NodeId) -> bool {
+    ctx.routes.mode == Mode::StreamingReplication
+        && ctx.shared.cluster.primary.is_some_and(|primary| primary != node)
+}
+
+/// Lets the client's next try of the reads that have failed on `node` run on the primary. Returns false if no read has failed.
+fn mark_failed_reads(ctx: &mut Ctx<'_>, core: &Core, chooser: &NodeChooser, node: NodeId) -> bool {
     let failed = failed_reads(ctx, core, node);
     if primary_for_repeat(ctx, core, chooser).is_some() {
         for read in &failed {
-            conflicts.mark(read.key(ctx), ctx.shared.micros());
+            ctx.shared.segment.recovery_conflicts.mark(read.key(ctx), ctx.shared.micros());
         }
     }
-    // An idle transaction that has only read there continues without an error.
-    if !failed.is_empty() || is_answering(ctx, core, node) {
-        conflicts.count(node, ConflictOutcome::NotRepeated);
+    !failed.is_empty()
+}
+
+/// Calls `repeat_on_primary`, and counts the conflict if that succeeds.
+fn repeat_after_conflict(ctx: &mut Ctx<'_>, core: &mut Core, chooser: &NodeChooser, node: NodeId) -> bool {
+    let primary = primary_for_repeat(ctx, core, chooser);
+    let is_repeated = repeat_on_primary(ctx, core, primary, node);
+    if is_repeated {
+        ctx.shared.segment.recovery_conflicts.count(node, ConflictOutcome::RepeatedOnPrimary);
     }
-    ConflictOutcome::NotRepeated
+    is_repeated
 }
 
 /// Prepares to close the connection to a standby on which the replay blocks the session. False: the client would notice that.
@@ -74,7 +124,7 @@ pub(super) fn leave_blocked_standby(
             && chooser.primary_for_reads(ctx, core).is_some()
             && prepare_to_leave(ctx, core, chooser, node)
     } else {
-        repeat_on_primary(ctx, core, chooser, node)
+        repeat_after_conflict(ctx, core, chooser, node)
     };
     if can_leave {
         core.servers.avoid_node(ctx, node);
@@ -88,8 +138,7 @@ fn primary_for_repeat(ctx: &Ctx<'_>, core: &Core, chooser: &NodeChooser) -> Opti
 }
 
 /// Lets the requests run on the primary once the connection to `node` is closed. False: that is not possible.
-fn repeat_on_primary(ctx: &mut Ctx<'_>, core: &mut Core, chooser: &NodeChooser, node: NodeId) -> bool {
-    let primary = primary_for_repeat(ctx, core, chooser);
+fn repeat_on_primary(ctx: &mut Ctx<'_>, core: &mut Core, primary: Option<NodeId>, node: NodeId) -> bool {
     if primary.is_none() || !is_answering(ctx, core, node) {
         return false;
     }
@@ -106,7 +155,6 @@ fn repeat_on_primary(ctx: &mut Ctx<'_>, core: &mut Core, chooser: &NodeChooser, 
         tx.leave_read_node(node, primary);
     }
     core.requests.repeat_on_primary();
-    ctx.shared.segment.recovery_conflicts.count(node, ConflictOutcome::RepeatedOnPrimary);
     true
 }
 

@@ -111,6 +111,7 @@ impl Login {
         let is_recent = ctx.is_recent_login(id)
             && known.as_ref().is_some_and(|it| {
                 ctx.is_recent_login(it.confirmed_by(id, ctx.shared.segment.logins.changes()))
+                    && !(it.has_values_of_primary && ctx.shared.cluster.primary == Some(node))
                     && (!is_unverified || ctx.is_recent_login(it.password_checked_by(id)))
             });
         let must_log_in = !is_recent && ctx.client.login_need() == LoginNeed::None;

@@ -226,6 +226,7 @@ impl SessionTable {
 
         // Idle connections go first, so that the sessions that are woken below cannot check them out.
         self.pool.connections.drop_idle(wire, |backend| !view.is_usable(backend.node));
+        self.follow_server_defaults(wire);
         self.pool.limits.follow_limit_share(
             &mut self.pool.connections,
             wire,
@@ -293,6 +294,15 @@ impl SessionTable {
         }
         self.shared.tasks.extend(moved.into_iter().map(WorkerTask::NodeMoved));
         self.leave_outdated_servers(wire);
+    }
+
+    /// Replaces the connections whose time zone or other server defaults differ from those of their sessions after a reload.
+    fn follow_server_defaults(&mut self, wire: &mut dyn Transport) {
+        if self.pool.follow_server_defaults(wire) {
+            // If a login has found the reload, the other workers learn of it from the replication check.
+            self.shared.tasks.push(WorkerTask::CheckNodeRoles);
+            self.leave_outdated_servers(wire);
+        }
     }
 
     fn leave_outdated_servers(&mut self, wire: &mut dyn Transport) {
@@ -419,6 +429,7 @@ impl SessionTable {
                 .map(WorkerTask::CloseIdleConnections),
         );
         self.follow_server_isolation();
+        self.follow_server_defaults(wire);
         self.shared.event_triggers.expire(self.shared.micros());
         self.shared.catalog_checks.expire(self.shared.micros());
         self.wake_catalog_waiters(wire);

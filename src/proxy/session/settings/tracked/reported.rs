@@ -179,10 +179,22 @@ impl SessionSettings {
         if !self.report_parameter(name, value) {
             return false;
         }
-        if is_primary {
+        if is_primary && !self.is_reloaded_value(ctx, name, value) {
             self.note_reported_setting(name);
         }
         true
+    }
+
+    /// True if a known reload of the primary accounts for a report. The pool gives that value to the session's other connections.
+    /// Tracking it like a SET would keep the session from following the next reload.
+    fn is_reloaded_value(&self, ctx: &Ctx<'_>, name: &[u8], value: &[u8]) -> bool {
+        let defaults = &ctx.pool.logins.server_defaults;
+        defaults.has_reloads() && {
+            let name = String::from_utf8_lossy(name).to_ascii_lowercase();
+            self.gucs.resets_to_login()
+                && self.gucs.value(&name).is_none()
+                && defaults.current(ctx.client.key()).get(&name).is_some_and(|it| it.as_bytes() == value)
+        }
     }
 
     /// Records that a function has changed these settings. The end of an open transaction may change them back, and
