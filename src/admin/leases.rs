@@ -72,7 +72,7 @@ fn find_cause(segment: &Segment, config: &Config, primary: NodeId) -> String {
         let store = config.wd_leader_election.word();
         return if vote.term > 0 && vote.backed.is_none() && config.needs_write_lease() {
             disagreement
-        } else if config.shares_writes() {
+        } else if config.demands_member_writes() {
             format!("{store} does not answer, or the other members do not know this one yet")
         } else {
             format!("{store} does not answer")

@@ -2,8 +2,8 @@
 //!
 //! Routing depends only on this snapshot and never reads shared memory, so that decisions are reproducible.
 
-use crate::config::Config;
-use crate::shm::{DatabaseHold, FixedStr, NodeStatus, PgRole, QueryHold, Segment};
+use crate::config::{Config, ReadAfterWrite};
+use crate::shm::{DatabaseHold, FixedStr, NodeStatus, PgRole, PgStatus, QueryHold, Segment};
 use base::types::NodeId;
 
 /// Maximum number of retries if the state changes while it is copied.
@@ -36,6 +36,8 @@ pub struct ClusterView {
     pub paused: bool,
     /// The other program of an upgrade may confirm writes, so `read_after_write = global` works as `strict`.
     pub has_other_program: bool,
+    /// The mode that takes the place of a default `read_after_write = global`, so that reads see the writes of other instances.
+    pub mode_for_instances: Option<ReadAfterWrite>,
     /// Databases that operators have paused or closed for new clients.
     pub held_databases: Vec<DatabaseHold>,
 }
@@ -110,6 +112,7 @@ impl ClusterView {
         let held_databases = segment.database_holds.all().collect();
         let suspects = find_suspects(segment, &nodes);
         ClusterView {
+            mode_for_instances: find_mode_for_instances(segment, primary.filter(|id| !suspects.contains(id))),
             primary,
             home: None,
             main,
@@ -194,6 +197,21 @@ impl ClusterView {
     /// True if sessions may use the node.
     pub fn is_usable(&self, id: NodeId) -> bool {
         self.node(id).is_some_and(|node| node.usable)
+    }
+}
+
+/// Returns the mode in which reads see the writes through other instances, if there are any.
+///
+/// Both modes need the primary's WAL position. Nobody has asked for them, so they must not stop reads that `global` would serve,
+/// and apply only while the primary answers.
+fn find_mode_for_instances(segment: &Segment, primary: Option<NodeId>) -> Option<ReadAfterWrite> {
+    let probe = segment.nodes.get(primary?).probe;
+    if probe.pg_status == PgStatus::Down || probe.has_timed_out {
+        None
+    } else if segment.nodes.has_unlisted_instance() {
+        Some(ReadAfterWrite::Strict)
+    } else {
+        segment.peers.has_channel().then_some(ReadAfterWrite::Members)
     }
 }
 

@@ -34,7 +34,7 @@ fn events(balancer: &Balancer) -> Vec<Value> {
 }
 
 /// Waits for an incident in this state.
-pub(super) fn incident(balancer: &Balancer, kind: &str, state: &str) -> Value {
+pub(crate) fn incident(balancer: &Balancer, kind: &str, state: &str) -> Value {
     let find = || events(balancer).into_iter().find(|event| event["kind"] == kind && event["new"] == state);
     wait::until(&format!("{kind} {state}"), 2 * wait::LIMIT, find)["incident"].clone()
 }

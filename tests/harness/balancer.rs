@@ -174,6 +174,12 @@ impl Conf {
         for (name, value) in &self.values {
             writeln!(text, "{name} = {value}").unwrap();
         }
+        // The instances of all other tests use the same primary, so the default would make every read strict.
+        let is_recommended =
+            self.values.get("profile").is_some_and(|profile| profile.contains("recommended"));
+        if self.has_shared_cluster && is_recommended && !self.values.contains_key("read_after_write") {
+            text += "read_after_write = global\n";
+        }
         text
     }
 }

@@ -21,6 +21,7 @@ mod only_node;
 pub(crate) mod operations_under_load;
 mod operator_promotion;
 mod operator_table;
+mod other_instances;
 mod outages;
 mod primary_record;
 mod promoted_transactions;

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::cases::read_after_write::delayed;
 use crate::harness::balancer::Conf;
+use crate::harness::replay::Replay;
 use crate::harness::{Balancer, Client, Cluster, wait};
 
 const READ: &str = "SELECT current_setting('port') || ' ' || n FROM written";
@@ -63,6 +64,23 @@ fn read_during_writes(cluster: &Cluster, conf: Conf) -> (usize, usize) {
     let share = nodes.iter().filter(|node| **node != 0).count() * 100 / nodes.len();
     eprintln!("{backward} of {} reads went back; standbys served {share}%", READERS * READS);
     (backward, share)
+}
+
+/// The sample file of the project has no profile, and turns adaptive balancing on with this line.
+#[test]
+fn adaptive_balancing_alone_keeps_reads_in_order() {
+    let cluster = delayed(["0", "0"]);
+    let balancer = Balancer::start(Conf::drop_in(&cluster).without_node(2).set("ai_load_balancing", "on"));
+    let [mut client, mut writer] = [(); 2].map(|()| Client::connect(&balancer.target("postgres")));
+    wait::until_true("a read on the standby", || read(&cluster, &mut client, 0).0 == Some(1));
+    Replay::of(&cluster).pause();
+    cluster.on_primary("postgres", WRITE);
+    assert_eq!(client.query_value("/*NO LOAD BALANCE*/ SELECT n FROM written"), "1");
+    (0..READS).for_each(|way| assert_eq!(read(&cluster, &mut client, way).1, 1));
+    writer.run(&[WRITE]);
+    for way in 0..20 {
+        assert_eq!(read(&cluster, &mut Client::connect(&balancer.target("postgres")), way).1, 2);
+    }
 }
 
 #[test]

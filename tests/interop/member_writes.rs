@@ -17,13 +17,13 @@ fn prepare(conf: Conf) -> [Balancer; 2] {
 }
 
 /// A client of one member, and the standby that it reads on.
-struct Probe {
-    client: Client,
+pub(crate) struct Probe {
+    pub(crate) client: Client,
     replay: Replay,
 }
 
 impl Probe {
-    fn new(cluster: &Cluster, member: &Balancer) -> Probe {
+    pub(crate) fn new(cluster: &Cluster, member: &Balancer) -> Probe {
         Probe { client: reader(member), replay: Replay::of(cluster) }
     }
 
@@ -34,7 +34,7 @@ impl Probe {
     }
 
     /// Lets the standby serve a read, and miss all later writes.
-    fn pause_standby(&mut self) {
+    pub(crate) fn pause_standby(&mut self) {
         wait::until_true("a read on the standby", || {
             self.replay.catch_up();
             self.runs_on_standby(READ)
@@ -43,14 +43,14 @@ impl Probe {
     }
 
     #[track_caller]
-    fn assert_sees_write(&mut self, writer: &mut Client, way: usize) {
+    pub(crate) fn assert_sees_write(&mut self, writer: &mut Client, way: usize) {
         self.pause_standby();
         let written = writer.query_value(WRITE);
         assert_eq!(read(&mut self.client, way).to_string(), written);
     }
 
     /// Waits until a write keeps only the reads of its table from the standby.
-    fn wait_for_balanced_reads(&mut self, writer: &mut Client) {
+    pub(crate) fn wait_for_balanced_reads(&mut self, writer: &mut Client) {
         wait::until_true("a read of another table on the standby", || {
             self.assert_sees_write(writer, 4);
             self.runs_on_standby("SELECT n FROM quiet")

@@ -13,7 +13,7 @@ mod kerberos;
 pub(crate) mod leases;
 mod major_upgrade;
 mod member_channel;
-mod member_writes;
+pub(crate) mod member_writes;
 mod memcached;
 mod migration;
 mod migration_from_tools;

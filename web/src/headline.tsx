@@ -68,6 +68,7 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
     incidents('slow_statement'),
     incidents('state_unsaved', 'history'),
     incidents('only_instance_off', 'history'),
+    incidents('other_instance', 'history'),
     when(queued > 0, `Rules have queued ${plural(queued, 'statement')}.`, 'statements'),
     when(status.connections > status.max_connections * MAX_CLIENTS, 'Most client slots are in use.', 'sessions'),
     when(lacksMember, 'A watchdog member is missing.', 'history'),

@@ -20,6 +20,7 @@
 mod conflicts;
 mod episodes;
 mod host_identity;
+mod instances;
 mod lag;
 mod logins;
 mod migrations;
@@ -31,6 +32,7 @@ mod slow_nodes;
 
 pub use conflicts::{ConflictDetector, FEEDBACK_ADVICE};
 pub use host_identity::HostIdentityDetector;
+pub use instances::InstanceDetector;
 pub use lag::LagDetector;
 pub use logins::LoginDetector;
 pub use migrations::MigrationDetector;

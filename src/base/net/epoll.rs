@@ -16,6 +16,7 @@ use super::{
 };
 use crate::sys::memory;
 use crate::sys::poller::{Interest, Poller};
+use crate::sys::socket::{is_peer_silent, server_silence_limit};
 
 /// Size of a receive buffer: large enough for bulk data, small enough for the L2 cache.
 const BUFFER_SIZE: usize = 64 * 1024;
@@ -266,14 +267,24 @@ impl Epoll {
         self.buffers.push(chunk.data);
     }
 
-    /// Drops closing connections if the peer has not read the output within `LINGER`. Called once a second.
+    /// Drops closing connections if the peer has not read the output within `LINGER`, and ends the connections to servers whose
+    /// hosts have gone silent. Called once a second.
     pub(super) fn tick(&mut self, now: Instant) {
+        let silence_limit = server_silence_limit();
         for index in 0..self.conns.len() as u32 {
             let Some(Some(conn)) = self.conns.get_mut(index as usize) else { continue };
             if conn.closing && *conn.close_deadline.get_or_insert(now + LINGER) <= now {
                 self.remove(index);
             } else if conn.is_half_closed && conn.socket.is_hung_up() {
                 let event = self.remove_and_report(index, CloseReason::ByPeer);
+                self.pending.extend(event);
+            } else if !(conn.is_quiet || conn.connecting || matches!(conn.owner, Owner::Client(_)))
+                && silence_limit.is_some_and(|limit| is_peer_silent(conn.socket.as_fd(), limit))
+            {
+                // A reset drops the unsent data. Otherwise a COMMIT could still reach the server long after its client was
+                // told of the loss.
+                let _ = rustix::net::sockopt::set_socket_linger(&conn.socket, Some(Duration::ZERO));
+                let event = self.remove_and_report(index, CloseReason::Io(io::ErrorKind::TimedOut.into()));
                 self.pending.extend(event);
             }
         }

@@ -245,7 +245,7 @@ impl Net {
         }
     }
 
-    /// Drops closing connections if the peer does not read the output. Called once a second.
+    /// Drops closing connections if the peer does not read the output, and those to silent servers. Called once a second.
     pub fn tick(&mut self, now: Instant) {
         self.forget_closed_origins();
         self.sockets.tick(now);

@@ -329,20 +329,48 @@ pub fn configure_server_keepalive(times: KeepaliveTimes) {
 
 /// Enables TCP keepalive for a connection to a server.
 ///
-/// The kernel sends no keepalives while data is unacknowledged, so a query to a silent host would wait for about 15 minutes of
-/// retransmissions. If all three times are configured, `TCP_USER_TIMEOUT` gives that case the same time limit.
-///
 /// # Errors
 /// The socket refuses the option.
 pub(crate) fn enable_server_keepalive(fd: impl AsFd) -> io::Result<()> {
-    let times = SERVER_KEEPALIVE.get().copied().unwrap_or_default();
-    #[cfg(target_os = "linux")]
-    if times.idle > 0 && times.interval > 0 && times.count > 0 {
-        let seconds = times.idle.saturating_add(times.interval.saturating_mul(times.count));
-        let millis = seconds.saturating_mul(1000).min(i32::MAX.unsigned_abs());
-        rustix::net::sockopt::set_tcp_user_timeout(&fd, millis)?;
-    }
-    set_keepalive_times(fd, times)
+    set_keepalive_times(fd, SERVER_KEEPALIVE.get().copied().unwrap_or_default())
+}
+
+/// Returns the silence after which keepalives end a connection to a server, if all three times are configured.
+pub(crate) fn server_silence_limit() -> Option<Duration> {
+    let times = SERVER_KEEPALIVE.get().filter(|it| it.idle > 0 && it.interval > 0 && it.count > 0)?;
+    Some(Duration::from_secs(times.idle.saturating_add(times.interval.saturating_mul(times.count)).into()))
+}
+
+/// True if the kernel keeps repeating a packet, and the peer's host has acknowledged nothing for `limit`.
+///
+/// The kernel sends no keepalives while it has data to deliver, so a query to a silent host would wait for about 15 minutes of
+/// retransmissions. `TCP_USER_TIMEOUT` would end that wait, but also a large `COPY` whose server reads nothing while it waits for
+/// a lock. The host of such a server answers the probes of its closed window, so it is not silent here.
+#[cfg(target_os = "linux")]
+pub(crate) fn is_peer_silent(socket: BorrowedFd<'_>, limit: Duration) -> bool {
+    // SAFETY: the structure consists of integers, for which zero is valid.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let mut length = size_of_val(&info) as libc::socklen_t;
+    // SAFETY: the kernel writes at most `length` bytes, which is the size of `info`.
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            (&raw mut info).cast(),
+            &raw mut length,
+        )
+    };
+    // Window probes become rare, and the answer to the last one may be on its way.
+    let is_repeating = info.tcpi_retransmits > 0 || info.tcpi_probes > 1;
+    let silence = info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv);
+    result == 0 && is_repeating && Duration::from_millis(silence.into()) >= limit
+}
+
+/// Other systems end such a connection after their own limit for retransmissions.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn is_peer_silent(_: BorrowedFd<'_>, _: Duration) -> bool {
+    false
 }
 
 /// Sends small messages at once instead of waiting for an acknowledgement (`TCP_NODELAY`).

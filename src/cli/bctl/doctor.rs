@@ -50,11 +50,13 @@ fn ask(settings: &Settings) -> Result<(Option<FilesInUse>, LiveReports), Failure
         }
         result => result?,
     };
+    let status = api.get("/status")?.value;
     let reports = json!({
         "saturated_workers": api.get("/pools/stats")?.value.get("saturated_workers"),
         "nodes": nodes.value.get("nodes"),
         "statements": api.get("/statements")?.value.get("statements"),
-        "refusal": api.get("/status")?.value.get("failover_refusal"),
+        "refusal": status.get("failover_refusal"),
+        "incidents": status.get("incidents"),
         "gain_warning": api.get("/gain")?.value.get("warning"),
         "pending": changes.get("parameters"),
     });

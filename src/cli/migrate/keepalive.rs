@@ -1,6 +1,6 @@
 //! Converts `tcp_user_timeout` of pgbouncer.
 //!
-//! pgbalancer has no parameter of that name. It sets the socket option to `tcp_keepalives_idle + tcp_keepalives_interval *
+//! pgbalancer has no parameter of that name. It ends a connection after a silence of `tcp_keepalives_idle + tcp_keepalives_interval *
 //! tcp_keepalives_count`, so the conversion chooses keepalive times with that sum. The source's own number of probes is not
 //! needed, because Linux ignores it on a socket with a user timeout.
 

@@ -28,14 +28,22 @@ impl Following {
     pub(super) fn update(&mut self, nodes: &[CheckedNode], choice: &mut Choice, findings: &mut Findings) {
         let primary = nodes.iter().find(|node| Some(node.id()) == choice.primary && node.claims_primary());
         let unconfirmed = std::mem::take(&mut self.unconfirmed);
-        // The standbys of a service that needs ALWAYS_PRIMARY may not stream.
-        if let Some(primary) = primary.filter(|node| !node.backend.always_primary) {
+        if let Some(primary) = primary {
             let timeline = primary.timeline();
+            // The standbys of a service that needs ALWAYS_PRIMARY may not stream, so only their timelines count.
+            let is_following = |node: &CheckedNode| {
+                if primary.backend.always_primary {
+                    node.answer()
+                        .map(|_| node.timeline().zip(timeline).is_none_or(|(own, current)| own == current))
+                } else {
+                    follows(node, primary, nodes)
+                }
+            };
             let before = self.primary.replace((primary.id(), timeline));
             let has_changed = before.is_some_and(|(id, earlier)| {
                 id != primary.id() || earlier.zip(timeline).is_some_and(|(earlier, now)| earlier != now)
             });
-            let is_outdated = |node: &&CheckedNode| match follows(node, primary, nodes) {
+            let is_outdated = |node: &&CheckedNode| match is_following(node) {
                 _ if node.claims_primary() => false,
                 Some(follows) => !follows,
                 // It followed the former primary.

@@ -51,7 +51,8 @@ fn standbys_that_do_not_follow_the_primary_are_found() {
             .for_each(|(_, probe)| assert_eq!((probe.lag_bytes, probe.lag_micros), (None, None), "{name}"));
     }
     let service = CheckedNode { backend: Backend { always_primary: true, ..primary().backend }, ..primary() };
-    assert!(diverged(&Tracker::default().round(&[service, node(2, alone())], Some(1), &RULES, 1)).is_empty());
+    let nodes = [service, node(2, alone()), node(3, receiving(2)), node(4, receiving(1))];
+    assert_eq!(diverged(&Tracker::default().round(&nodes, Some(1), &RULES, 1)), [4]);
 }
 
 /// Between the death of the primary and the promotion there are no commits that a standby could lack.

@@ -110,8 +110,8 @@ pub struct Answer {
     pub waits_for_disk: bool,
     /// The startup process of a standby is busy with something other than waiting for WAL.
     pub is_startup_busy: bool,
-    /// The replication check of another instance is connected.
-    pub has_other_instance: bool,
+    /// Number of other instances whose replication checks are connected.
+    pub other_instances: usize,
     /// What the startup process of a standby waits for.
     pub startup_wait: StartupWait,
     /// The standby has a `recovery_min_apply_delay`.

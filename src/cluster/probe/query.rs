@@ -48,7 +48,7 @@ const SETUP: &str = "CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'U
     pg_catalog.has_function_privilege('pg_catalog.pg_ls_waldir()', 'EXECUTE'), \
     pg_catalog.current_setting('synchronous_commit') IN ('off', 'local'), \
     bool_or(backend_type = 'startup' AND coalesce(wait_event, '') !~* '^recovery(wal|retrieve)|^restorecommand'), \
-    bool_or(application_name LIKE 'pgbalancer check %' AND usename = session_user \
+    count(DISTINCT application_name) FILTER (WHERE application_name LIKE 'pgbalancer check %' AND usename = session_user \
         AND application_name <> pg_catalog.current_setting('application_name') \
         AND coalesce(state_change > pg_catalog.now() - interval '1 min', true))";
 const SETUP_COLUMNS: usize = 9;
@@ -258,7 +258,7 @@ fn add_setup(answer: &mut Answer, rows: &[Row]) {
     answer.waits_for_disk = !answer.in_recovery && text(4) == Some("t");
     answer.commits_locally = text(6) == Some("t");
     answer.is_startup_busy = text(7) == Some("t");
-    answer.has_other_instance = text(8) == Some("t");
+    answer.other_instances = text(8).and_then(|count| count.parse().ok()).unwrap_or(0);
 }
 
 /// Replaces the error of a refused query by `None`.

@@ -42,12 +42,30 @@ pub(super) fn probe(
         timeline: node.timeline().unwrap_or(0),
         system_id: node.answer().and_then(|answer| answer.system_id).unwrap_or(0),
         server: node.answer().and_then(|answer| answer.server),
-        has_other_instance: node.answer().is_some_and(|answer| answer.has_other_instance),
+        has_other_instance: node.answer().is_some_and(|answer| answer.other_instances > 0),
         lacks_standbys: node.answer().is_some_and(lacks_standbys),
         default_isolation: node.answer().map_or("", |answer| &answer.defaults.isolation).into(),
-        root: root(node, nodes).map(|root| root as u64),
+        root: followed_primary
+            .filter(|primary| has_wal_of(node, *primary, nodes))
+            .map(|primary| primary as u64),
         why: FixedStr::from(why(node, nodes, choice).as_str()),
         ..Probe::default()
+    }
+}
+
+/// True if a node replays the WAL of this primary. The timelines decide if both are known: a standby that is ahead of a
+/// promoted server keeps connecting to it without following it, and the sender of a managed service has an unknown address.
+fn has_wal_of(node: &CheckedNode, primary: NodeId, nodes: &[CheckedNode]) -> bool {
+    let Some(primary) = nodes.iter().find(|it| it.id() == primary && it.claims_primary()) else {
+        return false;
+    };
+    let system_id = |node: &CheckedNode| node.answer()?.system_id;
+    match node.timeline().zip(primary.timeline()) {
+        Some((own, current)) => {
+            own == current
+                && system_id(node).zip(system_id(primary)).is_none_or(|(own, current)| own == current)
+        }
+        None => root(node, nodes) == Some(primary.id()),
     }
 }
 

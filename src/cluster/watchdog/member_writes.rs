@@ -57,6 +57,9 @@
 //! # Assumptions and limits
 //!
 //! * All members have this value. Reads are strict next to one that lacks it, but such a member does not wait when it joins.
+//! * A member that uses this mode only by default (`Config::follows_instances`) takes no lease for it, so it does not wait when
+//!   it joins either, and keeps writing after its removal. The replication check notices it within a second
+//!   (`daemon/checks/other_instances.rs`).
 //! * The assumptions of the leases hold. The store keeps its data, and no two running instances have the same name.
 //! * If all members of a term vanish without a trace, they may still renew their leases among themselves. Later members then stay
 //!   strict, until the list was empty once.
@@ -123,7 +126,7 @@ pub enum StrictReason {
 /// What the channel process knows of the writes of the other members.
 #[derive(Default)]
 pub struct WriteExchange {
-    /// True if this member has `read_after_write = members` (`Config::shares_writes`).
+    /// True if the reads of this member follow the writes of the others (`Config::shares_writes`).
     pub takes_part: bool,
     /// By the name of the member. An entry ends when the member is no longer polled.
     answers: BTreeMap<String, Answer>,

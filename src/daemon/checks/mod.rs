@@ -4,6 +4,7 @@ mod delay_source;
 pub mod health_check;
 mod health_connection;
 mod node_queries;
+mod other_instances;
 mod record_writer;
 pub mod replication_check;
 mod server_changes;

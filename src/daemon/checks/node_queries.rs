@@ -91,7 +91,8 @@ pub(super) enum Renewal {
     Never,
     /// For a standby: in the first rounds, and then rarely.
     Rarely,
-    /// The address is known to have several servers, or should lead to a standby and has led to a primary.
+    /// The address is known to have several servers, should lead to a standby and has led to a primary, or has led clients to
+    /// another primary.
     EachRound,
 }
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::delay_source::DelaySource;
 use super::node_queries::{Job, Login, NodeQueries, Renewal};
+use super::other_instances::OtherInstances;
 use super::record_writer::RecordWriter;
 use super::server_changes::ServerChanges;
 use super::shutdown_checkpoint::PrimaryRun;
@@ -91,6 +92,7 @@ struct Check {
     statistics: Statistics,
     sleep: Sleep,
     server_changes: ServerChanges,
+    other_instances: OtherInstances,
     /// The nodes of the configuration in force, and the number of reloads that it includes.
     addresses: NodeAddresses,
     applied_reloads: u64,
@@ -214,6 +216,7 @@ impl Check {
             statistics: Statistics::default(),
             sleep: Sleep::new(&context.segment),
             server_changes: ServerChanges::default(),
+            other_instances: OtherInstances::default(),
             addresses: context.config.node_addresses(),
             applied_reloads: 0,
             context,
@@ -444,7 +447,9 @@ impl Check {
         };
         self.tracker.detached = nodes.iter().map(CheckedNode::id).filter(is_detached).collect();
         let mut findings = self.tracker.round(&nodes, current, &rules, clock::unix_seconds());
-        self.server_changes.note_round(&nodes, findings.new_primary.unwrap_or(current));
+        let primary = findings.new_primary.unwrap_or(current);
+        self.server_changes.note_round(&nodes, primary);
+        self.other_instances.note_round(&self.context.segment, &self.context.config, &nodes, primary, now);
         for (id, probe) in &mut findings.probes {
             (probe.connections, probe.connection_limit) = self.available_connections(&nodes, *id);
             probe.server_change = self.server_changes.last(*id);
@@ -548,6 +553,7 @@ impl Check {
         let is_promoted = node.status.is_used()
             && node.probe.pg_role == PgRole::Primary
             && segment.nodes.primary().is_some_and(|primary| primary != backend.id);
+        let is_replaced = node.is_primary && segment.commit_log.is_check_outdated(backend.id);
         Job {
             login: login(&config.sr_check_user, &config.sr_check_password, &config.sr_check_database),
             admin: admin.map(|admin| login(&admin.user, &admin.password, &admin.database)),
@@ -557,7 +563,7 @@ impl Check {
             longest_pause: period(config),
             renewal: if config.read_after_write == ReadAfterWrite::Off && !config.monotonic_reads {
                 Renewal::Never
-            } else if is_promoted || segment.commit_log.has_several_servers(backend.id) {
+            } else if is_promoted || is_replaced || segment.commit_log.has_several_servers(backend.id) {
                 Renewal::EachRound
             } else {
                 Renewal::Rarely

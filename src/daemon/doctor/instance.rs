@@ -14,6 +14,7 @@ use base::types::NodeId;
 use cluster::promotion::Record;
 use cluster::status_file::{self, SavedStatus};
 use state::config::{Config, WorkFile};
+use state::shm::EventKind;
 
 /// Parts of the REST API's responses, with facts that one query of the servers cannot show.
 #[derive(Debug, Default, Deserialize)]
@@ -24,6 +25,7 @@ pub struct LiveReports {
     pub refusal: Option<LiveRefusal>,
     pub pending: Vec<LiveChange>,
     pub gain_warning: Option<String>,
+    pub incidents: Option<Vec<LiveIncident>>,
     /// Set if the instance is known to use the checked file.
     pub work_dir: Option<PathBuf>,
     /// The instance checks itself, so no user can enter a passphrase.
@@ -32,6 +34,14 @@ pub struct LiveReports {
     /// The checked file is a further cluster of a service that has answered.
     #[serde(skip)]
     pub is_service_running: bool,
+}
+
+/// An open incident.
+#[derive(Debug, Deserialize)]
+pub struct LiveIncident {
+    kind: String,
+    summary: String,
+    cause: String,
 }
 
 /// A value in the file that is not in force.
@@ -67,8 +77,8 @@ pub(super) struct Instance {
     /// Those with the most time come first.
     pub(super) statements: Vec<LiveStatement>,
     pub(super) refusal: Option<LiveRefusal>,
-    /// Suggestion for costly checks.
-    pub(super) advice: Option<String>,
+    /// Suggestions for costly checks, and for reads that another instance has moved to the primary.
+    pub(super) advice: Vec<String>,
 }
 
 impl Instance {
@@ -112,7 +122,10 @@ impl Instance {
                 instance.saturation = Some(saturation_note(saturated, workers, host::processors()));
             }
             instance.refusal = live.refusal;
-            instance.advice = live.gain_warning;
+            let moved =
+                live.incidents.into_iter().flatten().filter(|it| it.kind == EventKind::OtherInstance.name());
+            instance.advice.extend(live.gain_warning);
+            instance.advice.extend(moved.map(|it| format!("{}. {}", it.summary, it.cause)));
             problems.extend(live.nodes.iter().filter_map(|node| disk_problem(node, live.nodes.len() > 1)));
         }
         (instance, problems)

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::service::{self, Flow, NoCommand, Service};
 use admin::incident::{
-    ConflictDetector, HostIdentityDetector, LagDetector, LoginDetector, Now, PoolDetector,
+    ConflictDetector, HostIdentityDetector, InstanceDetector, LagDetector, LoginDetector, Now, PoolDetector,
     SecondPrimaryDetector, SlowNodeDetector,
 };
 use admin::ipc::child_context::ChildContext;
@@ -39,6 +39,7 @@ pub fn run(context: ChildContext) -> ! {
             active_at: Instant::now(),
             gateway: GatewayWatch::default(),
             host_identity: HostIdentityDetector::default(),
+            instances: InstanceDetector::default(),
             lag: LagDetector::default(),
             conflicts: ConflictDetector::default(),
             logins: LoginDetector::default(),
@@ -61,6 +62,7 @@ struct Watch {
     active_at: Instant,
     gateway: GatewayWatch,
     host_identity: HostIdentityDetector,
+    instances: InstanceDetector,
     lag: LagDetector,
     conflicts: ConflictDetector,
     logins: LoginDetector,
@@ -116,6 +118,7 @@ impl Watch {
         if config.is_further_cluster() {
             notes.extend(self.gateway.update(segment, now));
         }
+        notes.extend(self.instances.update(segment, config, now));
         notes.extend(self.logins.update(&segment.refused_logins, now));
         notes.extend(self.conflicts.update(
             &segment.recovery_conflicts,

@@ -16,7 +16,7 @@ use super::{Failure, FailureKind, Holder, LoginNeed, Outcome, Phase, Pool, limit
 use base::net::Transport;
 use base::tls::TlsInfo;
 use base::types::{NodeId, PoolSlot};
-use state::shm::{Cost, Purpose};
+use state::shm::{Cost, PgRole, Purpose};
 
 impl Pool {
     /// Continues the connections that have waited for a thread: for a password, a name lookup, SCRAM keys or a Kerberos ticket.
@@ -199,13 +199,19 @@ impl Pool {
         let node = connection.node;
         let server = connection.login.server_start;
         table.add_connected(node, server);
-        if let Some(segment) = table.shm.segment() {
+        let segment = table.shm.segment();
+        if let Some(segment) = segment {
             segment.commit_log.note_login(node, server);
         }
 
         let unix_now = table.unix_now;
         let connection = table.held(slot);
         connection.finish_login(&mut self.known.parameters, &mut self.roles, unix_now);
+        if let Some((segment, server)) = segment.zip(server)
+            && connection.login.parameters.role() != PgRole::Standby
+        {
+            segment.nodes.note_writable_server(node, server);
+        }
         match connection.holder {
             Some(holder) => self.outbox.outcomes.push(Outcome::Ready { holder, pool_slot: slot }),
             None => connection.set_phase(Phase::Idle),

@@ -32,6 +32,8 @@ pub(crate) struct MessageState {
     pub(super) has_reported_reads: bool,
     /// The open sync group has failed because this message could not join it (`Core::end_sync_group`).
     pub(super) has_failed_group: bool,
+    /// The message could not connect to the primary, so it no longer waits for the writes of other instances.
+    pub(super) has_missed_primary: bool,
 }
 
 /// Wait for a server connection that other sessions use.
@@ -139,6 +141,7 @@ impl MessageState {
             must_run_alone,
             has_reported_reads,
             has_failed_group,
+            has_missed_primary,
         } = self;
         *connection == ConnectionWait::default()
             && rare.used().is_none()
@@ -146,6 +149,7 @@ impl MessageState {
             && !must_run_alone
             && !has_reported_reads
             && !has_failed_group
+            && !has_missed_primary
     }
 }
 

@@ -50,6 +50,8 @@ pub struct RouteConfig {
     pub quirks: bool,
     /// `read_after_write`.
     pub read_after_write: ReadAfterWrite,
+    /// See [`Config::follows_instances`].
+    pub follows_instances: bool,
     /// `monotonic_reads`, if the nodes have WAL positions.
     pub monotonic_reads: bool,
     /// `track_table_mutation_*`, for `dml_adaptive_global`.
@@ -157,6 +159,7 @@ impl From<&Config> for RouteConfig {
             has_commit_readers: config.has_commit_readers,
             scope: RoutingScope::unique(),
             read_after_write: config.read_after_write,
+            follows_instances: config.follows_instances,
             monotonic_reads: config.monotonic_reads
                 && config.backend_clustering_mode == Mode::StreamingReplication,
             batches_reads: config.batches_reads(),
@@ -245,6 +248,7 @@ impl Default for RouteConfig {
             declared: Declarations::default(),
             quirks: false,
             read_after_write: ReadAfterWrite::Off,
+            follows_instances: false,
             monotonic_reads: false,
             has_commit_readers: false,
             scope: RoutingScope::default(),

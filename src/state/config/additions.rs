@@ -51,6 +51,11 @@ const ADDITIONS: &[Addition] = &[
                in the file `pgbalancer_primary.json` in `work_dir`, even if you start it with `-D`.",
     },
     Addition {
+        applies: super::profile::lacks_replication_check,
+        text: "With `sr_check_period = 0`, a server connection ends if its host has acknowledged nothing for 10 seconds, \
+               because another server may have taken over the address. To wait longer, raise `tcp_keepalives_count`.",
+    },
+    Addition {
         applies: |config| config.backend_clustering_mode.replicates(),
         text: "SERIALIZABLE transactions and two-phase commit are refused, because they can commit on one server and \
                fail on another. With `native_replication`, you can allow them with `pgpool_quirks = on`.",

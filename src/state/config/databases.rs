@@ -114,6 +114,7 @@ impl Config {
                     database_row: Some(row),
                     auth_query: if has_lookups { self.auth_query.clone() } else { String::new() },
                     has_commit_readers: self.has_commit_readers || self.has_row_that_reads_commits(),
+                    follows_instances: self.follows_instances && self.database_read_after_write.own(row).is_none(),
                     $( $common: self.$own.own(row).unwrap_or(&self.$common).to_owned(), )*
                     ..self.clone()
                 }

@@ -51,7 +51,7 @@ impl Config {
 
     /// True if sessions use the primary only with a lease: for promotions, or because the readers must know all writers.
     pub fn uses_write_lease(&self) -> bool {
-        self.needs_write_lease() || (self.has_member_store() && self.shares_writes())
+        self.needs_write_lease() || (self.has_member_store() && self.demands_member_writes())
     }
 
     /// Returns a danger of promotions with these parameters, and the setting that removes it.

@@ -12,7 +12,10 @@ use super::names::{self, Meaning, Naming, UnknownName};
 use super::param::Param;
 use super::table::{self, Config};
 use super::value::Value;
-use super::{ConfigError, FilePosition, InvalidConfig, Note, Profile, check, discovered};
+use super::{
+    ClusteringMode, ConfigError, FilePosition, InvalidConfig, Note, Profile, ReadAfterWrite, check,
+    discovered,
+};
 use base::sys::command_user;
 
 /// Maximum nesting depth of `include`.
@@ -169,6 +172,9 @@ fn build(
     let needs_node_id = builder.old_names_identify_member && own == Ok(None);
     check::check_all(&mut builder, own);
     builder.config.names_clear_text_auth = builder.place("allow_clear_text_frontend_auth").is_some();
+    builder.config.follows_instances = !builder.is_set("read_after_write")
+        && builder.config.read_after_write == ReadAfterWrite::Global
+        && builder.config.backend_clustering_mode == ClusteringMode::StreamingReplication;
     builder.config.has_commit_readers = builder.config.shares_writes();
     let names_pool_passwd = builder.place("pool_passwd").is_some();
     let ConfigBuilder { config, notes, errors, old_mode, old_defaults, .. } = builder;

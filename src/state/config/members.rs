@@ -23,8 +23,14 @@ impl ReadAfterWrite {
 }
 
 impl Config {
-    /// True if this member reports all its writes, and asks for those of the others (`read_after_write = members`).
+    /// True if this member reports all its writes, and asks for those of the others.
     pub fn shares_writes(&self) -> bool {
+        self.demands_member_writes() || (self.follows_instances && self.has_channel())
+    }
+
+    /// True if the file sets `read_after_write = members`. Unlike the default, that puts correct reads before availability: reads
+    /// wait while there is no primary, and a member writes only while the others know it.
+    pub fn demands_member_writes(&self) -> bool {
         let of_rows = self.database_read_after_write.own_values().map(|(_, mode)| *mode);
         self.has_channel()
             && self.backend_clustering_mode == ClusteringMode::StreamingReplication

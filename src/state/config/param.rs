@@ -44,6 +44,8 @@ pub struct Spec {
     pub example: Option<&'static str>,
     /// Default with `profile = recommended`, if it differs from pgpool-II's.
     pub recommended: Option<Recommended>,
+    /// True for a file without that profile which gets the recommended default, too.
+    pub(super) recommended_if: fn(&Config) -> bool,
     /// Names in older versions and in other documents.
     pub old_names: &'static [&'static str],
 }
@@ -107,6 +109,12 @@ impl Spec {
     /// As `recommended`, also for a derived value.
     pub(crate) const fn recommended_as(mut self, value: Recommended) -> Spec {
         self.recommended = Some(value);
+        self
+    }
+
+    /// Applies the recommended default also without the profile, if the other lines of the file meet this condition.
+    pub(super) const fn also_if(mut self, condition: fn(&Config) -> bool) -> Spec {
+        self.recommended_if = condition;
         self
     }
 
@@ -236,6 +244,7 @@ const fn spec(kind: Kind) -> Spec {
         public: false,
         example: None,
         recommended: None,
+        recommended_if: |_| false,
         old_names: &[],
     }
 }

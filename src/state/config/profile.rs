@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::param::Param;
 use super::value::Value;
-use super::{Config, Profile};
+use super::{ClusteringMode, Config, LoadBalanceAlgorithm, Profile};
 use base::sys::host;
 
 /// Default of a parameter in the recommended profile.
@@ -71,6 +71,18 @@ pub(super) const ALGORITHM: Recommended =
         if config.statement_level_load_balance { "adaptive" } else { "weighted_random" }.to_owned()
     });
 
+/// True if the algorithm chooses a node for each read, by load or latency. pgpool-II keeps a session on one node, so its reads
+/// never go back in time. With these algorithms they would, unless `monotonic_reads` and `read_after_write` are on.
+pub(super) fn moves_reads_by_load(config: &Config) -> bool {
+    config.balance_algorithm() != LoadBalanceAlgorithm::WeightedRandom
+}
+
+/// True if no periodic replication check would notice that another server has taken over the primary's address. Only TCP
+/// keepalives can then end the wait for the former host.
+pub(super) fn lacks_replication_check(config: &Config) -> bool {
+    config.backend_clustering_mode == ClusteringMode::StreamingReplication && config.sr_check_period.is_none()
+}
+
 /// `auth_query` with the function that `pgbalancer init --print-sql` creates.
 pub const RECOMMENDED_QUERY: &str = "SELECT pgbalancer.password_of($1)";
 
@@ -100,7 +112,7 @@ fn service_directory(config: &Config, directory: &'static str) -> Option<&'stati
 impl Param {
     /// Returns the value that the profile of `config` has instead of pgpool-II's default.
     pub(super) fn profile_value(&self, config: &Config) -> Option<Value> {
-        if config.profile != Profile::Recommended {
+        if config.profile != Profile::Recommended && !(self.spec.recommended_if)(config) {
             return None;
         }
         match self.spec.recommended? {
@@ -119,7 +131,7 @@ impl Param {
 mod tests {
     use super::*;
     use crate::config::table::PARAMETERS;
-    use crate::config::{PoolMode, parse_text};
+    use crate::config::{PoolMode, ReadAfterWrite, parse_text};
 
     fn read(text: &str) -> Config {
         parse_text(text, Path::new("/x/p.conf"), &|_| Err(std::io::ErrorKind::NotFound.into()))
@@ -141,6 +153,37 @@ mod tests {
         assert!(read("profile = recommended").is_adaptive());
         assert!(!read("profile = recommended\nstatement_level_load_balance = off").is_adaptive());
         assert!(!read("statement_level_load_balance = on").is_adaptive());
+    }
+
+    #[test]
+    fn balancing_by_load_turns_on_the_guarantees_for_reads() {
+        use ReadAfterWrite::{Global, Off, Session};
+        for (text, expected) in [
+            ("statement_level_load_balance = on", (Off, false)),
+            ("ai_load_balancing = on", (Global, true)),
+            ("load_balance_algorithm = adaptive", (Global, true)),
+            ("load_balance_algorithm = least_connections", (Global, true)),
+            ("load_balance_mode_algo = heuristic", (Off, false)),
+            ("read_after_write = session\nai_load_balancing = on", (Session, true)),
+            ("ai_load_balancing = on\nmonotonic_reads = off", (Global, false)),
+        ] {
+            let config = read(text);
+            assert_eq!((config.read_after_write, config.monotonic_reads), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_the_default_global_follows_other_instances() {
+        let recommended = |text: &str| read(&format!("profile = recommended\n{text}"));
+        assert!(recommended("").follows_instances && read("ai_load_balancing = on").follows_instances);
+        assert!(!recommended("read_after_write = global").follows_instances && !read("").follows_instances);
+        let rows = recommended("database_name0 = a\ndatabase_name1 = b\ndatabase_read_after_write1 = global");
+        assert_eq!(["a", "b"].map(|name| rows.for_database(name).follows_instances), [true, false]);
+
+        // A lease can stop writes, so only an explicit `members` asks for one.
+        let member = "use_watchdog = on\nhostname0 = a\nwd_port0 = 9000\nwd_authkey = k\nwd_leader_election = kubernetes";
+        assert!(recommended(member).shares_writes() && !recommended(member).uses_write_lease());
+        assert!(recommended(&format!("{member}\nread_after_write = members")).uses_write_lease());
     }
 
     #[test]

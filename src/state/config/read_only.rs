@@ -11,6 +11,7 @@ impl Config {
             read_after_write: ReadAfterWrite::Off,
             monotonic_reads: false,
             has_commit_readers: false,
+            follows_instances: false,
             disable_load_balance_on_write: DisableLoadBalanceOnWrite::Transaction,
             ..self
         }

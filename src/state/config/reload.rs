@@ -56,7 +56,11 @@ pub fn reload(running: &Config, path: &Path) -> Result<Reloaded, InvalidConfig> 
 
 fn merge(running: &Config, loaded: Loaded) -> Reloaded {
     let mut result = Reloaded {
-        config: Config { names_clear_text_auth: loaded.config.names_clear_text_auth, ..running.clone() },
+        config: Config {
+            names_clear_text_auth: loaded.config.names_clear_text_auth,
+            follows_instances: loaded.config.follows_instances,
+            ..running.clone()
+        },
         notes: loaded.notes,
         changed: Vec::new(),
         needs_restart: Vec::new(),

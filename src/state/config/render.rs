@@ -140,6 +140,8 @@ a `reload`. Parameters marked `session` change at a reload, and a client can ove
 
 *Default* applies to a file without `profile`, as in pgpool-II. *Recommended* is the default with
 `profile = recommended`, where that differs. A line in the file overrides both.
+Without the profile, `read_after_write` and `monotonic_reads` get their recommended values if reads are balanced by load or latency
+(`load_balance_algorithm`, `ai_load_balancing`), and `tcp_keepalives_*` get theirs with `sr_check_period = 0`.
 
 An unknown name is an error with `profile = recommended`, as in PostgreSQL. Without that profile, the line is ignored with
 a warning, as in pgpool-II.
@@ -250,7 +252,8 @@ mod tests {
             text = text.replace(&format!("\n#{} = ", param.name), &format!("\n{} = ", param.name));
         }
         let loaded = read(&text);
-        let expected = crate::config::Config { names_clear_text_auth: true, ..expected };
+        let expected =
+            crate::config::Config { names_clear_text_auth: true, follows_instances: false, ..expected };
         assert_eq!((loaded.config, loaded.notes), (expected, vec![]));
     }
 

@@ -63,6 +63,7 @@ impl SessionOverrides {
         let mut config = base.clone();
         for (param, value) in &self.set {
             (param.field_mut)(&mut config).set(None, Some(value.clone()));
+            config.follows_instances &= param.name != "read_after_write";
         }
         config
     }

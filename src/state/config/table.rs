@@ -19,6 +19,7 @@ use super::mqtt_topics::check_topics;
 use super::param::*;
 use super::profile::{
     ALGORITHM, AUTH_QUERY, CHECK_PERIOD, CHECK_USER, PID_FILE, SESSIONS, WORK_DIR, WORKERS,
+    lacks_replication_check, moves_reads_by_load,
 };
 use super::require_auth;
 use super::timeouts;
@@ -40,6 +41,8 @@ macro_rules! parameters {
             pub database_row: Option<usize>,
             /// Other members, or the sessions of some row, must see the commits of all sessions (`read_after_write`).
             pub has_commit_readers: bool,
+            /// `read_after_write` is `global` only by default, so reads also see the writes through other instances.
+            pub follows_instances: bool,
             $($( #[doc = $about] pub $name: $type, )*)*
         }
 
@@ -63,6 +66,7 @@ macro_rules! parameters {
                     names_clear_text_auth: false,
                     database_row: None,
                     has_commit_readers: false,
+                    follows_instances: false,
                     $($( $name: start(&$spec), )*)*
                 }
             }
@@ -217,11 +221,11 @@ parameters! {
             "Maximum number of cached pairs of user and database, per session slot of a worker.";
         connection_cache: bool = switch(true), Init,
             "Caches server connections for later sessions.";
-        tcp_keepalives_idle: Duration = seconds(60, 0, 32767), Init,
+        tcp_keepalives_idle: Duration = seconds(60, 0, 32767).recommended("5").also_if(lacks_replication_check), Init,
             "Silence on a server connection before a TCP keepalive; 0: the system's default (pgbalancer only).";
-        tcp_keepalives_interval: Duration = seconds(0, 0, 32767), Init,
+        tcp_keepalives_interval: Duration = seconds(0, 0, 32767).recommended("1").also_if(lacks_replication_check), Init,
             "Time between two TCP keepalives; 0: the system's default (pgbalancer only).";
-        tcp_keepalives_count: i64 = int(0, 0, 127), Init,
+        tcp_keepalives_count: i64 = int(0, 0, 127).recommended("5").also_if(lacks_replication_check), Init,
             "Unanswered TCP keepalives that end a connection; 0: the system's default (pgbalancer only).";
         drain_timeout: Duration = seconds(8, 0, INT_MAX), Reload,
             "Time to close all sessions on SIGTERM in a container, or after an upgrade (pgbalancer only).";
@@ -496,9 +500,10 @@ parameters! {
             "For dml_adaptive: tables written indirectly, as table:table or function():table.";
         pgpool_quirks: bool = switch(false), Reload,
             "Routes as pgpool-II even where that is wrong; see compat/quirks.md (pgbalancer only).";
-        read_after_write: ReadAfterWrite = words("off", ReadAfterWrite::WORDS).recommended("global"), Session,
+        read_after_write: ReadAfterWrite =
+            words("off", ReadAfterWrite::WORDS).recommended("global").also_if(moves_reads_by_load), Session,
             "Commits that a read sees: of its session, this instance, all members, or all (pgbalancer only).";
-        monotonic_reads: bool = switch(false).recommended("on"), Reload,
+        monotonic_reads: bool = switch(false).recommended("on").also_if(moves_reads_by_load), Reload,
             "Keeps a session from reading older data than it has read before (pgbalancer only).";
         statement_level_load_balance: bool = switch(false).recommended("on"), Reload,
             "Chooses the node for each read instead of once per session.";

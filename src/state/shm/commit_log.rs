@@ -51,7 +51,8 @@
 //! and raised one by one, in an order that can only make a standby look older; the reasons are given at each place.
 //!
 //! Positions of different primaries cannot be compared. A new primary therefore resets all positions, and a standby counts
-//! again only after it was seen to stream from that primary. Commit 1 stands for all writes before the start of pgbalancer.
+//! again only after it was seen on the timeline of that primary. Another postmaster at the primary's address counts as a new
+//! primary, whether the replication check or the login of a worker finds it. Commit 1 stands for all writes before the start of pgbalancer.
 //!
 //! # Several servers behind one address
 //!
@@ -163,7 +164,7 @@ record! {
         lsn: Word,
         /// The standby has all commits up to this one.
         commit: Word,
-        /// Value of `primary_changes` when the standby was last seen to stream from the primary.
+        /// Value of `primary_changes` when the standby was last seen on the timeline of the primary.
         followed_primary: Word,
         /// The position that the standby must reach next, and the last commit that it has then.
         goal_lsn: Word,
@@ -207,6 +208,8 @@ region! {
         known_commits: &'static Word,
         /// Number of primary changes, including the first primary.
         primary_changes: &'static Word,
+        /// The postmaster whose WAL the positions belong to; 0 if it is unknown, and `UNKNOWN_START` while it is being replaced.
+        primary_server: &'static Word,
         /// Commit number before which a commit may not have waited for synchronous standbys.
         unconfirmed: &'static Word,
         addresses: Table<Address> = [sizes.nodes],
@@ -384,6 +387,34 @@ impl CommitLog {
         self.addresses.with(node, |address| address.checked_server.get()).max(UNKNOWN_START)
     }
 
+    /// Returns the server that has last answered the replication check, if its start time is known.
+    pub(super) fn identified_server(&self, node: NodeId) -> Option<ServerStart> {
+        Some(self.checked_server(node)).filter(|server| *server != UNKNOWN_START)
+    }
+
+    /// Returns the postmaster whose WAL the positions belong to.
+    pub(super) fn primary_server(&self) -> Option<ServerStart> {
+        Some(self.primary_server.get()).filter(|server| *server != 0)
+    }
+
+    pub(super) fn set_primary_server(&self, server: Option<ServerStart>) {
+        self.primary_server.set(server.unwrap_or(0));
+    }
+
+    /// Lets no server match until the next `set_primary_server`. So while the positions are being reset, the check cannot
+    /// approve a standby of the former server, and no other worker can take the reset for complete.
+    pub(super) fn unset_primary_server(&self) {
+        self.primary_server.set(UNKNOWN_START);
+    }
+
+    /// True if clients reach another postmaster at the address of the primary than the kept connection of the replication
+    /// check does.
+    pub fn is_check_outdated(&self, primary: NodeId) -> bool {
+        self.primary_server()
+            .zip(self.identified_server(primary))
+            .is_some_and(|(used, checked)| used != checked)
+    }
+
     /// Records which server has answered the replication check.
     pub(super) fn note_checked_server(&self, node: NodeId, server: Option<ServerStart>) {
         self.addresses.with(node, |address| address.checked_server.set(server.unwrap_or(0)));
@@ -473,9 +504,9 @@ impl CommitLog {
         self.standbys.of(node).iter().any(|standby| standby.is_present(now) && standby.lsn.get() > lsn)
     }
 
-    /// Called by the replication check, which regularly queries each node for its role and WAL position. `root` is the node
-    /// from which the standby gets its WAL, directly or through other standbys. If that is the current primary, the standby's
-    /// positions can be compared with the primary's from now on.
+    /// Called by the replication check, which regularly queries each node for its role and WAL position. `root` is the primary
+    /// whose WAL the standby replays. If that is the current primary, the standby's positions can be compared with the primary's
+    /// from now on.
     pub(super) fn note_followed_primary(
         &self,
         node: NodeId,
@@ -484,8 +515,7 @@ impl CommitLog {
     ) {
         // Read first: if the primary changes meanwhile, the stored number is already outdated.
         let primaries = self.primary_changes.get();
-        if root.is_some()
-            && root == primary().map(|primary| primary as u64)
+        if primary().is_some_and(|primary| root == Some(primary as u64) && !self.is_check_outdated(primary))
             && let Some(standby) = self.find_or_add(node, self.checked_server(node))
         {
             standby.followed_primary.set(primaries);
@@ -494,7 +524,7 @@ impl CommitLog {
 
     /// True if a standby's LSN can be compared with that of the current primary. After a failover, a standby that still
     /// follows the old primary may have a higher LSN on another timeline, without having the new commits. So it must have
-    /// been seen to stream from the current primary. Before the first failover, only one WAL history is known, and every
+    /// been seen on the timeline of the current primary. Before the first failover, only one WAL history is known, and every
     /// standby counts.
     fn is_comparable(&self, standby: Option<&Standby>) -> bool {
         let primaries = self.primary_changes.get();
@@ -843,6 +873,30 @@ mod tests {
             [50, 0],
             "all entries are in use"
         );
+    }
+
+    #[test]
+    fn another_postmaster_at_the_primary_voids_all_positions() {
+        for is_found_by_login in [false, true] {
+            let segment = segment(10);
+            let round = |server, root| {
+                let primary = Probe { pg_role: PgRole::Primary, server: Some(server), ..Probe::default() };
+                let standby = Probe { pg_role: PgRole::Standby, replay_lsn: 200, root, ..Probe::default() };
+                segment.nodes.set_probe(0, primary);
+                segment.nodes.set_probe(1, standby);
+                segment.commit_log.replayed(1).0
+            };
+            round(10, Some(0));
+            segment.nodes.set_primary(Some(0), 1);
+            segment.nodes.note_writable_server(0, 10);
+            assert_eq!(round(10, Some(0)), 200);
+            if is_found_by_login {
+                segment.nodes.note_writable_server(0, 20);
+                assert_eq!(round(10, Some(0)), 0, "the check still asks the former server");
+            }
+            assert_eq!(round(20, None), 0, "the standby is on another timeline");
+            assert_eq!(round(20, Some(0)), 200);
+        }
     }
 
     #[test]

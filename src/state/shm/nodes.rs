@@ -6,7 +6,7 @@ use super::encoding::row;
 use super::fixed_str::FixedStr;
 use super::region::{Entries, Row, Table, Word, record, region};
 use super::rows::{HealthRow, NodeRow, NodeState, NodeStatus, PgRole, Probe};
-use super::{CacheRegion, CommitLog, Generation, Renumbering, StartPermit, seqlock};
+use super::{CacheRegion, CommitLog, Generation, Renumbering, ServerStart, StartPermit, seqlock};
 use base::sys::clock;
 use base::types::NodeId;
 
@@ -71,6 +71,7 @@ region! {
         leadership: &'static Word,
         /// Written by the replication check.
         is_asleep: &'static Word<bool>,
+        has_unlisted_instance: &'static Word<bool>,
         /// Written by any process; microseconds of CLOCK_MONOTONIC.
         last_needed_at: &'static Word,
         /// A [`StartPermit`]; written by any process.
@@ -158,8 +159,9 @@ impl NodeRegion {
         }
         // The replayed positions belong to the former primary's WAL. They count until there is a new one, so that
         // standbys can serve reads meanwhile.
-        if primary.is_some() {
+        if let Some(id) = primary {
             self.commit_log.note_new_primary();
+            self.commit_log.set_primary_server(self.commit_log.identified_server(id));
         }
         self.primary.set(primary.map_or(0, |id| id as u64 + 1));
         if primary.is_some() {
@@ -267,11 +269,20 @@ impl NodeRegion {
     /// Stores the result of the replication check. Only for the replication check process.
     pub fn set_probe(&self, id: NodeId, probe: Probe) {
         let before: Probe = self.nodes.with(id, |it| it.probe.get());
+        let checked = self.commit_log.identified_server(id);
         self.nodes.with(id, |it| it.probe.set(&probe));
         if probe.pg_role != PgRole::Unknown {
             self.commit_log.note_checked_server(id, probe.server);
         }
         if probe.pg_role == PgRole::Primary && self.primary() == Some(id) {
+            // A worker may have found this server first. But until now, the check has recorded positions of the former one.
+            match (checked, probe.server) {
+                (Some(former), Some(server)) if former != server && !probe.diverged => {
+                    self.follow_primary_server(server);
+                }
+                (None, server) => self.commit_log.set_primary_server(server),
+                _ => {}
+            }
             self.with_start_permit(|permit| permit.note_answer(probe.asked_at));
         }
         self.commit_log.note_followed_primary(id, probe.root, || self.primary());
@@ -283,6 +294,27 @@ impl NodeRegion {
         if seen(&before) != seen(&probe) || before.server_change != probe.server_change {
             self.generation.increment();
         }
+    }
+
+    /// Records that a new connection for clients has reached this server, which is not known to be a standby. It must be called
+    /// before the connection is used: after a failover behind the primary's address, clients can write to the new server seconds
+    /// before the replication check finds it.
+    pub fn note_writable_server(&self, id: NodeId, server: ServerStart) {
+        // Without a check that identifies the servers, no standby could ever be compared with the new one.
+        if self.primary() == Some(id) && self.commit_log.primary_server().is_some_and(|known| known != server)
+        {
+            self.follow_primary_server(server);
+        }
+    }
+
+    /// Treats another postmaster at the primary's address as a new primary. It may be a promoted standby, and a standby that is
+    /// ahead of it on the old timeline would then seem to have all of its commits.
+    fn follow_primary_server(&self, server: ServerStart) {
+        self.commit_log.unset_primary_server();
+        self.forget_wal_positions();
+        self.commit_log.set_primary_server(Some(server));
+        self.generation.increment();
+        self.cache.invalidate();
     }
 
     /// Reads and changes the start permit in one atomic step. `change` may run several times.
@@ -345,6 +377,17 @@ impl NodeRegion {
     /// Begins or ends the sleep. Only for the replication check.
     pub fn set_asleep(&self, is_asleep: bool) {
         self.is_asleep.set(is_asleep);
+        self.generation.increment();
+    }
+
+    /// True while the primary serves an instance whose writes no member channel reports (`daemon::checks::other_instances`).
+    pub fn has_unlisted_instance(&self) -> bool {
+        self.has_unlisted_instance.get()
+    }
+
+    /// Records the arrival or the departure of such instances. Only for the replication check.
+    pub fn set_unlisted_instance(&self, is_present: bool) {
+        self.has_unlisted_instance.set(is_present);
         self.generation.increment();
     }
 
@@ -427,8 +470,8 @@ impl NodeRegion {
         }
     }
 
-    /// Forgets all WAL positions, as a change of the primary does. Only for the replication check, after a reload has given the
-    /// primary another address.
+    /// Forgets all WAL positions, as a change of the primary does. Called when the primary keeps its node number, but has another
+    /// address or another postmaster.
     pub fn forget_wal_positions(&self) {
         self.commit_log.note_new_primary();
         self.commit_log.forget_position();

@@ -397,7 +397,7 @@ row! {
         pub is_stalled: bool,
         /// The node is a primary, and its commits wait because too few synchronous standbys stream.
         pub lacks_standbys: bool,
-        /// Primary that the node streams from, directly or through other standbys, if known.
+        /// The primary, if the node is known to replay its WAL, so that their positions can be compared.
         pub root: Option<u64>,
         /// Explanation of the role, shown after it.
         pub why: FixedStr<96>,
@@ -484,6 +484,8 @@ code! {
         StateUnsaved = 34,
         /// A configured listen address did not exist at the start.
         NotListening = 35,
+        /// Reads have moved to the primary, because the writes of another instance are unknown.
+        OtherInstance = 36,
     }
 }
 
@@ -503,7 +505,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 36] = [
+    pub const ALL: [EventKind; 37] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -540,10 +542,11 @@ impl EventKind {
         EventKind::OnlyInstanceOff,
         EventKind::StateUnsaved,
         EventKind::NotListening,
+        EventKind::OtherInstance,
     ];
 
     /// The kinds that have a start and an end, the worst first.
-    pub const INCIDENTS: [EventKind; 12] = [
+    pub const INCIDENTS: [EventKind; 13] = [
         EventKind::ProcessSilent,
         EventKind::SecondPrimary,
         EventKind::NotListening,
@@ -555,6 +558,7 @@ impl EventKind {
         EventKind::SlowStatement,
         EventKind::StateUnsaved,
         EventKind::OnlyInstanceOff,
+        EventKind::OtherInstance,
         EventKind::Migration,
     ];
 
@@ -581,6 +585,7 @@ impl EventKind {
             EventKind::ProcessCrash => "process_crash",
             EventKind::ProcessSilent => "process_silent",
             EventKind::OnlyInstanceOff => "only_instance_off",
+            EventKind::OtherInstance => "other_instance",
             EventKind::StateUnsaved => "state_unsaved",
             EventKind::NotListening => "not_listening",
             EventKind::Recovery => "recovery",

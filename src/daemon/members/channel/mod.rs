@@ -109,7 +109,6 @@ impl Service for Rc<Channel> {
 
     /// Serves the reads for which a worker has woken this process. The tasks have their own timers.
     fn advance(&mut self, _: Instant) -> Flow<Option<Duration>> {
-        self.writes.borrow_mut().takes_part = self.context.borrow().config.shares_writes();
         self.new_reads.notify_waiters();
         self.release_reads();
         Ok(None)

@@ -37,8 +37,16 @@ impl Channel {
         Ok(())
     }
 
+    /// True if reads follow the writes of the other members. By default they do so only while there is a primary: the exchange
+    /// counts all tables as written after each gap, and without a primary no standby could prove that it has those writes.
+    fn takes_part(&self) -> bool {
+        let config = &self.context.borrow().config;
+        config.demands_member_writes() || (config.shares_writes() && self.segment.nodes.primary().is_some())
+    }
+
     /// Wakes the workers whose reads are answered, or must not wait any longer.
     pub(super) fn release_reads(&self) {
+        self.writes.borrow_mut().takes_part = self.takes_part();
         let now = self.next_request();
         let strict_reason = self.writes.borrow_mut().publish(&self.segment, now).err();
         for worker in self.segment.member_writes.end_waits(now.asked_at) {

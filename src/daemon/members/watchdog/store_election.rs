@@ -78,7 +78,7 @@ impl Service for Election {
         }
         self.publish();
         self.participant.guards_writes = self.context.config.needs_write_lease();
-        self.participant.shares_writes = self.context.config.shares_writes();
+        self.participant.shares_writes = self.context.config.demands_member_writes();
         let is_current = !self.observer.numbering.is_changing(&segment);
         let seen = self.observer.observe(&self.context);
         let grant = self.participant.grant(leases::now(), seen, |member| leases::heard(&segment, member));

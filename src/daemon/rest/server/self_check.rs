@@ -129,6 +129,8 @@ fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosi
         nodes: Vec::new(),
         // The report on the gain has its advice.
         gain_warning: None,
+        // The status has them.
+        incidents: None,
         refusal: context.segment.nodes.refusal().map(|row| LiveRefusal {
             reason: row.reason.to_string(),
             candidate: row.candidate.and_then(|node| node.try_into().ok()),

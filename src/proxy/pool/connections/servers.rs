@@ -124,11 +124,13 @@ impl Connections {
         now: Instant,
     ) {
         log.note_replayed_on(node, start, lsn);
+        // The log does not accept the position of a server on a dead timeline, however high it is.
+        let lsn = log.replayed_on(node, start).0;
         let Some(server) = self.connected_server(node, start) else { return };
         server.behind_since = (lsn < needed).then(|| server.behind_since.unwrap_or(now));
         if server.behind_since.is_some_and(|since| now >= since + LAG_TIME)
             && log.has_several_servers(node)
-            && log.has_server_beyond(node, lsn.max(log.replayed_on(node, start).0))
+            && log.has_server_beyond(node, lsn)
         {
             server.behind_since = None;
             self.leave_server(wire, node, start);

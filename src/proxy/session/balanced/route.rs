@@ -98,6 +98,7 @@ impl Balanced {
                     self.chooser.read_elsewhere(ctx, &mut self.core, node);
                     continue;
                 }
+                Placement::QueryCatalog(InfoQuery::InsertLsn) if self.core.misses_primary(ctx) => continue,
                 Placement::QueryCatalog(info_query) => return Err(info_query.into()),
                 Placement::AwaitMembers => return Err(WaitFor::Members.into()),
                 Placement::NoNode => break,

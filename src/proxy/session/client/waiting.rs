@@ -4,12 +4,14 @@ use std::time::{Duration, Instant};
 
 use super::Client;
 use super::context::Ctx;
+use crate::pool::{Failure, FailureKind};
 use crate::session::halt::{ClusterChange, Halt, NO_NODE_AVAILABLE, NO_STANDBY, WaitFor};
 use crate::session::message_state::{ClusterWait, ConnectionWait, MessageState};
 use base::sys::clock;
 use base::types::NodeId;
 use base::wire::backend::TxStatus;
 use base::wire::{frame, frontend, sqlstate};
+use state::config::ReadAfterWrite;
 use state::shm::WaitRow;
 
 impl Client {
@@ -229,6 +231,25 @@ impl Ctx<'_> {
             }
             None => what,
         }
+    }
+
+    /// Returns the mode that replaces a default `read_after_write = global` for the waiting message, because of other instances.
+    #[inline(always)]
+    pub(crate) fn mode_for_instances(&self) -> Option<ReadAfterWrite> {
+        self.view
+            .mode_for_instances
+            .filter(|_| self.routes.follows_instances && !self.client.message.has_missed_primary)
+    }
+
+    /// Called when a connection could not be opened. The replication check may notice the loss of the primary only a second
+    /// later. Returns true if the waiting message should be routed again, because it may have needed the primary only for the
+    /// writes of other instances.
+    pub(crate) fn note_missed_primary(&mut self, node: NodeId, failure: &Failure) -> bool {
+        let is_missed = matches!(failure.kind, FailureKind::Unreachable | FailureKind::Unavailable)
+            && self.view.primary == Some(node)
+            && self.mode_for_instances().is_some();
+        self.client.message.has_missed_primary |= is_missed;
+        is_missed
     }
 
     /// Like `can_wait_for`, with `failover_wait_timeout`.

@@ -8,7 +8,7 @@ use crate::session::core::Core;
 use crate::session::core::servers::AttachedServer;
 use crate::session::node_choice::NodeChooser;
 use base::types::NodeId;
-use routing::route::Reason;
+use routing::route::{InfoQuery, Reason};
 
 /// Prepares to close the connection to a suspect node; returns false if that is not harmless.
 pub(crate) fn prepare_to_leave(
@@ -73,7 +73,8 @@ fn can_leave_primary(
         || core.state.prepared().has_uncopyable_statement()
         || (core.state.writes().in_session() && !core.servers.has_shared_pool() && !link.opening());
     let may_use_standby = match (count, core.servers.catalog_query()) {
-        (0, Some(_)) => false,
+        // A read that is strict only because of other instances needs no position from a primary that does not answer.
+        (0, Some((query, _))) => *query == InfoQuery::InsertLsn && ctx.routes.follows_instances,
         (0, None) => ctx.client.is_blocked() && core.requests.is_all_answered(),
         _ => {
             let entry = core.requests.last_query().and_then(|query| ctx.client.route_entry_of(query));

@@ -19,6 +19,7 @@ use std::cell::LazyCell;
 use std::time::{Duration, Instant};
 
 use super::NodeChooser;
+use super::strict_reads::read_mode;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::Requests;
@@ -164,8 +165,8 @@ impl NodeChooser {
     /// had ended by then, it is monotonic on any node. In that case, makes `drawn` the session's home node and returns true.
     #[inline]
     pub(super) fn try_move_by_arrival(&mut self, ctx: &Ctx<'_>, drawn: Option<NodeId>) -> bool {
-        let is_later = ctx.routes.read_after_write == ReadAfterWrite::Strict
-            && self.arrival_commit(ctx) >= self.reads.commit;
+        let is_later =
+            read_mode(ctx) == ReadAfterWrite::Strict && self.arrival_commit(ctx) >= self.reads.commit;
         if is_later {
             self.reads.home = drawn;
         }

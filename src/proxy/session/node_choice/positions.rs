@@ -20,6 +20,7 @@
 
 use super::NodeChooser;
 use super::monotonic_reads::RUNNING;
+use super::strict_reads::read_mode;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::{LastCommit, ServerState};
@@ -190,7 +191,8 @@ impl NodeChooser {
 
         // The candidate is a standby. Writes through other pgbalancer instances enter the commit log only when they are
         // reported.
-        if ctx.routes.read_after_write == ReadAfterWrite::Members {
+        let mode = read_mode(ctx);
+        if mode == ReadAfterWrite::Members {
             self.await_members(ctx)?;
         }
         // The standby needs both the data that the session has read before (`seen`) and the writes that the mode demands.
@@ -198,15 +200,11 @@ impl NodeChooser {
         let seen = seen.max(cached);
         let is_current = (seen == 0
             || self.try_prove_commit(ctx, core, standby, seen, Some(Move::Return))?)
-            && match ctx.routes.read_after_write {
+            && match mode {
                 ReadAfterWrite::Off => true,
                 ReadAfterWrite::Session => self.try_prove_session_commits(ctx, core, standby)?,
                 // An instance has not reported, so its commits are unknown. Only a new position of the primary covers them.
                 ReadAfterWrite::Members if self.is_strict(ctx) => {
-                    self.try_prove_earlier_commits(ctx, core, standby)?
-                }
-                // During an upgrade, the other pgbalancer process confirms commits that this process does not know of.
-                ReadAfterWrite::Global if ctx.view.has_other_program => {
                     self.try_prove_earlier_commits(ctx, core, standby)?
                 }
                 ReadAfterWrite::Strict => self.try_prove_earlier_commits(ctx, core, standby)?,
@@ -237,10 +235,9 @@ impl NodeChooser {
         // Find the commit that the read must see. Where that includes commits that this process does not know of, nothing
         // can be proven.
         let notified = ctx.client.notified_commit();
-        let written = match ctx.routes.read_after_write {
+        let written = match read_mode(ctx) {
             ReadAfterWrite::Off => 0,
             ReadAfterWrite::Session => core.state.writes().required_commit()?.max(notified),
-            ReadAfterWrite::Global if ctx.view.has_other_program => return None,
             ReadAfterWrite::Global => self.commit_for_read(ctx, &core.state, required_commit),
             ReadAfterWrite::Members | ReadAfterWrite::Strict => return None,
         };
@@ -389,7 +386,7 @@ impl NodeChooser {
     /// True if a read must query missing positions itself, instead of running on the primary at once.
     fn must_wait_for_positions(&self, ctx: &Ctx<'_>, core: &Core, standby: NodeId) -> bool {
         // In these modes, each read waits anyway for a position or for reports that are newer than its arrival.
-        let is_strict = ctx.routes.read_after_write.sees_other_instances() || self.is_strict(ctx);
+        let is_strict = read_mode(ctx).sees_other_instances();
         // With session pooling, there are no shared connections on which a refresh could run.
         if self.positions.is_waiting || is_strict || !ctx.config.shares_connections() {
             return true;

@@ -8,7 +8,8 @@
 //!
 //! Two other modes fall back on strict reads. With `members`, a read first waits until the other pgbalancer instances have
 //! reported their writes, and is strict only if a report is missing. With `global`, reads are strict while the old and the
-//! new program of an upgrade both run, since neither knows the commits of the other.
+//! new program of an upgrade both run, since neither knows the commits of the other. And where `global` is only the
+//! default, it gives way to `members` or `strict` while other instances use the primary (`read_mode`).
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -104,8 +105,7 @@ impl NodeChooser {
     /// True if the waiting read is strict, so that its standby needs a WAL position that the primary had after the read arrived.
     pub(super) fn is_strict(&self, ctx: &Ctx<'_>) -> bool {
         let arrival = self.arrival.used().and_then(Option::as_ref);
-        ctx.routes.read_after_write == ReadAfterWrite::Strict
-            || (ctx.routes.read_after_write == ReadAfterWrite::Global && ctx.view.has_other_program)
+        read_mode(ctx) == ReadAfterWrite::Strict
             || arrival.is_some_and(|arrival| arrival.members == MemberAnswers::Missing)
     }
 
@@ -176,6 +176,16 @@ impl NodeChooser {
                 *reason == WaitFor::InternalQuery,
             );
         }
+    }
+}
+
+/// Returns the value of `read_after_write` by which a read is routed now. It is stronger than a configured `global` while
+/// another program confirms commits that this one does not know of.
+#[inline(always)]
+pub(super) fn read_mode(ctx: &Ctx<'_>) -> ReadAfterWrite {
+    match ctx.routes.read_after_write {
+        ReadAfterWrite::Global if ctx.view.has_other_program => ReadAfterWrite::Strict,
+        mode => ctx.mode_for_instances().unwrap_or(mode),
     }
 }
 

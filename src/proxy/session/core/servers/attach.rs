@@ -93,10 +93,17 @@ impl Servers {
 }
 
 impl Core {
-    /// Connects to a standby in order to query its WAL position. Returns true if the session gets no connection and cannot queue for
+    /// Connects to a node in order to query its WAL position. Returns true if the session gets no connection and cannot queue for
     /// one either, so that its read should go to another node.
     pub(crate) fn fails_to_connect(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> bool {
         self.requests.is_all_answered() && matches!(self.connect_node(ctx, node), Some(Attach::Failed))
+    }
+
+    /// Connects to the primary for a read that needs its WAL position because of other instances. Returns true if that fails at
+    /// once, as with a missing Unix socket, so that the read does without the position.
+    pub(crate) fn misses_primary(&mut self, ctx: &mut Ctx<'_>) -> bool {
+        let primary = ctx.mode_for_instances().and(ctx.view.primary);
+        primary.is_some_and(|node| self.fails_to_connect(ctx, node)) && ctx.mode_for_instances().is_none()
     }
 
     /// Replaces the connection to the write node by a connection that has run no statement, unless the session
@@ -308,6 +315,7 @@ impl Core {
             Checkout::Full => Some(self.wait_for_budget(ctx, node)),
             Checkout::Failed(failure) => {
                 ctx.report_unreachable(node, &failure);
+                ctx.note_missed_primary(node, &failure);
                 Some(Attach::Failed)
             }
         }
@@ -391,6 +399,8 @@ impl Core {
             end_without_password(ctx, &failure.text);
         } else if !failure.is_transient() {
             return Some(ErrorReply::fatal(sqlstate::CONNECTION_FAILURE, message));
+        } else if ctx.client.is_blocked() && ctx.note_missed_primary(node, failure) {
+            ctx.client.wake();
         } else if ctx.config.failover_session_policy == FailoverSessionPolicy::Disconnect {
             ctx.fatal(sqlstate::ADMIN_SHUTDOWN, &message);
         } else if ctx.client.is_blocked() {
