@@ -1060,9 +1060,7 @@ mod hosts {
         let running = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%a.n > $' || 1";
         wait::until_equal("1".to_owned(), || cluster.on_node(1, "postgres", running));
         cluster.on_primary(database, "TRUNCATE t");
-        let reply = client.read_until_ready();
-        assert_eq!((&*reply.error_code(), reply.status()), ("40001", 'E'));
-        client.run(&["ROLLBACK", "SELECT count(*) FROM t"]);
+        client.assert_ends("40001");
     }
 
     #[test]

@@ -257,7 +257,7 @@ mod hosts {
             let write = || {
                 let mut client =
                     Client::try_connect(&balancer.target(&database).with_user("alice"), &[]).ok()?;
-                client.query("CREATE TEMP TABLE t ()").error().is_none().then_some(client)
+                client.try_query("CREATE TEMP TABLE t ()").ok()?.error().is_none().then_some(client)
             };
             // A connection that a check sees for a moment takes a place until the next check.
             let mut writers = Vec::new();

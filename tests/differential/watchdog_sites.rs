@@ -127,7 +127,7 @@ fn requested_lease_is_awaited_with_its_cause() {
     let cause =
         "no lease for writes: it needs 2 of 3 members; member 1 runs, but does not answer on wd_channel_port";
     all[0].wait_log(cause);
-    let reply = connect(&all[0]).query(WRITE);
+    let reply = connect(&all[0]).simple(WRITE).send().read_until('E');
     let error = &reply.error().unwrap().message;
     assert!(error.contains(cause) && error.contains("member 2 is down"), "{error}");
     let port = all[0].rest_port().to_string();
@@ -136,5 +136,5 @@ fn requested_lease_is_awaited_with_its_cause() {
 
     all[0].rewrite(|conf| conf.set("wd_write_leases", "off"));
     all[0].reload();
-    wait::until_true("a write", || connect(&all[0]).query(WRITE).error().is_none());
+    wait::until_true("a write", || connect(&all[0]).try_query(WRITE).is_ok_and(|it| it.error().is_none()));
 }

@@ -160,7 +160,7 @@ fn writes_leave_a_primary_that_was_replaced() {
     let old = written_there();
     workload.wait_writes();
     assert_eq!(written_there(), old, "no write reaches the old primary");
-    assert!(!in_transaction.query("COMMIT").error_code().is_empty(), "the transaction is lost");
+    in_transaction.assert_ends("08006");
     // Writes between the promotion and its detection are lost.
     let verdict = workload.finish(1);
     assert_eq!(verdict.duplicated, []);

@@ -258,7 +258,7 @@ fn read_that_cannot_be_repeated_uses_the_primary_next_time() {
     site.wait_for_standby(first);
     assert_eq!(site.cluster.node_of_port(&open(first)), 1);
     site.conflicts.cancel_snapshots();
-    assert_eq!(fetch(first).error_code(), "40001");
+    first.assert_ends("40001");
     assert_eq!(site.cluster.node_of_port(&open(second)), 0);
 }
 

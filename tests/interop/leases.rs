@@ -243,7 +243,7 @@ fn removed_primary_confirms_no_commit() {
     let mut position = member.log().len();
     member.reload();
     member.wait_log_after(&mut position, "LOG:  this member has no lease for writes");
-    assert!(client.query("COMMIT").error().is_some());
+    client.assert_query_ends("COMMIT", "08006");
 }
 
 #[test]
