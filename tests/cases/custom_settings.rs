@@ -1,11 +1,11 @@
 //! A session that has never had a custom setting sees NULL for it, whatever other sessions have done on the pooled connections.
 
-use super::fixture::Fixture;
+use super::fixture::{Fixture, reads_on_node_1};
 use super::moved_connections::Setup;
 use super::small_pool::compete;
 use crate::harness::balancer::Conf;
 use crate::harness::seeds::short_or_full;
-use crate::harness::{Client, shared};
+use crate::harness::{Client, shared, wait};
 
 const SCHEMA: &str = "CREATE TABLE audited (expected text, who text);
     CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -105,6 +105,23 @@ fn setting_is_null_wherever_a_statement_can_observe_it() {
 
         fixture.run(&SET_LOCAL);
         assert_eq!(fixture.client().query("SHOW audit.who").error_code(), "42704");
+    }
+}
+
+#[test]
+fn setting_is_null_on_a_standby_and_among_many_others() {
+    let fixture = start(|conf| reads_on_node_1(small_pool(conf)));
+    // With so many names, the pool cannot tell the two sessions apart by their masks.
+    let many: String = (0..60).map(|number| format!("SET app.n{number} = 1;")).collect();
+    let on_standby = format!("{READ} || ' ' || current_setting('port')");
+    let port = fixture.cluster.nodes[1].port;
+    for own in ["SET work_mem = 999", &many] {
+        for (sql, place) in [(on_standby.as_str(), format!(" {port}")), (WRITE, String::new())] {
+            wait::until_true(sql, || {
+                last_value(&fixture, &[own, "SET audit.who = 'ann'", sql], false) == format!("ann{place}")
+            });
+            assert_eq!(last_value(&fixture, &[own, sql], false), format!("nobody{place}"), "{own}");
+        }
     }
 }
 
