@@ -66,6 +66,13 @@ pub(super) fn unnamed_settings(tokens: &[String]) -> BTreeSet<Box<str>> {
             found.extend(if text.starts_with('%') { Some("".into()) } else { computed_prefix(text) });
         } else if let Some(values) = variables.get(head) {
             if followed.insert(head) {
+                // If a variable starts empty or as an argument, the text that is appended to it may be the beginning.
+                let is_appended = |value: &&[&str]| value.starts_with(&[head, "|", "|"]);
+                if values.iter().all(is_appended) {
+                    found.insert("".into());
+                } else if values.contains(&&["''"][..]) {
+                    todo.extend(values.iter().filter_map(|value| value.strip_prefix(&[head, "|", "|"][..])));
+                }
                 todo.extend(values);
             }
         } else if head != "null" {
@@ -184,6 +191,8 @@ mod tests {
             ("q := format('SELECT set_config(%L, %L, false)', k, v); EXECUTE q", &[""]),
             ("q := 'SELECT 1'; q := q || '; SET ' || k; EXECUTE q", &[""]),
             ("EXECUTE $1", &[""]),
+            ("q := q || ';'; EXECUTE q", &[""]),
+            ("q := ''; q := q || format('SET %I = 1;', k); EXECUTE q", &[""]),
             ("FOR q IN SELECT command FROM jobs LOOP EXECUTE q; END LOOP", &[""]),
             ("q := format('SET LOCAL app.%I = %L', k, v); EXECUTE q", &[]),
             ("q := format('SELECT set_config(%L, %L, true)', k, v); EXECUTE q", &[]),

@@ -40,7 +40,7 @@ pub(crate) fn note_calls(
     // The functions of a logical replica have other OIDs and versions.
     let can_compare = ctx.routes.follows_state
         && ctx.config.shares_connections()
-        && (ctx.routes.mode == Mode::StreamingReplication || core.state.write_node(ctx) == Some(node))
+        && (ctx.routes.mode == Mode::StreamingReplication || is_primary(ctx, core, node))
         && core.servers.backend(ctx.pool, node).is_some_and(|it| !it.results.hides_functions);
     if can_compare && !effects.compared_functions.is_empty() {
         let called = core.state.executed_query(&core.requests, query).unwrap_or_else(|| Rc::clone(query));
@@ -51,6 +51,11 @@ pub(crate) fn note_calls(
     if may_copy && let Some(check) = core.state.check_mut().used_mut() {
         check.postpone_comparison();
     }
+}
+
+/// True if the node has the newest definitions. The write node of a read-only session may be a standby.
+fn is_primary(ctx: &Ctx<'_>, core: &Core, node: NodeId) -> bool {
+    !ctx.client.is_read_only() && core.state.write_node(ctx) == Some(node)
 }
 
 /// Called after a message of the client, if no other one is waiting. Sends the comparison behind the request that this message has
@@ -120,7 +125,7 @@ pub(crate) fn on_function_versions(
     }
 
     // Tell all sessions, as if the DDL had passed through pgbalancer. A standby may only lag behind the schema cache.
-    if order == Some(Ordering::Greater) || (order.is_some() && core.servers.link(node).was_primary()) {
+    if order == Some(Ordering::Greater) || (order.is_some() && is_primary(ctx, core, node)) {
         let dbname = ctx.client.key().dbname();
         ctx.shared.segment.commit_log.note_commit(&[Written::Database(dbname)]);
         ctx.shared.segment.catalog.invalidate(dbname, NameMask::ALL);
