@@ -173,7 +173,8 @@ fn other_sessions_see_the_commit_that_has_notified_a_listener() {
     for (name, value) in
         [("pool_mode", "transaction"), ("pool_mode", "session"), ("memory_cache_enabled", "on")]
     {
-        let balancer = start(Conf::of(cluster).set(name, value));
+        // Beside the other instance, the default would make all reads strict.
+        let balancer = start(Conf::of(cluster).set("read_after_write", "global").set(name, value));
         let mut reader = Client::connect(&balancer.target("postgres"));
         let mut elsewhere = Client::connect(&balancer.target("other"));
         // LISTEN in a function pins its session, and the notification arrives on the session's own connection.
