@@ -216,23 +216,29 @@ fn role_that_cannot_read_functions_is_not_asked_again() {
     assert!(!log.statements(since, &site.database).iter().any(|sql| sql.contains("pg_lock_status")));
 }
 
-#[test]
-fn function_of_a_lagging_standby_leaves_no_state() {
-    let cluster = Cluster::private_with_standbys(None, 1);
-    let database = cluster.database("replaced_code");
-    let looks = "CREATE OR REPLACE FUNCTION looks() RETURNS int STABLE LANGUAGE sql AS";
-    cluster.prepare(
-        &database,
-        &format!("{SCHEMA}; {looks} $$SELECT length(set_config('app.me', 'alice', false))$$"),
-    );
-    let mut replay = Replay::of(&cluster);
-    replay.pause();
-    cluster.on_primary(&database, &format!("{looks} 'SELECT 1'"));
-    let conf =
-        Conf::of(&cluster).with_fixed_read_node().set("backend_weight0", "0").set("read_after_write", "off");
-    let balancer = Balancer::start(conf.set("num_init_children", "1").set("default_pool_size", "1"));
-    let [mut caller, mut other] =
-        [(); 2].map(|()| Client::connect(&balancer.target(&database).with_user("alice")));
-    wait::until_true("the old function", || caller.query_value("SELECT looks()") == "5");
-    assert_eq!(other.query_value(STATE), NO_STATE);
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn function_of_a_lagging_standby_leaves_no_state() {
+        let cluster = Cluster::private_with_standbys(None, 1);
+        let database = cluster.database("replaced_code");
+        let looks = "CREATE OR REPLACE FUNCTION looks() RETURNS int STABLE LANGUAGE sql AS";
+        cluster.prepare(
+            &database,
+            &format!("{SCHEMA}; {looks} $$SELECT length(set_config('app.me', 'alice', false))$$"),
+        );
+        let mut replay = Replay::of(&cluster);
+        replay.pause();
+        cluster.on_primary(&database, &format!("{looks} 'SELECT 1'"));
+        let conf = Conf::of(&cluster)
+            .with_fixed_read_node()
+            .set("backend_weight0", "0")
+            .set("read_after_write", "off");
+        let balancer = Balancer::start(conf.set("num_init_children", "1").set("default_pool_size", "1"));
+        let [mut caller, mut other] =
+            [(); 2].map(|()| Client::connect(&balancer.target(&database).with_user("alice")));
+        wait::until_true("the old function", || caller.query_value("SELECT looks()") == "5");
+        assert_eq!(other.query_value(STATE), NO_STATE);
+    }
 }

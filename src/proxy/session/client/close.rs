@@ -81,7 +81,8 @@ impl Ctx<'_> {
         let mut out = Vec::new();
         error.put(&mut out);
         self.count_own_error();
-        self.client.end(Ending::Message(out));
+        let is_login = self.client.stage.is_none();
+        self.client.end(if is_login { Ending::Message(out) } else { Ending::FailedRequest(out) });
     }
 
     /// Like `fatal`, but the worker sends the error after `auth_failure_delay`; the session ends at once.
@@ -135,14 +136,16 @@ impl Ctx<'_> {
         if self.client.stage.is_none() {
             self.note_refused_login();
         }
-        if let Some(Ending::Message(bytes) | Ending::DelayedMessage(bytes)) = self.client.ending.as_deref() {
-            self.group_error_in(bytes, 0);
+        match self.client.ending.as_deref() {
+            Some(Ending::Message(bytes) | Ending::DelayedMessage(bytes)) => self.group_error_in(bytes, 0),
+            Some(Ending::FailedRequest(bytes)) => self.group_error_in(bytes, self.last_fingerprint()),
+            _ => {}
         }
         match self.client.ending.replace(Box::new(Ending::Lost)).map(|ending| *ending) {
             // The client may still read the last response.
             Some(Ending::Terminate) if self.wire.queued(client) > 0 => self.wire.close_when_sent(client),
             Some(Ending::Terminate | Ending::Abort) => self.wire.close(client),
-            Some(Ending::Message(bytes)) => {
+            Some(Ending::Message(bytes) | Ending::FailedRequest(bytes)) => {
                 if !is_mid_message {
                     self.wire.send(client, &bytes);
                 }
@@ -211,6 +214,8 @@ pub(crate) enum Ending {
     Terminate,
     /// The client gets these bytes, unless it has received only a part of a server message.
     Message(Vec<u8>),
+    /// Like `Message`, but the statistics count the error for the client's last statement.
+    FailedRequest(Vec<u8>),
     /// The worker sends these bytes after `auth_failure_delay`.
     DelayedMessage(Vec<u8>),
     /// The socket is closed at once.

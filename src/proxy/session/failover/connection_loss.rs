@@ -21,6 +21,7 @@ use crate::session::core::Core;
 use crate::session::core::requests::Requests;
 use crate::session::core::servers::{AttachedServer, LostConnection};
 use crate::session::core::state::Aborted;
+use crate::session::halt::ErrorReply;
 use crate::session::prepared::StatementCopies;
 use base::wire::sqlstate;
 use sql::{Kind, ParsedQuery, StatementEffect};
@@ -111,12 +112,12 @@ impl Failover {
 /// Ends a session that has lost its transaction or its running requests.
 fn end_session(ctx: &mut Ctx<'_>, core: &mut Core, lost: &LostConnection, may_have_committed: bool) {
     core.requests.abandon(ctx.shared, Some(lost.node()), false);
-    if may_have_committed {
+    ctx.end_with_error(&if may_have_committed {
         let message = format!("{}; whether the request was committed is not known", lost.message());
-        ctx.fatal(sqlstate::TRANSACTION_RESOLUTION_UNKNOWN, &message);
+        ErrorReply::fatal(sqlstate::TRANSACTION_RESOLUTION_UNKNOWN, message)
     } else {
-        ctx.fatal(failure_code(lost), &lost.message());
-    }
+        ErrorReply::fatal(failure_code(lost), lost.message())
+    });
 }
 
 /// Returns the SQLSTATE for a loss that has committed nothing. The server's own code is kept if it tells the client more: a time
