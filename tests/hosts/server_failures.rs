@@ -7,6 +7,7 @@ use super::failover_under_load::{self, make_synchronous};
 use crate::harness::balancer::Conf;
 use crate::harness::cluster::Node;
 use crate::harness::history::{LEDGER, Verdict, Workload};
+use crate::harness::load::{self, WorkError};
 use crate::harness::namespace;
 use crate::harness::network::Site;
 use crate::harness::recovery::{source, with_settings};
@@ -236,14 +237,15 @@ fn primary_crashed_by_a_full_disk_is_replaced() {
     client.query("CREATE TABLE filler (a int)").succeeded();
     // Fills the disk with WAL until the server crashes.
     let fill = "INSERT INTO filler SELECT g FROM generate_series(1, 200000) g";
-    let error = wait::until("the primary to die", Duration::from_secs(60), || client.query(fill).error());
-    assert!(["08", "57"].contains(&&error.code[..2]), "{error:?}");
+    let error =
+        wait::until("the primary to die", Duration::from_secs(60), || load::run(&mut client, fill).err());
+    assert!(matches!(&error, WorkError::ErrorResponse(it) if it.code == "08007"), "{error:?}");
     wait::until_equal("primary".to_owned(), || column(&balancer, "role")[1].clone());
     wait_log_lines(
         &balancer,
         &["=== Starting degeneration", "execute command: ", "failover: set new primary node: 1"],
     );
-    client.query("INSERT INTO t VALUES (1)").succeeded();
+    Client::connect(&balancer.target("postgres")).query("INSERT INTO t VALUES (1)").succeeded();
     finish(workload, 1);
     assert!(node.log.text().contains("No space left on device"));
 }

@@ -36,11 +36,13 @@ pub struct Facts {
     namesakes: BTreeSet<Oid>,
 }
 
+/// The facts of a function or a relation, or those of all types, casts and operators under `None`.
+type ObjectFacts = (Option<(Class, Name)>, BTreeSet<u64>);
+
 /// The stateful objects of a new schema cache.
 #[derive(Default)]
 pub struct StatefulCode {
-    /// The facts of each function and relation, and those of all types, casts and operators under `None`.
-    objects: Vec<(Option<(Class, Name)>, BTreeSet<u64>)>,
+    objects: Vec<ObjectFacts>,
     namesakes: BTreeSet<Oid>,
 }
 
@@ -138,7 +140,7 @@ impl StatefulCode {
             old.own.is_empty()
                 || !old.named(*class, name.schema.as_deref().filter(|_| is_announced), &name.name).is_empty()
         };
-        let has_gained = |(object, facts): &(Option<(Class, Name)>, BTreeSet<u64>)| {
+        let has_gained = |(object, facts): &ObjectFacts| {
             let owner = stable_hash(object);
             facts.iter().any(|fact| !known.hashes.contains(&(owner, *fact)))
                 && object.as_ref().is_none_or(was_reachable)

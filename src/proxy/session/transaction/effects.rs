@@ -104,12 +104,10 @@ fn apply(
 
             start_transaction(core, ctx.shared.now, Some(node), alone.then_some(*options));
         }
-        Kind::Savepoint(name) => {
-            // Each savepoint copies the state. Above the limit, the session ends before its next statement.
-            if !ctx.is_state_too_large() {
-                core.state.savepoint(name);
-                ctx.count_state_memory(core.state.memory());
-            }
+        // Each savepoint copies the state. Above the limit, the session ends before its next statement.
+        Kind::Savepoint(name) if !ctx.is_state_too_large() => {
+            core.state.savepoint(name);
+            ctx.count_state_memory(core.state.memory());
         }
         Kind::Release(name) => core.state.release(name),
         Kind::RollbackTo(name) => {
