@@ -313,6 +313,8 @@ struct Pair {
     sides: Option<[Side; 2]>,
     /// Number of sequences.
     ran: u64,
+    /// Number of promotions that its pgbalancer is known to have followed.
+    promotions: u64,
 }
 
 /// Clients that read all the time. A worker sends reads of the sequences together with theirs.
@@ -365,6 +367,9 @@ impl Pair {
 
     /// Runs a sequence, and compares the state of the sessions after it.
     fn run(&mut self, steps: impl FnMut(usize, char) -> Option<Step>) -> (Vec<Step>, Option<String>) {
+        if failures::follow_promotions(&self.balancer, &mut self.promotions) {
+            self.sides = None;
+        }
         let sides = self.sides();
         let (mut done, mut difference) = compare(sides, steps, |_| ());
         let is_closed = |sides: &[Side]| sides.iter().any(|side| side.is_closed);
@@ -378,6 +383,8 @@ impl Pair {
         let is_closed = is_closed(sides);
         for step in &done {
             if let Step::Failure(failure) = step {
+                // Undoing such a failure may end the sessions, too.
+                self.sides.take_if(|_| failure.keeps_transaction());
                 failures::repair(*failure, &self.balancer, &self.cluster);
             }
         }
@@ -493,6 +500,7 @@ fn pairs(direct: &Cluster, cluster: &Arc<Cluster>) -> Vec<Pair> {
             targets,
             sides: None,
             ran: 0,
+            promotions: 0,
             crowd,
         }
     };

@@ -1,5 +1,7 @@
 //! The failures of nodes that interrupt some of the sequences, and the repair after them.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use crate::cases::random_sessions::{Failure, Random, Step};
 use crate::harness::rest::post;
 use crate::harness::{Balancer, Client, Cluster, process, wait};
@@ -9,6 +11,9 @@ pub(super) const SEQUENCES_PER_CRASH: u64 = 1000;
 const SEQUENCES_PER_PROMOTION: u64 = 251;
 const SEQUENCES_PER_DETACH: usize = 40;
 const SEQUENCES_PER_RENUMBERING: usize = 40;
+
+/// Number of promotions that have been repaired. Each test is a process of its own.
+static PROMOTIONS: AtomicU64 = AtomicU64::new(0);
 
 fn is_crash(seed: u64) -> bool {
     seed % SEQUENCES_PER_CRASH == SEQUENCES_PER_CRASH / 2
@@ -81,10 +86,26 @@ pub(super) fn repair(failure: Failure, balancer: &Balancer, cluster: &Cluster) {
             wait_attached(balancer, 0);
             cluster.nodes[1].hand_over_to(&cluster.nodes[0]);
             cluster.wait_streaming(0, 1);
+            PROMOTIONS.fetch_add(1, Ordering::Relaxed);
         }
         Failure::Renumbering => swap_ports(balancer),
         Failure::Detach | Failure::Crash(_) => {}
     }
+    wait_usual_roles(balancer);
+}
+
+/// If the sequence of another pgbalancer has promoted a server since the `known` number of promotions, waits until this one has
+/// followed the repair, and returns true. A session that logs in before that would get the defaults of the standby.
+pub(super) fn follow_promotions(balancer: &Balancer, known: &mut u64) -> bool {
+    let count = PROMOTIONS.load(Ordering::Relaxed);
+    let is_behind = std::mem::replace(known, count) != count;
+    if is_behind {
+        wait_usual_roles(balancer);
+    }
+    is_behind
+}
+
+fn wait_usual_roles(balancer: &Balancer) {
     wait_primary(balancer, 0);
     wait_attached(balancer, 1);
     balancer.wait_roles();
