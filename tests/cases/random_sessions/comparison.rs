@@ -282,7 +282,13 @@ pub(crate) fn compare(
             direct.is_closed = true;
             break;
         }
-        if expected != got && !has_other_position(step, &expected, &got) {
+        // A transaction that has stayed on its standby gets that server's wording of 25006.
+        let is_read_only_error = |(expected, got): (&String, &String)| {
+            expected == got || [expected, got].iter().all(|it| it.starts_with("E VERROR C25006"))
+        };
+        let has_other_wording =
+            has_failure && expected.len() == got.len() && expected.iter().zip(&got).all(is_read_only_error);
+        if expected != got && !has_other_wording && !has_other_position(step, &expected, &got) {
             return (done, Some(difference(&expected, &got)));
         }
         between(direct.state);

@@ -122,7 +122,9 @@ fn swap_ports(balancer: &Balancer) {
 }
 
 fn column(balancer: &Balancer, name: &str) -> Vec<String> {
-    Client::connect(&balancer.target("postgres")).query("SHOW POOL_NODES").succeeded().column(name)
+    // Logins are refused for a moment if both nodes are down.
+    let log_in = || Client::try_connect(&balancer.target("postgres"), &[]).ok();
+    wait::until("a login", wait::LIMIT, log_in).query("SHOW POOL_NODES").succeeded().column(name)
 }
 
 fn wait_primary(balancer: &Balancer, node: usize) {

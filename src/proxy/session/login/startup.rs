@@ -20,7 +20,7 @@ use base::wire::backend::{self, TxStatus};
 use base::wire::startup::{self, FirstPacket, Replication, Startup, TLS_HANDSHAKE};
 use base::wire::{frame, sqlstate};
 use sql::READ_ONLY_SETTING;
-use state::shm::{QueryHold, SessionStatus};
+use state::shm::{PgRole, QueryHold, SessionStatus};
 
 /// Newest supported minor version of protocol 3.
 const NEWEST_MINOR: u32 = 2;
@@ -250,14 +250,16 @@ impl Login {
             parameters.set(b"application_name", name.as_bytes());
         }
         let view = &ctx.view;
-        let node = login.node;
+        let reaches_primary = if view.primary == Some(login.node) {
+            // The known login may be from before the promotion of its node.
+            ctx.shared.segment.nodes.get(login.node).probe.pg_role == PgRole::Primary
+        } else {
+            view.primary.is_some() || view.hold == QueryHold::Writes
+        };
         if ctx.client.is_read_only() && parameters.get("in_hot_standby").is_some() {
             // The known login may belong to another node.
             parameters.set(b"in_hot_standby", if view.primary.is_some() { b"off" } else { b"on" });
-        } else if view.primary != Some(node)
-            && (view.primary.is_some() || view.hold == QueryHold::Writes)
-            && parameters.get("in_hot_standby").is_some()
-        {
+        } else if reaches_primary && parameters.get("in_hot_standby").is_some() {
             // Drivers that look for a primary must accept the connection: their writes will reach it.
             parameters.set(b"in_hot_standby", b"off");
         }
