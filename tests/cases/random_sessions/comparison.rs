@@ -33,6 +33,8 @@ pub(crate) struct Side {
     pub(crate) state: char,
     pub(crate) changes: Changes,
     pub(crate) is_closed: bool,
+    /// A `Step::Failure` has occurred in the transaction that was open at the start of the last step.
+    has_met_failure: bool,
     target: ConnectTarget,
     /// Session for `Step::Elsewhere`.
     other: Option<Client>,
@@ -49,6 +51,7 @@ impl Side {
             state: 'I',
             changes: Changes::None,
             is_closed: false,
+            has_met_failure: false,
             target: target.clone(),
             other: None,
             fail: None,
@@ -57,6 +60,8 @@ impl Side {
 
     /// Runs a step and returns the responses as text, without the parts that may differ.
     pub(crate) fn run(&mut self, step: &Step) -> Vec<String> {
+        self.has_met_failure =
+            self.state != 'I' && (self.has_met_failure || matches!(step, Step::Failure(_)));
         let mut words = Vec::new();
         match step {
             Step::Simple(sql) => {
@@ -257,14 +262,13 @@ pub(crate) fn compare(
 ) -> (Vec<Step>, Option<String>) {
     let mut done = Vec::new();
     while let Some(step) = steps(done.len(), direct.state) {
-        let was_in_transaction = direct.state != 'I';
         let (expected, got) = (direct.run(&step), through.run(&step));
         done.push(step);
         let is_defect = |line: &String| line.starts_with("E VFATAL CXX000") || line.contains("(XX000);");
-        let has_failure = done.iter().any(|step| matches!(step, Step::Failure(_)));
+        let has_failure = direct.has_met_failure;
         let is_lost = |line: &String| {
             (line.starts_with("E VFATAL C57P01") && line.contains("session has lost"))
-                || (line.starts_with("E VFATAL C08006") && has_failure && was_in_transaction)
+                || (line.starts_with("E VFATAL C08006") && has_failure)
         };
         if expected.iter().chain(&got).any(is_defect) || got.iter().any(is_lost) {
             // A server defect ends one of the sessions. Which one depends on the statements before it on the same
