@@ -223,6 +223,26 @@ fn connection_is_reused_only_for_the_same_user() {
 }
 
 #[test]
+fn connection_that_has_moved_away_no_longer_counts_for_its_worker() {
+    use state::shm::{Segment, Sizes};
+    let sizes = Sizes { workers: 3, nodes: 1, pools_per_worker: 2, ..Sizes::default() };
+    let segment = Segment::create(sizes).unwrap();
+    let [mut sender, observer] = [0, 1].map(|worker| {
+        let mut fixture = PoolFixture::new("127.0.0.1");
+        fixture.pool.connections.shm.attach(segment, worker);
+        fixture.pool.connections.shm.enable_mail();
+        fixture
+    });
+    let slot = sender.open_idle(1);
+    let table = &mut sender.pool.connections;
+    table.publish();
+    let connection = table.depart(slot, 2, sender.now).unwrap();
+    assert!(observer.pool.connections.has_connection_for(0, connection.class));
+    table.end_departure(0, connection.row.index, 2);
+    assert!(!observer.pool.connections.has_connection_for(0, connection.class));
+}
+
+#[test]
 fn longest_idle_connection_is_closed_first() {
     let mut fixture = PoolFixture::new("127.0.0.1");
     let first = fixture.open(0);

@@ -147,11 +147,8 @@ impl Connections {
     pub(in crate::pool) fn has_connection_for(&self, node: NodeId, class: Class) -> bool {
         self.iter().any(|it| it.node == node && it.is_for_all_sessions() && class.may_use(it.class))
             || self.shm.for_moves().is_some_and(|(segment, own)| {
-                (0..segment.sizes().workers).filter(|worker| *worker != own).any(|worker| {
-                    let words = segment.pool_board.class_words(worker, node).iter();
-                    let mut used = words.take(segment.connections.used(worker, node));
-                    used.any(|word| class.may_use(Class(word.load(Ordering::Relaxed))))
-                })
+                let mut others = (0..segment.sizes().workers).filter(|worker| *worker != own);
+                others.any(|worker| usable_rows(&segment, worker, node, class).next().is_some())
             })
     }
 
@@ -173,14 +170,8 @@ impl Connections {
             // sees the change of the other.
             fence(Ordering::SeqCst);
             for worker in 0..segment.sizes().workers {
-                let rows =
-                    segment.connections.heads(worker, node).zip(segment.pool_board.class_words(worker, node));
-                let usable = rows.enumerate().filter(|(row, (head, word))| {
-                    (worker != own || self.is_departing(node, *row))
-                        && head.backend_pid != 0
-                        && class.may_use(Class(word.load(Ordering::Relaxed)))
-                });
-                count += usable.count();
+                let rows = usable_rows(&segment, worker, node, class);
+                count += rows.filter(|row| worker != own || self.is_departing(node, *row)).count();
             }
         }
         count
@@ -201,4 +192,13 @@ impl Connections {
         }
         is_connected
     }
+}
+
+/// Returns the indexes of a worker's rows whose open connection a request of this class can use. The row of a connection that has
+/// moved away is empty, but still has its class.
+fn usable_rows(segment: &Segment, worker: usize, node: NodeId, class: Class) -> impl Iterator<Item = usize> {
+    let rows = segment.connections.heads(worker, node).zip(segment.pool_board.class_words(worker, node));
+    rows.enumerate().filter_map(move |(index, (head, word))| {
+        (head.backend_pid != 0 && class.may_use(Class(word.load(Ordering::Relaxed)))).then_some(index)
+    })
 }
