@@ -40,7 +40,10 @@ impl Failover {
     ) -> bool {
         // State such as temporary tables cannot be restored, and the client must not continue as if it still had that state.
         let node = lost.node();
-        if let Some(cause) = link.pin(&core.state) {
+        let has_statement = || core.state.prepared().has_named_statement_only_on(node);
+        if let Some(cause) =
+            link.pin(&core.state).or_else(|| has_statement().then_some(PinCause::PreparedStatement))
+        {
             let message = format!("{}; the session has lost {}", lost.message(), describe(cause));
             ctx.fatal(lost.session_end_code(), &message);
             return false;

@@ -84,6 +84,16 @@ impl PreparedStatements {
         self.has_uncopyable_statement
     }
 
+    /// True if a named statement would be lost with the connection to this node, because it cannot be prepared again.
+    pub(crate) fn has_named_statement_only_on(&self, node: NodeId) -> bool {
+        let mut named = self
+            .statements
+            .names()
+            .filter(|name| !name.is_empty())
+            .filter_map(|name| self.statements.get(name));
+        named.any(|prepared| matches!(prepared.source(), PrepareSource::OnlyOnNode(only) if *only == node))
+    }
+
     pub(crate) fn statements(&self) -> &NameMap<Rc<Prepared>> {
         &self.statements
     }

@@ -37,6 +37,20 @@ fn pinned_session_is_closed_only_with_the_primary() {
 }
 
 #[test]
+fn session_is_closed_with_a_statement_that_cannot_be_prepared_again() {
+    let mut fixture = SessionFixture::new("load_balance_mode = off");
+    fixture.client_sends(&query("SET TimeZone = 'UTC'; PREPARE q AS SELECT '2000-01-01'::timestamptz"));
+    let mut answer = Vec::new();
+    base::wire::backend::put_command_complete(&mut answer, "SET");
+    answer.extend(complete("PREPARE", TxStatus::Idle));
+    fixture.node_sends(PRIMARY, &answer);
+    fixture.client_got();
+    fixture.lose_connection(PRIMARY);
+    assert_eq!(fixture.client_got(), ["E 57P01"]);
+    assert!(fixture.client.is_closed());
+}
+
+#[test]
 fn session_without_pinned_state_survives() {
     for texts in [
         &["LISTEN x", "UNLISTEN *"][..],
