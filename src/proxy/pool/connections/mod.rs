@@ -17,6 +17,7 @@ mod worker_shares;
 use std::rc::Rc;
 use std::time::Instant;
 
+pub(super) use rows::usable_rows;
 pub use shared_memory::SharedMemory;
 pub(super) use worker_shares::are_even;
 

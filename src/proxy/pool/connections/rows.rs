@@ -196,7 +196,12 @@ impl Connections {
 
 /// Returns the indexes of a worker's rows whose open connection a request of this class can use. The row of a connection that has
 /// moved away is empty, but still has its class.
-fn usable_rows(segment: &Segment, worker: usize, node: NodeId, class: Class) -> impl Iterator<Item = usize> {
+pub(in crate::pool) fn usable_rows(
+    segment: &Segment,
+    worker: usize,
+    node: NodeId,
+    class: Class,
+) -> impl Iterator<Item = usize> {
     let rows = segment.connections.heads(worker, node).zip(segment.pool_board.class_words(worker, node));
     rows.enumerate().filter_map(move |(index, (head, word))| {
         (head.backend_pid != 0 && class.may_use(Class(word.load(Ordering::Relaxed)))).then_some(index)

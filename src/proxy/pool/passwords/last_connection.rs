@@ -8,13 +8,12 @@
 //! once the node has refused all passwords that a connected client could use (`marks.rs`).
 
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::Marks;
 use super::marks::STALL_TIME;
 use crate::pool::class::Class;
-use crate::pool::connections::Connections;
+use crate::pool::connections::{Connections, usable_rows};
 use crate::pool::{Key, ServerConn};
 use base::types::{NodeId, PoolSlot};
 
@@ -91,11 +90,7 @@ pub(in crate::pool) fn has_recent_release(table: &Connections, node: NodeId, cla
     let workers = if table.shm.has_mailbox() { 0..segment.sizes().workers } else { own..own + 1 };
     let stalled_until = table.unix_now.saturating_sub(STALL_TIME.as_secs() + ROW_TIME_ERROR);
     for worker in workers {
-        let classes = segment.pool_board.class_words(worker, node);
-        for (index, word) in classes.iter().enumerate().take(segment.connections.used(worker, node)) {
-            if !class.may_use(Class(word.load(Ordering::Relaxed))) {
-                continue;
-            }
+        for index in usable_rows(&segment, worker, node, class) {
             let row = segment.connections.get(worker, index, node);
             // Despite its name, `client_connected_at` is the time of the last checkout.
             let is_stuck = row.session_plus_1 != 0 && row.client_connected_at <= stalled_until;

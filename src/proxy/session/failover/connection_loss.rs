@@ -40,7 +40,9 @@ impl Failover {
     ) -> bool {
         // State such as temporary tables cannot be restored, and the client must not continue as if it still had that state.
         let node = lost.node();
-        let has_statement = || core.state.prepared().has_named_statement_only_on(node);
+        let has_statement = || {
+            core.state.prepared().uncopyable_statements().any(|(name, only)| only == node && !name.is_empty())
+        };
         if let Some(cause) =
             link.pin(&core.state).or_else(|| has_statement().then_some(PinCause::PreparedStatement))
         {

@@ -13,7 +13,6 @@ use crate::pool::{ServerConn, SharedCheckout, SharedPoolHandle, SharedPoolKey};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::ServerState;
-use crate::session::prepared::statement::PrepareSource;
 use crate::session::settings::tracked::GucVersion;
 use crate::session::settings::tracked::{Delivery, put_settings};
 use base::sys::random::secret_hash;
@@ -303,11 +302,7 @@ impl Core {
 /// Returns why the session shares none of its connections.
 #[inline(always)]
 pub(crate) fn reason_not_to_share(ctx: &Ctx<'_>, state: &ServerState) -> Option<PinCause> {
-    let has_uncopyable_statement = || {
-        let statements = state.prepared().statements();
-        let mut all = statements.names().filter_map(|name| statements.get(name));
-        all.any(|prepared| matches!(prepared.source(), PrepareSource::OnlyOnNode(_)))
-    };
+    let has_uncopyable_statement = || state.prepared().uncopyable_statements().next().is_some();
     if ctx.client.has_own_config() {
         Some(PinCause::OwnParameters)
     } else if ctx.routes.mode == Mode::Raw {

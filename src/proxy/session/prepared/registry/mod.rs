@@ -84,14 +84,12 @@ impl PreparedStatements {
         self.has_uncopyable_statement
     }
 
-    /// True if a named statement would be lost with the connection to this node, because it cannot be prepared again.
-    pub(crate) fn has_named_statement_only_on(&self, node: NodeId) -> bool {
-        let mut named = self
-            .statements
-            .names()
-            .filter(|name| !name.is_empty())
-            .filter_map(|name| self.statements.get(name));
-        named.any(|prepared| matches!(prepared.source(), PrepareSource::OnlyOnNode(only) if *only == node))
+    /// Returns the names of the statements that cannot be prepared again, each with the only node that has it.
+    pub(crate) fn uncopyable_statements(&self) -> impl Iterator<Item = (&[u8], NodeId)> {
+        self.statements.names().filter_map(|name| match self.statements.get(name)?.source() {
+            PrepareSource::OnlyOnNode(node) => Some((name, *node)),
+            _ => None,
+        })
     }
 
     pub(crate) fn statements(&self) -> &NameMap<Rc<Prepared>> {
