@@ -62,7 +62,8 @@ fn fail_over(site: &Site, conf: Conf, redirect: impl FnOnce(&str)) {
     assert_eq!(site.cluster.on_node(1, "postgres", "SELECT sum(n) FROM t"), "2");
     assert_eq!(idle.query("SHOW POOL_NODES").succeeded().column("status"), ["up"]);
     assert!(!balancer.log_contains("received degenerate backend request"));
-    assert_eq!(balancer.log().matches(REPLACED).count(), 1);
+    // Keepalives may have ended the old connections a moment before the check finds the new server.
+    wait::until_equal(1, || balancer.log().matches(REPLACED).count());
 }
 
 #[test]
@@ -278,6 +279,7 @@ mod long {
         let hosts = HostsFile::mount(NAME, &site.servers[0].address);
         // The check waits as long as this for a slow server, but not for a silent connection.
         let conf = conf_of_primary(&site, NAME).set("connect_timeout", "30s").set("pool_mode", "session");
-        fail_over(&site, conf, |address| hosts.set(NAME, address));
+        // With late keepalives, only the check can end the old connections in time.
+        fail_over(&site, conf.set("tcp_keepalives_idle", "600"), |address| hosts.set(NAME, address));
     }
 }
