@@ -54,9 +54,10 @@ pub mod server_login;
 pub mod server_password;
 pub mod token;
 
-/// Returns the non-empty, non-comment lines of a user file, with their numbers.
+/// Returns the non-empty, non-comment lines of a user file, with their numbers. Blanks at the end stay, because they may belong to
+/// a password.
 fn entries(content: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let lines = content.split(|byte| *byte == b'\n');
-    let lines = lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line));
+    let lines = lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line).trim_ascii_start());
     (1..).zip(lines).filter(|(_, line)| !line.is_empty() && !line.starts_with(b"#"))
 }

@@ -4,12 +4,13 @@
 //! passwords.
 
 use std::path::Path;
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use super::md5;
+use base::sys::user_file;
 
 /// Maximum length of a user name, as in pgpool-II.
 const MAX_USER: usize = 128;
@@ -28,7 +29,7 @@ pub struct PcpConf {
 /// # Errors
 /// The file cannot be read.
 pub fn load(path: &Path) -> io::Result<(PcpConf, Vec<String>)> {
-    let content = Zeroizing::new(fs::read(path)?);
+    let content = user_file::read(path)?;
     Ok(PcpConf::parse(&content, &path.display().to_string()))
 }
 
@@ -48,7 +49,7 @@ impl PcpConf {
         let mut found = Self::default();
         let mut notes = Vec::new();
         for (number, line) in super::entries(content) {
-            match parse_line(line) {
+            match parse_line(line.trim_ascii_end()) {
                 Ok(user) => found.users.push(user),
                 Err(text) => notes.push(format!("{file}:{number}: {text}, ignored")),
             }
@@ -154,7 +155,7 @@ mod tests {
     fn invalid_lines_are_reported_and_ignored() {
         let long = "u".repeat(129);
         let text = format!(
-            "# note\n\nann:{SECRET}\r\nnocolon\n:{SECRET}\nbob:secret\ncy:{} \ndan:{}\n{long}:{SECRET}\n\
+            "# note\n\nann:{SECRET}\r\nnocolon\n:{SECRET}\nbob:secret\ncy:{} x\ndan:{}\n{long}:{SECRET}\n\
              ed:md5{SECRET}",
             SECRET,
             SECRET.to_uppercase()

@@ -50,7 +50,8 @@ impl PoolKey {
         (!text.is_empty()).then(|| PoolKey(text.to_vec().into()))
     }
 
-    /// Reads the key from the first line of a file, including whitespace.
+    /// Reads the key from the first line of a file. Whitespace and a byte order mark belong to the key, because pgpool-II has
+    /// encrypted the passwords with them.
     /// Also returns a warning if the file is accessible to others; like pgpool-II, the key is used anyway.
     ///
     /// # Errors

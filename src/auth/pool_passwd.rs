@@ -3,10 +3,10 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::{fmt, fs};
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use subtle::ConstantTimeEq;
@@ -17,6 +17,7 @@ use super::pool_key::PoolKey;
 use super::scram::{ProvedKeys, Verifier};
 use base::log;
 use base::sys::file::FileStamp;
+use base::sys::user_file;
 use state::config::Config;
 
 /// Prefix of a plain password with `%XX` for characters that the files cannot contain.
@@ -150,7 +151,7 @@ pub fn load(path: Option<&Path>, key_path: &Path) -> (PoolPasswd, Vec<String>) {
     };
     // Taken first, so that a change during the read causes another read.
     let stamp = path.and_then(|path| FileStamp::of(path).ok());
-    let content = path.map(|path| (path, fs::read(path).map(Zeroizing::new)));
+    let content = path.map(|path| (path, user_file::read(path)));
     let is_unreadable = matches!(&content, Some((_, Err(error))) if error.kind() != ErrorKind::NotFound);
     let (mut found, mut notes) = match content {
         Some((path, Ok(content))) => PoolPasswd::parse(&content, &path.display().to_string(), key.as_ref()),
@@ -239,7 +240,7 @@ impl PoolPasswd {
         let mut found = Self { key: key.cloned(), ..Self::default() };
         let mut notes = Vec::new();
         for (number, line) in super::entries(content) {
-            found.has_lines |= !line.trim_ascii().is_empty();
+            found.has_lines = true;
             if let Err(text) = found.add(line) {
                 notes.push(format!("{file}:{number}: {text}"));
             }
@@ -254,7 +255,11 @@ impl PoolPasswd {
             return Err("line has no user name, ignored".into());
         }
         let (password, extra) = without_backend_login(rest);
-        let secret = Secret::parse(password).map(|secret| secret.decrypted(self.key.as_ref()));
+        // A blank can be a part only of a plain password. It must not turn a hash into one.
+        let hash = Secret::parse(password.trim_ascii_end()).filter(|it| !matches!(it, Secret::Plain(_)));
+        let ends_with_blank = hash.is_none() && password.ends_with([' ', '\t']);
+        let secret =
+            hash.or_else(|| Secret::parse(password)).map(|secret| secret.decrypted(self.key.as_ref()));
         let secret = secret
             .filter(|secret| !secret.is_empty())
             .ok_or(format!("user \"{user}\" has an empty password, ignored"))?;
@@ -271,6 +276,11 @@ impl PoolPasswd {
                 None => "there is no key file (option -k, PGPOOLKEYFILE, or ~/.pgpoolkey)",
             };
             return Err(format!("unable to decrypt password of user \"{user}\": {why}"));
+        }
+        if ends_with_blank {
+            return Err(format!(
+                "the password of user \"{user}\" ends with a blank, which clients must send too"
+            ));
         }
         if extra { Err(format!("backend user and password of user \"{user}\" are ignored")) } else { Ok(()) }
     }
@@ -385,7 +395,7 @@ mod tests {
         #[test]
         fn written_passwords_are_read_back(user in "[a-z][a-z0-9 ]{0,9}", password in "[^\r\n:]{1,20}") {
             let (users, notes) = PoolPasswd::parse(format!("{user}:TEXT{password}\n").as_bytes(), "pp", None);
-            prop_assert!(notes.is_empty());
+            prop_assert_eq!(notes.len(), usize::from(password.ends_with([' ', '\t'])));
             prop_assert!(users.get(&user) == plain(&password).as_ref());
         }
     }

@@ -5,7 +5,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
 use argon2::password_hash::{PasswordHash, PasswordVerifier};
 use argon2::{Argon2, Params};
@@ -14,6 +14,7 @@ use zeroize::Zeroizing;
 use super::pcp_conf;
 use super::scram::Verifier;
 use super::token::Role;
+use base::sys::user_file;
 use state::config::Config;
 
 /// Maximum length of a user name, as in pcp.conf.
@@ -83,7 +84,7 @@ impl StoredVerifier {
 /// # Errors
 /// The file cannot be read.
 pub fn load(path: &Path) -> io::Result<(RestUsers, Vec<String>)> {
-    let content = Zeroizing::new(fs::read(path)?);
+    let content = user_file::read(path)?;
     Ok(RestUsers::parse(&content, &path.display().to_string()))
 }
 
@@ -109,12 +110,8 @@ impl RestUsers {
     pub fn parse(content: &[u8], file: &str) -> (RestUsers, Vec<String>) {
         let mut found = RestUsers::default();
         let mut notes = Vec::new();
-        for (number, line) in (1..).zip(content.split(|byte| *byte == b'\n')) {
-            let line = line.strip_suffix(b"\r").unwrap_or(line);
-            if line.is_empty() || line.starts_with(b"#") {
-                continue;
-            }
-            match parse_line(line) {
+        for (number, line) in super::entries(content) {
+            match parse_line(line.trim_ascii_end()) {
                 Ok(user) if found.users.iter().any(|known| known.name == user.name) => {
                     notes.push(format!("{file}:{number}: duplicate user, the first line counts"));
                 }

@@ -200,7 +200,7 @@ pub fn client_certificate(cert: &Path, key: &Path) -> Result<ClientCert, String>
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<Certificate<'static>>, String> {
-    let text = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let text = crate::sys::user_file::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
     parse_certificates(&text).map_err(|error| format!("{}: {error}", path.display()))
 }
 

@@ -19,6 +19,7 @@
 //! | Which records reach the log, and in which format? | `base/log/mod.rs` |
 //! | How is a report declared once for SHOW, REST, `bctl` and the dashboard? | `base/report.rs` |
 //! | How does a file survive a power failure or a full disk? | `base/sys/file.rs`, `base/sys/twin_file.rs` |
+//! | How is a file of a user read, whatever editor has saved it? | `base/sys/user_file.rs` |
 //! | What differs on systems other than Linux? | `base/sys/portable/mod.rs`, `base/sys/support.rs` |
 //! | Where are PAM, Kerberos and raw OpenSSL functions called? | `base/ffi/mod.rs` |
 //!

@@ -63,8 +63,7 @@ fn test_file(launch: &Launch, result: Result<Loaded, InvalidConfig>) -> u8 {
         }
     }
     match supervisor::check(launch, &loaded.config) {
-        Ok(Some(warning)) => eprintln!("{warning}"),
-        Ok(None) => {}
+        Ok(warnings) => warnings.iter().for_each(|warning| eprintln!("{warning}")),
         // A missing file is reported only once.
         Err(_) if !problems.is_empty() => {}
         Err(error) => problems.push(error.to_string()),

@@ -157,11 +157,13 @@ fn tool_launch(config_path: Option<PathBuf>) -> Launch {
 fn launch(arguments: &Arguments, name: &OsStr) -> Launch {
     let config_path = config_path(arguments);
     let named_or = |named: &Option<PathBuf>, name| {
-        named.as_ref().map_or_else(|| usage::path_next_to_config(&config_path, name), absolute)
+        named
+            .as_ref()
+            .map_or_else(|| usage::file_next_to_config(&config_path, name), |it| absolute(it).into())
     };
     Launch {
-        hba_path: named_or(&arguments.hba_path, "pool_hba.conf"),
-        pcp_path: named_or(&arguments.pcp_path, "pcp.conf"),
+        hba: named_or(&arguments.hba_path, "pool_hba.conf"),
+        pcp: named_or(&arguments.pcp_path, "pcp.conf"),
         key_path: arguments.key_path.as_ref().map(absolute),
         foreground: arguments.foreground,
         is_container: arguments.container.is_some(),

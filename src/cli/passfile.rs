@@ -4,6 +4,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use base::sys::user_file;
+
 /// Returns the path in this environment variable, or the file with this name in the home directory.
 pub(super) fn path(variable: &str, name: &str) -> Option<PathBuf> {
     let named = env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -25,7 +27,12 @@ pub(super) fn password(path: &Path, fields: &[&str]) -> Option<String> {
         );
         return None;
     }
-    find(&String::from_utf8_lossy(&fs::read(path).unwrap_or_default()), fields)
+    let password = find(&user_file::read_text(path).unwrap_or_default(), fields)?;
+    if user_file::is_garbled(&password) {
+        eprintln!("WARNING: the password for {} in \"{shown}\" is not UTF-8", fields.join(":"));
+        return None;
+    }
+    Some(password)
 }
 
 /// Searches lines `field:…:password`. `*` matches anything, `\` escapes the next character.

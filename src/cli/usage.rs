@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use base::identity;
 use base::sys::process;
+use base::sys::user_file::SearchedFile;
 use state::config::{self, Config};
 
 /// Returns the version line in the format that scripts parse.
@@ -25,15 +26,14 @@ pub(super) fn default_config() -> PathBuf {
     PathBuf::from(known.into_iter().find(|path| Path::new(path).exists()).unwrap_or(DEFAULT_CONFIGS[0]))
 }
 
-/// Returns the path of a file next to the configuration file, or else next to the default one, or else in
-/// `etc` beside the `bin` directory of the program, where pgpool-II searches it if built from source.
-pub(super) fn path_next_to_config(config: &Path, name: &str) -> PathBuf {
-    let own = config.with_file_name(name);
+/// Finds a file next to the configuration file. The fallbacks are the directory of the default configuration file, and `etc` beside
+/// the `bin` directory of the program, where pgpool-II searches if it was built from source.
+pub(super) fn file_next_to_config(config: &Path, name: &str) -> SearchedFile {
     let program = std::env::args_os().next().map(PathBuf::from).filter(|path| path.components().count() > 1);
     let program = program.or_else(|| std::env::current_exe().ok());
     let beside_program = program.and_then(|path| path_beside_program(&path, name));
     let others = std::iter::once(default_config().with_file_name(name)).chain(beside_program);
-    std::iter::once(own.clone()).chain(others).find(|path| path.exists()).unwrap_or(own)
+    SearchedFile::find(config.with_file_name(name), others)
 }
 
 /// Returns the path of a file in `etc` if the program is in `bin`.
@@ -122,7 +122,8 @@ Common options:
                           (default: {config},
                           or, except for init, that of pgpool-II in /etc)
   -a, --hba-file=FILE     client authentication rules
-                          (default: pool_hba.conf next to the configuration file, or next to the default one)
+                          (default: pool_hba.conf next to the configuration file;
+                          without profile = recommended, also next to the default one)
   -F, --pcp-file=FILE     users of the PCP port
                           (default: pcp.conf, in the same places)
   -k, --key-file=FILE     key of the encrypted passwords in pool_passwd

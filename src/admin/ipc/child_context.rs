@@ -15,6 +15,7 @@ use auth::pool_passwd::{self, PoolPasswd};
 use base::net;
 use base::sys::random;
 pub use base::sys::socket::ListenerKind;
+use base::sys::user_file::SearchedFile;
 use base::tls::TicketKeys;
 use routing::catalog::request::CatalogSocket;
 use state::config::{self, Config, TlsContexts};
@@ -100,11 +101,11 @@ pub struct LogSource {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
     /// pool_hba.conf.
-    pub hba: PathBuf,
+    pub hba: SearchedFile,
     /// pool_passwd, unless `pool_passwd = ''`.
     pub pool_passwd: Option<PathBuf>,
     /// pcp.conf.
-    pub pcp: PathBuf,
+    pub pcp: SearchedFile,
     /// Key of encrypted passwords; the file may be missing.
     pub key: PathBuf,
     /// `work_dir` as an absolute path.

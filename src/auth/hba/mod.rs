@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
+use base::sys::user_file;
+
 mod address;
 mod bypass;
 mod gss;
@@ -130,9 +132,9 @@ pub struct Hba {
 /// # Errors
 /// One line for the log: the read error, or all errors in the file joined by `; `.
 pub fn load(path: &Path) -> Result<Hba, String> {
-    let text = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
+    let text = user_file::read_text(path).map_err(|e| format!("{}: {e}", path.display()))?;
     let beside = |name: &str| path.parent().unwrap_or(Path::new("")).join(name);
-    let mut include = |name: &str| std::fs::read_to_string(beside(name));
+    let mut include = |name: &str| user_file::read_text(&beside(name));
     let list = |name: &str| {
         let mut files = std::fs::read_dir(beside(name))?.collect::<io::Result<Vec<_>>>()?;
         files.retain(|file| !file.path().is_dir());
@@ -586,7 +588,7 @@ mod tests {
             }
 
             #[test]
-            fn quoted_names_round_trip(name in "[^\"\r\n\\\\]{1,20}") {
+            fn quoted_names_round_trip(name in "[^\"\r\n\\\\\0\u{fffd}]{1,20}") {
                 let hba = read(&format!("local {} all trust\n", quote(&name))).unwrap();
                 prop_assert!(rule(&hba, &client(Peer::Local, "u", &name)).is_some());
             }

@@ -8,6 +8,7 @@ use zeroize::Zeroizing;
 use super::ident::Map;
 use super::method::{load_map, parse_flag};
 use crate::oauth::Provider;
+use base::sys::user_file;
 
 /// Scopes that ask the provider for further tokens. Access tokens often lack them.
 const REQUEST_ONLY_SCOPES: [&str; 2] = ["openid", "offline_access"];
@@ -67,7 +68,13 @@ pub(super) fn parse(
     let mut provider = Provider::new(issuer, ca_file.map(&mut read).transpose()?.as_deref())?;
     let secret_file = options.remove("client_secret_file");
     match (options.remove("client_id"), secret_file) {
-        (Some(id), Some(file)) => provider.enable_introspection(id, Zeroizing::new(read(file)?).trim()),
+        (Some(id), Some(file)) => {
+            let secret = Zeroizing::new(read(file)?);
+            if user_file::is_garbled(&secret) {
+                return Err(format!("the secret in \"{file}\" is not UTF-8"));
+            }
+            provider.enable_introspection(id, secret.trim());
+        }
         (None, None) => {}
         _ => return Err("client_id and client_secret_file must be set together".to_owned()),
     }

@@ -1,12 +1,17 @@
 //! Tokenizer for pool_hba.conf and pool_ident.conf.
 //! Whitespace separates fields, commas separate the names of a field. Names may be `"quoted"`, `#` begins a
-//! comment, and a backslash at the end of a line continues it.
+//! comment, and a backslash at the end of a line without a comment continues it.
 
 use std::iter::Peekable;
 use std::str::Chars;
 
+use base::sys::user_file;
+
 /// Other white space belongs to a name, as in PostgreSQL.
 const BLANKS: [char; 3] = [' ', '\t', '\r'];
+
+const CONTINUED_COMMENT: &str = "the comment ends in a backslash, so it is unclear whether the next line applies: remove the \
+                                 backslash, or begin the next line with #";
 
 /// A name. Quoted names are never keywords.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,22 +40,38 @@ pub(super) struct Line {
 /// Splits a file into logical lines, without empty ones.
 pub(super) fn lines(text: &str) -> Vec<Line> {
     let mut found = Vec::new();
-    let mut numbered = (1..).zip(text.lines());
+    let mut numbered = (1..).zip(text.lines()).peekable();
     while let Some((number, first)) = numbered.next() {
         let mut whole = String::new();
         let mut last = first;
+        let mut is_quoted = false;
+        let mut hides_next_line = false;
         while let Some(start) = last.trim_end_matches('\r').strip_suffix('\\') {
+            // PostgreSQL takes the next line as a part of this comment, while pgpool-II applies it. Either choice could admit a
+            // client that the author meant to reject.
+            if has_comment(start, &mut is_quoted) {
+                hides_next_line = numbered.peek().is_some_and(|(_, next)| fields(next) != Ok(Vec::new()));
+                break;
+            }
             whole.push_str(start);
             last = numbered.next().map_or("", |(_, next)| next);
         }
         whole.push_str(last);
-        let fields = fields(&whole);
+        let fields = if hides_next_line { Err(CONTINUED_COMMENT.to_owned()) } else { fields(&whole) };
         if fields.as_ref().is_ok_and(Vec::is_empty) {
             continue;
         }
         found.push(Line { number, fields });
     }
     found
+}
+
+/// True if the text has a `#` outside quotes. `is_quoted` carries an open quote from one physical line to the next.
+fn has_comment(text: &str, is_quoted: &mut bool) -> bool {
+    text.chars().any(|c| {
+        *is_quoted ^= c == '"';
+        c == '#' && !*is_quoted
+    })
 }
 
 fn fields(line: &str) -> Result<Vec<Field>, String> {
@@ -83,6 +104,9 @@ fn token(rest: &mut Peekable<Chars<'_>>) -> Result<Token, String> {
             _ => found.text.push(c),
         }
     }
+    if user_file::is_garbled(&found.text) {
+        return Err("a name holds a zero byte or is not UTF-8".to_owned());
+    }
     if inside { Err("unterminated quoted name".to_owned()) } else { Ok(found) }
 }
 
@@ -113,6 +137,19 @@ mod tests {
     fn quoted_names_are_not_keywords() {
         let found = fields("all \"all\"").unwrap();
         assert!(found[0][0].is_keyword("all") && !found[1][0].is_keyword("all"));
+    }
+
+    #[test]
+    fn comment_never_swallows_the_next_line() {
+        for (text, expected) in [
+            ("# C:\\\na", vec![(1, None), (2, Some(1))]),
+            ("a # C:\\\r\nb", vec![(1, None), (2, Some(1))]),
+            ("# a \\\n# b \\\n\nc", vec![(4, Some(1))]),
+            ("\"a\\\n#\" \\\nb", vec![(1, Some(2))]),
+        ] {
+            let found = lines(text).into_iter().map(|it| (it.number, it.fields.ok().map(|it| it.len())));
+            assert_eq!(found.collect::<Vec<_>>(), expected, "{text}");
+        }
     }
 
     #[test]

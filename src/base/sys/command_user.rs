@@ -25,6 +25,7 @@ use std::sync::{Mutex, PoisonError};
 use nix::unistd::{Group, Uid, User};
 
 use super::state_file::{ALL_WRITE, GROUP_WRITES};
+use super::user_file;
 
 const STICKY: u32 = 0o1000;
 
@@ -58,13 +59,13 @@ fn is_tool_of_root() -> bool {
 ///
 /// # Errors
 /// The file cannot be read.
-pub fn read_config(path: &Path) -> io::Result<Vec<u8>> {
+pub fn read_config(path: &Path) -> io::Result<String> {
     if !is_tool_of_root() {
-        return fs::read(path);
+        return user_file::read_text(path);
     }
     // The check comes first. Otherwise a user could have a file in /tmp read, and replace it by one of root before the check.
     let writers = find_writers(path).unwrap_or_else(|_| Writers::from([(Writer::Unknown, path.to_owned())]));
-    let content = fs::read(path)?;
+    let content = user_file::read_text(path)?;
     WRITERS.lock().unwrap_or_else(PoisonError::into_inner).extend(writers);
     Ok(content)
 }

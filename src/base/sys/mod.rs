@@ -47,3 +47,4 @@ pub mod ticker;
 pub mod title;
 pub mod twin_file;
 pub mod usage;
+pub mod user_file;

@@ -41,7 +41,7 @@ pub(super) fn load(path: &Path, command: &str) -> Result<PKey<Private>, TlsError
     if let Some((_, key)) = unlocked.iter().find(|(known, _)| *known == version) {
         return Ok(key.clone());
     }
-    let pem = Zeroizing::new(std::fs::read(path).map_err(|e| error(e.to_string()))?);
+    let pem = crate::sys::user_file::read(path).map_err(|e| error(e.to_string()))?;
     let mut asked = None;
     let key = PKey::private_key_from_pem_callback(&pem, |room| {
         let answer = passphrase(command);

@@ -99,8 +99,8 @@ fn find_subject(settings: &Settings, file: Option<PathBuf>) -> Result<(Launch, L
         (Err(failure), None) => return Err(failure),
     };
     let launch = Launch {
-        hba_path: files.hba,
-        pcp_path: files.pcp,
+        hba: files.hba.into(),
+        pcp: files.pcp.into(),
         key_path: Some(files.key),
         ..tool_launch(Some(path))
     };

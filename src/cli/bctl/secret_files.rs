@@ -8,6 +8,7 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 use super::failure::Failure;
+use base::sys::user_file::BYTE_ORDER_MARK;
 
 /// Maximum length of a password that servers accept.
 const MAX_PASSWORD_LEN: u64 = 1024;
@@ -33,10 +34,11 @@ pub(super) fn password(path: &Path) -> Result<Zeroizing<String>, Failure> {
     let shown = path.display();
     let unreadable = |error| Failure::Local(format!("cannot read the password in {shown}: {error}"));
     let file = File::open(path).map_err(unreadable)?;
+    // The file may be a pipe that stays open, so we read no more than the line.
     let mut line = Zeroizing::new(String::new());
-    BufReader::new(file.take(MAX_PASSWORD_LEN + 2)).read_line(&mut line).map_err(unreadable)?;
-    let length = line.trim_end_matches(['\n', '\r']).len();
-    line.truncate(length);
+    BufReader::new(file.take(2 * MAX_PASSWORD_LEN)).read_line(&mut line).map_err(unreadable)?;
+    let line =
+        Zeroizing::new(line.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches(['\n', '\r']).to_owned());
     match line.len() as u64 {
         0 => Err(Failure::Local(format!("the first line of {shown} contains no password"))),
         length if length > MAX_PASSWORD_LEN => {

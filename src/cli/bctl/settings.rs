@@ -1,6 +1,5 @@
 //! Merges options, environment and configuration file, in this order of precedence.
 
-use std::fs;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
@@ -10,6 +9,7 @@ use super::args::Options;
 use super::failure::Failure;
 use super::secret_files;
 use super::server::ApiAddress;
+use base::sys::user_file;
 
 const HOST: &str = "localhost";
 const PORT: u16 = 8080;
@@ -81,7 +81,7 @@ pub(super) fn read(options: &Options) -> Result<Settings, Failure> {
 
 /// Reads the configuration file, if it exists. A file that contains a token must be private.
 fn file(path: &Path) -> Result<File, Failure> {
-    let text = match fs::read_to_string(path) {
+    let text = match user_file::read_text(path) {
         Ok(text) => text,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             return Ok(File::default());

@@ -1,12 +1,12 @@
 //! Configuration files that the variables of a container describe.
 
 use std::fmt::Write;
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
+use base::sys::user_file;
 use base::sys::{file, host};
 use base::tls::create_self_signed;
 use state::config::{self, Config};
@@ -145,9 +145,7 @@ impl Files {
 
     /// Returns the configuration that the server would load from these files, or its errors.
     pub(super) fn effective_config(&self) -> Result<Config, Vec<String>> {
-        // As in the server, comments may have any encoding.
-        let read = |path: &Path| fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        match config::parse_text(&self.config_text(), &self.places.config, &read) {
+        match config::parse_text(&self.config_text(), &self.places.config, &user_file::read_text) {
             Ok(loaded) => Ok(loaded.config),
             Err(invalid) => Err(invalid.lines().collect()),
         }
@@ -216,7 +214,8 @@ impl Files {
     fn write_rules(&self, rules: &str) -> Result<(), String> {
         let path = &self.places.hba;
         if let Some(file) = &self.own_rules {
-            let own = fs::read(file).map_err(|error| format!("could not read \"{file}\": {error}"))?;
+            let own = user_file::read(Path::new(file))
+                .map_err(|error| format!("could not read \"{file}\": {error}"))?;
             return write_private(path, &[self.first_rules.as_bytes(), &own].concat());
         }
         if path.starts_with(&self.places.directory) {
@@ -268,8 +267,8 @@ fn account_lines(accounts: &[(String, Zeroizing<String>)]) -> Zeroizing<String> 
 
 /// Returns the text of a file, which is empty if the file does not exist.
 pub(super) fn read_existing(path: &Path) -> Result<Zeroizing<String>, String> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(text.into()),
+    match user_file::read_exact_text(path) {
+        Ok(text) => Ok(text),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Zeroizing::default()),
         Err(error) => Err(format!("could not read \"{}\": {error}", path.display())),
     }

@@ -92,7 +92,7 @@ fn describe(variables: &mut Variables, directory: &Path) -> Result<Files, Vec<St
         bitnami::read(variables, &mut files);
     } else if parameters::is_used(variables) {
         parameters::read(variables, &mut files);
-    } else {
+    } else if variables.mistakes.is_empty() {
         return Err(vec![format!(
             "no server is named: set DATABASE_URL to postgres://USER:PASSWORD@HOST/DATABASE, set {} or {}, or mount \
              /config/pgpool.conf",

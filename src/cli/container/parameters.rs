@@ -8,6 +8,7 @@ use zeroize::Zeroizing;
 use super::files::Files;
 use super::variables::Variables;
 use auth::md5;
+use base::sys::user_file;
 use state::config::{Config, MAX_NAME, Profile};
 
 const PREFIX: &str = "PGPOOL_PARAMS_";
@@ -209,8 +210,8 @@ fn require_tls(variables: &mut Variables, files: &mut Files) {
     files.set("enable_pool_hba", "on");
     // A file that cannot be read is reported when it is copied.
     if let Some(file) = &files.own_rules
-        && let Ok(rules) = std::fs::read(file)
-        && !String::from_utf8_lossy(&rules).lines().any(|line| line.trim_start().starts_with("hostssl"))
+        && let Ok(rules) = user_file::read_text(Path::new(file))
+        && !rules.lines().any(|line| line.trim_start().starts_with("hostssl"))
     {
         variables.mistakes.push(format!(
             "{file} has no hostssl line, but with {HAS_PASSWORDS}=false clients send their passwords in clear text"

@@ -22,7 +22,7 @@ pub(super) fn find(variables: &mut Variables) -> Vec<Url> {
     if has_servers || parameters::own_file(variables, "pgpool.conf").is_some() {
         return Vec::new();
     }
-    variables.plain(URL).or_else(|| variables.get(URL)).map(|text| Url::split(&text)).unwrap_or_default()
+    variables.plain(URL).or_else(|| variables.lines(URL)).map(|text| Url::split(&text)).unwrap_or_default()
 }
 
 /// Returns the file that has the URLs, unless the variable itself has them.

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use base::sys::user_file;
+
 /// Variables, and what was found out about them so far.
 pub(super) struct Variables {
     values: BTreeMap<String, String>,
@@ -25,10 +27,20 @@ impl Variables {
 
     /// Returns the value of a variable, or the content of the file in `NAME_FILE`; `None` if both are empty.
     pub(super) fn get(&mut self, name: &str) -> Option<String> {
+        let value = self.lines(name)?;
+        if value.contains(['\n', '\r', '\0']) {
+            self.mistakes.push(format!("{name}: the value must be one line"));
+            return None;
+        }
+        Some(value)
+    }
+
+    /// Like [`Self::get`], for a value that may have several lines.
+    pub(super) fn lines(&mut self, name: &str) -> Option<String> {
         let in_file = format!("{name}_FILE");
         self.known.extend([name.to_owned(), in_file.clone()]);
         let value = match self.values.get(&in_file).filter(|path| !path.is_empty()) {
-            Some(path) => match std::fs::read_to_string(path) {
+            Some(path) => match user_file::read_exact_text(Path::new(path)) {
                 Ok(content) => content.trim_end_matches(['\r', '\n']).to_owned(),
                 Err(error) => {
                     self.mistakes.push(format!("{in_file}: could not read \"{path}\": {error}"));
@@ -37,10 +49,6 @@ impl Variables {
             },
             None => self.values.get(name)?.clone(),
         };
-        if value.contains(['\n', '\r', '\0']) {
-            self.mistakes.push(format!("{name}: the value must be one line"));
-            return None;
-        }
         (!value.is_empty()).then_some(value)
     }
 

@@ -1,4 +1,4 @@
-//! Replaces one line of pool_passwd. The rest of the file stays unchanged, byte by byte.
+//! Replaces one line of pool_passwd. The other lines stay unchanged, byte by byte.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -8,6 +8,7 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 use super::Failure;
+use base::sys::user_file;
 
 /// Sets the secret of a user in the file.
 pub(super) fn write(path: &Path, user: &str, secret: &str) -> Result<(), Failure> {
@@ -25,8 +26,8 @@ pub(super) fn write(path: &Path, user: &str, secret: &str) -> Result<(), Failure
 fn replace_secret(path: &Path, user: &str, secret: &str) -> io::Result<()> {
     // Replaces the target of a symbolic link, not the link.
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let (old, like) = match fs::read(path) {
-        Ok(content) => (Zeroizing::new(content), fs::metadata(path)?),
+    let (old, like) = match user_file::read(path) {
+        Ok(content) => (content, fs::metadata(path)?),
         // Readable by others, because the server may run as another user.
         Err(error) if error.kind() == ErrorKind::NotFound => return create(path, &line(user, secret)),
         Err(error) => return Err(error),
@@ -54,8 +55,9 @@ fn line(user: &str, secret: &str) -> Zeroizing<Vec<u8>> {
 /// Replaces the first line of the user, which is the effective one, or appends a line.
 fn replace_line(old: &[u8], user: &str, secret: &str) -> Zeroizing<Vec<u8>> {
     let mut out = Zeroizing::new(Vec::with_capacity(old.len() + user.len() + secret.len() + 3));
-    let is_user_line =
-        |of: &[u8]| of.strip_prefix(user.as_bytes()).is_some_and(|rest| rest.starts_with(b":"));
+    let is_user_line = |of: &[u8]| {
+        of.trim_ascii_start().strip_prefix(user.as_bytes()).is_some_and(|rest| rest.starts_with(b":"))
+    };
     let mut written = false;
     for of in old.split_inclusive(|byte| *byte == b'\n') {
         if !written && is_user_line(of) {

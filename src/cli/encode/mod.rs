@@ -17,6 +17,7 @@ use super::{getopt, usage};
 use auth::md5;
 use auth::pool_key::{self, PoolKey};
 use base::identity;
+use base::sys::user_file;
 use base::sys::{process, terminal};
 use base::types::exit;
 
@@ -194,7 +195,7 @@ fn each_line(
 ) -> Result<(), Failure> {
     let shown = path.display();
     print(&format!("trying to read username:password pairs from file {shown}\n"));
-    let content = std::fs::read(path).map(Zeroizing::new).map_err(|error| {
+    let content = user_file::read(path).map_err(|error| {
         let why = error
             .raw_os_error()
             .map_or(error.to_string(), |code| nix::errno::Errno::from_raw(code).desc().to_owned());
@@ -206,6 +207,7 @@ fn each_line(
     }
     let content = content.strip_suffix(b"\n").unwrap_or(&content);
     for (number, line) in (1..).zip(content.split(|byte| *byte == b'\n')) {
+        let line = line.strip_suffix(b"\r").unwrap_or(line);
         match parse_pair(tool, line) {
             Ok((user, password)) => {
                 if tool == Tool::Md5 {

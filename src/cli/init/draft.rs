@@ -21,6 +21,7 @@ use auth::pool_passwd::stored_text;
 use base::net::join_port;
 use base::sys::host::{self, is_wildcard};
 use base::sys::random;
+use base::sys::user_file;
 use base::tls::create_self_signed;
 use state::config::{self, BackendSslmode, Config, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
 
@@ -124,7 +125,7 @@ impl Draft {
             login.trust.config_lines(purpose, path, modes.iter().copied().any(verifies))
         ));
         let text = with_options(&text, options)?;
-        let mut config = config::parse_text(&text, path, &|path| std::fs::read_to_string(path))
+        let mut config = config::parse_text(&text, path, &user_file::read_text)
             .map_err(|rejected| rejected.lines().collect::<Vec<_>>().join("\n") + "\nCheck the options.")?
             .config;
         if let Some(Service { main, .. }) = &service {

@@ -132,8 +132,8 @@ impl Options {
 
 /// Returns the start with this configuration file and the files beside it, instead of those that a search has found.
 pub(super) fn with_own_files(launch: &Launch, config_path: PathBuf) -> Launch {
-    let [_, hba_path, pcp_path, ..] = draft::paths(&config_path);
-    Launch { config_path, hba_path, pcp_path, ..launch.clone() }
+    let [_, hba, pcp, ..] = draft::paths(&config_path);
+    Launch { config_path, hba: hba.into(), pcp: pcp.into(), ..launch.clone() }
 }
 
 /// Runs the command. All problems are printed with their remedy; then nothing is written.

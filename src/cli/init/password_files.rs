@@ -1,6 +1,5 @@
 //! Gives the checks of `pgbalancer URL` a changed password from `DATABASE_URL_FILE` or the password file.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -10,6 +9,7 @@ use super::login::Login;
 use super::{Address, Options, Url, draft, files};
 use auth::pool_passwd::stored_text;
 use base::sys::file::WatchedFiles;
+use base::sys::user_file;
 use daemon::supervisor::DerivedFiles;
 
 /// The files that may have the password, and the written files that have a copy of it.
@@ -109,7 +109,5 @@ impl DerivedFiles for PasswordFiles {
 }
 
 fn read_text(path: &Path) -> Result<Zeroizing<String>, String> {
-    fs::read_to_string(path)
-        .map(Zeroizing::new)
-        .map_err(|error| format!("could not read {}: {error}", path.display()))
+    user_file::read_exact_text(path).map_err(|error| format!("could not read {}: {error}", path.display()))
 }

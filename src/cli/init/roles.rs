@@ -25,6 +25,7 @@ use auth::pgclient::conninfo;
 use auth::scram::Verifier;
 use base::net::join_port;
 use base::sys::host;
+use base::sys::user_file;
 use sql::{quote_ident, quote_literal};
 use state::config;
 
@@ -153,7 +154,7 @@ impl Account {
 /// Returns the password of a role in the `pool_passwd` of an earlier run.
 fn stored_password(config: &Path, name: &str) -> Option<String> {
     let [pool_passwd, ..] = draft::paths(config);
-    let text = Zeroizing::new(std::fs::read_to_string(pool_passwd).ok()?);
+    let text = Zeroizing::new(user_file::read_text(&pool_passwd).ok()?);
     text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(":TEXT")?.to_owned()))
 }
 

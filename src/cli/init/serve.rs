@@ -76,14 +76,14 @@ fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch,
         .prepare()
         .map_err(|error| format!("could not create the log file or the login link: {error}"))?;
     let derived_files = PasswordFiles::watch(options, &login, &connection.addresses, &launch.config_path);
-    let hba_path = options.own_rules.clone().unwrap_or(launch.hba_path);
+    let hba = options.own_rules.clone().map_or(launch.hba, Into::into);
     let unseen_nodes = absent.iter().map(|server| server.id).collect();
     Ok((
         Launch {
             foreground: true,
             greeting,
             login_link,
-            hba_path,
+            hba,
             derived_files,
             unseen_nodes,
             ends_with_terminal,

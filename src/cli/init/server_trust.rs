@@ -7,6 +7,7 @@ use zeroize::Zeroizing;
 use super::super::passfile;
 use super::draft::{Purpose, is_plain, path_beside};
 use super::url::Connection;
+use base::sys::user_file;
 use base::tls::{SYSTEM_FILES, ServerTlsConfig};
 use state::config::BackendSslmode::{self, Allow, Auto, Disable, Prefer, Require, VerifyCa, VerifyFull};
 use state::config::{Config, RequireAuth};
@@ -79,7 +80,7 @@ impl ServerTrust {
                 parameter,
                 original: absolute.to_str().filter(|it| is_plain(it)).map(str::to_owned),
                 name,
-                text: std::fs::read_to_string(path).map_err(failed)?.into(),
+                text: user_file::read_text(path).map_err(failed)?.into(),
             });
             Ok(path.display().to_string())
         };

@@ -13,13 +13,13 @@ mod skipped_rules;
 mod tls;
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
 use super::control;
 use super::init::write_files;
 use auth::hba::{self, IDENT_FILE};
+use base::sys::user_file;
 use base::types::exit;
 use daemon::supervisor::Launch;
 use output::{Converted, Part};
@@ -57,10 +57,10 @@ impl Source {
 
 /// Converts the file at `path`. `target`: where to write the new files, if `-f` was given.
 pub(super) fn run(path: &Path, target: Option<&Launch>) -> u8 {
-    let text = fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
+    let text = user_file::read_text(path).unwrap_or_default();
     let converted = match Source::of(&text) {
         Source::PgPool => return control::migrate(path),
-        Source::Pgbouncer => pgbouncer::convert(&text, path, &|path| fs::read_to_string(path)),
+        Source::Pgbouncer => pgbouncer::convert(&text, path, &user_file::read_text),
         Source::Other(program) => {
             eprintln!(
                 "{} is a file of {program}, but --migrate converts only those of pgpool-II and pgbouncer\n\

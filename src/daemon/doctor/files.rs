@@ -37,7 +37,7 @@ pub(super) fn problems(launch: &Launch, loaded: &Loaded, is_unattended: bool) ->
     let files = supervisor::files(launch, config);
     let users = (!config.rest_api_auth_file.is_empty()).then(|| config.path(&config.rest_api_auth_file));
     let own = has_passwords(config).then(|| launch.config_path.clone());
-    let secret = [files.pool_passwd, Some(files.key), Some(files.pcp), users, own];
+    let secret = [files.pool_passwd, Some(files.key), Some(files.pcp.path().to_owned()), users, own];
     problems.extend(secret.into_iter().flatten().filter_map(|path| open_secret(&path)));
     problems.extend(certificates(config));
     problems

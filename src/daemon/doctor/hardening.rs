@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Problem;
-use crate::supervisor::Launch;
+use crate::supervisor::{self, Launch};
 use auth::hba::{self, Method};
 use base::sys::host::is_own_address;
 use base::sys::state_file;
@@ -99,7 +99,7 @@ fn client_rules(launch: &Launch, config: &Config) -> Vec<Problem> {
     if !config.enable_pool_hba {
         return Vec::new();
     }
-    let Ok(hba) = hba::load(&launch.hba_path) else {
+    let Ok(hba) = hba::load(supervisor::files(launch, config).hba.path()) else {
         return Vec::new();
     };
     let at = |rule: &hba::Rule, text: &str, fix: &str| {

@@ -2,7 +2,7 @@
 
 use super::Problem;
 use super::files::open_secret;
-use crate::supervisor::Launch;
+use crate::supervisor::{self, Launch};
 use auth::hba::{Hba, Method};
 use auth::oauth::{MAX_CLOCK_SKEW, Provider};
 use state::config::Config;
@@ -17,8 +17,10 @@ pub(super) fn problems(launch: &Launch, config: &Config, hba: &Hba) -> Vec<Probl
         if !config.ssl && !rule.is_local() {
             problems.push(Problem::new(format!("{place}: method oauth needs TLS"), "ssl = on"));
         }
-        let secret_file =
-            options.client_secret_file.as_ref().map(|name| launch.hba_path.with_file_name(name));
+        let secret_file = options
+            .client_secret_file
+            .as_ref()
+            .map(|name| supervisor::files(launch, config).hba.path().with_file_name(name));
         problems.extend(secret_file.and_then(|path| open_secret(&path)));
         if !examined.contains(&&options.provider) {
             examined.push(&options.provider);

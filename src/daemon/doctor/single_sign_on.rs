@@ -1,14 +1,17 @@
 //! The rules of pool_hba.conf that replace database passwords, and the services that they need.
 
 use super::{Problem, kerberos, oauth};
-use crate::supervisor::Launch;
+use crate::supervisor::{self, Launch};
 use auth::hba::{self, Hba, Method, Rule};
 use state::config::Config;
 
 /// The check of the files reports an unusable pool_hba.conf.
 pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
-    let hba =
-        if config.enable_pool_hba { hba::load(&launch.hba_path).unwrap_or_default() } else { Hba::default() };
+    let hba = if config.enable_pool_hba {
+        hba::load(supervisor::files(launch, config).hba.path()).unwrap_or_default()
+    } else {
+        Hba::default()
+    };
     let rules = hba.rules().iter().filter(|rule| {
         matches!(
             rule.method,

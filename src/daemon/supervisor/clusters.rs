@@ -219,8 +219,8 @@ impl Launch {
     pub fn of_cluster(&self, main: &Config, cluster: &str) -> Launch {
         let config_path = main.cluster_file(cluster);
         Launch {
-            hba_path: config_path.with_file_name("pool_hba.conf"),
-            pcp_path: config_path.with_file_name("pcp.conf"),
+            hba: config_path.with_file_name("pool_hba.conf").into(),
+            pcp: config_path.with_file_name("pcp.conf").into(),
             foreground: true,
             config_path,
             ..self.clone()

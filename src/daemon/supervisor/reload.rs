@@ -164,7 +164,7 @@ impl Supervisor {
                 drop(config.load_cluster(name).map(|loaded| read_tls_files(&loaded.config)));
             }
         }
-        drop(config.enable_pool_hba.then(|| hba::load(&self.files.hba)));
+        drop(config.enable_pool_hba.then(|| hba::load(self.files.hba.path())));
         drop(pool_passwd::load(self.files.pool_passwd.as_deref(), &self.files.key));
     }
 
@@ -255,7 +255,7 @@ impl Supervisor {
 
     /// Reloads pool_hba.conf, and returns its error. The children read the same file without logging.
     fn reload_access_rules(&mut self) -> Option<String> {
-        let rules = self.config.enable_pool_hba.then(|| hba::load(&self.files.hba)).transpose();
+        let rules = self.config.enable_pool_hba.then(|| hba::load(self.files.hba.path())).transpose();
         let error = rules.map(|rules| self.access_config.rules = rules).err();
         let text = error.map(|error| format!("the old rules of pool_hba.conf stay in force: {error}"));
         if let Some(text) = &text {

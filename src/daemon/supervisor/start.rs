@@ -23,13 +23,14 @@ use base::log;
 use base::net::inbox::Inboxes;
 use base::sys::file::create_private_file;
 use base::sys::notify::Notifier;
+use base::sys::user_file::SearchedFile;
 use base::sys::{clock, command_user, limits, process, random, signals, state_file};
 use base::tls::{TicketKeys, TlsError};
 use base::types::{NodeId, exit};
 use cluster::failover::UNSEEN;
 use routing::catalog::store;
 use routing::route::adaptive::Model;
-use state::config::{self, Config, MemqcacheMethod, WorkFile};
+use state::config::{self, Config, MemqcacheMethod, Profile, WorkFile};
 use state::shm::{NodeStatus, ProcessKind, ProcessRegion, Sizes};
 
 /// Configuration files that the program has written from other files, which may change.
@@ -46,10 +47,10 @@ pub trait DerivedFiles: std::fmt::Debug + Send + Sync {
 pub struct Launch {
     /// The configuration file, absolute.
     pub config_path: PathBuf,
-    /// pool_hba.conf.
-    pub hba_path: PathBuf,
-    /// pcp.conf.
-    pub pcp_path: PathBuf,
+    /// pool_hba.conf. Whether its fallback counts depends on the configuration, so read it through [`files`].
+    pub hba: SearchedFile,
+    /// pcp.conf, likewise.
+    pub pcp: SearchedFile,
     /// Key file for encrypted passwords, if not the default one.
     pub key_path: Option<PathBuf>,
     /// Stay in the foreground (`-n`).
@@ -86,8 +87,12 @@ impl Launch {
 
     /// Command line for the new program in an upgrade. Without `-D`, because it must keep the node states.
     pub(super) fn arguments(&self) -> Vec<OsString> {
-        let files = [("-f", &self.config_path), ("-a", &self.hba_path), ("-F", &self.pcp_path)];
-        let files = files.into_iter().chain(self.key_path.as_ref().map(|path| ("-k", path)));
+        // The new program searches for a fallback itself. As an option, that path would hide a file that is created later.
+        let own =
+            [("-a", &self.hba), ("-F", &self.pcp)].into_iter().filter(|(_, file)| !file.uses_fallback());
+        let files = std::iter::once(("-f", self.config_path.as_path()))
+            .chain(own.map(|(option, file)| (option, file.path())))
+            .chain(self.key_path.as_deref().map(|path| ("-k", path)));
         let mut words: Vec<OsString> =
             files.flat_map(|(option, path)| [option.into(), path.into()]).collect();
         if self.foreground {
@@ -158,7 +163,7 @@ fn prepare(
     }
     let files = files(launch, &config);
     create_pool_passwd(&files);
-    if let Some(text) = pcp_file_warning(&files, &config) {
+    for text in missing_file_warnings(&files, &config) {
         base::log!(Warning, "{}", text);
     }
     let (access_config, ticket_keys) = load_access_config(&files, &config)
@@ -269,7 +274,7 @@ fn log_missing_logins(launch: &Launch, files: &Files, config: &Config) {
         );
     }
     if config.rest_api_enabled
-        && let Some(advice) = rest_users::advice_without_users(config, &files.pcp)
+        && let Some(advice) = rest_users::advice_without_users(config, files.pcp.path())
     {
         base::log!(Log, "no login is configured for the REST API; {advice}");
     }
@@ -284,10 +289,19 @@ fn create_pool_passwd(files: &Files) {
     }
 }
 
-/// Returns a warning if PCP is enabled without its password file.
-fn pcp_file_warning(files: &Files, config: &Config) -> Option<String> {
-    let is_missing = config.has_pcp() && !files.pcp.exists();
-    is_missing.then(|| format!("file {} does not exist, so no PCP client can log in", files.pcp.display()))
+/// Returns warnings about missing files with rules or users, and about the files that are used in their place.
+fn missing_file_warnings(files: &Files, config: &Config) -> Vec<String> {
+    let replaced = [&files.hba, &files.pcp].into_iter().filter(|file| file.uses_fallback()).map(|file| {
+        format!(
+            "file {} does not exist, so {} is used instead",
+            file.own_path().display(),
+            file.path().display()
+        )
+    });
+    let pcp = files.pcp.path();
+    let without_users = (config.has_pcp() && !pcp.exists())
+        .then(|| format!("file {} does not exist, so no PCP client can log in", pcp.display()));
+    replaced.chain(without_users).collect()
 }
 
 /// Why the files and settings that control the access of clients cannot be used.
@@ -303,14 +317,14 @@ pub enum AccessConfigError {
     Tls(#[from] TlsError),
 }
 
-/// Checks the files that the configuration names, as a start does. Returns a warning.
+/// Checks the files that the configuration names, as a start does. Returns warnings.
 ///
 /// # Errors
 /// The first problem.
-pub fn check(launch: &Launch, config: &Config) -> Result<Option<String>, AccessConfigError> {
+pub fn check(launch: &Launch, config: &Config) -> Result<Vec<String>, AccessConfigError> {
     let files = files(launch, config);
     load_access_config(&files, config)?;
-    Ok(pcp_file_warning(&files, config))
+    Ok(missing_file_warnings(&files, config))
 }
 
 /// Loads pool_hba.conf and the TLS files.
@@ -319,8 +333,11 @@ fn load_access_config(
     config: &Config,
 ) -> Result<(AccessConfig, TicketKeys), AccessConfigError> {
     listen::check_group(config).map_err(|error| AccessConfigError::SocketGroup(error.to_string()))?;
-    let rules =
-        config.enable_pool_hba.then(|| hba::load(&files.hba)).transpose().map_err(AccessConfigError::Hba)?;
+    let rules = config
+        .enable_pool_hba
+        .then(|| hba::load(files.hba.path()))
+        .transpose()
+        .map_err(AccessConfigError::Hba)?;
     let ticket_keys = TicketKeys::new(&mut random::fill);
     let secure = config.tls_contexts(&ticket_keys)?;
     Ok((AccessConfig { rules, tls: secure }, ticket_keys))
@@ -386,9 +403,15 @@ fn detach(launch: &Launch, pid_file: &PidFile) -> Result<(), Failure> {
 /// Returns the paths of the other configuration files.
 pub fn files(launch: &Launch, config: &Config) -> Files {
     let directory = launch.config_path.parent().unwrap_or(Path::new("/"));
+    // Another directory may have the forgotten rules and users of an earlier installation. Only a site that comes from pgpool-II
+    // can rely on them.
+    let search = |file: &SearchedFile| match config.profile {
+        Profile::Recommended => file.own_path().to_owned().into(),
+        Profile::Pgpool => file.clone(),
+    };
     Files {
-        hba: launch.hba_path.clone(),
-        pcp: launch.pcp_path.clone(),
+        hba: search(&launch.hba),
+        pcp: search(&launch.pcp),
         key: launch.key_path.clone().unwrap_or_else(key_path),
         work_dir: launch.working_path(&config.work_dir),
         pool_passwd: (!config.pool_passwd.is_empty()).then(|| directory.join(&config.pool_passwd)),

@@ -212,7 +212,7 @@ fn to_connectors(connectors: &[(NodeId, Connector)]) -> Connectors {
 }
 
 fn read_hba(context: &ChildContext) -> Result<Option<Hba>, String> {
-    context.config.enable_pool_hba.then(|| hba::load(&context.files.hba)).transpose()
+    context.config.enable_pool_hba.then(|| hba::load(context.files.hba.path())).transpose()
 }
 
 fn seed() -> u64 {

@@ -16,7 +16,8 @@ use super::{
     ClusteringMode, ConfigError, FilePosition, InvalidConfig, Note, Profile, ReadAfterWrite, check,
     discovered,
 };
-use base::sys::command_user;
+use base::sys::command_user::read_config;
+use base::sys::user_file;
 
 /// Maximum nesting depth of `include`.
 const MAX_INCLUDE_DEPTH: usize = 10;
@@ -52,7 +53,7 @@ pub fn load(path: &Path) -> Result<Loaded, InvalidConfig> {
 
 /// Like [`load`]. With `main`, the file is that of a further cluster, and must exist.
 pub(super) fn load_with(path: &Path, main: Option<&MainSettings>) -> Result<Loaded, InvalidConfig> {
-    match read_file(path) {
+    match read_config(path) {
         Ok(text) => {
             let mut loaded = parse(&text, path, main)?;
             let note = discovered::apply(&mut loaded.config);
@@ -76,13 +77,8 @@ pub(super) fn unreadable(path: &Path, error: &io::Error) -> ConfigError {
     ConfigError { place: None, text: format!("cannot read \"{}\": {error}", path.display()) }
 }
 
-/// Reads a file. Comments may have any encoding; values that are not UTF-8 are found by their U+FFFD.
-pub(super) fn read_file(path: &Path) -> io::Result<String> {
-    command_user::read_config(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-}
-
 fn parse(text: &str, path: &Path, main: Option<&MainSettings>) -> Result<Loaded, InvalidConfig> {
-    let mut loaded = build(text, path, &read_file, main).map_err(|mut invalid| {
+    let mut loaded = build(text, path, &read_config, main).map_err(|mut invalid| {
         if let Some(name) = &mut invalid.pid_file_name {
             relocate_default_pid_file(name);
         }
@@ -222,12 +218,11 @@ struct SettingsReader<'a> {
 
 impl SettingsReader<'_> {
     fn read_text(&mut self, text: &str, file: &Path, depth: usize) {
-        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         for (line, text) in (1..).zip(text.split('\n')) {
             let place = FilePosition { file: file.to_owned(), line };
             match lexer::parse_line(text) {
                 Ok(Line::Empty) => {}
-                Ok(Line::Set { value, .. } | Line::Include(value)) if value.contains(['\0', '\u{fffd}']) => {
+                Ok(Line::Set { value, .. } | Line::Include(value)) if user_file::is_garbled(value) => {
                     self.errors
                         .push(error_at(place, "the value holds a zero byte or is not UTF-8".to_owned()));
                 }

@@ -9,6 +9,7 @@ use super::lexer::{self, Line};
 use super::load::{self, Loaded, parse_text};
 use super::names::Meaning;
 use super::{ConfigError, FilePosition, InvalidConfig, Note, reload};
+use base::sys::{command_user, user_file};
 
 /// A migrated file.
 #[derive(Debug)]
@@ -24,14 +25,12 @@ pub struct Migrated {
 /// # Errors
 /// The file cannot be read, or the configuration is invalid.
 pub fn migrate(path: &Path) -> Result<Migrated, InvalidConfig> {
-    let bytes = std::fs::read(path).map_err(|error| load::unreadable(path, &error))?;
-    rewrite(&bytes, path, &load::read_file)
+    let bytes = user_file::read(path).map_err(|error| load::unreadable(path, &error))?;
+    rewrite(&bytes, path, &command_user::read_config)
 }
 
 /// Name of the file with the number of this watchdog member.
 const NODE_ID_FILE: &str = "pgpool_node_id";
-
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 fn rewrite(
     bytes: &[u8],
@@ -39,10 +38,6 @@ fn rewrite(
     read: &dyn Fn(&Path) -> io::Result<String>,
 ) -> Result<Migrated, InvalidConfig> {
     let loaded = parse_text(&String::from_utf8_lossy(bytes), path, read)?;
-    let (mark, bytes) = match bytes.strip_prefix(BYTE_ORDER_MARK) {
-        Some(rest) => (BYTE_ORDER_MARK, rest),
-        None => (&[][..], bytes),
-    };
     let lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').collect();
     let is_mode = |line: &&[u8]| matches!(classify_line(line, &loaded), LineKind::Mode);
     let last_mode = lines.iter().rposition(is_mode);
@@ -80,7 +75,7 @@ fn rewrite(
         let at = new.len() - usize::from(new.last().is_some_and(|last| last.is_empty()));
         new.insert(at, line.clone().into_bytes());
     }
-    let text = [mark, &new.join(&b'\n')].concat();
+    let text = new.join(&b'\n');
     check_unchanged(&loaded, &text, path, read)?;
     if loaded.needs_node_id {
         let file = loaded.config.path(NODE_ID_FILE);
@@ -187,7 +182,7 @@ mod tests {
 
     #[test]
     fn only_lines_with_old_names_change() {
-        let text = "\u{feff}# caf\u{e9}\r\n\
+        let text = "# caf\u{e9}\r\n\
             \r\n\
             \tsocket_dir '/a b'\t\r\n\
             include_dir = x\r\n\
@@ -201,7 +196,7 @@ mod tests {
         let migrated = migrated(text.as_bytes());
         assert_eq!(
             String::from_utf8_lossy(&migrated.text),
-            "\u{feff}# caf\u{e9}\r\n\
+            "# caf\u{e9}\r\n\
             \r\n\
             \tunix_socket_directories '/a b'  # was socket_dir\t\r\n\
             include_dir = x\r\n\

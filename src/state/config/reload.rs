@@ -10,6 +10,7 @@ use super::param::{Change, Param};
 use super::table::PARAMETERS;
 use super::{Config, InvalidConfig, Note, show};
 use crate::shm::NodeAddresses;
+use base::sys::command_user::read_config;
 
 /// Parameters that name the server of a node.
 const SERVER_PARAMETERS: [&str; 3] = ["backend_hostname", "backend_port", "backend_data_directory"];
@@ -39,7 +40,7 @@ impl Config {
 /// # Errors
 /// The file cannot be read, or the configuration is invalid.
 pub fn reload(running: &Config, path: &Path) -> Result<Reloaded, InvalidConfig> {
-    if let Err(error) = load::read_file(path) {
+    if let Err(error) = read_config(path) {
         return Err(load::unreadable(path, &error).into());
     }
     let loaded = load::load(path)?;
@@ -112,7 +113,7 @@ pub fn pending_changes(
     path: &Path,
     is_privileged: bool,
 ) -> Result<Vec<PendingChange>, InvalidConfig> {
-    load::read_file(path).map_err(|error| load::unreadable(path, &error))?;
+    read_config(path).map_err(|error| load::unreadable(path, &error))?;
     let new = load::load(path)?.config;
     let seen = running.as_seen_by(is_privileged);
     let new_seen = new.as_seen_by(is_privileged);

@@ -126,7 +126,7 @@ impl PcpServer {
         let mut net = Net::new(listeners)?;
         service::watch_in(&mut net, &context)?;
         let recovering = OnlineRecovery::new(RecoveryOwner::Pcp);
-        let mut users = ReloadingFile::new(context.files.pcp.clone(), pcp_conf::load);
+        let mut users = ReloadingFile::new(context.files.pcp.path().to_owned(), pcp_conf::load);
         users.reload();
         let commands = PendingCommands::new(&context.config);
         base::log!(Log, "PCP process: {} started", process::own_id());

@@ -122,7 +122,7 @@ impl RestServer {
     /// Returns the error for a failed login: `text`, unless there is no user at all.
     fn refusal(&self, origin: &Origin, text: &str) -> ApiError {
         let context = self.context.borrow();
-        let Some(advice) = rest_users::advice_without_users(&context.config, &context.files.pcp) else {
+        let Some(advice) = rest_users::advice_without_users(&context.config, context.files.pcp.path()) else {
             return ApiError::new(401, text);
         };
         // Other hosts must not learn paths.

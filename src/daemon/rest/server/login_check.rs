@@ -72,7 +72,7 @@ impl LoginCheck {
 
     /// Reads the files again. As in the workers, an invalid pool_hba.conf leaves the old rules.
     pub(super) fn reload(&mut self, context: &ChildContext) {
-        let rules = hba::load(&context.files.hba).unwrap_or_else(|_| self.access.rules.clone());
+        let rules = hba::load(context.files.hba.path()).unwrap_or_else(|_| self.access.rules.clone());
         *self = Self::with_rules(context, rules);
     }
 

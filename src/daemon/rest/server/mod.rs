@@ -197,7 +197,7 @@ impl RestServer {
             tokens: RefCell::new(tokens(config, &context.token_seed)),
             server_tokens: RefCell::default(),
             channel_key: RefCell::new(configured_key(&context)),
-            pcp_users: RefCell::new(ReloadingFile::new(context.files.pcp.clone(), pcp_conf::load)),
+            pcp_users: RefCell::new(ReloadingFile::new(context.files.pcp.path().to_owned(), pcp_conf::load)),
             auth_file: RefCell::new(AuthFile::of(config)),
             attempts: RefCell::new(LoginThrottle::default()),
             checkers: Arc::new(Semaphore::new(MAX_PASSWORD_CHECKS)),

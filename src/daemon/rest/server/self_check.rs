@@ -104,8 +104,8 @@ impl Repeated {
 fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosis>> {
     let launch = Launch {
         config_path: context.config_path.clone(),
-        hba_path: context.files.hba.clone(),
-        pcp_path: context.files.pcp.clone(),
+        hba: context.files.hba.clone(),
+        pcp: context.files.pcp.clone(),
         key_path: Some(context.files.key.clone()),
         // Relative paths begin at the working directory of this process.
         foreground: true,

@@ -61,8 +61,8 @@ fn files_in_use(context: &ChildContext) -> FilesInUse {
     FilesInUse {
         config: text(&context.config_path),
         config_id: file::identity(&context.config_path),
-        hba: text(&files.hba),
-        pcp: text(&files.pcp),
+        hba: text(files.hba.path()),
+        pcp: text(files.pcp.path()),
         key: text(&files.key),
         work_dir: text(&files.work_dir),
     }
