@@ -14,7 +14,7 @@ use base::sys::process::{ProcessId, is_alive, send_signal};
 use base::sys::signals::Signal;
 use base::types::exit;
 use daemon::doctor;
-use daemon::supervisor::{self, ClusterProblems, Launch, PidFile, UPGRADE_TIMEOUT};
+use daemon::supervisor::{self, ClusterProblems, Launch, PidFile, PidFileState, UPGRADE_TIMEOUT};
 use state::config::{self, InvalidConfig, Loaded, log_settings};
 
 /// Interval after which the stop signal is sent again.
@@ -215,16 +215,29 @@ pub(super) fn stop(path: &Path, mode: StopMode) -> u8 {
     };
     log_stop_request(pid);
     wait_for_end(pid, mode);
-    file.remove();
+    // A service manager may have started the next process already.
+    if file.check() == PidFileState::Stale(pid) {
+        file.remove();
+    }
     exit::OK
 }
 
-/// Sends a signal to the process in the pid file and returns its PID. On failure, logs `failure` and returns
-/// `None`.
+/// Sends a signal to the process in the pid file, if that is proven to be this service, and returns its PID. On failure, logs
+/// `failure` and returns `None`.
 fn signal_supervisor(file: &PidFile, signal: Signal, failure: &str) -> Option<ProcessId> {
-    let Some(pid) = file.read() else {
-        base::log!(Fatal, "could not read pid file");
-        return None;
+    let pid = match file.check() {
+        PidFileState::Running(pid) => pid,
+        PidFileState::Stale(pid) => {
+            let reason = if is_alive(pid) { "is not the one that wrote" } else { "has ended, and has left" };
+            Line::new(Level::Fatal, format!("{failure}: {pid}"))
+                .detail(format!("This process {reason} the pid file {}.", file.path().display()))
+                .emit();
+            return None;
+        }
+        PidFileState::Nothing | PidFileState::Unreadable => {
+            base::log!(Fatal, "could not read pid file");
+            return None;
+        }
     };
     match send_signal(pid, signal.number()) {
         Ok(()) => Some(pid),

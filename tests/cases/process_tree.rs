@@ -3,8 +3,8 @@
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::Command;
-use std::time::Duration;
+use std::process::{Command, Stdio};
+use std::time::{Duration, SystemTime};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -201,6 +201,39 @@ fn stale_pid_file_does_not_prevent_the_start() {
     let balancer = Balancer::start_with(Conf::drop_in(shared()), &[("pgbalancer.pid", "999999999\0")]);
     let text = std::fs::read_to_string(balancer.dir.path().join("pgbalancer.pid")).unwrap();
     assert_eq!(text.trim_end_matches('\0'), balancer.pid().to_string());
+}
+
+#[test]
+fn stale_pid_file_sends_no_signal_to_another_process() {
+    let mut other = start();
+    let mut unrelated = process::as_server_user(Path::new("/bin/cat")).stdin(Stdio::piped()).spawn().unwrap();
+    let mut balancer = start();
+    balancer.stop();
+    let path = balancer.dir.path().join("pgbalancer.pid");
+    let now = SystemTime::now();
+    for (content, written) in [
+        // A copy of the directory of another service.
+        (std::fs::read_to_string(other.dir.path().join("pgbalancer.pid")).unwrap(), now),
+        // Files of pgpool-II or 1.4.0, whose number a later pgbalancer or another program has got.
+        (format!("{}\0", other.pid()), now - Duration::from_secs(3600)),
+        (format!("{}\0", unrelated.id()), now),
+    ] {
+        process::write(&path, &content);
+        std::fs::File::open(&path).unwrap().set_modified(written).unwrap();
+        for verb in ["stop", "reload", "--upgrade"] {
+            let ran = run(&balancer, &[verb]);
+            assert!(
+                !ran.ok && ran.err.contains("is not the one that wrote"),
+                "{content:?} {verb}: {}",
+                ran.err
+            );
+        }
+    }
+    let content = format!("{}\0", unrelated.id());
+    let mut restarted = Balancer::start_with(Conf::drop_in(shared()), &[("pgbalancer.pid", &content)]);
+    assert!(restarted.is_running() && other.is_running());
+    drop(unrelated.stdin.take());
+    assert!(unrelated.wait().unwrap().success());
 }
 
 #[test]

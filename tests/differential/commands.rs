@@ -1,6 +1,6 @@
 //! Command lines of pgpool-II and of pgbalancer called as `pgpool`: exit code, output stream and messages.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -164,6 +164,19 @@ fn second_start_fails_only_with_a_live_pid_file() {
     }
 }
 
+#[test]
+fn running_pgpool_and_pgbalancer_recognise_each_other() {
+    let [pgpool, own] = sides();
+    for (running, other) in [(&pgpool, &own), (&own, &pgpool)] {
+        let pid = running.start();
+        let words = format!("-f {}", running.balancer.conf_path().display());
+        let (code, output) = other.run(&format!("{words} -n"));
+        assert!(code == Some(1) && output.contains(&format!("is another pgpool({pid})")), "{output}");
+        let (code, output) = other.run(&format!("{words} -m fast stop"));
+        assert!(code == Some(0) && !process::is_alive(pid), "{output}");
+    }
+}
+
 /// While the process does not exit, `stop` prints a dot every second and repeats the signal after five.
 #[test]
 fn stop_repeats_signal_until_process_exits() {
@@ -174,7 +187,9 @@ fn stop_repeats_signal_until_process_exits() {
                 let dir = side.balancer.dir.path();
                 // The file `deaf` shows that SIGTERM is trapped.
                 let deaf = "n=0; trap 'n=$((n + 1)); [ $n -lt 2 ] || exit 0' TERM; : >deaf; while :; do sleep 0.1; done";
-                let mut command = process::as_server_user(Path::new("/bin/sh"));
+                // Only a process with such a name gets a signal from pgbalancer.
+                std::os::unix::fs::symlink("/bin/sh", dir.join("pgpool-deaf")).unwrap();
+                let mut command = process::as_server_user(&dir.join("pgpool-deaf"));
                 let mut deaf = command.args(["-c", deaf]).current_dir(dir).spawn().unwrap();
                 wait::until_true("the process to trap SIGTERM", || dir.join("deaf").exists());
                 process::write(&side.pid_path(), deaf.id().to_string());

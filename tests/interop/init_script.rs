@@ -146,7 +146,15 @@ ends_with upgrade 7
 ends_with try-restart 0
 ends_with bogus 2
 ends_with stop 0
+# A stale file, whose number another process has got.
+install -o postgres /dev/null "$PID_FILE"
+sleep 60 >/dev/null 2>&1 &
+other=$!
+echo "$other" >"$PID_FILE"
+ends_with status 1
+ends_with reload 7
 init start
+kill "$other"
 until_true ask "SELECT 1"
 init status
 init start

@@ -18,7 +18,7 @@ pub fn identity(path: &Path) -> Option<String> {
 /// # Errors
 /// The new file cannot be written or renamed; the old one stays.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    put(path, content, mode, |_| Ok(()))
+    Draft::create(path, mode)?.publish(content)
 }
 
 /// Like `replace`, but returns only when the content is on the disk.
@@ -28,7 +28,7 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 pub fn replace_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     // Before the rename: otherwise a power failure could leave an empty file.
-    put(path, content, mode, File::sync_all)?;
+    Draft::create(path, mode)?.put(content, File::sync_all)?;
     // The directory entry must be on the disk, too. It is no error if the directory cannot be opened for
     // this.
     File::open(directory.unwrap_or(Path::new("."))).map_or(Ok(()), |directory| directory.sync_all())
@@ -42,18 +42,53 @@ pub fn create_private_file(path: &Path) -> io::Result<()> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map(drop)
 }
 
-fn put(path: &Path, content: &[u8], mode: u32, finish: fn(&File) -> io::Result<()>) -> io::Result<()> {
-    let mut new = path.to_owned().into_os_string();
-    new.push(".new");
-    // A process that died may have left it.
-    let _ = fs::remove_file(&new);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
-    let result = file.write_all(content).and_then(|()| finish(&file)).and_then(|()| fs::rename(&new, path));
-    if result.is_err() {
-        // On a full disk, the partial file would take the space that smaller files need.
-        let _ = fs::remove_file(&new);
+/// An open file under a temporary name, which will replace another one. This is [`replace`] in two steps.
+#[derive(Debug)]
+pub struct Draft {
+    file: File,
+    temporary: PathBuf,
+    path: PathBuf,
+}
+
+impl Draft {
+    /// Creates the empty file that will replace `path`.
+    ///
+    /// # Errors
+    /// The file cannot be created.
+    pub fn create(path: &Path, mode: u32) -> io::Result<Draft> {
+        let mut temporary = path.to_owned().into_os_string();
+        temporary.push(".new");
+        // A process that died may have left it.
+        let _ = fs::remove_file(&temporary);
+        let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        Ok(Draft { file, temporary: temporary.into(), path: path.to_owned() })
     }
-    result
+
+    /// Returns the file, which stays open after [`Self::publish`].
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Writes the content, and gives the file its final name.
+    ///
+    /// # Errors
+    /// The file cannot be written or renamed; the old one stays.
+    pub fn publish(&self, content: &[u8]) -> io::Result<()> {
+        self.put(content, |_| Ok(()))
+    }
+
+    fn put(&self, content: &[u8], finish: fn(&File) -> io::Result<()>) -> io::Result<()> {
+        let mut file = &self.file;
+        let result = file
+            .write_all(content)
+            .and_then(|()| finish(file))
+            .and_then(|()| fs::rename(&self.temporary, &self.path));
+        if result.is_err() {
+            // On a full disk, the partial file would take the space that smaller files need.
+            let _ = fs::remove_file(&self.temporary);
+        }
+        result
+    }
 }
 
 /// A value that changes when a file is modified or replaced.

@@ -5,7 +5,7 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::errno::Errno;
 
@@ -30,6 +30,20 @@ pub(super) fn usage(pid: ProcessId) -> Option<libc::rusage_info_v0> {
         (libc::proc_pid_rusage(pid, libc::RUSAGE_INFO_V0, info.as_mut_ptr().cast()) == 0)
             .then(|| info.assume_init())
     }
+}
+
+/// Returns the name of the program of a process of this user, and the time of its start.
+pub(super) fn name_and_start(pid: ProcessId) -> Option<(String, SystemTime)> {
+    let mut info = MaybeUninit::<libc::proc_bsdinfo>::zeroed();
+    let size = size_of::<libc::proc_bsdinfo>() as c_int;
+    // SAFETY: the flavour names the type of the buffer, which consists of integers.
+    let info = unsafe {
+        (libc::proc_pidinfo(pid, libc::PROC_PIDTBSDINFO, 0, info.as_mut_ptr().cast(), size) == size)
+            .then(|| info.assume_init())
+    }?;
+    let name =
+        info.pbi_comm.iter().take_while(|byte| **byte != 0).map(|byte| char::from(byte.cast_unsigned()));
+    Some((name.collect(), UNIX_EPOCH + Duration::from_secs(info.pbi_start_tvsec)))
 }
 
 /// Ends this process soon after it exceeds `bytes`. `RLIMIT_DATA` cannot be set below the gigabytes that malloc reserves.

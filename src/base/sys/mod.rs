@@ -19,6 +19,7 @@ pub mod command;
 pub mod command_user;
 pub mod dns;
 pub mod file;
+pub mod file_lock;
 pub mod host;
 pub mod host_addresses;
 pub mod inherited_fds;

@@ -5,6 +5,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
@@ -21,6 +22,33 @@ pub fn may_run_in(pid: ProcessId, directory: &Path) -> bool {
         Err(error) if error.kind() == ErrorKind::NotFound && Path::new("/proc/self").exists() => false,
         Err(_) => kill(Pid::from_raw(pid), None).is_ok(),
     }
+}
+
+/// Returns the name of the program of a process, and the time of its start. The name may be cut after 15 bytes.
+#[cfg(target_os = "macos")]
+pub fn name_and_start(pid: ProcessId) -> Option<(String, SystemTime)> {
+    super::macos::name_and_start(pid)
+}
+
+/// Returns the name of the program of a process, and the time of its start. The name may be cut after 15 bytes.
+///
+/// Linux only knows the age of a process, so the result moves when the clock is set. The link `exe` would tell more than the
+/// name, but only root can read it for a process that protects its memory, as the supervisor does.
+#[cfg(not(target_os = "macos"))]
+pub fn name_and_start(pid: ProcessId) -> Option<(String, SystemTime)> {
+    use nix::time::{ClockId, clock_gettime};
+    use std::time::Duration;
+
+    // See proc_pid_stat(5).
+    const FIELDS_BEFORE_START: usize = 19;
+    const TICK_MILLIS: u64 = 10;
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
+    let ticks: u64 = fields.split_whitespace().nth(FIELDS_BEFORE_START)?.parse().ok()?;
+    let now = SystemTime::now();
+    let uptime = Duration::from(clock_gettime(ClockId::CLOCK_BOOTTIME).ok()?);
+    let age = uptime.saturating_sub(Duration::from_millis(ticks.saturating_mul(TICK_MILLIS)));
+    Some((name.to_owned(), now.checked_sub(age)?))
 }
 
 /// Returns the systemd service that contains the process.

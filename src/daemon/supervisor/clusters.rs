@@ -137,7 +137,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Finds a cluster, which runs already after an upgrade.
+    /// Finds a cluster, which runs already after an upgrade. Its pid file cannot be from an earlier run of the service, because
+    /// each start creates the directory anew.
     fn find(inboxes: &Inboxes, name: &str) -> Cluster {
         let pid_file = PidFile::at(inboxes.path(name, ClusterFile::Pid));
         let pid = pid_file.read();

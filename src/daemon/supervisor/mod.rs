@@ -40,7 +40,7 @@ mod watchdog_requests;
 pub use clusters::{ClusterProblems, check_clusters};
 pub(crate) use config_files::check_readable;
 pub use config_files::{FileProblem, check_files};
-pub use pidfile::PidFile;
+pub use pidfile::{PidFile, PidFileState};
 pub use process_table::Role;
 pub(crate) use process_table::SLOW_CHECK;
 pub use script_files::{ScriptFault, ScriptProblem, check_script_files};

@@ -1,45 +1,69 @@
-//! The pid file: decimal number and a NUL byte, mode 0600, as pgpool-II writes it.
+//! The pid file, and the proof that the process in it is this service.
+//!
+//! A crash leaves the file behind, and any other process may get that number later. So the supervisor locks the file for as
+//! long as it runs, and the kernel tells a command which process holds the lock.
+//!
+//! pgpool-II and pgbalancer 1.4.0 take no lock. They write a decimal number and a NUL byte, with mode 0600. We add a second NUL
+//! byte, which means "valid only while locked", and which these programs and init scripts ignore. For a file without that mark,
+//! the process must have the name of one of these programs, and must have been running when the file was written.
 
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::time::Duration;
 
-use base::sys::file;
-use base::sys::process::{ProcessId, is_alive, own_id};
+use base::sys::file::Draft;
+use base::sys::process::{self, ProcessId, is_alive, own_id};
+use base::sys::signals::Number;
+use base::sys::{file_lock, other_process};
+
+/// Follows the number in a file that its process has locked.
+const LOCK_MARK: &str = "\0\0";
+
+/// Beginnings of the names of programs that write no [`LOCK_MARK`].
+const PROGRAMS: [&str; 2] = ["pgbalancer", "pgpool"];
+
+/// Some file systems round the time of a file down by this much.
+const TIME_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// Pid file of the supervisor.
-#[derive(Clone, Debug)]
+///
+/// The supervisor must not read its own file after writing it, because closing the file would end the lock.
+#[derive(Debug)]
 pub struct PidFile {
     path: PathBuf,
+    /// Keeps the lock, if this process has written the file.
+    locked: Option<Draft>,
 }
 
 /// State of the pid file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PidFileState {
+pub enum PidFileState {
     /// There is no file.
     Nothing,
-    /// Its process is not running, or is this one.
-    Stale,
-    /// Its process is running.
+    /// The file cannot be read, or has no process id.
+    Unreadable,
+    /// The service that had this process id has ended. Another process may have the id now.
+    Stale(ProcessId),
+    /// The service is running with this process id.
     Running(ProcessId),
 }
 
 impl PidFile {
     /// `name` is `pid_file_name`; a relative one counts from the directory of the configuration file.
     pub fn new(name: &str, config_path: &Path) -> PidFile {
-        PidFile { path: config_path.parent().unwrap_or(Path::new("/")).join(name) }
+        PidFile::at(config_path.parent().unwrap_or(Path::new("/")).join(name))
     }
 
     /// Names the file by its path.
     pub fn at(path: PathBuf) -> PidFile {
-        PidFile { path }
+        PidFile { path, locked: None }
     }
 
-    /// Reads the process id.
+    /// Reads the process id without any proof. Use [`Self::check`] unless the file is known to be from the running service.
     pub fn read(&self) -> Option<ProcessId> {
-        let bytes = fs::read(&self.path).ok()?;
-        let text = bytes.split(|byte| *byte == 0).next()?;
-        std::str::from_utf8(text).ok()?.trim().parse().ok().filter(|pid| *pid > 0)
+        parse(&fs::read_to_string(&self.path).ok()?)
     }
 
     /// Inode of the file. It changes each time the file is written.
@@ -53,19 +77,58 @@ impl PidFile {
         let _ = fs::remove_file(&self.path);
     }
 
-    /// Checks whether the process in the file is running.
-    pub(super) fn check(&self) -> PidFileState {
-        match self.read() {
-            // In a container the supervisor gets the same process id at each start.
-            Some(pid) if pid != own_id() && is_alive(pid) => PidFileState::Running(pid),
-            None if !self.path.exists() => PidFileState::Nothing,
-            _ => PidFileState::Stale,
-        }
+    /// Checks whether the process that has written the file is still running.
+    pub fn check(&self) -> PidFileState {
+        let Ok(mut file) = File::open(&self.path) else {
+            return if self.path.exists() { PidFileState::Unreadable } else { PidFileState::Nothing };
+        };
+        let mut text = String::new();
+        let Some(pid) = file.read_to_string(&mut text).ok().and_then(|_| parse(&text)) else {
+            return PidFileState::Unreadable;
+        };
+        let is_running = if text.ends_with(LOCK_MARK) {
+            file_lock::holder(&file) == Some(pid)
+        } else {
+            is_writer_without_lock(pid, &file)
+        };
+        if is_running { PidFileState::Running(pid) } else { PidFileState::Stale(pid) }
     }
 
-    /// Writes the process id.
-    pub(super) fn write(&self, pid: ProcessId) -> io::Result<()> {
-        file::replace(&self.path, format!("{pid}\0").as_bytes(), 0o600)
+    /// Writes the id of this process, and keeps the file locked.
+    pub(super) fn write(&mut self) -> io::Result<()> {
+        let draft = Draft::create(&self.path, 0o600)?;
+        file_lock::lock(draft.file())?;
+        publish(&draft, own_id())?;
+        self.locked = Some(draft);
+        Ok(())
+    }
+
+    /// Detaches from the terminal, and returns in the new process.
+    ///
+    /// The parent writes the file before it exits, because scripts look for the file at once. Only the parent can still report
+    /// an error, so it calls `on_failure` and exits with the result.
+    pub(super) fn write_as_daemon(&mut self, on_failure: impl FnOnce(io::Error) -> u8) -> io::Result<()> {
+        let draft = Draft::create(&self.path, 0o600)?;
+        // The child closes the pipe when it has the lock. Until then, the file would look stale.
+        let (mut reader, writer) = io::pipe()?;
+        let mut writer = Some(writer);
+        process::daemonise(|child| {
+            writer.take();
+            let written = reader.read_to_end(&mut Vec::new()).and_then(|_| {
+                if file_lock::holder(draft.file()) == Some(child) {
+                    publish(&draft, child)
+                } else {
+                    Err(io::Error::other("the new process could not lock the file"))
+                }
+            });
+            let Err(error) = written else { return 0 };
+            // It may have ended already.
+            let _ = process::send_signal(child, Number::SIGKILL);
+            i32::from(on_failure(error))
+        })?;
+        file_lock::lock(draft.file())?;
+        self.locked = Some(draft);
+        Ok(())
     }
 
     /// Path of the file.
@@ -74,36 +137,59 @@ impl PidFile {
     }
 }
 
+fn parse(text: &str) -> Option<ProcessId> {
+    text.split('\0').next()?.trim().parse().ok().filter(|pid| *pid > 0)
+}
+
+fn publish(draft: &Draft, pid: ProcessId) -> io::Result<()> {
+    draft.publish(format!("{pid}{LOCK_MARK}").as_bytes())
+}
+
+/// True if the process is a pgpool-II or an older pgbalancer that has written this file. A process that got the id after the
+/// writer's end is younger than the file.
+fn is_writer_without_lock(pid: ProcessId, file: &File) -> bool {
+    let written = file.metadata().and_then(|about| about.modified());
+    let (Some((name, started)), Ok(written)) = (other_process::name_and_start(pid), written) else {
+        return false;
+    };
+    // In a container the supervisor gets the same process id at each start.
+    pid != own_id()
+        && is_alive(pid)
+        && PROGRAMS.iter().any(|program| name.starts_with(program))
+        && started <= written + TIME_TOLERANCE
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn pid_file_has_the_format_of_pgpool() {
+    fn pid_file_has_a_format_that_pgpool_reads() {
         let dir = tempfile::tempdir().unwrap();
-        let file = PidFile::new("run.pid", &dir.path().join("pgbalancer.conf"));
+        let mut file = PidFile::new("run.pid", &dir.path().join("pgbalancer.conf"));
         assert_eq!(file.check(), PidFileState::Nothing);
-        file.write(4_000_000).unwrap();
-        assert_eq!(fs::read(file.path()).unwrap(), b"4000000\0");
+        file.write().unwrap();
+        assert_eq!(fs::read_to_string(file.path()).unwrap(), format!("{}\0\0", own_id()));
         assert_eq!(fs::metadata(file.path()).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!((file.read(), file.check()), (Some(4_000_000), PidFileState::Stale));
+        assert_eq!(file.read(), Some(own_id()));
         file.remove();
         assert_eq!(file.check(), PidFileState::Nothing);
     }
 
     #[test]
-    fn pid_file_is_live_only_for_other_running_processes() {
+    fn pid_file_without_proof_is_not_running() {
         let dir = tempfile::tempdir().unwrap();
         let file = PidFile::new(dir.path().join("x.pid").to_str().unwrap(), Path::new("/etc/p.conf"));
         for (content, found) in [
-            ("1\0".to_owned(), PidFileState::Running(1)),
-            ("1\n".to_owned(), PidFileState::Running(1)),
-            (format!("{}\0", own_id()), PidFileState::Stale),
-            ("0\0".to_owned(), PidFileState::Stale),
-            ("-1\0".to_owned(), PidFileState::Stale),
-            ("what\0".to_owned(), PidFileState::Stale),
-            (String::new(), PidFileState::Stale),
+            ("1\0\0".to_owned(), PidFileState::Stale(1)),
+            ("1\0".to_owned(), PidFileState::Stale(1)),
+            ("1\n".to_owned(), PidFileState::Stale(1)),
+            (format!("{}\0", own_id()), PidFileState::Stale(own_id())),
+            ("0\0".to_owned(), PidFileState::Unreadable),
+            ("-1\0".to_owned(), PidFileState::Unreadable),
+            ("what\0".to_owned(), PidFileState::Unreadable),
+            (String::new(), PidFileState::Unreadable),
         ] {
             fs::write(file.path(), &content).unwrap();
             assert_eq!(file.check(), found, "{content:?}");

@@ -147,13 +147,10 @@ fn prepare(
     *inheritance = InheritedFds::take().map_err(|error| fatal("could not take over", error))?;
     let membership = Membership::inherit().map_err(|error| fatal("could not join the service", error))?;
     let config = load(launch)?;
-    let pid_file = PidFile::new(&config.pid_file_name, &launch.config_path);
-    if inheritance.is_none() {
-        check_pid_file(&pid_file)?;
-    }
+    let mut pid_file = PidFile::new(&config.pid_file_name, &launch.config_path);
+    let has_stale_pid_file = inheritance.is_none() && check_pid_file(&pid_file)?;
     // A shutdown removes the file, except that of a further cluster.
-    let follows_crash =
-        inheritance.is_none() && !config.is_further_cluster() && pid_file.check() == PidFileState::Stale;
+    let follows_crash = has_stale_pid_file && !config.is_further_cluster();
     let membership = prepare_directories(&config, membership)?;
     log_panics();
     let mut collector =
@@ -197,7 +194,7 @@ fn prepare(
             .map_err(|error| Failure { text: error.to_string(), exit: exit::FATAL })?;
     // In an upgrade the new program is detached already, and writes the pid file when it serves clients.
     if inheritance.is_none() {
-        detach(launch, &pid_file).inspect_err(|_| listen::remove_files(&listeners))?;
+        detach(launch, &mut pid_file).inspect_err(|_| listen::remove_files(&listeners))?;
     }
     match &mut collector {
         Some(collector) => {
@@ -358,17 +355,17 @@ fn load(launch: &Launch) -> Result<Config, Failure> {
     Ok(loaded.config)
 }
 
-/// Fails if the process in this pid file is running.
-fn check_pid_file(pid_file: &PidFile) -> Result<(), Failure> {
+/// Fails if the service of this pid file is running. Returns true if an earlier run has left the file behind.
+fn check_pid_file(pid_file: &PidFile) -> Result<bool, Failure> {
     match pid_file.check() {
-        PidFileState::Nothing => Ok(()),
-        PidFileState::Stale => {
+        PidFileState::Nothing => Ok(false),
+        PidFileState::Unreadable | PidFileState::Stale(_) => {
             // Printed to standard error whatever log_min_messages is, as pgpool-II does.
             eprintln!(
-                "NOTICE:  pid file {} names no running process; starting anyway",
+                "NOTICE:  pid file {} names no running process of this service; starting anyway",
                 pid_file.path().display()
             );
-            Ok(())
+            Ok(true)
         }
         PidFileState::Running(pid) => {
             let program = base::identity::program();
@@ -379,25 +376,18 @@ fn check_pid_file(pid_file: &PidFile) -> Result<(), Failure> {
     }
 }
 
-fn detach(launch: &Launch, pid_file: &PidFile) -> Result<(), Failure> {
-    let write = |pid| {
-        pid_file
-            .write(pid)
-            .map_err(|error| fatal(&format!("could not write {}", pid_file.path().display()), error))
-    };
-    if launch.foreground {
-        return write(process::own_id());
-    }
-    // The parent writes the pid file before it exits, because scripts look for the file at once.
-    process::daemonise(|child| match write(child) {
-        Ok(()) => i32::from(exit::OK),
-        Err(failure) => {
+fn detach(launch: &Launch, pid_file: &mut PidFile) -> Result<(), Failure> {
+    let action = format!("could not write {}", pid_file.path().display());
+    let written = if launch.foreground {
+        pid_file.write()
+    } else {
+        pid_file.write_as_daemon(|error| {
+            let failure = fatal(&action, error);
             base::log!(Fatal, "{}", failure.text);
-            let _ = process::send_signal(child, signals::Number::SIGKILL);
-            i32::from(failure.exit)
-        }
-    })
-    .map_err(|error| fatal("could not detach from the terminal", error))
+            failure.exit
+        })
+    };
+    written.map_err(|error| fatal(&action, error))
 }
 
 /// Returns the paths of the other configuration files.

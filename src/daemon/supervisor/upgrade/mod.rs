@@ -228,9 +228,9 @@ impl Supervisor {
     }
 
     /// Rewrites the pid file with the same pid. `--upgrade` sees the new inode and reports the failure.
-    fn rewrite_pid_file(&self) {
+    fn rewrite_pid_file(&mut self) {
         if self.service_owner == ServiceOwner::Current
-            && let Err(error) = self.pid_file.write(process::own_id())
+            && let Err(error) = self.pid_file.write()
         {
             base::log!(Warning, "could not write {}: {error}", self.pid_file.path().display());
         }
@@ -516,7 +516,7 @@ impl Supervisor {
         if self.service_owner == ServiceOwner::Current {
             return Ok(());
         }
-        self.pid_file.write(process::own_id())?;
+        self.pid_file.write()?;
         self.service_owner = ServiceOwner::Current;
         self.configure_clusters();
         // An old program that has died has nothing to hand over.
