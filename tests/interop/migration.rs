@@ -162,6 +162,35 @@ fn encoding_and_application_name_equal_those_of_pgbouncer() {
 }
 
 #[test]
+fn users_below_a_hash_line_stay_unknown() {
+    assert_same_logins(
+        ALIASES,
+        "auth_type = md5",
+        &USERS.replace("\"md5_user\"", "# former staff\n\"md5_user\""),
+    );
+}
+
+#[test]
+fn lifetime_of_zero_gives_each_session_a_new_connection() {
+    let text = format!(
+        "[databases]\na = host=127.0.0.1 port={} dbname=postgres user=bob
+        [pgbouncer]\nauth_type = any\ndefault_pool_size = 1\nserver_lifetime = 0",
+        shared().primary().port
+    );
+    let bouncer = Pgbouncer::start(&tools::installed("peers/bin/pgbouncer"), &text, &[]);
+    let migrated = Running::after_migration(&bouncer.ini);
+    for port in [bouncer.port, migrated.target.port] {
+        let backends = [(); 3].map(|()| {
+            let mut client = Client::connect(&ConnectTarget { port, ..migrated.target.with_database("a") });
+            let pid = client.query_value("SELECT pid FROM pg_stat_activity WHERE pid = pg_backend_pid()");
+            client.terminate();
+            pid
+        });
+        assert_eq!(BTreeSet::from(backends).len(), 3, "{port}");
+    }
+}
+
+#[test]
 fn unknown_admin_stays_out_of_the_console() {
     assert_same_logins(
         "a = SERVER dbname=postgres user=bob",

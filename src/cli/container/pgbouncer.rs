@@ -52,6 +52,13 @@ const OTHER_VARIABLES: [&str; 9] = [
 pub(super) fn read(variables: &mut Variables, options: &mut Options) -> Vec<(String, String)> {
     let mut settings = Vec::new();
     for key in CONVERTED {
+        // For pgbouncer, 0 means "use each connection once" and "no reserve". Our parameters would do the opposite.
+        let time = if key == "reserve_pool_size" { "reserve_pool_timeout" } else { key };
+        if matches!(time, "server_lifetime" | "reserve_pool_timeout")
+            && find_value(variables, time, &["0", "0.0"]).is_some()
+        {
+            continue;
+        }
         let Some((variable, value)) = find(variables, key) else { continue };
         match convert_setting(key, &value) {
             Some((name, value)) => settings.push((name.to_owned(), value)),

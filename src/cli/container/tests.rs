@@ -188,6 +188,13 @@ fn stricter_settings_of_pgbouncer_are_not_dropped() {
 }
 
 #[test]
+fn zeros_of_pgbouncer_are_not_turned_into_their_opposite() {
+    let (options, variables) = with_url("SERVER_LIFETIME=0 RESERVE_POOL_SIZE=5 RESERVE_POOL_TIMEOUT=0");
+    assert!(!options.settings.iter().any(|it| it.contains("lifetime") || it.contains("reserve_pool")));
+    assert_eq!(variables.warnings.len(), 3, "{:?}", variables.warnings);
+}
+
+#[test]
 fn passwords_that_are_encoded_already_stay_as_they_are() {
     let text = "PGPOOL_PARAMS_BACKEND_HOSTNAME0=db PGPOOL_SKIP_PASSWORD_ENCRYPTION=true A_USERNAME=ann A_PASSWORD=md5ab
         PGPOOL_PCP_USER=admin PGPOOL_PCP_PASSWORD=cd PGPOOL_PASSWORD_ENCRYPTION_METHOD=md5";

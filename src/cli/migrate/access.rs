@@ -8,9 +8,10 @@ use std::fmt::Write;
 use std::path::Path;
 
 use super::databases::{Cluster, Database};
-use super::ini::{Ini, ReadFile, beside, parse_users};
+use super::ini::{Ini, ReadFile, beside};
 use super::output::{Converted, Part};
 use super::skipped_rules::reason_to_skip;
+use super::userlist;
 use admin::pgbouncer::CONSOLE;
 use auth::hba::{self, IDENT_FILE, RuleText, quote};
 use auth::pgclient::auth_query::OWNER_RULE;
@@ -48,8 +49,9 @@ pub(super) fn convert(
     out.section("Authentication: pool_hba.conf and pool_passwd");
     let mut access = Access { ini, cluster, users: BTreeMap::new() };
     if let Some(file) = access.common("auth_file") {
-        match read(&beside(path, file)) {
-            Ok(text) => access.users.extend(parse_users(&text)),
+        let place = beside(path, file);
+        match read(&place) {
+            Ok(text) => access.users = userlist::parse(&text, &place, out),
             Err(error) => out.error(format_args!("auth_file = {file}"), error),
         }
     }

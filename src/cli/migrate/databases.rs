@@ -46,6 +46,29 @@ impl<'a> Cluster<'a> {
     }
 }
 
+/// The kinds of pools that a file can give a client.
+#[derive(Clone, Copy)]
+pub(super) struct PoolModes {
+    pub(super) has_session_pools: bool,
+    /// True for `transaction` and `statement`.
+    pub(super) has_shared_pools: bool,
+}
+
+impl PoolModes {
+    /// Collects the modes of all databases and users.
+    pub(super) fn of(ini: &Ini, databases: &[Database<'_>]) -> PoolModes {
+        let of_databases =
+            databases.iter().map(|it| it.setting(ini, "pool_mode").unwrap_or("session").to_owned());
+        let options = ini.section("users").flat_map(|(_, text)| parse_options(text));
+        let of_users = options.filter(|(key, _)| key == "pool_mode").map(|(_, mode)| mode);
+        let modes: Vec<_> = of_databases.chain(of_users).collect();
+        PoolModes {
+            has_session_pools: modes.iter().any(|mode| mode == "session"),
+            has_shared_pools: modes.iter().any(|mode| mode != "session"),
+        }
+    }
+}
+
 /// Returns all databases. The last line for a name counts.
 pub(super) fn parse(ini: &Ini) -> Vec<Database<'_>> {
     // Without a host pgbouncer uses the directory of its own socket.

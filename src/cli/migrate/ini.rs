@@ -1,7 +1,9 @@
-//! Parser of pgbouncer.ini, of its connection strings, and of userlist.txt.
+//! Parser of pgbouncer.ini and of its connection strings.
 
 use std::io;
 use std::path::{Path, PathBuf};
+
+use base::sys::user_file::is_garbled;
 
 /// Maximum depth of `%include`, as in pgbouncer.
 const MAX_DEPTH: usize = 10;
@@ -19,6 +21,12 @@ const KEPT_BY_HEADER: [&str; 10] = [
     "user",
     "verbose",
 ];
+
+/// The sections that pgbouncer knows.
+const SECTIONS: [&str; 4] = ["databases", "peers", "pgbouncer", "users"];
+
+/// Message for a line with bytes that a name or a password would not keep. Only a comment may have them.
+pub(super) const NOT_UTF8: &str = "the line is not valid UTF-8";
 
 /// Reads an included file.
 pub(super) type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
@@ -48,10 +56,13 @@ impl Ini {
         depth: usize,
     ) -> Result<(), String> {
         for (number, line) in text.lines().enumerate() {
-            let line = line.trim();
+            let line = line.trim_ascii();
             let place = || format!("{}:{}", path.display(), number + 1);
             if line.is_empty() || line.starts_with([';', '#']) {
                 continue;
+            }
+            if is_garbled(line) {
+                return Err(format!("{}: {NOT_UTF8}", place()));
             }
             if let Some(name) = line.strip_prefix("%include") {
                 if depth >= MAX_DEPTH {
@@ -63,6 +74,9 @@ impl Ini {
                 self.add(&text, &included, read, section, depth + 1)?;
             } else if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
                 name.trim().clone_into(section);
+                if !SECTIONS.contains(&section.as_str()) {
+                    return Err(format!("{}: unknown section {line}", place()));
+                }
                 if section == "pgbouncer" {
                     let reset = self.entries.extract_if(.., |(of, key, _)| {
                         of == section && !KEPT_BY_HEADER.contains(&key.as_str())
@@ -72,11 +86,15 @@ impl Ini {
             } else {
                 let (key, value) =
                     line.split_once('=').ok_or_else(|| format!("{}: the line is no setting", place()))?;
-                let key = key.trim();
+                if section.is_empty() {
+                    return Err(format!("{}: the setting is in no section", place()));
+                }
+                let (key, value) = (key.trim_ascii(), value.trim_ascii());
                 let key = key.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(key);
                 // pgbouncer ignores the case of these values.
-                let is_word = section == "pgbouncer" && (key == "auth_type" || key.ends_with("_sslmode"));
-                let value = if is_word { value.trim().to_ascii_lowercase() } else { value.trim().to_owned() };
+                let is_word = section == "pgbouncer"
+                    && (matches!(key, "auth_type" | "pool_mode") || key.ends_with("_sslmode"));
+                let value = if is_word { value.to_ascii_lowercase() } else { value.to_owned() };
                 self.entries.push((section.clone(), key.replace("\"\"", "\""), value));
             }
         }
@@ -97,10 +115,25 @@ impl Ini {
         self.get(key).filter(|value| !value.is_empty())
     }
 
+    /// True if a number or a time is set to 0.
+    pub(super) fn is_zero(&self, key: &str) -> bool {
+        self.get(key).is_some_and(is_zero)
+    }
+
+    /// True if a switch is set. For pgbouncer, each number but 0 means on.
+    pub(super) fn is_on(&self, key: &str) -> bool {
+        self.non_empty(key).is_some_and(|value| !is_zero(value))
+    }
+
     /// Returns a setting of the section `pgbouncer`; the last one counts.
     pub(super) fn get(&self, key: &str) -> Option<&str> {
         self.section("pgbouncer").rev().find(|(name, _)| *name == key).map(|(_, value)| value)
     }
+}
+
+/// True for each way to write 0, such as `0.0`.
+pub(super) fn is_zero(value: &str) -> bool {
+    value.parse() == Ok(0.0)
 }
 
 /// Returns the path of a file that another one names.
@@ -115,13 +148,15 @@ pub(super) fn parse_options(text: &str) -> Vec<(String, String)> {
     while let Some((key, value)) = rest.split_once('=') {
         let value = value.trim_start();
         let (value, after) = match value.strip_prefix('\'') {
-            Some(quoted) => unquote(quoted, '\''),
+            Some(quoted) => unquote(quoted, '\'').unwrap_or_else(|| (quoted.to_owned(), "")),
             None => {
-                let end = value.find(char::is_whitespace).unwrap_or(value.len());
+                let end = value.find([' ', '\t']).unwrap_or(value.len());
                 let (value, after) = value.split_at(end);
                 (value.to_owned(), after)
             }
         };
+        // pgbouncer ignores the case of a mode.
+        let value = if key.trim() == "pool_mode" { value.to_ascii_lowercase() } else { value };
         options.push((key.trim().to_owned(), value));
         rest = after.trim_start();
     }
@@ -129,31 +164,16 @@ pub(super) fn parse_options(text: &str) -> Vec<(String, String)> {
 }
 
 /// Returns the text up to the closing quote, and the rest. A doubled quote stands for one.
-fn unquote(text: &str, quote: char) -> (String, &str) {
+pub(super) fn unquote(text: &str, quote: char) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut rest = text;
-    while let Some((part, after)) = rest.split_once(quote) {
+    loop {
+        let (part, after) = rest.split_once(quote)?;
         value.push_str(part);
-        match after.strip_prefix(quote) {
-            Some(next) => {
-                value.push(quote);
-                rest = next;
-            }
-            None => return (value, after),
-        }
+        let Some(next) = after.strip_prefix(quote) else { return Some((value, after)) };
+        value.push(quote);
+        rest = next;
     }
-    value.push_str(rest);
-    (value, "")
-}
-
-/// Parses userlist.txt: `"user" "password"` in each line.
-pub(super) fn parse_users(text: &str) -> Vec<(String, String)> {
-    let user = |line: &str| {
-        let (user, rest) = unquote(line.trim_start().strip_prefix('"')?, '"');
-        let (password, _) = unquote(rest.trim_start().strip_prefix('"')?, '"');
-        Some((user, password))
-    };
-    text.lines().filter_map(user).collect()
 }
 
 #[cfg(test)]
@@ -176,20 +196,25 @@ mod tests {
             .unwrap();
         assert_eq!(ini.section("databases").collect::<Vec<_>>(), [("a b", "host=x")]);
         assert_eq!((ini.get("listen_port"), ini.section("users").count()), (Some("1"), 1));
-        for wrong in ["[a]\nnothing", "%include none.ini", "%include loop.ini"] {
+        for wrong in [
+            "[users]\nnothing",
+            "[Users]",
+            "a = 1",
+            "[users]\n\u{fffd} =",
+            "%include none.ini",
+            "%include loop.ini",
+        ] {
             assert!(parse(wrong).unwrap_err().starts_with("/etc/b/"), "{wrong}");
         }
     }
 
     #[test]
-    fn options_and_users_are_parsed() {
-        let options = "host=db1 port = 5432 connect_query='SELECT ''a''' dbname=x";
+    fn options_are_parsed() {
+        let options = "host=db1 port = 5432\tconnect_query='SELECT ''a''' dbname=x";
         assert_eq!(
             pairs(parse_options(options)),
             ["host=db1", "port=5432", "connect_query=SELECT 'a'", "dbname=x"]
         );
         assert!(parse_options("").is_empty());
-        let users = "; list\n\"ann\" \"x\"\"y\" \"more\"\n\"bob\"\n  \"eve\" \"md5abc\"\n";
-        assert_eq!(pairs(parse_users(users)), ["ann=x\"y", "eve=md5abc"]);
     }
 }

@@ -9,8 +9,10 @@ mod ini;
 mod keepalive;
 mod output;
 pub(super) mod pgbouncer;
+mod reset;
 mod skipped_rules;
 mod tls;
+mod userlist;
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -343,6 +345,46 @@ mod tests {
     }
 
     #[test]
+    fn special_values_keep_their_effect() {
+        // The options of a database, further settings, a text of the file or the notes, and a text that they must not have.
+        for (options, settings, present, absent) in [
+            ("", "server_lifetime = 0", "connection_cache = off", "lifetime = 3600"),
+            ("", "server_reset_query_always = 1", "pool_mode = session", "always"),
+            (
+                "pool_mode=transaction",
+                "server_reset_query_always = 1\nserver_reset_query =",
+                "",
+                "reset_query",
+            ),
+            ("pool_mode=transaction", "server_reset_query = DEALLOCATE ALL", "", "DEALLOCATE"),
+            ("", "server_reset_query = DEALLOCATE ALL;", "'ABORT;DEALLOCATE ALL'", ";'"),
+            (
+                "pool_mode=transaction",
+                "server_check_delay = 0",
+                "server_check_delay = 0: ",
+                "connection_cache",
+            ),
+            (
+                "",
+                "ignore_startup_parameters = extra_float_digits\nmax_packet_size = 2147483647",
+                "",
+                "extra_float",
+            ),
+            ("reserve_pool=2", "reserve_pool_size = 5\nreserve_pool_timeout = 0", "", "reserve_pool"),
+            ("max_db_connections=0", "max_db_connections = 7", "max_db_connections = 7", "_list"),
+            ("", "query_timeout = 9\n[users]\nb = query_timeout=0 max_user_connections=0", "'9'", "_list"),
+            ("", "[users]\nb = query_wait_timeout=0 pool_size=0", "'user:b:0'", "b:-1"),
+            ("", "client_idle_timeout = 60", "client_idle_timeout = 60: omitted", "client_idle_limit"),
+            ("", "dns_max_ttl = 15.0\nso_reuseport = 1", "so_reuseport = 1: ", "dns_max_ttl"),
+        ] {
+            let text = format!("[databases]\na = {options}\n[pgbouncer]\n{settings}");
+            let converted = &bouncer(&text).unwrap()[0];
+            let result = format!("{}{}", converted.config, converted.notes.join("\n"));
+            assert!(result.contains(present) && !result.contains(absent), "{text}:\n{result}");
+        }
+    }
+
+    #[test]
     fn pgbouncer_settings_without_counterpart_are_errors() {
         for (databases, settings, expected) in [
             ("", "", "no database"),
@@ -350,6 +392,23 @@ mod tests {
             ("a = pool_size=many", "", "database_pool_size0"),
             ("a =", "unheard_of = 1", "unknown setting"),
             ("a =", "disable_pqexec = 1", "disable_pqexec"),
+            (
+                "a =",
+                "pool_mode = Transaction\nserver_reset_query_always = 1",
+                "server_reset_query_always = 1",
+            ),
+            ("a =", "server_reset_query_always = 1\n[users]\nb = pool_mode=statement", "query_always = 1"),
+            ("a = pool_mode=transaction", "server_lifetime = 0.0", "server_lifetime = 0.0"),
+            (
+                "a = pool_mode=transaction",
+                "server_check_delay = 0\nserver_check_query = RESET ALL",
+                "delay = 0",
+            ),
+            ("a =", "ignore_startup_parameters = extra_float_digits,options", "parameters = options"),
+            ("a =", "resolv_conf = /etc/consul.conf", "resolv_conf"),
+            ("a =", "max_packet_size = 1000000", "max_packet_size"),
+            ("a =", "max_client_conn = 0", "max_client_conn"),
+            ("a = host=@pg", "", "abstract"),
             ("a =", "server_tls_protocols = tlsv1.1,tlsv1.3", "server_tls_protocols"),
             ("a =", "auth_file = none", "auth_file = none"),
             ("a =", "client_tls_sslmode = verify-ca", "requires a certificate"),

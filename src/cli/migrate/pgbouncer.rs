@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::databases::{self, Cluster, Database};
-use super::ini::{Ini, ReadFile, parse_options};
+use super::databases::{self, Cluster, Database, PoolModes};
+use super::ini::{Ini, ReadFile, is_zero, parse_options};
 use super::output::{Converted, convert_service};
-use super::{access, keepalive, tls};
+use super::{access, keepalive, reset, tls};
 use sql::quote_literal;
 use state::config::OTHER_DATABASES;
 
@@ -20,16 +20,28 @@ enum Rule {
     Seconds(&'static str, Option<&'static str>),
     /// Converted together with other settings.
     Together,
-    /// No counterpart needed.
-    Needless,
-    /// No counterpart and no effect on clients, and the reason or replacement.
-    Missing(&'static str),
-    /// No counterpart: an error with this text, unless the setting is off or has its default.
-    Refused(&'static str),
+    /// No counterpart, but results and access stay the same. A value other than the first text gets the second one as a note.
+    Noted(&'static str, &'static str),
+    /// No counterpart, and results or access would change. A value other than the first text is an error with the second one.
+    Refused(&'static str, &'static str),
 }
 
 /// Value of a number that a database or user leaves to the common setting.
 const NOT_SET: &str = "-1";
+
+/// The only value of `ignore_startup_parameters` that is converted. Drivers send it to get all digits of a floating-point
+/// number, which has been the default since PostgreSQL 12.
+const HARMLESS_PARAMETER: &str = "extra_float_digits";
+
+/// PostgreSQL has no larger messages, so such a `max_packet_size` refuses nothing.
+const LARGEST_MESSAGE: u64 = 1 << 30;
+
+const NO_COUNTERPART: &str = "no counterpart";
+const OWN_CHECKS: &str = "pgbalancer has its own checks of servers; see health_check_period";
+const OWN_LOOKUPS: &str = "pgbalancer follows changes of host names on its own schedule";
+const OWN_TUNING: &str = "pgbalancer manages its memory and its sockets itself";
+const SEVERAL_PROCESSES: &str =
+    "one pgbalancer uses several cores; connect those on different hosts with use_watchdog";
 
 /// All settings of pgbouncer 1.26, and some older ones.
 static RULES: &[(&str, Rule)] = {
@@ -45,68 +57,77 @@ static RULES: &[(&str, Rule)] = {
         ("auth_query", Together),
         ("auth_type", Together),
         ("auth_user", Together),
-        ("autodb_idle_timeout", Needless),
-        ("cancel_wait_timeout", Needless),
+        ("autodb_idle_timeout", Noted("3600", OWN_TUNING)),
+        ("cancel_wait_timeout", Noted("10", NO_COUNTERPART)),
         ("client_idle_timeout", Seconds("client_idle_limit", None)),
         ("client_login_timeout", Seconds("authentication_timeout", None)),
         ("client_tls13_ciphers", Together),
         ("client_tls_ca_file", Together),
         ("client_tls_cert_file", Together),
         ("client_tls_ciphers", Together),
-        ("client_tls_dheparams", Needless),
-        ("client_tls_ecdhcurve", Needless),
+        ("client_tls_dheparams", Noted("auto", "see ssl_dh_params_file and ssl_ciphers")),
+        ("client_tls_ecdhcurve", Together),
         ("client_tls_key_file", Together),
         ("client_tls_protocols", Together),
         ("client_tls_sslmode", Together),
         ("conffile", Together),
         ("default_pool_size", Together),
-        ("disable_pqexec", Refused("no counterpart")),
-        ("dns_max_ttl", Needless),
-        ("dns_nxdomain_ttl", Needless),
-        ("dns_zone_check_period", Needless),
+        ("disable_pqexec", Refused("0", NO_COUNTERPART)),
+        ("dns_max_ttl", Noted("15", OWN_LOOKUPS)),
+        ("dns_nxdomain_ttl", Noted("15", OWN_LOOKUPS)),
+        ("dns_zone_check_period", Noted("0", OWN_LOOKUPS)),
         ("idle_transaction_timeout", Text("idle_transaction_timeout")),
-        ("ignore_startup_parameters", Needless),
-        ("job_name", Needless),
+        ("ignore_startup_parameters", Together),
+        ("job_name", Noted("pgbouncer", NO_COUNTERPART)),
         ("listen_addr", Together),
-        ("listen_backlog", Needless),
+        ("listen_backlog", Noted("128", "pgbalancer uses the maximum of the kernel")),
         ("listen_port", Together),
         ("log_connections", Together),
         ("log_disconnections", Together),
-        ("log_pooler_errors", Needless),
-        ("log_stats", Missing("read the statistics with SHOW STATS, or from /metrics")),
-        ("logfile", Missing("pgbalancer logs to standard error; see logging_collector")),
-        ("login_notify_message", Missing("no counterpart")),
+        ("log_pooler_errors", Noted("1", "see log_min_messages")),
+        ("log_stats", Noted("0", "read the statistics with SHOW STATS, or from /metrics")),
+        ("logfile", Noted("", "pgbalancer logs to standard error; see logging_collector")),
+        ("login_notify_message", Noted("", NO_COUNTERPART)),
         ("max_client_conn", Together),
         ("max_db_client_connections", Together),
         ("max_db_connections", Together),
-        ("max_packet_size", Needless),
-        ("max_prepared_statements", Needless),
+        ("max_packet_size", Together),
+        ("max_prepared_statements", Noted("200", "prepared statements work in all pool modes")),
         ("max_user_client_connections", Number("max_user_client_connections")),
         ("max_user_connections", Number("max_user_connections")),
         ("min_pool_size", Number("min_pool_size")),
-        ("peer_id", Needless),
-        ("pidfile", Missing("pgbalancer needs its own file; see pid_file_name")),
-        ("pkt_buf", Needless),
-        ("pool_idle_timeout", Needless),
+        ("peer_id", Noted("0", SEVERAL_PROCESSES)),
+        ("pidfile", Noted("", "pgbalancer needs its own file; see pid_file_name")),
+        ("pkt_buf", Noted("4096", OWN_TUNING)),
+        ("pool_idle_timeout", Noted("0", OWN_TUNING)),
         ("pool_mode", Together),
         ("query_timeout", Text("query_timeout")),
         ("query_wait_notify", Seconds("query_wait_notify", None)),
         ("query_wait_timeout", Together),
         ("reserve_pool_size", Number("reserve_pool_size")),
         ("reserve_pool_timeout", Seconds("reserve_pool_timeout", None)),
-        ("resolv_conf", Needless),
-        ("sbuf_loopcnt", Needless),
-        ("scram_iterations", Needless),
-        ("server_check_delay", Needless),
-        ("server_check_query", Needless),
+        (
+            "resolv_conf",
+            Refused(
+                "/etc/resolv.conf",
+                "pgbalancer uses the resolver of the system; make the host names known there",
+            ),
+        ),
+        ("sbuf_loopcnt", Noted("5", OWN_TUNING)),
+        (
+            "scram_iterations",
+            Noted("4096", "to keep this count, store SCRAM verifiers instead of passwords in pool_passwd"),
+        ),
+        ("server_check_delay", Noted("30", OWN_CHECKS)),
+        ("server_check_query", Noted("<empty>", OWN_CHECKS)),
         ("server_connect_timeout", Seconds("connect_timeout", Some("15"))),
-        ("server_fast_close", Needless),
+        ("server_fast_close", Noted("0", NO_COUNTERPART)),
         ("server_idle_timeout", Seconds("connection_life_time", Some("600"))),
         ("server_lifetime", Seconds("server_lifetime", Some("3600"))),
-        ("server_login_retry", Needless),
+        ("server_login_retry", Noted("15", OWN_CHECKS)),
         ("server_reset_query", Together),
-        ("server_reset_query_always", Needless),
-        ("server_round_robin", Needless),
+        ("server_reset_query_always", Together),
+        ("server_round_robin", Noted("0", "to spread reads, name each server in backend_hostnameN")),
         ("server_tls13_ciphers", Together),
         ("server_tls_ca_file", Together),
         ("server_tls_cert_file", Together),
@@ -114,28 +135,28 @@ static RULES: &[(&str, Rule)] = {
         ("server_tls_key_file", Together),
         ("server_tls_protocols", Together),
         ("server_tls_sslmode", Together),
-        ("service_name", Needless),
-        ("so_reuseport", Needless),
-        ("stats_period", Needless),
+        ("service_name", Noted("pgbouncer", NO_COUNTERPART)),
+        ("so_reuseport", Noted("0", SEVERAL_PROCESSES)),
+        ("stats_period", Noted("60", NO_COUNTERPART)),
         ("stats_users", Together),
-        ("suspend_timeout", Needless),
+        ("suspend_timeout", Noted("10", "pgbalancer --upgrade replaces SUSPEND")),
         ("syslog", Together),
         ("syslog_facility", Together),
         ("syslog_ident", Together),
-        ("tcp_defer_accept", Needless),
-        ("tcp_keepalive", Needless),
+        ("tcp_defer_accept", Noted("1", OWN_TUNING)),
+        ("tcp_keepalive", Noted("1", "pgbalancer always sends keepalives")),
         ("tcp_keepcnt", Number("tcp_keepalives_count")),
         ("tcp_keepidle", Seconds("tcp_keepalives_idle", None)),
         ("tcp_keepintvl", Seconds("tcp_keepalives_interval", None)),
-        ("tcp_socket_buffer", Needless),
+        ("tcp_socket_buffer", Noted("0", OWN_TUNING)),
         ("tcp_user_timeout", Together),
-        ("track_extra_parameters", Needless),
+        ("track_extra_parameters", Noted("IntervalStyle", "each client keeps all its settings")),
         ("transaction_timeout", Text("transaction_timeout")),
         ("unix_socket_dir", Text("unix_socket_directories")),
         ("unix_socket_group", Text("unix_socket_group")),
         ("unix_socket_mode", Number("unix_socket_permissions")),
-        ("user", Missing("the service runs as the user of its unit")),
-        ("verbose", Needless),
+        ("user", Noted("", "the service runs as the user of its unit")),
+        ("verbose", Noted("0", "see log_min_messages")),
     ]
 };
 
@@ -150,6 +171,7 @@ pub(super) fn convert(text: &str, path: &Path, read: ReadFile<'_>) -> Result<Vec
     let ini = Ini::parse(text, path, read)?;
     let databases = databases::parse(&ini);
     let clusters = databases::divide(&databases);
+    let modes = PoolModes::of(&ini, &databases);
     let convert_part = |cluster: Option<&Cluster<'_>>, out: &mut Converted| {
         match cluster {
             Some(cluster) => servers(&ini, cluster, out),
@@ -159,7 +181,9 @@ pub(super) fn convert(text: &str, path: &Path, read: ReadFile<'_>) -> Result<Vec
         tls::convert(&ini, path, out);
         access::convert(&ini, cluster.unwrap_or(&Cluster::default()), path, read, out);
         pooling(&ini, out);
-        other_settings(&ini, out);
+        reset::convert(&ini, modes, out);
+        other_settings(&ini, modes, out);
+        refuse_filters(&ini, out);
         users(&ini, out);
         note_ignored(&ini, path, out);
     };
@@ -173,7 +197,7 @@ fn note_divided_limits(ini: &Ini, clusters: usize, out: &mut Converted) {
     );
     out.note("max_client_conn (sessions_per_child)", &text);
     for key in ["max_user_connections", "max_user_client_connections"] {
-        if let Some(value) = ini.non_empty(key).filter(|value| *value != "0") {
+        if let Some(value) = ini.non_empty(key).filter(|value| !is_zero(value)) {
             out.note(format_args!("{key} = {value}"), &text);
         }
         for (user, _) in ini.section("users").filter(|(_, options)| options.contains(key)) {
@@ -188,6 +212,7 @@ fn servers(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
     let (hosts, port) = &cluster.server;
     let sslmode = tls::server_mode(ini);
     for (id, host) in hosts.split(',').map(str::trim).enumerate() {
+        refuse_abstract_socket("host", host, out);
         out.set_text(&format!("backend_hostname{id}"), host);
         out.set(&format!("backend_port{id}"), port);
         out.set(&format!("backend_sslmode{id}"), sslmode);
@@ -201,7 +226,7 @@ fn servers(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
     out.section("[databases]");
     for database in &cluster.databases {
         let row = out.add_database(database.name);
-        database_row(row, database, out);
+        database_row(ini, row, database, out);
         connect_query(row, database, out);
         let auth_user = database.setting(ini, "auth_user");
         if auth_user != cluster.auth_user(ini) {
@@ -211,11 +236,40 @@ fn servers(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
     database_limits(ini, cluster, out);
 }
 
+fn refuse_abstract_socket(key: &str, value: &str, out: &mut Converted) {
+    if value.starts_with('@') {
+        out.error(format_args!("{key} = {value}"), "pgbalancer has no abstract sockets; name a directory");
+    }
+}
+
+/// True if pgbouncer behaves as if a database or a user did not have this option.
+fn has_no_effect(ini: &Ini, key: &str, value: &str) -> bool {
+    match key {
+        _ if is_unused_reserve(ini, key) => true,
+        // Here, 0 does not lift the common limit, as it would in pgbalancer's lists. pgbouncer also drops a fraction.
+        "client_idle_timeout"
+        | "idle_transaction_timeout"
+        | "max_db_client_connections"
+        | "max_db_connections"
+        | "max_user_client_connections"
+        | "max_user_connections"
+        | "query_timeout"
+        | "server_lifetime"
+        | "transaction_timeout" => value.parse().is_ok_and(|number: f64| number < 1.0),
+        _ => value == NOT_SET,
+    }
+}
+
+/// `reserve_pool_timeout = 0` turns the reserves of pgbouncer off, whereas pgbalancer would use them without any wait.
+fn is_unused_reserve(ini: &Ini, key: &str) -> bool {
+    key.starts_with("reserve_pool") && ini.is_zero("reserve_pool_timeout")
+}
+
 /// Writes the limits for the connections of each database. Those of the line `*` become the common ones.
 fn database_limits(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
     for key in ["max_db_client_connections", "max_db_connections"] {
         let own = |database: &Database<'_>| {
-            database.option(key).filter(|value| *value != NOT_SET).map(str::to_owned)
+            database.option(key).filter(|value| !has_no_effect(ini, key, value)).map(str::to_owned)
         };
         let of_others = cluster.databases.iter().find(|it| it.name == OTHER_DATABASES).and_then(|it| own(it));
         if let Some(limit) = of_others.as_deref().or(ini.get(key)) {
@@ -237,7 +291,7 @@ fn database_limits(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
     }
 }
 
-fn database_row(row: usize, database: &Database<'_>, out: &mut Converted) {
+fn database_row(ini: &Ini, row: usize, database: &Database<'_>, out: &mut Converted) {
     let name = database.name;
     for (key, value) in &database.options {
         let setting = format!("database {name}, {key}");
@@ -246,7 +300,7 @@ fn database_row(row: usize, database: &Database<'_>, out: &mut Converted) {
             "client_encoding" | "datestyle" | "timezone" | "connect_query" => {}
             "user" | "dbname" if value.is_empty() => out.error(setting, "the value is empty"),
             "user" => out.set_server_user(row, value, database.option("password")),
-            _ if value == NOT_SET && key != "dbname" => {}
+            _ if key != "dbname" && has_no_effect(ini, key, value) => {}
             "dbname" | "pool_mode" | "pool_size" | "min_pool_size" | "reserve_pool_size"
             | "query_wait_timeout" => out.set_text(&format!("database_{key}{row}"), value),
             "reserve_pool" => out.set_text(&format!("database_reserve_pool_size{row}"), value),
@@ -287,7 +341,7 @@ fn users(ini: &Ini, out: &mut Converted) {
             let mut add =
                 |parameter, scope| lists.entry(parameter).or_default().push(format!("{scope}{name}:{value}"));
             match key.as_str() {
-                _ if value == NOT_SET => {}
+                _ if has_no_effect(ini, &key, &value) => {}
                 _ if name.contains(',') => out.error(setting, "the name must not contain a comma"),
                 "max_user_client_connections" | "max_user_connections" => add(format!("{key}_list"), ""),
                 "pool_mode" | "pool_size" | "reserve_pool_size" => add(format!("user_{key}_list"), ""),
@@ -353,15 +407,21 @@ pub(crate) fn convert_setting(key: &'static str, value: &str) -> Option<(&'stati
 fn clients(ini: &Ini, clusters: usize, out: &mut Converted) {
     out.section("Clients");
     out.set_text("listen_addresses", ini.get("listen_addr").unwrap_or_default());
+    refuse_abstract_socket("unix_socket_dir", ini.get("unix_socket_dir").unwrap_or_default(), out);
     out.set("port", ini.get("listen_port").unwrap_or("6432"));
-    let most: u64 = ini.get("max_client_conn").and_then(|text| text.parse().ok()).unwrap_or(100);
-    for (name, value) in client_limit(most, clusters) {
-        out.set(name, value);
+    let most = ini.get("max_client_conn").unwrap_or("100");
+    match most.parse::<u32>() {
+        Ok(most @ 1..) => {
+            for (name, value) in client_limit(most.into(), clusters) {
+                out.set(name, value);
+            }
+        }
+        _ => out.error(format_args!("max_client_conn = {most}"), "must be a number above 0"),
     }
     for name in ["log_connections", "log_disconnections"] {
-        out.set(name, if ini.get(name) == Some("0") { "off" } else { "on" });
+        out.set(name, if ini.is_zero(name) { "off" } else { "on" });
     }
-    if ini.get("syslog") == Some("1") {
+    if ini.is_on("syslog") {
         out.set_text("log_destination", "syslog");
         let facility = ini.get("syslog_facility").unwrap_or("daemon").to_ascii_uppercase();
         if facility.starts_with("LOCAL") {
@@ -382,14 +442,26 @@ fn pooling(ini: &Ini, out: &mut Converted) {
     // The same limit applies while there is no primary, where 0 would mean no time at all.
     out.set("failover_wait_timeout", format_args!("{}s", if wait == 0 { 86_400 } else { wait }));
     out.set_text("query_wait_timeout", ini.get("query_wait_timeout").unwrap_or("120"));
-    match ini.get("server_reset_query").map(|query| query.trim_end_matches(';')) {
-        None | Some("DISCARD ALL" | "") => {}
-        Some(query) => out.set_text("reset_query_list", &format!("ABORT;{query}")),
+}
+
+/// Refuses the settings with which pgbouncer keeps something from the server that pgbalancer would pass on.
+fn refuse_filters(ini: &Ini, out: &mut Converted) {
+    let ignored = ini.get("ignore_startup_parameters").unwrap_or_default().split([',', ' ', '\t']);
+    for name in ignored.filter(|name| !name.is_empty() && *name != HARMLESS_PARAMETER) {
+        out.error(
+            format_args!("ignore_startup_parameters = {name}"),
+            "pgbalancer applies all startup parameters; check that clients send no value that must be ignored",
+        );
+    }
+    if let Some(size) = ini.non_empty("max_packet_size")
+        && !size.parse().is_ok_and(|size: u64| size >= LARGEST_MESSAGE)
+    {
+        out.error(format_args!("max_packet_size = {size}"), "pgbalancer would pass larger queries and rows");
     }
 }
 
-fn other_settings(ini: &Ini, out: &mut Converted) {
-    let user_timeout = ini.non_empty("tcp_user_timeout").filter(|text| *text != "0");
+fn other_settings(ini: &Ini, modes: PoolModes, out: &mut Converted) {
+    let user_timeout = ini.non_empty("tcp_user_timeout").filter(|text| !is_zero(text));
     if let Some(text) = user_timeout {
         match text.parse() {
             Ok(millis) => {
@@ -403,7 +475,20 @@ fn other_settings(ini: &Ini, out: &mut Converted) {
     for (key, rule) in RULES.iter().filter(|(key, _)| user_timeout.is_none() || !key.starts_with("tcp_keep"))
     {
         let value = ini.get(key);
+        // pgbouncer applies this limit only while a client has no server connection.
+        if let Some(value) = value.filter(|value| *key == "client_idle_timeout" && !is_zero(value)) {
+            let setting = format!("{key} = {value}");
+            if !modes.has_shared_pools {
+                out.note(
+                    setting,
+                    "omitted, because in session mode pgbouncer applies it only before the first query",
+                );
+                continue;
+            }
+            out.note(setting, "client_idle_limit also disconnects clients that are idle in a transaction or in session mode");
+        }
         match (rule, value) {
+            _ if is_unused_reserve(ini, key) => {}
             (Rule::Text(name), Some(value)) => out.set_text(name, value),
             (Rule::Number(name), Some(value)) => out.set(name, value),
             (Rule::Seconds(name, default), value) => match value
@@ -414,9 +499,11 @@ fn other_settings(ini: &Ini, out: &mut Converted) {
                 Some((text, None)) => out.error(format_args!("{key} = {text}"), "is not a time in seconds"),
                 None => {}
             },
-            (Rule::Refused(hint), Some(value)) if !matches!(value, "" | "0") => out.error(key, hint),
-            (Rule::Missing(hint), Some(value)) if !matches!(value, "" | "0") => {
-                out.note(format_args!("{key} = {value}"), hint)
+            (Rule::Refused(usual, hint), Some(value)) if differs(value, usual) => {
+                out.error(format_args!("{key} = {value}"), hint);
+            }
+            (Rule::Noted(usual, hint), Some(value)) if differs(value, usual) => {
+                out.note(format_args!("{key} = {value}"), hint);
             }
             _ => {}
         }
@@ -426,6 +513,12 @@ fn other_settings(ini: &Ini, out: &mut Converted) {
             out.error(format_args!("{key} = {value}"), "unknown setting");
         }
     }
+}
+
+/// True if a value is neither empty nor the usual one. `15.0` is the same as `15`.
+fn differs(value: &str, usual: &str) -> bool {
+    let is_same_number = value.parse::<f64>().is_ok_and(|number| usual.parse() == Ok(number));
+    !(value.is_empty() || value == usual || is_same_number)
 }
 
 /// Parses a time that may have a fraction.

@@ -42,6 +42,11 @@ pub(super) fn convert(ini: &Ini, path: &Path, out: &mut Converted) {
             set_file(out, "ssl_key", "client_tls_key_file");
             has_client_ca = set_file(out, "ssl_ca_cert", "client_tls_ca_file");
             for_clients = handshake(ini, "client", out);
+            match ini.non_empty("client_tls_ecdhcurve").unwrap_or("auto") {
+                "auto" => {}
+                "none" => out.note("client_tls_ecdhcurve = none", "pgbalancer always offers ECDH"),
+                curve => out.set_text("ssl_ecdh_curve", curve),
+            }
         }
         other => out.error(format_args!("client_tls_sslmode = {other}"), "unknown mode"),
     }
