@@ -50,6 +50,9 @@ fn test_file(launch: &Launch, result: Result<Loaded, InvalidConfig>) -> u8 {
             return exit::FATAL;
         }
     };
+    for note in &loaded.doubled_quotes {
+        eprintln!("note: {note}");
+    }
     for text in loaded.config.additions_to_pgpool() {
         eprintln!("note: {text}");
     }

@@ -57,6 +57,27 @@ fn all_errors_are_reported_with_file_and_line() {
 }
 
 #[test]
+fn check_refuses_a_mistyped_off() {
+    for text in ["log_statement = none\nprofile = recommended", "memory_cache_enabled = off;"] {
+        let (output, path) = check(text);
+        let is_named = printed(&output).contains(&format!("{}:1: ", path.display()));
+        assert!(is_named && output.status.code() == Some(3), "{text}: {}", printed(&output));
+    }
+}
+
+#[test]
+fn check_names_each_line_with_a_doubled_quote() {
+    let (output, path) =
+        check("wd_authkey = 'hid''den'\nprofile = recommended\nreset_query_list = 'SET a.b = ''c'''");
+    let message = printed(&output);
+    let is_named = [1, 2, 3].map(|line| message.contains(&format!("note: {}:{line}: ", path.display())));
+    assert!(
+        output.status.success() && is_named == [true, false, true] && !message.contains("hid'"),
+        "{message}"
+    );
+}
+
+#[test]
 fn unknown_parameter_warning_suggests_similar_name() {
     let (output, path) = check("port = 5432\nnum_init_childern = 4\n");
     assert!(output.status.success());
@@ -125,7 +146,7 @@ fn check_reports_errors_that_would_prevent_start() {
     let (output, _) = check("child_life_time = 5 min\nssl = on\npool_passwd = 'nowhere'");
     assert!(output.status.success(), "{}", printed(&output));
     assert!(printed(&output).contains("nowhere does not exist"));
-    assert!(printed(&output).contains("text after the value of child_life_time is ignored"));
+    assert!(printed(&output).contains("child_life_time: unexpected text after the value"));
     assert!(printed(&output).contains("only connections to servers are secured"));
     let balancer = Balancer::prepare(Program::under_test(), Conf::of(shared()));
     let output = balancer.command(&["-F", "/nowhere/pcp.conf", "-t"]).output().unwrap();

@@ -336,7 +336,7 @@ mod tests {
         let text = "[databases]\na = timezone=Asia/Tokyo datestyle='ISO, DMY'\n* = max_db_connections=3\n[pgbouncer]\nauth_type = trust";
         let converted = bouncer(text).unwrap();
         for expected in [
-            "SET datestyle = 'ISO, DMY'; SET timezone = 'Asia/Tokyo'",
+            "E'SET datestyle = ''ISO, DMY''; SET timezone = ''Asia/Tokyo'''",
             "max_db_connections = 3",
             "max_db_connections_list = 'a:0'",
         ] {

@@ -4,7 +4,7 @@ use std::fmt::{Display, Write};
 
 use zeroize::Zeroizing;
 
-use state::config::{MAIN_CLUSTER, OTHER_DATABASES, is_passed_to_clusters};
+use state::config::{MAIN_CLUSTER, OTHER_DATABASES, is_passed_to_clusters, quote};
 
 /// Beginnings of the parameters that the gateway and the console need, too.
 const ALSO_IN_MAIN: [&str; 6] = [
@@ -108,7 +108,7 @@ impl Converted {
         self.rows += 1;
         self.set_text(&format!("database_name{row}"), name);
         if let Part::Cluster(cluster) = &self.part {
-            let _ = writeln!(self.table, "database_cluster{row} = '{cluster}'");
+            let _ = writeln!(self.table, "database_cluster{row} = {}", quote(cluster));
         }
         row
     }
@@ -172,15 +172,7 @@ impl Converted {
 
     /// Adds a setting with a text.
     pub(super) fn set_text(&mut self, name: &str, value: &str) {
-        // Values cannot contain the quote around them, nor end with a backslash.
-        let is_plain = |quote: char| !value.contains([quote, '\n']) && !value.ends_with('\\');
-        match (is_plain('\''), is_plain('"')) {
-            (true, _) => self.set(name, format_args!("'{value}'")),
-            (false, true) => self.set(name, format_args!("\"{value}\"")),
-            (false, false) => {
-                self.error(name, "the value contains both kinds of quotes, or ends with a backslash")
-            }
-        }
+        self.set(name, quote(value));
     }
 
     /// Reports a setting without which clients would get other rights, limits or results.
@@ -236,8 +228,7 @@ mod tests {
         let mut out = Converted::default();
         out.set_text("a", "x y");
         out.set_text("b", "it's");
-        out.set_text("c", "'\"");
-        assert_eq!((out.config.as_str(), out.errors.len()), ("a = 'x y'\nb = \"it's\"\n", 1));
+        assert_eq!(out.config, "a = 'x y'\nb = E'it''s'\n");
         let md5 = format!("md5{}", "a".repeat(32));
         for (user, password) in
             [("ann", "x"), ("ann", "y"), ("bob", &md5), ("c:d", "x"), ("eve", "a:b:c"), ("fay", "")]
@@ -245,6 +236,6 @@ mod tests {
             out.add_user(user, password);
         }
         assert_eq!(*out.passwords, format!("ann:TEXTx\nbob:{md5}\n"));
-        assert_eq!(out.errors.len(), 4);
+        assert_eq!(out.errors.len(), 3);
     }
 }

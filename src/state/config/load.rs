@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use super::clusters::{self, MAIN_CLUSTER, MainSettings};
 use super::legacy_mode::OldMode;
-use super::lexer::{self, Line};
+use super::lexer::{self, Line, Quoting};
 use super::names::{self, Meaning, Naming, UnknownName};
 use super::param::Param;
 use super::table::{self, Config};
-use super::value::Value;
+use super::value::{Kind, Value};
 use super::{
     ClusteringMode, ConfigError, FilePosition, InvalidConfig, Note, Profile, ReadAfterWrite, check,
     discovered,
@@ -28,6 +28,8 @@ pub struct Loaded {
     pub config: Config,
     /// Warnings.
     pub notes: Vec<Note>,
+    /// The lines whose doubled quotes version 1.4 has kept. They are correct, so only `-t` names them.
+    pub doubled_quotes: Vec<Note>,
     /// True if the files set `pool_passwd`.
     pub names_pool_passwd: bool,
     /// Rules by which the names in the files were interpreted.
@@ -119,6 +121,7 @@ fn build(
         settings: Vec::new(),
         notes: Vec::new(),
         errors: Vec::new(),
+        mistakes: Vec::new(),
         has_include_cycle: false,
     };
     lines.read_text(text, file, 0);
@@ -136,6 +139,7 @@ fn build(
         places: HashMap::new(),
         inherited: Vec::new(),
         unknown_names: Vec::new(),
+        mistakes: lines.mistakes,
         notes: lines.notes,
         errors: lines.errors,
         old_names_identify_member: false,
@@ -156,6 +160,8 @@ fn build(
         _ => 0,
     };
     builder.report_unknown_names();
+    builder.report_mistakes();
+    let doubled_quotes = builder.check_doubled_quotes(&lines.settings);
     builder.apply_profile();
     builder.config.borrow_health_check_login(builder.place("sr_check_database").is_some());
     builder.apply_old_watchdog_defaults(own_member);
@@ -175,7 +181,16 @@ fn build(
     let names_pool_passwd = builder.place("pool_passwd").is_some();
     let ConfigBuilder { config, notes, errors, old_mode, old_defaults, .. } = builder;
     if errors.is_empty() {
-        Ok(Loaded { config, notes, names_pool_passwd, naming, old_mode, needs_node_id, old_defaults })
+        Ok(Loaded {
+            config,
+            notes,
+            doubled_quotes,
+            names_pool_passwd,
+            naming,
+            old_mode,
+            needs_node_id,
+            old_defaults,
+        })
     } else {
         let pid_file_name = (errors.len() == harmless_errors).then(|| config.pid_file_name.clone());
         Err(InvalidConfig { notes, errors, pid_file_name })
@@ -203,7 +218,28 @@ fn read_member_number(base: &Path, read: Read<'_>) -> Result<Option<usize>, Stri
 struct Setting {
     name: String,
     value: String,
+    quoting: Quoting,
     place: FilePosition,
+}
+
+/// A line that pgpool-II accepts, although it does not do what its author has meant.
+///
+/// Files of pgpool-II must keep working, so without the recommended profile it only gets a warning.
+struct Mistake {
+    place: FilePosition,
+    fault: String,
+    /// What happens if the file is used nevertheless.
+    effect: &'static str,
+}
+
+const TAKEN_AS_ON: &str = "taken as on, as in pgpool-II";
+
+/// Characters that word processors and web pages put in the place of quotes.
+const FALSE_QUOTES: [char; 10] = ['‘', '’', '‚', '“', '”', '„', '«', '»', '´', '`'];
+
+/// Returns the parameter with this name, before the other names in the files are known.
+fn meaning_of(name: &str) -> Meaning {
+    Naming::new(std::iter::once(name), 0).meaning(name)
 }
 
 /// First stage: reads files into settings.
@@ -212,6 +248,7 @@ struct SettingsReader<'a> {
     settings: Vec<Setting>,
     notes: Vec<Note>,
     errors: Vec<ConfigError>,
+    mistakes: Vec<Mistake>,
     /// Set if files include each other; following every path would take exponential time.
     has_include_cycle: bool,
 }
@@ -226,44 +263,69 @@ impl SettingsReader<'_> {
                     self.errors
                         .push(error_at(place, "the value holds a zero byte or is not UTF-8".to_owned()));
                 }
-                Ok(Line::Set { name, value, ignored, is_double_quoted }) => {
-                    if is_double_quoted {
-                        let text = format!("{name}: use single quotes around a value");
-                        self.notes.push(Note { place: Some(place.clone()), text });
-                    }
-                    if !ignored.is_empty() {
-                        // Without the text itself, which may be the end of a password.
-                        let text = format!(
-                            "text after the value of {name} is ignored, as in pgpool-II: a value with blanks needs single \
-                             quotes"
-                        );
-                        self.notes.push(Note { place: Some(place.clone()), text });
-                    }
-                    self.settings.push(Setting { name: name.to_owned(), value: value.to_owned(), place });
+                Ok(Line::Set { name, value, quoting, has_more_words }) => {
+                    let setting = Setting { name: name.to_owned(), value, quoting, place };
+                    self.check_form(&setting, has_more_words);
+                    self.settings.push(setting);
                 }
                 Ok(Line::NoValue(name)) => self.without_value(name, place),
-                Ok(Line::Include(name)) => self.include(name, place, depth),
+                Ok(Line::Include(name)) => self.include(&name, place, depth),
                 Err(text) => self.errors.push(error_at(place, text)),
             }
         }
     }
 
-    /// Ignores a name without a value, except for a switch of pgpool-II: there a bare `enable_pool_hba` or `ssl` is on.
-    fn without_value(&mut self, name: &str, place: FilePosition) {
-        let is_switch = match Naming::new(std::iter::once(name), 0).meaning(name) {
-            Meaning::Param(param, ..) => param.is_switch_of_pgpool(),
-            // It may be a misspelt switch, so it is reported like any other unknown name.
-            Meaning::Unknown(_) => {
-                self.settings.push(Setting { name: name.to_owned(), value: String::new(), place });
-                return;
-            }
-            _ => false,
-        };
-        let effect = if is_switch { "taken as on, as in pgpool-II" } else { "the line is ignored" };
-        self.notes.push(Note { place: Some(place.clone()), text: format!("{name} has no value; {effect}") });
-        if is_switch {
-            self.settings.push(Setting { name: name.to_owned(), value: "on".to_owned(), place });
+    /// Reports a value whose quotes are missing or unusual.
+    fn check_form(&mut self, setting: &Setting, has_more_words: bool) {
+        let Setting { name, value, quoting, place } = setting;
+        // Double quotes are a common way to write a value that contains single ones.
+        if *quoting == Quoting::Double && !value.contains('\'') {
+            let text = format!("{name}: use single quotes around a value");
+            self.notes.push(Note { place: Some(place.clone()), text });
         }
+        let (fault, effect) = if *quoting == Quoting::None && value.starts_with(FALSE_QUOTES) {
+            (
+                "the value has typographic quotes: use straight ones (')",
+                "they are a part of it, as in pgpool-II",
+            )
+        } else if has_more_words {
+            (lexer::NEEDS_QUOTES, "the text is ignored, as in pgpool-II")
+        } else {
+            return;
+        };
+        let fault = format!("{name}: {fault}");
+        // No file of pgpool-II can depend on a mistake in a parameter that only we have.
+        if matches!(meaning_of(name), Meaning::Param(param, ..) if param.is_new()) {
+            self.errors.push(error_at(place.clone(), fault));
+        } else {
+            self.mistakes.push(Mistake { place: place.clone(), fault, effect });
+        }
+    }
+
+    /// Reports a name without a value. pgpool-II takes a bare `enable_pool_hba` or `ssl` as on, and refuses a missing number.
+    fn without_value(&mut self, name: &str, place: FilePosition) {
+        let fault = format!("{name} has no value");
+        let setting = |value: &str| Setting {
+            name: name.to_owned(),
+            value: value.to_owned(),
+            quoting: Quoting::None,
+            place: place.clone(),
+        };
+        let effect = match meaning_of(name) {
+            // It may be a misspelt switch, so it is reported like any other unknown name.
+            Meaning::Unknown(_) => return self.settings.push(setting("")),
+            Meaning::Param(param, ..) if param.is_switch_of_pgpool() => {
+                self.settings.push(setting("on"));
+                TAKEN_AS_ON
+            }
+            Meaning::Param(param, ..)
+                if !matches!(param.spec.kind, Kind::Text { .. } | Kind::List { .. }) =>
+            {
+                return self.errors.push(error_at(place, fault));
+            }
+            _ => "the line is ignored",
+        };
+        self.mistakes.push(Mistake { place, fault, effect });
     }
 
     fn include(&mut self, name: &str, place: FilePosition, depth: usize) {
@@ -298,6 +360,8 @@ pub(super) struct ConfigBuilder {
     inherited: Vec<&'static str>,
     /// Unknown names, which are reported as soon as the profile is known.
     unknown_names: Vec<(UnknownName, FilePosition)>,
+    /// These also wait for the profile.
+    mistakes: Vec<Mistake>,
     pub(super) notes: Vec<Note>,
     pub(super) errors: Vec<ConfigError>,
     /// True if old names, which need no number, identify this watchdog member.
@@ -350,13 +414,14 @@ impl ConfigBuilder {
     }
 
     fn set(&mut self, param: &'static Param, id: Option<usize>, setting: &Setting) {
+        let is_read_by_pgpool = setting.quoting != Quoting::None || lexer::is_word_of_pgpool(&setting.value);
         self.places.insert((param.name, id), setting.place.clone());
         match param.spec.kind.parse(&setting.value) {
             Ok(value) => (param.field_mut)(&mut self.config).set(id, Some(value)),
             // pgpool-II takes every other text as on, e.g. log_statement = 'all'.
-            Err(text) if param.is_switch_of_pgpool() => {
-                let text = format!("{}: {text}; taken as on, as in pgpool-II", setting.name);
-                self.note(&setting.place, Some(text));
+            Err(text) if param.is_switch_of_pgpool() && is_read_by_pgpool => {
+                let fault = format!("{}: {text}", setting.name);
+                self.mistakes.push(Mistake { place: setting.place.clone(), fault, effect: TAKEN_AS_ON });
                 (param.field_mut)(&mut self.config).set(id, Some(Value::Bool(true)));
             }
             Err(_) if param.spec.hidden => {
@@ -427,12 +492,39 @@ impl ConfigBuilder {
     /// written for it only gets warnings.
     fn report_unknown_names(&mut self) {
         for (name, place) in std::mem::take(&mut self.unknown_names) {
-            if self.config.profile == Profile::Recommended {
+            if self.config.profile == Profile::Recommended || name.is_malformed() {
                 self.errors.push(error_at(place, name.error()));
             } else {
                 self.note(&place, Some(name.warning()));
             }
         }
+    }
+
+    fn report_mistakes(&mut self) {
+        for Mistake { place, fault, effect } in std::mem::take(&mut self.mistakes) {
+            if self.config.profile == Profile::Recommended {
+                self.errors.push(error_at(place, fault));
+            } else {
+                self.note(&place, Some(format!("{fault}; {effect}")));
+            }
+        }
+    }
+
+    /// Returns a note for each value with a doubled quote. Without the recommended profile that is an error, as in pgpool-II.
+    fn check_doubled_quotes(&mut self, settings: &[Setting]) -> Vec<Note> {
+        let mut notes = Vec::new();
+        for Setting { name, place, .. } in settings.iter().filter(|one| one.quoting == Quoting::Doubled) {
+            if self.config.profile == Profile::Recommended {
+                let text = format!("{name}: a doubled quote stands for one quote; version 1.4 kept both");
+                notes.push(Note { place: Some(place.clone()), text });
+            } else {
+                let text = format!(
+                    "{name}: a doubled quote is a syntax error, as in pgpool-II: for a quote in a value, write E'it''s'"
+                );
+                self.errors.push(error_at(place.clone(), text));
+            }
+        }
+        notes
     }
 
     fn apply_profile(&mut self) {
@@ -449,7 +541,8 @@ impl ConfigBuilder {
         for (name, default) in DEBIAN_DEFAULTS {
             let Some(param) = table::find(name).filter(|param| !self.is_set(param.name)) else { continue };
             (param.field_mut)(&mut self.config).set(None, param.spec.kind.parse(default).ok());
-            self.old_defaults.push(format!("{name} = '{default}'  # the default of Debian's pgpool-II"));
+            let default = lexer::quote(default);
+            self.old_defaults.push(format!("{name} = {default}  # the default of Debian's pgpool-II"));
         }
     }
 
@@ -698,6 +791,52 @@ mqtt_topic_prefix = 'pgbalancer'
         );
         // Names that were once valid are no typing errors.
         assert_eq!(loaded("profile = recommended\nprint_timestamp = on\nlogdir = /x").notes.len(), 2);
+    }
+
+    #[test]
+    fn mistyped_values_are_refused_unless_pgpool_needs_them() {
+        for (line, is_tolerated) in [
+            ("log_statement = none", true),
+            ("memory_cache_enabled = ‘off’", true),
+            ("sr_check_user = “ann”", true),
+            ("child_life_time = 5 min", true),
+            ("log_hostname", true),
+            ("failover_command =", true),
+            ("memory_cache_enabled = off;", false),
+            ("memory_cache_enabled: off", false),
+            ("memory_cache_enabled = off!", false),
+            ("memory-cache-enabled = off", false),
+            ("child_life_time =", false),
+            ("query_timeout = 5 min", false),
+        ] {
+            let is_first_line = |text: &String| text.starts_with("/etc/x/p.conf:1: ");
+            assert!(
+                errors(&format!("{line}\nprofile = recommended"), &[]).iter().all(is_first_line),
+                "{line}"
+            );
+            let said = if is_tolerated { notes(&loaded(line)) } else { errors(line, &[]) };
+            assert!(said.iter().any(is_first_line), "{line}: {said:?}");
+        }
+    }
+
+    #[test]
+    fn quotes_in_values_are_read_as_meant_or_refused() {
+        let doubled = "reset_query_list = 'SET search_path = ''sales'''";
+        assert!(errors(doubled, &[])[0].contains("write E'it''s'"));
+        // `--migrate` of version 1.4 has written the last form.
+        for (line, is_named) in [
+            (doubled, true),
+            ("reset_query_list = E'SET search_path = ''sales'''", false),
+            ("reset_query_list = \"SET search_path = 'sales'\"", false),
+        ] {
+            let loaded = loaded(&format!("{line}\nprofile = recommended"));
+            assert_eq!(loaded.config.reset_query_list, ["SET search_path = 'sales'"]);
+            assert_eq!(
+                (loaded.notes.len(), loaded.doubled_quotes.len()),
+                (0, usize::from(is_named)),
+                "{line}"
+            );
+        }
     }
 
     #[test]

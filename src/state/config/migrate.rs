@@ -57,7 +57,7 @@ fn rewrite(
                 if loaded.old_mode && last_mode == usize::try_from(number).ok() {
                     let mode = loaded.config.backend_clustering_mode.word();
                     let end = if line.ends_with(b"\r") { "\r" } else { "" };
-                    new.push(format!("backend_clustering_mode = '{mode}'{end}").into_bytes());
+                    new.push(format!("backend_clustering_mode = {}{end}", lexer::quote(mode)).into_bytes());
                 }
             }
             LineKind::Unknown(text) => {
@@ -136,7 +136,7 @@ fn classify_line(line: &[u8], loaded: &Loaded) -> LineKind {
             Meaning::Unknown(name) => LineKind::Unknown(name.warning()),
             Meaning::Param(_, _, None) | Meaning::Wrong(_) => LineKind::Other,
         },
-        Ok(Line::Include(file)) => LineKind::Include(file.to_owned()),
+        Ok(Line::Include(file)) => LineKind::Include(file),
         Ok(Line::Empty | Line::NoValue(_)) | Err(_) => LineKind::Other,
     }
 }

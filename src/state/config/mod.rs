@@ -59,6 +59,7 @@ pub use discovered::{DiscoveredNode, read_nodes, write_nodes};
 pub use enums::*;
 pub use field::PerNode;
 pub use kerberos::KerberosLogin;
+pub use lexer::quote;
 pub use lists::{
     FunctionState, Redirect, RedirectTo, Relationship, is_in_networks, limit_in_list, parse_function_states,
     parse_redirects, parse_relationships,

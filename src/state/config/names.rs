@@ -255,6 +255,11 @@ impl UnknownName {
         nearest(split_number(&self.name).0).is_some_and(|param| param.name == parameter)
     }
 
+    /// True if the name is a syntax error for pgpool-II, such as `log-statement`.
+    pub(super) fn is_malformed(&self) -> bool {
+        self.name.contains(['-', '.'])
+    }
+
     /// Returns the message for a file that is used nevertheless.
     pub(super) fn warning(&self) -> String {
         format!("unknown parameter {} is ignored{}", self.name, self.suggestion)

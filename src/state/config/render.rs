@@ -146,6 +146,19 @@ Without the profile, `read_after_write` and `monotonic_reads` get their recommen
 An unknown name is an error with `profile = recommended`, as in PostgreSQL. Without that profile, the line is ignored with
 a warning, as in pgpool-II.
 
+## How to write values
+
+| value | written as |
+|---|---|
+| one word or number | `on`, `5min`, `db1` |
+| with blanks or punctuation | `'5 min'`, `'ABORT; DISCARD ALL'`; backslashes stay in the value, also before a quote |
+| with a quote | `'SET search_path = ''sales'''`; this needs `profile = recommended`, because pgpool-II refuses it |
+| any text, with any profile | `E'it''s'`, with `\\\\` for a backslash, and `\\n` and `\\r` for line breaks |
+
+With `profile = recommended`, a mistyped value is an error: `log_statement = none`, `child_life_time = 5 min`, typographic quotes,
+or a missing value. pgpool-II accepts these lines, and takes every invalid boolean value as `on`. Without the profile, they have that
+meaning and get a warning. `memory_cache_enabled = off;` and `memory_cache_enabled: off` are errors in every file.
+
 ## Parameters that most sites need
 
 "

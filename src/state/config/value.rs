@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::lexer::quote;
 use super::unit::{self, Unit};
 
 /// An untyped value of a parameter.
@@ -170,7 +171,7 @@ impl Kind {
     /// Formats a value as in a configuration file.
     pub fn literal(&self, value: &Value) -> String {
         match value {
-            Value::Text(_) | Value::List(_) => format!("'{}'", self.format_plain(value)),
+            Value::Text(_) | Value::List(_) => quote(&self.format_plain(value)),
             _ => self.show(value),
         }
     }
