@@ -175,6 +175,8 @@ spec:
                   key: username
             - name: LOGIN_PASSWORD_FILE
               value: /config/login/password
+            - name: PGBALANCER_VERBATIM_FILE
+              value: /config/login/password
             - name: PGPOOL_PARAMS_WD_AUTHKEY
               valueFrom:
                 secretKeyRef:

@@ -1,6 +1,6 @@
 """pod.py ROOT OBJECTS: does the work of a kubelet for the Deployment on standard input.
 
-Prints the variables of its container, and writes its mounted files below ROOT. OBJECTS/KIND/NAME/KEY has the values of
+Prints the variables of its container, each followed by a zero byte, and writes its mounted files below ROOT. OBJECTS/KIND/NAME/KEY has the values of
 the Secrets and ConfigMaps that the manifests lack. A second run updates the volumes.
 """
 
@@ -33,12 +33,12 @@ pod = next(part for part in manifests if part["kind"] == "Deployment")["spec"]["
 container = pod["containers"][0]
 for source in container.get("envFrom", []):
     for name, value in values("ConfigMap", source["configMapRef"]["name"]).items():
-        print(f"{name}={value}")
+        print(f"{name}={value}", end="\0")
 for variable in container["env"]:
     secret = variable.get("valueFrom", {}).get("secretKeyRef")
     # The only other source is the address of the pod.
-    value = values("Secret", secret["name"])[secret["key"]] if secret else variable.get("value", "127.0.0.1")
-    print(f"{variable['name']}={value}")
+    value = values("Secret", secret["name"])[secret["key"]] if secret else variable.get("value", "127.0.0.1").replace("$$", "$")
+    print(f"{variable['name']}={value}", end="\0")
 
 for mount in container["volumeMounts"]:
     volume = next(volume for volume in pod["volumes"] if volume["name"] == mount["name"])

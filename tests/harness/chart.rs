@@ -57,12 +57,15 @@ impl Release {
              parameters.wd_channel_port={channel_port}"
         ));
         fs::write(root.join("manifests"), tools::run(&mut helm).succeeded().out).unwrap();
-        let variables = self.mount(root) + "PGPOOL_CONF_VOLUME=/config\n";
+        let variables = self.mount(root) + "PGPOOL_CONF_VOLUME=/config";
         let variables = variables.replace("=/config", &format!("={}/config", root.display()));
         let log = File::create(root.join("log")).unwrap();
         let program = process::accessible_copy(Path::new(env!("CARGO_BIN_EXE_pgbalancer")), root);
         let mut command = process::as_server_user(&program);
-        command.arg("--container").arg(root).envs(variables.lines().filter_map(|line| line.split_once('=')));
+        command
+            .arg("--container")
+            .arg(root)
+            .envs(variables.split('\0').filter_map(|line| line.split_once('=')));
         let child =
             command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         let mut pod = Pod { child, port, dir };

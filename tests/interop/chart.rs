@@ -129,3 +129,20 @@ fn pod_without_the_recommended_profile_checks_its_servers() {
     assert!(show("health_check_period").contains("health_check_period0|1|"));
     assert!(show("health_check_user").contains("health_check_user0|scram_user|"));
 }
+
+#[test]
+fn secrets_reach_the_pod_unchanged() {
+    let cluster = Cluster::without_standbys();
+    cluster.on_primary("postgres", r"ALTER ROLE scram_user PASSWORD E'it''s \\\n'");
+    let port = cluster.nodes[0].port;
+    let release = release_with(&format!(
+        "servers[0].port={port},poolHba=host all all all trust,parameters.syslog_ident=a$$'b"
+    ));
+    release.put("Secret/pgbalancer-login/password", "it's \\\n");
+    let pod = release.start_pod();
+    assert_eq!(run_as(&pod, "postgres", "PGPOOL SHOW syslog_ident").succeeded().out, "a$$'b\n");
+    wait::until_true("a login of the checks", || {
+        let sql = "SELECT 1 FROM pg_stat_activity WHERE usename = 'scram_user' AND query <> ''";
+        !run_as(&pod, "postgres", sql).succeeded().out.is_empty()
+    });
+}

@@ -30,7 +30,7 @@ pub use gss::Gss;
 pub use ident::{FILE as IDENT_FILE, Map};
 pub use method::{DnLookup, Ldap, Method, Pam, Scope, Servers};
 pub use oauth::OAuth;
-pub use text::{RuleText, quote, split_rules};
+pub use text::{RuleText, quote, quote_value, split_rules};
 
 /// Origin of a client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -20,7 +20,12 @@ pub struct RuleText {
 /// Quotes a name, so that it is no keyword. A name that begins with a slash becomes an expression for exactly that name.
 pub fn quote(name: &str) -> String {
     let name = if name.starts_with('/') { format!("/^{}$", regex::escape(name)) } else { name.to_owned() };
-    format!("\"{}\"", name.replace('"', "\"\""))
+    quote_value(&name)
+}
+
+/// Quotes the value of an option, such as a password.
+pub fn quote_value(value: &str) -> String {
+    format!("\"{}\"", value.replace('"', "\"\""))
 }
 
 /// Returns the number of each line with its rule or error. `include` is that of [`super::parse`].

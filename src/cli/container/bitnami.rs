@@ -8,7 +8,7 @@ use nix::unistd::{AccessFlags, access};
 
 use super::files::{Files, Key, Places};
 use super::variables::Variables;
-use auth::md5;
+use auth::{hba, md5};
 
 pub(super) const NODES: &str = "PGPOOL_BACKEND_NODES";
 
@@ -252,7 +252,7 @@ fn set_rules(variables: &mut Variables, files: &mut Files, with_certificates: bo
     }
     match directory_service {
         Some(ldap) => {
-            let users: Vec<_> = files.users.iter().map(|(name, _)| format!("\"{name}\"")).collect();
+            let users: Vec<_> = files.users.iter().map(|(name, _)| hba::quote(name)).collect();
             files.rules.push(format!("host all {} all {method}", users.join(",")));
             files.rules.push(format!("host all all all {ldap}"));
         }
@@ -267,15 +267,20 @@ fn ldap_method(variables: &mut Variables) -> Option<String> {
     }
     let server = variables.required("LDAP_URI");
     let base = variables.required("LDAP_BASE");
-    let mut method = format!("ldap ldapurl=\"{}/{base}\"", server.trim_end_matches('/'));
+    let mut method =
+        format!("ldap ldapurl={}", hba::quote_value(&format!("{}/{base}", server.trim_end_matches('/'))));
     for (variable, option) in [("LDAP_BIND_DN", "ldapbinddn"), ("LDAP_BIND_PASSWORD", "ldapbindpasswd")] {
         if let Some(value) = variables.get(variable) {
-            let _ = write!(method, " {option}=\"{value}\"");
+            let _ = write!(method, " {option}={}", hba::quote_value(&value));
         }
     }
     match variables.get("LDAP_SEARCH_FILTER") {
         Some(filter) => {
-            let _ = write!(method, " ldapsearchfilter=\"(&{filter}(uid=$username))\"");
+            let _ = write!(
+                method,
+                " ldapsearchfilter={}",
+                hba::quote_value(&format!("(&{filter}(uid=$username))"))
+            );
         }
         None => method.push_str(" ldapsearchattribute=uid"),
     }

@@ -135,12 +135,19 @@ impl Files {
 
     /// Returns what no configuration file can express.
     pub(super) fn mistakes(&self) -> Vec<String> {
-        let quotes = self.settings.iter().filter(|(_, value)| value.contains('\''));
         let names = self.users.iter().filter(|(name, _)| name.contains(':'));
-        let quotes = quotes.map(|(name, _)| format!("{name}: the value must not contain a single quote"));
-        quotes
-            .chain(names.map(|(name, _)| format!("user \"{name}\": the name must not contain a colon")))
-            .collect()
+        let mut mistakes: Vec<String> =
+            names.map(|(name, _)| format!("user \"{name}\": the name must not contain a colon")).collect();
+        // Plain passwords are encoded, so this concerns only those that are written as they are given.
+        for (name, secret) in self.users.iter().chain(&self.administrator) {
+            if secret.contains(['\n', '\r']) {
+                mistakes.push(format!("user \"{name}\": an encrypted password must be one line"));
+            }
+        }
+        if self.rules.iter().any(|rule| rule.contains(['\n', '\r'])) {
+            mistakes.push("LDAP_BIND_PASSWORD: the value must be one line".to_owned());
+        }
+        mistakes
     }
 
     /// Returns the configuration that the server would load from these files, or its errors.
@@ -155,10 +162,10 @@ impl Files {
         let mut text = Zeroizing::new(String::new());
         for (settings, file) in [(&self.defaults, &self.base), (&self.settings, &self.include)] {
             for (name, value) in settings {
-                let _ = writeln!(text, "{name} = '{value}'");
+                let _ = writeln!(text, "{name} = {}", config::quote(value));
             }
             if let Some(file) = file {
-                let _ = writeln!(text, "include = '{file}'");
+                let _ = writeln!(text, "include = {}", config::quote(file));
             }
         }
         text

@@ -132,12 +132,12 @@ fn secrets_come_from_files() {
 fn a_directory_service_checks_the_users_without_a_password() {
     let text = format!(
         "{BITNAMI} PGPOOL_ENABLE_LDAP=yes LDAP_URI=ldap://ldap:1389/ LDAP_BASE=dc=example,dc=org
-         LDAP_BIND_DN=cn=admin LDAP_BIND_PASSWORD=s LDAP_SEARCH_FILTER=(objectClass=person) LDAP_TLS_REQCERT=never"
+         LDAP_BIND_DN=cn=admin LDAP_BIND_PASSWORD=s\" LDAP_SEARCH_FILTER=(objectClass=person) LDAP_TLS_REQCERT=never"
     );
     let (files, variables) = read(&text);
     let rules = files.unwrap().rules;
     assert!(rules[1].starts_with("host all \"postgres\",") && rules[1].ends_with(" all scram-sha-256"));
-    let method = "ldap ldapurl=\"ldap://ldap:1389/dc=example,dc=org\" ldapbinddn=\"cn=admin\" ldapbindpasswd=\"s\" \
+    let method = "ldap ldapurl=\"ldap://ldap:1389/dc=example,dc=org\" ldapbinddn=\"cn=admin\" ldapbindpasswd=\"s\"\"\" \
                   ldapsearchfilter=\"(&(objectClass=person)(uid=$username))\"";
     assert_eq!(rules[2], format!("host all all all {method}"));
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -241,5 +241,17 @@ fn existing_users_and_rules_of_bitnami_outlast_each_start() {
             rules,
             ["host all bob all reject", "local all all trust", "host all all all scram-sha-256"]
         );
+    }
+}
+
+#[test]
+fn any_secret_reaches_the_program_unchanged() {
+    for secret in ["it's", "end\\", "line\n", "'\nport = 1 #\"\r"] {
+        let names = ["PGPOOL_PARAMS_WD_AUTHKEY", "A_PASSWORD"].map(|name| (name, secret));
+        let others = [("PGPOOL_PARAMS_BACKEND_HOSTNAME0", "db"), ("A_USERNAME", "ann")];
+        let pairs = names.into_iter().chain(others).map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let files = describe(&mut Variables::new(pairs), Path::new("/run/x")).unwrap();
+        assert_eq!(files.effective_config().unwrap().wd_authkey, secret);
+        assert_eq!(Secret::parse(&files.users[0].1), Secret::parse(secret));
     }
 }

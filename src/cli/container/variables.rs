@@ -5,6 +5,10 @@ use std::path::Path;
 
 use base::sys::user_file;
 
+/// Names a file whose final line break belongs to its value. An editor adds one to each file, but Kubernetes mounts exactly the bytes
+/// of a Secret, and the other readers of that Secret get all of them. Our Helm chart sets this variable.
+const VERBATIM_FILE: &str = "PGBALANCER_VERBATIM_FILE";
+
 /// Variables, and what was found out about them so far.
 pub(super) struct Variables {
     values: BTreeMap<String, String>,
@@ -28,7 +32,14 @@ impl Variables {
     /// Returns the value of a variable, or the content of the file in `NAME_FILE`; `None` if both are empty.
     pub(super) fn get(&mut self, name: &str) -> Option<String> {
         let value = self.lines(name)?;
-        if value.contains(['\n', '\r', '\0']) {
+        if value.contains(['\0', char::REPLACEMENT_CHARACTER]) {
+            self.mistakes.push(format!("{name}: the value holds a zero byte or is not UTF-8"));
+            return None;
+        }
+        // A password may have any character. But in a file that a person has written, a second line is a mistake.
+        let is_exact =
+            self.peek(&format!("{name}_FILE")).is_none_or(|path| self.peek(VERBATIM_FILE) == Some(path));
+        if value.contains(['\n', '\r']) && !(is_exact && name.ends_with("_PASSWORD")) {
             self.mistakes.push(format!("{name}: the value must be one line"));
             return None;
         }
@@ -41,6 +52,12 @@ impl Variables {
         self.known.extend([name.to_owned(), in_file.clone()]);
         let value = match self.values.get(&in_file).filter(|path| !path.is_empty()) {
             Some(path) => match user_file::read_exact_text(Path::new(path)) {
+                Ok(content) if self.peek(VERBATIM_FILE) == Some(path.as_str()) => {
+                    if content.ends_with('\n') {
+                        self.warnings.push(format!("{in_file}: the final line break is a part of the value"));
+                    }
+                    content
+                }
                 Ok(content) => content.trim_end_matches(['\r', '\n']).to_owned(),
                 Err(error) => {
                     self.mistakes.push(format!("{in_file}: could not read \"{path}\": {error}"));

@@ -15,9 +15,9 @@ labels:
   app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
-{{/* A quoted value. Numbers from a file are floats, which "quote" alone would write as 1e+07. */}}
+{{/* A quoted value. Numbers from a file are floats, which "quote" alone would write as 1e+07. Kubernetes turns $$ into $. */}}
 {{- define "pgbalancer.value" -}}
-{{ kindIs "float64" . | ternary (toJson .) . | quote }}
+{{ kindIs "float64" . | ternary (toJson .) . | quote | replace "$$" "$$$$" }}
 {{- end }}
 
 {{/* Not empty if pgbalancer promotes standbys. */}}
