@@ -9,6 +9,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use base::sys::shell::quote_if_needed;
 use base::sys::{file, state_file};
 use base::tls::server_token;
 use state::config::{Backend, Config};
@@ -86,9 +87,24 @@ impl ReceivedReport {
 }
 
 /// Returns the command that sets a server up, or gives it the present token. `config`: the file of its cluster.
-pub fn install_command(config: &Path, host: &str, options: &str) -> String {
+pub fn install_command(config: &Path, host: &str, options: &[&str]) -> String {
+    // ssh passes its arguments to the shell of the other host, so they are unquoted twice.
+    let options: Vec<String> = options.iter().map(|word| quote_if_needed(quote_if_needed(word))).collect();
     format!(
-        "sudo pgbalancer -f {} init --print-rejoin | ssh {host} sudo pgbalancer rejoin --install {options}",
-        config.display()
+        "sudo pgbalancer -f {} init --print-rejoin | ssh {} sudo pgbalancer rejoin --install {}",
+        quote_if_needed(config.display()),
+        quote_if_needed(host),
+        options.join(" ")
     )
+}
+
+#[test]
+fn install_command_is_quoted_for_both_shells() {
+    let command = install_command(Path::new("/it's/p.conf"), "db1", &["-D", "/my $data"]);
+    let script = format!(r#"sudo() {{ printf '%s|' "$@"; }}; ssh() {{ cat; shift; eval "$*"; }}; {command}"#);
+    let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        "pgbalancer|-f|/it's/p.conf|init|--print-rejoin|pgbalancer|rejoin|--install|-D|/my $data|"
+    );
 }

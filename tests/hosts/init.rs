@@ -7,6 +7,7 @@ use std::process::{Child, Stdio};
 
 use crate::harness::balancer::Program;
 use crate::harness::certs::Authority;
+use crate::harness::client::PROTOCOL_3_0;
 use crate::harness::patroni::PatroniCluster;
 use crate::harness::tools::{self, CommandOutput};
 use crate::harness::{Client, Cluster, ConnectTarget, crashes, ports, process, shared, wait};
@@ -262,6 +263,48 @@ fn assert_only_owners_are_operators(site: &Site, port: u16) {
     assert_eq!(["root", "postgres", "nobody"].map(|user| bctl(user, &["reload"])), [0, 0, 3]);
     let socket = format!("unix:{}/.s.PGREST.{port}", site.dir.path().display());
     assert_eq!(["status", "reload"].map(|command| bctl("nobody", &["-H", &socket, command])), [0, 3]);
+}
+
+#[test]
+fn init_requires_tls_from_other_hosts() {
+    let (cluster, site) = (Cluster::without_standbys(), Site::new());
+    grant(&cluster);
+    cluster.on_primary("postgres", "CREATE ROLE app LOGIN PASSWORD 'app_secret'");
+    let networks = "--set=proxy_protocol_networks=127.0.0.0/8";
+    site.init(PASSWORD, &["--primary", &address(&cluster, 0), networks]).succeeded();
+    let running = site.start();
+    let target = running.target.with_user("app");
+    for (host, expected) in [("127.0.0.1", Ok(())), ("192.0.2.7", Err("28000".to_owned()))] {
+        let mut client = Client::open(&target);
+        client.password = Some("app_secret".to_owned());
+        // The PROXY header says where the client is.
+        client.send_raw(format!("PROXY TCP4 {host} 192.0.2.1 4711 5432\r\n").as_bytes());
+        assert_eq!(client.send_startup(&target, PROTOCOL_3_0, &[]).map_err(|error| error.code), expected);
+    }
+}
+
+#[test]
+fn init_keeps_blanks_and_quotes_in_names() {
+    let (cluster, site) = (Cluster::private_with_standbys(None, 1), Site::new());
+    grant(&cluster);
+    let source =
+        format!("host=127.0.0.1 port={} user=postgres application_name=''rack 2''", cluster.nodes[0].port);
+    for sql in [&format!("ALTER SYSTEM SET primary_conninfo = '{source}'"), "SELECT pg_reload_conf()"] {
+        cluster.on_node(1, "postgres", sql);
+    }
+    let mut primary = Client::connect(&cluster.target(0, "postgres"));
+    let streams =
+        "SELECT count(*) FROM pg_stat_replication WHERE application_name = 'rack 2' AND state = 'streaming'";
+    wait::until_true("the new name", || primary.query_value(streams) == "1");
+    let path = site.path("ann's files/pgbalancer.conf");
+    let mut init = process::as_server_user(&site.program);
+    init.arg("-f").arg(&path).args(["init", "-U", USER, "--set=syslog_ident=it's\\"]);
+    init.args(["--primary", &address(&cluster, 0), "--standby", &address(&cluster, 1)]);
+    let ran = tools::run(init.env("PGPASSWORD", PASSWORD).stdin(Stdio::null())).succeeded();
+    let config = state::config::load(&path).unwrap().config;
+    assert_eq!([config.backend_application_name.get(1), &config.syslog_ident], ["rack 2", "it's\\"]);
+    let start = format!("pgbalancer -f {} -n", base::sys::shell::quote_word(path.to_str().unwrap()));
+    assert!(ran.err.contains(&start), "{}", ran.err);
 }
 
 #[test]

@@ -134,6 +134,13 @@ pub fn quote_word(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\"'\"'"))
 }
 
+/// Like [`quote_word`] for a command that a person will read: an ordinary name or path gets no quotes.
+pub fn quote_if_needed(word: impl std::fmt::Display) -> String {
+    let word = word.to_string();
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "_-./:@,+".contains(letter);
+    if !word.is_empty() && word.chars().all(is_plain) { word } else { quote_word(&word) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

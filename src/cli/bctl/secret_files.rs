@@ -8,6 +8,7 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 use super::failure::Failure;
+use base::sys::shell::quote_if_needed;
 use base::sys::user_file::BYTE_ORDER_MARK;
 
 /// Maximum length of a password that servers accept.
@@ -18,7 +19,7 @@ pub(super) fn check(path: &Path) -> Result<(), Failure> {
     let shown = path.display();
     let data = fs::metadata(path).map_err(|error| Failure::Local(format!("cannot read {shown}: {error}")))?;
     if data.is_file() && data.permissions().mode() & 0o077 != 0 {
-        let text = format!("{shown} is readable by other users: run chmod 600 {shown}");
+        let text = format!("{shown} is readable by other users: run chmod 600 {}", quote_if_needed(&shown));
         return Err(Failure::Local(text));
     }
     let own_uid = nix::unistd::geteuid().as_raw();

@@ -32,7 +32,7 @@ impl Variables {
     /// Returns the value of a variable, or the content of the file in `NAME_FILE`; `None` if both are empty.
     pub(super) fn get(&mut self, name: &str) -> Option<String> {
         let value = self.lines(name)?;
-        if value.contains(['\0', char::REPLACEMENT_CHARACTER]) {
+        if user_file::is_garbled(&value) {
             self.mistakes.push(format!("{name}: the value holds a zero byte or is not UTF-8"));
             return None;
         }
@@ -56,7 +56,7 @@ impl Variables {
                     if content.ends_with('\n') {
                         self.warnings.push(format!("{in_file}: the final line break is a part of the value"));
                     }
-                    content
+                    content.to_string()
                 }
                 Ok(content) => content.trim_end_matches(['\r', '\n']).to_owned(),
                 Err(error) => {

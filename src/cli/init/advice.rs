@@ -9,7 +9,7 @@ use super::server_trust::verifies;
 use super::servers::{Absent, FoundServer, numbered};
 use admin::incident::FEEDBACK_ADVICE;
 use admin::watch_report::install_command;
-use base::sys::host::is_own_address;
+use base::sys::host::{is_own_address, is_wildcard};
 use cluster::server_control::retry_interval;
 use state::config::{BackendSslmode, Config};
 
@@ -40,6 +40,14 @@ pub(super) fn warnings(servers: &[FoundServer], absent: &[Absent], login: &Login
             "WARNING: no certificate proves the identity of {}\nHINT: {hint}\n",
             addresses.join(", ")
         );
+    }
+    let listener = draft.service.as_ref().map_or(&draft.config, |service| &service.main);
+    if draft.requires_tls
+        && !listener.offers_tls()
+        && listener.listen_addresses.iter().any(|it| is_wildcard(it) || !is_own_address(it))
+    {
+        text += "WARNING: clients on other hosts cannot connect, because pool_hba.conf requires TLS and pgbalancer offers none\n\
+                 HINT: Set ssl = on with a certificate. On a trusted network, change hostssl to host in pool_hba.conf.\n";
     }
     if login.needs_binding && draft.config.auth_query.is_empty() {
         text += &format!(
@@ -102,7 +110,10 @@ pub(super) fn still_missing(config: &Config, path: &Path) -> String {
             config.rest_api_port
         );
         for backend in config.backends() {
-            text += &format!("    {}\n", install_command(path, &backend.hostname, "--restart -D DATADIR"));
+            text += &format!(
+                "    {}\n",
+                install_command(path, &backend.hostname, &["--restart", "-D", "DATADIR"])
+            );
         }
     }
     if config.only_instance.is_empty() {
@@ -153,7 +164,8 @@ pub(super) fn privileges(primary: &FoundServer, login: &Login, draft: &Draft) ->
     if !primary.is_monitor {
         text += &format!(
             "NOTICE: \"{user}\" lacks pg_monitor: standbys must be named, and reports omit the replication state and the \
-             statements of other users\nHINT: GRANT pg_monitor TO \"{user}\";\n"
+             statements of other users\nHINT: GRANT pg_monitor TO {};\n",
+            sql::quote_ident(user)
         );
     }
     if draft.config.operator_users.is_empty() {

@@ -16,14 +16,15 @@ use super::servers::{Absent, FoundServer, numbered};
 use super::service::{self, Service};
 use crate::rejoin::Setup;
 use admin::{ClientLogin, ClientUrl, client_urls};
-use auth::md5;
 use auth::pool_passwd::stored_text;
+use auth::{hba, md5};
 use base::net::join_port;
 use base::sys::host::{self, is_wildcard};
 use base::sys::random;
+use base::sys::shell::quote_if_needed;
 use base::sys::user_file;
 use base::tls::create_self_signed;
-use state::config::{self, BackendSslmode, Config, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR};
+use state::config::{self, BackendSslmode, Config, RECOMMENDED_QUERY, SERVICE_CONFIG_DIR, quote};
 
 /// User of the PCP tools.
 pub(super) const OPERATOR: &str = "admin";
@@ -34,19 +35,18 @@ const PORTS: [(&str, u16); 3] = [("port", 9999), ("pcp_port", 9898), ("rest_api_
 const CERTIFICATE_FILE: &str = "pgbalancer.crt";
 const KEY_FILE: &str = "pgbalancer.key";
 
-/// Accepts md5 hashes and SCRAM verifiers, whatever the roles have.
+/// The method `md5` accepts md5 hashes and SCRAM verifiers, whatever the roles have.
 const RULES_WITH_HASHES: &str = "\
-local   all       all            md5
-host    all       all   all      md5
-";
-
-/// The same for production.
-const RULES_WITH_TLS: &str = "\
 # Other hosts need TLS.
 local   all       all                md5
 host    all       all   127.0.0.0/8  md5
 host    all       all   ::1/128      md5
 hostssl all       all   all          md5
+";
+
+const RULES_WITH_HASHES_WITHOUT_TLS: &str = "\
+local   all       all            md5
+host    all       all   all      md5
 ";
 
 const RULES_WITHOUT_HASHES: &str = "\
@@ -85,6 +85,8 @@ pub(super) struct Draft {
     pub(super) files: Vec<File>,
     /// pool_hba.conf admits no client with the user of the login.
     pub(super) rejects_own_role: bool,
+    /// True if the generated pool_hba.conf is in force, and admits other hosts only with TLS.
+    pub(super) requires_tls: bool,
     /// Set for a further cluster.
     pub(super) service: Option<Service>,
 }
@@ -149,9 +151,8 @@ impl Draft {
             rejected.extend([&access.admin.name, &access.rewind.name]);
             files.push((path.with_file_name(Setup::FILE), access.setup(login, &config).to_text().into()));
         }
-        let offers_tls = service.as_ref().map_or(&config, |it| &it.main).offers_tls();
         let rules = match auth_query {
-            Some(_) if options.superuser.is_some() && offers_tls => RULES_WITH_TLS,
+            Some(_) if options.allows_plaintext => RULES_WITH_HASHES_WITHOUT_TLS,
             Some(_) => RULES_WITH_HASHES,
             None if options.allows_plaintext => RULES_WITHOUT_HASHES_OR_TLS,
             None => RULES_WITHOUT_HASHES,
@@ -160,7 +161,8 @@ impl Draft {
         let copies = login.trust.files.iter().filter(|file| file.original(purpose).is_none());
         files.extend(copies.map(|file| (path.with_file_name(file.name), file.text.clone())));
         files.extend(paths(path).into_iter().zip(texts));
-        Ok(Draft { config, files, rejects_own_role, service })
+        let requires_tls = config.enable_pool_hba && !options.allows_plaintext && options.own_rules.is_none();
+        Ok(Draft { config, files, rejects_own_role, requires_tls, service })
     }
 
     pub(super) fn dashboard_url(&self) -> String {
@@ -198,7 +200,7 @@ impl Draft {
             eprintln!("{}", service.next_steps(&self.config));
             return;
         }
-        let config = path.display();
+        let config = quote_if_needed(path.display());
         let port = self.config.port;
         let dashboard = self.dashboard_url();
         let service = if path.parent() == Some(Path::new(SERVICE_CONFIG_DIR)) {
@@ -235,17 +237,12 @@ pub(crate) fn random_password() -> Zeroizing<String> {
     md5::hex_digest(&key, &[])
 }
 
-/// Quotes cannot be written in values.
-pub(super) fn is_plain(value: &str) -> bool {
-    !value.contains(|letter: char| "'\\".contains(letter) || letter.is_control())
-}
-
 /// Returns the path with which the configuration file `config` names a file beside it.
 ///
 /// The path is absolute, because tools such as Ansible validate a copy of the configuration file in another directory. Only if the
-/// directory has a name that cannot be written as a value, the path is relative.
+/// directory has a name that is not UTF-8, the path is relative.
 pub(super) fn path_beside(config: &Path, name: &str) -> String {
-    config.with_file_name(name).to_str().filter(|path| is_plain(path)).unwrap_or(name).to_owned()
+    config.with_file_name(name).to_str().unwrap_or(name).to_owned()
 }
 
 /// Returns a new certificate and key, unless others are named. Those of an earlier run stay: clients may verify them.
@@ -274,19 +271,19 @@ fn certificate_files(path: &Path, config: &Config) -> Result<Vec<File>, String> 
 /// `rejected`: the roles of pgbalancer that have special privileges.
 fn pool_hba(rules: &str, rejected: &[&String], login: &Login) -> String {
     let mut own_rules = String::new();
-    for user in rejected {
+    for user in rejected.iter().map(|user| hba::quote(user)) {
         let _ = writeln!(
             own_rules,
             "# This role of pgbalancer has special privileges: it is not for clients.
-local   all       \"{user}\"       reject
-host    all       \"{user}\"  all  reject
+local   all       {user}       reject
+host    all       {user}  all  reject
 "
         );
     }
     // With a plain password in pool_passwd, the method `md5` would not use SCRAM.
-    let has_hashes = [RULES_WITH_HASHES, RULES_WITH_TLS].contains(&rules);
+    let has_hashes = [RULES_WITH_HASHES, RULES_WITH_HASHES_WITHOUT_TLS].contains(&rules);
     if has_hashes && login.needs_binding && !rejected.contains(&&login.user) {
-        let _ = writeln!(own_rules, "hostssl all       \"{}\"  all  scram-sha-256", login.user);
+        let _ = writeln!(own_rules, "hostssl all       {}  all  scram-sha-256", hba::quote(&login.user));
     }
     format!(
         "# Clients log in with their PostgreSQL passwords. The first matching line applies.
@@ -300,19 +297,18 @@ fn listener_lines(purpose: Purpose<'_>, path: &Path) -> String {
     let addresses = match purpose {
         Purpose::Init => "listen_addresses = '*'".to_owned(),
         Purpose::Serve(_) => format!(
-            "unix_socket_directories = ''\npcp_listen_addresses = ''\npcp_socket_dir = '{}'",
-            path.parent().unwrap_or(path).display()
+            "unix_socket_directories = ''\npcp_listen_addresses = ''\npcp_socket_dir = {}",
+            quote(&path.parent().unwrap_or(path).to_string_lossy())
         ),
     };
-    let certificate = path_beside(path, CERTIFICATE_FILE);
-    let key = path_beside(path, KEY_FILE);
+    let [certificate, key] = [CERTIFICATE_FILE, KEY_FILE].map(|name| quote(&path_beside(path, name)));
     let mut text = format!(
         "# Written by `pgbalancer init`. All parameters: pgbalancer.conf.sample, doc/ref/configuration.md
 profile = recommended
 {addresses}
 ssl = on
-ssl_cert = '{certificate}'
-ssl_key = '{key}'
+ssl_cert = {certificate}
+ssl_key = {key}
 "
     );
     for (name, usual) in PORTS {
@@ -325,7 +321,7 @@ ssl_key = '{key}'
 fn login_lines(auth_query: Option<&str>, login: &Login) -> Zeroizing<String> {
     let mut text = Zeroizing::new("\n# Login of pgbalancer itself\n".to_owned());
     let mut set = |name: &str, value: &str| {
-        let _ = writeln!(text, "{name} = '{value}'");
+        let _ = writeln!(text, "{name} = {}", quote(value));
     };
     set("sr_check_user", &login.user);
     if login.database != DEFAULT_DATABASE {
@@ -375,10 +371,7 @@ fn with_options(text: &str, options: &Options) -> Result<Zeroizing<String>, Stri
         text.push_str("\n# From the command line\n");
     }
     for (name, value) in settings {
-        if !is_plain(&value) {
-            return Err(format!("the value of {name} must not contain a quote, a backslash or a line break"));
-        }
-        let _ = writeln!(text, "{name} = '{value}'");
+        let _ = writeln!(text, "{name} = {}", quote(&value));
     }
     Ok(text)
 }
@@ -395,7 +388,7 @@ fn server_lines(
     let common = if promoter == Promoter::Patroni { modes.next_back() } else { modes.next() };
     let mut text = String::new();
     if let Some(mode) = common.filter(|mode| *mode != BackendSslmode::Auto) {
-        let _ = writeln!(text, "backend_sslmode = '{}'", mode.word());
+        let _ = writeln!(text, "backend_sslmode = {}", quote(mode.word()));
     }
     let is_unique = |name: &&String| {
         servers.iter().filter(|server| server.application_name.as_ref() == Some(*name)).count() == 1
@@ -408,22 +401,22 @@ fn server_lines(
             let mut set = |name: &str, value: &str| {
                 let _ = writeln!(text, "backend_{name}{id} = {value}");
             };
-            set("hostname", &format!("'{}'", address.host));
+            set("hostname", &quote(&address.host));
             if let Some(host) = server.and_then(|it| it.replication_host.as_ref()) {
-                set("replication_hostname", &format!("'{host}'"));
+                set("replication_hostname", &quote(host));
             }
             if address.port != DEFAULT_PORT {
                 set("port", &address.port.to_string());
             }
             let name = server.and_then(|it| it.application_name.as_ref());
-            if let Some(name) = name.filter(is_unique).filter(|name| is_plain(name)) {
-                set("application_name", &format!("'{name}'"));
+            if let Some(name) = name.filter(is_unique) {
+                set("application_name", &quote(name));
             }
             if Some(sslmode) != common {
-                set("sslmode", &format!("'{}'", sslmode.word()));
+                set("sslmode", &quote(sslmode.word()));
             }
             if !login.endpoint(address).is_empty() {
-                set("options", &format!("'{}'", login.endpoint(address)));
+                set("options", &quote(login.endpoint(address)));
             }
         }
     }

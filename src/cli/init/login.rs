@@ -9,7 +9,6 @@ use zeroize::Zeroizing;
 
 use super::super::passfile;
 use super::address::Address;
-use super::draft::is_plain;
 use super::server_trust::{ServerTrust, needs_binding};
 use super::url::Connection;
 use auth::pgclient::client::{Client, ClientError, Limits, Target};
@@ -70,15 +69,9 @@ impl Login {
             None if has_url => (user, Some(DEFAULT_DATABASE)),
             None => (DEFAULT_DATABASE, Some(user)),
         };
-        // Such names could not be written to the files. One with a colon may contain the password.
-        if user.is_empty() || !is_plain(user) || user.contains([':', '#', '"']) {
-            return Err("the user name cannot be used\nName a role without quotes, \\, : and #.".to_owned());
-        }
-        if !is_plain(database) {
-            return Err("the database name cannot be used\nName a database without quotes and \\.".to_owned());
-        }
-        if !connection.endpoints.values().all(|words| is_plain(words)) {
-            return Err("the options cannot be used\nName the endpoint without quotes and \\.".to_owned());
+        // pool_passwd could not store such a name. One with a colon may contain the password.
+        if user.is_empty() || user.contains([':', '#']) || user.contains(char::is_control) {
+            return Err("the user name cannot be used\nName a role without : and #.".to_owned());
         }
         Ok(Login {
             is_of_application,

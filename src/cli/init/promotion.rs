@@ -15,6 +15,8 @@ use cluster::discovery::patroni::Cluster;
 use cluster::promotion::Quorum;
 use cluster::server_control::MAY_PROMOTE_SQL;
 use cluster::server_control::privileges::promotion_grants;
+use sql::quote_ident;
+use state::config::quote;
 
 const PATRONI_PORT: u16 = 8008;
 const PATRONI_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,8 +73,9 @@ impl Promotion {
     /// Adds the logins for switchovers and for the servers.
     pub(super) fn grant(&mut self, access: FailoverAccess) {
         self.lines += &format!(
-            "recovery_user = '{}'\n# The servers ask for the primary before they start\nrest_api_listen_addresses = '*'\nrest_api_server_token = '{}'\n",
-            access.admin.name, access.token
+            "recovery_user = {}\n# The servers ask for the primary before they start\nrest_api_listen_addresses = '*'\nrest_api_server_token = {}\n",
+            quote(&access.admin.name),
+            quote(&access.token)
         );
         self.access = Some(access);
     }
@@ -117,8 +120,8 @@ pub(super) fn decide(
             return Err("--only-instance needs --promote=pgbalancer".to_owned());
         }
         lines += &format!(
-            "# No other instance and no person promotes. This counts only on this host\nonly_instance = '{}'\n",
-            host::identity()
+            "# No other instance and no person promotes. This counts only on this host\nonly_instance = {}\n",
+            quote(&host::identity())
         );
     }
     Ok(Promotion { promoter, lines, access: None })
@@ -166,14 +169,17 @@ fn own_lines(primary: &mut FoundServer, login: &Login) -> Result<String, String>
     let Login { user, database, .. } = login;
 
     if primary.is_superuser {
-        return Ok(format!("{OWN_LINES}recovery_user = '{user}'\n"));
+        return Ok(format!("{OWN_LINES}recovery_user = {}\n", quote(user)));
     }
     let may_promote = primary.value(MAY_PROMOTE_SQL).is_some();
     if may_promote && primary.is_monitor {
         return Ok(OWN_LINES.to_owned());
     }
-    let monitor =
-        if primary.is_monitor { String::new() } else { format!("GRANT pg_monitor TO \"{user}\";\n") };
+    let monitor = if primary.is_monitor {
+        String::new()
+    } else {
+        format!("GRANT pg_monitor TO {};\n", quote_ident(user))
+    };
     Err(format!(
         "\"{user}\" may not promote. Run as superuser on {}, in the database {database}:\n{monitor}{}Before PostgreSQL 15, name \
              a superuser with -U. On a managed server, use --promote=other.",
@@ -196,13 +202,14 @@ fn patroni_lines(options: &Options, primary: &mut FoundServer) -> Result<String,
     let has_primary =
         cluster.topology().members.iter().any(|member| ports.contains(&Some(member.port.to_string())));
     let addresses = cluster.api_urls().join(", ");
-    if !has_primary || addresses.is_empty() || !super::draft::is_plain(&addresses) {
+    if !has_primary || addresses.is_empty() {
         return Err(failed(format!("{url} does not describe the cluster of {}", primary.address)));
     }
     Ok(format!(
         "# Patroni names the servers, and promotes a standby
 backend_discovery = patroni
-backend_discovery_addresses = '{addresses}'
-{MANAGER_WAIT}"
+backend_discovery_addresses = {}
+{MANAGER_WAIT}",
+        quote(&addresses)
     ))
 }

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 use super::super::passfile;
-use super::draft::{Purpose, is_plain, path_beside};
+use super::draft::{Purpose, path_beside};
 use super::url::Connection;
 use base::sys::user_file;
 use base::tls::{SYSTEM_FILES, ServerTlsConfig};
 use state::config::BackendSslmode::{self, Allow, Auto, Disable, Prefer, Require, VerifyCa, VerifyFull};
-use state::config::{Config, RequireAuth};
+use state::config::{Config, RequireAuth, quote};
 
 /// All modes, the strictest one first.
 pub(super) const MODES: [BackendSslmode; 7] = [VerifyFull, VerifyCa, Require, Prefer, Auto, Allow, Disable];
@@ -78,7 +78,7 @@ impl ServerTrust {
             let absolute = std::path::absolute(path).map_err(failed)?;
             files.push(UserFile {
                 parameter,
-                original: absolute.to_str().filter(|it| is_plain(it)).map(str::to_owned),
+                original: absolute.to_str().map(str::to_owned),
                 name,
                 text: user_file::read_text(path).map_err(failed)?.into(),
             });
@@ -126,21 +126,22 @@ impl ServerTrust {
     pub(super) fn config_lines(&self, purpose: Purpose<'_>, path: &Path, verifies: bool) -> String {
         let Config { backend_require_auth, backend_sslrootcert, .. } = &self.config;
         let mut text = format!(
-            "\n# Protection against false servers, as in libpq\nbackend_require_auth = '{backend_require_auth}'\n"
+            "\n# Protection against false servers, as in libpq\nbackend_require_auth = {}\n",
+            quote(backend_require_auth)
         );
         if verifies && !self.has_own_authority {
-            text += &format!("backend_sslrootcert = '{backend_sslrootcert}'\n");
+            text += &format!("backend_sslrootcert = {}\n", quote(backend_sslrootcert));
         }
         let versions = [
             ("min", &self.config.backend_ssl_min_protocol_version),
             ("max", &self.config.backend_ssl_max_protocol_version),
         ];
         for (limit, version) in versions.into_iter().filter(|(_, version)| !version.is_empty()) {
-            text += &format!("backend_ssl_{limit}_protocol_version = '{version}'\n");
+            text += &format!("backend_ssl_{limit}_protocol_version = {}\n", quote(version));
         }
         for file in &self.files {
             let name = file.original(purpose).map_or_else(|| path_beside(path, file.name), str::to_owned);
-            text += &format!("{} = '{name}'\n", file.parameter);
+            text += &format!("{} = {}\n", file.parameter, quote(&name));
         }
         text
     }

@@ -259,7 +259,9 @@ impl FoundServer {
         let in_recovery = !client.rows("SELECT WHERE pg_is_in_recovery()", QUERY_TIMEOUT)?.is_empty();
         // The role may see neither of these.
         let mut optional = |sql: &str| first_value(&mut client, sql);
-        let name = "SELECT coalesce(substring(conninfo FROM 'application_name=([^ '']+)'), \
+        // The view shows the values without their quotes, so only the next option tells where a name such as `rack 2` ends. A WAL
+        // receiver always has a fallback name: its `cluster_name`, or else `walreceiver`.
+        let name = "SELECT coalesce(substring(conninfo FROM ' application_name=(.+) fallback_application_name='), \
                     nullif(current_setting('cluster_name'), ''), 'walreceiver') FROM pg_stat_wal_receiver \
                     WHERE conninfo IS NOT NULL";
         Ok(FoundServer {

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use base::sys::host::is_own_address;
+use base::sys::shell::quote_if_needed;
 use state::config::{self, Config};
 
 /// Start of the file of a further cluster.
@@ -33,8 +34,10 @@ impl Service {
         let mut lines = String::new();
         if main.databases_of(cluster).is_empty() {
             let row = main.database_name.ids().max().map_or(0, |last| last + 1);
-            lines +=
-                &format!("    database_name{row} = 'DATABASE'\n    database_cluster{row} = '{cluster}'\n");
+            lines += &format!(
+                "    database_name{row} = 'DATABASE'\n    database_cluster{row} = {}\n",
+                config::quote(cluster)
+            );
             if row == 0 && !main.backends().is_empty() {
                 lines += "    database_name1 = '*'    # all other names stay where they are\n";
             }
@@ -55,7 +58,8 @@ impl Service {
         let edit = if lines.is_empty() { lines } else { format!("\nAdd to {path}:\n\n{lines}") };
         let command = if main.inbox_directory().exists() && !needs_api { "reload" } else { "--upgrade" };
         format!(
-            "{edit}\nStart the service, or if it runs:\n\n    pgbalancer -f {path} {command}\n\nThen check it:\n\n    bctl --cluster {cluster} status"
+            "{edit}\nStart the service, or if it runs:\n\n    pgbalancer -f {} {command}\n\nThen check it:\n\n    bctl --cluster {cluster} status",
+            quote_if_needed(&path)
         )
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::Problem;
 use crate::supervisor::{self, AccessConfigError, Launch, ScriptFault, ScriptProblem};
+use base::sys::shell::quote_if_needed;
 use base::tls::{self, TlsError};
 use state::config::{Config, Loaded};
 
@@ -25,11 +26,11 @@ pub(super) fn problems(launch: &Launch, loaded: &Loaded, is_unattended: bool) ->
     {
         let fix = match &error {
             AccessConfigError::Tls(TlsError { exposed_key: Some(key), .. }) => {
-                format!("chmod 600 {}", key.display())
+                format!("chmod 600 {}", quote_if_needed(key.display()))
             }
             _ => format!(
                 "correct the file or parameter, then: pgbalancer -f {} -t",
-                launch.config_path.display()
+                quote_if_needed(launch.config_path.display())
             ),
         };
         problems.push(Problem::new(error.to_string(), fix));
@@ -46,7 +47,7 @@ pub(super) fn problems(launch: &Launch, loaded: &Loaded, is_unattended: bool) ->
 /// Adds the command that makes a script usable.
 fn script(launch: &Launch, problem: &ScriptProblem) -> Problem {
     let fix = match &problem.fault {
-        ScriptFault::NotExecutable(path) => format!("chmod 755 {path}"),
+        ScriptFault::NotExecutable(path) => format!("chmod 755 {}", quote_if_needed(path)),
         ScriptFault::Inaccessible(path, _)
         | ScriptFault::NotAFile(path)
         | ScriptFault::Unreadable(path, _) => {
@@ -83,7 +84,7 @@ pub(super) fn open_secret(path: &Path) -> Option<Problem> {
         let path = path.display();
         Problem::new(
             format!("every user of this host may read {path}, which contains secrets"),
-            format!("chmod o= {path}"),
+            format!("chmod o= {}", quote_if_needed(&path)),
         )
     })
 }

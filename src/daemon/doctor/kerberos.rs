@@ -8,6 +8,7 @@ use super::files::open_secret;
 use crate::supervisor::{self, Launch};
 use auth::gss;
 use auth::hba::{Hba, Method};
+use base::sys::shell::quote_if_needed;
 use state::config::Config;
 
 const KDC_TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,7 +44,8 @@ fn kdc_problem(parameter: &str, keytab: &Path) -> Option<Problem> {
         Err(error) => Some(Problem::new(
             format!("could not log in to the KDC with {path} ({parameter}): {error}"),
             format!(
-                "check the KDC in krb5.conf, and compare the key versions: klist -k {path}; kvno PRINCIPAL"
+                "check the KDC in krb5.conf, and compare the key versions: klist -k {}; kvno PRINCIPAL",
+                quote_if_needed(&path)
             ),
         )),
     }

@@ -7,6 +7,7 @@ use super::server::{LoginFailure, Role, ServerFacts, psql};
 use crate::supervisor::{self, Launch};
 use auth::pgclient::auth_query::RECOMMENDED_QUERY;
 use auth::pool_passwd::{self, PoolPasswd, Secret};
+use base::sys::shell::quote_if_needed;
 use base::types::NodeId;
 use state::config::{Backend, Config};
 
@@ -169,7 +170,7 @@ fn auth_query_problem(launch: &Launch, config: &Config, facts: &[ServerFacts]) -
     let fix = format!(
         "run the output of \"pgbalancer init --print-sql -U {}\" as superuser in the database {}, and set auth_query = \
          '{RECOMMENDED_QUERY}' in {}",
-        config.auth_user,
+        quote_if_needed(&config.auth_user),
         config.auth_user_database(),
         launch.config_path.display()
     );
@@ -191,12 +192,12 @@ fn problem(
     let of = account.describe();
     let quoted = quote(user);
     let database = account.database.as_deref().unwrap_or("postgres");
+    let pg_enc = format!("pg_enc -m -p -f {} -u {}", quote_if_needed(&conf), quote_if_needed(user));
     let store = match *source {
-        "pool_passwd" | "auth_user" => format!("pg_enc -m -p -f {conf} -u {user}"),
-        _ => format!(
-            "set {} in {conf}, or store the password: pg_enc -m -p -f {conf} -u {user}",
-            source.replace("_user", "_password")
-        ),
+        "pool_passwd" | "auth_user" => pg_enc,
+        _ => {
+            format!("set {} in {conf}, or store the password: {pg_enc}", source.replace("_user", "_password"))
+        }
     };
     let (text, fix) = match failure {
         LoginFailure::Server { code, text } => match code.as_str() {

@@ -39,11 +39,12 @@ pub(super) fn problems(
         };
         let watched = last.as_ref().map(|it| it.report.data_directory.as_str());
         let running = facts.iter().find(|it| it.node == node.id).and_then(|it| it.data_directory.as_deref());
-        let directory = running.or(watched).filter(|it| is_plain_path(it)).unwrap_or("DATADIR");
+        let directory = running.or(watched).filter(|it| is_printable_path(it)).unwrap_or("DATADIR");
         let fix = if has_token {
             // The drop-in of another directory takes effect only at a start.
-            let restart = if watched == Some(directory) { "" } else { "--restart " };
-            install_command(&launch.config_path, &node.hostname, &format!("{restart}-D {directory}"))
+            let restart = (watched != Some(directory)).then_some("--restart");
+            let options: Vec<&str> = restart.into_iter().chain(["-D", directory]).collect();
+            install_command(&launch.config_path, &node.hostname, &options)
         } else {
             format!(
                 "set rest_api_server_token in {}, and run this check again; if the server needs no rejoin, remove {}",
@@ -66,7 +67,8 @@ pub(super) fn problems(
     problems
 }
 
-/// True if the path needs no quotes. It comes from another host, and becomes a part of a command for root.
-fn is_plain_path(path: &str) -> bool {
-    path.starts_with('/') && path.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it))
+/// The path comes from another host, and becomes a part of a command for root. Quotes would not make an option or a control
+/// character harmless.
+fn is_printable_path(path: &str) -> bool {
+    path.starts_with('/') && !path.contains(char::is_control)
 }

@@ -6,6 +6,7 @@ use super::server::{ServerFacts, psql};
 use crate::members::watchdog::store;
 use crate::supervisor::Launch;
 use admin::incident::FEEDBACK_ADVICE;
+use auth::pgclient::conninfo;
 use base::sys::{clock, host};
 use base::types::NodeId;
 use cluster::probe::{Answer, CheckedNode, Reply, Rules, Tracker};
@@ -13,6 +14,7 @@ use cluster::promotion::{
     Advice, Election, ForkSides, Policy, Refusal, RefusalReason, Successor, rebuild_commands,
 };
 use cluster::server_control::retry_interval;
+use state::config::quote;
 use state::config::{Backend, ClusteringMode, Config, LogStandbyDelay};
 use state::shm::{EventKind, Leadership, NodeStatus, PgRole, Probe, TimelineState};
 
@@ -112,8 +114,8 @@ pub(super) fn election_problems(config: &Config) -> Vec<Problem> {
     let mut problems = Vec::new();
     if !config.only_instance.is_empty() && !config.is_only_instance() {
         let fix = format!(
-            "remove it; if no other instance and no person promotes, set only_instance = '{}'",
-            host::identity()
+            "remove it; if no other instance and no person promotes, set only_instance = {}",
+            quote(&host::identity())
         );
         problems.push(Problem::new(
             "only_instance has no effect: it is that of another host, or use_watchdog is on",
@@ -329,8 +331,10 @@ fn wrong_flags(launch: &Launch, answers: &[(&Backend, &Answer)], has_primary: bo
 }
 
 fn not_following(backend: &Backend, primary: &Backend, reason: &str) -> Problem {
-    let conninfo = format!("host={} port={} user=REPLICATION_USER", primary.hostname, primary.port);
-    let statement = format!("ALTER SYSTEM SET primary_conninfo = '{conninfo}'");
+    let port = primary.port.to_string();
+    let settings = [("host", primary.hostname.as_str()), ("port", &port), ("user", "REPLICATION_USER")];
+    let source = conninfo::text(settings.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())));
+    let statement = format!("ALTER SYSTEM SET primary_conninfo = {}", sql::quote_literal(&source));
     let fix = format!(
         "{} -c \"SELECT pg_reload_conf()\"; if the log of the server then reports another timeline, run on its host: {}",
         psql(backend, &statement),
@@ -366,7 +370,7 @@ fn unknown_names(launch: &Launch, answers: &[(&Backend, &Answer)], primary: Node
             "no standby streams as \"{own}\" (backend_application_name{id}), so its replication state is unknown"
         );
         let fix = match unclaimed.as_slice() {
-            [name] => format!("set backend_application_name{id} = '{name}' in {conf}"),
+            [name] => format!("set backend_application_name{id} = {} in {conf}", quote(name)),
             names => format!(
                 "set backend_application_name{id} in {conf} to the application_name in primary_conninfo of the standby; the \
                  servers have: {}",

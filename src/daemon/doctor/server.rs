@@ -9,6 +9,7 @@ use auth::pgclient::auth_query::query_password;
 use auth::pgclient::client::{Client, ClientError, Target};
 use auth::pgclient::server_defaults::{self, ServerValues};
 use auth::server_login::LoginError;
+use base::sys::shell::quote_if_needed;
 use base::tls::Validity;
 use base::types::NodeId;
 use cluster::probe::Answer;
@@ -116,7 +117,13 @@ impl ServerFacts {
 
 /// Returns a psql command that runs a statement on a server.
 pub(super) fn psql(backend: &Backend, statement: &str) -> String {
-    format!("psql -h {} -p {} -U postgres -c \"{statement}\"", backend.hostname, backend.port)
+    // SQL is full of single quotes, so it is easier to read in double quotes. But the shell interprets some characters in those.
+    let statement = if statement.contains(['"', '$', '`', '\\', '!']) {
+        quote_if_needed(statement)
+    } else {
+        format!("\"{statement}\"")
+    };
+    format!("psql -h {} -p {} -U postgres -c {statement}", quote_if_needed(&backend.hostname), backend.port)
 }
 
 /// Checks a server, for a limited time.
@@ -300,7 +307,7 @@ pub(super) fn problems(launch: &Launch, config: &Config, facts: &[ServerFacts]) 
             problems.push(Problem::of_node(
                 id,
                 text,
-                format!("on {}: pg_ctl restart -D {data}", backend.hostname),
+                format!("on {}: pg_ctl restart -D {}", backend.hostname, quote_if_needed(data)),
             ));
         }
         if let Some(text) = server.certificate.and_then(|validity| validity.warning()) {

@@ -2,6 +2,7 @@
 
 use super::Problem;
 use crate::supervisor::Launch;
+use base::sys::shell::quote_if_needed;
 use state::config::{ClusteringMode, Config};
 
 pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
@@ -17,7 +18,8 @@ pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
     if is_streaming && backends.len() > 1 && config.sr_check_user.is_empty() {
         let fix = format!(
             "on the primary: CREATE ROLE pgbalancer LOGIN PASSWORD '...' IN ROLE pg_monitor; then set sr_check_user = \
-             'pgbalancer' in {conf}, and store the password: pg_enc -m -p -f {conf} -u pgbalancer"
+             'pgbalancer' in {conf}, and store the password: pg_enc -m -p -f {} -u pgbalancer",
+            quote_if_needed(&conf)
         );
         problems
             .push(Problem::new("sr_check_user is not set, so a change of the primary is not noticed", fix));

@@ -11,6 +11,7 @@ use nix::unistd::{Uid, User};
 use super::start::{self, Launch};
 use auth::pool_passwd;
 use base::sys::process::groups_of;
+use base::sys::shell::quote_if_needed;
 use state::config::{Config, Loaded};
 
 /// Permission bits, as in the last digit of a file mode.
@@ -119,7 +120,7 @@ impl ServiceUser {
             let closed = closed.display();
             return Some(FileProblem::new(
                 format!("the user {name} may not enter {closed}, which contains {shown}"),
-                format!("run \"chmod o+x {closed}\", or use another directory"),
+                format!("run \"chmod o+x {}\", or use another directory", quote_if_needed(&closed)),
             ));
         }
         let what = if bit == WRITE { "write to" } else { "read" };
@@ -127,7 +128,7 @@ impl ServiceUser {
             Ok(file) if self.may(&file, bit) => None,
             Ok(_) => Some(FileProblem::new(
                 format!("the user {name} cannot {what} {shown}"),
-                format!("run \"chown {name} {shown}\""),
+                format!("run \"chown {name} {}\"", quote_if_needed(&shown)),
             )),
             Err(error) => missing(error),
         }
@@ -192,7 +193,7 @@ fn work_dir_problem(user: &ServiceUser, path: &Path) -> Option<FileProblem> {
         Ok(_) => user.find_problem(path, WRITE),
         Err(error) => Some(FileProblem::new(
             format!("could not access {shown}: {error}"),
-            format!("create it with \"install -d -o {name} {shown}\""),
+            format!("create it with \"install -d -o {name} {}\"", quote_if_needed(&shown)),
         )),
     }
 }

@@ -259,7 +259,7 @@ impl SettingsReader<'_> {
             let place = FilePosition { file: file.to_owned(), line };
             match lexer::parse_line(text) {
                 Ok(Line::Empty) => {}
-                Ok(Line::Set { value, .. } | Line::Include(value)) if user_file::is_garbled(value) => {
+                Ok(Line::Set { value, .. } | Line::Include(value)) if user_file::is_garbled(&value) => {
                     self.errors
                         .push(error_at(place, "the value holds a zero byte or is not UTF-8".to_owned()));
                 }
