@@ -67,8 +67,9 @@ fn check_refuses_a_mistyped_off() {
 
 #[test]
 fn check_names_each_line_with_a_doubled_quote() {
-    let (output, path) =
-        check("wd_authkey = 'hid''den'\nprofile = recommended\nreset_query_list = 'SET a.b = ''c'''");
+    let (output, path) = check(
+        "wd_authkey = 'hid''den'\nprofile = recommended\nreset_query_list = 'SET a.b = ''c'''\nenable_pool_hba = off",
+    );
     let message = printed(&output);
     let is_named = [1, 2, 3].map(|line| message.contains(&format!("note: {}:{line}: ", path.display())));
     assert!(
