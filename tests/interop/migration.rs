@@ -172,10 +172,12 @@ fn users_below_a_hash_line_stay_unknown() {
 
 #[test]
 fn lifetime_of_zero_gives_each_session_a_new_connection() {
+    // Session mode never keeps a connection to the database postgres.
     let text = format!(
-        "[databases]\na = host=127.0.0.1 port={} dbname=postgres user=bob
+        "[databases]\na = host=127.0.0.1 port={} dbname={} user=bob
         [pgbouncer]\nauth_type = any\ndefault_pool_size = 1\nserver_lifetime = 0",
-        shared().primary().port
+        shared().primary().port,
+        shared().database("used_once")
     );
     let bouncer = Pgbouncer::start(&tools::installed("peers/bin/pgbouncer"), &text, &[]);
     let migrated = Running::after_migration(&bouncer.ini);
