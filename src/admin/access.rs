@@ -21,8 +21,11 @@ pub enum AccessLevel {
     User,
     /// A client with `rest_api_metrics_token`.
     Metrics,
-    /// Names, addresses and counters of all users. By default, the REST API grants this level without a login.
+    /// Names, addresses and counters of all users. By default, the REST API grants this level to its own host without a login.
     Viewer,
+    /// A client that an open REST API takes for an operator, although it has not proved who it is. Any user of the host can be such
+    /// a client, so it gets statements only in the form without literals that the statistics have.
+    Anonymous,
     /// Texts of all statements and of the configuration, and commands.
     Operator,
 }
@@ -59,9 +62,9 @@ impl Context<'_> {
         self.access >= required
     }
 
-    /// True for an operator.
+    /// True for an operator, also for an anonymous one.
     pub fn is_privileged(&self) -> bool {
-        self.has_access(AccessLevel::Operator)
+        self.has_access(AccessLevel::Anonymous)
     }
 
     /// True if the reader may see the name, the addresses and the counters of this user.
@@ -69,7 +72,12 @@ impl Context<'_> {
         self.has_access(AccessLevel::Viewer) || self.has_rights_of(user)
     }
 
-    /// True if the reader may see the statements of this user, and end its sessions.
+    /// True if the reader may see the statements of this user as they were sent, with any passwords and data in them.
+    pub(crate) fn may_see_literals(&self, user: &str) -> bool {
+        self.access != AccessLevel::Anonymous && self.has_rights_of(user)
+    }
+
+    /// True if the reader may see the statements of this user without their literals, and end its sessions.
     pub fn has_rights_of(&self, user: &str) -> bool {
         let is_own =
             |own: RequestingSession| self.segment.sessions.get(own.slot.0, own.slot.1).user.as_str() == user;

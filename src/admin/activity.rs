@@ -139,7 +139,7 @@ report! {
         backend_node_name: Option<String> => bctl(12, "Host").minor().optional(),
         /// All server connections of the session.
         servers: Vec<SessionServer>,
-        /// Running statement, or the last one of an open transaction; null without the role operator.
+        /// Running statement, or the last one of an open transaction; null unless an operator has proved who it is.
         statement: Option<String> => bctl(19, "Statement").major(),
         /// Fingerprint of this statement, by which it can be blocked; null if it is unknown.
         fingerprint: Option<String> => bctl(18, "Fingerprint").minor(),
@@ -288,7 +288,7 @@ pub fn session_activity(
         let is_busy = matches!(status, SessionStatus::ExecuteCommand | SessionStatus::IdleInTransaction);
         let sent = (is_busy && fingerprint != 0).then_some(StatementFingerprint(fingerprint));
         activity.fingerprint = complete.map(StatementFingerprint::of).or(sent).map(|it| it.to_string());
-        if !context.has_rights_of(&activity.user) {
+        if !context.may_see_literals(&activity.user) {
             activity.statement = None;
         }
         activity
@@ -346,7 +346,7 @@ report! {
         state: Option<String> => bctl(9, "State"),
         /// Seconds in this state.
         duration: Option<f64> => bctl(10, "Duration").seconds(),
-        /// Running or last statement; null without the role operator.
+        /// Running or last statement; null unless an operator has proved who it is.
         statement: Option<String> => bctl(12, "Statement").major(),
     }
 }
@@ -398,7 +398,7 @@ pub fn locks(
                 client: session.map(|session| session.client.clone()).or(process.client),
                 // The server knows only the application_name of the connection.
                 application: session.map_or(process.application, |session| session.application.clone()),
-                statement: if context.has_rights_of(&process.user) { process.statement } else { None },
+                statement: if context.may_see_literals(&process.user) { process.statement } else { None },
                 user: process.user,
                 database: process.database,
                 state: process.state,

@@ -121,7 +121,7 @@ impl PoolReport {
         let session = self.session_slot.map(|(worker, slot)| context.segment.sessions.get(worker, slot));
         let session = session.unwrap_or_default();
         let statement = match self.session_slot {
-            Some((worker, slot)) if context.has_rights_of(session.user.as_str()) => {
+            Some((worker, slot)) if context.may_see_literals(session.user.as_str()) => {
                 context.segment.sessions.statement(worker, slot)
             }
             _ => String::new(),

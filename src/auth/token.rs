@@ -41,6 +41,9 @@ pub struct Claims {
     pub role: Role,
     /// State of the account at the login; see [`Tokens::stamp`].
     pub account: String,
+    /// Random ID, by which a logout tells this token from others of the same second. Empty in a token of version 1.4.0.
+    #[serde(default)]
+    pub jti: String,
     /// Time of issue (Unix seconds).
     pub iat: u64,
     /// Time of expiry (Unix seconds).
@@ -62,6 +65,8 @@ pub enum TokenError {
     Expired,
     #[error("its user was removed or changed")]
     Revoked,
+    #[error("it has been ended by a logout")]
+    LoggedOut,
 }
 
 /// Issues and checks tokens.
@@ -149,7 +154,14 @@ mod tests {
     const NOW: u64 = 1_800_000_000;
 
     fn claims() -> Claims {
-        Claims { sub: "ann".to_owned(), role: Role::Viewer, account: String::new(), iat: NOW, exp: NOW + 60 }
+        Claims {
+            sub: "ann".to_owned(),
+            role: Role::Viewer,
+            account: String::new(),
+            jti: String::new(),
+            iat: NOW,
+            exp: NOW + 60,
+        }
     }
 
     fn part(text: &str) -> String {

@@ -33,6 +33,8 @@
 #![warn(clippy::missing_errors_doc)]
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
+#[forbid(unsafe_code)]
+pub mod escape;
 #[allow(unsafe_code)]
 pub mod ffi;
 #[forbid(unsafe_code)]

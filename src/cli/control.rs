@@ -53,7 +53,7 @@ fn test_file(launch: &Launch, result: Result<Loaded, InvalidConfig>) -> u8 {
     for note in &loaded.doubled_quotes {
         eprintln!("note: {note}");
     }
-    for text in loaded.config.additions_to_pgpool() {
+    for text in loaded.config.additions_to_pgpool().chain(loaded.config.rest_login_notes()) {
         eprintln!("note: {text}");
     }
     let scripts = supervisor::check_script_files(launch, &loaded.config);

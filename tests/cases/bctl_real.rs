@@ -285,7 +285,10 @@ fn login_is_required_if_jwt_is_enabled() {
     fixture.run_successfully(&format!("bctl -U {user} --password-file {} login", password.display()));
     fixture.run_successfully("bctl status");
     fixture.run_successfully("bctl nodes-attach 1");
+    let path = fixture.home.path().join(".cache/bctl/tokens.json");
+    let copy = fs::read(&path).unwrap();
     fixture.run_successfully("bctl logout");
+    fs::write(&path, copy).unwrap();
     assert_eq!(fixture.run("bctl status").code, 3);
 }
 

@@ -171,6 +171,9 @@ fn only_logins_of_the_main_file_count_in_all_clusters() {
             .map(|(method, path)| with_token(&balancer, token, method, &format!("/clusters/{path}")).status);
         assert_eq!(found, expected, "{token}");
     }
+    let ended = log_in("", &account);
+    with_token(&balancer, &ended, "POST", "/clusters/strict/api/v1/auth/logout").success_json();
+    assert_eq!(with_token(&balancer, &ended, "GET", "/clusters/strict/api/v1/nodes").status, 401);
     // A request that names no cluster goes to the main one.
     assert_eq!(with_token(&balancer, OWN_TOKEN, "GET", "/api/v1/status").status, 401);
     assert_eq!(with_token(&balancer, MAIN_TOKEN, "GET", "/api/v1/status").success_json()["nodes"], 3);
@@ -219,6 +222,26 @@ mod hosts {
             &rejoin("--cluster twin --before-start --timeout 0").succeeded().err,
             "this server is the current primary",
         );
+    }
+
+    #[test]
+    fn other_hosts_get_only_probes_and_metrics_without_a_login() {
+        crate::harness::namespace::enter();
+        crate::harness::namespace::ip("address add 192.0.2.1/32 dev lo");
+        let own = Cluster::without_standbys();
+        let balancer =
+            start(Conf::of(&own).set("rest_api_listen_addresses", "'*'"), &[("own", Conf::of(&own))]);
+        let curl = |method: &str, path: &str| {
+            let url = format!("http://192.0.2.1:{}{path}", balancer.rest_port());
+            tools::run(Command::new("curl").args(["--noproxy", "*", "-siX", method, &url])).succeeded().out
+        };
+        for prefix in ["", "/clusters/own"] {
+            assert_has(&curl("GET", &format!("{prefix}/api/v1/sessions")), "HTTP/1.1 401");
+            assert_has(&curl("POST", &format!("{prefix}/api/v1/nodes/0/rewinds")), "HTTP/1.1 401");
+            assert_has(&curl("GET", &format!("{prefix}/healthz")), "HTTP/1.1 200");
+        }
+        assert_has(&curl("GET", "/"), "HTTP/1.1 200");
+        assert_has(&curl("GET", "/metrics"), "pgbalancer_up{pgbalancer_cluster=\"own\"} 1");
     }
 
     #[test]

@@ -150,6 +150,19 @@ fn an_error_of_a_backend_is_logged_with_its_statement() {
 }
 
 #[test]
+fn notice_is_logged_only_without_profile_and_statement() {
+    for (conf, is_logged) in [(Conf::of(shared()), false), (Conf::drop_in(shared()), true)] {
+        let balancer = Balancer::start(conf);
+        let mut client = Client::connect(&balancer.target("postgres"));
+        client.query("DROP ROLE IF EXISTS no_such_role; SELECT 'planted'").succeeded();
+        assert_eq!(client.query("SELECT 1 / 0").error_code(), "22012");
+        balancer.wait_log("division by zero");
+        assert_eq!(balancer.log_contains("no_such_role"), is_logged);
+        assert!(!balancer.log_contains("planted"));
+    }
+}
+
+#[test]
 fn log_hostname_names_the_host_everywhere() {
     let conf = Conf::drop_in(shared())
         .set("log_hostname", "on")

@@ -109,6 +109,42 @@ fn forged_and_expired_tokens_are_rejected() {
 }
 
 #[test]
+fn login_probes_and_files_ignore_credentials() {
+    let balancer = start(with_tokens);
+    let account = json!({"username": pcp::USER, "password": pcp::PASSWORD}).to_string();
+    for value in ["Bearer stale", "Basic YTpi", "Bearer ä"] {
+        let lines = format!("Authorization: {value}\r\n");
+        request(&balancer, "POST", "/api/v1/auth/login", &lines, &account).success_json();
+        for path in ["/healthz", "/readyz", "/"] {
+            assert_eq!(request(&balancer, "GET", path, &lines, "").status, 200, "{path} {value}");
+        }
+        request(&balancer, "GET", "/api/v1/status", &lines, "").error_message(401);
+    }
+}
+
+#[test]
+fn logout_ends_only_its_token_also_after_a_restart() {
+    let mut balancer = start(with_tokens);
+    let tokens = [(); 2].map(|()| token(login(&balancer, pcp::USER, pcp::PASSWORD)));
+    let statuses = |balancer: &Balancer| {
+        tokens.each_ref().map(|token| shown(balancer, "POST", "/api/v1/ai-stats/reset", token).status)
+    };
+    shown(&balancer, "POST", "/api/v1/auth/logout", &tokens[0]).success_json();
+    assert_eq!(statuses(&balancer), [401, 200]);
+    balancer.stop();
+    balancer.start_again(&[]);
+    assert_eq!(statuses(&balancer), [401, 200]);
+}
+
+#[test]
+fn action_with_a_query_is_refused() {
+    let balancer = start(|conf| conf);
+    let refused = post(&balancer, "/api/v1/nodes/1/detach?gracefully=true", "").error_message(400);
+    assert!(refused.contains("\"gracefully\"") && refused.contains("body"), "{refused}");
+    assert_ne!(get(&balancer, "/api/v1/nodes/1").success_json()["status"], "down");
+}
+
+#[test]
 fn users_of_a_file_have_roles() {
     let users = format!("# users\nann:viewer:{SCRAM}\nbob:operator:{SCRAM}\n");
     let conf =

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::rest_access::{login, token};
 use crate::harness::balancer::Conf;
-use crate::harness::rest::{get, post, request};
+use crate::harness::rest::{get, over_unix, post, request};
 use crate::harness::tools::{self, own_tool};
 use crate::harness::{Balancer, Client, Cluster, pcp, shared, wait};
 
@@ -16,7 +16,7 @@ fn start(change: impl FnOnce(Conf) -> Conf) -> Balancer {
 }
 
 fn sessions(balancer: &Balancer, filter: &str) -> Vec<Value> {
-    let found = get(balancer, &format!("/api/v1/sessions{filter}")).success_json();
+    let found = over_unix(balancer, "GET", &format!("/api/v1/sessions{filter}")).success_json();
     found["sessions"].as_array().unwrap().clone()
 }
 
@@ -150,6 +150,33 @@ fn statements_are_shown_to_operators_only() {
     bctl.env_clear().args(["-j", "-p", &balancer.rest_port().to_string(), "sessions"]);
     assert!(tools::run(&mut bctl).succeeded().out.contains("a password"));
     client.cancel();
+}
+
+#[test]
+fn open_api_shows_literals_only_to_proven_operators() {
+    let database = shared().database("secret_literals");
+    shared().prepare(&database, "CREATE TABLE t (word text)");
+    let balancer = start(|conf| conf);
+    let [mut holder, mut waiter] = [(); 2].map(|()| Client::connect(&balancer.target(&database)));
+    holder.query("SELECT 'planted'::int").error_code();
+    holder.query("BEGIN; LOCK t; INSERT INTO t VALUES ('planted')").succeeded();
+    waiter.simple("INSERT INTO t VALUES ('planted')").send();
+    waiting(&balancer, &waiter, "lock");
+    let bearer = |answer| format!("Authorization: Bearer {}\r\n", token(answer));
+    let read = |path: &str, lines: &str| request(&balancer, "GET", path, lines, "").body;
+    let operator = bearer(login(&balancer, pcp::USER, pcp::PASSWORD));
+    assert!(read("/api/v1/locks", &operator).contains("planted"));
+    assert!(bctl(&balancer, &["sessions"]).succeeded().out.contains("planted"));
+    // A login without a password proves nothing. The document lists all reports, also future ones.
+    let document = get(&balancer, "/api/v1/openapi.json").success_json();
+    for lines in [String::new(), bearer(post(&balancer, "/api/v1/auth/login", ""))] {
+        for path in document["paths"].as_object().unwrap().keys() {
+            let path = path.replace("{pid}", &balancer.worker_of(&waiter).to_string());
+            let body = read(&format!("{path}?follow=0"), &lines);
+            assert!(!body.contains("planted"), "{path}: {body}");
+        }
+    }
+    assert!(read("/api/v1/sessions", "").contains(&*database));
 }
 
 mod hosts {

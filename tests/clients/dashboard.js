@@ -83,7 +83,11 @@ async function readOnlyUserSeesNoActions(page) {
       await press(page, 'Close');
     }
   }
+  const token = await page.evaluate(() => sessionStorage.getItem('pgbalancer-token'));
   await press(page, 'Log out');
+  await page.getByLabel('User name').waitFor();
+  const answer = await fetch(`${URL}api/v1/status`, { headers: { Authorization: `Bearer ${token}` } });
+  check(answer.status === 401, 'the token outlives the logout');
 }
 
 async function keyboardOpensAndClosesNode(page) {

@@ -114,7 +114,7 @@ const TRAFFIC: &[Traffic] = &[
 
 const RESET: &str = "a reset is not a statement of the client; it is logged for each node that executes it";
 const OLD_FORM: &str = "pgbalancer logs it as newer versions of pgpool-II";
-const ONCE: &str = "the previous line has it, with the statement";
+const NOTICE: &str = "a notice is logged without its statement, which may have passwords";
 const COPIED: &str = "errors of COPY and of cancelled statements are logged like others";
 const CALL: &str = "a function call is logged like a statement";
 const LAZY: &str = "a node is not used unless the session needs it";
@@ -132,7 +132,12 @@ const KNOWN: &[(&str, &str, &str)] = &[
     ("extended", "< LOG:  DB node id: 0 backend pid: P statement: DISCARD ALL", LAZY),
     ("extended errors", "< LOG:  DB node id: 0 backend pid: P statement: DISCARD ALL", LAZY),
     ("answered by the program", "< LOG:  DB node id: 0 backend pid: P statement: DISCARD ALL", LAZY),
-    ("simple errors", "< LOG:  backend [0]: NOTICE: hear", ONCE),
+    (
+        "simple errors",
+        "< LOG:  pool_send_and_wait: Error or notice message from backend: DB node id: 0 backend pid: P \
+         statement: \"DO $$ BEGIN RAISE NOTICE 'hear'; END $$\" message: \"hear\"",
+        NOTICE,
+    ),
     ("extended", "< LOG:  DB node id: 0 backend pid: P statement: C message", LAZY),
     (
         "extended errors",
@@ -175,7 +180,12 @@ const KNOWN: &[(&str, &str, &str)] = &[
     ("transaction", "< LOG:  DB node id: 1 backend pid: P statement: COMMIT", JOINS),
     ("transaction", "> LOG:  DB node id: 1 backend pid: P statement: ROLLBACK", JOINS),
     ("transaction", "< LOG:  DB node id: 1 backend pid: P statement: SET work_mem = '5MB'", LAZY),
-    ("cancel", "< LOG:  backend [0]: NOTICE: runs", ONCE),
+    (
+        "cancel",
+        "< LOG:  pool_send_and_wait: Error or notice message from backend: DB node id: 0 backend pid: P \
+         statement: \"DO $$ BEGIN RAISE NOTICE 'runs'; PERFORM pg_sleep(60); END $$\" message: \"runs\"",
+        NOTICE,
+    ),
     ("cancel", "< LOG:  forwarding cancel request to backend", NOBODY),
     ("cancel", "< DETAIL:  canceling backend pid: P key: K", SECRET),
     ("cancel", "> DETAIL:  canceling backend pid: P", SECRET),

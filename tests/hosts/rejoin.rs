@@ -236,8 +236,9 @@ fn working_primary_is_not_rewound_after_a_drill() {
 #[test]
 fn local_port_that_any_user_could_open_names_no_primary() {
     let cluster = Cluster::without_standbys();
-    let balancer =
-        Balancer::start(Conf::of(&cluster).set("rest_api_enabled", "on").set("rest_api_trust_local", "on"));
+    // With required tokens, the port does not name the Unix socket.
+    let conf = crate::cases::rest_access::with_tokens(Conf::of(&cluster));
+    let balancer = Balancer::start(conf.set("rest_api_enabled", "on"));
     let ask = |address: String| tools::run(&mut cluster.primary().rejoin(&format!("-H {address}"))).err;
     assert_contains(
         &ask(format!("localhost:{}", balancer.rest_port())),

@@ -501,6 +501,21 @@ fn channel_binding_works_with_hashes_or_gets_a_remedy() {
 }
 
 #[test]
+fn trusting_server_admits_only_the_login_of_the_url() {
+    let url = format!("postgres://alice:{ENCODED_PASSWORD}@127.0.0.1:{}/postgres", shared().primary().port);
+    let home = Home::new();
+    let mut pooler = home.start(&mut home.command(&[&url, "--set=auth_failure_delay=0"]));
+    pooler.target.database = "postgres".to_owned();
+    // The second round finds known logins and pooled connections.
+    for _ in 0..2 {
+        assert_eq!(pooler.psql("alice", PASSWORD, "SELECT current_user").succeeded().out.trim(), "alice");
+        for (user, password) in [("alice", "wrong"), ("bob", PASSWORD)] {
+            assert!(pooler.psql(user, password, "").err.contains("password authentication failed"), "{user}");
+        }
+    }
+}
+
+#[test]
 fn start_removes_only_the_files_of_killed_processes() {
     let (home, url) = (Home::new(), format!("postgres://alice@127.0.0.1:{}", shared().primary().port));
     let start = || home.start(&mut home.command(&[&url]));

@@ -98,7 +98,8 @@ fn sessions_are_reached_through_any_member(all: &[Balancer], database: &str) {
     }
     sleep(&mut client);
     let session = wait::until("the statement in the list of another member", wait::LIMIT, || {
-        list(&all[1], "sessions").into_iter().find(|it| it["statement"] == "SELECT pg_sleep(60)")
+        let found = rest::over_unix(&all[1], "GET", "/api/v1/sessions").success_json();
+        found["sessions"].as_array()?.iter().find(|it| it["statement"] == "SELECT pg_sleep(60)").cloned()
     });
     let (id, name) = (session["id"].as_str().unwrap(), session["member"].as_str().unwrap());
     assert_eq!((&get(&all[0], "sessions")["member"], &session["state"]), (&json!(name), &json!("active")));

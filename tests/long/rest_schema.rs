@@ -38,6 +38,8 @@ fn responses_to_generated_requests_match_the_document() {
         .args(["--workers", "1", "--no-color", "--request-timeout", "15"])
         .args(["--generation-database", "none", "--continue-on-failure", "--warnings", "off"])
         .args(["--exclude-path", "/api/v1/control/stop", "--exclude-path", "/api/v1/events"])
+        // That would end the token of all further requests.
+        .args(["--exclude-path", "/api/v1/auth/logout"])
         .arg("-H")
         .arg(format!("Authorization: Bearer {bearer}"));
     let ran = run(&mut command);

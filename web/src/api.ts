@@ -62,9 +62,8 @@ export function hasToken(): boolean {
 }
 
 async function send(path: string, init: RequestInit): Promise<unknown> {
-  // A token of an earlier start would make a login fail.
   const isLogin = ['auth/login', 'auth/link'].includes(path)
-  const token = isLogin ? null : sessionStorage.getItem(TOKEN)
+  const token = sessionStorage.getItem(TOKEN)
   const headers: Record<string, string> = token === null ? {} : { Authorization: `Bearer ${token}` }
   const isOfService = path === 'clusters' || path.startsWith('auth/')
   const prefix = CLUSTER === null || isOfService ? '' : `clusters/${encodeURIComponent(CLUSTER)}/`

@@ -54,7 +54,8 @@ function App() {
   }, [])
   if (identity === undefined) return null
   if (identity === null) return <LoginForm linkRefusal={linkRefusal} onLogin={identify} />
-  const logOut = () => {
+  const logOut = async () => {
+    await post('auth/logout')
     setToken(null)
     void identify()
   }
@@ -63,7 +64,7 @@ function App() {
 
 interface DashboardProps {
   identity: Identity
-  onLogOut: () => void
+  onLogOut: () => Promise<void>
   onLogIn: () => void
 }
 
@@ -73,6 +74,8 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
   const nodes = usePolled('nodes', 2)
   const { events, error: eventsError } = useEvents(status.data?.started_at)
   const { data: history, error: historyError } = useHistory()
+  const [logOutError, setLogOutError] = useState('')
+  const logOut = () => onLogOut().then(() => setLogOutError(''), (failure: Error) => setLogOutError(failure.message))
   const error = status.error ?? nodes.error ?? historyError ?? eventsError
   useEffect(() => {
     document.title = [PAGES[page], CLUSTER, 'pgbalancer'].filter(Boolean).join(' · ')
@@ -102,20 +105,23 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
           <ThemeButton />
           {identity.user !== '' && <span class="user">{identity.user}</span>}
           {hasToken() ? (
-            <button type="button" class="quiet" onClick={onLogOut}>
+            <button type="button" class="quiet" onClick={logOut}>
               Log out
             </button>
           ) : (
-            !identity.may_change && (
-              <button type="button" class="quiet" onClick={onLogIn}>
-                Log in
-              </button>
-            )
+            <button type="button" class="quiet" onClick={onLogIn}>
+              Log in
+            </button>
           )}
         </div>
       </header>
       <main id="main" tabIndex={-1}>
         <ClusterList page={page} />
+        {logOutError !== '' && (
+          <p class="banner bad" role="alert">
+            You are still logged in: {logOutError}.
+          </p>
+        )}
         {error !== undefined && (
           <p class="banner bad" role="alert">
             {error}. The page shows the last known state.

@@ -654,6 +654,11 @@ export interface Responses {
     token: string
     token_type: string
   }
+  'auth/logout': {
+    message: string
+    status: string
+    warning?: string | null
+  }
   'route': {
     assumed: Array<string>
     candidates: Array<number>

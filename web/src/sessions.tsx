@@ -1,7 +1,7 @@
 // Client sessions: their statements, and which session blocks another.
 import { useState } from 'preact/hooks'
 import { ActionButton } from './action'
-import { type Lock, type Node, post, type Session } from './api'
+import { hasToken, type Lock, type Node, post, type Session } from './api'
 import { duration, plural } from './format'
 import { usePolled } from './live'
 import { nameOf } from './names'
@@ -72,7 +72,7 @@ export function SessionsPage({ query, nodes, mayChange }: SessionsPageProps) {
   const wanted = all.filter(isWanted).sort(compare)
   const groups = grouped(wanted)
   const shown = isComplete ? groups : groups.slice(0, FIRST_ROWS)
-  const isHidden = !mayChange && all.every((session) => session.statement === null)
+  const isHidden = !(mayChange && hasToken()) && all.every((session) => session.statement === null)
   const blocked = all.filter((session) => session.blocked_by.length > 0).length
   return (
     <>
@@ -98,7 +98,7 @@ export function SessionsPage({ query, nodes, mayChange }: SessionsPageProps) {
           <tr>
             <th scope="col">Client</th>
             <th scope="col">State</th>
-            <th scope="col">Statement{isHidden && ' (for operators only)'}</th>
+            <th scope="col">Statement{isHidden && ' (log in as an operator)'}</th>
             <th scope="col">Node</th>
             {mayChange && (
               <th scope="col">

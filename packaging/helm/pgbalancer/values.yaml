@@ -12,7 +12,7 @@ loginSecret: pgbalancer-login
 rejectLoginRole: true
 
 # Secret with the keys username and password of an operator of the dashboard and the REST API. Without it, only bctl in
-# a pod may change things.
+# a pod may change things, and other hosts get only the probes and the metrics.
 adminSecret: ""
 
 # Secret with the key password, by which the pods authenticate each other. Default: loginSecret. Set it if that

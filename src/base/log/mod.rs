@@ -20,6 +20,7 @@ use std::rc::Rc;
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
+use crate::escape::escape_control_except;
 use crate::sys::{clock, process};
 use prefix::{Prefix, PrefixValues};
 
@@ -304,8 +305,8 @@ impl Line {
             .chain(rest)
             .map(|(label, text)| {
                 // Further lines of a text are indented, as in PostgreSQL, so that none looks like a new
-                // record.
-                let text = text.replace('\n', "\n\t");
+                // record. Other control characters of a client's text could command the reader's terminal.
+                let text = escape_control_except(text, &['\n', '\t']).replace('\n', "\n\t");
                 with_prefix_values(|facts| format!("{}{label}:  {text}", prefix.render(facts)))
             })
             .collect()
@@ -365,5 +366,12 @@ mod tests {
         let line = Line::new(Level::Log, "a\nb").detail("d").hint("h");
         let lines = line.lines(&Prefix::parse("%a: "));
         assert_eq!(lines, ["main: LOG:  a\n\tb", "main: DETAIL:  d", "main: HINT:  h"]);
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        let line = Line::new(Level::Log, "a\x1b[2J\r\u{9b}\té").detail("\x07");
+        let lines = line.lines(&Prefix::parse(""));
+        assert_eq!(lines, ["LOG:  a\\u{1b}[2J\\r\\u{9b}\té", "DETAIL:  \\u{7}"]);
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Client;
+use crate::escape::escape_control;
 use crate::sys::clock;
 
 /// Values that a prefix can show.
@@ -99,7 +100,7 @@ impl PrefixValues<'_> {
 }
 
 fn known(value: &str) -> String {
-    if value.is_empty() { UNKNOWN.to_owned() } else { value.replace(['\n', '\r'], " ") }
+    if value.is_empty() { UNKNOWN.to_owned() } else { escape_control(value) }
 }
 
 fn pad(out: &mut String, value: &str, width: isize) {
@@ -148,7 +149,7 @@ mod tests {
 
     #[test]
     fn client_name_cannot_start_a_new_line() {
-        let client = Client { application: "x\n1970 LOG:  fake".into(), ..Client::default() };
-        assert_eq!(show("%a", Some(&client)), "x 1970 LOG:  fake");
+        let client = Client { application: "x\n1970 \x1bLOG:  fake".into(), ..Client::default() };
+        assert_eq!(show("%a", Some(&client)), "x\\n1970 \\u{1b}LOG:  fake");
     }
 }

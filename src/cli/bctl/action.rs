@@ -13,8 +13,9 @@ use super::failure::Failure;
 use super::output::Output;
 use super::progress::Progress;
 use super::settings::Settings;
-use super::{format, lists, report};
+use super::{lists, report};
 use admin::ReloadReport;
+use base::escape::escape_control;
 use base::sys::clock;
 
 /// Sends a POST without a body, and prints `done`.
@@ -55,7 +56,7 @@ fn post_slow_action(
     // 202: the action continues in the background; the response describes its state.
     let message = answer.value.get("message").and_then(Value::as_str);
     let messages = match message {
-        Some(message) if answer.status == 202 => format!("{done}: {}", format::escape_control(message)),
+        Some(message) if answer.status == 202 => format!("{done}: {}", escape_control(message)),
         _ => done,
     };
     out.print_result(&answer.text, &messages);
@@ -69,9 +70,9 @@ pub(super) fn reload(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     // The original pgbalancer returns no report.
     let report: ReloadReport = serde_json::from_value(answer.value).unwrap_or_default();
     let changes = if report.is_empty() { String::new() } else { format!("; {report}") };
-    out.print_result(&answer.text, &format!("Configuration reloaded{}", format::escape_control(&changes)));
+    out.print_result(&answer.text, &format!("Configuration reloaded{}", escape_control(&changes)));
     for warning in &report.warnings {
-        out.print_hint(&format!("warning: {}", format::escape_control(warning)));
+        out.print_hint(&format!("warning: {}", escape_control(warning)));
     }
     Ok(())
 }
@@ -131,7 +132,7 @@ pub(super) fn recovery(api: &mut Api<'_>, out: Output, id: u16) -> Result<(), Fa
     let mut answer = api.post(&path, None, ResponseTimeout::Unlimited)?;
     while answer.status == 202 || str_field(&answer.value, "state") == "running" {
         if answer.status != 202 {
-            progress.set_step(format::escape_control(str_field(&answer.value, "step")));
+            progress.set_step(escape_control(str_field(&answer.value, "step")));
             thread::sleep(POLL_INTERVAL);
         }
         answer = api.get(&path)?;
@@ -139,7 +140,7 @@ pub(super) fn recovery(api: &mut Api<'_>, out: Output, id: u16) -> Result<(), Fa
     drop(progress);
     match str_field(&answer.value, "state") {
         "failed" => {
-            let reason = format::escape_control(str_field(&answer.value, "reason"));
+            let reason = escape_control(str_field(&answer.value, "reason"));
             Err(Failure::Local(format!("node {id} could not be recovered: {reason}")))
         }
         // Another recovery has been started since; the log has the result of this one.
@@ -181,13 +182,7 @@ pub(super) fn weight(api: &mut Api<'_>, out: Output, id: u16, weight: &Number) -
 
 pub(super) fn cancel(api: &mut Api<'_>, out: Output, id: &str) -> Result<(), Failure> {
     let path = format!("/sessions/{}/cancel", client::percent_encode(id));
-    post_action(
-        api,
-        out,
-        &path,
-        None,
-        &format!("Statement of session {} cancelled", format::escape_control(id)),
-    )
+    post_action(api, out, &path, None, &format!("Statement of session {} cancelled", escape_control(id)))
 }
 
 pub(super) fn block(api: &mut Api<'_>, out: Output, statement: &str, reason: &str) -> Result<(), Failure> {
@@ -212,14 +207,14 @@ pub(super) fn unblock(api: &mut Api<'_>, out: Output, statement: &str) -> Result
 }
 
 pub(super) fn terminate(api: &mut Api<'_>, out: Output, id: &str) -> Result<(), Failure> {
-    let shown = format::escape_control(id);
+    let shown = escape_control(id);
     confirm(api.settings, &format!("terminate session {shown}"), WithoutTerminal::Fail)?;
     let path = format!("/sessions/{}/terminate", client::percent_encode(id));
     post_action(api, out, &path, None, &format!("Session {shown} terminated"))
 }
 
 pub(super) fn terminate_user(api: &mut Api<'_>, out: Output, user: &str) -> Result<(), Failure> {
-    let shown = format::escape_control(user);
+    let shown = escape_control(user);
     confirm(api.settings, &format!("terminate all sessions of user {shown}"), WithoutTerminal::Fail)?;
     let done = format!("Sessions of user {shown} terminated");
     post_action(api, out, "/sessions/terminate", Some(&json!({ "user": user })), &done)
@@ -227,7 +222,7 @@ pub(super) fn terminate_user(api: &mut Api<'_>, out: Output, user: &str) -> Resu
 
 pub(super) fn login(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     let answer = api.log_in()?;
-    let word = |key: &str| answer.value.get(key).and_then(Value::as_str).map(format::escape_control);
+    let word = |key: &str| answer.value.get(key).and_then(Value::as_str).map(escape_control);
     let server = &api.settings.server;
     let role = word("role").map(|role| format!(" as {role}")).unwrap_or_default();
     let until = answer
@@ -239,17 +234,33 @@ pub(super) fn login(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Removes the stored token. The server keeps no list of tokens, so it remains valid until it expires.
+/// Ends the stored tokens and that of the settings. The stored ones are removed even if the server cannot be told.
 pub(super) fn logout(settings: &Settings, out: Output) -> Result<(), Failure> {
-    let Some(mut tokens) = api::tokens(settings)? else {
-        return Err(Failure::Local("HOME is not set: no tokens are stored".to_owned()));
-    };
     let server = settings.server.to_string();
-    let message = if tokens.remove(&server, settings.username.as_deref())? {
-        format!("Logged out of {server}")
-    } else {
-        format!("No token for {server} was stored")
+    let mut api = Api::without_token(settings)?;
+    let stored = match api::tokens(settings)? {
+        Some(mut tokens) => tokens.remove(&server, settings.username.as_deref())?,
+        None => Vec::new(),
     };
+    let message = if stored.is_empty() && settings.token.is_none() {
+        format!("No token for {server} was stored")
+    } else {
+        format!("Logged out of {server}")
+    };
+    let unexpired = stored.into_iter().filter(|it| it.expires_at > clock::unix_seconds()).map(|it| it.token);
+    for token in unexpired.chain(settings.token.clone()) {
+        match api.log_out(token) {
+            Ok(answer) => out.print_warning_of(&answer),
+            // The token has ended already.
+            Err(Failure::Refused(401, _)) => {}
+            Err(failure) => {
+                let why = failure.text();
+                return Err(Failure::Local(format!(
+                    "could not end the token, so copies of it stay valid: {why}"
+                )));
+            }
+        }
+    }
     out.print_result(&json!({ "message": message, "status": "success" }).to_string(), &message);
     Ok(())
 }

@@ -152,6 +152,12 @@ impl<'a> Api<'a> {
         Ok(answer)
     }
 
+    /// Asks the server to end this token.
+    pub(super) fn log_out(&mut self, token: String) -> Result<ApiResponse, Failure> {
+        self.client.set_token(Some(token));
+        self.client.request("POST", "/auth/logout", None, ResponseTimeout::Default)
+    }
+
     fn password(&self) -> Result<Zeroizing<String>, Failure> {
         match &self.settings.password_file {
             Some(path) if !self.settings.ask_password => secret_files::password(path),

@@ -206,7 +206,7 @@ pub(super) enum Command {
     },
     /// Log in and store the token for later commands
     Login,
-    /// Remove the stored token
+    /// End the token of the login, and remove it from this host
     Logout,
     /// Show nodes and sessions, refreshed every two seconds; q quits
     Top {

@@ -10,7 +10,8 @@ use ureq::{Agent, AsSendBody, Body, Timeout};
 use super::failure::Failure;
 use super::server::ApiAddress;
 use super::settings::Tls;
-use super::{format, json, token_tls, unix};
+use super::{json, token_tls, unix};
+use base::escape::escape_control;
 use base::http_client::{self, root_certificates};
 use daemon::rest::{CLUSTER_HEADER, SOCKET_HEADER};
 
@@ -261,7 +262,7 @@ impl Client {
             _ if body.is_empty() => "(empty)".to_owned(),
             Ok(value) if value.get("token").is_some() => json::pretty(&without_secrets(&value).to_string()),
             Ok(_) => json::pretty(body),
-            Err(_) => format::escape_control(body),
+            Err(_) => escape_control(body),
         };
         eprintln!("Response:\nHTTP {status}\n{body}\n");
     }

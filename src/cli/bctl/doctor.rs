@@ -10,11 +10,11 @@ use serde_json::json;
 use super::api::Api;
 use super::failure::Failure;
 use super::files::of_cluster;
-use super::format::escape_control;
 use super::output::{Output, print};
 use super::settings::{Format, Settings};
 use super::table;
 use crate::tool_launch;
+use base::escape::escape_control;
 use base::identity::SERVICE_USER;
 use base::sys::file::identity;
 use daemon::doctor::{self, LiveReports, Problem, Unverified};
@@ -137,16 +137,10 @@ pub(super) fn run(
                 |one: &Problem| one.nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             let row = |one: &Problem| vec![nodes(one), escape_control(&one.text), escape_control(&one.fix)];
             print(&table::of_rows(&["Nodes", "Problem", "Solution"], problems.iter().map(row).collect()));
-            print_lines(&diagnosis.describe_notes(unverified));
+            print(&diagnosis.describe_notes(unverified));
         }
         _ if out.quiet && problems.is_empty() => {}
-        _ => print_lines(&diagnosis.describe(unverified)),
+        _ => print(&diagnosis.describe(unverified)),
     }
     Ok(problems.is_empty())
-}
-
-fn print_lines(text: &str) {
-    for line in text.lines() {
-        print(&format!("{}\n", escape_control(line)));
-    }
 }

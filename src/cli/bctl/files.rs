@@ -8,11 +8,12 @@ use serde_json::json;
 
 use super::api::Api;
 use super::failure::Failure;
-use super::format::{ValueIn, escape_control, plain};
+use super::format::{ValueIn, plain};
 use super::output::{Output, print};
 use super::report::parameters_of;
 use super::settings::{Format, Settings};
 use super::{lists, table};
+use base::escape::escape_control;
 use state::config::{self, Config};
 
 /// Placeholder for secrets.

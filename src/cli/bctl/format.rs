@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use base::escape::escape_control;
 pub(super) use base::report::{Field, Unit};
 use base::sys::clock;
 
@@ -64,15 +65,6 @@ fn scalar(value: &Value) -> String {
         Value::Array(values) => values.iter().map(scalar).collect::<Vec<_>>().join(", "),
         Value::Object(_) => escape_control(&value.to_string()),
     }
-}
-
-/// Escapes control characters, including line breaks.
-pub(super) fn escape_control(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        if c.is_control() { out.extend(c.escape_default()) } else { out.push(c) }
-    }
-    out
 }
 
 #[cfg(test)]

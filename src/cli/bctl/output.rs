@@ -6,6 +6,7 @@ use super::client::ApiResponse;
 use super::failure::Failure;
 use super::json;
 use super::settings::Format;
+use base::escape::escape_control;
 
 const GREEN: &str = "\x1b[32m";
 const RED: &str = "\x1b[31m";
@@ -46,7 +47,7 @@ impl Output {
         if self.format != Format::Json
             && let Some(warning) = answer.value.get("warning").and_then(|it| it.as_str())
         {
-            eprintln!("bctl: warning: {}", super::format::escape_control(warning));
+            eprintln!("bctl: warning: {}", escape_control(warning));
         }
     }
 
@@ -60,7 +61,7 @@ impl Output {
         if self.format == Format::Json {
             print(&format!("{}\n", failure.json()));
         } else if !self.quiet {
-            eprintln!("bctl: {}", super::format::escape_control(&failure.text()));
+            eprintln!("bctl: {}", escape_control(&failure.text()));
         }
     }
 

@@ -6,12 +6,13 @@ use super::api::Api;
 use super::client::{self, ApiResponse, ResponseTimeout};
 use super::events::format_incidents;
 use super::failure::Failure;
-use super::format::{Field, Unit, ValueIn, escape_control, field, format_value, plain};
+use super::format::{Field, Unit, ValueIn, field, format_value, plain};
 use super::lists::{self, List};
 use super::output::{Output, print};
 use super::settings::Format;
 use super::table;
 use admin::{AdaptiveReport, GainReport, NodeReport, Overview, RouteReport};
+use base::escape::escape_control;
 use base::report::Report;
 use daemon::rest::body::{Health, Mqtt, Process};
 

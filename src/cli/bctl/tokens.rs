@@ -69,15 +69,15 @@ impl Tokens {
         self.write()
     }
 
-    /// Removes the token of a user, or without a name all of a server. False if there was none.
-    pub(super) fn remove(&mut self, server: &str, user: Option<&str>) -> Result<bool, Failure> {
-        let before = self.all.len();
-        self.all.retain(|token| token.server != server || user.is_some_and(|user| token.user != user));
-        if self.all.len() == before {
-            return Ok(false);
+    /// Removes the token of a user, or without a name all of a server, and returns the removed ones.
+    pub(super) fn remove(&mut self, server: &str, user: Option<&str>) -> Result<Vec<Token>, Failure> {
+        let is_named =
+            |token: &mut Token| token.server == server && user.is_none_or(|user| token.user == user);
+        let removed: Vec<Token> = self.all.extract_if(.., is_named).collect();
+        if !removed.is_empty() {
+            self.write()?;
         }
-        self.write()?;
-        Ok(true)
+        Ok(removed)
     }
 
     fn write(&self) -> Result<(), Failure> {
@@ -118,10 +118,10 @@ mod tests {
         assert_eq!(text(&tokens, "a:1", None).as_deref(), Some("3"), "the latest");
         assert_eq!(text(&tokens, "a:1", Some("old")), None, "it has expired");
         assert_eq!(text(&tokens, "c:1", None), None);
-        assert!(tokens.remove("a:1", Some("ann")).unwrap());
-        assert!(!tokens.remove("a:1", Some("ann")).unwrap());
+        assert_eq!(tokens.remove("a:1", Some("ann")).unwrap().len(), 1);
+        assert_eq!(tokens.remove("a:1", Some("ann")).unwrap(), []);
         assert_eq!(text(&tokens, "b:1", None).as_deref(), Some("4"));
-        assert!(tokens.remove("b:1", None).unwrap());
+        assert_eq!(tokens.remove("b:1", None).unwrap().len(), 1);
         let tokens = Tokens::read(home.path()).unwrap();
         assert_eq!(tokens.all.len(), 1);
     }

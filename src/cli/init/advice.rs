@@ -59,8 +59,11 @@ pub(super) fn warnings(servers: &[FoundServer], absent: &[Absent], login: &Login
         && !draft.config.allow_server_trust
         && servers.first().is_some_and(|it| login.is_trusted_by(&it.address))
     {
+        let has_password = login.password.as_ref().is_some_and(|it| !it.is_empty());
+        let exception =
+            if has_password { ", except this user with the password that you have given" } else { "" };
         text += &format!(
-            "WARNING: the server asks \"{}\" for no password, so pgbalancer cannot check such clients, and refuses them\n\
+            "WARNING: the server asks \"{}\" for no password, so pgbalancer cannot check such clients, and refuses them{exception}\n\
              HINT: Use scram-sha-256 in pg_hba.conf of the server, or admit them with --set allow_server_trust=on.\n",
             login.user
         );

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use base::sys::host::is_own_address;
 use base::sys::shell::quote_if_needed;
 use state::config::{self, Config};
 
@@ -42,17 +41,14 @@ impl Service {
                 lines += "    database_name1 = '*'    # all other names stay where they are\n";
             }
         }
-        let has_remote_api =
-            main.rest_api_enabled && main.rest_api_listen_addresses.iter().any(|it| !is_own_address(it));
-        let needs_api = !own.rest_api_server_token.is_empty() && !has_remote_api;
+        let needs_api = !own.rest_api_server_token.is_empty() && !main.has_remote_rest_api();
         if needs_api {
             lines += "    rest_api_enabled = on\n    rest_api_listen_addresses = '*'    # the servers ask for their primary\n";
             if main.offers_tls() && !main.rest_api_ssl {
                 lines += "    rest_api_ssl = on\n";
             }
             if main.rest_api_server_token.is_empty() {
-                lines +=
-                    "    rest_api_server_token = 'SECRET'    # a new one; without it, all hosts may read\n";
+                lines += "    rest_api_server_token = 'SECRET'    # a new one; without it, all hosts may read the metrics\n";
             }
         }
         let edit = if lines.is_empty() { lines } else { format!("\nAdd to {path}:\n\n{lines}") };

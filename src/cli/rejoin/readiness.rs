@@ -150,6 +150,7 @@ fn check_host(server: &LocalServer) -> Result<()> {
 }
 
 /// Tells an instance without a token that this server ignores its answers. It expects no reports, so it would not miss one.
+/// Only an instance on this host takes such a report, because other hosts need credentials.
 fn report_missing_proof(
     options: &Options,
     server: &LocalServer,

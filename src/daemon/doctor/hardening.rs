@@ -41,16 +41,17 @@ pub(super) fn problems(launch: &Launch, config: &Config) -> Vec<Problem> {
         "every user of this host may control pgbalancer through the REST API",
         "rest_api_trust_local = off",
     );
-    let has_remote_api = config.rest_api_enabled && has_remote(&config.rest_api_listen_addresses);
     check(
-        has_remote_api && !config.rest_api_ssl,
+        config.has_remote_rest_api() && !config.rest_api_ssl,
         "the REST API serves other hosts without TLS",
         "rest_api_ssl = on",
     );
     check(
-        has_remote_api && !config.rest_api_jwt_enabled && config.rest_api_server_token.is_empty(),
-        "other hosts may read the REST API without a login",
-        "rest_api_jwt_enabled = on and rest_api_jwt_secret",
+        config.has_remote_rest_api()
+            && !config.rest_api_jwt_enabled
+            && config.rest_api_server_token.is_empty(),
+        "other hosts may read the metrics without a token",
+        "rest_api_jwt_enabled = on, rest_api_jwt_secret and rest_api_metrics_token",
     );
     check(
         has_remote(&config.pcp_listen_addresses),

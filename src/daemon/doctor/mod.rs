@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use crate::rest::Finding;
 use crate::supervisor::Launch;
+use base::escape::escape_control;
 use base::types::NodeId;
 use instance::Instance;
 pub use instance::LiveReports;
@@ -74,7 +75,7 @@ impl Problem {
             [node] => format!("node {node}: "),
             several => format!("nodes {}: ", several.join(", ")),
         };
-        format!("{place}{}\n    solution: {}\n", self.text, self.fix)
+        format!("{place}{}\n    solution: {}\n", escape_control(&self.text), escape_control(&self.fix))
     }
 }
 
@@ -113,7 +114,7 @@ impl Diagnosis {
 
     /// Returns the forecasts, and one line for each note.
     pub fn describe_notes(&self, unverified: Unverified) -> String {
-        let notes = self.notes.iter().map(|note| format!("note: {note}\n"));
+        let notes = self.notes.iter().map(|note| format!("note: {}\n", escape_control(note)));
         let (folded, listed): (Vec<_>, Vec<_>) =
             self.forecasts.iter().partition(|it| unverified == Unverified::Folded && it.is_ready().is_none());
         let nodes: Vec<_> = folded.iter().map(|it| it.node.to_string()).collect();
@@ -296,5 +297,12 @@ mod tests {
         assert_eq!(merged.len(), 2);
         assert_eq!(merged[0].describe(), "nodes 0, 2: a\n    solution: b\n");
         assert_eq!(merged[1].describe(), "c\n    solution: d\n");
+    }
+
+    #[test]
+    fn control_characters_in_findings_are_escaped() {
+        let problems = vec![Problem::new("a\nb", "\x1b[2J")];
+        let diagnosis = Diagnosis { problems, notes: vec!["\r".to_owned()], ..Diagnosis::default() };
+        assert_eq!(diagnosis.describe(Unverified::Folded), "a\\nb\n    solution: \\u{1b}[2J\nnote: \\r\n");
     }
 }

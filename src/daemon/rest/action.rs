@@ -184,12 +184,17 @@ pub(super) struct StopBody {
     pub mode: Option<String>,
 }
 
+/// Returns a body without the white space around it, and without the byte order mark that tools on Windows put before it.
+pub(super) fn trim_body(body: &[u8]) -> &[u8] {
+    body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body).trim_ascii()
+}
+
 /// Parses the body of a request. An empty body is read as `{}`.
 ///
 /// # Errors
 /// The body is not valid.
 pub(crate) fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
-    let body = body.trim_ascii();
+    let body = trim_body(body);
     let body = if body.is_empty() { b"{}" } else { body };
     // serde would read an array as the fields in order.
     if !body.starts_with(b"{") {
@@ -396,6 +401,7 @@ mod tests {
             (" \r\n", Ok(None)),
             ("{}", Ok(None)),
             (" {\"gracefully\": true} ", Ok(Some(true))),
+            ("\u{feff}{\"gracefully\": true}\r\n", Ok(Some(true))),
             ("{\"gracefully\": null}", Ok(None)),
             ("{\"gracefully\": 1}", Err(400)),
             ("{\"more\": 1}", Err(400)),

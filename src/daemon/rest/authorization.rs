@@ -1,8 +1,8 @@
 //! Authorization of REST requests by client address, requested host name and token.
 //!
-//! Every client may read, unless `rest_api_jwt_enabled` is on, or for other hosts `rest_api_server_token` is set.
-//! Changes need a token, or the Unix socket and the user
-//! of the service. An open API takes them from all clients on this host instead.
+//! Clients on this host may read without a token, unless `rest_api_jwt_enabled` is on. Other hosts need one, except for the
+//! metrics while no `rest_api_server_token` is set. Changes need a token, or the Unix socket and the user of the service.
+//! An open API takes them from all clients on this host instead. Public endpoints ignore credentials.
 //!
 //! A browser may send requests that its user did not intend. Therefore the `Host` header must name this host, which
 //! prevents DNS rebinding, and requests of foreign pages are refused.
@@ -74,6 +74,18 @@ pub struct Identity {
     pub role: Role,
 }
 
+impl Identity {
+    /// Returns how much the reports show to this client.
+    pub(super) fn access_level(&self, peer: Peer) -> AccessLevel {
+        match self.role {
+            Role::Viewer => AccessLevel::Viewer,
+            // An open API admits each local client as a user without a name, and also gives it a token for that user.
+            Role::Operator if self.user.is_empty() && peer != Peer::Owner => AccessLevel::Anonymous,
+            Role::Operator => AccessLevel::Operator,
+        }
+    }
+}
+
 impl Policy {
     /// Checks that the request names this host, and that it does not come from a foreign page.
     ///
@@ -134,16 +146,19 @@ impl Policy {
         peer: Peer,
         check_token: CheckToken<'_>,
     ) -> Result<Identity, ApiError> {
-        if required == AccessLevel::Metrics && has_token(head, &self.metrics_token) {
+        // An expired token must block neither a probe nor the login that replaces it.
+        let is_metrics = required == AccessLevel::Metrics;
+        if required == AccessLevel::Public || (is_metrics && has_token(head, &self.metrics_token)) {
             return Ok(Identity { user: String::new(), role: Role::Viewer });
         }
-        let requires_token = self.requires_token || (!self.server_token.is_empty() && !peer.is_local());
+        let admits_other_hosts = is_metrics && self.server_token.is_empty();
+        let requires_token = self.requires_token || !(peer.is_local() || admits_other_hosts);
         let identity = match head.authorization {
             Some(_) if has_token(head, &self.server_token) => {
                 Identity { user: String::new(), role: Role::Viewer }
             }
             Some(text) => identify(text, check_token)?,
-            None if requires_token && required != AccessLevel::Public => {
+            None if requires_token => {
                 return Err(unauthorized("Valid JWT token required. Get token from POST /api/v1/auth/login"));
             }
             None => {
@@ -183,7 +198,7 @@ impl Policy {
 
     /// True if the client could have more rights on the Unix socket.
     pub(crate) fn recommends_socket(&self, peer: Peer) -> bool {
-        !self.is_open && !self.requires_token && peer.ip().is_some() && peer.is_local()
+        !self.requires_token && peer.ip().is_some() && peer.is_local()
     }
 }
 
@@ -195,7 +210,7 @@ pub(super) fn has_token(head: &RequestHead<'_>, expected: &str) -> bool {
 }
 
 /// Returns the token of a bearer authorization.
-fn bearer_token(authorization: &str) -> Option<&str> {
+pub(super) fn bearer_token(authorization: &str) -> Option<&str> {
     let (scheme, token) = authorization.split_once(' ').unwrap_or((authorization, ""));
     scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
 }
@@ -329,7 +344,7 @@ mod tests {
         };
         assert_eq!(status(AccessLevel::Viewer, remote(), Some("Bearer servers")), 200);
         assert_eq!(status(AccessLevel::Operator, remote(), Some("Bearer servers")), 403);
-        assert_eq!(status(AccessLevel::Viewer, remote(), None), 401);
+        assert_eq!(status(AccessLevel::Metrics, remote(), None), 401);
         assert_eq!(status(AccessLevel::Viewer, LOOPBACK, None), 200);
     }
 
@@ -338,7 +353,14 @@ mod tests {
         use AccessLevel::{Metrics, Operator as Change, Public, Viewer as Look};
         let tokens = Tokens::new(b"secret");
         let token = |role, exp| {
-            let claims = Claims { sub: "ann".to_owned(), role, account: String::new(), iat: NOW, exp };
+            let claims = Claims {
+                sub: "ann".to_owned(),
+                role,
+                account: String::new(),
+                jti: String::new(),
+                iat: NOW,
+                exp,
+            };
             Some(format!("Bearer {}", tokens.issue(&claims).unwrap()))
         };
         let viewer = token(Role::Viewer, NOW + 9);
@@ -348,15 +370,16 @@ mod tests {
         let fixed = Some("Bearer metrics-token".to_owned());
         let wrong = Some("Bearer metrics-toke".to_owned());
         for (on, required, peer, shown, expected) in [
-            (false, Look, remote(), &None, Ok("")),
-            (false, Change, remote(), &None, Err(403)),
+            (false, Look, remote(), &None, Err(401)),
+            (false, Look, remote(), &viewer, Ok("ann")),
+            (false, Change, remote(), &None, Err(401)),
             (false, Change, LOOPBACK, &None, Ok("")),
             (false, Change, Peer::Unix, &None, Ok("")),
             (false, Change, remote(), &operator, Err(403)),
             (false, Change, LOOPBACK, &viewer, Err(403)),
             (false, Change, LOOPBACK, &operator, Ok("ann")),
             (false, Look, LOOPBACK, &old, Err(401)),
-            (false, Public, LOOPBACK, &old, Err(401)),
+            (false, Public, LOOPBACK, &old, Ok("")),
             (false, Look, LOOPBACK, &basic, Err(401)),
             (true, Look, LOOPBACK, &None, Err(401)),
             (true, Change, Peer::Unix, &None, Err(401)),

@@ -48,6 +48,8 @@ pub enum Handler {
     Login,
     /// Return a token for the login link.
     LoginByLink,
+    /// End the token of the request.
+    Logout,
     /// Return user and rights of the client.
     Identity,
     /// Return the values in the configuration file that are not in force.
@@ -497,6 +499,16 @@ pub(crate) static ENDPOINTS: &[Endpoint] = &[
         )
     }
     .with_body(request_schema::<LinkBody>),
+    Endpoint {
+        method: Method::Post,
+        ..Endpoint::get(
+            Viewer,
+            "/api/v1/auth/logout",
+            "Ends the token of the request on this instance. Other tokens of the user stay valid.",
+            Content::Json(schema::<ActionResult>),
+            Handler::Logout,
+        )
+    },
     Endpoint {
         method: Method::Post,
         error_statuses: &[503],

@@ -22,25 +22,29 @@ Enabled by `rest_api_enabled = on`. It listens on `rest_api_listen_addresses`, p
 
 Access:
 
-* Every client may read. Changes, statements and texts in the configuration need the role operator: a token
+* Clients on this host may read. Other hosts need a token, except for `/metrics`. The probes, the login and the files of the
+  dashboard need no token, and ignore one.
+* Changes, statements and texts in the configuration need the role operator: a token
   (`Authorization: Bearer …`), or the Unix socket as root or as the user of the service.
 * The API is open if the file has none of `rest_api_trust_local = off`, a valid `rest_api_jwt_secret` and `rest_api_auth_file`.
-  Then all clients on this host may change things, and no others.
+  Then all clients on this host may change things, and no others. The statements of sessions and locks have literals, so they
+  still need a login with a password, or the Unix socket as above.
 * With `rest_api_jwt_enabled = on` all requests need a token.
 * `POST /api/v1/auth/login` returns a token for the users of pcp.conf, which are operators, or for those of
   `rest_api_auth_file`. Its lines are `name:role:verifier`; a verifier is a SCRAM-SHA-256 secret as PostgreSQL stores it, or
   an argon2 hash in PHC format. Each address may fail ten times a minute. `rest_api_jwt_secret` needs at least 32 bytes;
-  changing it invalidates all tokens. Removing or changing a user invalidates that user's tokens.
+  changing it invalidates all tokens. Removing or changing a user invalidates that user's tokens, and
+  `POST /api/v1/auth/logout` ends one token.
 * `rest_api_metrics_token` is a fixed token for `/metrics` only. It does not expire.
-* `rest_api_server_token` is a fixed token of a viewer, for `pgbalancer rejoin`. If it is set, other hosts need a token to read.
+* `rest_api_server_token` is a fixed token of a viewer, for `pgbalancer rejoin`. If it is set, other hosts need a token for `/metrics`, too.
 * With `rest_api_ssl`, plain HTTP from this host gets status 426. `bctl` then uses the Unix socket, if its user is root or owns that.
-* A token is checked even if none is needed. `Host` must be localhost, an IP address, or a name in
+* All other endpoints check a token even if they need none. `Host` must be localhost, an IP address, or a name in
   `rest_api_listen_addresses` or `rest_api_allowed_hosts`; requests of pages from other origins are refused.
   `/healthz` and `/readyz` answer under any name.
 
 Errors are `{\"error\": \"<title>\", \"message\": \"<cause and remedy>\", \"status\": <status>}`. Times are unix seconds.
-A trailing slash in a path is ignored; HEAD is GET without the body; the body of a POST is optional. Each action is logged
-with user and address. Limits: 32 KiB and 100 fields per request head, 1 MiB per body, 512 connections, 64 event streams, and
+A trailing slash in a path is ignored; HEAD is GET without the body; the body of a POST is optional, and a query string in a POST is an error (400).
+Each action is logged with user and address. Limits: 32 KiB and 100 fields per request head, 1 MiB per body, 512 connections, 64 event streams, and
 16 MB for all unfinished requests and unread responses. At one of the last three limits, the address that holds the most loses the
 connection that has waited longest for its client. A new event stream gets 503 unless another address has more streams.
 If a head is too long (431) or not HTTP (400), the error has no body.
@@ -64,7 +68,7 @@ fn describe(text: &mut String, endpoint: &Endpoint) {
     let who = match endpoint.access {
         AccessLevel::Public => "Needs no token. ",
         AccessLevel::Metrics => "Also accepts `rest_api_metrics_token`. ",
-        AccessLevel::User | AccessLevel::Viewer => "",
+        AccessLevel::User | AccessLevel::Viewer | AccessLevel::Anonymous => "",
         AccessLevel::Operator => "Needs the role operator. ",
     };
     let also = endpoint.aliases.iter().map(|path| format!("`{path}`")).collect::<Vec<_>>().join(", ");

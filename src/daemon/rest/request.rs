@@ -108,6 +108,17 @@ impl MatchedEndpoint {
         }
     }
 
+    /// Refuses a POST with a query. Actions take their options from the body, and would run without those of the query.
+    pub(super) fn refuse_query_of_action(&self) -> Result<(), ApiError> {
+        match self.query.first() {
+            Some((name, _)) if self.endpoint.method == Method::Post => Err(ApiError::bad_request(format!(
+                "a POST takes no query parameters, such as \"{}\"; send options as a JSON object in the body",
+                name.escape_debug()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the number in the path.
     ///
     /// # Errors

@@ -272,6 +272,30 @@ impl Config {
         self.rest_api_enabled && self.trusts_local_rest_clients()
     }
 
+    /// True if the REST API listens on an address that other hosts can reach.
+    pub fn has_remote_rest_api(&self) -> bool {
+        self.rest_api_enabled
+            && self.rest_api_listen_addresses.iter().any(|it| !base::sys::host::is_own_address(it))
+    }
+
+    /// Returns what clients of the REST API cannot do without a login, if this file does not ask for one itself. `-t` prints it.
+    pub fn rest_login_notes(&self) -> impl Iterator<Item = &'static str> {
+        let notes = [
+            (
+                self.has_remote_rest_api()
+                    && !self.rest_api_jwt_enabled
+                    && self.rest_api_server_token.is_empty(),
+                "Other hosts need a login to read the REST API, except for `/metrics`, `/healthz` and `/readyz`.",
+            ),
+            (
+                self.is_rest_api_open(),
+                "The REST API shows the statements of sessions and locks only after a login, or to `bctl` as root or as the \
+                 user of the service.",
+            ),
+        ];
+        notes.into_iter().filter_map(|(applies, text)| applies.then_some(text))
+    }
+
     /// Like [`Config::is_rest_api_open`], also for a further cluster without a port of its own.
     pub fn trusts_local_rest_clients(&self) -> bool {
         self.rest_api_trust_local

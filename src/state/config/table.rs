@@ -829,7 +829,7 @@ parameters! {
         rest_api_metrics_token: String = text("").hidden(), Reload,
             "Token for /metrics that does not expire, at least 32 bytes (pgbalancer only).";
         rest_api_server_token: String = text("").hidden(), Reload,
-            "Token for rejoin, at least 32 bytes; other hosts then need one to read (pgbalancer only).";
+            "Token for rejoin, at least 32 bytes; other hosts then need one for /metrics (pgbalancer only).";
         rest_api_allowed_hosts: Vec<String> = list("", ','), Reload,
             "Allowed host names in requests, besides localhost and addresses (pgbalancer only).";
         rest_api_exporter_metrics: bool = switch(false), Reload,

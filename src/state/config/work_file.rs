@@ -21,6 +21,8 @@ pub enum WorkFile {
     Members(i64),
     /// Events of the instance on this port.
     Events(i64),
+    /// Tokens of the REST API that a logout has ended, for the instance on this port.
+    Logouts(i64),
     /// Failures that a test of the health check simulates.
     DownRequest,
     DiscoveredNodes,
@@ -41,6 +43,7 @@ impl WorkFile {
             WorkFile::Salts => "pgbalancer_salts".into(),
             WorkFile::Members(port) => format!("pgbalancer_members.{port}"),
             WorkFile::Events(port) => format!("pgbalancer_events.{port}"),
+            WorkFile::Logouts(port) => format!("pgbalancer_logouts.{port}"),
             WorkFile::WatchReport(node) => format!("pgbalancer_watch.{node}"),
             WorkFile::DownRequest => "backend_down_request".into(),
             WorkFile::DiscoveredNodes => "pgbalancer_nodes.json".into(),

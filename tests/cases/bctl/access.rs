@@ -98,6 +98,7 @@ fn guarded(asked: &RecordedRequest) -> Reply {
             )
         }
         ("POST /api/v1/auth/login", _) => refused("wrong password"),
+        ("POST /api/v1/auth/logout", Some(_)) => (200, json!({ "status": "success" }).to_string()),
         (_, Some("token-of-ann" | "token-of-bob")) => default_response(asked),
         (_, Some(_)) => refused("this token is not valid any longer"),
         (_, None) => refused("no token"),

@@ -188,6 +188,6 @@ mod long {
         recipe.services[0] = Service::Off;
         fs::remove_file(save_root.join("rejoin.json")).unwrap();
         let _watch = recipe.rejoin(0, &format!("--watch -H {}", recipe.site.balancer_host.address));
-        assert_contains(&recipe.wait_problem(0, "without a token or HTTPS"), "set rest_api_server_token");
+        recipe.wait_log("without a token or HTTPS");
     }
 }

@@ -12,6 +12,7 @@ use super::api::Api;
 use super::failure::Failure;
 use super::output::{Output, print};
 use super::settings::Format;
+use base::escape::escape_control;
 use screen::{Key, Screen};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -51,7 +52,7 @@ fn refresh(
         let server = api.settings.server.to_string();
         let text = match rendered {
             Ok(text) => text,
-            Err(failure) => format!("{server}: {}\n", super::format::escape_control(&failure.text())),
+            Err(failure) => format!("{server}: {}\n", escape_control(&failure.text())),
         };
         let (rows, columns) = screen.size();
         screen.draw(&out.colorize(&draw::truncate(&text, rows, columns)));

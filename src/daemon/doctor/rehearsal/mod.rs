@@ -24,6 +24,7 @@ use std::collections::BTreeMap;
 use super::instance::Instance;
 use super::{Problem, merge, replication};
 use crate::supervisor::Launch;
+use base::escape::escape_control;
 use base::sys::clock;
 use base::types::NodeId;
 use cluster::probe::{CheckedNode, Tracker};
@@ -78,8 +79,8 @@ impl Forecast {
             0 => "not verified".to_owned(),
             count => format!("not ready, because of {count} of the problems above"),
         };
-        let effects = self.effects.iter().flat_map(|text| ["    ", text, "\n"]);
-        let unknown = self.unknown.iter().flat_map(|text| ["    unknown: ", text, "\n"]);
+        let effects = self.effects.iter().map(|text| format!("    {}\n", escape_control(text)));
+        let unknown = self.unknown.iter().map(|text| format!("    unknown: {}\n", escape_control(text)));
         format!("if node {} fails: {verdict}\n{}", self.node, effects.chain(unknown).collect::<String>())
     }
 }

@@ -114,6 +114,8 @@ impl ServiceRequest<'_> {
         body: &mut Incoming,
     ) -> Result<Option<Response<ResponseBody>>, ApiError> {
         match (name, self.endpoint.path) {
+            // A login of the main file counts in all clusters, so only the service can end it.
+            (_, "/api/v1/auth/logout") if self.server.login_of(&self.head).is_ok() => return Ok(None),
             (Some(MAIN_CLUSTER), STOP) => Err(self.refusal(
                 409,
                 "the cluster main stops only with all others: name no cluster to stop the service",

@@ -12,6 +12,7 @@ use zeroize::Zeroizing;
 use super::RestServer;
 use super::connection::Origin;
 use super::reply::{self, JSON, ResponseBody};
+use crate::rest::action::trim_body;
 use crate::rest::{ApiError, LinkBody, LoginBody, LoginResult, parse_body};
 use crate::service::json;
 use crate::service::reloading_file::ReloadingFile;
@@ -49,7 +50,7 @@ impl RestServer {
         body: &[u8],
     ) -> Result<Response<ResponseBody>, ApiError> {
         let file = self.auth_file.borrow().clone();
-        if body.trim_ascii().is_empty() {
+        if trim_body(body).is_empty() {
             // Old scripts send no password. The token permits only what local clients may do without one.
             return match self.account_stamp("") {
                 Some(account) if origin.peer.is_local() => self.token(String::new(), Role::Operator, account),
@@ -134,9 +135,12 @@ impl RestServer {
         ApiError::new(401, format!("no login is configured; {advice}"))
     }
 
-    /// Returns the claims of a token that is valid at time `now`, if its user is unchanged.
+    /// Returns the claims of a token that is valid at time `now`, if its user is unchanged and has not logged out.
     pub(super) fn check_token(&self, token: &str, now: u64) -> Result<Claims, TokenError> {
         let claims = self.tokens.borrow().check(token, now)?;
+        if self.logouts.borrow().has_ended(&claims) {
+            return Err(TokenError::LoggedOut);
+        }
         let is_unchanged = self.account_stamp(&claims.sub).is_some_and(|stamp| stamp == claims.account);
         if is_unchanged { Ok(claims) } else { Err(TokenError::Revoked) }
     }
@@ -193,7 +197,10 @@ impl RestServer {
     fn token(&self, user: String, role: Role, account: String) -> Result<Response<ResponseBody>, ApiError> {
         let expiry = self.context.borrow().config.rest_api_jwt_expiry.as_secs();
         let now = clock::unix_seconds();
-        let claims = Claims { sub: user, role, account, iat: now, exp: now.saturating_add(expiry) };
+        let mut id = [0; 16];
+        random::fill(&mut id);
+        let jti = format!("{:032x}", u128::from_le_bytes(id));
+        let claims = Claims { sub: user, role, account, jti, iat: now, exp: now.saturating_add(expiry) };
         let token = self.tokens.borrow().issue(&claims);
         let token =
             token.map_err(|error| ApiError::new(503, format!("could not create a token: {error}")))?;

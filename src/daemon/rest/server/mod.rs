@@ -12,6 +12,7 @@ mod events;
 mod inbox;
 mod login;
 mod login_check;
+mod logout;
 mod relay;
 mod reply;
 mod rewinds;
@@ -55,6 +56,7 @@ use commands::Requester;
 use connection_limit::ConnectionLimit;
 use login::AuthFile;
 use login_check::LoginCheck;
+use logout::Logouts;
 use routing::parser::ParserPool;
 use self_check::SelfCheck;
 use servers::RecentActivity;
@@ -76,7 +78,7 @@ const MAX_SERVER_QUERIES: usize = 2;
 
 /// Serves REST clients until a stop signal or the end of the supervisor.
 pub fn run(mut context: ChildContext) -> ! {
-    // One more thread writes the reports of the watches.
+    // One more thread writes files.
     service::run_async("REST API process", MAX_PASSWORD_CHECKS + MAX_SERVER_QUERIES + 1, || {
         let listeners = std::mem::take(&mut context.listeners);
         let server = Rc::new(RestServer::new(context, connection::socket_path(&listeners))?);
@@ -155,6 +157,7 @@ struct RestServer {
     /// TLS settings for TCP clients; `None` if TLS is off.
     acceptor: RefCell<Option<Rc<Acceptor>>>,
     tokens: RefCell<Tokens>,
+    logouts: RefCell<Logouts>,
     server_tokens: RefCell<clusters::ServerTokens>,
     channel_key: RefCell<Option<Rc<SharedKey>>>,
     pcp_users: RefCell<ReloadingFile<PcpConf>>,
@@ -164,8 +167,8 @@ struct RestServer {
     /// queue any amount of work for the threads by leaving early.
     checkers: Arc<Semaphore>,
     server_queries: Arc<Semaphore>,
-    /// Held while the report of a watch is written.
-    report_writer: Arc<Mutex<()>>,
+    /// Held while the report of a watch or the list of logouts is written.
+    file_writer: Arc<Mutex<()>>,
     parsers: ParserPool,
     activity: Mutex<RecentActivity>,
     self_check: RefCell<SelfCheck>,
@@ -195,6 +198,7 @@ impl RestServer {
             // If TLS fails, the process exits and is restarted: passwords must not be sent in clear text.
             acceptor: RefCell::new(first_acceptor(&context).map_err(io::Error::other)?),
             tokens: RefCell::new(tokens(config, &context.token_seed)),
+            logouts: RefCell::new(Logouts::load(&context)),
             server_tokens: RefCell::default(),
             channel_key: RefCell::new(configured_key(&context)),
             pcp_users: RefCell::new(ReloadingFile::new(context.files.pcp.path().to_owned(), pcp_conf::load)),
@@ -202,7 +206,7 @@ impl RestServer {
             attempts: RefCell::new(LoginThrottle::default()),
             checkers: Arc::new(Semaphore::new(MAX_PASSWORD_CHECKS)),
             server_queries: Arc::new(Semaphore::new(MAX_SERVER_QUERIES)),
-            report_writer: Arc::default(),
+            file_writer: Arc::default(),
             parsers: ParserPool::new(context.segment, None),
             activity: Mutex::default(),
             self_check: RefCell::default(),

@@ -22,7 +22,7 @@ use super::connection::{Origin, spawn_connection};
 use super::reply::{self, ResponseBody};
 use super::serve::LAST_EVENT_ID;
 use crate::rest::authorization::has_token;
-use crate::rest::{ApiError, Identity, Peer, Policy, RequestHead};
+use crate::rest::{ApiError, Identity, MatchedEndpoint, Peer, Policy, RequestHead};
 use admin::AccessLevel;
 use admin::ipc::cluster_request::{ClusterRequest, HttpClient};
 use auth::token::{Role, TokenError};
@@ -84,7 +84,11 @@ impl RestServer {
         body: Bytes,
     ) -> Result<Response<Incoming>, ApiError> {
         let policy = Rc::clone(&self.policy.borrow());
-        let identity = self.authorize(AccessLevel::Viewer, head, origin, clock::unix_seconds()).ok();
+        // Other hosts may get the metrics without a token, but no other report.
+        let is_metrics =
+            MatchedEndpoint::find(head).is_ok_and(|it| it.endpoint.access == AccessLevel::Metrics);
+        let required = if is_metrics { AccessLevel::Metrics } else { AccessLevel::Viewer };
+        let identity = self.authorize(required, head, origin, clock::unix_seconds()).ok();
         // The token that an open API issues without a password proves nothing to another cluster.
         let is_anonymous = cluster != MAIN_CLUSTER
             && identity.as_ref().is_some_and(|it| it.user.is_empty() && it.role == Role::Operator);
@@ -98,7 +102,9 @@ impl RestServer {
             is_api_open: policy.is_open,
         };
         let mut request = Request::builder().method(head.method).uri(head.target);
-        let authorization = if is_anonymous { None } else { head.authorization };
+        // A cluster with the same secret and users would accept a token that has ended here.
+        let has_logged_out = self.login_of(head) == Err(TokenError::LoggedOut);
+        let authorization = if is_anonymous || has_logged_out { None } else { head.authorization };
         for (name, value) in [
             (AUTHORIZATION, authorization),
             (LAST_EVENT_ID, head.last_event),

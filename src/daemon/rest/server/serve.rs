@@ -23,8 +23,8 @@ use crate::doctor;
 use crate::rest::action::ActionResult;
 use crate::rest::{
     ApiError, Asset, Content, EventQuery, FilesInUse, Handler, Identity, IdentityResult, MatchedEndpoint,
-    Peer, PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError, ServerActivity,
-    accepted_result, success_result,
+    PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError, ServerActivity, accepted_result,
+    success_result,
 };
 use crate::service::json;
 use crate::service::role_check::{self, RoleCheck};
@@ -123,7 +123,9 @@ impl RestServer {
     ) -> Result<Response<ResponseBody>, ApiError> {
         let admit = |need| self.authorize(need, &head, origin, clock::unix_seconds());
         let identity = admit(found.endpoint.access)?;
+        found.refuse_query_of_action()?;
         let is_operator = identity.role == Role::Operator;
+        let access = identity.access_level(origin.peer);
         let actor = Actor { interface: "REST", user: identity.user, from: origin.text.clone() };
         let check = RoleCheck::request(&self.context.borrow());
         while check.is_running(&self.context.borrow()) {
@@ -132,7 +134,7 @@ impl RestServer {
         match found.endpoint.handler {
             Handler::Report(report) => {
                 self.check_logins(&found).await;
-                self.report(report, &found, is_operator)
+                self.report(report, &found, access)
             }
             Handler::ServerReport(report) => {
                 let Activity { processes, replication } = self.query_activity().await;
@@ -140,7 +142,7 @@ impl RestServer {
                     || processes.iter().any(|process| process.lock.is_some());
                 let elsewhere = if shows_sessions { self.query_members().await } else { Default::default() };
                 let activity = ServerActivity { processes, replication, elsewhere };
-                let bytes = report(&self.view(&self.context.borrow(), is_operator), &found, &activity)?;
+                let bytes = report(&self.view(&self.context.borrow(), access), &found, &activity)?;
                 Ok(reply::uncached(found.endpoint.status, JSON, bytes))
             }
             Handler::Route => self.route(&self.read(origin, body).await?).await,
@@ -167,17 +169,17 @@ impl RestServer {
             Handler::Rewind => self.note_rewind(&found, &self.read(origin, body).await?),
             Handler::Login => self.login(origin, &self.read(origin, body).await?).await,
             Handler::LoginByLink => self.login_by_link(origin, &self.read(origin, body).await?),
+            Handler::Logout => self.logout(&head, origin).await,
             Handler::Command(command) => {
                 let body = self.read(origin, body).await?;
-                let mut command = command(&self.view(&self.context.borrow(), is_operator), &found, &body)?;
-                // An open API admits each local client, as a user without a name.
-                command.permit_sql(!actor.user.is_empty() || origin.peer == Peer::Owner);
+                let mut command = command(&self.view(&self.context.borrow(), access), &found, &body)?;
+                command.permit_sql(access == AccessLevel::Operator);
                 self.command(command, actor, found.endpoint.status).await
             }
         }
     }
 
-    /// Returns the check whether a stream may go on. It outlasts the expiry of its token, but not its user.
+    /// Returns the check whether a stream may go on. It outlasts the expiry of its token, but not its user or a logout.
     pub(super) fn keeps_access(
         required: AccessLevel,
         head: &RequestHead<'_>,
@@ -223,7 +225,7 @@ impl RestServer {
         &self,
         report: fn(&ReportContext<'_>, &MatchedEndpoint) -> Result<Vec<u8>, ApiError>,
         found: &MatchedEndpoint,
-        is_operator: bool,
+        access: AccessLevel,
     ) -> Result<Response<ResponseBody>, ApiError> {
         let kind = match found.endpoint.content {
             Content::Text(kind) => kind,
@@ -233,10 +235,8 @@ impl RestServer {
         let is_rehearsed =
             matches!(found.endpoint.access, AccessLevel::Metrics) && doctor::is_rehearsed(&context.config);
         let forecasts = is_rehearsed.then(|| self.self_check.borrow_mut().rehearse(&context));
-        let bytes = report(
-            &ReportContext { rehearsal: forecasts.as_deref(), ..self.view(&context, is_operator) },
-            found,
-        )?;
+        let bytes =
+            report(&ReportContext { rehearsal: forecasts.as_deref(), ..self.view(&context, access) }, found)?;
         Ok(reply::uncached(found.endpoint.status, kind, bytes))
     }
 
@@ -257,12 +257,9 @@ impl RestServer {
         Ok(reply::uncached(status, JSON, body))
     }
 
-    fn view<'a>(&'a self, context: &'a ChildContext, is_operator: bool) -> ReportContext<'a> {
+    fn view<'a>(&'a self, context: &'a ChildContext, access: AccessLevel) -> ReportContext<'a> {
         ReportContext {
-            admin: admin_context(
-                context,
-                if is_operator { AccessLevel::Operator } else { AccessLevel::Viewer },
-            ),
+            admin: admin_context(context, access),
             queries_per_second: self.statement_rate.borrow().rate(),
             host: self.host(),
             history: &self.history,
@@ -293,7 +290,8 @@ fn head(parts: &Parts) -> Result<RequestHead<'_>, ApiError> {
         is_http_1_0: parts.version < Version::HTTP_11,
         origin: field(ORIGIN)?,
         fetch_site: field(SEC_FETCH_SITE)?,
-        authorization: field(AUTHORIZATION)?,
+        // Bytes that are not text are a wrong token, which public endpoints ignore like any other.
+        authorization: field(AUTHORIZATION).unwrap_or(Some("invalid")),
         last_event: field(LAST_EVENT_ID)?,
         if_none_match: field(IF_NONE_MATCH)?,
     })

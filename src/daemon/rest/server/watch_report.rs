@@ -28,7 +28,7 @@ impl RestServer {
             (received, context.files.work_dir.join(WorkFile::WatchReport(node.id).name()))
         };
         // A stalled disk must hold one thread at most, also after the client has left.
-        let turn = self.report_writer.clone().lock_owned().await;
+        let turn = self.file_writer.clone().lock_owned().await;
         let saved = spawn_blocking(move || {
             let _turn = turn;
             received.save(&path)

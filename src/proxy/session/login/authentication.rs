@@ -14,7 +14,7 @@ use crate::pool::{Failure, FailureKind, KnownLogin};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, Step};
 use crate::session::worker_state::WorkerTask;
-use auth::client_login::{AuthMethod, ClientLogin, Outcome};
+use auth::client_login::{AuthMethod, ClientLogin, Outcome, check_password};
 use auth::external::{LookupRequest, LookupResult};
 use auth::hba::{self, HbaMatch, Host, Interface, Map, Method};
 use auth::password::Password;
@@ -24,6 +24,7 @@ use base::sys::random;
 use base::wire::frame::Header;
 use base::wire::frontend;
 use base::wire::{backend, sqlstate};
+use state::config::Profile;
 use state::shm::CountedFailure;
 
 const TOO_MANY_WAITING: &str = "too many clients are waiting for authentication, try again later";
@@ -374,7 +375,8 @@ impl Login {
         // A server that gets the password itself decides, as with pgpool-II: it may ask LDAP or PAM.
         let decides = ctx.shared.auth.hba.is_none() && requested_auth == RequestedAuth::Password;
         let was_checked = requested_auth.checks_password();
-        let is_trusted = requested_auth == RequestedAuth::Trust && ctx.config.allow_server_trust;
+        let is_trusted = requested_auth == RequestedAuth::Trust
+            && (ctx.config.allow_server_trust || has_login_of_url(ctx));
         if decides {
             self.password_error = None;
         }
@@ -490,6 +492,23 @@ impl Login {
         ctx.shared.segment.failures.count(CountedFailure::Client);
         ctx.fatal_with(sqlstate::INVALID_AUTHORIZATION_SPECIFICATION, message, Some(&why), Some(hint));
     }
+}
+
+/// True if the client has sent the user and the password of the URL from which the configuration was made.
+///
+/// That login is stored as the one of the checks. It is not in `pool_passwd`, because a server that demands a password must have
+/// the last word. If the server demands none, the stored password is the only one that the client can be measured against.
+/// A file of pgpool-II may have a dummy there, so it admits nobody this way.
+fn has_login_of_url(ctx: &Ctx<'_>) -> bool {
+    let config = &ctx.config;
+    let user = &*ctx.client.key().user;
+    let Some(Secret::Plain(sent)) = ctx.client.secret().map(Rc::as_ref) else { return false };
+    let stored = || ctx.shared.auth.passwords.secret(user, &config.sr_check_password);
+    config.profile == Profile::Recommended
+        && config.auth_query.is_empty()
+        && config.sr_check_user == user
+        && !sent.is_empty()
+        && stored().is_some_and(|stored| check_password(user, &stored, sent, None).is_ok())
 }
 
 /// Rejects a client whose check found no thread. The reason is only logged.

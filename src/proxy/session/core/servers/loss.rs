@@ -12,6 +12,7 @@ use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
 use base::wire::{backend, frame, sqlstate};
 use state::config::FailoverSessionPolicy;
+use state::config::Profile;
 use state::shm::Cause;
 use state::view::ClusterView;
 
@@ -208,7 +209,7 @@ impl Servers {
         self.links.retain(|link| link.pool_slot != slot);
     }
 
-    /// Logs a notice. Returns true if it announces the end of the server: the client gets it only if the session
+    /// Handles a notice. Returns true if it announces the end of the server: the client gets it only if the session
     /// ends, too.
     pub(crate) fn must_hold_back_notice(
         &mut self,
@@ -218,10 +219,13 @@ impl Servers {
         whole: Option<&[u8]>,
     ) -> bool {
         let backend = ctx.pool.held(slot);
-        let is_simple = matches!(backend.outstanding.front(), Some(OutstandingRequest::Query));
         let body = whole.map(frame::body).unwrap_or_default();
         let fields = backend::error(body).unwrap_or_default();
-        ctx.client.log_error(node, backend.pid, &fields, is_simple);
+        // A notice belongs to the client, and PostgreSQL does not log it. pgpool-II does, with this text. The statement stays out of
+        // the log, because it may have passwords or other data, and may raise a notice for each of its rows.
+        if ctx.config.profile == Profile::Pgpool {
+            base::log!(Log, "backend [{node}]: NOTICE: {}", String::from_utf8_lossy(fields.message));
+        }
         // Sent at an immediate shutdown or a crash; a running statement may have raised it, too.
         if !matches!(fields.sqlstate(), sqlstate::ADMIN_SHUTDOWN | sqlstate::CRASH_SHUTDOWN) {
             return false;
