@@ -10,6 +10,8 @@ use crate::migrate::pgbouncer::{client_limit, convert_setting, setting_names};
 
 const PREFIX: &str = "PGBOUNCER_";
 
+const ZERO: [&str; 2] = ["0", "0.0"];
+
 /// The settings that become one parameter each.
 const CONVERTED: [&str; 18] = [
     "pool_mode",
@@ -55,7 +57,7 @@ pub(super) fn read(variables: &mut Variables, options: &mut Options) -> Vec<(Str
         // For pgbouncer, 0 means "use each connection once" and "no reserve". Our parameters would do the opposite.
         let time = if key == "reserve_pool_size" { "reserve_pool_timeout" } else { key };
         if matches!(time, "server_lifetime" | "reserve_pool_timeout")
-            && find_value(variables, time, &["0", "0.0"]).is_some()
+            && find_value(variables, time, &ZERO).is_some()
         {
             continue;
         }
@@ -74,6 +76,9 @@ pub(super) fn read(variables: &mut Variables, options: &mut Options) -> Vec<(Str
             ),
             Err(_) => variables.mistakes.push(format!("{variable}: must be a whole number, not \"{value}\"")),
         }
+    }
+    if find(variables, "pool_mode").is_none_or(|(_, mode)| !mode.eq_ignore_ascii_case("session")) {
+        refuse_resets_between_transactions(variables);
     }
     keep_server_tls(variables, options);
     if options.own_rules.is_none() {
@@ -125,6 +130,21 @@ fn refuse_stricter_logins(variables: &mut Variables) {
         variables.mistakes.push(format!(
             "{variable} is not supported, and ignoring its value would admit more clients: mount your access rules as \
              /config/pool_hba.conf"
+        ));
+    }
+}
+
+/// With these values, pgbouncer ends a `SET app.tenant` with its transaction. We keep it until the client disconnects, so the
+/// application's next request on that connection would see the rows of that tenant.
+fn refuse_resets_between_transactions(variables: &mut Variables) {
+    let resets = [
+        find_value(variables, "server_reset_query_always", &["1"]),
+        find_value(variables, "server_lifetime", &ZERO),
+    ];
+    for variable in resets.into_iter().flatten() {
+        variables.mistakes.push(format!(
+            "{variable} is not supported, and without it a SET would outlast its transaction: use SET LOCAL in the \
+             application, and remove the variable"
         ));
     }
 }

@@ -185,6 +185,10 @@ fn stricter_settings_of_pgbouncer_are_not_dropped() {
     for text in ["AUTH_TYPE=hba", "PGBOUNCER_AUTH_TYPE=cert", "CLIENT_TLS_SSLMODE=verify-full"] {
         assert!(with_url(text).1.mistakes[0].contains("would admit more clients"), "{text}");
     }
+    for text in ["SERVER_RESET_QUERY_ALWAYS=1", "SERVER_LIFETIME=0"] {
+        assert!(with_url(text).1.mistakes[0].contains("a SET would outlast its transaction"), "{text}");
+        assert!(with_url(&format!("POOL_MODE=session {text}")).1.mistakes.is_empty(), "{text}");
+    }
 }
 
 #[test]
