@@ -174,7 +174,8 @@ fn shipped_sample_file_starts() {
     let cluster = shared();
     let database = cluster.database("our_sample");
     let conf = Conf::drop_in(cluster).set("include", "'sample.conf'");
-    let balancer = Balancer::start_with(conf, &[("sample.conf", sample)]);
+    let balancer =
+        Balancer::start_with(conf, &[("sample.conf", sample), ("pool_hba.conf", "host all all all trust\n")]);
     let mut clients: Vec<Client> = (0..6).map(|_| Client::connect(&balancer.target(&database))).collect();
     assert!(clients.iter_mut().all(|client| client.query_value("SELECT 1") == "1"));
     assert_eq!(clients[0].query_value("PGPOOL SHOW sessions_per_child"), "5000");
