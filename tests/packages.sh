@@ -8,7 +8,7 @@
 # The commands of the README follow (packages_readme). --readme runs only these, and --minimal (make test-long) runs them on
 # a system that has never had a package of PostgreSQL.
 # --reboots (make test-long) only reboots a host that has pgbalancer and its servers (packages_reboots).
-# --upgrade-from COMMIT or PACKAGE (make test-long) only upgrades from an earlier version under load (packages_upgrade).
+# --upgrade-from COMMIT or PACKAGE (make test-long) only upgrades from an earlier version under load, and goes back (packages_upgrade).
 set -euo pipefail
 . "$(dirname "$0")/packages_common"
 . "$ROOT/tests/packages_readme"

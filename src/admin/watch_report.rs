@@ -9,6 +9,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use base::stored;
 use base::sys::shell::quote_if_needed;
 use base::sys::{file, state_file};
 use base::tls::server_token;
@@ -27,7 +28,14 @@ pub struct WatchReport {
     /// Data directory of the server.
     pub data_directory: String,
     /// Why it could not rejoin; null if it could.
+    #[serde(default = "unknown_problem")]
     pub problem: Option<String>,
+}
+
+/// A report that lacks the field must not count as good news.
+#[expect(clippy::unnecessary_wraps, reason = "serde needs the type of the field")]
+fn unknown_problem() -> Option<String> {
+    Some("its report is incomplete".to_owned())
 }
 
 /// The last report of a node.
@@ -35,8 +43,10 @@ pub struct WatchReport {
 pub struct ReceivedReport {
     pub report: WatchReport,
     /// Unix time.
+    #[serde(default)]
     received_at: u64,
     /// Result of [`describe_link`] at that time.
+    #[serde(default)]
     link: String,
 }
 
@@ -70,6 +80,7 @@ impl ReceivedReport {
     /// # Errors
     /// The file cannot be written.
     pub fn save(&self, path: &Path) -> io::Result<()> {
+        stored::check_file(path)?;
         file::replace(path, &serde_json::to_vec(self)?, 0o600)
     }
 
@@ -79,7 +90,7 @@ impl ReceivedReport {
     /// The file cannot be read, or is invalid.
     pub fn load(path: &Path) -> io::Result<Option<ReceivedReport>> {
         match state_file::read(path, MAX_FILE_BYTES) {
-            Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+            Ok(bytes) => stored::from_json(&bytes).map(Some),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }

@@ -20,6 +20,7 @@
 //! | How is a report declared once for SHOW, REST, `bctl` and the dashboard? | `base/report.rs` |
 //! | How does a file survive a power failure or a full disk? | `base/sys/file.rs`, `base/sys/twin_file.rs` |
 //! | How is a file of a user read, whatever editor has saved it? | `base/sys/user_file.rs` |
+//! | How may a stored format or a message change, so that other versions still read it? | `base/stored.rs` |
 //! | What differs on systems other than Linux? | `base/sys/portable/mod.rs`, `base/sys/support.rs` |
 //! | Where are PAM, Kerberos and raw OpenSSL functions called? | `base/ffi/mod.rs` |
 //!
@@ -47,6 +48,8 @@ pub mod log;
 pub mod net;
 #[forbid(unsafe_code)]
 pub mod report;
+#[forbid(unsafe_code)]
+pub mod stored;
 #[allow(unsafe_code)]
 pub mod sys;
 #[forbid(unsafe_code)]

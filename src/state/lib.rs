@@ -18,6 +18,7 @@
 //! | What does the database name of a client stand for? | `state/config/databases.rs` |
 //! | Which pool sizes and time limits apply? | `state/config/budget.rs`, `state/config/timeouts.rs` |
 //! | Which files are in `work_dir`? | `state/config/work_file.rs` |
+//! | How are the files of releases before 1.4.0 converted? | `state/earlier_versions.rs` |
 //!
 //! # Shared memory
 //!
@@ -37,6 +38,8 @@
 
 #[forbid(unsafe_code)]
 pub mod config;
+#[forbid(unsafe_code)]
+pub mod earlier_versions;
 #[forbid(unsafe_code)]
 pub mod position;
 pub mod shm;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 /// Each area with its parts. A part uses only parts before it; `*` stands for all that are not named.
 const AREAS: [(&str, &str); 10] = [
-    ("base", "types identity escape sys log report ffi tls http_client wire net *"),
+    ("base", "types identity escape sys stored log report ffi tls http_client wire net *"),
     ("sql", "pg_parse *"),
     ("state", "shm config *"),
     ("auth", "* pgclient"),

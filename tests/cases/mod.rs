@@ -115,6 +115,7 @@ mod statement_history;
 mod statement_rules;
 mod statement_statistics;
 mod stolen_sessions;
+mod stored_formats;
 mod time_limits;
 mod tls;
 mod tokio;

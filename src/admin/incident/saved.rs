@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::operator::known_items;
+use base::stored::known_items;
 use state::shm::{EventRings, EventRow, MqttRow, Ring, Segment};
 
 /// Highest event number that is accepted. JavaScript cannot count much further.

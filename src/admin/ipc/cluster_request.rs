@@ -38,16 +38,20 @@ pub struct HttpClient {
     /// `None` on the Unix socket.
     pub ip: Option<IpAddr>,
     /// The client is root or the user of the service.
+    #[serde(default)]
     pub is_owner: bool,
     /// Its address for the log.
+    #[serde(default)]
     pub from: String,
     /// User and role, if its token is from a login with a password of the main file.
     pub login: Option<(String, Role)>,
     /// The client has `rest_api_metrics_token` of the main file.
+    #[serde(default)]
     pub has_metrics_token: bool,
     /// The main file does not let it read.
     pub requires_token: bool,
     /// The main file lets all local clients make changes.
+    #[serde(default)]
     pub is_api_open: bool,
 }
 

@@ -326,7 +326,7 @@ fn receive_into<T: DeserializeOwned>(fd: &OwnedFd, buffer: &mut [u8]) -> Receive
     loop {
         match receive_packet(fd, buffer) {
             Ok(0) => return Received::Closed,
-            Ok(length) => match serde_json::from_slice(buffer.get(..length).unwrap_or_default()) {
+            Ok(length) => match base::stored::from_json(buffer.get(..length).unwrap_or_default()) {
                 Ok(message) => return Received::Message(message),
                 Err(error) => base::log!(Warning, "could not parse a message from another process: {error}"),
             },

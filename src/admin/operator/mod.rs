@@ -31,9 +31,6 @@ mod versions;
 
 use std::collections::BTreeMap;
 
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer};
-
 pub use setting::{Change, Setting};
 use state::config::Config;
 use state::shm::Renumbering;
@@ -119,18 +116,10 @@ impl OperatorSettings {
     }
 }
 
-/// Reads a list from another version of the program, without the items that this version does not know.
-///
-/// # Errors
-/// The input is not a list.
-pub fn known_items<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<Vec<T>, D::Error> {
-    let items = Vec::<serde_json::Value>::deserialize(from)?;
-    Ok(items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base::stored::known_items;
 
     fn adopt(entries: Vec<Entry>, to: &mut OperatorSettings) {
         for entry in entries {

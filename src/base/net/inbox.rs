@@ -58,7 +58,9 @@ impl ClusterFile {
     }
 }
 
-/// What the gateway has learned about a client. The gateway of the previous version may send it during an upgrade.
+/// What the gateway has learned about a client. The gateway of another version may send it during an upgrade.
+///
+/// The message has no field names, so neither these fields nor their types may change. `base/stored.rs` says where additions go.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Arrival {
     pub peer: Peer,
@@ -183,7 +185,9 @@ impl Inboxes {
         self.signature(&self.cluster, inbox, message, connection.as_fd())?
             .verify_slice(signature)
             .map_err(|_| io::Error::other("it does not come from this service"))?;
-        Ok((connection, postcard::from_bytes(message).map_err(io::Error::other)?))
+        let (message, additions) = postcard::take_from_bytes(message).map_err(io::Error::other)?;
+        crate::stored::check_version(additions)?;
+        Ok((connection, message))
     }
 
     fn signature(
@@ -254,4 +258,31 @@ fn only_the_service_can_state_facts_about_a_connection() {
         service.verify::<u8>(ClusterFile::Clients, &copied, Some(other.into())).unwrap_err().to_string(),
         "it does not come from this service"
     );
+}
+
+#[test]
+fn arrival_of_1_4_0_keeps_each_value_and_allows_additions() {
+    let sample = include_bytes!("../../../tests/data/stored/1.4.0/messages/gateway.bin");
+    let service = Inboxes::new(PathBuf::new(), "a");
+    let receive = |additions: &str| {
+        let connection = OwnedFd::from(UnixDatagram::unbound().unwrap());
+        let mut datagram = [sample, additions.as_bytes()].concat();
+        let signer = service.signature("a", ClusterFile::Clients, &datagram, connection.as_fd()).unwrap();
+        datagram.extend(signer.finalize().into_bytes());
+        service
+            .verify::<Arrival>(ClusterFile::Clients, &datagram, Some(connection))
+            .map(|(_, arrival)| arrival)
+    };
+    for additions in ["", r#"{"added":1}"#] {
+        let arrival = receive(additions).unwrap();
+        assert_eq!(postcard::to_allocvec(&arrival).unwrap(), sample);
+        // The bytes would stay the same if two fields of one type changed places.
+        let Arrival { peer, is_proxied, peer_uid, has_read_only_port, tls, input } = arrival;
+        assert!(matches!(peer, Peer::Ip(address) if address.ip().is_loopback()));
+        assert_eq!((is_proxied, peer_uid, has_read_only_port), (false, None, false));
+        let tls = tls.unwrap();
+        assert_eq!((&*tls.version, &*tls.cipher, tls.bits), ("TLSv1.3", "TLS_AES_256_GCM_SHA384", 256));
+        assert!(input.ends_with(b"database\0invoices\0application_name\0psql\0\0"));
+    }
+    assert_eq!(receive(r#"{"format_version":2}"#).unwrap_err().kind(), io::ErrorKind::Unsupported);
 }

@@ -49,8 +49,8 @@ impl Tokens {
             Err(error) => return Err(Failure::Local(format!("cannot read {}: {error}", path.display()))),
         };
         secret_files::check(&path)?;
-        let content: TokenFile = serde_json::from_str(&text).map_err(|error| {
-            Failure::Local(format!("{} is damaged ({error}): remove it and log in again", path.display()))
+        let content: TokenFile = base::stored::from_json(text.as_bytes()).map_err(|error| {
+            Failure::Local(format!("cannot use {} ({error}): remove it and log in again", path.display()))
         })?;
         Ok(Tokens { path, all: content.tokens })
     }
@@ -99,6 +99,13 @@ mod tests {
 
     fn token(server: &str, user: &str, text: &str, expires_at: u64) -> Token {
         Token { server: server.to_owned(), user: user.to_owned(), token: text.to_owned(), expires_at }
+    }
+
+    #[test]
+    fn file_of_1_4_0_keeps_each_value() {
+        let sample = include_str!("../../../tests/data/stored/1.4.0/tokens.json");
+        let content: TokenFile = base::stored::from_json(sample.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string_pretty(&content).unwrap(), sample);
     }
 
     #[test]

@@ -28,6 +28,7 @@ use super::{
     Options, POLL_INTERVAL, Result, failed, is_own_address, others, query_instances, saved, say, usage,
 };
 use auth::pgclient::same_server::SERVER_START_SQL;
+use base::stored;
 use base::sys::{host, interfaces};
 
 /// The file beside the saved WAL. Base backups do not contain it.
@@ -44,6 +45,7 @@ pub(super) struct Binding {
     host: String,
     data: PathBuf,
     /// An IP address of the host with its hardware address; none if all servers are on this host.
+    #[serde(deserialize_with = "Option::deserialize")]
     interface: Option<(IpAddr, [u8; 6])>,
 }
 
@@ -54,7 +56,7 @@ impl Binding {
         let Some(bytes) = saved::if_exists(fs::read(&path)).map_err(failed("read", &path))? else {
             return Ok(None);
         };
-        serde_json::from_slice(&bytes).map_err(|error| format!("{} is invalid: {error}", path.display()))
+        stored::from_json(&bytes).map_err(failed("read", &path))
     }
 
     /// True if we run on the host and data directory for which the binding was made. Otherwise the file may have been
@@ -192,6 +194,8 @@ pub(super) fn bind(server: &LocalServer, report: &Report, node: &Node) -> Result
     let text =
         serde_json::to_vec(&binding).map_err(|error| format!("could not store the binding: {error}"))?;
     saved::create_directory(&server.save_root)?;
+    let path = server.save_root.join(FILE);
+    stored::check_file(&path).map_err(failed("replace", &path))?;
     saved::write(&server.save_root, FILE, &text)?;
     say(&format!("this server is bound to node {} ({})", node.id, binding.node));
     Ok(())
@@ -226,4 +230,17 @@ pub(super) fn find_declared<'a>(
         ));
     }
     Ok(node)
+}
+
+#[test]
+fn binding_of_each_release_keeps_each_value() {
+    for sample in [
+        include_str!("../../../tests/data/stored/1.3.0/binding.json"),
+        include_str!("../../../tests/data/stored/1.4.0/binding.json"),
+    ] {
+        let binding: Binding = stored::from_json(sample.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string(&binding).unwrap(), sample);
+        // Without its interface, the binding would fit a clone.
+        assert!(stored::from_json::<Binding>(sample.replace("interface", "other").as_bytes()).is_err());
+    }
 }

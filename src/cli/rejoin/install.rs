@@ -22,15 +22,20 @@ use super::server::{AUTO_CONF, LocalServer, default_save_root, find_data_directo
 use super::{Options, Result, failed, hold, own_command, saved, say};
 use super::{others, primary::Primary};
 use crate::bctl::Instance;
-use base::sys::{file, other_process};
+use base::stored;
+use base::sys::{file, other_process, user_file};
 use cluster::server_control::retry_interval;
+use state::earlier_versions;
 
 const MAX_SETUP_BYTES: u64 = 64 << 10;
 const NO_ANSWER: &str = "could not ask pgbalancer, which must be running";
 
 /// What a server needs to find and to follow the primary. Options of the command override it.
+///
+/// Release 1.4.0 refuses a file with any other field, so unknown ones are not written back. Without a token, only an instance
+/// with HTTPS or on this host is believed.
 #[derive(Clone, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default)]
 pub(crate) struct Setup {
     /// As `-H`.
     pub(crate) instances: Vec<String>,
@@ -54,8 +59,22 @@ impl Setup {
         file.map(|file| Setup::read(file).map_err(|why| format!("{}: {why}", path.display()))).transpose()
     }
 
+    /// Reads a setup that a person may have edited or mixed up with another file, and so points out what is not understood.
     fn read(source: impl Read) -> Result<Setup> {
-        serde_json::from_reader(source.take(MAX_SETUP_BYTES))
+        let read = || {
+            let text = io::read_to_string(source.take(MAX_SETUP_BYTES))?;
+            let text = text.trim_start_matches(user_file::BYTE_ORDER_MARK);
+            let fields: stored::UnknownFields = stored::from_json(text.as_bytes())?;
+            if !fields.contains_key("token") {
+                return Err(io::Error::other("it has no field \"token\""));
+            }
+            let known = serde_json::json!(Setup::default());
+            for name in fields.keys().filter(|name| known.get(name).is_none()) {
+                say(&format!("warning: ignored the unknown field {name:?} of {}", Setup::FILE));
+            }
+            stored::from_json(text.as_bytes())
+        };
+        read()
             .map_err(|error| format!("expected the {} of pgbalancer init --superuser: {error}", Setup::FILE))
     }
 
@@ -67,14 +86,28 @@ impl Setup {
     fn load_stored(data: &Path, save_root: &Path) -> Result<Option<Setup>> {
         // A save directory that cannot be searched has never got a setup, and must not keep a sound server from starting.
         // The command that `doctor` prints knows no `--save-dir`.
-        let beside = default_save_root(data);
-        let directory = [save_root, &beside].into_iter().find(|it| it.join(Setup::FILE).exists());
-        directory.map_or(Ok(None), Setup::load)
+        let [own, beside, in_data] =
+            [save_root, &default_save_root(data), data].map(|it| it.join(Setup::FILE));
+        let Some(path) = [&own, &beside, &in_data].into_iter().find(|it| it.exists()) else {
+            return Ok(None);
+        };
+        let setup = user_file::read(path)
+            .and_then(|bytes| stored::from_json(&bytes))
+            .map_err(failed("read", path))?;
+        // If the save directory cannot be written, the file of release 1.2 keeps working in its old place.
+        if *path == in_data
+            && saved::create_directory(save_root).is_ok()
+            && earlier_versions::move_rejoin_setup(&in_data, &own).is_ok()
+        {
+            say(&format!("moved {} to {}", in_data.display(), own.display()));
+        }
+        Ok(Some(setup))
     }
 
     fn store(&self, save_root: &Path) -> Result<()> {
         saved::create_directory(save_root)?;
         let path = save_root.join(Setup::FILE);
+        stored::check_file(&path).map_err(failed("replace", &path))?;
         file::replace_durably(&path, self.to_text().as_bytes(), 0o600).map_err(failed("write", &path))?;
         say(&format!("wrote {}", path.display()));
         Ok(())
@@ -342,4 +375,39 @@ fn drop_ins_differ_only_in_directory_and_parent_unit() {
         .replace("/etc/postgresql/%I", "${PGDATA}")
         .replace(" --property=PartOf=postgresql.service", "");
     assert_eq!(commands(include_str!("../../../packaging/rejoin/rejoin-rpm.conf")), debian);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SAMPLE: &str = include_str!("../../../tests/data/stored/1.4.0/rejoin.json");
+
+    #[test]
+    fn setup_of_other_versions_is_written_as_1_4_0_needs_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path().join("data");
+        let save_root = default_save_root(&data);
+        let path = save_root.join(Setup::FILE);
+        let load = || Setup::load_stored(&data, &save_root).map(|setup| setup.unwrap().to_text());
+        fs::create_dir(&data).unwrap();
+        let in_data = include_str!("../../../tests/data/stored/1.2.0/rejoin.json");
+        fs::write(data.join(Setup::FILE), in_data).unwrap();
+        assert_eq!(load().unwrap(), in_data);
+        assert!(path.exists() && !data.join(Setup::FILE).exists());
+        for text in [
+            include_str!("../../../tests/data/stored/1.3.0/rejoin.json"),
+            &SAMPLE.replace('{', r#"{"added": [1],"#),
+            &format!("{}{SAMPLE}", user_file::BYTE_ORDER_MARK),
+        ] {
+            fs::write(&path, text).unwrap();
+            assert_eq!(load().unwrap(), SAMPLE);
+            assert_eq!(Setup::read(text.as_bytes()).unwrap().to_text(), SAMPLE);
+        }
+        assert!(Setup::read(b"{}".as_slice()).is_err());
+
+        fs::write(&path, SAMPLE.replace('{', r#"{"format_version": 2,"#)).unwrap();
+        assert!(load().unwrap_err().contains("a newer pgbalancer has written it"));
+        assert!(Setup::default().store(&save_root).is_err());
+    }
 }

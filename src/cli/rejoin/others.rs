@@ -12,7 +12,7 @@ use std::fs;
 use super::decision::{Finding, Node, Report, Role};
 use super::primary::Primary;
 use super::server::LocalServer;
-use super::{Address, Options, is_own_address, saved, say};
+use super::{Address, Options, failed, is_own_address, saved, say};
 use auth::pgclient::conninfo::Source;
 use base::types::MAX_NODES;
 
@@ -26,10 +26,13 @@ pub(super) fn address_of(node: &Node) -> Address {
 /// Stores the addresses of a report. A failure must not keep the server from starting.
 pub(super) fn remember(server: &LocalServer, report: &Report) {
     let text: String = report.nodes.iter().map(|node| format!("{}\n", address_of(node))).collect();
-    if fs::read_to_string(server.save_root.join(FILE)).is_ok_and(|known| known == text) {
+    let path = server.save_root.join(FILE);
+    if fs::read_to_string(&path).is_ok_and(|known| known == text) {
         return;
     }
-    let written = saved::create_directory(&server.save_root)
+    let written = base::stored::check_file(&path)
+        .map_err(failed("replace", &path))
+        .and_then(|()| saved::create_directory(&server.save_root))
         .and_then(|()| saved::write(&server.save_root, FILE, text.as_bytes()));
     written.unwrap_or_else(|why| say(&format!("warning: {why}")));
 }
@@ -69,4 +72,11 @@ fn find_addresses(options: &Options, server: &LocalServer) -> BTreeSet<Address> 
     let source = Source::parse(&server.conninfo, "").address.map(|(host, port)| Address { host, port });
     let all = options.servers.iter().cloned().chain(remembered).chain(source);
     all.filter(|it| !is_own_address(server, &it.host, it.port)).collect()
+}
+
+#[test]
+fn servers_of_1_4_0_keep_each_value() {
+    let sample = include_str!("../../../tests/data/stored/1.4.0/servers");
+    let lines = sample.lines().map(|line| format!("{}\n", line.parse::<Address>().unwrap()));
+    assert_eq!(lines.collect::<String>(), sample);
 }

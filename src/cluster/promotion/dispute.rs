@@ -41,6 +41,7 @@ pub(super) struct Unwatched {
     /// Its highest timeline that the record explains.
     known_timeline: u32,
     /// The timeline with which it has shown a failover that the record lacks. Only an operator's choice ends that.
+    #[serde(deserialize_with = "Option::deserialize")]
     disputed_timeline: Option<u32>,
 }
 

@@ -49,6 +49,7 @@ pub(super) struct MonitoringGaps {
     /// The last round that reached a server has not found the primary running.
     pub(super) is_down: bool,
     /// The last round has reached no server, so the time until the next one counts, too.
+    #[serde(default)]
     is_blind: bool,
     /// Unwatched seconds that began while the primary ran, and while it was down.
     seconds_up: u64,
@@ -67,6 +68,11 @@ impl MonitoringGaps {
     /// failover meanwhile.
     pub(super) fn is_interrupted(&self) -> bool {
         self.all_gaps() > BRIEF_SECONDS
+    }
+
+    /// Counts a break of unknown length as one in which a failover was possible.
+    pub(super) fn interrupt(&mut self) {
+        self.seconds_up = self.seconds_up.max(BRIEF_SECONDS + 1);
     }
 
     /// Returns all seconds without a check, whether the primary was running or down when they began.

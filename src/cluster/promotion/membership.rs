@@ -118,7 +118,8 @@ impl Synchronous {
         // on.
         let is_same = is_same_list
             && (self.is_optional, self.other_standbys) == (seen.is_optional, seen.other_standbys);
-        *self = Synchronous { since: if is_same { self.since } else { seen.since }, transitions, ..seen };
+        let since = if is_same { self.since } else { seen.since };
+        *self = Synchronous { since, transitions, unknown: std::mem::take(&mut self.unknown), ..seen };
     }
 }
 

@@ -108,6 +108,7 @@ mod membership;
 mod proof;
 mod quorum;
 mod record;
+mod record_format;
 mod repair;
 mod rewind_permit;
 mod rollback;

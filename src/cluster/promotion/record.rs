@@ -24,10 +24,11 @@ use super::proof::Trust;
 use super::quorum::Quorum;
 use super::rewind_permit::RewindPermit;
 use super::rollback::Rollback;
-use super::{Assessment, Loss};
+use super::{Assessment, Loss, record_format};
 use crate::probe::follows;
 use crate::probe::{Answer, CheckedNode, Reply};
 use crate::slots::SlotMemory;
+use base::stored::{self, UnknownFields};
 use base::sys::twin_file;
 use base::types::NodeId;
 use state::config::Backend;
@@ -38,8 +39,9 @@ use state::shm::TimelineState;
 const MAX_SAMPLES: usize = 32;
 
 /// Everything that pgbalancer remembers about the servers. This struct is the format of the file, so its
-/// field names must stay.
+/// field names must stay. `record_format` decides what a missing field means.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Record {
     pub(super) primary: Option<RecordedPrimary>,
     /// Whether a failover may be missing in this record.
@@ -53,29 +55,34 @@ pub struct Record {
     /// Nodes that no check has seen as standbys since the last break in the checks, so they may have been promoted unseen.
     pub(super) unwatched: BTreeMap<String, Unwatched>,
     /// For each address, the data that `rejoin` may rewind without asking a person.
+    #[serde(alias = "consents")]
     pub(super) rewind_permits: BTreeMap<String, RewindPermit>,
     /// Cascading standbys whose source was promoted while the primary kept working, as in a failover drill (`site`).
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) drill_followers: BTreeSet<String>,
     /// The owners of the replication slots.
     pub slots: SlotMemory,
     /// Further addresses of the servers, each with the one that identifies its server.
     pub(super) aliases: BTreeMap<String, String>,
     /// Standbys with WAL that a restored primary lacks, each with the time of that finding (Unix seconds).
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) left_behind: BTreeMap<String, u64>,
+    #[serde(flatten)]
+    pub(super) unknown: UnknownFields,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RecordedPrimary {
     pub(super) address: String,
+    #[serde(deserialize_with = "Option::deserialize")]
     pub(super) system_id: Option<u64>,
     pub(super) branch: Branch,
     /// Flushed positions, oldest first, each with the last time at which it was seen (Unix seconds).
     samples: Vec<(Lsn, u64)>,
     /// Last time at which the server ran, even if it refused the login of the check (Unix seconds).
     pub(super) running_at: u64,
-    /// The time since the last observation in which no check has watched the servers.
+    /// The time since the last observation in which no check has watched the servers. By default, that is all of it.
+    #[serde(default)]
     pub(super) watch: MonitoringGaps,
     pub(super) synchronous: Synchronous,
     /// Major version of PostgreSQL.
@@ -83,7 +90,10 @@ pub(super) struct RecordedPrimary {
     /// Set if this server has returned with older data, for example from a snapshot, until one side is chosen.
     pub(super) rollback: Option<Rollback>,
     /// Number of rollbacks that have ended since this server became the primary. Only positions with the same number are comparable.
+    #[serde(default)]
     pub(super) restores: u32,
+    #[serde(flatten)]
+    pub(super) unknown: UnknownFields,
 }
 
 /// Synchronous replication as the primary has it.
@@ -100,11 +110,15 @@ pub(super) struct Synchronous {
     pub(super) since: Lsn,
     /// Standbys that the list lacks, but that may have confirmed commits after `since`, by name.
     pub(super) transitions: BTreeMap<String, Transition>,
+    #[serde(flatten)]
+    pub(super) unknown: UnknownFields,
 }
 
 /// A server that must not become the primary while it is on this timeline.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default = "Excluded::former")]
 pub(super) struct Excluded {
+    /// 0 if it is unknown, which excludes the server on every timeline.
     pub(super) timeline: u32,
     /// The server was the primary in use.
     pub(super) is_former: bool,
@@ -112,12 +126,19 @@ pub(super) struct Excluded {
     pub(super) flushed: Lsn,
     /// The server has returned with older data.
     pub(super) is_restored: bool,
+    #[serde(flatten)]
+    pub(super) unknown: UnknownFields,
 }
 
 impl Excluded {
+    /// Returns the entry of a former primary of which nothing else is known.
+    fn former() -> Excluded {
+        Excluded { is_former: true, ..Excluded::default() }
+    }
+
     /// Returns the entry of a former primary with older data. It is never rewound without a person.
     pub(super) fn restored(timeline: u32) -> Excluded {
-        Excluded { timeline, is_former: true, is_restored: true, ..Excluded::default() }
+        Excluded { timeline, is_restored: true, ..Excluded::former() }
     }
 }
 
@@ -180,7 +201,11 @@ impl Record {
     /// # Errors
     /// It is no record.
     pub fn parse(bytes: &[u8]) -> Result<Record, String> {
-        let mut record: Record = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+        let (mut record, lost) =
+            record_format::read(stored::from_json(bytes).map_err(|error| error.to_string())?);
+        if !lost.is_empty() {
+            base::log!(Warning, "the record of the primary is used without {}", lost.join(", "));
+        }
         record.trust = record.trust.max(Trust::Restored);
         Ok(record)
     }
@@ -236,7 +261,9 @@ impl Record {
     /// does not answer stays excluded.
     pub(super) fn exclusion(&self, node: &CheckedNode) -> Option<&Excluded> {
         let timeline = node.answer().and_then(Answer::branch).map(|branch| branch.timeline);
-        self.excluded.get(&node.address()).filter(|it| timeline.is_none_or(|own| own == it.timeline))
+        self.excluded
+            .get(&node.address())
+            .filter(|it| it.timeline == 0 || timeline.is_none_or(|own| own == it.timeline))
     }
 
     /// True for a standby whose `primary_conninfo` names a replaced primary. Its WAL receiver must stay stopped,
@@ -292,9 +319,8 @@ impl Record {
         {
             let excluded = Excluded {
                 timeline: former.branch.timeline,
-                is_former: true,
                 flushed: former.position(),
-                is_restored: false,
+                ..Excluded::former()
             };
             self.excluded.insert(former.address.clone(), excluded);
             self.end_rollback(&former, nodes, node);
@@ -321,7 +347,7 @@ impl Record {
             is_optional: answer.commits_locally,
             other_standbys,
             since: lsn,
-            transitions: BTreeMap::new(),
+            ..Synchronous::default()
         };
         let recorded = self.primary.get_or_insert_with(|| RecordedPrimary {
             address,
@@ -334,6 +360,7 @@ impl Record {
             version: None,
             rollback: None,
             restores,
+            unknown: UnknownFields::new(),
         });
         recorded.version = answer.version;
         recorded.branch.history = branch.history.or(recorded.branch.history.take());

@@ -21,8 +21,9 @@ use crate::probe::CheckedNode;
 use base::types::NodeId;
 use state::shm::TimelineState;
 
-/// Describes the data of a node that `pgbalancer rejoin` may rewind automatically.
+/// Describes the data of a node that `pgbalancer rejoin` may rewind automatically. An unknown field could be a further condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RewindPermit {
     /// The timeline that the change of the primary has ended.
     pub timeline: u32,

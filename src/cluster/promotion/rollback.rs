@@ -226,9 +226,10 @@ impl Record {
         // side. Otherwise the standbys with the later commits are. The caller removes the mark of `chosen`
         // itself.
         let restored = Excluded::restored(rollback.timeline);
-        self.excluded.insert(former.address.clone(), restored);
+        self.excluded.insert(former.address.clone(), restored.clone());
         if chosen.address() != former.address && !rollback.is_follower(chosen) {
-            self.excluded.extend(rollback.followers.iter().map(|address| (address.clone(), restored)));
+            self.excluded
+                .extend(rollback.followers.iter().map(|address| (address.clone(), restored.clone())));
         } else if rollback.timeline <= former.branch.timeline {
             // A later timeline needs no mark, because its history shows the fork.
             for node in nodes.iter().filter(|it| it.address() != former.address && !rollback.is_follower(it))

@@ -24,7 +24,9 @@ use state::config::Backend;
 
 /// A record in the store, or on its way there.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SharedRecord {
+    #[serde(deserialize_with = "super::record_format::deserialize")]
     pub record: Record,
     /// In an offer: the epoch of the stored record that it includes, or 0.
     pub epoch: u64,
@@ -94,6 +96,7 @@ impl Record {
                 _ => theirs.running_at > own.running_at,
             },
         };
+        self.copy_unknown_fields(stored);
         if is_later {
             std::mem::swap(self, &mut other);
         }
@@ -123,7 +126,7 @@ impl Record {
             return;
         }
         for (address, excluded) in other.excluded.into_iter().filter(|(address, _)| *address != own.address) {
-            let entry = self.excluded.entry(address).or_insert(excluded);
+            let entry = self.excluded.entry(address).or_insert_with(|| excluded.clone());
             if excluded.is_restored && excluded.timeline == entry.timeline {
                 *entry = excluded;
             }
@@ -165,7 +168,7 @@ impl Record {
 }
 
 impl RecordedPrimary {
-    fn is_same(&self, other: &RecordedPrimary) -> bool {
+    pub(super) fn is_same(&self, other: &RecordedPrimary) -> bool {
         (&self.address, self.system_id, self.branch.timeline)
             == (&other.address, other.system_id, other.branch.timeline)
     }

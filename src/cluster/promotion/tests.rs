@@ -1,5 +1,6 @@
 //! Tests of the decisions, with constructed answers. Node 0 is the recorded primary, at position 100 of timeline 1.
 
+mod other_versions;
 mod record_faults;
 mod restores;
 

@@ -6,12 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{Receivers, Slots, default_name};
 use crate::probe::CheckedNode;
+use base::stored::UnknownFields;
 
 /// Part of the record of the primary.
 ///
 /// The keys are the addresses of the servers, and the source is each round in which the primary answers. A slot that is
 /// unknown here is not changed, but reported when it keeps too much WAL.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SlotMemory {
     /// The primary of the last round.
     primary: String,
@@ -27,6 +29,8 @@ pub struct SlotMemory {
     pub departed: BTreeMap<String, LeftCopies>,
     /// The physical slots that programs other than the nodes have used on a primary.
     pub receivers: Receivers,
+    #[serde(flatten)]
+    pub(crate) unknown: UnknownFields,
 }
 
 /// Days after which a server that has left the configuration, and does not answer, counts as gone for good.

@@ -8,6 +8,7 @@ use crate::service::background_tasks::BackgroundTasks;
 use admin::incident::SavedEvents;
 use admin::ipc::child_context::ChildContext;
 use admin::ipc::message::ToSupervisor;
+use base::stored;
 use base::sys::file;
 use state::config::WorkFile;
 use state::shm::{Ring, Segment};
@@ -81,8 +82,10 @@ impl EventFile {
         let path = self.path.clone();
         self.saved_number = events.last(Ring::Events);
         self.saved_at = Instant::now();
-        let write =
-            move || replace(&path, &serde_json::to_vec(&SavedEvents::of(&events, &[Ring::Events]))?, 0o600);
+        let write = move || {
+            stored::check_file(&path)?;
+            replace(&path, &serde_json::to_vec(&SavedEvents::of(&events, &[Ring::Events]))?, 0o600)
+        };
         match self.writes.start("events".to_owned(), write) {
             Ok(()) => self.is_writing = true,
             failure => self.on_result(failure),

@@ -389,6 +389,16 @@ mod tests {
     use admin::fixtures::{NOW, config, context, segment};
 
     #[test]
+    fn history_of_1_4_0_keeps_each_value() {
+        let handover = include_str!("../../../tests/data/stored/1.4.0/messages/handover.json");
+        let handover: serde_json::Value = serde_json::from_str(handover).unwrap();
+        let lines = handover["history"].as_str().unwrap();
+        let history = History::default();
+        history.restore(lines);
+        assert_eq!(history.lines_after(0), lines);
+    }
+
+    #[test]
     fn day_is_bounded_keeps_short_faults_and_is_restored() {
         let history = History::default();
         let mut saved = String::new();

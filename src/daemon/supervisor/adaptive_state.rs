@@ -14,7 +14,7 @@ use admin::ipc::message::Answer;
 use base::sys::{clock, state_file};
 use base::types::NodeId;
 use routing::route;
-use routing::route::adaptive::{AdaptiveSettings, MAX_STATE};
+use routing::route::adaptive::{AdaptiveSettings, MAX_STATE, StateError};
 use state::config::Config;
 use state::shm::EventKind;
 
@@ -59,8 +59,8 @@ impl AdaptiveStateFile {
 }
 
 impl Supervisor {
-    /// Loads the state of the last run. An unusable file is kept until the next save.
-    pub(super) fn load_adaptive_state(&self) {
+    /// Loads the state of the last run. An unusable file is kept until the next save, and that of a newer version for good.
+    pub(super) fn load_adaptive_state(&mut self) {
         let Some(path) = &self.adaptive_state.path else { return };
         let Some(model) = route::adaptive_model(&self.segment) else { return };
         let text = match state_file::read_text(path, MAX_STATE as u64 + 1) {
@@ -84,6 +84,9 @@ impl Supervisor {
                     "could not use {}, adaptive routing starts anew: {error}",
                     path.display()
                 );
+                if error == StateError::Newer {
+                    self.adaptive_state.path = None;
+                }
             }
         }
     }

@@ -59,7 +59,7 @@ impl Membership {
             .map(|number| inherited_fds::take_inherited_fd(number.parse().map_err(io::Error::other)?));
         let mut required = || fds.next().unwrap_or_else(|| Err(io::ErrorKind::InvalidInput.into()));
         let inboxes =
-            serde_json::from_slice::<Inboxes>(&inherited_fds::read_memory_file(&required()?.into())?)?
+            base::stored::from_json::<Inboxes>(&inherited_fds::read_memory_file(&required()?.into())?)?
                 .install();
         if inboxes.cluster != MAIN_CLUSTER {
             base::log::set_cluster(&inboxes.cluster);

@@ -149,6 +149,7 @@ pub fn check_files(launch: &Launch, loaded: &Loaded) -> Vec<FileProblem> {
     if !config.is_further_cluster() || work_dir.exists() {
         problems.extend(work_dir_problem(&user, &work_dir).map(|problem| problem.of("work_dir")));
     }
+    problems.extend(super::stored_files::find_problems(launch, config));
     let secure = config.ssl || (config.rest_api_enabled && config.rest_api_ssl);
     let verifies = secure || config.backends().iter().any(|backend| backend.tls.is_some());
     for (name, file, is_used) in [

@@ -10,6 +10,7 @@ use admin::ipc::exit_code::{NO_RESTART, RESTART};
 use admin::status_text;
 use base::log::{self, Level, Line};
 use base::net::join_port;
+use base::stored;
 use base::sys::process::{Ending, ProcessId};
 use base::sys::{clock, state_file};
 use base::types::NodeId;
@@ -30,8 +31,7 @@ impl Supervisor {
     /// Reads the events of the last run. An unusable file does not prevent the start.
     pub(super) fn load_events(&self) -> SavedEvents {
         let path = self.files.work_dir.join(WorkFile::Events(self.config.port).name());
-        let saved =
-            state_file::read(&path, MAX_FILE_SIZE).and_then(|json| Ok(serde_json::from_slice(&json)?));
+        let saved = state_file::read(&path, MAX_FILE_SIZE).and_then(|json| stored::from_json(&json));
         saved.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 base::log!(Warning, "could not read the earlier events in {}: {error}", path.display());

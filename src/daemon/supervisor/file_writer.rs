@@ -11,6 +11,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use base::stored;
 use base::sys::process::{self, ProcessId};
 use base::sys::signals::Number;
 use base::sys::{file, poll};
@@ -119,7 +120,8 @@ impl FileWriter {
             }
             let mut queue = self.queue.borrow_mut();
             let Some(FileUpdate { path, content, mode, .. }) = queue.front() else { return true };
-            let write = || file::replace_durably(path, content, *mode);
+            let write =
+                || stored::check_file(path).and_then(|()| file::replace_durably(path, content, *mode));
             match Job::start(write) {
                 Ok(job) => *running = queue.pop_front().map(|update| (job, update)),
                 // The update stays in the queue for the next loop.

@@ -33,6 +33,7 @@ mod shutdown;
 mod spare_workers;
 mod start;
 mod status_file;
+mod stored_files;
 mod unsaved_state;
 mod upgrade;
 mod watchdog_requests;

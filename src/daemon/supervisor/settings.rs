@@ -9,6 +9,7 @@ use super::upgrade::ServiceOwner;
 use admin::ipc::message::{Answer, Request, WorkerCommand};
 use admin::operator::{Change, Entry, OperatorSettings, Setting};
 use admin::{Command, Weight, describe_rule};
+use base::log::{Level, Line};
 use base::sys::{clock, state_file};
 use base::types::NodeId;
 use cluster::failover::{self, DETACHED, Input, NodeStates};
@@ -24,6 +25,8 @@ pub(super) struct SettingsState {
     value: OperatorSettings,
     /// Content of the file: an entry in each line. `None` until the settings are restored.
     saved: Option<String>,
+    /// The lines of that file with settings that only a newer version knows. They have no effect, but are written back.
+    unknown_lines: String,
     /// Generation of the cluster state in which the pending changes were last tried.
     tried_in: Option<u64>,
 }
@@ -79,13 +82,19 @@ impl Supervisor {
             Setting::Pause => self.enforce_pause(is_on, reason),
             Setting::PausedDatabase(name) => self.hold_database(name, |hold| hold.is_paused = is_on)?,
             Setting::DisabledDatabase(name) => self.hold_database(name, |hold| hold.is_disabled = is_on)?,
-            Setting::Rule(name) => match value.as_deref().map(serde_json::from_str::<StatementRule>) {
+            Setting::Rule(name) => match value.as_deref().map(StatementRule::from_json) {
                 Some(Ok(rule)) if rule.name.as_str() != name => {
                     return Err("the rule has two names".to_owned());
                 }
                 Some(Ok(rule)) if self.segment.rules.set(&rule) => {}
                 Some(Ok(_)) => return Err("there are too many rules".to_owned()),
-                Some(Err(error)) => return Err(format!("could not read the rule: {error}")),
+                // The setting itself stays, so that it is saved for the version that understands it, and can be dropped.
+                Some(Err(error)) => {
+                    self.segment.rules.remove(name);
+                    Line::new(Level::Warning, format!("rule {name:?} is disabled: {error}"))
+                        .hint("Run the version that has set the rule, or remove it with \"bctl rules drop\".")
+                        .emit();
+                }
                 None => _ = self.segment.rules.remove(name),
             },
             Setting::Weight(name) => {
@@ -221,8 +230,8 @@ impl Supervisor {
             self.record_node_status(backend.id, 0);
         }
         let saved = self.read_settings();
-        let entries = inherited.unwrap_or_else(|| saved.lines().filter_map(parse_line).collect());
-        for entry in entries {
+        let entries: Vec<_> = saved.lines().filter_map(|line| self.settings.parse_line(line)).collect();
+        for entry in inherited.unwrap_or(entries) {
             if let Answer::Refused(why) = self.adopt(entry.clone()) {
                 base::log!(Warning, "could not restore the setting {:?}: {why}", entry.0);
             }
@@ -256,7 +265,7 @@ impl Supervisor {
         }
         let lines =
             self.settings().to_save().into_iter().filter_map(|entry| serde_json::to_string(&entry).ok());
-        let text: String = lines.map(|line| line + "\n").collect();
+        let text = lines.map(|line| line + "\n").collect::<String>() + &self.settings.unknown_lines;
         if self.service_owner == ServiceOwner::Current
             && self.settings.saved.as_ref().is_some_and(|it| *it != text)
         {
@@ -272,12 +281,21 @@ impl Supervisor {
     }
 }
 
-fn parse_line(line: &str) -> Option<Entry> {
-    let entry = serde_json::from_str(line).ok();
-    if entry.is_none() {
-        base::log!(Warning, "ignored a line of the saved settings in work_dir: {line:?}");
+impl SettingsState {
+    /// Returns the setting in a line of the file, if this version knows it.
+    fn parse_line(&mut self, line: &str) -> Option<Entry> {
+        let json = serde_json::from_str::<serde_json::Value>(line);
+        // An object is the line with the version, which the start has checked.
+        if json.as_ref().is_ok_and(serde_json::Value::is_object) {
+            return None;
+        }
+        let entry = serde_json::from_str(line).ok();
+        if entry.is_none() {
+            base::log!(Warning, "ignored a line of the saved settings in work_dir: {line:?}");
+            self.unknown_lines.extend(json.is_ok().then(|| format!("{line}\n")));
+        }
+        entry
     }
-    entry
 }
 
 fn time_left(rule: &StatementRule) -> Option<Duration> {

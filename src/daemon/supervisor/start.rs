@@ -152,6 +152,7 @@ fn prepare(
     // A shutdown removes the file, except that of a further cluster.
     let follows_crash = has_stale_pid_file && !config.is_further_cluster();
     let membership = prepare_directories(&config, membership)?;
+    prepare_stored_files(launch, &config, inheritance.is_some())?;
     log_panics();
     let mut collector =
         Collector::open(&config).map_err(|error| fatal("could not create the log pipe", error))?;
@@ -227,6 +228,18 @@ fn prepare(
     supervisor.publish_certificates(&[]);
     supervisor.publish_files_state(false, 0);
     Ok(supervisor)
+}
+
+/// Refuses state files that this version must not use, and converts those of earlier versions.
+fn prepare_stored_files(launch: &Launch, config: &Config, is_upgrade: bool) -> Result<(), Failure> {
+    if let Some(problem) = super::stored_files::find_problems(launch, config).first() {
+        return Err(Failure { text: problem.to_string(), exit: exit::FATAL });
+    }
+    // In an upgrade, the files still belong to the old program.
+    if !is_upgrade {
+        state::earlier_versions::convert_work_dir(&launch.working_path(&config.work_dir));
+    }
+    Ok(())
 }
 
 /// Creates the directories that a service with several clusters needs. Returns the membership in that service.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::file_writer::FileUpdate;
 use base::log::emit;
+use base::stored;
 use base::sys::state_file;
 use base::types::NodeId;
 use cluster::status_file::{self, MAX_BYTES, SavedStatus};
@@ -30,7 +31,7 @@ struct StatusAddresses {
 fn renumber(status_path: &Path, bytes: &[u8], config: &Config) -> Option<String> {
     let path = status_path.with_file_name(WorkFile::StatusAddresses.name());
     let saved: io::Result<StatusAddresses> =
-        state_file::read(&path, MAX_ADDRESS_BYTES).and_then(|json| Ok(serde_json::from_slice(&json)?));
+        state_file::read(&path, MAX_ADDRESS_BYTES).and_then(|json| stored::from_json(&json));
     if let Err(error) = &saved
         && error.kind() != io::ErrorKind::NotFound
     {
@@ -88,4 +89,11 @@ pub(super) fn updates(
         FileUpdate { path, content: saved.status.into_bytes(), mode: 0o644, label: "backend status file" },
         addresses,
     ]
+}
+
+#[test]
+fn addresses_of_1_4_0_keep_each_value() {
+    let sample = include_bytes!("../../../tests/data/stored/1.4.0/pgbalancer_status.json");
+    let read: StatusAddresses = base::stored::from_json(sample).unwrap();
+    assert_eq!(serde_json::json!(read), serde_json::from_slice::<serde_json::Value>(sample).unwrap());
 }

@@ -286,7 +286,7 @@ impl MainSettings {
             return Ok(None);
         };
         let path = inboxes.path(&inboxes.cluster, ClusterFile::Settings);
-        let read = || Ok(serde_json::from_slice(&std::fs::read(&path)?)?);
+        let read = || base::stored::from_json(&std::fs::read(&path)?);
         read().map(Some).map_err(|error| load::unreadable(&path, &error))
     }
 

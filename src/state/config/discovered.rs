@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::field::{ConfigField, Field};
 use super::{BackendDiscovery, Config, Note, PerNode};
 use crate::config::WorkFile;
+use base::stored;
 use base::sys::{file, state_file};
 use base::types::{MAX_NODES, NodeId};
 
@@ -25,8 +26,10 @@ pub struct DiscoveredNode {
     pub host: String,
     pub port: u16,
     /// False if the source excludes the server from load balancing.
+    #[serde(default)]
     pub takes_reads: bool,
     /// True if the source no longer has the server. It keeps its ID in case it returns.
+    #[serde(default)]
     pub is_gone: bool,
 }
 
@@ -84,7 +87,7 @@ pub(super) fn apply(config: &mut Config) -> Option<Note> {
 pub fn read_nodes(path: &Path) -> Result<Vec<DiscoveredNode>, String> {
     let unusable = |why: String| format!("file {} is ignored: {why}", path.display());
     match state_file::read(path, MAX_FILE_SIZE) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| unusable(error.to_string())),
+        Ok(bytes) => stored::from_json(&bytes).map_err(|error| unusable(error.to_string())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(unusable(error.to_string())),
     }

@@ -1,8 +1,10 @@
 //! Rules of operators for statements, and the counts of each worker for them.
 
+use std::io;
 use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 use strum::EnumCount;
 
 use super::Generation;
@@ -65,6 +67,36 @@ impl StatementRule {
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
+
+    /// Reads a rule that any version has saved or sent.
+    ///
+    /// # Errors
+    /// This version cannot apply the rule as it was meant. Without one of its conditions, it would hit other clients.
+    pub fn from_json(text: &str) -> io::Result<StatementRule> {
+        // A shortened reason changes no effect. `begins_late` was an optimization of releases 1.1 and 1.2.
+        const HARMLESS: [&str; 2] = ["reason", "begins_late"];
+        let given: Map<String, Value> = base::stored::from_json(text.as_bytes())?;
+        let rule: StatementRule = serde_json::from_str(text)?;
+        let understood = json!(rule);
+        let unset = [Value::Null, json!(false), json!(0), json!(""), json!([]), json!({})];
+        let is_lost = |(name, value): &(&String, &Value)| {
+            understood.get(name) != Some(value)
+                && !unset.contains(value)
+                && !HARMLESS.contains(&name.as_str())
+                && *name != "format_version"
+        };
+        if let Some((name, _)) = given.iter().find(is_lost) {
+            return Err(io::Error::other(format!("this version does not understand its field {name:?}")));
+        }
+        if rule.conditions() == StatementRule::default().conditions() {
+            return Err(io::Error::other("it has no condition"));
+        }
+        Ok(rule)
+    }
+
+    fn conditions(&self) -> impl PartialEq + use<> {
+        (self.fingerprint, self.user, self.database, self.application, self.tag)
+    }
 }
 
 /// A number that each worker has for each rule.
@@ -119,9 +151,8 @@ impl RuleRegion {
     pub fn set(&self, rule: &StatementRule) -> bool {
         let is_free = |id: &u64| self.rules[row_of(*id)].get().id == 0;
         let mut new_ids = ((self.generation.get() + 1) * STATEMENT_RULES as u64..).take(STATEMENT_RULES);
-        let conditions = |it: &StatementRule| (it.fingerprint, it.user, it.database, it.application, it.tag);
         let known = self.find(rule.name.as_str()).and_then(|known| {
-            if conditions(&known) == conditions(rule) {
+            if known.conditions() == rule.conditions() {
                 Some(known.id)
             } else {
                 new_ids.nth(row_of(known.id))

@@ -169,6 +169,7 @@ pub struct Observation {
     /// The primary according to the member's own checks, or else the last primary that it had.
     pub last: Option<Primary>,
     /// The nodes that have failed for it.
+    #[serde(default)]
     pub failed: Vec<NodeId>,
     /// The list of nodes to which the numbers above refer.
     #[serde(default)]

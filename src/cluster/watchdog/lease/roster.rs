@@ -17,9 +17,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{Observation, Primary};
 use crate::promotion::SharedRecord;
+use base::stored::UnknownFields;
 use state::shm::{AddressHashes, MAX_MEMBERS, Renumbering};
 
 /// Members, leader and primary.
+///
+/// A missing `primary`, `revoked_in` or `leader` must not read as `None`, because that would grant leases or free the lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
     /// Increases with each change of the list of members, of the primary, or of `revoked_in`.
@@ -27,18 +30,23 @@ pub struct Roster {
     /// The oldest term whose members may still renew their leases among themselves. That needs all members of
     /// a term, and each earlier term has at least one member that knows of its end.
     pub(super) oldest_open_term: u64,
+    #[serde(deserialize_with = "Option::deserialize")]
     pub(super) primary: Option<Primary>,
     /// The list of nodes to which the number of `primary` refers.
     #[serde(default)]
     nodes: AddressHashes,
     /// The term since which no leases are granted.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub(super) revoked_in: Option<u64>,
     /// Name of the member that has the lock.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub leader: Option<String>,
     pub(super) members: BTreeMap<String, Entry>,
     /// What the leader's replication check has recorded of the primary and of replaced servers, for the other members to merge.
     #[serde(default)]
     pub record: Option<SharedRecord>,
+    #[serde(flatten)]
+    unknown: UnknownFields,
 }
 
 /// Identity and address of a member.
@@ -66,6 +74,8 @@ pub(super) struct Entry {
     pub(super) term: u64,
     /// What the checks of this member have seen of the servers.
     pub(super) seen: Observation,
+    #[serde(flatten)]
+    unknown: UnknownFields,
 }
 
 /// A decision of the leader.
@@ -202,6 +212,8 @@ impl Update {
         // use the lock, because its claim and decision may be outdated.
         let is_in_order = self.is_silent(&roster, name) || known.renewals(name).is_none();
         let Some(entry) = roster.members.get_mut(name) else { return roster };
+        // What a newer version has said of itself under this name is not true of this program.
+        entry.unknown.clear();
         entry.contact = contact.clone();
         entry.seen = self.seen.clone();
         entry.renewals = entry.renewals.wrapping_add(1);

@@ -31,6 +31,26 @@ fn participant(id: usize) -> Participant {
     participant
 }
 
+#[test]
+fn roster_keeps_unknown_fields_and_needs_its_revocation() {
+    let sample = include_str!("../../../../tests/data/stored/1.4.0/etcd.json");
+    let newer = sample
+        .replace(r#""leader":"#, r#""added":1,"leader":"#)
+        .replace(r#""joined_in":"#, r#""added":2,"joined_in":"#);
+    let update = Update {
+        contact: Contact::default(),
+        seen: Observation::default(),
+        known: Roster::default(),
+        may_take_name: false,
+        claim: roster::Claim::Keep,
+        decision: None,
+        offer: None,
+    };
+    let written = serde_json::json!(update.apply(Some(base::stored::from_json(newer.as_bytes()).unwrap())));
+    assert!(written["added"] == 1 && written["members"]["lb1:9999"]["added"] == 2, "{written}");
+    assert!(base::stored::from_json::<Roster>(sample.replace("revoked_in", "other").as_bytes()).is_err());
+}
+
 #[derive(Default)]
 struct Member {
     participant: Participant,

@@ -159,6 +159,7 @@ pub async fn receive<T: DeserializeOwned>(
     }
     let mut bytes = vec![0; length];
     fill(stream, &mut bytes).await?;
+    base::stored::check_version(&bytes)?;
     // The error of the parser would quote the message in the log.
     serde_json::from_slice(&bytes).map_err(|_| io::Error::other("could not parse a message"))
 }

@@ -2,15 +2,19 @@
 //!
 //! It must never be older than the term that the member has confirmed. It needs no `fsync`: a reboot changes the ID of the instance.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufReader, Write};
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use admin::ipc::message::ToSupervisor;
+use base::stored;
 use base::sys::state_file;
 use cluster::watchdog::lease::Roster;
 use state::config::{Config, WorkFile};
+
+/// More bytes than the record of the largest cluster has.
+const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// The file with the copy.
 pub(super) struct SavedRoster {
@@ -26,8 +30,7 @@ impl SavedRoster {
 
     /// Ignores a file that another user can write, and one that could not have been replaced.
     pub(super) fn load(&self) -> Option<Roster> {
-        let file = state_file::open(&self.path, File::options().read(true)).ok()?;
-        let roster = serde_json::from_reader(BufReader::new(file)).ok()?;
+        let roster = stored::from_json(&state_file::read(&self.path, MAX_FILE_BYTES).ok()?).ok()?;
         self.write(&roster).ok().map(|()| roster)
     }
 

@@ -43,9 +43,9 @@ pub(crate) trait Store: Send {
         let end = Instant::now() + TIMEOUT;
         while Instant::now() < end {
             let (text, version) = self.read()?;
-            let stored = (!text.is_empty()).then(|| serde_json::from_slice(&text)).transpose();
-            let roster =
-                update.apply(stored.map_err(|error| format!("invalid record of the members: {error}"))?);
+            let stored = (!text.is_empty()).then(|| base::stored::from_json(&text)).transpose();
+            let roster = update
+                .apply(stored.map_err(|error| format!("could not read the record of the members: {error}"))?);
             if self.replace(version, &roster)? {
                 return Ok(roster);
             }

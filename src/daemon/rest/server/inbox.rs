@@ -40,7 +40,7 @@ async fn accept_one(server: &Rc<RestServer>, inbox: &AsyncFd<OwnedFd>) -> io::Re
         return Ok(());
     };
     let socket = UnixStream::from_std(socket.into())?;
-    match serde_json::from_str(&request)? {
+    match base::stored::from_json(request.as_bytes())? {
         ClusterRequest::Http(client) => super::relay::accept(server, socket, client),
         // After an error the connection closes, which the console reports.
         ClusterRequest::Console(request) => {

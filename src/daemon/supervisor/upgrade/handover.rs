@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::{InheritedFds, Predecessor, ServiceOwner};
 use crate::supervisor::event_loop::Supervisor;
 use admin::incident::SavedEvents;
-use admin::operator::{Entry, Setting, known_items};
+use admin::operator::{Entry, Setting};
 use auth::oauth;
+use base::stored::{self, known_items};
 use base::sys::clock;
 use base::sys::inherited_fds::{self, create_memory_file, read_memory_file};
 use state::shm::{NodeAddresses, Renumbering, Ring, UpgradeStage};
@@ -62,7 +63,7 @@ impl Supervisor {
         if inheritance.is_some() {
             let json =
                 take_file(STATE)?.ok_or_else(|| io::Error::other("the old program has passed no state"))?;
-            let handover: Handover = serde_json::from_slice(&json)?;
+            let handover: Handover = stored::from_json(&json)?;
             // The two programs exchange the states of the nodes by their numbers.
             let addresses = self.config.node_addresses();
             if let Some(changes) = Renumbering::between(&handover.node_addresses, &addresses) {
@@ -96,4 +97,11 @@ fn take_file(variable: &str) -> io::Result<Option<Vec<u8>>> {
     let Some(number) = inherited_fds::take_variable(variable) else { return Ok(None) };
     let fd = inherited_fds::take_inherited_fd(number.to_string_lossy().parse().map_err(io::Error::other)?)?;
     read_memory_file(&fd.into()).map(Some)
+}
+
+#[test]
+fn state_of_1_4_0_keeps_each_value() {
+    let sample = include_bytes!("../../../../tests/data/stored/1.4.0/messages/handover.json");
+    let read: Handover = base::stored::from_json(sample).unwrap();
+    assert_eq!(serde_json::json!(read), serde_json::from_slice::<serde_json::Value>(sample).unwrap());
 }

@@ -14,6 +14,8 @@ use super::settings::AdaptiveSettings;
 use base::types::NodeId;
 
 const HEAD: &str = "pgbalancer-ai 1";
+/// The first words of the lines that this version knows. Other lines come from a newer version, and are skipped.
+const KINDS: [&str; 4] = ["typical", "node", "class", "group"];
 /// Maximum size of the text in bytes.
 pub const MAX_STATE: usize = 4 << 20;
 /// Means with a lower weight in samples are not saved.
@@ -25,7 +27,10 @@ pub enum StateError {
     /// Longer than any valid state.
     #[error("the file is longer than {MAX_STATE} bytes; delete it")]
     TooLong,
-    /// Another kind of file, or another version.
+    /// The file must be kept for the version that has written it.
+    #[error("a newer pgbalancer has written it, so it is not overwritten")]
+    Newer,
+    /// Another kind of file.
     #[error("the first line is not \"{HEAD} <number of nodes>\"; delete the file")]
     Head,
     /// The number of nodes has changed, so the numbers may mean other nodes.
@@ -109,6 +114,10 @@ impl<'a> Model<'a> {
     /// # Errors
     /// The text is too long, malformed, or for another number of nodes.
     pub fn import(&self, settings: &AdaptiveSettings, text: &str, now: u64) -> Result<(), StateError> {
+        let version = text.strip_prefix("pgbalancer-ai ").and_then(|rest| rest.split_whitespace().next());
+        if version.is_some_and(|version| version != "1") {
+            return Err(StateError::Newer);
+        }
         if text.len() > MAX_STATE {
             return Err(StateError::TooLong);
         }
@@ -119,7 +128,9 @@ impl<'a> Model<'a> {
             return Err(StateError::Nodes(nodes, self.nodes));
         }
         let item = |(number, line)| self.item(line, now).ok_or(StateError::Line(number));
-        let items = (2..).zip(lines).map(item).collect::<Result<Vec<_>, _>>()?;
+        let is_known =
+            |(_, line): &(usize, &str)| KINDS.iter().any(|kind| line.split(' ').next() == Some(kind));
+        let items = (2..).zip(lines).filter(is_known).map(item).collect::<Result<Vec<_>, _>>()?;
         self.reset();
         for (item, mean) in items {
             let store = |word: Option<&AtomicU64>| {

@@ -237,6 +237,26 @@ fn exported_state_survives_restart() {
 }
 
 #[test]
+fn state_file_of_each_release_keeps_each_value() {
+    let words = words(1, 11);
+    let model = Model::new(&words, 1, 11).unwrap();
+    let settings = AdaptiveSettings::default();
+    // The model keeps a weight in steps of a sixteenth.
+    let measurement = |line: &str| {
+        let (name_and_mean, weight) = line.rsplit_once(' ').unwrap();
+        format!("{name_and_mean} {}", (weight.parse::<f32>().unwrap() * 16.0).round())
+    };
+    let measurements =
+        |text: &str| text.lines().skip(1).map(measurement).collect::<std::collections::BTreeSet<_>>();
+    let samples = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/stored");
+    for release in std::fs::read_dir(samples).unwrap().map(|it| it.unwrap().path()).filter(|it| it.is_dir()) {
+        let sample = std::fs::read_to_string(release.join("ai_state")).unwrap();
+        assert_eq!(model.import(&settings, &format!("{sample}added 1 1\n"), SECOND), Ok(()), "{release:?}");
+        assert_eq!(measurements(&model.export(&settings, SECOND)), measurements(&sample));
+    }
+}
+
+#[test]
 fn invalid_state_file_is_rejected_as_a_whole() {
     let words = words(1, 2);
     let model = Model::new(&words, 1, 2).unwrap();
@@ -246,7 +266,7 @@ fn invalid_state_file_is_rejected_as_a_whole() {
     let head = "pgbalancer-ai 1 2\n";
     for (text, error) in [
         (String::new(), StateError::Head),
-        ("pgbalancer-ai 2 2\n".to_owned(), StateError::Head),
+        ("pgbalancer-ai 2 2\n".to_owned(), StateError::Newer),
         ("pgbalancer-ai 1 3\n".to_owned(), StateError::Nodes(3, 2)),
         (format!("{head}typical 1 1\nnode 2 speed 1 1\n"), StateError::Line(3)),
         (format!("{head}node 1 speed -1 1\n"), StateError::Line(2)),
@@ -256,7 +276,6 @@ fn invalid_state_file_is_rejected_as_a_whole() {
         (format!("{head}node 1 health 1 1\n"), StateError::Line(2)),
         (format!("{head}class 0 all 1 1\n"), StateError::Line(2)),
         (format!("{head}group 4 all 1 1\n"), StateError::Line(2)),
-        (format!("{head}\n"), StateError::Line(2)),
         (format!("{head}{}", "typical 1 1\n".repeat(1 << 19)), StateError::TooLong),
     ] {
         assert_eq!(model.import(&settings, &text, now), Err(error), "{text:.80}");
