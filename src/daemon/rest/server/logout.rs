@@ -19,6 +19,7 @@ use crate::rest::{ApiError, RequestHead};
 use crate::service::json;
 use admin::ipc::child_context::ChildContext;
 use auth::token::{Claims, TokenError};
+use base::stored;
 use base::sys::{clock, file, state_file};
 use state::config::WorkFile;
 
@@ -67,7 +68,7 @@ impl Logouts {
     fn read(path: &Path) -> io::Result<Logouts> {
         match state_file::read(path, MAX_FILE_SIZE) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Logouts::default()),
-            bytes => Ok(serde_json::from_slice(&bytes?)?),
+            bytes => stored::from_json(&bytes?),
         }
     }
 
@@ -113,6 +114,7 @@ impl RestServer {
         let (path, text) = (path(&self.context.borrow()), json::text(&*self.logouts.borrow()));
         let saved = spawn_blocking(move || {
             let _turn = turn;
+            stored::check_file(&path)?;
             file::replace_durably(&path, text.as_bytes(), 0o600)
         });
         let warning = saved.await.unwrap_or_else(|error| Err(error.into())).err().map(|error| {
