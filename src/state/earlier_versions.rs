@@ -9,7 +9,7 @@ use std::{fs, io};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use crate::config::{Config, WorkFile};
+use crate::config::{self, Config, WorkFile};
 use base::stored;
 use base::sys::{file, state_file, twin_file};
 use base::types::NodeId;
@@ -117,7 +117,7 @@ pub fn find_move_problem(config: &Config) -> Option<(String, String)> {
         && !current.iter().any(is_configured)
         && !config.has_external_manager();
     let lines = current.iter().map(|MovedNode { id, host, port }| {
-        format!("backend_hostname{id} = '{host}', backend_port{id} = {port}")
+        format!("backend_hostname{id} = {}, backend_port{id} = {port}", config::quote(host))
     });
     is_outdated.then(|| {
         (
