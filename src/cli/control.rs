@@ -196,7 +196,7 @@ fn wait_for_successor(file: &PidFile, old: ProcessId, before: Option<u64>) -> u8
     exit::FATAL
 }
 
-/// Stops the running pgbalancer and waits for its end. A misspelt parameter in the file does not prevent that.
+/// Stops the running pgbalancer and waits for its end. Errors in the file prevent that only if they concern the pid file.
 pub(super) fn stop(path: &Path, mode: StopMode) -> u8 {
     let pid_file_name = match config::load(path) {
         Err(InvalidConfig { errors, pid_file_name: Some(name), .. }) => {

@@ -62,7 +62,8 @@ fn misspelt_parameter_does_not_prevent_a_stop() {
     let refused = tools::run(&mut balancer.command(&["-m", "fast", "stop"]));
     assert!(!refused.ok && refused.err.contains("did you mean pid_file_name?"), "{}", refused.err);
 
-    balancer.rewrite(|_| Conf::of(shared()).set("default_poolsize", "5"));
+    let mistyped = Conf::of(shared()).set("log_statement", "none").set("memory_cache_enabled", "off;");
+    balancer.rewrite(|_| mistyped.set("default_poolsize", "5"));
     let (output, status) = balancer.stop_by_command("fast");
     let told = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && status.success(), "{told}");

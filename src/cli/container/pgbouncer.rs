@@ -77,7 +77,7 @@ pub(super) fn read(variables: &mut Variables, options: &mut Options) -> Vec<(Str
             Err(_) => variables.mistakes.push(format!("{variable}: must be a whole number, not \"{value}\"")),
         }
     }
-    if find(variables, "pool_mode").is_none_or(|(_, mode)| !mode.eq_ignore_ascii_case("session")) {
+    if !pool_mode(variables, options).is_some_and(|mode| mode.eq_ignore_ascii_case("session")) {
         refuse_resets_between_transactions(variables);
     }
     keep_server_tls(variables, options);
@@ -134,6 +134,13 @@ fn refuse_stricter_logins(variables: &mut Variables) {
     }
 }
 
+/// Returns the pool mode that takes precedence, if one is set.
+fn pool_mode(variables: &mut Variables, options: &Options) -> Option<String> {
+    let of_option = options.settings.iter().rev().find_map(|setting| setting.strip_prefix("pool_mode="));
+    let own = of_option.or_else(|| variables.peek("PGPOOL_PARAMS_POOL_MODE")).map(str::to_owned);
+    own.or_else(|| find(variables, "pool_mode").map(|(_, mode)| mode))
+}
+
 /// With these values, pgbouncer ends a `SET app.tenant` with its transaction. We keep it until the client disconnects, so the
 /// application's next request on that connection would see the rows of that tenant.
 fn refuse_resets_between_transactions(variables: &mut Variables) {
@@ -142,6 +149,8 @@ fn refuse_resets_between_transactions(variables: &mut Variables) {
         find_value(variables, "server_lifetime", &ZERO),
     ];
     for variable in resets.into_iter().flatten() {
+        // This counts as a use, so no warning follows.
+        variables.plain(&variable);
         variables.mistakes.push(format!(
             "{variable} is not supported, and without it a SET would outlast its transaction: use SET LOCAL in the \
              application, and remove the variable"

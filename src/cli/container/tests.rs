@@ -188,12 +188,15 @@ fn stricter_settings_of_pgbouncer_are_not_dropped() {
     for text in ["SERVER_RESET_QUERY_ALWAYS=1", "SERVER_LIFETIME=0"] {
         assert!(with_url(text).1.mistakes[0].contains("a SET would outlast its transaction"), "{text}");
         assert!(with_url(&format!("POOL_MODE=session {text}")).1.mistakes.is_empty(), "{text}");
+        let overridden = format!("POOL_MODE=session PGPOOL_PARAMS_POOL_MODE=transaction {text}");
+        assert_eq!(with_url(&overridden).1.mistakes.len(), 1, "{text}");
     }
 }
 
 #[test]
 fn zeros_of_pgbouncer_are_not_turned_into_their_opposite() {
-    let (options, variables) = with_url("SERVER_LIFETIME=0 RESERVE_POOL_SIZE=5 RESERVE_POOL_TIMEOUT=0");
+    let (options, variables) =
+        with_url("POOL_MODE=session SERVER_LIFETIME=0 RESERVE_POOL_SIZE=5 RESERVE_POOL_TIMEOUT=0");
     assert!(!options.settings.iter().any(|it| it.contains("lifetime") || it.contains("reserve_pool")));
     assert_eq!(variables.warnings.len(), 3, "{:?}", variables.warnings);
 }

@@ -53,7 +53,7 @@ pub(super) fn parse_line(text: &str) -> Result<Line<'_>, String> {
     if is_end(text) {
         return Ok(Line::Empty);
     }
-    let (name, rest) = text.split_at(text.find(|c: char| !is_name(c)).unwrap_or(text.len()));
+    let (name, rest) = split_name(text);
     if !name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
         return Err(format!("the line does not begin with the name of a parameter: \"{}\"", short(text)));
     }
@@ -79,8 +79,11 @@ pub(super) const NEEDS_QUOTES: &str =
 
 const NOT_CLOSED: &str = "the quote is not closed";
 
-fn is_name(c: char) -> bool {
-    c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-')
+/// Returns the name with which a line begins, which may be empty, and the rest.
+pub(super) fn split_name(text: &str) -> (&str, &str) {
+    let text = text.trim_start();
+    let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
+    text.split_at(text.find(|c| !is_name(c)).unwrap_or(text.len()))
 }
 
 /// True if only blanks or a comment follow.

@@ -122,6 +122,7 @@ fn build(
         notes: Vec::new(),
         errors: Vec::new(),
         mistakes: Vec::new(),
+        first_words: Vec::new(),
         has_include_cycle: false,
     };
     lines.read_text(text, file, 0);
@@ -152,13 +153,6 @@ fn build(
     } else if !builder.config.further_clusters().is_empty() {
         builder.config.cluster = Some(MAIN_CLUSTER.to_owned());
     }
-    // If the name of the pid file is misspelt, its default may belong to another instance.
-    let harmless_errors = match builder.config.profile {
-        Profile::Recommended => {
-            builder.unknown_names.iter().filter(|(name, _)| !name.resembles("pid_file_name")).count()
-        }
-        _ => 0,
-    };
     builder.report_unknown_names();
     builder.report_mistakes();
     let doubled_quotes = builder.check_doubled_quotes(&lines.settings);
@@ -192,7 +186,11 @@ fn build(
             old_defaults,
         })
     } else {
-        let pid_file_name = (errors.len() == harmless_errors).then(|| config.pid_file_name.clone());
+        // After an error in a line that decides about the pid file, the name that remains may belong to another instance.
+        let is_in_doubt = lines.first_words.iter().any(|(place, word)| {
+            names::may_move_pid_file(word) && errors.iter().any(|error| error.place.as_ref() == Some(place))
+        });
+        let pid_file_name = (!is_in_doubt).then(|| config.pid_file_name.clone());
         Err(InvalidConfig { notes, errors, pid_file_name })
     }
 }
@@ -249,6 +247,8 @@ struct SettingsReader<'a> {
     notes: Vec<Note>,
     errors: Vec<ConfigError>,
     mistakes: Vec<Mistake>,
+    /// The name with which each line begins, even if the rest of it is invalid.
+    first_words: Vec<(FilePosition, String)>,
     /// Set if files include each other; following every path would take exponential time.
     has_include_cycle: bool,
 }
@@ -257,7 +257,11 @@ impl SettingsReader<'_> {
     fn read_text(&mut self, text: &str, file: &Path, depth: usize) {
         for (line, text) in (1..).zip(text.split('\n')) {
             let place = FilePosition { file: file.to_owned(), line };
-            match lexer::parse_line(text) {
+            let parsed = lexer::parse_line(text);
+            if parsed != Ok(Line::Empty) {
+                self.first_words.push((place.clone(), lexer::split_name(text).0.to_owned()));
+            }
+            match parsed {
                 Ok(Line::Empty) => {}
                 Ok(Line::Set { value, .. } | Line::Include(value)) if user_file::is_garbled(&value) => {
                     self.errors

@@ -137,7 +137,7 @@ impl std::error::Error for ConfigError {}
 pub struct InvalidConfig {
     pub errors: Vec<ConfigError>,
     pub notes: Vec<Note>,
-    /// The value of this parameter, if the only errors are unknown names that cannot be meant to set it.
+    /// The value of this parameter, unless a line with an error may be meant to change it.
     pub pid_file_name: Option<String>,
 }
 

@@ -250,11 +250,6 @@ impl UnknownName {
         UnknownName { name: name.to_owned(), suggestion: nearest(base).map(suggest).unwrap_or_default() }
     }
 
-    /// True if this is probably a misspelling of `parameter`.
-    pub(super) fn resembles(&self, parameter: &str) -> bool {
-        nearest(split_number(&self.name).0).is_some_and(|param| param.name == parameter)
-    }
-
     /// True if the name is a syntax error for pgpool-II, such as `log-statement`.
     pub(super) fn is_malformed(&self) -> bool {
         self.name.contains(['-', '.'])
@@ -269,6 +264,14 @@ impl UnknownName {
     pub(super) fn error(&self) -> String {
         format!("unknown parameter {}{}", self.name, self.suggestion)
     }
+}
+
+/// True if a line that begins with this name may be meant to change the path of the pid file.
+pub(super) fn may_move_pid_file(name: &str) -> bool {
+    !name.starts_with(|c: char| c.is_ascii_alphabetic())
+        || name.eq_ignore_ascii_case("include")
+        || nearest(split_number(name).0)
+            .is_some_and(|param| ["pid_file_name", "profile"].contains(&param.name))
 }
 
 /// Returns the parameter with the most similar name, if the difference is small.

@@ -157,7 +157,7 @@ a warning, as in pgpool-II.
 
 With `profile = recommended`, a mistyped value is an error: `log_statement = none`, `child_life_time = 5 min`, typographic quotes,
 or a missing value. pgpool-II accepts these lines, and takes every invalid boolean value as `on`. Without the profile, they have that
-meaning and get a warning. `memory_cache_enabled = off;` and `memory_cache_enabled: off` are errors in every file.
+meaning and get a warning, except for parameters that only pgbalancer has. `memory_cache_enabled = off;` and `memory_cache_enabled: off` are errors in every file.
 
 ## Parameters that most sites need
 
