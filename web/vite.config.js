@@ -8,12 +8,12 @@ const LICENCES = ['preact', 'uplot'].map((name) => `${name}\n\n${readFileSync(`n
 export default defineConfig({
   // Relative links also work behind a proxy that serves the dashboard in a folder.
   base: './',
-  esbuild: { jsx: 'automatic', jsxImportSource: 'preact', legalComments: 'inline' },
+  oxc: { jsx: { runtime: 'automatic', importSource: 'preact' } },
   build: {
     target: 'es2022',
     modulePreload: false,
-    rollupOptions: {
-      output: { entryFileNames: 'app.js', assetFileNames: 'app[extname]', banner: `/*!\n${LICENCES.join('\n\n')}\n*/` },
+    rolldownOptions: {
+      output: { entryFileNames: 'app.js', assetFileNames: 'app[extname]', postBanner: `/*!\n${LICENCES.join('\n\n')}\n*/` },
     },
   },
   // `npm run dev` serves the source, with the data of a running server. That refuses requests from pages with

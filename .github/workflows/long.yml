@@ -23,7 +23,7 @@ jobs:
           # The first tier with these versions.
           - for version in 13 14 16 17 18; do make test PGVERSION=$version || exit; done
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The scripts create network namespaces and containers, and keep the files of servers in memory.
       options: --privileged --init --tmpfs /dev/shm:rw,exec,size=12g,mode=1777 --tmpfs /run
     steps:

@@ -15,7 +15,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The scripts create network namespaces and containers, and keep the files of servers in memory.
       options: --privileged --init --tmpfs /dev/shm:rw,exec,size=12g,mode=1777 --tmpfs /run
     steps:

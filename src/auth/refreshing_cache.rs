@@ -107,7 +107,7 @@ struct Claim<C: RefreshingCache>(C);
 impl<C: RefreshingCache> Claim<C> {
     fn take(cache: &C, now: u64) -> Option<Claim<C>> {
         let claim = |until: u64| (until <= now).then_some(now.saturating_add(C::CLAIM_TIME));
-        cache.claimed_until().fetch_update(Ordering::AcqRel, Ordering::Acquire, claim).ok()?;
+        cache.claimed_until().try_update(Ordering::AcqRel, Ordering::Acquire, claim).ok()?;
         Some(Claim(cache.clone()))
     }
 

@@ -7,8 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 use std::{fmt, io};
 
-use argon2::password_hash::{PasswordHash, PasswordVerifier};
-use argon2::{Argon2, Params};
+use argon2::{Argon2, Params, PasswordHash, PasswordVerifier};
 use zeroize::Zeroizing;
 
 use super::pcp_conf;
@@ -179,14 +178,13 @@ mod tests {
                          WG5d8oPm3OtcPnkdi4Uo7BkeZkBFzpcXkuLmtbsT4qY=:wfPLwcE6nTWhTAmQ7tl2KeoiWGPlZqQxSrmfPwDl2dU=";
 
     fn argon2(password: &str) -> String {
-        use argon2::password_hash::{PasswordHasher, SaltString};
-        let salt = SaltString::encode_b64(b"0123456789abcdef").unwrap();
+        use argon2::PasswordHasher;
         let hasher = Argon2::new(
             argon2::Algorithm::Argon2id,
             argon2::Version::V0x13,
             Params::new(64, 1, 1, None).unwrap(),
         );
-        hasher.hash_password(password.as_bytes(), &salt).unwrap().to_string()
+        hasher.hash_password_with_salt(password.as_bytes(), b"0123456789abcdef").unwrap().to_string()
     }
 
     #[test]

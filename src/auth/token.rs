@@ -90,8 +90,8 @@ impl Tokens {
         let key: Zeroizing<[u8; 32]> = Zeroizing::new(key.into());
         let id = Sha256::new().chain_update(b"pgbalancer key id").chain_update(secret).finalize();
         Tokens {
-            encoding: EncodingKey::from_secret(&*key),
-            decoding: DecodingKey::from_secret(&*key),
+            encoding: EncodingKey::from_secret(&*key).expect("a hash is never empty"),
+            decoding: DecodingKey::from_secret(&*key).expect("a hash is never empty"),
             key_id: short_hex(&id),
             stamp_key: Sha256::new().chain_update(b"pgbalancer account").chain_update(secret),
         }

@@ -13,12 +13,12 @@ runs:
     - uses: dtolnay/rust-toolchain@master
       id: rust
       with:
-        toolchain: 1.95.0
+        toolchain: 1.100.0
         components: clippy, rustfmt
     # That of Debian 12 is too old to build the dashboard.
     - uses: actions/setup-node@v4
       with:
-        node-version: 20
+        node-version: 26
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none

@@ -129,7 +129,7 @@ impl Inboxes {
         message: &impl Serialize,
         connection: BorrowedFd<'_>,
     ) -> io::Result<()> {
-        let mut datagram = postcard::to_allocvec(message).map_err(io::Error::other)?;
+        let mut datagram = postcard::to_vec(message).map_err(io::Error::other)?;
         let signature = self.signature(cluster, inbox, &datagram, connection)?.finalize();
         datagram.extend(signature.into_bytes());
         // Unread datagrams count against their sender, so one socket for all would let a full cluster block the others.
@@ -275,7 +275,7 @@ fn arrival_of_1_4_0_keeps_each_value_and_allows_additions() {
     };
     for additions in ["", r#"{"added":1}"#] {
         let arrival = receive(additions).unwrap();
-        assert_eq!(postcard::to_allocvec(&arrival).unwrap(), sample);
+        assert_eq!(postcard::to_vec(&arrival).unwrap(), sample);
         // The bytes would stay the same if two fields of one type changed places.
         let Arrival { peer, is_proxied, peer_uid, has_read_only_port, tls, input } = arrival;
         assert!(matches!(peer, Peer::Ip(address) if address.ip().is_loopback()));

@@ -128,7 +128,7 @@ impl Mailbox {
     /// Sends a message. If that fails, the connection is closed, and the time limits of both workers apply.
     fn post(&self, worker: usize, message: &[u8], socket: Option<Socket>, origin: Option<Origin>) {
         let Some(outbox) = self.outboxes.get(worker) else { return };
-        let datagram = postcard::to_allocvec(&(origin, message)).map_err(io::Error::other);
+        let datagram = postcard::to_vec(&(origin, message)).map_err(io::Error::other);
         let sent =
             datagram.and_then(|it| send_with_descriptor(outbox, &it, socket.as_ref().map(AsFd::as_fd)));
         if let Err(error) = sent {

@@ -57,7 +57,7 @@ impl CatalogSocket {
     /// # Errors
     /// The request is too long, or the catalog process does not keep up.
     pub fn send(&self, request: &CatalogMessage) -> io::Result<()> {
-        let packet = Zeroizing::new(postcard::to_allocvec(request).map_err(io::Error::other)?);
+        let packet = Zeroizing::new(postcard::to_vec(request).map_err(io::Error::other)?);
         if packet.len() > MAX_REQUEST {
             return Err(io::ErrorKind::InvalidInput.into());
         }

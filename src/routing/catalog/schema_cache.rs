@@ -467,7 +467,7 @@ fn range(position: u64) -> Range<usize> {
 
 fn encode(value: &impl Serialize) -> Vec<u64> {
     // Only sequences of unknown length cannot be encoded.
-    let bytes = postcard::to_allocvec(value).unwrap_or_default();
+    let bytes = postcard::to_vec(value).unwrap_or_default();
     bytes
         .chunks(8)
         .map(|bytes| bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)))
@@ -475,7 +475,7 @@ fn encode(value: &impl Serialize) -> Vec<u64> {
 }
 
 fn decode<T: DeserializeOwned>(words: impl Iterator<Item = u64>) -> Option<T> {
-    let bytes: SmallVec<[[u8; 8]; 32]> = words.map(u64::to_le_bytes).collect();
+    let bytes: SmallVec<[u8; 8], 32> = words.map(u64::to_le_bytes).collect();
     postcard::from_bytes(bytes.as_flattened()).ok()
 }
 

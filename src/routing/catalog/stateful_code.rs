@@ -188,7 +188,7 @@ impl<'a> Part<'a> {
 
     /// Returns a hash of all that decides which state the definition leads to. `used`: its stateful objects.
     fn hash(&self, used: &[Oid]) -> u64 {
-        let body = postcard::to_allocvec(&self.body).unwrap_or_default();
+        let body = postcard::to_vec(&self.body).unwrap_or_default();
         match self.row {
             Definition::Attached { events, .. } => stable_hash(&(body, events)),
             Definition::Function(it) => {

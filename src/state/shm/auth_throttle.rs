@@ -42,7 +42,7 @@ impl AuthThrottle {
         let Some(word) = self.due_times.get(self.throttle_slot(from)) else {
             return next(0);
         };
-        let before = word.fetch_update(Ordering::AcqRel, Ordering::Acquire, |due| Some(next(due)));
+        let before = word.try_update(Ordering::AcqRel, Ordering::Acquire, |due| Some(next(due)));
         next(before.unwrap_or_else(|due| due))
     }
 

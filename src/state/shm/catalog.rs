@@ -138,9 +138,8 @@ impl CatalogRegion {
             self.marks(place, names).for_each(|mark| mark.raise(old + 1));
             Some(old + 1)
         };
-        self.epochs.with(place, |epoch| {
-            epoch.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).unwrap_or(0) + 1
-        })
+        self.epochs
+            .with(place, |epoch| epoch.try_update(Ordering::AcqRel, Ordering::Acquire, next).unwrap_or(0) + 1)
     }
 
     /// Returns the names that DDL after this epoch may have changed.

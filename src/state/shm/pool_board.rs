@@ -189,7 +189,7 @@ impl PoolBoard {
     /// True for one worker in each `interval`, which then tries to log in to a node that has refused logins.
     pub fn take_probe(&self, node: NodeId, now: u64, interval: u64) -> bool {
         let take = |next: u64| (next <= now).then_some(now + interval);
-        self.next_probes.with(node, |next| next.fetch_update(AcqRel, Acquire, take).is_ok())
+        self.next_probes.with(node, |next| next.try_update(AcqRel, Acquire, take).is_ok())
     }
 
     /// Lets the next worker try at once, since the node has accepted such a login.

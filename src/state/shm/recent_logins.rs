@@ -123,7 +123,7 @@ impl RecentLogins {
     /// Claims the next login to the server. Returns false if another session has the claim, or has had it since `last_claim`.
     pub fn claim(&self, id: LoginId, last_claim: u64, now: u64) -> bool {
         let claim = |until: u64| (until == last_claim && until <= now).then_some(now + CLAIM_MICROS);
-        self.set_of(id).claimed_until.fetch_update(Ordering::AcqRel, Ordering::Acquire, claim).is_ok()
+        self.set_of(id).claimed_until.try_update(Ordering::AcqRel, Ordering::Acquire, claim).is_ok()
     }
 
     /// True while a session repeats the login.
@@ -134,7 +134,7 @@ impl RecentLogins {
     /// Records that an attempt has ended, with any result.
     pub fn release_claim(&self, id: LoginId) {
         let release = |until: u64| Some(until.saturating_sub(CLAIM_MICROS + 1));
-        _ = self.set_of(id).claimed_until.fetch_update(Ordering::AcqRel, Ordering::Acquire, release);
+        _ = self.set_of(id).claimed_until.try_update(Ordering::AcqRel, Ordering::Acquire, release);
     }
 
     /// Records that a client or a server has another password for the user than the known one.
@@ -175,7 +175,7 @@ impl RecentLogins {
     pub fn reserve_introspection(&self, issuer: &str, interval: u64, now: u64, deadline: u64) -> Option<u64> {
         let word = &self.set_of(self.id(issuer)).next_turn;
         let reserve = |turn: u64| (turn.max(now) <= deadline).then(|| turn.max(now) + interval);
-        word.fetch_update(Ordering::AcqRel, Ordering::Acquire, reserve).ok().map(|turn| turn.max(now))
+        word.try_update(Ordering::AcqRel, Ordering::Acquire, reserve).ok().map(|turn| turn.max(now))
     }
 
     fn set_of(&self, id: LoginId) -> &Set {

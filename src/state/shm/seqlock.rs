@@ -305,7 +305,7 @@ mod tests {
                 if !kill_with_parent(parent).unwrap_or(false) {
                     return 1;
                 }
-                for n in 0.. {
+                for n in 0..u64::MAX {
                     segment.sessions.set(0, 0, &row(n));
                 }
                 0

@@ -47,7 +47,7 @@ impl SequenceMarks {
         let mark = asked as u64;
         let raise =
             |word: u64| ((word >> shift) & 3 < mark).then_some((word & !(3 << shift)) | (mark << shift));
-        self.words.with(index, |word| word.fetch_update(AcqRel, Acquire, raise).is_ok());
+        self.words.with(index, |word| word.try_update(AcqRel, Acquire, raise).is_ok());
     }
 }
 

@@ -91,7 +91,7 @@ impl SignalSource {
     /// Takes the pending signal with the lowest number.
     pub(in crate::sys) fn read(&self) -> Option<u32> {
         self.0.reset();
-        let pending = PENDING.fetch_update(SeqCst, SeqCst, |bits| Some(bits & bits.checked_sub(1)?)).ok()?;
+        let pending = PENDING.try_update(SeqCst, SeqCst, |bits| Some(bits & bits.checked_sub(1)?)).ok()?;
         if !pending.is_power_of_two() {
             self.0.wake();
         }

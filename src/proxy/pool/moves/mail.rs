@@ -71,7 +71,7 @@ impl Message {
     /// Returns the message with the number of this worker as its sender, or `None` if it is too long for the mailbox.
     fn encode(&self, shm: &SharedMemory) -> Option<Vec<u8>> {
         let (_, sender) = shm.get()?;
-        postcard::to_allocvec(&(sender, self)).ok().filter(|bytes| bytes.len() <= MAX_MAIL)
+        postcard::to_vec(&(sender, self)).ok().filter(|bytes| bytes.len() <= MAX_MAIL)
     }
 
     /// Returns the sender and the message, or `None` if the bytes are invalid.

@@ -66,7 +66,7 @@ pub(crate) enum Held {
 pub(crate) struct HeldAnswers {
     bytes: Vec<u8>,
     /// End of each complete answer in `bytes`.
-    ends: SmallVec<[usize; 4]>,
+    ends: SmallVec<usize, 4>,
     /// The current answer is the description of a statement, so it ends with RowDescription or NoData.
     is_description: bool,
     /// Index of the answer in which an execution follows the description of its statement. Both count as one answer.

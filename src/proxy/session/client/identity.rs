@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::{Client, Ctx, Stage};
 use crate::pool::Key;
@@ -38,7 +38,7 @@ pub(crate) struct ClientIdentity {
     /// The client has requested protocol 3.2 or later, which allows a longer cancel key.
     pub(super) accepts_long_cancel_key: bool,
     /// Process ID and secret key for the client's cancel requests.
-    pub(super) cancel_key: (i32, SmallVec<[u8; 16]>),
+    pub(super) cancel_key: (i32, SmallVec<u8, 16>),
     /// Whether the session counts towards the limits of its user and database.
     pub(super) admission: Admission,
 }
@@ -65,7 +65,8 @@ impl Client {
 
     /// Generates the key for cancel requests, and appends BackendKeyData.
     pub(crate) fn put_new_cancel_key(&mut self, out: &mut Vec<u8>, pid: i32) {
-        let mut key = smallvec![0; if self.identity.accepts_long_cancel_key { 32 } else { 4 }];
+        let length = if self.identity.accepts_long_cancel_key { 32 } else { 4 };
+        let mut key: SmallVec<u8, 16> = std::iter::repeat_n(0, length).collect();
         random::fill(&mut key);
         backend::put_key_data(out, pid, &key);
         self.identity.cancel_key = (pid, key);

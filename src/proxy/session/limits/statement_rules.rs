@@ -65,7 +65,7 @@ impl TimeLimits {
         // Several rules may match. The statement gets the shortest timeout, and needs a permit of each rule with a limit.
         let mut is_blocked = false;
         let mut timeout = Timeout::default();
-        let mut limits = SmallVec::<[u64; 4]>::new();
+        let mut limits = SmallVec::<u64, 4>::new();
         for rule in core.state.rules(ctx, query, text).in_force() {
             is_blocked |= rule.rejects;
             timeout = timeout.shorter(Timeout::from_millis(rule.timeout_ms.try_into().unwrap_or(u32::MAX)));

@@ -87,7 +87,7 @@ enum Awaited {
 pub(crate) struct Speculation {
     node: NodeId,
     destination: Destination,
-    reads: SmallVec<[HeldRead; 1]>,
+    reads: SmallVec<HeldRead, 1>,
     /// The messages for the server, until they are sent. In the end, the response for the session.
     out: Vec<u8>,
     watch: SlowWatch,
@@ -334,7 +334,7 @@ impl Speculation {
 
         // The connection's queue of expected replies gets one entry for our messages, which holds their replies back. Behind it
         // come the entries for the client's messages, whether we will answer those ourselves or send them later.
-        let mut entries = SmallVec::<[_; 4]>::new();
+        let mut entries = SmallVec::<_, 4>::new();
         entries.push(OutstandingRequest::Speculation);
         let mut statements = self.reads.iter().filter_map(HeldRead::prepared);
         let mut parsed = None;

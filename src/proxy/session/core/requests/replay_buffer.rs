@@ -388,7 +388,7 @@ mod tests {
         let mut requests = Requests::default();
         send(&mut requests, "SELECT 1");
         send(&mut requests, "SELECT 2");
-        for kind in [b'1', b'2', b'T'] {
+        for kind in *b"12T" {
             assert!(!requests.note_answer(kind));
         }
         assert!(requests.is_all_replayable());
@@ -400,7 +400,7 @@ mod tests {
         assert_eq!(replay(&mut requests), b"SELECT 2");
         // The client has one RowDescription already; the response to the replay repeats it.
         requests.begin(Source::WriteNode);
-        assert_eq!([b'T', b'T'].map(|kind| requests.note_answer(kind)), [true, false]);
+        assert_eq!(b"TT".map(|kind| requests.note_answer(kind)), [true, false]);
     }
 
     #[test]
