@@ -29,7 +29,7 @@
 //! | Which results are cached, under which key, and until when? | `routing/cache/policy.rs`, `routing/cache/key.rs`, `routing/cache/mod.rs` |
 //! | Where are long texts parsed? | `routing/parser/mod.rs` |
 //! | Which statements are traced with OpenTelemetry? | `routing/trace/mod.rs` |
-//! | What else must change with a rule? | `routing/route/reason.rs`, `doc/ref/routing.md`, `doc/why-primary.md`, `web/src/advice.ts` |
+//! | What else must change with a rule? | `routing/route/reason.rs`, `doc/ref/routing.md`, `doc/read-routing.md`, `web/src/advice.ts` |
 //!
 //! # Rules and cached routes
 //!
@@ -46,7 +46,7 @@
 //!   runs only catalog queries about that session.
 //! * If a standby rejects a statement (25006, 0A000) before its first row, the primary runs it.
 //! * A session gets its endpoint at login and at each reload (`proxy/session/worker_state/endpoint.rs`). `Ctx::view` is the cluster
-//!   as that endpoint may use it. For a read-only session (`doc/read-only.md`), one standby is the only usable node: its
+//!   as that endpoint may use it. For a read-only session (`doc/read-routing.md`), one standby is the only usable node: its
 //!   home.
 //! * Adaptive load balancing (`doc/adaptive.md`) chooses only from `route::candidates`. Any content of its shared memory is
 //!   valid.

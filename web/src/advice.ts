@@ -1,4 +1,4 @@
-// What to change so that a standby can serve a read, or clients can share a connection. doc/why-primary.md and doc/pooling.md have all details.
+// What to change so that a standby can serve a read, or clients can share a connection. doc/read-routing.md and doc/pooling.md have all details.
 import type { Cause, Statement } from './api'
 import { percent, plural, sum } from './format'
 import { allNodes, hasSeveralNodes, withNames } from './names'

@@ -2,7 +2,7 @@
 //! others from the literature, which it must at least equal.
 //!
 //! `BALANCER_SEEDS=30` compares all of them in all scenarios with that number of seeds, starting with
-//! `BALANCER_FIRST` (1000), and rewrites the tables and plots of doc/adaptive.md.
+//! `BALANCER_FIRST` (1000), and rewrites the tables and plots of doc/balancer-simulation.md.
 
 mod compare;
 mod measure;
@@ -72,7 +72,7 @@ fn missed(compared: &[Compared], policy: usize, slack: f64) -> Vec<String> {
 fn write(tables: &str, judged: &[Compared], seeds: std::ops::Range<u64>) {
     const MARKS: [&str; 2] = ["<!-- tables: rendered -->\n", "<!-- tables end -->"];
     let doc = Path::new(env!("CARGO_MANIFEST_DIR")).join("doc");
-    let page = std::fs::read_to_string(doc.join("adaptive.md")).expect("the page");
+    let page = std::fs::read_to_string(doc.join("balancer-simulation.md")).expect("the page");
     let (before, rest) = page.split_once(MARKS[0]).expect("the first mark");
     let (_, behind) = rest.split_once(MARKS[1]).expect("the second mark");
     let page = format!("{before}{}\n{tables}{}{behind}", MARKS[0], MARKS[1]);
@@ -81,11 +81,11 @@ fn write(tables: &str, judged: &[Compared], seeds: std::ops::Range<u64>) {
         &found.expect("a scenario of that number").scenario
     };
     for (name, text) in [
-        ("adaptive.md", page),
-        ("adaptive/p99.svg", plot::bars(judged)),
-        ("adaptive/degrading.svg", plot::slowest_by_second(scenario("3 "), seeds.clone())),
-        ("adaptive/degrading-share.svg", plot::share_by_second(scenario("3 "), 0, seeds.clone())),
-        ("adaptive/failing-share.svg", plot::share_by_second(scenario("5 "), 2, seeds)),
+        ("balancer-simulation.md", page),
+        ("balancer-simulation/p99.svg", plot::bars(judged)),
+        ("balancer-simulation/degrading.svg", plot::slowest_by_second(scenario("3 "), seeds.clone())),
+        ("balancer-simulation/degrading-share.svg", plot::share_by_second(scenario("3 "), 0, seeds.clone())),
+        ("balancer-simulation/failing-share.svg", plot::share_by_second(scenario("5 "), 2, seeds)),
     ] {
         std::fs::write(doc.join(name), text).expect("a file of the documents");
     }

@@ -9,7 +9,7 @@ use super::{OURS, POLICIES};
 /// Heading and value of a column.
 type Column = (&'static str, fn(&Figures) -> f64);
 
-/// Renders the table of doc/adaptive.md.
+/// Renders the table of doc/balancer-simulation.md.
 pub(super) fn summary(judged: &[Compared], seeds: u64) -> String {
     let mut text =
         format!("p99 in ms: means of {seeds} seeds, ± half the width of the 95 % confidence interval.\n\n");

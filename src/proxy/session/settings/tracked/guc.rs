@@ -417,7 +417,7 @@ impl GucTracker {
     /// these, so they must be set again.
     ///
     /// `is_read_only` is true if the client has connected to a read-only endpoint: a port or database name whose
-    /// sessions must never write (`doc/read-only.md`). The login adds `default_transaction_read_only = on` to their
+    /// sessions must never write (`doc/read-routing.md`). The login adds `default_transaction_read_only = on` to their
     /// startup options, so a RESET restores it with the others. A SET that turns it off resets nothing else, so only
     /// that one setting is returned for it.
     pub(crate) fn restored_after(&self, kind: &Kind, is_read_only: bool) -> Vec<(String, String, bool)> {
