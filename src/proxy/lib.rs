@@ -33,6 +33,7 @@
 //! | Which copy of a prepared statement does a Bind use? | `proxy/session/prepared/shared.rs` |
 //! | Which node runs a statement? | `proxy/session/node_choice/placement.rs`, which applies `routing/route/rules.rs` |
 //! | Has a standby replayed the writes that a read must see? | `proxy/session/node_choice/positions.rs` |
+//! | How does a busy session change its node without reading older data? | `proxy/session/node_choice/preferred_moves.rs` |
 //! | When are WAL positions queried in the background? | `proxy/pool/background/position_refresh.rs` |
 //! | When does BEGIN reach a server? | `proxy/session/transaction/deferred_begin.rs`, `proxy/session/transaction/start_time.rs` |
 //! | Which messages of a server reach the client? | `proxy/pool/outstanding.rs`, `proxy/session/balanced/responses.rs` |

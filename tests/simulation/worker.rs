@@ -239,6 +239,9 @@ impl Worker {
             self.sessions.wake_catalog_waiters(sockets);
             tasks.extend(self.sessions.process_pending(sockets));
         }
+        while self.sessions.serve_moves(sockets) {
+            tasks.extend(self.sessions.process_pending(sockets));
+        }
         for task in tasks.extract_if(.., |task| matches!(task, WorkerTask::CancelStatements { .. })) {
             if let WorkerTask::CancelStatements { targets, .. } = task {
                 self.sessions.cancel(sockets, targets, None);

@@ -115,6 +115,7 @@ use admin::ipc::idle_filter::IdleFilter;
 use auth::pool_passwd::{PoolPasswd, Secret};
 use auth::scram::SaltedKeys;
 use background::PositionRefresh;
+pub(crate) use background::{QueryStart, QueryUse};
 use base::net::{Resolver, Transport};
 use base::types::{NodeId, PoolSlot};
 use kept_statements::CatalogChanges;

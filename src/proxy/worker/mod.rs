@@ -192,6 +192,10 @@ impl Worker {
                     is_steady = false;
                 }
             }
+            while self.sessions.serve_moves(&mut self.net) {
+                is_steady &= self.sessions.has_nothing_pending();
+                self.run_session_tasks();
+            }
             // If a session has begun to queue or has a new deadline, `timeout` must set the ticker again.
             is_steady &= self.sessions.pool.queue_interval() == self.timer.queue_interval
                 && self.sessions.shared.limit_schedule.next_check() == self.timer.next_limit_check;

@@ -1,7 +1,7 @@
 //! Internal queries that run in the background, on idle connections that they borrow from the shared pools. A *shared pool* has the
 //! connections that sessions with the same user, database and settings take turns on in transaction pooling.
 //!
-//! No session waits for these queries, so they never open a connection. For example, when the catalog process wants to know whether
+//! No session depends on these queries, so they never open a connection. For example, when the catalog process wants to know whether
 //! its schema cache (the definitions of the objects of a database) is still current, the worker borrows an idle connection to that
 //! database, and `catalog_check.rs` runs the query on it. If no connection is idle, the answer is "busy". `position_refresh.rs`
 //! queries WAL positions in the same manner.
@@ -12,7 +12,7 @@ mod position_refresh;
 use std::time::{Duration, Instant};
 
 pub(super) use position_refresh::PositionQuery;
-pub(crate) use position_refresh::PositionRefresh;
+pub(crate) use position_refresh::{PositionRefresh, QueryStart, QueryUse};
 
 use super::connections::Connections;
 use super::{Holder, Phase, ServerConn};

@@ -9,11 +9,14 @@
 //! For example, a client updates `orders` and then reads that table five times. The first read runs on the primary, and starts a
 //! refresh. Two round trips later the commit log shows that the standby has the update, and reads of `orders` may use it again.
 //!
+//! Reads that move to a preferred standby (`session/node_choice/preferred_moves.rs`) need only the primary's position, and get it
+//! from `query_for_moves` without any delay.
+//!
 //! # Connections
 //!
 //! The queries borrow idle connections that the worker's sessions share in transaction pooling, one for each node at a time. So
-//! they need no login of their own, and no `sr_check_user`. They never open a connection, and never take the last idle one of a
-//! full pool. If a node has no connection to spare, or returns an error, its refreshes pause, and reads query the positions
+//! they need no login of their own, and no `sr_check_user`. They never open a connection, and take the last idle one of a
+//! full pool only for reads that wait. If a node has no connection to spare, or returns an error, its refreshes pause, and reads query the positions
 //! themselves for that time. Otherwise a busy primary would have to serve all reads precisely because it is busy.
 //!
 //! # Why the queries are function calls
@@ -92,6 +95,7 @@ enum RefreshReason {
 pub(in crate::pool) struct PositionQuery {
     /// `None` on a standby.
     primary: Option<PrimaryState>,
+    usage: QueryUse,
     /// Empty until the value has arrived, and after an error.
     answer: String,
 }
@@ -104,9 +108,20 @@ struct PrimaryState {
     primary_changes: u64,
 }
 
+/// What a query is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum QueryUse {
+    /// A refresh. The answer of the primary leads to queries of the standbys.
+    Refresh,
+    /// A read will probably need the answer in order to move to another standby.
+    Prefetch,
+    /// Reads wait for the answer. The query may take the last idle connection, as one of them would.
+    Move,
+}
+
 /// Result of an attempt to send a query.
 #[derive(PartialEq, Eq)]
-enum Start {
+pub(crate) enum QueryStart {
     Sent,
     /// The node has not answered the previous query yet.
     AlreadyRunning,
@@ -199,8 +214,29 @@ impl PositionRefresh {
         standby: NodeId,
         now: Instant,
     ) -> bool {
-        let is_paused = |(node, until): &(NodeId, Instant)| [primary, standby].contains(node) && now < *until;
-        !self.paused.iter().any(is_paused) && table.reaches_one_server(log, standby)
+        !self.is_paused(primary, now)
+            && !self.is_paused(standby, now)
+            && table.reaches_one_server(log, standby)
+    }
+
+    fn is_paused(&self, node: NodeId, now: Instant) -> bool {
+        self.paused.iter().any(|(paused, until)| *paused == node && now < *until)
+    }
+
+    /// Asks only the primary for its position, at once.
+    pub(crate) fn query_for_moves(
+        &self,
+        (table, limits): (&mut Connections, &Limits),
+        wire: &mut dyn Transport,
+        log: &CommitLog,
+        primary: NodeId,
+        usage: QueryUse,
+        now: Instant,
+    ) -> QueryStart {
+        if self.is_paused(primary, now) {
+            return QueryStart::NoConnection;
+        }
+        start_query(table, limits, wire, primary, Some(log), usage, now)
     }
 
     /// Sends the queries that are due. Sessions must have taken the connections that they wait for before this call, or a query could
@@ -222,14 +258,16 @@ impl PositionRefresh {
             if request.commit <= log.known_position().0 {
                 self.schedule_standby_queries(table, log, cluster, now);
             } else {
-                let start = start_query(table, limits, wire, primary, Some(log), now);
+                let start = start_query(table, limits, wire, primary, Some(log), QueryUse::Refresh, now);
                 self.keep_unless_sent(request, start, primary, now);
             }
         }
         for (node, since) in std::mem::take(&mut self.standbys) {
             if table.replayed(log, node).0 >= log.known_position().1 {
                 log.update_commits(node);
-            } else if start_query(table, limits, wire, node, None, now) == Start::NoConnection {
+            } else if start_query(table, limits, wire, node, None, QueryUse::Refresh, now)
+                == QueryStart::NoConnection
+            {
                 if now < since + CONNECTION_WAIT {
                     self.standbys.push((node, since));
                 } else {
@@ -240,19 +278,25 @@ impl PositionRefresh {
     }
 
     /// Decides what becomes of a request if its query could not be sent to the primary.
-    fn keep_unless_sent(&mut self, request: RefreshRequest, start: Start, primary: NodeId, now: Instant) {
+    fn keep_unless_sent(
+        &mut self,
+        request: RefreshRequest,
+        start: QueryStart,
+        primary: NodeId,
+        now: Instant,
+    ) {
         match start {
-            Start::Sent => {}
+            QueryStart::Sent => {}
             // The running query may be older than the commit, so another one must follow.
-            Start::AlreadyRunning => self.add(request),
+            QueryStart::AlreadyRunning => self.add(request),
             // The session will request the refresh again, and if that keeps failing, it can still wait for the positions when it
             // changes its node.
-            Start::NoConnection if request.reason == RefreshReason::Move => {}
+            QueryStart::NoConnection if request.reason == RefreshReason::Move => {}
             // The session that has made the request may be using the only connection, and will release it soon.
-            Start::NoConnection if now < request.due + CONNECTION_WAIT => self.request = Some(request),
+            QueryStart::NoConnection if now < request.due + CONNECTION_WAIT => self.request = Some(request),
             // Reads are waiting for this refresh. During the pause they query the positions themselves.
-            Start::NoConnection if request.reason == RefreshReason::Read => self.pause(primary, now),
-            Start::NoConnection => {}
+            QueryStart::NoConnection if request.reason == RefreshReason::Read => self.pause(primary, now),
+            QueryStart::NoConnection => {}
         }
     }
 
@@ -308,7 +352,9 @@ impl PositionRefresh {
                 // After a failover, the answer is a position in the WAL of the former primary, and proves nothing.
                 if segment.nodes.primary() == Some(node) && log.primary_changes() == before.primary_changes {
                     log.record_primary_position(before.commit, lsn);
-                    self.schedule_standby_queries(table, log, cluster, now);
+                    if query.usage == QueryUse::Refresh {
+                        self.schedule_standby_queries(table, log, cluster, now);
+                    }
                 }
             }
         }
@@ -324,16 +370,20 @@ fn start_query(
     wire: &mut dyn Transport,
     node: NodeId,
     primary_log: Option<&CommitLog>,
+    usage: QueryUse,
     now: Instant,
-) -> Start {
+) -> QueryStart {
     if table.slots().any(|(_, it)| it.node == node && it.holder == Some(Holder::PositionQuery)) {
-        return Start::AlreadyRunning;
+        return QueryStart::AlreadyRunning;
     }
     // A client that arrives during the query must find another connection, or be allowed to open one.
-    let is_spare =
-        |it: &ServerConn| table.idle_count(node, &it.key) > 1 || limits.has_room(table, node, &it.key);
+    let is_spare = |it: &ServerConn| {
+        usage == QueryUse::Move
+            || table.idle_count(node, &it.key) > 1
+            || limits.has_room(table, node, &it.key)
+    };
     let Some(slot) = find_connection_to_borrow(table, node, is_spare) else {
-        return Start::NoConnection;
+        return QueryStart::NoConnection;
     };
 
     // The number is taken before the query is sent, so the answer covers all commits up to it.
@@ -344,8 +394,9 @@ fn start_query(
     let mut out = Vec::new();
     connection.put_function_call(&mut out, function);
     wire.send(connection.conn, &out);
-    connection.results.position_query = Some(Box::new(PositionQuery { primary, answer: String::new() }));
-    Start::Sent
+    connection.results.position_query =
+        Some(Box::new(PositionQuery { primary, usage, answer: String::new() }));
+    QueryStart::Sent
 }
 
 impl PositionQuery {

@@ -96,6 +96,11 @@ impl Balanced {
                     watch_temporary_tables(ctx, &mut self.core);
                 }
             }
+            // The connection is needed only to query a position for an optional move, which must never make the read fail.
+            SessionEvent::StillQueued if self.chooser.end_overdue_move_wait(ctx) => {
+                ctx.client.end_connection_wait();
+                ctx.client.wake();
+            }
             // The session is still waiting for a connection. Fail after the timeout, or try a node that has a free one.
             SessionEvent::StillQueued => {
                 match self.core.check_connection_wait(ctx, self.limits.wait_timeout()) {

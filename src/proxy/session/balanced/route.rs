@@ -85,7 +85,7 @@ impl Balanced {
             };
             let (node, write) = match placement {
                 Placement::Node { node, write } => (node, write),
-                // Another session is already querying the WAL position of that node, so wait for its result.
+                // The worker or another session queries the WAL position of that node, so wait for its result.
                 Placement::QueryCatalog(info_query)
                     if self.chooser.join_position_query(ctx, &self.core, &info_query) =>
                 {

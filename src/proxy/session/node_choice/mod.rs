@@ -11,7 +11,8 @@
 //! The *write node* is the node of the open transaction, or else normally the primary. A *sync group* is a series of
 //! extended-protocol messages up to a Sync, which PostgreSQL runs as one implicit transaction. A *move* is a change of the
 //! session's standby under `monotonic_reads`. It may need queries for WAL positions, and to limit their number, the sessions of a
-//! worker take *turns*. Until a session can move, it stays on its *home* node.
+//! worker take *turns*. Until a session can move, it stays on its *home* node. A read that load balancing *prefers* on
+//! a certain node needs no turn (`preferred_moves`).
 //!
 //! The *class* of a statement groups the texts that differ only in their literals. Adaptive load balancing measures the speed of
 //! the nodes for each class.
@@ -22,6 +23,7 @@ mod explain;
 mod monotonic_reads;
 mod placement;
 mod positions;
+mod preferred_moves;
 mod primary_by_default;
 mod resolved_route;
 mod strict_reads;
@@ -243,6 +245,7 @@ impl NodeChooser {
         };
         let node = route::choose_balance_node(view, routes, preference, number, draw);
         ctx.client.note_choice(choice);
+        self.positions.is_preferred |= choice.is_some_and(|choice| choice.is_preferred);
         if let (Some(choice), Some(reads)) = (choice, self.reads.used_mut())
             && reads.home().is_some_and(|home| choice.explored || choice.is_far_worse(home))
         {
@@ -298,7 +301,7 @@ impl NodeChooser {
     /// Called when a node is unreachable. If the request was querying WAL positions only in order to change its standby, it sends
     /// no more such queries, because that optional move is not worth a longer wait.
     pub(crate) fn give_up_move(&mut self) {
-        self.positions.is_done |= self.positions.has_turn;
+        self.positions.is_done |= self.positions.has_turn || self.open_move_wait().is_some();
     }
 }
 

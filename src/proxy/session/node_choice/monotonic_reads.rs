@@ -13,12 +13,14 @@
 //! A session that pauses between its reads finds such a position in the commit log, because its last read has requested a
 //! refresh of the positions in the background. That cannot help a busy session, which has read again before the results
 //! arrive. So a busy session stays on its *home* node, which costs nothing. Only when it has wanted to move for a long time
-//! does it wait once for the positions.
+//! does it wait once for the positions. That is good enough among equal nodes. If a read has a reason to prefer one node, its
+//! session moves at once; `preferred_moves.rs` explains how that stays cheap, and has the proof of the guarantee.
 
 use std::cell::LazyCell;
 use std::time::{Duration, Instant};
 
 use super::NodeChooser;
+use super::preferred_moves::PreferredMoves;
 use super::strict_reads::read_mode;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
@@ -53,6 +55,7 @@ pub(crate) struct ReadHistory {
     postponed_move: Option<PostponedMove>,
     /// Running time of all requests that have postponed a move since the session was last able to move.
     postponed_time: Duration,
+    pub(super) preferred: PreferredMoves,
 }
 
 /// A move that a request has not made, because the positions for it were unknown.
@@ -139,6 +142,9 @@ impl NodeChooser {
         self.end_reads(ctx, requests);
         let Some(reads) = self.reads.used_mut() else { return };
         reads.is_leaving_home = false;
+        if reads.preferred.is_active() {
+            reads.preferred.on_request_finished(ctx, (reads.commit != RUNNING).then_some(reads.commit));
+        }
         if let Some(postponed) = reads.postponed_move.take() {
             let now = ctx.shared.now;
             reads.postponed_time += now.saturating_duration_since(postponed.since).max(MIN_READ_TIME);
@@ -202,11 +208,17 @@ impl NodeChooser {
             // The primary is always recent enough, but a session that has read there can return only to a standby that has
             // caught up. With lagging standbys, all busy sessions would end on the primary. So a move to the primary
             // requires that the home node is keeping up.
-            let standby = if ctx.view.primary == Some(drawn) { home } else { drawn };
-            if !self.try_prove_commit(ctx, core, standby, self.reads.commit, Some(Move::Balance))? {
+            let is_to_primary = ctx.view.primary == Some(drawn);
+            let standby = if is_to_primary { home } else { drawn };
+            let may_move = (is_to_primary && self.may_leave_for_primary(ctx, core, home))
+                || self.try_prove_move(ctx, core, standby, self.reads.commit, Move::Balance)?;
+            if !may_move {
                 self.session_node = Some(home);
                 self.statement_node = Some(home);
                 return Ok(home);
+            }
+            if self.positions.is_preferred {
+                self.reads.preferred.note_move();
             }
         }
         self.reads.home = Some(drawn);

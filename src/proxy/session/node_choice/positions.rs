@@ -46,6 +46,12 @@ pub(super) struct PositionProgress {
     /// The request may query positions in order to change its standby (`monotonic_reads`). A worker hands out such turns at
     /// a limited rate.
     pub(super) has_turn: bool,
+    /// Load balancing prefers the node that it has chosen, so the session should move there (`preferred_moves.rs`).
+    pub(super) is_preferred: bool,
+    /// The request has begun to wait for the positions of such a move.
+    pub(super) has_move_wait: bool,
+    /// That wait has used its one chance to get the primary's position from the worker.
+    pub(super) has_awaited_worker: bool,
     /// A strict read has found its standby behind, and stays with the primary even if the standby catches up. Otherwise it
     /// could wait for a connection to one node, and then again for the other.
     pub(super) stays_on_primary: bool,
@@ -92,7 +98,7 @@ impl NodeChooser {
         commits: u64,
     ) {
         let lsn = std::str::from_utf8(answer).ok().and_then(state::position::parse_last_record_end);
-        let is_strict = self.is_strict(ctx);
+        let is_shared = self.is_strict(ctx) || self.positions.has_move_wait;
         let shared = &mut *ctx.shared;
         match (info_query, lsn) {
             (InfoQuery::InsertLsn, Some(lsn)) => {
@@ -115,8 +121,9 @@ impl NodeChooser {
                 }
 
                 // `lagging_standbys` suspends position queries to this node for a while, so that busy sessions do not flood
-                // it with them. Strict reads share their queries, so they need that limit only if the standby really lags.
-                if lsn < *needed || !is_strict {
+                // it with them. Strict reads and preferred moves share their queries, so they need that limit only if the standby
+                // really lags.
+                if lsn < *needed || !is_shared {
                     shared.observed.lagging_standbys_mut().add(*node, shared.now);
                 }
                 self.positions.is_done = true;
@@ -176,6 +183,9 @@ impl NodeChooser {
         // check.
         self.end_reads(ctx, &core.requests);
         let is_monotonic = is_monotonic && !self.try_move_by_arrival(ctx, node);
+        if let Some(drawn) = node.filter(|_| self.positions.is_preferred) {
+            self.drop_futile_preference(ctx, core, drawn, required_commit);
+        }
         if is_monotonic
             && demanded.is_none()
             && core.requests.sync_group_node().is_none()
@@ -198,8 +208,7 @@ impl NodeChooser {
         // The standby needs both the data that the session has read before (`seen`) and the writes that the mode demands.
         let seen = if is_monotonic { self.reads.required_commit(ctx, &core.servers, standby) } else { 0 };
         let seen = seen.max(cached);
-        let is_current = (seen == 0
-            || self.try_prove_commit(ctx, core, standby, seen, Some(Move::Return))?)
+        let is_current = (seen == 0 || self.try_prove_move(ctx, core, standby, seen, Move::Return)?)
             && match mode {
                 ReadAfterWrite::Off => true,
                 ReadAfterWrite::Session => self.try_prove_session_commits(ctx, core, standby)?,
@@ -322,6 +331,26 @@ impl NodeChooser {
         result
     }
 
+    /// Like `try_prove_commit`, for a commit that stands for the data that the session has read on another node.
+    ///
+    /// # Errors
+    /// The read must wait for the result of this query.
+    #[inline]
+    pub(super) fn try_prove_move(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        standby: NodeId,
+        commit: u64,
+        purpose: Move,
+    ) -> Result<bool, InfoQuery> {
+        let is_proven = self.try_prove_commit(ctx, core, standby, commit, Some(purpose))?;
+        if self.positions.is_preferred {
+            self.end_move_wait(ctx, is_proven);
+        }
+        Ok(is_proven)
+    }
+
     /// Tries to prove that the standby has replayed a commit. Returns true if it has, and false if the read must use another
     /// node.
     ///
@@ -335,7 +364,7 @@ impl NodeChooser {
     ///
     /// # Errors
     /// The read must wait for the result of this query.
-    pub(super) fn try_prove_commit(
+    fn try_prove_commit(
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &Core,
@@ -366,7 +395,9 @@ impl NodeChooser {
                 Err(info_query) => {
                     let waits = match purpose {
                         None => self.wait_or_refresh(ctx, core, standby, commit),
-                        Some(purpose) => self.wait_or_postpone_move(ctx, core, standby, &info_query, purpose),
+                        Some(purpose) => {
+                            self.wait_or_postpone_move(ctx, core, (standby, commit), &info_query, purpose)
+                        }
                     };
                     self.positions.is_waiting |= waits;
                     return if waits { Err(info_query) } else { Ok(false) };
@@ -429,12 +460,19 @@ impl NodeChooser {
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &Core,
-        standby: NodeId,
+        (standby, commit): (NodeId, u64),
         info_query: &InfoQuery,
         purpose: Move,
     ) -> bool {
         if self.positions.has_turn {
             return true;
+        }
+        let queried =
+            if *info_query == InfoQuery::InsertLsn { ctx.view.primary.unwrap_or(standby) } else { standby };
+        if self.positions.is_preferred
+            && let Some(waits) = self.wait_for_preferred_move(ctx, core, (standby, commit), queried)
+        {
+            return waits;
         }
 
         // Normally a move is not worth a wait. It is postponed, and a refresh in the background may let a later read move
@@ -455,8 +493,6 @@ impl NodeChooser {
 
         // A move is optional, so the read must not wait for a connection only to query a position. The turns keep a crowd of
         // sessions from querying all at once.
-        let queried =
-            if *info_query == InfoQuery::InsertLsn { ctx.view.primary.unwrap_or(standby) } else { standby };
         let is_available =
             core.servers.is_node_responsive(ctx, queried) && !core.servers.is_exhausted(ctx, queried);
         self.positions.has_turn = is_available && ctx.shared.observed.move_turns_mut().take(purpose, now);

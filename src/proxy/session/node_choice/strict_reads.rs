@@ -129,45 +129,50 @@ impl NodeChooser {
         Ok(!self.positions.stays_on_primary)
     }
 
-    /// Returns the node on which a position query runs, if the session may share that query with others. Only strict reads
-    /// share their queries, and only for `SHARING_TIME` after their arrival.
-    fn node_for_shared_query(&self, ctx: &Ctx<'_>, info_query: &InfoQuery) -> Option<NodeId> {
-        self.arrival
-            .used()?
-            .as_ref()
-            .filter(|it| self.is_strict(ctx) && ctx.shared.now < it.at + SHARING_TIME)?;
-        match info_query {
-            InfoQuery::InsertLsn => ctx.view.primary,
-            InfoQuery::ReplayLsn(node, _) => Some(*node),
-            _ => None,
+    /// Returns the commit that a position must cover and the standby that must have it, if the read may share its position queries
+    /// with others. A preferred move may, and so may a strict read for `SHARING_TIME` after its arrival.
+    fn shared_need(&self, ctx: &Ctx<'_>) -> Option<(u64, NodeId)> {
+        if let Some(wait) = self.open_move_wait() {
+            return Some((wait.commit, wait.standby));
         }
+        let arrival = self.arrival.used()?.as_ref()?;
+        (self.is_strict(ctx) && ctx.shared.now < arrival.at + SHARING_TIME)
+            .then_some((arrival.commit, arrival.standby))
     }
 
-    /// If another session is already querying the same node for its position, makes this read wait for that result instead
-    /// of sending its own query. Returns true if the read now waits.
-    pub(crate) fn join_position_query(&self, ctx: &mut Ctx<'_>, core: &Core, info_query: &InfoQuery) -> bool {
-        // A session that queries positions in order to change its standby (`has_turn`, for `monotonic_reads`) does not join. Such
-        // queries are rare, and need other positions.
-        let Some(node) = self.node_for_shared_query(ctx, info_query) else { return false };
+    /// If the worker or another session queries the same node for its position, makes this read wait for that result instead of
+    /// sending its own query. Returns true if the read now waits.
+    pub(crate) fn join_position_query(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        info_query: &InfoQuery,
+    ) -> bool {
+        // A session that has a turn to change its standby (`has_turn`, for `monotonic_reads`) does not join. Such queries are rare,
+        // and need other positions.
+        let Some(((commit, standby), node)) = self.shared_need(ctx).zip(queried_node(ctx, info_query)) else {
+            return false;
+        };
         if !core.requests.is_all_answered() || self.positions.has_turn {
             return false;
         }
-        let Some(arrival) = self.arrival.as_ref() else { return false };
+        if self.await_worker_query(ctx, info_query) {
+            return true;
+        }
 
         // The other session may be waiting for a connection that this session holds, and the two would then wait for each
         // other. So the pool key, which allows waiting for a query that is not sent yet, is passed only by a session without
         // connections.
         let key = core.servers.links().is_empty().then(|| Rc::clone(ctx.client.key()));
-        ctx.shared
-            .position_queries
-            .join(WaitingRead::new(ctx.client.slot(), arrival.commit, arrival.standby, key), node)
+        ctx.shared.position_queries.join(WaitingRead::new(ctx.client.slot(), commit, standby, key), node)
     }
 
     /// Announces this session's position query, so that other sessions can wait for its result. `halt` tells whether the
     /// query has been sent, or is still waiting for a connection.
     pub(crate) fn offer_position_query(&self, ctx: &mut Ctx<'_>, info_query: &InfoQuery, halt: &Halt) {
         if let Halt::Wait(reason @ (WaitFor::Connection | WaitFor::InternalQuery)) = halt
-            && let Some(node) = self.node_for_shared_query(ctx, info_query)
+            && self.shared_need(ctx).is_some()
+            && let Some(node) = queried_node(ctx, info_query)
         {
             ctx.shared.position_queries.offer(
                 ctx.client.slot(),
@@ -176,6 +181,15 @@ impl NodeChooser {
                 *reason == WaitFor::InternalQuery,
             );
         }
+    }
+}
+
+/// Returns the node on which a query for a WAL position runs; `None` for other queries.
+fn queried_node(ctx: &Ctx<'_>, info_query: &InfoQuery) -> Option<NodeId> {
+    match info_query {
+        InfoQuery::InsertLsn => ctx.view.primary,
+        InfoQuery::ReplayLsn(node, _) => Some(*node),
+        _ => None,
     }
 }
 

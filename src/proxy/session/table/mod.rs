@@ -11,6 +11,7 @@ mod cancel_requests;
 mod dormant;
 mod listeners;
 mod memory;
+mod moves;
 mod unfinished_logins;
 
 use base::wire::sqlstate;
@@ -693,10 +694,8 @@ impl SessionTable {
     fn end_position_waits(&mut self, wire: &mut dyn Transport) {
         while let Some(reads) = self.shared.position_queries.take_ended() {
             for read in reads {
-                if let Some(slot) = read.wait_again(&mut self.shared, &self.pool)
-                    && self.client(slot).is_some_and(|client| client.wait() == Some(WaitFor::Position))
-                {
-                    self.run_step(wire, slot, |_, ctx| ctx.client.wake());
+                if let Some(slot) = read.wait_again(&mut self.shared, &self.pool) {
+                    self.end_position_wait(wire, slot);
                 }
             }
         }

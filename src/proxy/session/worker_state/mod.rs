@@ -5,6 +5,7 @@ mod known_answers;
 mod limit_schedule;
 mod lock_waits;
 mod member_waits;
+mod move_credit;
 mod observed;
 mod pinned_sessions;
 mod position_queries;
@@ -13,6 +14,7 @@ mod rule_queues;
 mod spare_slots;
 mod tasks;
 mod tracked_statements;
+mod waiting_moves;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
@@ -49,6 +51,7 @@ use state::config::Config;
 use state::shm::{QueryHold, Segment, SnapshotLock};
 use state::view::ClusterView;
 use tracked_statements::TrackedStatements;
+use waiting_moves::WaitingMoves;
 
 pub(super) use endpoint::{Endpoint, NodePolicy};
 pub(super) use limit_schedule::SHORTEST_TICK;
@@ -59,6 +62,7 @@ pub(crate) use process_ids::FIRST_SESSION_PID;
 pub(super) use spare_slots::{ADMIN_PLACES, STATS_PLACES};
 pub use tasks::{CancelTarget, UserLookup, WorkerTask};
 pub(super) use tracked_statements::{TrackedStatement, statement_owner};
+pub(super) use waiting_moves::LONGEST_MOVE_WAIT;
 
 /// Number of texts in the parse cache of a worker.
 const PARSE_CACHE_SIZE: usize = 4096;
@@ -97,6 +101,7 @@ pub struct WorkerState {
     pub catalog_arrivals: BTreeMap<SessionSlot, Moment>,
     pub observed: ObservedNodes,
     pub position_queries: PositionQueries,
+    pub waiting_moves: WaitingMoves,
     pub member_waits: MemberWaits,
     pub lock_waits: LockWaits,
     pub stalls: Stalls,
@@ -213,6 +218,7 @@ impl WorkerState {
             catalog_arrivals: BTreeMap::new(),
             observed: ObservedNodes::default(),
             position_queries: PositionQueries::default(),
+            waiting_moves: WaitingMoves::default(),
             member_waits: MemberWaits::default(),
             lock_waits: LockWaits::default(),
             stalls: Stalls::default(),

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::move_credit::MoveCredit;
 use base::types::NodeId;
 
 /// Minimum time between two position queries of a worker to a lagging standby.
@@ -19,6 +20,7 @@ pub struct ObservedNodes {
     verified_primary: Option<NodeId>,
     lagging_standbys: LaggingStandbys,
     move_turns: MoveTurns,
+    move_credit: MoveCredit,
 }
 
 impl ObservedNodes {
@@ -32,6 +34,14 @@ impl ObservedNodes {
 
     pub(crate) fn move_turns_mut(&mut self) -> &mut MoveTurns {
         &mut self.move_turns
+    }
+
+    pub(crate) fn move_credit(&self) -> &MoveCredit {
+        &self.move_credit
+    }
+
+    pub(crate) fn move_credit_mut(&mut self) -> &mut MoveCredit {
+        &mut self.move_credit
     }
 
     pub(crate) fn lagging_standbys_mut(&mut self) -> &mut LaggingStandbys {

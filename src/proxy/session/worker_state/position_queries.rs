@@ -1,4 +1,5 @@
-//! Queries for WAL positions that one session sends for all waiting reads (`read_after_write = strict`).
+//! Queries for WAL positions that one session sends for all waiting reads: strict reads, and reads that move to a preferred
+//! standby.
 //!
 //! A session stops querying whenever it is retried or ends. Unless it queries again in the same step, the others are
 //! retried, too.
@@ -24,7 +25,7 @@ pub struct PositionQueries {
 /// A read that waits for the query of another session.
 pub(crate) struct WaitingRead {
     session: SessionSlot,
-    /// Commit number of its arrival.
+    /// The commit that the position must cover.
     commit: u64,
     standby: NodeId,
     /// The read also waits for a session with this key that has no connection yet.

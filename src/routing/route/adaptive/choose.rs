@@ -39,13 +39,16 @@ pub struct Choice {
     pub node: NodeId,
     /// True if it was chosen only to measure the node (exploration).
     pub explored: bool,
+    /// True if the read gains so much from this node that its session should move there, even if that takes a wait for WAL
+    /// positions.
+    pub is_preferred: bool,
     /// One bit for each node that is far worse than the best one.
     far_worse: u128,
 }
 
 impl Choice {
     fn of(node: NodeId) -> Choice {
-        Choice { node, explored: false, far_worse: 0 }
+        Choice { node, explored: false, is_preferred: false, far_worse: 0 }
     }
 
     /// True if a node is so slow or faulty that sessions should leave it, even if the move has a cost.
