@@ -14,7 +14,7 @@ use super::sessions::report_of;
 use super::{Context, SessionInfo, StatementFingerprint, StatementKey, own_member_name, state_text};
 use base::report::report;
 use base::types::NodeId;
-use state::shm::SessionStatus;
+use state::shm::{SessionStatus, WaitRow};
 
 /// Returns a row for each process of a server that serves a client or waits for a lock.
 ///
@@ -32,6 +32,9 @@ pub const ACTIVITY_SQL: &str = "SELECT a.pid, a.usename, a.datname, a.applicatio
 
 /// Maximum number of characters of a statement in [`ACTIVITY_SQL`].
 const MAX_REPORTED_STATEMENT: usize = 1000;
+
+/// Bytes that a server keeps of a statement with the default of `track_activity_query_size`.
+const MAX_TRACKED_STATEMENT: usize = 1023;
 
 /// A process of a server.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -141,6 +144,8 @@ report! {
         servers: Vec<SessionServer>,
         /// Running statement, or the last one of an open transaction; null unless an operator has proved who it is.
         statement: Option<String> => bctl(19, "Statement").major(),
+        /// `statement` may be only the start of a longer text.
+        is_statement_shortened: bool,
         /// Fingerprint of this statement, by which it can be blocked; null if it is unknown.
         fingerprint: Option<String> => bctl(18, "Fingerprint").minor(),
         /// Seconds in the current state.
@@ -271,6 +276,7 @@ pub fn session_activity(
             servers,
             ..SessionReport::from(session)
         };
+        let max_bytes = if waiting.is_some() { WaitRow::STATEMENT } else { MAX_TRACKED_STATEMENT };
         if let Some((statement, millis)) = waiting {
             activity.duration = Some(millis as f64 / 1000.0);
             activity.statement = Some(statement);
@@ -282,8 +288,11 @@ pub fn session_activity(
                 activity.blocked_by = process.blocked_by.clone();
             }
         }
-        let complete =
-            activity.statement.as_deref().filter(|text| text.chars().count() < MAX_REPORTED_STATEMENT);
+        // A text is cut at the border of a character, so it may end a little before the limit.
+        activity.is_statement_shortened = activity.statement.as_deref().is_some_and(|text| {
+            text.chars().count() >= MAX_REPORTED_STATEMENT || text.len() + char::MAX_LEN_UTF8 > max_bytes
+        });
+        let complete = activity.statement.as_deref().filter(|_| !activity.is_statement_shortened);
         // Servers shorten long texts, and hide those of other users from a role without pg_monitor.
         let is_busy = matches!(status, SessionStatus::ExecuteCommand | SessionStatus::IdleInTransaction);
         let sent = (is_busy && fingerprint != 0).then_some(StatementFingerprint(fingerprint));

@@ -93,7 +93,9 @@ pub use incidents::{IncidentReport, recent_incidents};
 pub use leases::{LeaseDemand, lease_demand, lease_wait};
 pub use members::{Instance, instances, own_member_name};
 pub use node_fault::NodeFault;
-pub use nodes::{NodeReport, ROLE_CHECK_WAIT, Role, needs_role_check, nodes, pg_status_text, status_text};
+pub use nodes::{
+    NodeReport, ROLE_CHECK_WAIT, Role, needs_role_check, node_names, nodes, pg_status_text, status_text,
+};
 pub use operator_command::{
     Actor, Command, DatabaseChange, MAX_WEIGHT, ReloadReport, StopMode, Weight, audit, check, find_node,
 };
@@ -106,7 +108,7 @@ pub use processes::{
     pool_totals, pools, process_workers, worker_pids, workers,
 };
 pub use replication::{REPLICATION_SQL, ReplicationReport, ServerReplication, replication};
-pub use route::{RouteReport, RouteRequest, ServerAnswers, route};
+pub use route::{ImagineSession, ImaginedSession, RouteReport, RouteRequest, RouteStep};
 pub use sessions::{
     SessionId, SessionInfo, find_session, pinned_sessions, sessions, sessions_in, state_text,
 };

@@ -154,7 +154,7 @@ pub fn nodes(context: &Context<'_>) -> Vec<NodeReport> {
 }
 
 /// Returns the [`NodeReport::name`] of each node, for the reports that mention nodes.
-pub(super) fn node_names(config: &Config) -> BTreeMap<NodeId, String> {
+pub fn node_names(config: &Config) -> BTreeMap<NodeId, String> {
     let backends = config.backends();
     backends.iter().map(|backend| (backend.id, short_name(backend, &backends))).collect()
 }

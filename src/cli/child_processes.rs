@@ -9,6 +9,7 @@ use daemon::checks::{health_check, replication_check};
 use daemon::members::{channel, watchdog};
 use daemon::supervisor::Role;
 use daemon::{catalog, certificate_watch, discovery, gateway, incident_watch, logger, pcp, rest};
+use proxy::session::imagine_session;
 use proxy::worker;
 use routing::route;
 use state::shm::{RecoveryOwner, Ring, Segment};
@@ -59,7 +60,7 @@ pub(super) const CHILD_PROCESSES: &[Role] = &[
         clear: |segment, _| segment.recovery.end(RecoveryOwner::Rest),
         // Streams get the frequent measurements at the tick of each second.
         watches: |segment| segment.events.last(Ring::Events),
-        ..role("rest_api", "REST API", rest::server::run)
+        ..role("rest_api", "REST API", |context| rest::server::run(context, imagine_session))
     },
     #[cfg(feature = "mqtt")]
     Role {

@@ -32,6 +32,7 @@
 //! | How are Parse, Bind and Execute forwarded? | `proxy/session/balanced/forward.rs`, `proxy/session/balanced/extended.rs` |
 //! | Which copy of a prepared statement does a Bind use? | `proxy/session/prepared/shared.rs` |
 //! | Which node runs a statement? | `proxy/session/node_choice/placement.rs`, which applies `routing/route/rules.rs` |
+//! | How is that node explained? | `proxy/session/node_choice/explain.rs`; without a session, `proxy/session/imagined.rs` |
 //! | Has a standby replayed the writes that a read must see? | `proxy/session/node_choice/positions.rs` |
 //! | How does a busy session change its node without reading older data? | `proxy/session/node_choice/preferred_moves.rs` |
 //! | When are WAL positions queried in the background? | `proxy/pool/background/position_refresh.rs` |

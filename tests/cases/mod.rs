@@ -96,6 +96,7 @@ mod rest_hostile;
 mod rest_sessions;
 mod role_locks;
 mod role_settings;
+mod route_explanations;
 mod saved_files;
 mod schema_cache;
 mod second_way_in;

@@ -467,9 +467,9 @@ fn killed_rest_process_is_replaced_and_tokens_stay_valid() {
 fn route_endpoint_reports_the_node_of_a_statement() {
     let balancer = start(|conf| conf.set("user_redirect_preference_list", "'ann:primary'"));
     let way = |body: Value| post(&balancer, "/api/v1/route", &body.to_string()).success_json();
-    let read = way(json!({"sql": "SELECT * FROM t"}));
+    let read = way(json!({"sql": "SELECT 1"}));
     assert_eq!((&read["node"], &read["candidates"]), (&json!(1), &json!([1])), "{read}");
-    assert_eq!(way(json!({"sql": "SELECT * FROM t", "user": "ann"}))["node"], 0);
+    assert_eq!(way(json!({"sql": "SELECT 1", "user": "ann"}))["node"], 0);
     let write = way(json!({"sql": "INSERT INTO t VALUES (1)", "database": "d", "application": "a"}));
     assert_eq!(write["node"], 0);
     let document = get(&balancer, "/api/v1/openapi.json").success_json();

@@ -30,6 +30,9 @@ const ROUTE_REMEDIES: Record<string, string> = {
   row_locks: 'Remove FOR UPDATE or FOR SHARE if the lock is not needed.',
   load_balance_off: 'Set load_balance_mode = on. It needs a restart.',
   primary_pattern: 'Change primary_routing_query_pattern_list.',
+  unknown_function: 'Check the name of the function, and the database.',
+  redirect_list: 'Change the redirect preference list that names this user, database or application.',
+  operator_route: 'Change or remove the rule.',
   delay_over: 'Find out why the standby lags, or allow a longer delay.',
 }
 
@@ -63,7 +66,7 @@ export function routeRemedy(rule: string): string {
   if (unused.length === others.length) return ''
   if (!BALANCED.includes(rule)) return ROUTE_REMEDIES[rule] ?? ''
   if (others.every((node) => node.weight === 0)) return 'Give a standby a weight above 0.'
-  return allNodes().some((node) => node.role === 'primary' && node.weight > 0) ? 'Set the weight of the primary to 0 if it should get no share.' : ''
+  return allNodes().some((node) => node.role === 'primary' && node.weight > 0) ? 'Set the weight of the primary to 0 if it should get no share. Redirect lists override the weights.' : ''
 }
 
 export function causeText({ name, text }: Pick<Cause, 'name' | 'text'>): string {

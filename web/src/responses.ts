@@ -224,6 +224,7 @@ export interface Responses {
       duration: number | null
       fingerprint: string | null
       id: string
+      is_statement_shortened: boolean
       member?: string | null
       node: number | null
       pid: number
@@ -664,6 +665,7 @@ export interface Responses {
     candidates: Array<number>
     node: number | null
     node_name: string | null
+    passed_over: Array<string>
     reason: string
     rule: string
     scores: Array<{
@@ -674,6 +676,7 @@ export interface Responses {
       score: number
       share: number
     }>
+    statement_rules: Array<string>
     target: string
   }
   'control/pause': {

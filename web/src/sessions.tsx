@@ -140,7 +140,8 @@ function SessionRow({ session, group, hosts, mayChange, onChange }: SessionRowPr
   const isStuck = session.wait !== null && session.wait in WAITS
   const server = group ? undefined : session.servers[0]
   const host = hosts.find((node) => node.id === server?.node)
-  const route = new URLSearchParams({ sql: session.statement ?? '', user: session.user, database: session.database })
+  const route = new URLSearchParams({ sql: session.statement ?? '', user: session.user, database: session.database, application: session.application })
+  if (session.is_statement_shortened) route.set('shortened', session.fingerprint ?? '')
   return (
     <tr class={isStuck ? 'stuck' : undefined}>
       <td>

@@ -35,6 +35,9 @@ pub fn explain_columns() -> Vec<String> {
         "pinned_by",
         "not_batched_because",
         "not_prepared_because",
+        "passed_over",
+        "statement_rules",
+        "assumed",
     ]
     .map(str::to_owned)
     .into()

@@ -9,6 +9,13 @@ pub fn secret_hash(value: &impl Hash) -> u64 {
     KEYS.hash_one(value)
 }
 
+/// Returns a seed for a generator of pseudo-random numbers.
+pub fn seed() -> u64 {
+    let mut bytes = [0; 8];
+    fill(&mut bytes);
+    u64::from_le_bytes(bytes)
+}
+
 /// Fills `bytes` with random data.
 ///
 /// # Panics

@@ -191,6 +191,9 @@ pub(super) enum Command {
         /// application_name of the session
         #[arg(long, default_value = "")]
         application: String,
+        /// The session connects to read_only_port
+        #[arg(long)]
+        read_only_port: bool,
     },
     /// Check a configuration on this host and log in to all its servers; needs no running pgbalancer
     Doctor {

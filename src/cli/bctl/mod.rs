@@ -152,8 +152,8 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
                 return files::diff(&mut api()?, out, &files::of_cluster(settings, &file)?);
             }
         },
-        Command::Route { sql, user, database, application } => {
-            report::route(&mut api()?, out, &sql, &user, &database, &application)?;
+        Command::Route { sql, user, database, application, read_only_port } => {
+            report::route(&mut api()?, out, &sql, &user, &database, &application, read_only_port)?;
         }
         Command::Doctor { file, security, details } => {
             return doctor::run(settings, out, file, security, details);

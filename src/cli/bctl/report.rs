@@ -311,8 +311,13 @@ pub(super) fn route(
     user: &str,
     database: &str,
     application: &str,
+    has_read_only_port: bool,
 ) -> Result<(), Failure> {
-    let body = json!({ "sql": sql, "user": user, "database": database, "application": application });
+    let mut body = json!({ "sql": sql, "user": user, "database": database, "application": application });
+    // Older servers reject this field.
+    if has_read_only_port {
+        body["read_only_port"] = true.into();
+    }
     let answer = api.post("/route", Some(&body), ResponseTimeout::Default)?;
     out.print_report(&answer, |format| match format {
         Format::Table => table::of_object(&answer.value, &RouteReport::bctl_fields()),

@@ -95,6 +95,8 @@ pub(super) struct RouteBody {
     pub database: Option<String>,
     /// application_name of the session.
     pub application: Option<String>,
+    /// The session connects to `read_only_port`.
+    pub read_only_port: Option<bool>,
 }
 
 /// Options of detach.
@@ -337,6 +339,7 @@ pub(crate) fn parse_route_request(body: &[u8], config: &Config) -> Result<RouteR
         is_default_database: database.is_none(),
         database: database.unwrap_or_else(|| config.sr_check_database.clone()),
         application: body.application.unwrap_or_default(),
+        has_read_only_port: body.read_only_port.unwrap_or_default(),
     })
 }
 

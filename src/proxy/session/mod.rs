@@ -68,6 +68,8 @@ mod console;
 
 mod abandoned;
 
+mod imagined;
+
 mod events;
 
 mod table;
@@ -93,6 +95,7 @@ use walsender::Walsender;
 pub(crate) use client::log_cancel_request;
 pub use client::{Client, Ctx};
 pub use handler::SessionEvent;
+pub use imagined::imagine_session;
 pub use table::SessionTable;
 pub use worker_state::{CancelTarget, UserLookup, WorkerState, WorkerTask};
 

@@ -178,7 +178,7 @@ fn read_both_clocks() -> (Instant, u64) {
 fn worker_state(context: &ChildContext) -> WorkerState {
     let config = Rc::new(context.config.clone());
     let (now, micros) = read_both_clocks();
-    let mut shared = WorkerState::new(context.index, context.segment, config, now, seed());
+    let mut shared = WorkerState::new(context.index, context.segment, config, now, sys::random::seed());
     shared.clock.unix_now = sys::clock::unix_seconds();
     shared.time_slice = Some(TIME_SLICE);
     shared.clock.origin_micros = micros;
@@ -213,10 +213,4 @@ fn to_connectors(connectors: &[(NodeId, Connector)]) -> Connectors {
 
 fn read_hba(context: &ChildContext) -> Result<Option<Hba>, String> {
     context.config.enable_pool_hba.then(|| hba::load(context.files.hba.path())).transpose()
-}
-
-fn seed() -> u64 {
-    let mut bytes = [0; 8];
-    sys::random::fill(&mut bytes);
-    u64::from_le_bytes(bytes)
 }

@@ -85,6 +85,8 @@ pub struct Effects {
     pub has_unread_code: bool,
     /// The text names an object that the schema cache lacks.
     pub has_missing_name: bool,
+    /// The functions among these objects. They are also in `calls`, as volatile ones.
+    pub missing_functions: Vec<Name>,
     pub relations: Vec<UsedRelation>,
     pub calls: Vec<Call>,
     /// The text may read tables other than `relations`.

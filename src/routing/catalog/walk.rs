@@ -336,7 +336,10 @@ impl<'a> Walk<'a> {
                 || self.push_name(Access::Type, name, origin)
                 || (name.schema.as_deref() == Some("pg_catalog") && !self.schema_cache.own.is_empty());
             if !exists {
-                self.effects.has_missing_name |= !name.in_temp_schema();
+                if !name.in_temp_schema() {
+                    self.effects.has_missing_name = true;
+                    self.effects.missing_functions.push(name.clone());
+                }
                 self.add_call(name.clone(), Via::Text, Volatility::Volatile);
                 self.add_unknown_code(format!("function {name}"));
             }

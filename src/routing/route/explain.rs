@@ -1,24 +1,24 @@
 //! Explains routing decisions, for `PGPOOL EXPLAIN ROUTE` and the rule table in the documentation.
 
 use super::{
-    ClusterView, Decision, Effects, InfoQuery, Route, RouteConfig, SessionView, Target, WriteKind, decide,
+    ClusterView, Decision, Effects, InfoQuery, Reason, Route, RouteConfig, SessionView, Target, WriteKind,
+    decide,
 };
 use crate::catalog::effects::Via;
-use crate::catalog::schema_cache::Volatility;
-use base::types::NodeId;
-use sql::{Name, ParsedQuery};
+use crate::catalog::schema_cache::{RelationKind, Volatility};
+use sql::{Name, ParsedQuery, Statement};
 
 /// A routing decision with the data that it is based on.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Explanation {
     /// The decision.
     pub route: Route,
-    /// Nodes that could serve a read: those that are usable and have a weight, in order of their numbers.
-    pub candidates: Vec<NodeId>,
     /// Relations that the statement reads or writes, also through views and code.
     pub relations: Vec<Name>,
-    /// Functions that the statement calls, also through views and code; without a volatility if it lacks facts.
+    /// Functions that the statement calls, also through views and code; without a volatility if that is unknown.
     pub functions: Vec<(Name, Option<Volatility>)>,
+    /// The objects that the statement names and the database lacks, such as "table orders".
+    pub missing: Vec<String>,
 }
 
 /// Explains where the statements of `text` go.
@@ -37,23 +37,25 @@ pub fn explain(
         Decision::Route(route) => route,
         Decision::QueryCatalog(info_query) => return Err(info_query),
     };
-    let candidates = cluster.nodes.iter().filter(|node| node.shares_reads());
-    let mut explanation = Explanation {
-        route,
-        candidates: candidates.map(|node| node.id).collect(),
-        relations: Vec::new(),
-        functions: Vec::new(),
-    };
+    let mut explanation =
+        Explanation { route, missing: Vec::new(), relations: Vec::new(), functions: Vec::new() };
     for relation in &effects.relations {
         if !explanation.relations.contains(&relation.name) {
             explanation.relations.push(relation.name.clone());
+            if relation.kind == RelationKind::Missing
+                && !effects.lacks_facts
+                && !query.statements.iter().any(Statement::changes_definitions)
+            {
+                explanation.missing.push(format!("table {}", relation.name));
+            }
         }
     }
     for call in effects.calls.iter().filter(|call| call.via != Via::Code || !call.volatility.is_builtin()) {
         if explanation.functions.iter().all(|(known, _)| *known != call.name) {
-            explanation
-                .functions
-                .push((call.name.clone(), (!effects.lacks_facts).then_some(call.volatility)));
+            let is_missing = effects.missing_functions.contains(&call.name) && !effects.lacks_facts;
+            let is_known = !is_missing && !effects.lacks_facts;
+            explanation.functions.push((call.name.clone(), is_known.then_some(call.volatility)));
+            explanation.missing.extend(is_missing.then(|| format!("function {}", call.name)));
         }
     }
     Ok(explanation)
@@ -70,16 +72,9 @@ impl Explanation {
         }
     }
 
-    /// Describes the target.
-    pub fn target(&self) -> String {
-        match &self.route.target {
-            Target::Primary => "primary".to_owned(),
-            Target::LoadBalanceNode => "load balance node".to_owned(),
-            Target::AllSessionNodes => "primary, the others before their next statement".to_owned(),
-            Target::Node(node) => format!("node {node}"),
-            Target::Standby => "a standby".to_owned(),
-            Target::Prepared(name) => format!("where {name} was prepared"),
-        }
+    /// True if the route could be another one if the missing objects existed.
+    pub fn depends_on_missing(&self) -> bool {
+        !self.missing.is_empty() && matches!(self.route.reason, Reason::Read | Reason::UnknownFunction(_))
     }
 
     /// Returns the names of the relations, separated by commas.
@@ -98,5 +93,19 @@ impl Explanation {
             None => format!("{name} (unknown)"),
         };
         self.functions.iter().map(one).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl Target {
+    /// Describes the target.
+    pub fn describe(&self) -> String {
+        match self {
+            Target::Primary => "primary".to_owned(),
+            Target::LoadBalanceNode => "load balance node".to_owned(),
+            Target::AllSessionNodes => "primary, the others before their next statement".to_owned(),
+            Target::Node(node) => format!("node {node}"),
+            Target::Standby => "a standby".to_owned(),
+            Target::Prepared(name) => format!("where {name} was prepared"),
+        }
     }
 }

@@ -121,6 +121,9 @@ pub enum Reason {
     /// Calls a volatile function.
     #[strum(to_string = "function {0} is volatile")]
     VolatileFunction(Name),
+    /// Calls a function that the database does not have. It may be created at any time, and may write.
+    #[strum(to_string = "function {0} is unknown, so treated as a write")]
+    UnknownFunction(Name),
     /// Runs this function or view, which leaves a setting, a lock or other state of the session.
     #[strum(to_string = "{0} leaves session state")]
     LeavesState(Box<str>),
@@ -226,9 +229,10 @@ impl Reason {
                 "temporary tables are used"
             }
             Reason::UnloggedTable(_) => "unlogged tables are used",
-            Reason::NotReadOnlyFunction(_) | Reason::WriteFunction(_) | Reason::VolatileFunction(_) => {
-                "writing functions are used"
-            }
+            Reason::NotReadOnlyFunction(_)
+            | Reason::WriteFunction(_)
+            | Reason::VolatileFunction(_)
+            | Reason::UnknownFunction(_) => "writing functions are used",
             Reason::WrittenLately => "of track table mutation cold start",
             Reason::DelayOver(_) | Reason::DelayUnknown(_) | Reason::LowerDelay(_) => {
                 "of too much replication delay"
@@ -240,6 +244,19 @@ impl Reason {
             Reason::NodeUnusable(_) => return Some(Cow::Owned(self.to_string())),
             _ => return None,
         }))
+    }
+
+    /// Returns the reason with this number, which a session has recorded when it chose the node for a load-balanced read.
+    /// `drawn` is its load balance node. Returns `None` if no rule has overruled load balancing.
+    pub fn of_node_choice(number: u8, drawn: NodeId) -> Option<Reason> {
+        match Reason::iter().find(|reason| reason.rule_number() == number)? {
+            Reason::Read | Reason::BalanceNode => None,
+            Reason::NodeUnusable(_) => Some(Reason::NodeUnusable(drawn)),
+            Reason::DelayOver(_) => Some(Reason::DelayOver(drawn)),
+            Reason::DelayUnknown(_) => Some(Reason::DelayUnknown(drawn)),
+            Reason::LowerDelay(_) => Some(Reason::LowerDelay(drawn)),
+            reason => Some(reason),
+        }
     }
 
     /// Returns the name of the rule: the variant in snake case.

@@ -166,6 +166,8 @@ impl RoutingInput<'_> {
             (!is_listed(&lists.read_only, name)).then(|| Reason::NotReadOnlyFunction(name.clone()))
         } else if !lists.write.is_empty() {
             is_listed(&lists.write, name).then(|| Reason::WriteFunction(name.clone()))
+        } else if self.effects.missing_functions.contains(name) {
+            Some(Reason::UnknownFunction(name.clone()))
         } else {
             volatility.may_write().then(|| Reason::VolatileFunction(name.clone()))
         }

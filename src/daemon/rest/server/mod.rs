@@ -44,10 +44,10 @@ use crate::service::login_throttle::LoginThrottle;
 use crate::service::online_recovery::OnlineRecovery;
 use crate::service::reloading_file::ReloadingFile;
 use crate::service::{self, Exit, Flow, NoCommand, Service};
-use admin::AccessLevel;
 use admin::ipc::child_context::{ChildContext, TokenSeed};
 use admin::ipc::message::{Answer, Request, RequestId, StopMode};
 use admin::ipc::pending_commands::PendingCommands;
+use admin::{AccessLevel, ImagineSession};
 use auth::pcp_conf::{self, PcpConf};
 use auth::token::Tokens;
 use base::sys::{host, process};
@@ -77,11 +77,11 @@ const MAX_PASSWORD_CHECKS: usize = 2;
 const MAX_SERVER_QUERIES: usize = 2;
 
 /// Serves REST clients until a stop signal or the end of the supervisor.
-pub fn run(mut context: ChildContext) -> ! {
+pub fn run(mut context: ChildContext, imagine_session: ImagineSession) -> ! {
     // One more thread writes files.
     service::run_async("REST API process", MAX_PASSWORD_CHECKS + MAX_SERVER_QUERIES + 1, || {
         let listeners = std::mem::take(&mut context.listeners);
-        let server = Rc::new(RestServer::new(context, connection::socket_path(&listeners))?);
+        let server = Rc::new(RestServer::new(context, connection::socket_path(&listeners), imagine_session)?);
         let accept_tasks = connection::open(&server, listeners)?;
         base::log!(Log, "REST API process: {} started", process::own_id());
         Ok(Rest { server, accept_tasks, next_tick: Instant::now(), stop_by: None })
@@ -170,6 +170,7 @@ struct RestServer {
     /// Held while the report of a watch or the list of logouts is written.
     file_writer: Arc<Mutex<()>>,
     parsers: ParserPool,
+    imagine_session: ImagineSession,
     activity: Mutex<RecentActivity>,
     self_check: RefCell<SelfCheck>,
     login_check: RefCell<LoginCheck>,
@@ -190,7 +191,11 @@ struct RestServer {
 }
 
 impl RestServer {
-    fn new(context: ChildContext, socket_path: Option<HeaderValue>) -> io::Result<RestServer> {
+    fn new(
+        context: ChildContext,
+        socket_path: Option<HeaderValue>,
+        imagine_session: ImagineSession,
+    ) -> io::Result<RestServer> {
         let config = &context.config;
         Ok(RestServer {
             socket_path,
@@ -208,6 +213,7 @@ impl RestServer {
             server_queries: Arc::new(Semaphore::new(MAX_SERVER_QUERIES)),
             file_writer: Arc::default(),
             parsers: ParserPool::new(context.segment, None),
+            imagine_session,
             activity: Mutex::default(),
             self_check: RefCell::default(),
             login_check: RefCell::new(LoginCheck::new(&context)),

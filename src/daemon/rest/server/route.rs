@@ -1,4 +1,4 @@
-//! Routing decision for a statement: the rules run here, and a server answers the internal queries that they need.
+//! Routing decision for a statement: an imagined session decides, and this file does the I/O that it asks for.
 
 use std::time::{Duration, Instant};
 
@@ -9,27 +9,20 @@ use tokio::time::{sleep, timeout};
 
 use super::RestServer;
 use super::reply::{self, JSON, ResponseBody};
-use super::serve::admin_context;
 use super::servers::users;
 use crate::rest::{ApiError, parse_route_request};
 use crate::service::json;
 use crate::service::server_activity::Login;
+use admin::RouteStep;
 use admin::ipc::child_context::ChildContext;
-use admin::{AccessLevel, ServerAnswers};
 use auth::pgclient::client::{Client, ClientError, Target};
 use auth::pool_passwd::Secret;
-use base::sys::{clock, random};
 use base::types::NodeId;
-use routing::catalog::effects::{Declarations, Effects};
-use routing::catalog::freshness::{Freshness, Moment, PendingChecks};
 use routing::catalog::info_query::info_query_sql;
 use routing::catalog::request::{CatalogMessage, CheckRequest};
-use routing::catalog::scope::NameScope;
-use routing::catalog::store::read_schema_cache;
 use routing::parser::{Answer, Job, Requester, Task};
-use routing::route::{InfoQuery, Reason};
-use sql::{ParsedQuery, can_parse};
-use state::shm::catalog_place;
+use routing::route::InfoQuery;
+use sql::can_parse;
 use state::view::ClusterView;
 
 /// Time limit for a login or query.
@@ -47,83 +40,45 @@ impl RestServer {
     /// Returns the routing decision for the statement in the body.
     pub(super) async fn route(&self, body: &[u8]) -> Result<Response<ResponseBody>, ApiError> {
         let request = parse_route_request(body, &self.context.borrow().config)?;
-        let draw = random_fraction();
         let deadline = Instant::now() + ROUTE_TIMEOUT;
-        let mut answers = ServerAnswers::default();
-        let dbname = self.context.borrow().config.real_database(&request.database);
-        let mut connection = None;
+        let (user, dbname) =
+            (request.user.clone(), self.context.borrow().config.real_database(&request.database));
         let text = request.sql.as_bytes();
         let query = self.run_parser_task(Task::Parse, text).await?.to_query(text);
-        let effects = self.effects(&query, &dbname, &request.user).await?;
-        loop {
-            let report = admin::route(
-                &admin_context(&self.context.borrow(), AccessLevel::Viewer),
-                &request,
-                &query,
-                &effects,
-                draw,
-                &answers,
-            );
-            let info_query = match report {
-                // A session might have a login that this request lacks.
-                Ok(report) if report.rule == Reason::NoFacts.rule() && !effects.has_unread_code => {
-                    return Err(ApiError::new(503, NO_CATALOG));
-                }
-                Ok(report) => return Ok(reply::uncached(200, JSON, json::text(&report))),
-                Err(info_query) => info_query,
-            };
-            if Instant::now() > deadline {
-                return Err(ApiError::new(503, "the servers did not answer in time"));
+        let segment = self.context.borrow().segment;
+        let mut session = (self.imagine_session)(segment, &self.context.borrow().config, request, query)
+            .map_err(|error| ApiError::new(503, format!("could not explain the route: {error}")))?;
+        let mut connection = None;
+        while Instant::now() < deadline {
+            let step = session.advance();
+            for check in session.take_catalog_checks() {
+                self.request_catalog_check(check, &user)?;
             }
-            let segment = self.context.borrow().segment;
-            let sql = info_query_sql(&info_query);
-            let commits = segment.commit_log.commits();
-            let logins = self.logins(&request.user, &dbname, &info_query);
-            let (next, answer) = self.query_server(connection.take(), logins, sql).await?;
-            connection = Some(next);
-            answers.add(&segment, &info_query, &answer, commits);
+            match step {
+                RouteStep::Done(report) => return Ok(reply::uncached(200, JSON, json::text(&report))),
+                // A session might have a login that this request lacks.
+                RouteStep::LacksCatalog => return Err(ApiError::new(503, NO_CATALOG)),
+                RouteStep::AwaitCatalog => sleep(SCHEMA_CACHE_POLL_INTERVAL).await,
+                RouteStep::QueryPosition(info_query) => {
+                    let logins = self.logins(&user, &dbname, &info_query);
+                    let (next, answer) =
+                        self.query_server(connection.take(), logins, info_query_sql(&info_query)).await?;
+                    connection = Some(next);
+                    session.add_position(&info_query, &answer);
+                }
+            }
         }
+        Err(ApiError::new(503, "the servers did not answer in time"))
     }
 
-    /// Returns the effects of a text. Without a session, a name stands for its objects in all schemas.
-    async fn effects(&self, query: &ParsedQuery, dbname: &str, user: &str) -> Result<Effects, ApiError> {
-        let segment = self.context.borrow().segment;
-        let declared = Declarations::of(&self.context.borrow().config);
-        let arrival =
-            Moment { epoch: segment.catalog.epoch(catalog_place(dbname)), time: clock::monotonic_micros() };
-        let mut checks = PendingChecks::default();
-        loop {
-            let (effects, row) = read_schema_cache(&segment, dbname, |schema_cache| {
-                Effects::of(query, &NameScope::default(), schema_cache, &declared)
-            });
-            let now = clock::monotonic_micros();
-            let (Freshness::Doubtful(moment) | Freshness::Outdated(moment)) =
-                Freshness::of(&row, &effects, true, arrival, now)
-            else {
-                return Ok(effects);
-            };
-            let status = checks.demand(&row, moment, now);
-            if status.since.is_none() || now > arrival.time + clock::micros(ROUTE_TIMEOUT) {
-                return Ok(effects.without_facts());
-            }
-            if status.must_send {
-                let context = self.context.borrow();
-                let (user, secret) = users(&context, user).pop().unwrap_or_default();
-                let request = CheckRequest {
-                    dbname: dbname.to_owned(),
-                    moment,
-                    worker: None,
-                    is_read_only: false,
-                    user,
-                    secret,
-                };
-                context
-                    .catalog
-                    .send(&CatalogMessage::Check(request))
-                    .map_err(|error| ApiError::new(503, format!("could not ask for the catalog: {error}")))?;
-            }
-            sleep(SCHEMA_CACHE_POLL_INTERVAL).await;
-        }
+    /// Passes a request to the catalog process, with a login that it can try if its own user fails.
+    fn request_catalog_check(&self, check: CheckRequest, user: &str) -> Result<(), ApiError> {
+        let context = self.context.borrow();
+        let (user, secret) = users(&context, user).pop().unwrap_or_default();
+        context
+            .catalog
+            .send(&CatalogMessage::Check(CheckRequest { user, secret, ..check }))
+            .map_err(|error| ApiError::new(503, format!("could not ask for the catalog: {error}")))
     }
 
     /// Runs a task; for a long text in a parser process.
@@ -222,11 +177,4 @@ fn query(
             "could not query a WAL position: {reason}; set sr_check_user to a user that may connect to this database"
         ),
     ))
-}
-
-/// Returns a random number in 0..1.
-fn random_fraction() -> f64 {
-    let mut bytes = [0; 4];
-    random::fill(&mut bytes);
-    f64::from(u32::from_le_bytes(bytes)) / (f64::from(u32::MAX) + 1.0)
 }

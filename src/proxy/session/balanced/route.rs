@@ -213,12 +213,9 @@ impl Balanced {
         }
         self.limits.apply_rules(ctx, &mut self.core, &mut self.chooser, query, text, false)?;
         if !is_plain {
-            if ctx.client.is_read_only() && query.statements.iter().any(Statement::may_bypass_read_only) {
+            if let Some(text) = ctx.client.read_only_refusal(query) {
                 self.core.drain_all(ctx)?;
-                return Err(Halt::reject(
-                    sqlstate::READ_ONLY_SQL_TRANSACTION,
-                    "cannot execute this statement on a read-only endpoint",
-                ));
+                return Err(Halt::reject(sqlstate::READ_ONLY_SQL_TRANSACTION, text));
             }
             wait_for_exclusive_database(ctx, &mut self.core, query)?;
             query

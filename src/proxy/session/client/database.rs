@@ -22,6 +22,18 @@ impl Ctx<'_> {
         target
     }
 
+    /// Returns the error message if the table of databases lacks the name that the client has asked for.
+    pub(crate) fn unknown_database_error(&self) -> Option<String> {
+        (self.config.has_database_table() && self.config.database_row.is_none())
+            .then(|| format!("no such database: {}", self.client.key().database))
+    }
+
+    /// Returns the error message if an operator has disabled this database.
+    pub(crate) fn disabled_database_error(&self, name: &str) -> Option<String> {
+        let hold = self.view.hold_of(name).filter(|hold| hold.is_disabled);
+        hold.map(|_| format!("database does not allow connections: {name}"))
+    }
+
     /// Lets an authenticated client log in to the servers as `database_user`, if that is set.
     pub(crate) fn assume_server_user(&mut self) {
         let key = Rc::clone(self.client.key());

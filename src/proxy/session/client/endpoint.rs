@@ -11,6 +11,7 @@ use crate::session::worker_state::{Endpoint, NodePolicy, WorkerState};
 use base::types::{NodeId, RoutingScope};
 use routing::cache::QueryCache;
 use routing::route::{self, Reason};
+use sql::{ParsedQuery, Statement};
 use state::config::Config;
 use state::shm::{PgRole, QueryHold};
 use state::view::{ClusterView, NO_LEASE, NodeView};
@@ -49,36 +50,45 @@ struct Drawbacks {
 }
 
 impl Home {
-    /// Chooses the node. `may_move`: also if the session could continue on its present one.
-    fn choose(&mut self, shared: &WorkerState, endpoint: &Endpoint, may_move: bool) {
+    /// Returns the reasons against a node; `None` if the session must not use it.
+    fn rate(&self, shared: &WorkerState, endpoint: &Endpoint, node: &NodeView) -> Option<Drawbacks> {
         let cluster = &*shared.cluster;
-        self.failed.retain(|(_, until)| shared.now < *until);
-        let is_allowed = |node: &NodeView| match shared.segment.nodes.get(node.id).probe.pg_role {
+        let is_allowed = match shared.segment.nodes.get(node.id).probe.pg_role {
             _ if node.is_primary => endpoint.config.read_only_fallback,
             // A node of unknown role may be the primary. But one failed check must not end transactions.
             PgRole::Unknown if self.node != Some(node.id) => false,
             role => role != PgRole::Primary && endpoint.config.may_read_on(node.id),
         };
-        let rate = |node: &NodeView| {
-            (node.usable && is_allowed(node)).then(|| Drawbacks {
-                is_unreachable: cluster.is_suspect(node.id)
-                    || self.failed.iter().any(|(id, _)| *id == node.id),
-                is_primary: node.is_primary,
-                is_lagging: !self.needs_first_node
-                    && route::node_for_read(cluster, &endpoint.routes, node.id).1 != Reason::BalanceNode,
-                has_no_weight: !node.shares_reads(),
-            })
-        };
+        (node.usable && is_allowed).then(|| Drawbacks {
+            is_unreachable: cluster.is_suspect(node.id) || self.failed.iter().any(|(id, _)| *id == node.id),
+            is_primary: node.is_primary,
+            is_lagging: !self.needs_first_node
+                && route::node_for_read(cluster, &endpoint.routes, node.id).1 != Reason::BalanceNode,
+            has_no_weight: !node.shares_reads(),
+        })
+    }
+
+    /// Returns the nodes with the least drawbacks, among which a new home is drawn.
+    fn best_nodes(&self, shared: &WorkerState, endpoint: &Endpoint) -> Vec<NodeId> {
+        let nodes = || shared.cluster.nodes.iter();
+        let best = nodes().filter_map(|node| self.rate(shared, endpoint, node)).min();
+        let is_best = |node: &&NodeView| best.is_some() && self.rate(shared, endpoint, node) == best;
+        nodes().filter(is_best).map(|node| node.id).collect()
+    }
+
+    /// Chooses the node. `may_move`: also if the session could continue on its present one.
+    fn choose(&mut self, shared: &WorkerState, endpoint: &Endpoint, may_move: bool) {
+        let cluster = &*shared.cluster;
+        self.failed.retain(|(_, until)| shared.now < *until);
+        let rate = |node: &NodeView| self.rate(shared, endpoint, node);
         let best = cluster.nodes.iter().filter_map(rate).min();
         let present = self.node.and_then(|id| cluster.node(id)).and_then(rate);
         if present.is_some() && (present == best || !may_move) {
             self.has_better_node = present != best;
             return;
         }
-        let is_best = |node: &NodeView| best.is_some() && rate(node) == best;
-        let equals: Vec<NodeId> =
-            cluster.nodes.iter().filter(|node| is_best(node)).map(|node| node.id).collect();
-        self.node = route::draw_by_weight(cluster, self.random, &is_best)
+        let equals = self.best_nodes(shared, endpoint);
+        self.node = route::draw_by_weight(cluster, self.random, &|node| equals.contains(&node.id))
             .or(equals.get((self.random * equals.len() as f64) as usize).copied());
         self.has_better_node = false;
     }
@@ -133,6 +143,13 @@ impl Client {
     /// True if the session belongs to a read-only endpoint.
     pub(crate) fn is_read_only(&self) -> bool {
         self.key().target.is_read_only
+    }
+
+    /// Returns the error message if the session is read-only, and the statement could lift that restriction.
+    #[inline]
+    pub(crate) fn read_only_refusal(&self, query: &ParsedQuery) -> Option<&'static str> {
+        (self.is_read_only() && query.statements.iter().any(Statement::may_bypass_read_only))
+            .then_some("cannot execute this statement on a read-only endpoint")
     }
 
     /// Returns the cluster as the endpoint of the session may use it.
@@ -202,6 +219,16 @@ impl Ctx<'_> {
             self.view = Rc::clone(view);
         }
         has_changed
+    }
+
+    /// Returns the nodes that a new read-only session like this one may get as its home.
+    pub(crate) fn possible_homes(&self) -> Vec<NodeId> {
+        let Some(own) = self.client.config.as_deref() else { return Vec::new() };
+        match own.nodes.as_deref().and_then(|nodes| nodes.home.as_ref()) {
+            Some(home) if home.needs_first_node => home.node.into_iter().collect(),
+            Some(home) => home.best_nodes(self.shared, &own.active),
+            None => Vec::new(),
+        }
     }
 
     /// Lets a read-only session leave a node to which it gets no connection.

@@ -175,6 +175,11 @@ impl Client {
         self.identity.number
     }
 
+    /// Lets an explanation try what a session with another number would do.
+    pub(crate) fn set_number(&mut self, number: u64) {
+        self.identity.number = number;
+    }
+
     pub(crate) fn peer(&self) -> Peer {
         self.identity.peer
     }

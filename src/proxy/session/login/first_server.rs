@@ -77,11 +77,8 @@ impl Login {
 
     /// Continues the startup with a known login, a pooled connection or a new one. Called again after each wait.
     pub(super) fn attach_first_server(&mut self, ctx: &mut Ctx<'_>) {
-        if ctx.config.has_database_table() && ctx.config.database_row.is_none() {
-            return ctx.fatal(
-                sqlstate::INVALID_CATALOG_NAME,
-                &format!("no such database: {}", ctx.client.key().database),
-            );
+        if let Some(text) = ctx.unknown_database_error() {
+            return ctx.fatal(sqlstate::INVALID_CATALOG_NAME, &text);
         }
         if ctx.view.is_database_paused(&ctx.client.key().database) {
             ctx.client.begin_wait(WaitFor::Resume);

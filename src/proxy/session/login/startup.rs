@@ -153,8 +153,7 @@ impl Login {
         if self.is_over_limit && !wants_console {
             return ctx.refuse_surplus_client();
         }
-        if ctx.view.hold_of(&startup.database).is_some_and(|hold| hold.is_disabled) {
-            let text = format!("database does not allow connections: {}", startup.database);
+        if let Some(text) = ctx.disabled_database_error(&startup.database) {
             return ctx.fatal(sqlstate::PROTOCOL_VIOLATION, &text);
         }
         if startup.minor() > NEWEST_MINOR || !startup.unknown_protocol_options.is_empty() {

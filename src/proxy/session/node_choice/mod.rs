@@ -47,6 +47,7 @@ use strict_reads::Arrival;
 
 pub(super) use cached_routes::{cached_route, has_plain_code};
 pub(super) use conflicting_reads::MarkedRead;
+pub(super) use explain::{Positions, RouteExplanation};
 pub(super) use placement::{Placement, apply_rule};
 pub(super) use resolved_route::{Messages, ResolvedRoute};
 pub(super) use strict_reads::is_strict_read;

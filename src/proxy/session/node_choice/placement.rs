@@ -56,7 +56,9 @@ impl NodeChooser {
         text: &[u8],
     ) -> Placement {
         let replaced = core.state.replace_executes(&core.requests, query);
-        let placement = self.place_statement(ctx, core, replaced.as_deref().unwrap_or(query), text);
+        let placed = replaced.as_deref().unwrap_or(query);
+        let placement = self
+            .place_statement(ctx, core, placed, text, |ctx, route| describe_route(ctx, placed, text, route));
         if let Placement::Node { node, .. } = placement {
             core.state.note_read_node(query, node, self.rule);
             core.state.note_snapshot_export(query, text);
@@ -110,13 +112,15 @@ impl NodeChooser {
         None
     }
 
-    /// Chooses the node: by the session's state if that leaves no choice, and otherwise by the routing rules.
-    fn place_statement(
+    /// Chooses the node: by the session's state if that leaves no choice, and otherwise by the routing rules, whose result
+    /// `on_route` gets.
+    pub(super) fn place_statement(
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &mut Core,
         query: &ParsedQuery,
         text: &[u8],
+        on_route: impl FnOnce(&mut Ctx<'_>, &Route),
     ) -> Placement {
         let earlier_rule = std::mem::take(&mut self.rule);
         if let Some(placement) = self.place_by_state(ctx, core, query, text) {
@@ -145,7 +149,7 @@ impl NodeChooser {
             return self.place_empty_query(ctx, core);
         }
 
-        describe_route(ctx, query, text, &route);
+        on_route(ctx, &route);
         self.rule = if route.reason == Reason::Read {
             balanced_rule(&core.requests, earlier_rule)
         } else {

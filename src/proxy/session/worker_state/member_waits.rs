@@ -13,6 +13,11 @@ pub struct MemberWaits {
 }
 
 impl MemberWaits {
+    /// Lets no read wait, for a session that only explains routes. No worker would ask the members for it.
+    pub(crate) fn assume_answers(&mut self) {
+        self.answered = u64::MAX;
+    }
+
     /// True if the commit log has the writes that members have confirmed before this arrival.
     pub(crate) fn is_answered(&self, arrival: u64) -> bool {
         arrival <= self.answered

@@ -93,13 +93,18 @@ impl<'a> RuleMatcher<'a> {
     /// Returns the error for a blocked statement, and counts it.
     pub(crate) fn reject(self) -> Halt {
         self.count();
-        let text = match self.in_force().find(|rule| rule.rejects && !rule.reason.is_empty()) {
-            Some(rule) => format!("this statement is blocked by an operator: {}", rule.reason),
-            None => "this statement is blocked by an operator".to_owned(),
-        };
+        let text = self.rejection_text();
         self.shared.segment.failures.count(CountedFailure::BlockedStatement);
         base::log!(Log, "{text}");
         Halt::reject(BLOCKED_STATEMENT, text)
+    }
+
+    /// Returns the message that the client of a blocked statement gets.
+    pub(crate) fn rejection_text(self) -> String {
+        match self.in_force().find(|rule| rule.rejects && !rule.reason.is_empty()) {
+            Some(rule) => format!("this statement is blocked by an operator: {}", rule.reason),
+            None => "this statement is blocked by an operator".to_owned(),
+        }
     }
 
     /// Counts a statement that is executed or rejected.
