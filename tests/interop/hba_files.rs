@@ -24,7 +24,7 @@ const DIRECTIVES: [&str; 5] = [
     "include_dir d",
     "include_if_exists \"d/c.txt\"",
     "include_if_exists gone",
-    "# x \\",
+    "# x \\\n# y",
 ];
 const INVALID: [(&str, &str); 6] = [
     ("include gone", "could not open file"),
