@@ -59,7 +59,7 @@ prepare_pod() {
 # in_image COMMAND...: replaces this process by a command in the image, run by a user without a name.
 in_image() {
     local variables
-    mapfile -t variables <"$WORK/variables"
+    mapfile -d '' variables <"$WORK/variables"
     exec env --ignore-environment PATH=/usr/sbin:/usr/bin:/sbin:/bin "${variables[@]}" \
         chroot --userspec=12345:0 --groups=0 "$SYSTEM" "$@" </dev/null
 }
@@ -138,7 +138,7 @@ check_database_url() {
     check 'this machine has a network address' [ -n "$address" ]
     rm -rf "$SYSTEM"/config/*
     remote_sql() { "$PSQL" -X -w "host=$address port=$PORT user=app dbname=postgres $1" -c 'SHOW POOL_NODES'; }
-    printf '%s\n' "DATABASE_URL=postgres://app:app@127.0.0.1:$PRIMARY/postgres postgres://127.0.0.1:$STANDBY" \
+    printf '%s\0' "DATABASE_URL=postgres://app:app@127.0.0.1:$PRIMARY/postgres postgres://127.0.0.1:$STANDBY" \
         "PGPOOL_PARAMS_PORT=$PORT" "PGPOOL_PARAMS_REST_API_PORT=$REST" >"$WORK/variables"
     start_container
     check 'a container with DATABASE_URL gets ready' wait_for 30 'readiness' ready readyz
