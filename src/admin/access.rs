@@ -46,6 +46,7 @@ impl Request {
             Request::ShowProcesses
             | Request::ShowPools
             | Request::ShowStatements
+            | Request::ShowAdaptiveStatements
             | Request::ShowSessions
             | Request::ShowTraffic
             | Request::ShowBlockedStatements

@@ -1,14 +1,16 @@
-//! Report on adaptive load balancing: the measurements of each node.
+//! Report on adaptive load balancing: the share and the measurements of each node, and the costs of the busiest reads.
 
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::Context;
+use super::read_shares::{Balancing, millis, percent};
+use super::{AccessLevel, Context, StatementFingerprint, statements};
 use base::report::report;
-use base::sys::clock;
 use base::types::NodeId;
-use routing::route;
-use routing::route::adaptive::{AdaptiveSettings, NodeReport, Report, Score};
+use routing::route::adaptive::{AdaptiveSettings, ClassCosts, NodeReport, Score};
+
+/// Number of statements in the report.
+const STATEMENTS: usize = 10;
 
 report! {
     /// State of adaptive load balancing.
@@ -30,24 +32,99 @@ report! {
         exploration_queries: u64 => bctl(7, "Explored"),
         /// Data of each node.
         backends: Vec<NodeReport>,
+        /// Number of the recent reads to which the shares refer: those of the last 15 to 30 s, or at least the last 200.
+        recent_reads: u64 => bctl(8, "Recent Reads"),
+        /// The reads that have recently taken the most time; empty unless the algorithm is adaptive.
+        statements: Vec<StatementCosts>,
+    }
+
+    /// What adaptive load balancing has learned about a read.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct StatementCosts {
+        /// As in the list of statements.
+        fingerprint: String => bctl(1, "Fingerprint").show(1, "fingerprint"),
+        /// Text without literals and comments; empty without the role operator.
+        text: String => bctl(2, "Statement").major().show(3, "statement"),
+        /// Its cost on each node.
+        nodes: Vec<StatementCost>,
+        /// The same in one line.
+        costs: String => bctl(3, "Time and Share by Node").major().show(2, "costs"),
     }
 }
 
-/// Returns the current measurements.
+/// What is known about a read on one node.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
+pub struct StatementCost {
+    /// Node number.
+    pub node_id: NodeId,
+    /// Learned duration without waiting, in milliseconds; null if the read has not run there.
+    pub learned_ms: Option<f64>,
+    /// Share of this read that the node would get now, unless the read needs the primary; 0 to 1.
+    pub share: f64,
+    /// True if the node is avoided because this read is slow there.
+    pub is_slow: bool,
+}
+
+/// Returns the whole report.
 pub fn adaptive_report(context: &Context<'_>) -> AdaptiveReport {
-    let settings = AdaptiveSettings::from(context.config);
-    let model = route::adaptive_model(context.segment);
-    let nothing =
-        Report { total_queries: 0, ai_routed_queries: 0, exploration_queries: 0, nodes: Vec::new() };
-    let mut report = model.map_or(nothing, |model| model.report(&settings, clock::monotonic_micros()));
-    let backends = context.config.backends();
-    report.nodes.retain(|node| backends.iter().any(|backend| backend.id == node.id));
-    for node in &mut report.nodes {
-        // The model sees no errors of a node that gets no statements.
-        if !context.segment.nodes.get(node.id).status.is_used() {
-            node.health_score = 0.0;
-        }
+    let balancing = Balancing::read(context);
+    AdaptiveReport { statements: statement_costs(context, &balancing), ..summarize(context, &balancing) }
+}
+
+/// Returns the report without its statements, whose texts are expensive to collect.
+pub fn adaptive_summary(context: &Context<'_>) -> AdaptiveReport {
+    summarize(context, &Balancing::read(context))
+}
+
+fn statement_costs(context: &Context<'_>, balancing: &Balancing) -> Vec<StatementCosts> {
+    let known = if balancing.busiest.is_empty() { Vec::new() } else { statements(context) };
+    let row = |class: &ClassCosts| {
+        let fingerprint = StatementFingerprint(class.key).to_string();
+        let statement = known.iter().find(|it| it.fingerprint.as_ref() == Some(&fingerprint));
+        // A statement that is not in the visible statistics may be that of another user.
+        statement.map_or(context.has_access(AccessLevel::Viewer), |it| it.is_read).then_some(())?;
+        let costs =
+            || balancing.view.nodes.iter().filter_map(|node| Some((node.id, class.nodes.get(node.id)?)));
+        let texts = costs().map(|(node, cost)| {
+            let time = cost.micros.map_or_else(|| "unknown".to_owned(), millis);
+            format!("{node}: {time} ({})", percent(cost.share))
+        });
+        let nodes = costs().map(|(node_id, cost)| StatementCost {
+            node_id,
+            learned_ms: cost.micros.map(|micros| micros.round() / 1000.0),
+            share: cost.share,
+            is_slow: cost.better_micros.is_some(),
+        });
+        Some(StatementCosts {
+            fingerprint,
+            text: statement.map(|it| it.text.clone()).unwrap_or_default(),
+            nodes: nodes.collect(),
+            costs: texts.collect::<Vec<_>>().join(", "),
+        })
+    };
+    balancing.busiest.iter().filter_map(row).take(STATEMENTS).collect()
+}
+
+/// Adds the share to the measurements of a node, and corrects them for the reads that the node does not get.
+fn complete(mut node: NodeReport, balancing: &Balancing) -> NodeReport {
+    if balancing.fault(node.id).is_some() {
+        node.health_score = 0.0;
+    } else if let Some(slow) = balancing.slow_reads(node.id) {
+        node.health_score = node.health_score.min(1.0 - slow.part).max(0.0);
+        node.avg_response_time = node.avg_response_time.max(slow.mean_micros / 1000.0);
     }
+    let share = balancing.share(node.id);
+    NodeReport {
+        read_share: share.share.map(|share| (share * 100.0).round() / 100.0),
+        share_reason: share.reason.into(),
+        share_explanation: share.text,
+        ..node
+    }
+}
+
+fn summarize(context: &Context<'_>, balancing: &Balancing) -> AdaptiveReport {
+    let settings = AdaptiveSettings::from(context.config);
+    let report = &balancing.measured;
     AdaptiveReport {
         enabled: context.config.is_adaptive(),
         algorithm: settings.algorithm().word(),
@@ -56,7 +133,9 @@ pub fn adaptive_report(context: &Context<'_>) -> AdaptiveReport {
         total_queries: report.total_queries,
         ai_routed_queries: report.ai_routed_queries,
         exploration_queries: report.exploration_queries,
-        backends: report.nodes,
+        backends: report.nodes.iter().map(|node| complete(node.clone(), balancing)).collect(),
+        recent_reads: balancing.reads.total(),
+        statements: Vec::new(),
     }
 }
 

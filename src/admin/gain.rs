@@ -17,6 +17,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use strum::IntoEnumIterator;
 
+use super::standby_use::{StandbyUse, standby_use};
 use super::{Context, StatementReport, statements};
 use routing::statement::preparation::LONG_READ;
 use state::config::Config;
@@ -65,6 +66,8 @@ pub struct GainReport {
     pub peak_connections: u64,
     /// Up to three short, frequent reads that would gain most from preparation.
     pub candidates: Vec<GainCandidate>,
+    /// The standbys' share of the recent reads; null without standbys, a primary or reads.
+    pub standbys: Option<StandbyUse>,
 }
 
 /// Logins and queries of pgbalancer itself.
@@ -139,6 +142,7 @@ pub fn gain(context: &Context<'_>) -> GainReport {
         server_logins,
         peak_clients,
         peak_connections,
+        standbys: standby_use(context, &statements),
         candidates: candidates(statements, statement_micros as f64 / 1e3, context.config),
     }
 }
@@ -353,6 +357,14 @@ impl fmt::Display for GainReport {
             line(&format!(
                 "describe_from_memory = on would have saved up to {time}, if all DDL passes through this pgbalancer."
             ))?;
+        }
+        if let Some(standbys) = &self.standbys {
+            line("")?;
+            line(&standbys.summary)?;
+            if let Some(obstacle) = &standbys.obstacle {
+                line(&obstacle.explanation)?;
+                line(&obstacle.remedy)?;
+            }
         }
         if !self.candidates.is_empty() {
             line("")?;

@@ -31,6 +31,7 @@
 //! | Which faults of a server do reports show? | `admin/node_fault.rs` |
 //! | What is reported about statements, errors and locks? | `admin/statements.rs`, `admin/errors.rs`, `admin/activity.rs` |
 //! | What has pgbalancer saved, and which internal queries has it sent? | `admin/gain.rs` |
+//! | Why has a node its share of the reads, and why are the standbys idle? | `admin/read_shares.rs`, `admin/standby_use.rs` |
 //! | How does an incident become an event? | `admin/incident/mod.rs` |
 //! | When is lag, a series of refused logins or a blocked pool an incident? | `admin/incident/lag.rs`, `admin/incident/logins.rs`, `admin/incident/pools.rs` |
 //! | What does the incident say about reads that a standby has cancelled? | `admin/incident/conflicts.rs` |
@@ -63,10 +64,12 @@ mod operator_command;
 mod overview;
 pub mod pgbouncer;
 mod processes;
+mod read_shares;
 mod replication;
 mod route;
 mod sessions;
 mod signal;
+mod standby_use;
 mod statement_rules;
 mod statements;
 mod traffic;
@@ -83,7 +86,9 @@ pub use activity::{
     ACTIVITY_SQL, LockReport, MemberSessions, ServerProcess, SessionReport, SessionServer, SessionSnapshot,
     locks, running_calls, session_activity, session_snapshots,
 };
-pub use adaptive::{AdaptiveReport, NodeScore, adaptive_report, scores_text};
+pub use adaptive::{
+    AdaptiveReport, NodeScore, StatementCosts, adaptive_report, adaptive_summary, scores_text,
+};
 pub use cache::{CacheReport, cache};
 pub use client_urls::{ClientLogin, ClientUrl, ClientUrls, client_url_forms, client_urls};
 pub use errors::{ErrorList, ErrorReport, errors};
@@ -113,6 +118,7 @@ pub use sessions::{
     SessionId, SessionInfo, find_session, pinned_sessions, sessions, sessions_in, state_text,
 };
 pub use signal::{Signal, SignalError};
+pub use standby_use::StandbyUse;
 pub use statement_rules::{
     BlockedStatement, RuleDefinition, RuleReport, RuleRoute, StatementFingerprint, blocked_statements,
     describe_rule, statement_rules,
@@ -148,6 +154,7 @@ pub enum Request {
     ShowBackendStats,
     ShowHealthCheckStats,
     ShowAdaptive,
+    ShowAdaptiveStatements,
     /// A parameter, a group of parameters, or `all`.
     ConfigShow(String),
 }
@@ -274,7 +281,8 @@ pub fn handle(request: Request, context: &Context<'_>) -> Result<Reply, AdminErr
         Request::ShowHealthCheckStats => {
             table(columns::HEALTH_CHECK_STATS, rows(health(context), |report| report.values()))
         }
-        Request::ShowAdaptive => own_table(adaptive_report(context).backends),
+        Request::ShowAdaptive => own_table(adaptive_summary(context).backends),
+        Request::ShowAdaptiveStatements => own_table(adaptive_report(context).statements),
         Request::ShowProcesses => table(columns::PROCESSES, processes::processes(context)),
         Request::ShowPools => {
             table(columns::POOLS, pools(context).map(|pool| pool.values(context)).collect())

@@ -29,7 +29,7 @@
 //! | Which results are cached, under which key, and until when? | `routing/cache/policy.rs`, `routing/cache/key.rs`, `routing/cache/mod.rs` |
 //! | Where are long texts parsed? | `routing/parser/mod.rs` |
 //! | Which statements are traced with OpenTelemetry? | `routing/trace/mod.rs` |
-//! | What else must change with a rule? | `routing/route/reason.rs`, `doc/ref/routing.md`, `doc/read-routing.md`, `web/src/advice.ts` |
+//! | What else must change with a rule? | `routing/route/reason.rs`, `doc/ref/routing.md`, `doc/read-routing.md`, `routing/route/remedy.rs` |
 //!
 //! # Rules and cached routes
 //!

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::process::Command;
 use std::time::Duration;
 
+use super::upgrade::UpgradeFixture;
 use crate::harness::balancer::Conf;
 use crate::harness::rest::{get, post};
 use crate::harness::{Balancer, Client, ConnectTarget, crashes, shared, tools, wait};
@@ -299,6 +300,40 @@ fn ai_state_file_keeps_statistics_until_reset() {
     std::fs::write(&file, "nonsense").unwrap();
     fixture.balancer.start_again(&[]);
     fixture.balancer.wait_log("adaptive routing starts anew: the first line is not");
+}
+
+#[test]
+fn measurements_survive_by_default_but_only_for_their_server() {
+    let fixture = BalancingFixture::new("learned_default_file", "adaptive", |conf| conf);
+    let BalancingFixture { balancer, door, .. } = fixture;
+    let mut service = UpgradeFixture { balancer };
+    let measured = || standby_column(&mut Client::connect(&door), "avg_response_time").map(|time| time > 0.0);
+    let learn = || {
+        wait::until_true("measurements of both standbys", || {
+            let mut client = Client::connect(&door);
+            (0..30).for_each(|_| drop(client.query_value("SELECT alike()")));
+            standby_column(&mut client, "total_queries").iter().all(|count| *count >= 30.0)
+        })
+    };
+    // Another address is all that pgbalancer can know of another server.
+    let move_node = |balancer: &mut Balancer, node: usize| {
+        balancer.rewrite(|conf| conf.set(&format!("backend_hostname{node}"), "'localhost'"))
+    };
+    learn();
+    service.balancer.stop();
+    move_node(&mut service.balancer, 1);
+    service.balancer.start_again(&[]);
+    assert_eq!(measured(), [false, true]);
+
+    learn();
+    service.upgrade();
+    let state = || get(&service.balancer, "/api/v1/ai-stats").success_json();
+    wait::until_true("the new program", || state()["total_queries"] == 0);
+    assert_eq!(measured(), [true, true]);
+
+    move_node(&mut service.balancer, 2);
+    service.balancer.command(&["reload"]).output().unwrap();
+    wait::until_true("the moved node to be forgotten", || measured() == [true, false]);
 }
 
 #[test]

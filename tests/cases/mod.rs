@@ -84,6 +84,7 @@ pub(crate) mod read_after_write;
 mod read_batches;
 mod read_only_endpoints;
 mod read_only_error;
+mod read_shares;
 mod read_write_split;
 mod readiness;
 mod recovery_functions;

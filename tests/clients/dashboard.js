@@ -155,6 +155,7 @@ async function routeIsExplained(page) {
   await press(page, 'Explain');
   await see(page, `Runs on ${NODE[0]}, the primary`);
   await see(page, 'locks rows');
+  await see(page.locator('.adaptive'), /^\d+ %$/);
   await shoot(page, 'routing');
 }
 
@@ -258,7 +259,7 @@ const firstStatement = (page) => page.locator('.statements tbody tr').first();
 
 async function floodIsExplained(page) {
   await see(page.locator('.summary.warn'), /\d+ clients wait for a connection/);
-  await see(page, /\d+ % of the reads use the primary: .*forecast.*declare it STABLE/);
+  await see(page, /standbys have served \d+ % .* keeps \d+ % of the reads on the primary: .*forecast.*declare it STABLE/);
   await page.getByRole('link', { name: 'Show pools' }).click();
   const pool = page.locator('.pool').filter({ hasText: '@shop' });
   await see(pool, /\d+ waiting, longest/);

@@ -1,11 +1,35 @@
 // What pgbalancer has gained over direct connections, and why not more.
+import type { GainReport, StandbyUse } from './api'
 import { millis, number, percent, plural } from './format'
 import { usePolled } from './live'
+import { withNames } from './names'
 import { abridged } from './statements'
 
 export function Gain() {
   const { data: gain, error } = usePolled('gain', 10)
   if (!gain) return error ? <p class="hint">The gain is unknown: {error}</p> : null
+  return (
+    <>
+      <Savings gain={gain} error={error} />
+      {gain.standbys && <Standbys standbys={gain.standbys} />}
+    </>
+  )
+}
+
+/** The standbys' share of the reads, with the largest obstacle and its remedy. */
+function Standbys({ standbys: { summary, obstacle } }: { standbys: StandbyUse }) {
+  return (
+    <section class={`card note standbys ${obstacle ? 'notes' : ''}`} aria-label="Use of the standbys">
+      <p>
+        <strong>{summary}</strong> {obstacle && withNames(obstacle.explanation)}
+        {obstacle && <small>{obstacle.remedy}</small>}
+      </p>
+      {obstacle?.fingerprint ? <a href={`#/statements?filter=${obstacle.fingerprint}`}>Show a statement</a> : <a href="#/routing">Show the shares</a>}
+    </section>
+  )
+}
+
+function Savings({ gain, error }: { gain: GainReport; error?: string }) {
   const work = gain.own_work.filter((it) => it.queries + it.logins > 0)
   return (
     <details class="card gain">

@@ -2,8 +2,8 @@
 import { useEffect, useState } from 'preact/hooks'
 import { causeText, routeRemedy } from './advice'
 import { type Event, type History, type Node, post, type Route, type Score } from './api'
+import { AdaptiveState } from './balancing'
 import { duration, number, percent } from './format'
-import { BalanceCharts } from './history'
 import { usePolled } from './live'
 import { hasSeveralNodes, nameOf, withNames } from './names'
 
@@ -147,60 +147,5 @@ function Scores({ scores }: { scores: Score[] }) {
         ))}
       </tbody>
     </table>
-  )
-}
-
-/** What adaptive load balancing has measured. */
-function AdaptiveState({ history, events }: Pick<RoutingPageProps, 'history' | 'events'>) {
-  const { data } = usePolled('ai-stats', 5)
-  if (data === undefined) return null
-  return (
-    <section>
-      <h2>Load balancing</h2>
-      {history !== undefined && history.at.length > 0 && (
-        <div class="charts">
-          <BalanceCharts history={history} events={events} />
-        </div>
-      )}
-      {data.enabled ? (
-        <>
-          <p class="hint">
-            pgbalancer measures each node, and sends reads to the fastest one. {number(data.ai_routed_queries)}{' '}
-            statements were distributed this way, {number(data.exploration_queries)} of them only to measure a node.
-          </p>
-          <table class="adaptive">
-            <thead>
-              <tr>
-                <th scope="col">Node</th>
-                <th scope="col">Chosen</th>
-                <th scope="col">Latency</th>
-                <th scope="col">Load</th>
-                <th scope="col">Running</th>
-                <th scope="col">Errors</th>
-                <th scope="col">Health</th>
-              </tr>
-            </thead>
-            <tbody>
-              {data.backends.map((node) => (
-                <tr key={node.id}>
-                  <td>{nameOf(node.id)}</td>
-                  <td>{number(node.chosen_queries)}</td>
-                  <td>{duration(node.avg_response_time / 1000)}</td>
-                  <td>{percent(node.current_load)}</td>
-                  <td>{node.in_flight}</td>
-                  <td>{percent(node.error_rate)}</td>
-                  <td>
-                    {percent(node.health_score)}
-                    {node.health_score < 0.5 ? ', slow or failing' : node.warm < 1 && ', warming up'}
-                  </td>
-                </tr>
-              ))}
-            </tbody>
-          </table>
-        </>
-      ) : (
-        <p class="hint">Reads are distributed by the algorithm {data.algorithm.replaceAll('_', ' ')}.</p>
-      )}
-    </section>
   )
 }

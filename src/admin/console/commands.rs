@@ -21,6 +21,11 @@ static REPORTS: &[(&str, Request, &str)] = &[
     ("pool_status", Request::ShowStatus, "All parameters, and the status of each node."),
     ("pool_backend_stats", Request::ShowBackendStats, "Statements sent to each node, and its errors."),
     ("pool_ai", Request::ShowAdaptive, "Adaptive load balancing data of each node (pgbalancer only)."),
+    (
+        "pool_ai_statements",
+        Request::ShowAdaptiveStatements,
+        "Learned cost of the busiest reads on each node (pgbalancer only).",
+    ),
     ("pool_cache", Request::ShowCache, "Query cache statistics."),
     (
         "pool_statements",

@@ -223,7 +223,7 @@ mod tests {
             }
             let now = Now { monotonic: at * 1000, unix: at * 1000 };
             for note in detector.update(&model, &settings, &reads, now) {
-                let shown = model.report(&settings, micros).nodes[1];
+                let shown = model.report(&settings, micros).nodes.remove(1);
                 if found.is_empty() {
                     assert!(shown.avg_response_time >= 100.0 && shown.slowness >= 99.0, "{shown:?}");
                 }

@@ -51,13 +51,15 @@ fn ask(settings: &Settings) -> Result<(Option<FilesInUse>, LiveReports), Failure
         result => result?,
     };
     let status = api.get("/status")?.value;
+    let gain = api.get("/gain")?.value;
     let reports = json!({
         "saturated_workers": api.get("/pools/stats")?.value.get("saturated_workers"),
         "nodes": nodes.value.get("nodes"),
         "statements": api.get("/statements")?.value.get("statements"),
         "refusal": status.get("failover_refusal"),
         "incidents": status.get("incidents"),
-        "gain_warning": api.get("/gain")?.value.get("warning"),
+        "gain_warning": gain.get("warning"),
+        "standbys": gain.get("standbys"),
         "pending": changes.get("parameters"),
     });
     serde_json::from_value(json!([changes.get("files"), reports]))

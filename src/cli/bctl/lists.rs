@@ -133,6 +133,15 @@ pub(super) const ADAPTIVE_NODES: List = List {
     fields: adaptive::NodeReport::bctl_fields,
 };
 
+pub(super) const ADAPTIVE_STATEMENTS: List = List {
+    path: "/ai-stats",
+    key: "statements",
+    heading: "Busiest Reads:",
+    singular: "Read",
+    plural: "reads",
+    fields: admin::StatementCosts::bctl_fields,
+};
+
 pub(super) const HEALTH_CHECKS: List = List {
     path: "/health/stats",
     key: "nodes",
@@ -211,6 +220,7 @@ mod tests {
             LOCKS,
             TRAFFIC,
             ADAPTIVE_NODES,
+            ADAPTIVE_STATEMENTS,
             HEALTH_CHECKS,
             TOPICS,
             MEMBERS,

@@ -180,7 +180,7 @@ pub(super) fn process(api: &mut Api<'_>, out: Output, pid: u32) -> Result<(), Fa
 }
 
 pub(super) fn health(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
-    print_with_list(api, out, "/health/stats", &Health::bctl_fields(), "", &lists::HEALTH_CHECKS)
+    print_with_list(api, out, "/health/stats", &Health::bctl_fields(), "", &[lists::HEALTH_CHECKS])
 }
 
 pub(super) fn adaptive(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
@@ -190,33 +190,37 @@ pub(super) fn adaptive(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
         lists::ADAPTIVE_NODES.path,
         &AdaptiveReport::bctl_fields(),
         "",
-        &lists::ADAPTIVE_NODES,
+        &[lists::ADAPTIVE_NODES, lists::ADAPTIVE_STATEMENTS],
     )
 }
 
 /// Prints the report `R` on the watchdog, which the API has at `path`.
 pub(super) fn watchdog<R: Report>(api: &mut Api<'_>, out: Output, path: &str) -> Result<(), Failure> {
-    print_with_list(api, out, path, &R::bctl_fields(), "Watchdog Status:\n", &lists::MEMBERS)
+    print_with_list(api, out, path, &R::bctl_fields(), "Watchdog Status:\n", &[lists::MEMBERS])
 }
 
 pub(super) fn mqtt(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
-    print_with_list(api, out, "/mqtt", &Mqtt::bctl_fields(), "MQTT:\n", &lists::TOPICS)
+    print_with_list(api, out, "/mqtt", &Mqtt::bctl_fields(), "MQTT:\n", &[lists::TOPICS])
 }
 
-/// Prints the fields of an object, followed by the list it contains, if any.
+/// Prints the fields of an object, followed by those of its lists that are not empty.
 fn print_with_list(
     api: &mut Api<'_>,
     out: Output,
     path: &str,
     fields: &[Field],
     heading: &str,
-    list: &List,
+    lists: &[List],
 ) -> Result<(), Failure> {
     let answer = api.get(path)?;
     out.print_report(&answer, |format| {
-        let objects = objects(&answer.value, list.key);
-        let listed = if objects.is_empty() { String::new() } else { format_list(&objects, list, format) };
-        let listed = format_incidents(&answer.value) + &listed;
+        let mut listed = format_incidents(&answer.value);
+        for list in lists {
+            let objects = objects(&answer.value, list.key);
+            if !objects.is_empty() {
+                listed += &format_list(&objects, list, format);
+            }
+        }
         match format {
             Format::Table => table::of_object(&answer.value, fields) + &listed,
             _ => format!("{heading}{}{listed}", table::block(&answer.value, fields, 0)),

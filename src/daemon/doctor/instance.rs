@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::Problem;
 use super::ties::LiveStatement;
 use crate::supervisor::Launch;
-use admin::NodeFault;
+use admin::{NodeFault, StandbyUse};
 use base::sys::{clock, host, state_file};
 use base::types::NodeId;
 use cluster::promotion::Record;
@@ -25,6 +25,7 @@ pub struct LiveReports {
     pub refusal: Option<LiveRefusal>,
     pub pending: Vec<LiveChange>,
     pub gain_warning: Option<String>,
+    pub standbys: Option<StandbyUse>,
     pub incidents: Option<Vec<LiveIncident>>,
     /// Set if the instance is known to use the checked file.
     pub work_dir: Option<PathBuf>,
@@ -77,7 +78,7 @@ pub(super) struct Instance {
     /// Those with the most time come first.
     pub(super) statements: Vec<LiveStatement>,
     pub(super) refusal: Option<LiveRefusal>,
-    /// Suggestions for costly checks, and for reads that another instance has moved to the primary.
+    /// Suggestions for costly checks, and for reads that run on the primary.
     pub(super) advice: Vec<String>,
 }
 
@@ -125,6 +126,7 @@ impl Instance {
             let moved =
                 live.incidents.into_iter().flatten().filter(|it| it.kind == EventKind::OtherInstance.name());
             instance.advice.extend(live.gain_warning);
+            instance.advice.extend(live.standbys.filter(|it| it.obstacle.is_some()).map(|it| it.to_string()));
             instance.advice.extend(moved.map(|it| format!("{}. {}", it.summary, it.cause)));
             problems.extend(live.nodes.iter().filter_map(|node| disk_problem(node, live.nodes.len() > 1)));
         }

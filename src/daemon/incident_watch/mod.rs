@@ -1,4 +1,4 @@
-//! Runs the detectors for nodes, logins and pools once a second, and saves the events.
+//! Runs the detectors for nodes, logins and pools once a second, saves the events, and keeps the window of recent reads.
 //!
 //! It reads shared memory, and the report on a silent gateway. The servers are queried when an incident begins, for its cause.
 
@@ -18,7 +18,7 @@ use admin::incident::{
 use admin::ipc::child_context::ChildContext;
 use admin::ipc::message::{Request, StopMode};
 use base::log::{Level, Line};
-use base::sys::host;
+use base::sys::{clock, host};
 use causes::Causes;
 use event_file::EventFile;
 use gateway::GatewayWatch;
@@ -112,6 +112,7 @@ impl Watch {
     fn probe(&mut self) {
         let ChildContext { segment, config, supervisor, .. } = &self.context;
         let now = Now::read();
+        segment.recent_reads.advance(clock::monotonic_micros());
         let nodes: Vec<_> = config.backends().iter().map(|it| (it.id, segment.nodes.get(it.id))).collect();
         let mut notes = [self.lag.update(&nodes, now), self.pools.update(segment, now)].concat();
         self.causes.explain(&self.context, &mut notes);

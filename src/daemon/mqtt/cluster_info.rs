@@ -56,7 +56,7 @@ impl ClusterInfo {
 
     /// Reads the parameters and the current state of all nodes.
     pub(crate) fn from_context(context: &Context<'_>) -> ClusterInfo {
-        let measured = admin::adaptive_report(context).backends;
+        let measured = admin::adaptive_summary(context).backends;
         let nodes = admin::nodes(context).into_iter().map(|report| {
             let health_score = measured.iter().find(|it| it.id == report.id).map(|it| it.health_score);
             node_info(context, report, health_score)

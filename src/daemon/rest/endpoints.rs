@@ -355,7 +355,7 @@ pub(crate) static ENDPOINTS: &[Endpoint] = &[
     report!(
         Viewer,
         "/api/v1/gain",
-        "Plans, logins and round trips that pgbalancer has saved, its own queries, and the reads that could gain more.",
+        "Plans, logins and round trips that pgbalancer has saved, its own queries, the reads that could gain more, and the use of the standbys.",
         admin::gain => admin::GainReport
     ),
     report!(

@@ -228,7 +228,7 @@ fn own_work(page: &mut Page, data: &MetricsData<'_>) {
 
 /// Metrics of adaptive load balancing.
 fn adaptive_balancing(page: &mut Page, data: &MetricsData<'_>) {
-    let report = admin::adaptive_report(data.context);
+    let report = admin::adaptive_summary(data.context);
     let enabled = u8::from(data.context.config.is_adaptive());
     page.metric("ai_enabled", "gauge", "1 if load_balance_algorithm is adaptive.", enabled);
     page.metric(
@@ -249,7 +249,7 @@ fn adaptive_balancing(page: &mut Page, data: &MetricsData<'_>) {
             page.node_sample(name, node, &[], value(known));
         }
     };
-    let health = "1 if the node is fast and without errors, near 0 if it is very slow or fails.";
+    let health = "1 if the node is fast and without errors, near 0 if it is very slow or fails, and 0 if it lags or is not in use.";
     each("backend_health_score", health, |node| node.health_score);
     each("ai_response_time_seconds", "Recent average duration of statements.", |node| {
         node.avg_response_time / 1000.0

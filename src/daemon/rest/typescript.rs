@@ -1,4 +1,5 @@
-//! Generates the dashboard's types of the responses (`web/src/responses.ts`) from the table of endpoints.
+//! Generates the dashboard's types of the responses (`web/src/responses.ts`) from the table of endpoints, and copies
+//! the remedies of the routing rules there.
 
 use serde_json::Value;
 
@@ -42,6 +43,10 @@ fn dashboard_types_are_up_to_date() {
         if is_listed && let Some(schema) = endpoint.content.schema() {
             text += &format!("  '{path}': {}\n", type_of(&schema, "  "));
         }
+    }
+    text += "}\n\n/** What to change about a routing rule. */\nexport const REMEDIES: Record<string, string> = {\n";
+    for (rule, remedy) in routing::route::REMEDIES {
+        text += &format!("  {rule}: {},\n", Value::from(*remedy));
     }
     text += "}\n";
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../web/src/responses.ts");

@@ -1,10 +1,9 @@
-//! Keeps the state of adaptive routing in `ai_state_file` across restarts.
+//! Keeps the state of adaptive routing in a file across restarts and upgrades.
 //!
 //! Records an event when errors move the health score of a node across a threshold.
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::event_loop::Supervisor;
@@ -14,7 +13,7 @@ use admin::ipc::message::Answer;
 use base::sys::{clock, state_file};
 use base::types::NodeId;
 use routing::route;
-use routing::route::adaptive::{AdaptiveSettings, MAX_STATE, StateError};
+use routing::route::adaptive::{AdaptiveSettings, MAX_STATE, StateError, server_lines};
 use state::config::Config;
 use state::shm::EventKind;
 
@@ -29,18 +28,24 @@ const HEALTHY: f64 = 0.75;
 
 /// State file and schedule.
 pub(super) struct AdaptiveStateFile {
-    path: Option<PathBuf>,
-    next_save: Option<Instant>,
+    /// A newer version has written the file, so it is never overwritten.
+    is_newer: bool,
+    next_save: Instant,
+    /// Measured statements until the last regular save.
+    saved_statements: u64,
     next_check: Option<Instant>,
     failing: BTreeSet<NodeId>,
 }
 
 impl AdaptiveStateFile {
     pub(super) fn new(config: &Config) -> AdaptiveStateFile {
-        let path = (!config.ai_state_file.is_empty()).then(|| config.path(&config.ai_state_file));
-        let next = path.as_ref().map(|_| Instant::now() + SAVE_INTERVAL);
-        let mut keeper =
-            AdaptiveStateFile { path, next_save: next, next_check: None, failing: BTreeSet::new() };
+        let mut keeper = AdaptiveStateFile {
+            is_newer: false,
+            next_save: Instant::now() + SAVE_INTERVAL,
+            saved_statements: 0,
+            next_check: None,
+            failing: BTreeSet::new(),
+        };
         keeper.schedule_check(config);
         keeper
     }
@@ -52,18 +57,18 @@ impl AdaptiveStateFile {
             .then(|| Instant::now() + SCORE_CHECK_INTERVAL);
     }
 
-    /// Next time to save the state or check the scores.
+    /// Next time to check the scores. The state is saved at one of these times, too.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.next_save.into_iter().chain(self.next_check).min()
+        self.next_check
     }
 }
 
 impl Supervisor {
     /// Loads the state of the last run. An unusable file is kept until the next save, and that of a newer version for good.
     pub(super) fn load_adaptive_state(&mut self) {
-        let Some(path) = &self.adaptive_state.path else { return };
+        let Some(path) = self.config.adaptive_state_file() else { return };
         let Some(model) = route::adaptive_model(&self.segment) else { return };
-        let text = match state_file::read_text(path, MAX_STATE as u64 + 1) {
+        let text = match state_file::read_text(&path, MAX_STATE as u64 + 1) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
             Err(error) => {
@@ -77,16 +82,30 @@ impl Supervisor {
         };
         let settings = AdaptiveSettings::from(&self.config);
         match model.import(&settings, &text, clock::monotonic_micros()) {
-            Ok(()) => base::log!(Log, "loaded the state of adaptive routing from {}", path.display()),
+            Ok(()) => {
+                model.forget_other_servers(&text, &self.config.node_addresses());
+                base::log!(Log, "loaded the state of adaptive routing from {}", path.display());
+            }
             Err(error) => {
                 base::log!(
                     Warning,
                     "could not use {}, adaptive routing starts anew: {error}",
                     path.display()
                 );
-                if error == StateError::Newer {
-                    self.adaptive_state.path = None;
+                self.adaptive_state.is_newer = error == StateError::Newer;
+            }
+        }
+    }
+
+    /// Forgets the measurements of each node that a reload has added, or given another address.
+    pub(super) fn forget_replaced_servers(&self, before: &Config) {
+        let former = before.node_addresses();
+        for (node, address) in self.config.node_addresses() {
+            if former.get(&node) != Some(&address) {
+                if let Some(model) = route::adaptive_model(&self.segment) {
+                    model.forget_node(node);
                 }
+                self.segment.recent_reads.forget();
             }
         }
     }
@@ -94,9 +113,15 @@ impl Supervisor {
     /// Saves the state and checks the health scores when due.
     pub(super) fn update_adaptive_state(&mut self) {
         let now = Instant::now();
-        if self.adaptive_state.next_save.is_some_and(|next| next <= now) {
-            self.adaptive_state.next_save = Some(now + SAVE_INTERVAL);
-            self.save_adaptive_state();
+        if self.adaptive_state.next_save <= now {
+            self.adaptive_state.next_save = now + SAVE_INTERVAL;
+            // An idle service has learned nothing, and should not write to its disk.
+            let settings = AdaptiveSettings::from(&self.config);
+            let statements = route::adaptive_model(&self.segment)
+                .map_or(0, |model| model.report(&settings, clock::monotonic_micros()).total_queries);
+            if std::mem::replace(&mut self.adaptive_state.saved_statements, statements) != statements {
+                self.save_adaptive_state();
+            }
         }
         if self.adaptive_state.next_check.is_some_and(|due| due <= now) {
             self.adaptive_state.schedule_check(&self.config);
@@ -135,18 +160,21 @@ impl Supervisor {
 
     /// Saves the state, unless the new program of an upgrade has taken over and saves it.
     pub(super) fn save_adaptive_state(&self) {
-        let Some(path) = &self.adaptive_state.path else { return };
+        let Some(path) = self.config.adaptive_state_file().filter(|_| !self.adaptive_state.is_newer) else {
+            return;
+        };
         let Some(model) = route::adaptive_model(&self.segment) else { return };
         let settings = AdaptiveSettings::from(&self.config);
         if self.service_owner != ServiceOwner::Current || !settings.must_measure_statements() {
             return;
         }
-        let text = model.export(&settings, clock::monotonic_micros());
+        let text =
+            model.export(&settings, clock::monotonic_micros()) + &server_lines(&self.config.node_addresses());
         self.file_writer.replace(FileUpdate {
-            path: path.clone(),
+            path,
             content: text.into_bytes(),
             mode: 0o600,
-            label: "ai_state_file",
+            label: "the state of adaptive routing",
         });
     }
 

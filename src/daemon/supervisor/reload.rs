@@ -88,6 +88,7 @@ impl Supervisor {
                 }
                 let before = self.replace_config(reloaded.config);
                 self.reload_addresses(&before);
+                self.forget_replaced_servers(&before);
                 self.adaptive_state.schedule_check(&self.config);
                 base::log::configure(state::config::log_settings(&self.config, self.launch.debug));
                 reloaded.notes.iter().for_each(|note| base::log!(Warning, "{note}"));

@@ -71,6 +71,7 @@ impl Supervisor {
         // Otherwise the new number of the primary would be announced as a failover.
         self.last_primary = self.last_primary.and_then(|id| renumbering.new_id(id));
         self.announced_primary = self.announced_primary.and_then(|id| renumbering.new_id(id));
+        self.segment.recent_reads.forget();
         // Adaptive routing measures the nodes again within seconds.
         if let Some(model) = route::adaptive_model(&self.segment) {
             model.reset();

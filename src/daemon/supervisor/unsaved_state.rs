@@ -55,9 +55,7 @@ pub(super) fn files_of(command: &Command, config: &Config) -> Vec<PathBuf> {
         | Command::UnblockStatement { .. }
         | Command::SetRule(_)
         | Command::DropRule(_) => &[WorkFile::Settings],
-        Command::ResetAdaptive if !config.ai_state_file.is_empty() => {
-            return vec![config.path(&config.ai_state_file)];
-        }
+        Command::ResetAdaptive => return Vec::from_iter(config.adaptive_state_file()),
         _ => &[],
     };
     files.iter().map(|file| config.work_file(*file)).collect()

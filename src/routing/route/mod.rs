@@ -22,6 +22,7 @@ mod read_rules;
 mod reason;
 mod redirect;
 mod relations;
+mod remedy;
 mod replay_safety;
 mod rules;
 mod session_history;
@@ -38,6 +39,7 @@ pub use node::{
 };
 pub use reason::{Reason, describe_rule, numbered_rules};
 pub use redirect::{Preference, application_preference, preference};
+pub use remedy::{REMEDIES, remedy};
 pub use replay_safety::only_reads;
 pub use rules::decide;
 pub use session_history::{SessionHistory, SessionRule};

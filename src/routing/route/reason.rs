@@ -169,6 +169,9 @@ pub enum Reason {
     /// The load balance node is not known to have replayed the writes that the read must see (`read_after_write`).
     #[strum(to_string = "the standby has not replayed earlier writes")]
     NotReplayed,
+    /// As `NotReplayed`, but the standby lacks only a notification, and no write to the tables of the read.
+    #[strum(to_string = "the standby has not replayed the commit of a recent notification (NOTIFY)")]
+    Notified,
     /// A standby has cancelled this execution, or an earlier one that could not be repeated.
     #[strum(to_string = "a standby has cancelled it for a conflict with recovery")]
     RecoveryConflict,

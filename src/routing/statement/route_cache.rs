@@ -166,6 +166,12 @@ impl RouteEntry {
             .last_commit_in(self.commit_places.get_or_init(|| self.effects.commit_places(segment, dbname())))
     }
 
+    /// Returns the last commit to the tables of the text themselves; `None` if they are not known.
+    pub fn last_table_commit(&self, segment: &Segment) -> Option<u64> {
+        let places = self.commit_places.get().filter(|_| !self.effects.reads_any)?;
+        Some(segment.commit_log.last_table_commit_in(places))
+    }
+
     /// True if any node may serve the text.
     pub fn is_balanced(&self) -> bool {
         matches!(self.route(), Some(CachedRoute::AnyNode { .. }))

@@ -804,7 +804,7 @@ parameters! {
         ai_load_weight: f64 = float(0.3, 0.0, 1.0), Reload,
             "Weight of the load in the score of a node (pgbalancer only).";
         ai_state_file: String = text(""), Init,
-            "File that preserves the measurements over restarts; '' disables this (pgbalancer only).";
+            "File that keeps the measurements over restarts; '': with adaptive load balancing, pgbalancer_learned.PORT in work_dir (pgbalancer only).";
     }
     Rest {
         rest_api_enabled: bool = switch(false).was(&["enable_rest_api"]).recommended("on"), Init,

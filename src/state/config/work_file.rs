@@ -23,6 +23,8 @@ pub enum WorkFile {
     Events(i64),
     /// Tokens of the REST API that a logout has ended, for the instance on this port.
     Logouts(i64),
+    /// What adaptive load balancing has learned in the instance on this port, unless `ai_state_file` names another file.
+    Learned(i64),
     /// Failures that a test of the health check simulates.
     DownRequest,
     DiscoveredNodes,
@@ -44,6 +46,7 @@ impl WorkFile {
             WorkFile::Members(port) => format!("pgbalancer_members.{port}"),
             WorkFile::Events(port) => format!("pgbalancer_events.{port}"),
             WorkFile::Logouts(port) => format!("pgbalancer_logouts.{port}"),
+            WorkFile::Learned(port) => format!("pgbalancer_learned.{port}"),
             WorkFile::WatchReport(node) => format!("pgbalancer_watch.{node}"),
             WorkFile::DownRequest => "backend_down_request".into(),
             WorkFile::DiscoveredNodes => "pgbalancer_nodes.json".into(),
@@ -53,6 +56,14 @@ impl WorkFile {
 }
 
 impl Config {
+    /// Returns the file for the measurements of load balancing; `None` if they are not kept.
+    pub fn adaptive_state_file(&self) -> Option<PathBuf> {
+        if !self.ai_state_file.is_empty() {
+            return Some(self.path(&self.ai_state_file));
+        }
+        (self.is_adaptive() && self.load_balance_mode).then(|| self.work_file(WorkFile::Learned(self.port)))
+    }
+
     /// Returns the path of a file.
     ///
     /// A relative `work_dir` begins at the working directory of the service, as in pgpool-II; before the service has

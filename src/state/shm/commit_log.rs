@@ -212,6 +212,8 @@ region! {
         primary_server: &'static Word,
         /// Commit number before which a commit may not have waited for synchronous standbys.
         unconfirmed: &'static Word,
+        /// Number of the last notification in each database. Only the statistics use it.
+        notifications: Table<Word> = [1 + DATABASE_PLACES],
         addresses: Table<Address> = [sizes.nodes],
         standbys: Grid<Standby> = [sizes.nodes, SERVERS_PER_NODE],
         slots: Table<Slot> = [sizes.tables.saturating_add(FIRST_TABLE_PLACE)],
@@ -246,6 +248,24 @@ impl CommitLog {
         // Other pgbalancer instances (watchdog members) must learn of the write, too. The markers tell which slots to report
         // to them.
         self.note_commit_in(places.inspect(|place| self.markers.mark(Change::Commit(*place))));
+    }
+
+    /// Records a notification as a commit to all tables of its database.
+    pub fn note_notification(&self, database: &str) {
+        self.note_commit(&[Written::Database(database)]);
+        let place = database_place(database);
+        self.notifications.with(place, |last| last.raise(self.commit_of(place)));
+    }
+
+    /// Returns the commit number of the last notification in a database; 0 if there was none.
+    pub fn last_notification(&self, database: &str) -> u64 {
+        self.notifications.with(database_place(database), Word::get)
+    }
+
+    /// Like [`CommitLog::last_commit_in`], but only for the slots of single tables.
+    pub fn last_table_commit_in(&self, places: &[u64]) -> u64 {
+        let tables = places.iter().filter(|place| CommitLog::is_table_place(**place));
+        tables.map(|place| self.commit_of(*place as usize)).max().unwrap_or(0)
     }
 
     /// Gives a commit its number, and raises these slots to that number.

@@ -22,9 +22,9 @@ use super::{
     AuthThrottle, CacheRegion, CatalogRegion, CheckedDefaults, CommitLog, ConnectionRegion, Counters,
     DatabaseHolds, EventRings, FailureCounts, Generation, LeaseRegion, MemberWrites, MemoryRegion,
     MqttRegion, NodeRegion, OriginalTimes, PauseRegion, PeerRegion, PoolBoard, Program, RecentLogins,
-    RecoveryConflicts, RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion, ScramKeyCache,
-    SequenceMarks, SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns, StatementStats,
-    TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
+    RecentReads, RecoveryConflicts, RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion,
+    ScramKeyCache, SequenceMarks, SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns,
+    StatementStats, TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
 };
 use base::sys::clock;
 
@@ -97,6 +97,7 @@ pub struct Regions {
     pub errors: ErrorGroups,
     pub counters: Counters,
     pub routing: RoutingStats,
+    pub recent_reads: RecentReads,
     pub gain: GainStats,
     pub processes: ProcessRegion,
     pub mqtt: MqttRegion,
@@ -142,6 +143,8 @@ impl Regions {
         let session_tables = WithFormer::declare(memory, upgrade);
         let connection_tables = WithFormer::declare(memory, upgrade);
         let open_incidents = OpenIncidents::declare(memory);
+        let counters = Counters::declare(memory, sizes.workers);
+        let routing = RoutingStats::declare(memory);
         Regions {
             generation,
             program,
@@ -163,8 +166,9 @@ impl Regions {
             failures: FailureCounts::declare(memory),
             refused_logins: RefusedLogins::declare(memory),
             errors: ErrorGroups::declare(memory),
-            counters: Counters::declare(memory, sizes.workers),
-            routing: RoutingStats::declare(memory),
+            counters,
+            routing,
+            recent_reads: RecentReads::declare(memory, counters, routing),
             gain: GainStats::declare(memory, sizes.workers),
             processes: ProcessRegion::declare(memory),
             mqtt: MqttRegion::declare(memory),

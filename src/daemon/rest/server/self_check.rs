@@ -129,6 +129,7 @@ fn start(context: &ChildContext, check: Check) -> io::Result<JoinHandle<Diagnosi
         nodes: Vec::new(),
         // The report on the gain has its advice.
         gain_warning: None,
+        standbys: None,
         // The status has them.
         incidents: None,
         refusal: context.segment.nodes.refusal().map(|row| LiveRefusal {

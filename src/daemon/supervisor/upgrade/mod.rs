@@ -195,6 +195,8 @@ impl Supervisor {
             return self.rewrite_pid_file();
         }
         let path = self.launch.program.path.display().to_string();
+        // The new program loads this file at its start.
+        self.save_adaptive_state();
         self.set_other_program(true);
         match self.start_successor() {
             Ok(successor) => {

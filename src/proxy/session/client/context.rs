@@ -15,7 +15,7 @@ use base::wire::backend::{self, TxStatus};
 use base::wire::frontend;
 use routing::route::RouteConfig;
 use state::config::Config;
-use state::shm::{LoginId, SessionCount, SessionStatus, Written, catalog_place};
+use state::shm::{LoginId, SessionCount, SessionStatus, catalog_place};
 use state::view::ClusterView;
 
 /// Passed to every step of a session.
@@ -112,7 +112,7 @@ impl Ctx<'_> {
         // An application usually listens on one connection, and reads the row on another one from its pool. A notification
         // does not tell which tables its transaction has written, so it counts as a write to all tables of the database.
         if self.routes.must_announce_commits() {
-            commit_log.note_commit(&[Written::Database(self.client.key().dbname())]);
+            commit_log.note_notification(self.client.key().dbname());
         }
         // client_idle_limit counts from the last notification: the client waits for the next one.
         self.client.note_activity(self.shared.now);

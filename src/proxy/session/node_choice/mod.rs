@@ -21,6 +21,7 @@ mod cached_routes;
 mod conflicting_reads;
 mod explain;
 mod monotonic_reads;
+mod notified;
 mod placement;
 mod positions;
 mod preferred_moves;

@@ -20,6 +20,7 @@
 
 use super::NodeChooser;
 use super::monotonic_reads::RUNNING;
+use super::notified::reason_for_stale;
 use super::strict_reads::read_mode;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
@@ -225,7 +226,8 @@ impl NodeChooser {
         Ok(if is_current {
             node
         } else {
-            self.fall_back_to(write_node).or_else(|| self.proven_standby(ctx, core, standby, required_commit))
+            self.rule = reason_for_stale(ctx, core, standby, query).rule_number();
+            write_node.or_else(|| self.proven_standby(ctx, core, standby, required_commit))
         })
     }
 
@@ -534,12 +536,6 @@ impl NodeChooser {
             && !has_transaction_on(core, standby)
             && !shared.observed.lagging_standbys().has(standby, shared.now);
         if may_query { Err(InfoQuery::ReplayLsn(standby, needed)) } else { Ok(false) }
-    }
-
-    /// Returns the write node for a read whose standby may lack earlier writes, and records that reason for the statistics.
-    fn fall_back_to(&mut self, write_node: Option<NodeId>) -> Option<NodeId> {
-        self.rule = Reason::NotReplayed.rule_number();
-        write_node
     }
 
     /// Called before a read whose result should go into the query cache. A result from a standby can be reused only if that

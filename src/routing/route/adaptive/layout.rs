@@ -207,16 +207,16 @@ impl<'a> Model<'a> {
         Some(ClassSlot { key, overall, outliers, on: on.get(..self.nodes)? })
     }
 
+    /// Returns all words of [`Model::measurements`].
+    pub(super) fn measurement_words(&self, node: NodeId) -> impl Iterator<Item = &'a AtomicU64> {
+        [self.node_line(node, 1), self.node_line(node, 2)].into_iter().flatten().flatten()
+    }
+
     /// Resets all measurements; running statements and counters are kept.
     pub fn reset(&self) {
         self.typical().store(0, Ordering::Relaxed);
         for node in 0..self.nodes {
-            for line in [1, 2] {
-                self.node_line(node, line)
-                    .into_iter()
-                    .flatten()
-                    .for_each(|word| word.store(0, Ordering::Relaxed));
-            }
+            self.measurement_words(node).for_each(|word| word.store(0, Ordering::Relaxed));
         }
         for slot in (0..TOTAL_SLOTS).filter_map(|number| self.slot(number)) {
             [slot.key, slot.overall, slot.outliers]

@@ -12,11 +12,13 @@
 
 mod choose;
 mod classes;
+mod costs;
 mod decaying_mean;
 mod estimate;
 mod layout;
 mod outcome;
 mod report;
+mod servers;
 mod settings;
 mod slow_start;
 mod speed;
@@ -26,9 +28,11 @@ mod tests;
 mod tracker;
 
 pub use choose::{Candidate, Choice};
+pub use costs::{ClassCosts, NodeCost};
 pub use layout::Model;
 pub use outcome::Outcome;
 pub use report::{NodeReport, Report, Score};
+pub use servers::server_lines;
 pub use settings::{AdaptiveSettings, Algorithm};
 pub use speed::{ClassTimes, NodeSpeed};
 pub use state::{MAX_STATE, StateError};

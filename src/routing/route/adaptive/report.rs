@@ -35,7 +35,7 @@ pub struct Score {
 }
 
 /// Figures of all nodes.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Report {
     /// Statements that were sent to nodes.
     pub total_queries: u64,
@@ -49,38 +49,45 @@ pub struct Report {
 
 report! {
     /// Adaptive load balancing data of a node.
-    #[derive(Clone, Copy, Debug, PartialEq)]
+    #[derive(Clone, Debug, Default, PartialEq)]
     pub struct NodeReport {
         /// Node number.
-        id: NodeId => bctl(1, "Node").show(1, "node_id"),
-        /// Recent average duration of statements in milliseconds; for a node that has become slow, at least its last slow read.
-        avg_response_time: f64 => bctl(2, "Response Time (ms)").show(2, "avg_response_time").decimals(3),
+        id: NodeId => bctl(1, "Node").major().show(1, "node_id"),
+        /// Share of the recent reads, 0 to 1; null without any read.
+        read_share: Option<f64> => bctl(2, "Share").share().major().optional().show(16, "read_share").decimals(2),
+        /// Why it has that share: not_in_use, silent, not_balanced, no_weight, lagging, failing, warming_up, slow,
+        /// too_few_reads, needs_primary, takes_over, other or weight.
+        share_reason: &'static str => show(17, "share_reason"),
+        /// That reason in words.
+        share_explanation: String => bctl(3, "Reason").major().optional().show(18, "share_explanation"),
+        /// Recent average duration of statements in milliseconds; for a slow node, at least what the reads that avoid it would take.
+        avg_response_time: f64 => bctl(4, "Response Time (ms)").show(2, "avg_response_time").decimals(3),
         /// Running statements as a share of the node's capacity, 0 to 1.
-        current_load: f64 => bctl(8, "Load").show(3, "current_load").decimals(3),
+        current_load: f64 => bctl(10, "Load").minor().show(3, "current_load").decimals(3),
         /// Statements sent to the node.
-        total_queries: u64 => bctl(9, "Statements").show(11, "total_queries"),
+        total_queries: u64 => bctl(11, "Statements").show(11, "total_queries"),
         /// Successful statements, including those with errors in the statement itself.
         successful_queries: u64 => show(12, "successful_queries"),
         /// Statements that failed because of the node.
-        failed_queries: u64 => bctl(10, "Failed").show(13, "failed_queries"),
+        failed_queries: u64 => bctl(12, "Failed").show(13, "failed_queries"),
         /// Recent share of statements that failed because of the node, 0 to 1.
-        error_rate: f64 => bctl(4, "Error Rate").share().show(6, "error_rate").decimals(4),
+        error_rate: f64 => bctl(6, "Error Rate").share().show(6, "error_rate").decimals(4),
         /// Expected load according to recent statements, 0 to 1.
         predicted_load: f64 => show(4, "predicted_load").decimals(3),
-        /// Health: 1 if the node is fast and without errors, near 0 if it is very slow or fails.
-        health_score: f64 => bctl(3, "Health").show(5, "health_score").decimals(3),
+        /// Health: 1 if the node is fast and without errors, near 0 if it is very slow or fails, and 0 if it lags or is not in use.
+        health_score: f64 => bctl(5, "Health").show(5, "health_score").decimals(3),
         /// Statements running on the node.
-        in_flight: u64 => bctl(6, "In Flight").show(8, "in_flight"),
+        in_flight: u64 => bctl(8, "In Flight").show(8, "in_flight"),
         /// Capacity: number of concurrent statements before they slow each other down.
-        room: f64 => bctl(7, "Capacity").show(9, "room").decimals(1),
+        room: f64 => bctl(9, "Capacity").minor().show(9, "room").decimals(1),
         /// Share of its weight that the node gets during warm-up, 0 to 1.
         warm: f64 => show(10, "warm").decimals(2),
         /// Duration of statements relative to the other nodes; 2 means twice as long.
-        slowness: f64 => bctl(5, "Slowness").show(7, "slowness").decimals(2),
+        slowness: f64 => bctl(7, "Slowness").show(7, "slowness").decimals(2),
         /// Statements sent to the node by choice of the algorithm.
-        chosen_queries: u64 => bctl(11, "Chosen").show(14, "chosen_queries"),
+        chosen_queries: u64 => bctl(13, "Chosen").minor().show(14, "chosen_queries"),
         /// Statements sent to the node only to measure it (exploration).
-        exploration_queries: u64 => bctl(12, "Explored").show(15, "exploration_queries"),
+        exploration_queries: u64 => bctl(14, "Explored").minor().show(15, "exploration_queries"),
     }
 }
 
@@ -138,6 +145,8 @@ impl Model<'_> {
             slowness: f64::from(slowness.max(incident_factor)),
             chosen_queries: sum(|row| count(row.chosen)),
             exploration_queries: sum(|row| count(row.explored)),
+            // The shares need more than the model knows, so `admin` adds them.
+            ..NodeReport::default()
         })
     }
 

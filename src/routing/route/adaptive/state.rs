@@ -1,9 +1,9 @@
-//! Saves and restores the model as text, to keep it over restarts (`ai_state_file`).
+//! Saves and restores the model as text, to keep it over restarts and upgrades.
 //!
 //! Each line has fields separated by blanks: `pgbalancer-ai 1 <nodes>`, `typical <mean>`, `node <number>
 //! <name> <mean>`, `class <key> <node or all> <mean>`, `group <number> <node or all> <mean>`; a mean is its
 //! value and its weight. Running statements, errors and counters are not saved, because they mean nothing
-//! after a restart.
+//! after a restart. Release 1.4.0 refuses a text with any other kind of line; `servers.rs` shows a way around that.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,0 +1,43 @@
+//! Keeps the measurements of one server from being applied to another one.
+//!
+//! The model knows nodes only by their numbers. A reload can give a number another address, and so can an edit of the file while
+//! pgbalancer is stopped. In both cases the node is forgotten, and the other nodes keep what was learned.
+//!
+//! So the saved state must name its servers. Release 1.4.0 refuses a state with a new kind of line. Each server therefore has
+//! a line of the form `class <hash of its address> <node> 0 0`, which any version reads as a class without measurements.
+
+use std::sync::atomic::Ordering;
+
+use super::layout::{Model, TOTAL_SLOTS};
+use base::types::NodeId;
+use state::shm::NodeAddresses;
+
+/// Returns the lines that name these servers, to be appended to the text of [`Model::export`].
+pub fn server_lines(addresses: &NodeAddresses) -> String {
+    addresses.iter().map(|(node, address)| server_line(*node, address) + "\n").collect()
+}
+
+fn server_line(node: NodeId, (host, port): &(String, u16)) -> String {
+    // FNV-1a, because later releases must compute the same hash. The key of a class is never 0.
+    let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    let hash = format!("{host}:{port}").bytes().fold(0xcbf2_9ce4_8422_2325, add);
+    format!("class {:016x} {node} 0 0", hash.max(1))
+}
+
+impl Model<'_> {
+    /// Forgets each node unless the saved state `text` names its present address. Call it after [`Model::import`].
+    pub fn forget_other_servers(&self, text: &str, addresses: &NodeAddresses) {
+        for node in 0..self.nodes {
+            let own_line = addresses.get(&node).map(|address| server_line(node, address));
+            if !own_line.is_some_and(|own| text.lines().any(|line| line == own)) {
+                self.forget_node(node);
+            }
+        }
+    }
+
+    /// Deletes the measurements of a node.
+    pub fn forget_node(&self, node: NodeId) {
+        let of_classes = (0..TOTAL_SLOTS).filter_map(|number| self.slot(number)?.on.get(node));
+        self.measurement_words(node).chain(of_classes).for_each(|word| word.store(0, Ordering::Relaxed));
+    }
+}
