@@ -120,8 +120,8 @@ pub use sessions::{
 pub use signal::{Signal, SignalError};
 pub use standby_use::StandbyUse;
 pub use statement_rules::{
-    BlockedStatement, RuleDefinition, RuleReport, RuleRoute, StatementFingerprint, blocked_statements,
-    describe_rule, statement_rules,
+    BlockedStatement, RuleDefinition, RuleReport, StatementFingerprint, blocked_statements, describe_rule,
+    statement_rules,
 };
 pub use statements::{
     MainCause, NodeCalls, StatementKey, StatementReport, statement_texts, statement_times, statements,

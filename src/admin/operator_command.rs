@@ -14,7 +14,7 @@ use base::types::NodeId;
 use cluster::recovery;
 use cluster::watchdog::ClusterCommand;
 use state::config::{Backend, ClusteringMode};
-use state::shm::{NodeStatus, PgRole};
+use state::shm::{AddressHashes, NodeStatus, PgRole};
 
 /// An operator command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -257,7 +257,9 @@ impl fmt::Display for Command {
                 write!(f, "block statement {fingerprint} \"{}\"", reason.escape_debug())
             }
             Command::UnblockStatement { fingerprint } => write!(f, "unblock statement {fingerprint}"),
-            Command::SetRule(rule) => write!(f, "set {}", describe_rule(&rule.to_rule(0))),
+            Command::SetRule(rule) => {
+                write!(f, "set {}", describe_rule(&rule.to_rule(0), &AddressHashes::new()))
+            }
             Command::DropRule(name) => write!(f, "drop rule {name:?}"),
             Command::SetWeight { node, weight } => write!(f, "weight of node {node} {}", weight.value()),
             Command::ResetAdaptive => f.write_str("reset adaptive load balancing"),
@@ -350,7 +352,10 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
         Command::BlockStatement { fingerprint, ref reason } => {
             RuleDefinition::block(fingerprint, reason).check(false)
         }
-        Command::SetRule(ref rule) => rule.check(context.config.backend_clustering_mode.replicates()),
+        Command::SetRule(ref rule) => {
+            rule.nodes.iter().try_for_each(|node| find(context, *node).map(drop))?;
+            rule.check(context.config.backend_clustering_mode.replicates())
+        }
         Command::Attach { node } | Command::AcceptLoss { node, .. } => find(context, node).map(drop),
         Command::Detach { node, .. } | Command::ForceDetach { node } => {
             let backend = find(context, node)?;

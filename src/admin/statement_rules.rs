@@ -8,7 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{AdminError, Context};
 use base::report::report;
-use state::shm::{FixedStr, MAX_RULE_REASON, RuleCount, StatementRule};
+use base::stored::is_unset;
+use base::types::NodeId;
+use state::shm::{
+    AddressHashes, FixedStr, MAX_RULE_NODES, MAX_RULE_REASON, NodeSet, RuleCount, StatementRule,
+};
 
 /// Identifies all statements that differ only in literals, parameters, comments, white space and case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,9 +51,7 @@ impl StatementFingerprint {
 }
 
 /// Nodes for the reads that match a rule.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, clap::ValueEnum,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum RuleRoute {
     Primary,
@@ -58,8 +60,7 @@ pub enum RuleRoute {
 
 impl RuleRoute {
     /// Returns the route that a rule demands.
-    #[inline]
-    pub fn of(rule: &StatementRule) -> Option<RuleRoute> {
+    fn of(rule: &StatementRule) -> Option<RuleRoute> {
         rule.uses_primary.then_some(RuleRoute::Primary).or(rule.uses_standby.then_some(RuleRoute::Standby))
     }
 }
@@ -96,6 +97,20 @@ pub struct RuleDefinition {
     /// Nodes for reads.
     #[arg(long)]
     pub route: Option<RuleRoute>,
+    /// Numbers of the nodes for reads.
+    #[arg(long, value_name = "ID,...", value_delimiter = ',')]
+    #[schemars(length(max = MAX_RULE_NODES))]
+    #[serde(deserialize_with = "node_numbers", skip_serializing_if = "is_unset")]
+    pub nodes: Vec<NodeId>,
+    /// Let reads miss the writes of this many seconds, even their own.
+    #[arg(long, value_name = "N")]
+    #[schemars(range(max = u32::MAX))]
+    #[serde(deserialize_with = "whole_number", skip_serializing_if = "is_unset")]
+    pub max_lag_seconds: Option<NonZeroU32>,
+    /// If no standby can serve a read, wait and then fail instead of using the primary.
+    #[arg(long)]
+    #[serde(skip_serializing_if = "is_unset")]
+    pub no_primary: bool,
     /// Cancel a statement after this time.
     #[arg(long, value_name = "N")]
     #[schemars(range(max = u32::MAX))]
@@ -129,6 +144,17 @@ fn whole_number<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<NonZ
     let Some(number) = Option::<f64>::deserialize(from)? else { return Ok(None) };
     let invalid = |_| serde::de::Error::custom(format!("{number} is not an integer from 1 to {}", u32::MAX));
     number.to_string().parse().map(Some).map_err(invalid)
+}
+
+/// Reads a list of node numbers, which may be written like those of `whole_number`.
+fn node_numbers<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<NodeId>, D::Error> {
+    let parse = |number: f64| {
+        number
+            .to_string()
+            .parse()
+            .map_err(|_| serde::de::Error::custom(format!("{number} is not a node number")))
+    };
+    Vec::<f64>::deserialize(from)?.into_iter().map(parse).collect()
 }
 
 impl RuleDefinition {
@@ -188,7 +214,11 @@ impl RuleDefinition {
             rejects: self.reject,
             max_concurrent: number(self.max_concurrent),
             uses_primary: self.route == Some(RuleRoute::Primary),
-            uses_standby: self.route == Some(RuleRoute::Standby),
+            uses_standby: self.route == Some(RuleRoute::Standby) || self.no_primary,
+            excludes_primary: self.no_primary,
+            nodes: self.nodes.iter().copied().collect::<NodeSet>().to_string().as_str().into(),
+            servers: FixedStr::default(),
+            max_lag_seconds: number(self.max_lag_seconds),
             timeout_ms: number(self.timeout_ms),
             prevents_preparation: self.no_prepare,
             allows_ties: self.allow_ties,
@@ -205,7 +235,9 @@ impl RuleDefinition {
         let rule = self.to_rule(0);
         let stored =
             [text_of(&rule.user), text_of(&rule.database), text_of(&rule.application), text_of(&rule.tag)];
+        let steers = !self.nodes.is_empty() || self.max_lag_seconds.is_some() || self.no_primary;
         let limits = self.max_concurrent.is_some()
+            || steers
             || self.route.is_some()
             || self.timeout_ms.is_some()
             || self.no_prepare
@@ -221,8 +253,12 @@ impl RuleDefinition {
             "it needs a name of 1 to 64 bytes"
         } else if self.tag.as_ref().is_some_and(|tag| !tag.contains('=')) {
             "a tag has the form key=value"
-        } else if actions(&rule).is_empty() {
-            "it needs reject, max_concurrent, route, timeout_ms, no_prepare, allow_ties, balance_writable_transactions or count_only"
+        } else if self.nodes.len() > MAX_RULE_NODES {
+            "it may name at most 16 nodes"
+        } else if steers && self.route == Some(RuleRoute::Primary) {
+            "route primary excludes nodes, max_lag_seconds and no_primary"
+        } else if actions(&rule, &AddressHashes::new()).is_empty() {
+            "it needs reject, max_concurrent, route, nodes, max_lag_seconds, no_primary, timeout_ms, no_prepare, allow_ties, balance_writable_transactions or count_only"
         } else if self.balance_writable_transactions && (self.statement.is_some() || self.tag.is_some()) {
             "balance_writable_transactions applies to a user, database or application, not to a statement or tag"
         } else if limits && replicates {
@@ -269,12 +305,20 @@ fn conditions(rule: &StatementRule) -> String {
         .join(", ")
 }
 
-fn actions(rule: &StatementRule) -> String {
+/// `servers` are those of the current configuration, by which the nodes of the rule get their numbers.
+fn actions(rule: &StatementRule, servers: &AddressHashes) -> String {
+    let nodes = rule.nodes_among(servers).map(|nodes| match nodes.iter().count() {
+        0 => "on nodes that were removed".to_owned(),
+        _ => format!("on {}", nodes.iter().map(|id| format!("node {id}")).collect::<Vec<_>>().join(" or ")),
+    });
     let all = [
         (rule.rejects, "reject"),
         (rule.max_concurrent > 0, &format!("at most {} at once", rule.max_concurrent)),
         (rule.uses_primary, "on the primary"),
-        (rule.uses_standby, "on standbys"),
+        (rule.uses_standby && !rule.excludes_primary, "on standbys"),
+        (nodes.is_some(), nodes.as_deref().unwrap_or_default()),
+        (rule.max_lag_seconds > 0, &format!("up to {} s behind", rule.max_lag_seconds)),
+        (rule.excludes_primary, "never on the primary"),
         (rule.timeout_ms > 0, &format!("time limit {} ms", rule.timeout_ms)),
         (rule.prevents_preparation, "not prepared"),
         (rule.allows_ties, "ties allowed"),
@@ -285,8 +329,8 @@ fn actions(rule: &StatementRule) -> String {
 }
 
 /// Returns a rule as the log shows it.
-pub fn describe_rule(rule: &StatementRule) -> String {
-    format!("rule {:?} for {} ({})", rule.name, conditions(rule), actions(rule))
+pub fn describe_rule(rule: &StatementRule, servers: &AddressHashes) -> String {
+    format!("rule {:?} for {} ({})", rule.name, conditions(rule), actions(rule, servers))
 }
 
 report! {
@@ -312,6 +356,12 @@ report! {
         max_concurrent: Option<u64>,
         /// Nodes for reads.
         route: Option<RuleRoute>,
+        /// Current numbers of the nodes for reads, if the rule names any.
+        nodes: Option<Vec<NodeId>>,
+        /// Replication lag that reads accept in place of the read guarantees.
+        max_lag_seconds: Option<u64>,
+        /// Reads fail instead of falling back on the primary.
+        no_primary: bool,
         /// Time limit.
         timeout_ms: Option<u64>,
         /// Statements are not prepared automatically.
@@ -344,6 +394,7 @@ report! {
 /// Returns the rules, except for those of other users that the request may not see.
 pub fn statement_rules(context: &Context<'_>) -> Vec<RuleReport> {
     let segment = context.segment;
+    let servers = context.config.server_hashes();
     let report = |rule: StatementRule| RuleReport {
         name: rule.name.to_string(),
         fingerprint: fingerprint_of(&rule),
@@ -355,12 +406,15 @@ pub fn statement_rules(context: &Context<'_>) -> Vec<RuleReport> {
         reject: rule.rejects,
         max_concurrent: number_of(rule.max_concurrent),
         route: RuleRoute::of(&rule),
+        nodes: rule.nodes_among(&servers).map(|nodes| nodes.iter().collect()),
+        max_lag_seconds: number_of(rule.max_lag_seconds),
+        no_primary: rule.excludes_primary,
         timeout_ms: number_of(rule.timeout_ms),
         no_prepare: rule.prevents_preparation,
         allow_ties: rule.allows_ties,
         balance_writable_transactions: rule.balances_writable_transactions,
         count_only: rule.only_counts,
-        actions: actions(&rule),
+        actions: actions(&rule, &servers),
         reason: rule.reason.to_string(),
         created_at: rule.created_at,
         expires_at: number_of(rule.expires_at),

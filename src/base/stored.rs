@@ -103,6 +103,11 @@ pub fn remove_unreadable<T: DeserializeOwned>(fields: &mut Map<String, Value>) -
     removed
 }
 
+/// For `skip_serializing_if` on a new field, so that data which does not use the field stays as earlier versions have written it.
+pub fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 /// Reads a list without the items that this version does not know.
 ///
 /// # Errors

@@ -38,6 +38,8 @@ pub struct ClusterView {
     pub has_other_program: bool,
     /// The mode that takes the place of a default `read_after_write = global`, so that reads see the writes of other instances.
     pub mode_for_instances: Option<ReadAfterWrite>,
+    /// A statement rule keeps some reads off the primary, even if it is the only usable node.
+    pub has_rule_against_primary: bool,
     /// Databases that operators have paused or closed for new clients.
     pub held_databases: Vec<DatabaseHold>,
 }
@@ -123,6 +125,10 @@ impl ClusterView {
             lacks_lease,
             paused,
             has_other_program: segment.upgrade.has_other_program(),
+            has_rule_against_primary: segment
+                .rules
+                .all()
+                .any(|rule| rule.excludes_primary && !rule.only_counts),
             held_databases,
         }
     }

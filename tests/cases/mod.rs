@@ -116,6 +116,7 @@ mod small_pool;
 mod statement_history;
 mod statement_rules;
 mod statement_statistics;
+mod steered_reads;
 mod stolen_sessions;
 mod stored_formats;
 mod time_limits;

@@ -194,6 +194,9 @@ impl World<'_> {
             json!({"reject": true}),
             json!({"route": "primary", "count_only": true}),
             json!({"max_concurrent": 1}),
+            json!({"nodes": [1]}),
+            json!({"nodes": [0, 2]}),
+            json!({"nodes": [1], "max_lag_seconds": 3600}),
         ];
         let mut rule = json!({"name": name});
         for part in [rng.pick(&conditions), rng.pick(&actions)] {

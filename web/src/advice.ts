@@ -6,7 +6,7 @@ import { REMEDIES } from './responses'
 import { isInUse } from './state'
 
 /** Rules that leave the node to load balancing. */
-const BALANCED = ['read', 'balance_node']
+const BALANCED = ['read', 'balance_node', 'long_read', 'catch_up']
 
 const PIN_REMEDIES: Record<string, string> = {
   temporary_object: 'Drop it after its use, for example by ON COMMIT DROP.',

@@ -430,8 +430,11 @@ export interface Responses {
       fingerprint: string | null
       matched: number
       max_concurrent: number | null
+      max_lag_seconds: number | null
       name: string
       no_prepare: boolean
+      no_primary: boolean
+      nodes: Array<number> | null
       queued: number
       reason: string
       reject: boolean
@@ -765,5 +768,6 @@ export const REMEDIES: Record<string, string> = {
   unknown_function: "Check the name of the function, and the database.",
   redirect_list: "Change the redirect preference list that names this user, database or application.",
   operator_route: "Change or remove the rule.",
+  no_rule_node: "Repair the nodes of its rule, or let the rule accept a longer lag.",
   delay_over: "Find out why the standby lags, or allow a longer delay.",
 }

@@ -1,22 +1,68 @@
 // Rules for statements: the form that creates one, and the list.
+import type { JSX } from 'preact'
 import { useState } from 'preact/hooks'
 import { ActionButton } from './action'
 import { type ActionResult, post, type Rule, type Statement } from './api'
 import { number, time } from './format'
-import { hasSeveralNodes } from './names'
+import { allNodes, hasSeveralNodes, withNames } from './names'
 
 interface Effect {
   label: string
   /** Label and default of its number. */
   amount?: [string, number]
-  body: (amount: number) => object
+  /** Fields besides the number. */
+  Fields?: () => JSX.Element
+  needsStandbys?: boolean
+  body: (amount: number, fields: FormData) => object
+}
+
+function NodeFields() {
+  return (
+    <>
+      <div role="group" aria-label="Nodes for its reads">
+        {allNodes().map((node) => (
+          <label class="check" key={node.id}>
+            <input type="checkbox" name="node" value={node.id} />
+            {node.name} ({node.role})
+          </label>
+        ))}
+      </div>
+      <div class="pair">
+        <label>
+          Seconds that reads may lag
+          <input type="number" name="lag" min="1" placeholder="none" />
+        </label>
+        <label>
+          Instead for all reads of the user
+          <input type="text" name="user" />
+        </label>
+      </div>
+      <label class="check">
+        <input type="checkbox" name="no_primary" />
+        Let a read fail rather than fall back on the primary
+      </label>
+    </>
+  )
+}
+
+/** Without a chosen node, all standbys serve the reads. */
+function bodyForNodes(_: number, fields: FormData): object {
+  const nodes = fields.getAll('node').map(Number)
+  const user = fields.get('user')
+  return {
+    ...(nodes.length > 0 ? { nodes } : { route: 'standby' }),
+    ...(user ? { user, statement: undefined } : {}),
+    max_lag_seconds: Number(fields.get('lag')) || undefined,
+    no_primary: fields.has('no_primary'),
+  }
 }
 
 const EFFECTS: Effect[] = [
   { label: 'Run only a few at once; the others wait', amount: ['At most at once', 2], body: (max_concurrent) => ({ max_concurrent }) },
   { label: 'Cancel it after a time', amount: ['Milliseconds', 1000], body: (timeout_ms) => ({ timeout_ms }) },
-  { label: 'Use only standbys', body: () => ({ route: 'standby' }) },
-  { label: 'Use only the primary', body: () => ({ route: 'primary' }) },
+  { label: 'Use only standbys', needsStandbys: true, body: () => ({ route: 'standby' }) },
+  { label: 'Choose its nodes, and the lag that it accepts', needsStandbys: true, Fields: NodeFields, body: bodyForNodes },
+  { label: 'Use only the primary', needsStandbys: true, body: () => ({ route: 'primary' }) },
   { label: 'Never prepare it automatically', body: () => ({ no_prepare: true }) },
   { label: 'Keep its plan even if rows tie; pages of a list may then miss or repeat rows', body: () => ({ allow_ties: true }) },
   { label: 'Reject it with an error', body: () => ({ reject: true }) },
@@ -24,18 +70,19 @@ const EFFECTS: Effect[] = [
 
 function RuleFields({ text }: { text: string }) {
   const [chosen, choose] = useState(0)
-  const amount = EFFECTS[chosen]?.amount
+  const { amount, Fields } = EFFECTS[chosen] ?? {}
   return (
     <>
       <code class="quote">{text}</code>
       <div role="radiogroup" aria-label="Effect">
-        {EFFECTS.map(({ label, body }, at) => (hasSeveralNodes() || !('route' in body(0))) && (
+        {EFFECTS.map(({ label, needsStandbys }, at) => (hasSeveralNodes() || !needsStandbys) && (
           <label class="check">
             <input type="radio" name="effect" value={at} checked={at === chosen} onChange={() => choose(at)} />
             {label}
           </label>
         ))}
       </div>
+      {Fields && <Fields />}
       <div class="pair">
         <label>
           Ends
@@ -65,7 +112,7 @@ export function LimitButton({ statement, rules, onDone }: { statement: Pick<Stat
   const run = (fields: FormData) =>
     post<ActionResult>('statements/rules', {
       statement: statement.fingerprint,
-      ...EFFECTS[Number(fields.get('effect'))]?.body(Number(fields.get('amount'))),
+      ...EFFECTS[Number(fields.get('effect'))]?.body(Number(fields.get('amount')), fields),
       count_only: fields.has('count'),
       expires_in_seconds: Number(fields.get('seconds')) || undefined,
     })
@@ -75,7 +122,7 @@ export function LimitButton({ statement, rules, onDone }: { statement: Pick<Stat
 }
 
 export function RuleBadge({ rule }: { rule: Rule }) {
-  return <span class={rule.count_only ? 'state' : 'state warn'}>{rule.count_only ? `only counts: ${rule.actions}` : rule.actions}</span>
+  return <span class={rule.count_only ? 'state' : 'state warn'}>{withNames(rule.count_only ? `only counts: ${rule.actions}` : rule.actions)}</span>
 }
 
 interface RuleListProps {

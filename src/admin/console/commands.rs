@@ -248,6 +248,12 @@ fn parse_rule(rest: &[u8]) -> Option<ConsoleCommand> {
         (value, rest) = text.or(number).unwrap_or((Value::Bool(true), after));
         fields.insert(field, value);
     }
+    // The console has no lists, so several nodes are written as in `database_nodesN`: NODES '2, 3'.
+    if let Some(nodes) = fields.get_mut("nodes") {
+        let text = nodes.as_str().map_or_else(|| nodes.to_string(), str::to_owned);
+        let number = |item: &str| item.trim().parse::<u64>().map_or_else(|_| item.into(), Value::from);
+        *nodes = text.split(',').map(number).collect();
+    }
     Some(match serde_json::from_value(fields.into()) {
         Ok(rule) => ConsoleCommand::Command(Command::SetRule(rule)),
         Err(error) => ConsoleCommand::Invalid(format!("invalid rule: {error}")),

@@ -81,8 +81,10 @@ impl Change {
     /// Returns the change that a command makes at this time (Unix seconds), if it makes one.
     pub fn of(command: &Command, config: &Config, now: u64) -> Option<Change> {
         let name = |node| config.shared_node_name(node).unwrap_or_else(|| format!("{node}"));
-        let set_rule =
-            |rule: &RuleDefinition| Change::set(Setting::Rule(rule.name()), rule.to_rule(now).to_json());
+        let set_rule = |rule: &RuleDefinition| {
+            let stored = rule.to_rule(now).with_servers(&config.server_hashes());
+            Change::set(Setting::Rule(rule.name()), stored.to_json())
+        };
         Some(match command {
             Command::Pause => Change::switch(Setting::Pause, true),
             Command::Resume => Change::undo(Setting::Pause),

@@ -608,7 +608,7 @@ impl Check {
 
     /// Records the position up to which a standby must have replayed for its results to enter the query
     /// cache, for sessions to move there, or for shared connections to renew their statements. Written after the rows of the
-    /// standbys, which reach this position only by the next round.
+    /// standbys, which reach this position only by the next round. Rules that accept a lag need the position, too.
     fn learn_position(&self, nodes: &[CheckedNode], primary: Option<NodeId>) {
         let segment = &self.context.segment;
         let (commits, looked_up) = self.commits;
@@ -619,10 +619,16 @@ impl Check {
             && let Reply::Answered(answer) = &node.reply
             && let Some(inserted) = answer.inserted
             && answer.asked_at >= looked_up
-            && (segment.cache.results().is_some() || config.monotonic_reads || may_share_connections)
             && segment.nodes.primary() == primary
         {
-            segment.commit_log.record_primary_position(commits, inserted);
+            // Read before the test: if a login finds another postmaster in between, the position counts for the former one.
+            let primary_changes = segment.commit_log.primary_changes();
+            if !segment.commit_log.is_check_outdated(node.backend.id) {
+                segment.past_positions.note(answer.asked_at, primary_changes, inserted);
+            }
+            if segment.cache.results().is_some() || config.monotonic_reads || may_share_connections {
+                segment.commit_log.record_primary_position(commits, inserted);
+            }
         }
     }
 

@@ -238,7 +238,7 @@ impl Supervisor {
         }
         self.settings.saved = Some(saved);
         for rule in self.segment.rules.all() {
-            base::log!(Log, "restored {}", describe_rule(&rule));
+            base::log!(Log, "restored {}", describe_rule(&rule, &self.config.server_hashes()));
         }
     }
 

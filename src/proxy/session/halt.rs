@@ -14,6 +14,10 @@ pub(crate) const NO_NODE_AVAILABLE: &str = "no backend node can serve this state
 /// Error if no standby can run the statement of a read-only session.
 pub(crate) const NO_STANDBY: &str = "no standby is usable for the read-only endpoint";
 
+/// Error if a rule keeps a read off the primary, and no standby can run it.
+pub(crate) const NO_RULE_NODE: &str =
+    "no standby is usable and recent enough for this read, and a rule excludes the primary";
+
 /// Result of handling a client message: the number of consumed bytes.
 pub(crate) type Step = Result<usize, Halt>;
 
@@ -50,6 +54,8 @@ pub(crate) enum WaitFor {
     InternalQuery,
     /// A WAL position that another session is querying.
     Position,
+    /// The next query whether a standby has caught up.
+    CatchUp,
     /// The answers of the other watchdog members about their writes (`read_after_write = members`).
     Members,
     /// A connection that is being opened, or that another session will return.
@@ -120,6 +126,7 @@ impl WaitFor {
             WaitFor::Cluster
                 | WaitFor::ConnectionLimit
                 | WaitFor::Position
+                | WaitFor::CatchUp
                 | WaitFor::StoppedNodes
                 | WaitFor::Permit
                 | WaitFor::UserLookup

@@ -58,6 +58,7 @@ pub(crate) struct ConnectionWait {
 #[derive(Default)]
 pub(crate) struct RareWaits {
     pub(super) cluster: Option<ClusterWait>,
+    pub(super) catch_up: Option<CatchUp>,
     pub(super) parser_jobs: Vec<ParserJob>,
     /// The key under which the worker lacks the answer to the request.
     pub(super) missing_answer: Option<u64>,
@@ -80,6 +81,28 @@ pub(crate) struct ClusterWait {
     pub(super) paused_since: Option<Instant>,
     /// Nodes that were reported to the supervisor as unreachable.
     pub(super) reported: Vec<NodeId>,
+}
+
+/// Wait of a read for a standby (`node_choice/catch_up.rs`).
+#[derive(Clone, Copy)]
+pub(crate) struct CatchUp {
+    pub(super) since: Instant,
+    /// The same time on the clock that all processes share.
+    pub(super) since_micros: u64,
+    pub(super) goal: Option<Goal>,
+    pub(super) next_query: Instant,
+    /// Number of the queries to standbys so far, and of failed ones to the primary.
+    pub(super) answers: usize,
+}
+
+/// A WAL position of the primary that a read has queried.
+#[derive(Clone, Copy)]
+pub(crate) struct Goal {
+    pub(super) lsn: u64,
+    /// The commit number that was taken before the query.
+    pub(super) commit: u64,
+    /// The value of `CommitLog::primary_changes` at the answer.
+    pub(super) primary_changes: u64,
 }
 
 /// A job of a parser process.

@@ -18,6 +18,7 @@ mod config;
 mod explain;
 mod input;
 mod node;
+mod read_demand;
 mod read_rules;
 mod reason;
 mod redirect;
@@ -37,6 +38,7 @@ pub use node::{
     Draw, are_reads_directed, candidates, choose_balance_node, choose_by_weight, draw_by_weight, has_standby,
     may_keep_balance_node, node_for_read,
 };
+pub use read_demand::{ReadDemand, may_catch_up};
 pub use reason::{Reason, describe_rule, numbered_rules};
 pub use redirect::{Preference, application_preference, preference};
 pub use remedy::{REMEDIES, remedy};

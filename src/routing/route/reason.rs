@@ -190,6 +190,15 @@ pub enum Reason {
     /// COPY TO STDOUT in the recommended profile.
     #[strum(to_string = "COPY TO could not be repeated if a standby cancelled it")]
     CopyTo,
+    /// The read is known to take long.
+    #[strum(to_string = "long reads gather on this standby")]
+    LongRead,
+    /// The standby lacks a write, and the read is long or must not use the primary.
+    #[strum(to_string = "waits for the standby to catch up")]
+    CatchUp,
+    /// The nodes that a rule for statements demands are down, or lag more than it accepts.
+    #[strum(to_string = "no node of its rule is usable and recent enough")]
+    NoRuleNode,
     /// A rule for all reads of the session. Must be the last variant: these rules are numbered from here on.
     #[strum(to_string = "{0}")]
     Session(SessionRule),

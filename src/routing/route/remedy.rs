@@ -44,6 +44,7 @@ pub const REMEDIES: &[(&str, &str)] = &[
     ("unknown_function", "Check the name of the function, and the database."),
     ("redirect_list", "Change the redirect preference list that names this user, database or application."),
     ("operator_route", "Change or remove the rule."),
+    ("no_rule_node", "Repair the nodes of its rule, or let the rule accept a longer lag."),
     ("delay_over", "Find out why the standby lags, or allow a longer delay."),
 ];
 

@@ -86,7 +86,10 @@ impl SessionHistory {
         let has_written = self.tx_wrote.is_write();
         let rule = match config.on_write {
             _ if !config.load_balance => SessionRule::LoadBalanceOff,
-            _ if cluster.is_default_node_alone() => SessionRule::OnlyNode,
+            // A rule against the primary must learn which reads a standby could serve, also while there is none.
+            _ if cluster.is_default_node_alone() && !cluster.has_rule_against_primary => {
+                SessionRule::OnlyNode
+            }
             OnWrite::Always if self.session_wrote => SessionRule::SessionWrote,
             _ if self.unknown_setting => SessionRule::UnknownSetting,
             _ if self.is_pinned => SessionRule::SessionPinned,

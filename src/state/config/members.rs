@@ -57,9 +57,11 @@ impl Config {
     /// Returns the hashes by which other members recognize the nodes of this one. With discovery there are none, because
     /// the names of the nodes are their addresses.
     pub fn address_hashes(&self) -> AddressHashes {
-        if self.has_external_manager() {
-            return AddressHashes::new();
-        }
+        if self.has_external_manager() { AddressHashes::new() } else { self.server_hashes() }
+    }
+
+    /// Returns a hash of the address of each node, which identifies its server on all members.
+    pub fn server_hashes(&self) -> AddressHashes {
         let hash = |(name, port): (String, u16)| {
             // If members run on the hosts of the servers, a local address means another server to each of them.
             let is_local = name.is_empty()

@@ -6,7 +6,7 @@ use super::region::{Entries, Table, Word, record, region};
 use super::unbatched::Unbatched;
 
 /// Maximum number of routing rules.
-pub const RULES: usize = 72;
+pub const RULES: usize = 80;
 
 record! {
     /// Counts of one worker.

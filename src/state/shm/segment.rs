@@ -20,11 +20,12 @@ use super::processes::ProcessRegion;
 use super::region::Allocator;
 use super::{
     AuthThrottle, CacheRegion, CatalogRegion, CheckedDefaults, CommitLog, ConnectionRegion, Counters,
-    DatabaseHolds, EventRings, FailureCounts, Generation, LeaseRegion, MemberWrites, MemoryRegion,
-    MqttRegion, NodeRegion, OriginalTimes, PauseRegion, PeerRegion, PoolBoard, Program, RecentLogins,
-    RecentReads, RecoveryConflicts, RecoveryRegion, RefusedLogins, ResultStore, RoutingStats, RuleRegion,
-    ScramKeyCache, SequenceMarks, SessionRegion, SessionRow, SessionStatus, SharedResults, SnapshotTurns,
-    StatementStats, TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
+    DatabaseHolds, EventRings, FailureCounts, Generation, LeaseRegion, LongReads, MemberWrites, MemoryRegion,
+    MqttRegion, NodeRegion, OriginalTimes, PastPositions, PauseRegion, PeerRegion, PoolBoard, Program,
+    RecentLogins, RecentReads, RecoveryConflicts, RecoveryRegion, RefusedLogins, ResultStore, RoutingStats,
+    RuleRegion, ScramKeyCache, SequenceMarks, SessionRegion, SessionRow, SessionStatus, SharedResults,
+    SnapshotTurns, StatementStats, TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow,
+    Written,
 };
 use base::sys::clock;
 
@@ -118,6 +119,8 @@ pub struct Regions {
     pub sequence_marks: SequenceMarks,
     pub original_times: OriginalTimes,
     pub recovery_conflicts: RecoveryConflicts,
+    pub long_reads: LongReads,
+    pub past_positions: PastPositions,
     /// Statistics of adaptive load balancing, aligned to a CPU cache line; see `route::adaptive::layout`.
     pub adaptive: &'static [AtomicU64],
     words: &'static [AtomicU64],
@@ -189,6 +192,8 @@ impl Regions {
             sequence_marks: SequenceMarks::declare(memory),
             original_times: OriginalTimes::declare(memory),
             recovery_conflicts: RecoveryConflicts::declare(memory),
+            long_reads: LongReads::declare(memory),
+            past_positions: PastPositions::declare(memory),
             adaptive: memory.take(&[sizes.adaptive_words]),
             words,
             words_needed: memory.position,

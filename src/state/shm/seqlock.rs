@@ -13,9 +13,12 @@ use std::{hint, thread};
 use super::encoding::{ShmEncode, Source};
 
 /// Words of the largest row.
-const MAX_WORDS: usize = 128;
+const MAX_WORDS: usize = 192;
 
-/// Words of most rows. `read` copies into a buffer of this size or of `MAX_WORDS`, to avoid clearing more
+/// Words of the largest compact row, each of which has a bit.
+const COMPACT_WORDS: usize = u128::BITS as usize;
+
+/// Words of most rows. `read` copies into a buffer of this size or of one of those above, to avoid clearing more
 /// than needed.
 const FEW_WORDS: usize = 32;
 
@@ -51,7 +54,7 @@ pub(super) fn write<T: ShmEncode>(cell: &[AtomicU64], value: &T) {
 
 /// Size of a compact cell of `T` in words, if no word is zero.
 pub(super) const fn compact_size<T: ShmEncode>() -> usize {
-    assert!(T::WORDS <= u128::BITS as usize);
+    assert!(T::WORDS <= COMPACT_WORDS);
     3 + T::WORDS
 }
 
@@ -120,13 +123,14 @@ pub(super) fn read<T: ShmEncode>(cell: &[AtomicU64]) -> Option<T> {
     match T::WORDS {
         ..=2 => read_over::<T, 2>(cell, copy_all),
         3..=FEW_WORDS => read_over::<T, FEW_WORDS>(cell, copy_all),
+        words if words <= COMPACT_WORDS => read_over::<T, COMPACT_WORDS>(cell, copy_all),
         _ => read_over::<T, MAX_WORDS>(cell, copy_all),
     }
 }
 
 /// As `read`, for a cell of `write_compact`.
 pub(super) fn read_compact<T: ShmEncode>([cell, rest]: [&[AtomicU64]; 2]) -> Option<T> {
-    read_over::<T, MAX_WORDS>(cell, |words, copy| {
+    read_over::<T, COMPACT_WORDS>(cell, |words, copy| {
         let Some(([low, high], words)) = words.split_first_chunk() else { return };
         let [low, high] = [low, high].map(|half| u128::from(half.load(Ordering::Relaxed)));
         let bits = high << u64::BITS | low;

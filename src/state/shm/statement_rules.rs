@@ -11,6 +11,8 @@ use super::Generation;
 use super::encoding::row;
 use super::fixed_str::FixedStr;
 use super::region::{Entries, Grid, Row, Table, Word, record, region};
+use super::rule_nodes::SERVERS_SIZE;
+use base::stored::is_unset;
 
 /// Maximum number of characters in the reason of a rule.
 pub const MAX_RULE_REASON: usize = 100;
@@ -27,6 +29,9 @@ pub const REPEATED_READS_RULE: u64 = 1;
 
 row! {
     /// A rule for the statements that meet all its conditions. Zero and empty fields are not set.
+    ///
+    /// Release 1.4.0 keeps the text of a rule, but ignores `nodes`, `servers`, `max_lag_seconds` and `excludes_primary`. That is
+    /// safe, because they are no conditions: the reads keep their guarantees, and still prefer a standby by `uses_standby`.
     #[derive(Serialize, Deserialize)]
     #[serde(default)]
     pub struct StatementRule {
@@ -44,6 +49,17 @@ row! {
         pub max_concurrent: u64,
         pub uses_primary: bool,
         pub uses_standby: bool,
+        /// Reads never fall back on the primary. `uses_standby` is set, too.
+        #[serde(skip_serializing_if = "is_unset")]
+        pub excludes_primary: bool,
+        /// The numbers of the nodes for reads, and the servers to which they refer. See [`StatementRule::nodes_among`].
+        #[serde(skip_serializing_if = "is_unset")]
+        pub nodes: FixedStr<64>,
+        #[serde(skip_serializing_if = "is_unset")]
+        pub servers: FixedStr<SERVERS_SIZE>,
+        /// The replication lag that reads accept in place of the read guarantees.
+        #[serde(skip_serializing_if = "is_unset")]
+        pub max_lag_seconds: u64,
         pub timeout_ms: u64,
         /// Turns `auto_prepare` off.
         pub prevents_preparation: bool,

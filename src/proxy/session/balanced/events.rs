@@ -17,9 +17,11 @@ use crate::session::code::{
 use crate::session::commands::on_command_done;
 use crate::session::core::Core;
 use crate::session::core::servers::LostConnection;
+use crate::session::failover::without_cancelled_rows;
 use crate::session::handler::{Handler, SessionEvent};
 use crate::session::limits::{IGNORED_CANCEL, Overdue};
 use crate::session::listen::connections::ListenerEvent;
+use crate::session::node_choice::awaits_catch_up;
 use crate::session::prepared::end_described_sync_group;
 use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
@@ -44,6 +46,7 @@ impl Balanced {
             || self.core.requests.described_sync_group().is_some()
             || self.auto_prepare.is_running()
             || self.blocked_read.is_watching()
+            || awaits_catch_up(client)
             || has_tables_to_offer(&self.core)
             || (self.limits.is_limited()
                 && (self.core.state.status() != TxStatus::Idle
@@ -94,6 +97,9 @@ impl Balanced {
                     self.auto_prepare.cancel_if_slow(ctx, &mut self.core);
                     self.check_overdue_read(ctx);
                     watch_temporary_tables(ctx, &mut self.core);
+                    if awaits_catch_up(ctx.client) {
+                        ctx.client.wake();
+                    }
                 }
             }
             // The connection is needed only to query a position for an optional move, which must never make the read fail.
@@ -211,7 +217,10 @@ impl Handler for Balanced {
         if is_former_primary && (is_within() || has_completed_statement(bytes, requests())) {
             return self.drop_node(ctx, node, "another node is the primary now", true);
         }
-        self.read_response(ctx, node, slot, bytes);
+        // A read that pgbalancer has taken off the primary must be repeated there if its standby cancels it.
+        let may_drop_rows = self.chooser.has_spared_primary() && !is_within();
+        let shortened = if may_drop_rows { without_cancelled_rows(ctx, node, bytes) } else { None };
+        self.read_response(ctx, node, slot, shortened.as_deref().unwrap_or(bytes));
 
         // A connection that was only kept open for its running statement may be closed now.
         if self.core.servers.links().iter().any(|link| link.is_detached() || link.is_former_primary()) {

@@ -95,7 +95,7 @@ impl Balanced {
         };
 
         self.core.requests.count_rows(rows);
-        self.core.requests.count_answer_bytes(response.len());
+        self.core.requests.count_answer_bytes(response.len(), ctx.shared.now);
         // Commits are recorded before the client learns of them, so that its next read finds them (`read_after_write`).
         self.finish_request(ctx, Some(node), status);
         self.cache.forward_to_client(ctx, response);
@@ -201,7 +201,7 @@ impl Balanced {
 
         if !is_internal {
             self.core.requests.note_sync_group_answer(node, header.kind);
-            self.core.requests.count_answer_bytes(header.length);
+            self.core.requests.count_answer_bytes(header.length, ctx.shared.now);
         }
         // In a replay, the request runs again because its connection was lost. `note_answer` is true for the messages that the
         // client has already got from the lost node.

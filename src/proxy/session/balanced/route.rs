@@ -100,7 +100,7 @@ impl Balanced {
                 }
                 Placement::QueryCatalog(InfoQuery::InsertLsn) if self.core.misses_primary(ctx) => continue,
                 Placement::QueryCatalog(info_query) => return Err(info_query.into()),
-                Placement::AwaitMembers => return Err(WaitFor::Members.into()),
+                Placement::Halt(halt) => return Err(halt),
                 Placement::NoNode => break,
             };
             ctx.may_wait_here()?;

@@ -123,7 +123,7 @@ impl BatchedStatement {
         };
         core.requests.time_batched(ctx, node, kind, duration, call);
         core.requests.count_rows(Some(backend::response_rows(messages)));
-        core.requests.count_answer_bytes(messages.len());
+        core.requests.count_answer_bytes(messages.len(), ctx.shared.now);
     }
 
     /// Sends the result of `accept` to the client, after the session has finished the request.

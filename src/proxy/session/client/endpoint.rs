@@ -100,6 +100,7 @@ fn view_with_home(cluster: &ClusterView, home: Option<NodeId>) -> ClusterView {
     let mut view =
         ClusterView { primary, home, main: home, is_leased: false, lacks_lease: false, ..cluster.clone() };
     view.suspects.clear();
+    view.has_rule_against_primary = false;
     view.hold = match cluster.hold {
         _ if home.is_none() => QueryHold::Writes,
         QueryHold::Writes => QueryHold::Nothing,

@@ -17,7 +17,9 @@ use read_only_error::ReadOnlyError;
 use replay::Replay;
 
 pub(super) use blocked_read::BlockedReadWatch;
-pub(super) use recovery_conflict::{is_recovery_conflict, on_recovery_conflict, repeat_for_missing_file};
+pub(super) use recovery_conflict::{
+    is_recovery_conflict, on_recovery_conflict, repeat_for_missing_file, without_cancelled_rows,
+};
 pub(super) use suspect_node::prepare_to_leave;
 pub(super) use termination::TerminationCheck;
 pub(super) use unusable_connections::{

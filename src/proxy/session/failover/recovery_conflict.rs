@@ -15,8 +15,8 @@ use crate::session::core::Core;
 use crate::session::core::servers::AttachedServer;
 use crate::session::node_choice::{MarkedRead, NodeChooser};
 use base::types::NodeId;
-use base::wire::backend::ErrorFields;
-use base::wire::sqlstate;
+use base::wire::backend::{self, ErrorFields};
+use base::wire::{frame, sqlstate};
 use routing::route::Mode;
 use state::shm::ConflictOutcome;
 
@@ -34,6 +34,26 @@ pub(crate) fn is_recovery_conflict(ctx: &Ctx<'_>, node: NodeId, error: &ErrorFie
         && is_standby(ctx, node)
 }
 
+/// If these messages of a standby report a conflict, returns them without the rows that directly precede the error.
+///
+/// PostgreSQL keeps the first 8 kB of an answer in its buffer, and sends them together with the error. Such rows are void, but
+/// once the client had them, the read could not be repeated.
+#[cold]
+pub(crate) fn without_cancelled_rows(ctx: &Ctx<'_>, node: NodeId, bytes: &[u8]) -> Option<Vec<u8>> {
+    let (mut first_row, mut end) = (0, 0);
+    for (header, message) in frame::messages(bytes) {
+        if header.kind == backend::ERROR_RESPONSE {
+            let is_conflict = is_recovery_conflict(ctx, node, &backend::error(frame::body(message)).ok()?);
+            return is_conflict.then_some([bytes.get(..first_row)?, bytes.get(end..)?].concat());
+        }
+        end += message.len();
+        if header.kind != backend::DATA_ROW {
+            first_row = end;
+        }
+    }
+    None
+}
+
 /// Handles a conflict on a standby. After `RepeatedOnPrimary` the caller must withhold the error, and close the connection.
 #[cold]
 pub(crate) fn on_recovery_conflict(
@@ -42,6 +62,14 @@ pub(crate) fn on_recovery_conflict(
     chooser: &NodeChooser,
     node: NodeId,
 ) -> ConflictOutcome {
+    // Waiting for a standby is a loss for a long read that the standby then cancels.
+    let running = core.requests.running_query().and_then(|query| query.known_fingerprint());
+    if let Some(read) = running.filter(|read| ctx.shared.segment.long_reads.get(read.key).is_some()) {
+        ctx.shared
+            .segment
+            .recovery_conflicts
+            .mark(MarkedRead::Steered(read.key).key(ctx), ctx.shared.micros());
+    }
     if repeat_after_conflict(ctx, core, chooser, node) {
         return ConflictOutcome::RepeatedOnPrimary;
     }

@@ -19,6 +19,7 @@ use crate::session::halt::{Halt, WaitFor};
 use crate::session::node_choice::NodeChooser;
 use base::wire::frame::{self, Header};
 use routing::parser::{Answer, Task};
+use routing::route::ReadDemand;
 use sql::ParsedQuery;
 use state::config::Timeout;
 use state::shm::{CountedFailure, REPEATED_READS_RULE};
@@ -45,7 +46,7 @@ impl TimeLimits {
         is_execute: bool,
     ) -> Result<(), Halt> {
         ctx.may_wait_here()?;
-        chooser.demand_route(None);
+        chooser.note_demand(ReadDemand::default());
         if ctx.shared.rules.all().is_empty() && !core.requests.is_repeating_on_primary() {
             return Ok(());
         }
@@ -108,7 +109,7 @@ impl TimeLimits {
             ctx.shared.rules.add_timeout(slot, timeout);
             self.start_rule_limit(ctx, &core.requests, core.state.status());
         }
-        chooser.demand_route(core.state.rules(ctx, query, text).route());
+        chooser.note_demand(core.state.rules(ctx, query, text).demand());
         Ok(())
     }
 

@@ -56,7 +56,7 @@ impl NodeChooser {
             CachedRoute::AnyNode { .. } => {
                 self.rule = balanced_rule(&core.requests, self.rule);
                 let commit = required_commit(ctx, query);
-                match self.up_to_date_node(ctx, core, commit, query, text) {
+                match self.balanced_node(ctx, core, commit, query, text) {
                     Ok(node) => (node, WriteKind::No),
                     Err(reason) => return reason.into(),
                 }

@@ -13,9 +13,9 @@ use std::hash::BuildHasher;
 use foldhash::quality::FixedState;
 
 use super::NodeChooser;
+use super::steered_reads::Demanded;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
-use admin::RuleRoute;
 use base::types::NodeId;
 use routing::route::{self, NodeView, Reason};
 
@@ -26,6 +26,8 @@ pub(crate) enum MarkedRead {
     Statement(u64),
     /// A read with this fingerprint that takes the snapshot of a transaction.
     FirstOfSnapshot(u64),
+    /// A long read with this fingerprint. Its mark does not send it to the primary, but only ends its waits for standbys.
+    Steered(u64),
 }
 
 impl MarkedRead {
@@ -39,7 +41,7 @@ impl NodeChooser {
     /// True if an operator's rule (`bctl rules`) demands a standby for the statement that was routed last.
     #[inline]
     pub(crate) fn is_standby_demanded(&self) -> bool {
-        self.demanded_route == Some(RuleRoute::Standby)
+        self.demanded == Demanded::Standby && !self.has_spared_primary
     }
 
     /// Returns the primary if load balancing could choose it for this session: the session is not read-only, the primary
@@ -51,7 +53,8 @@ impl NodeChooser {
         let is_allowed = !ctx.client.is_read_only()
             && core.state.write_node(ctx) == Some(primary)
             && core.servers.is_node_responsive(ctx, primary)
-            && route::may_keep_balance_node(&ctx.view, &ctx.routes, preference, primary);
+            && (self.has_spared_primary
+                || route::may_keep_balance_node(&ctx.view, &ctx.routes, preference, primary));
         if is_allowed { Some(primary) } else { None }
     }
 
@@ -120,6 +123,6 @@ impl NodeChooser {
 
 /// True if the WAL replay of this standby is known to be waiting for a lock.
 #[inline(always)]
-fn is_replay_blocked(ctx: &Ctx<'_>, node: NodeId) -> bool {
+pub(super) fn is_replay_blocked(ctx: &Ctx<'_>, node: NodeId) -> bool {
     ctx.shared.segment.recovery_conflicts.is_replay_blocked(node, || ctx.shared.micros())
 }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{NodeChooser, Placement};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
-use crate::session::halt::{Halt, WaitFor};
+use crate::session::halt::{Halt, NO_RULE_NODE};
 use crate::session::transaction::would_leave_snapshot;
 use admin::{NodeScore, RouteReport};
 use base::types::NodeId;
@@ -93,7 +93,11 @@ impl NodeChooser {
             Placement::Node { node, .. } => Some(node),
             Placement::NoNode => None,
             Placement::QueryCatalog(info_query) => return Err(info_query.into()),
-            Placement::AwaitMembers => return Err(WaitFor::Members.into()),
+            Placement::Halt(Halt::Reject(_)) => {
+                self.forget_placement();
+                return Ok(RouteReport::rejected(Reason::NoRuleNode.rule(), NO_RULE_NODE.to_owned()));
+            }
+            Placement::Halt(halt) => return Err(halt),
         };
         let is_balanced = route.target == Target::LoadBalanceNode;
         if is_balanced && let Positions::OfThisSession = positions {
@@ -147,11 +151,13 @@ impl NodeChooser {
         (query, text): Statement<'_>,
         on_route: impl FnOnce(&Route),
     ) -> Placement {
-        self.demand_route(core.state.rules(ctx, query, text).route());
+        self.note_demand(core.state.rules(ctx, query, text).demand());
+        self.positions.is_explained = true;
         let replaced = core.state.replace_executes(&core.requests, query);
-        self.place_statement(ctx, core, replaced.as_deref().unwrap_or(query), text, |_, route| {
-            on_route(route)
-        })
+        let placed = replaced.as_deref().unwrap_or(query);
+        let placement = self.place_statement(ctx, core, placed, text, |_, route| on_route(route));
+        self.positions.is_explained = false;
+        placement
     }
 
     /// Returns the rule that has overruled the draw for a load-balanced read. If the primary was drawn, but would have got the
@@ -227,13 +233,17 @@ impl NodeChooser {
         match placement {
             Placement::Node { node, .. } => {
                 trials.candidates.insert(node);
+                // If the standby does not catch up in time, the primary runs the read.
+                if self.rule == Reason::CatchUp.rule_number() && self.has_spared_primary {
+                    trials.candidates.extend(core.state.write_node(ctx));
+                }
                 trials.diverted.extend(drawn.filter(|drawn| *drawn != node).map(|drawn| (drawn, self.rule)));
             }
-            Placement::NoNode => {}
+            Placement::NoNode | Placement::Halt(Halt::Reject(_)) => {}
             Placement::QueryCatalog(InfoQuery::ReplayLsn(standby, _)) => {
                 trials.candidates.extend(core.state.write_node(ctx).into_iter().chain([standby]));
             }
-            Placement::QueryCatalog(_) | Placement::AwaitMembers => {
+            Placement::QueryCatalog(_) | Placement::Halt(_) => {
                 trials.candidates.extend(core.state.write_node(ctx).into_iter().chain(drawn));
             }
         }

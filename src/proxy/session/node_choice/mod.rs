@@ -8,6 +8,8 @@
 //! 3. `positions` sends the read to the primary instead, unless that node is known to have the commits that the read must
 //!    see.
 //!
+//! `steered_reads` replaces step 2 for long reads, and for those that an operator's rule directs. They may wait for a standby.
+//!
 //! The *write node* is the node of the open transaction, or else normally the primary. A *sync group* is a series of
 //! extended-protocol messages up to a Sync, which PostgreSQL runs as one implicit transaction. A *move* is a change of the
 //! session's standby under `monotonic_reads`. It may need queries for WAL positions, and to limit their number, the sessions of a
@@ -18,6 +20,7 @@
 //! the nodes for each class.
 
 mod cached_routes;
+mod catch_up;
 mod conflicting_reads;
 mod explain;
 mod monotonic_reads;
@@ -27,6 +30,7 @@ mod positions;
 mod preferred_moves;
 mod primary_by_default;
 mod resolved_route;
+mod steered_reads;
 mod strict_reads;
 
 use std::time::Duration;
@@ -36,7 +40,6 @@ use crate::session::core::Core;
 use crate::session::core::servers::Servers;
 use crate::session::on_demand::OnDemand;
 use crate::session::worker_state::WorkerState;
-use admin::RuleRoute;
 use base::log;
 use base::types::NodeId;
 use monotonic_reads::ReadHistory;
@@ -44,9 +47,11 @@ use positions::PositionProgress;
 use routing::route::adaptive::StatementClass;
 use routing::route::{self, Preference, Reason};
 use state::view::NodeView;
+use steered_reads::Demanded;
 use strict_reads::Arrival;
 
 pub(super) use cached_routes::{cached_route, has_plain_code};
+pub(super) use catch_up::awaits_catch_up;
 pub(super) use conflicting_reads::MarkedRead;
 pub(super) use explain::{Positions, RouteExplanation};
 pub(super) use placement::{Placement, apply_rule};
@@ -69,9 +74,10 @@ pub(crate) struct NodeChooser {
     /// Number of the rule that chose the node for the last statement; see `Reason::rule_number`.
     rule: u8,
     positions: PositionProgress,
-    /// Route that an operator's statement rule demands for the read. It is set again each time the statement is handled after a
-    /// wait.
-    demanded_route: Option<RuleRoute>,
+    /// What an operator's statement rule demands for the read. It is set again each time the statement is handled after a wait.
+    demanded: Demanded,
+    /// The last read would have run on the primary if it had not been steered to a standby, so it may be repeated there.
+    has_spared_primary: bool,
     /// When the client's current input arrived, for the modes in which a read must see all earlier commits (`strict_reads`).
     arrival: OnDemand<Option<Arrival>>,
     /// What the session has read so far, for `monotonic_reads`.
@@ -83,6 +89,11 @@ pub(crate) struct NodeChooser {
 impl NodeChooser {
     pub(crate) fn rule(&self) -> u8 {
         self.rule
+    }
+
+    #[inline]
+    pub(crate) fn has_spared_primary(&self) -> bool {
+        self.has_spared_primary
     }
 
     pub(crate) fn session_node(&self) -> Option<NodeId> {
@@ -158,50 +169,6 @@ impl NodeChooser {
             line.detail(format!("selected backend id is {node}")).emit();
         }
         core.servers.is_node_usable(ctx, node).then_some(node)
-    }
-
-    /// Records whether an operator's rule (`bctl rules`) sends the next read to the primary or to a standby.
-    #[inline]
-    pub(crate) fn demand_route(&mut self, route: Option<RuleRoute>) {
-        self.demanded_route = route;
-    }
-
-    /// Returns the node that satisfies the operator's rule for this read. `usual` is the node that it would use without the
-    /// rule. The caller still checks that a standby has replayed the writes that the read must see.
-    ///
-    /// Returns `None` if the rule cannot be followed, and the read then uses `usual`. That happens if the transaction has its
-    /// snapshot on `usual`. A rule for a standby also fails if none is usable, or if the transaction or the sync group is
-    /// bound to the primary.
-    #[cold]
-    fn demanded_node(&mut self, ctx: &Ctx<'_>, core: &Core, usual: Option<NodeId>) -> Option<NodeId> {
-        let write_node = core.state.write_node(ctx);
-        let node = match self.demanded_route? {
-            // A rule cannot move a transaction away from its snapshot.
-            _ if core.has_snapshot_on(usual) => None,
-            RuleRoute::Primary => write_node,
-            RuleRoute::Standby if usual != write_node => usual,
-            RuleRoute::Standby
-                if core
-                    .requests
-                    .sync_group_node()
-                    .or(core.state.transaction_read_node(&ctx.routes))
-                    .is_some() =>
-            {
-                None
-            }
-            RuleRoute::Standby => {
-                let is_allowed = |node: &NodeView| {
-                    Some(node.id) != write_node && core.servers.is_node_responsive(ctx, node.id)
-                };
-                let standbys = || route::candidates(&ctx.view, &ctx.routes, &is_allowed);
-                // Choose by session number and not at random: a retry after a wait must get the same standby.
-                standbys()
-                    .nth((ctx.client.number() as usize).checked_rem(standbys().count())?)
-                    .map(|it| it.node)
-            }
-        }?;
-        self.rule = Reason::OperatorRoute.rule_number();
-        Some(node)
     }
 
     /// Returns a standby for a client's WAIT FOR LSN. It prefers the load balance node, since the client waits in order to

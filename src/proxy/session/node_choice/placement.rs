@@ -13,6 +13,7 @@ use super::{NodeChooser, log_unbalanced_reason};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::requests::Requests;
+use crate::session::halt::Halt;
 use crate::session::transaction::read_only_transaction_node;
 use base::log;
 use base::types::NodeId;
@@ -29,8 +30,8 @@ pub(crate) enum Placement {
     Node { node: NodeId, write: WriteKind },
     /// Run this internal query first, for example for a WAL position.
     QueryCatalog(InfoQuery),
-    /// Wait until the other pgbalancer instances have reported their recent writes.
-    AwaitMembers,
+    /// The statement must wait, for example until a standby has caught up, or fails.
+    Halt(Halt),
     /// No node can run the statement.
     NoNode,
 }
@@ -39,7 +40,7 @@ impl From<Undecided> for Placement {
     fn from(reason: Undecided) -> Placement {
         match reason {
             Undecided::Position(info_query) => Placement::QueryCatalog(info_query),
-            Undecided::Members => Placement::AwaitMembers,
+            other => Placement::Halt(other.into()),
         }
     }
 }
@@ -170,7 +171,7 @@ impl NodeChooser {
                 self.standby_node(ctx, core, class).or(write_node)
             }
             Target::LoadBalanceNode => {
-                match self.up_to_date_node(ctx, core, route.required_commit, query, text) {
+                match self.balanced_node(ctx, core, route.required_commit, query, text) {
                     Ok(node) => node,
                     Err(reason) => return reason.into(),
                 }

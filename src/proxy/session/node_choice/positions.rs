@@ -25,9 +25,10 @@ use super::strict_reads::read_mode;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::state::{LastCommit, ServerState};
-use crate::session::halt::{Halt, WaitFor};
+use crate::session::halt::{Halt, NO_RULE_NODE, WaitFor};
 use crate::session::worker_state::Move;
 use base::types::NodeId;
+use base::wire::sqlstate;
 use routing::route::adaptive::StatementClass;
 use routing::route::{InfoQuery, ReadAfterWrite, Reason};
 use sql::ParsedQuery;
@@ -39,6 +40,8 @@ use sql::ParsedQuery;
 pub(super) struct PositionProgress {
     /// The request may send no more position queries, and must decide by what is known.
     pub(super) is_done: bool,
+    /// The node is chosen only for an explanation, which predicts the wait for a standby to catch up instead of waiting.
+    pub(super) is_explained: bool,
     /// The request has begun to wait for positions. It keeps waiting, or the time spent so far would be wasted.
     is_waiting: bool,
     /// The request has queried the primary's position. It does so only once: other sessions may commit faster than the
@@ -64,6 +67,10 @@ pub(crate) enum Undecided {
     Position(InfoQuery),
     /// Reports of the other pgbalancer instances about their recent writes. The session is woken when they have arrived.
     Members,
+    /// The timer, after which a read asks its standby again (`catch_up.rs`).
+    CatchUp,
+    /// Nothing: the read has waited in vain, and its rule excludes the primary.
+    NoStandby,
 }
 
 impl From<InfoQuery> for Undecided {
@@ -77,6 +84,8 @@ impl From<Undecided> for Halt {
         match reason {
             Undecided::Position(info_query) => info_query.into(),
             Undecided::Members => WaitFor::Members.into(),
+            Undecided::CatchUp => WaitFor::CatchUp.into(),
+            Undecided::NoStandby => Halt::fatal(sqlstate::CANNOT_CONNECT_NOW, NO_RULE_NODE),
         }
     }
 }
@@ -99,6 +108,7 @@ impl NodeChooser {
         commits: u64,
     ) {
         let lsn = std::str::from_utf8(answer).ok().and_then(state::position::parse_last_record_end);
+        super::catch_up::note_answer(ctx, info_query, lsn, commits);
         let is_shared = self.is_strict(ctx) || self.positions.has_move_wait;
         let shared = &mut *ctx.shared;
         match (info_query, lsn) {
@@ -137,7 +147,7 @@ impl NodeChooser {
     /// Chooses the node for a load-balanced read, such that the read sees all commits that it must see. `required_commit` is
     /// the last commit of any session to the tables of the read.
     ///
-    /// The first choice is the node of an operator's statement rule, of the open sync group, or of load balancing. Unless
+    /// The first choice is `demanded` (`steered_reads.rs`), or the node of the open sync group or of load balancing. Unless
     /// that node is known to have the commits, the write node (normally the primary) serves the read. Without a write node,
     /// the result is another standby that is known to have them, or `None`.
     ///
@@ -147,6 +157,7 @@ impl NodeChooser {
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &Core,
+        demanded: Option<NodeId>,
         required_commit: u64,
         query: &ParsedQuery,
         text: &[u8],
@@ -164,10 +175,8 @@ impl NodeChooser {
         // Pick the candidate node.
         let class = ctx.shared.class(query, text);
         let write_node = core.state.write_node(ctx);
-        let mut node =
-            core.requests.sync_group_node().or_else(|| self.read_node(ctx, core, class)).or(write_node);
-        let demanded = if self.demanded_route.is_some() { self.demanded_node(ctx, core, node) } else { None };
-        node = demanded.or(node);
+        let given = demanded.or(core.requests.sync_group_node());
+        let mut node = given.or_else(|| self.read_node(ctx, core, class)).or(write_node);
 
         // No proof is needed if the configuration allows stale reads, unless the query cache has shown this transaction data
         // that the node may lack. And a transaction that has its snapshot on the node must stay there, and would not see

@@ -8,6 +8,7 @@
 //! These checks come after all routing rules, so their statistics count only reads that nothing else keeps on the primary.
 
 use super::NodeChooser;
+use super::steered_reads::Demanded;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use routing::route::{self, Reason};
@@ -60,7 +61,7 @@ impl NodeChooser {
     /// True if an endpoint, a rule, a redirect list or the weight of the primary says where the read belongs.
     pub(super) fn has_directed_reads(&self, ctx: &Ctx<'_>) -> bool {
         ctx.client.is_read_only()
-            || self.demanded_route.is_some()
+            || self.demanded != Demanded::Nothing
             || route::are_reads_directed(&ctx.view, self.redirect_preference.as_deref().copied())
     }
 }

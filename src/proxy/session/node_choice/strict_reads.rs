@@ -132,6 +132,10 @@ impl NodeChooser {
     /// Returns the commit that a position must cover and the standby that must have it, if the read may share its position queries
     /// with others. A preferred move may, and so may a strict read for `SHARING_TIME` after its arrival.
     fn shared_need(&self, ctx: &Ctx<'_>) -> Option<(u64, NodeId)> {
+        // A read that waits for its standby to catch up needs the answers to its own queries.
+        if ctx.client.message().rare.catch_up.is_some() {
+            return None;
+        }
         if let Some(wait) = self.open_move_wait() {
             return Some((wait.commit, wait.standby));
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::WorkerTask;
 use base::types::SessionSlot;
 use state::config::{Config, Timeout};
-use state::shm::{REPEATED_READS_RULE, RuleCount, Segment, StatementRule};
+use state::shm::{AddressHashes, NodeSet, REPEATED_READS_RULE, RuleCount, Segment, StatementRule};
 
 /// Rules, permits and waiting statements of a worker.
 pub struct RuleQueues {
@@ -22,6 +22,9 @@ pub struct RuleQueues {
     rules: Vec<StatementRule>,
     /// `max_concurrent` of the built-in rule.
     max_repeated_reads: u64,
+    /// The servers of this worker's configuration, and the numbers that the nodes of each rule have there, by rule ID.
+    servers: AddressHashes,
+    nodes: BTreeMap<u64, NodeSet>,
     /// By session slot.
     claims: BTreeMap<u32, Claim>,
     /// Tickets and session slots, by rule ID.
@@ -66,6 +69,8 @@ impl RuleQueues {
             worker,
             rules,
             max_repeated_reads: max_repeated_reads(config),
+            servers: config.server_hashes(),
+            nodes: BTreeMap::new(),
             claims,
             queues,
             exempt,
@@ -76,15 +81,18 @@ impl RuleQueues {
         all
     }
 
-    /// Adapts the built-in rule to a new configuration.
+    /// Adapts the built-in rule and the nodes of rules to a new configuration.
     pub(super) fn set_config(&mut self, config: &Config) {
         self.max_repeated_reads = max_repeated_reads(config);
+        self.servers = config.server_hashes();
         self.reload();
     }
 
     /// Reads the rules. Waiting sessions must be retried afterwards; they keep their order.
     pub(crate) fn reload(&mut self) {
         let mut rules: Vec<StatementRule> = self.segment.rules.all().collect();
+        self.nodes =
+            rules.iter().filter_map(|rule| Some((rule.id, rule.nodes_among(&self.servers)?))).collect();
         rules.sort_by_key(|rule| rule.max_concurrent);
         rules.push(StatementRule {
             id: REPEATED_READS_RULE,
@@ -111,6 +119,11 @@ impl RuleQueues {
     #[inline]
     pub(crate) fn all(&self) -> &[StatementRule] {
         self.rules.split_last().map_or(&[], |(_built_in, of_operators)| of_operators)
+    }
+
+    /// Returns the nodes that a rule names, if it names any.
+    pub(crate) fn nodes_of(&self, rule: &StatementRule) -> Option<NodeSet> {
+        self.nodes.get(&rule.id).copied()
     }
 
     /// True if rules limit the current request of the session.

@@ -104,7 +104,7 @@ const COLD_START_MICROS: f32 = 30_000.0;
 /// A node with this multiple of the lowest cost is far worse.
 const FAR_WORSE_RATIO: f32 = 4.0;
 /// Statements that a fast node is assumed to run beyond its known capacity, until some have waited.
-const HEADROOM: f32 = 4.0;
+pub(super) const HEADROOM: f32 = 4.0;
 /// Factor for the service time beyond the tolerances.
 const EXCESS_FACTOR: f32 = 4.0;
 /// Part of a single measurement that is attributed to chance.

@@ -24,7 +24,7 @@ const SATURATION_THRESHOLD: f32 = 0.3;
 /// Time without an answer that is normal, as a multiple of the node's longest expected statement.
 const OVERDUE_FACTOR: f32 = 3.0;
 /// A class is long if its cost is this multiple of the typical cost.
-const LONG_COST_RATIO: f32 = 8.0;
+pub(super) const LONG_COST_RATIO: f32 = 8.0;
 /// A class is skewed if more than this part of its statements are outliers.
 ///
 /// With exponentially distributed times, that part is below 0.01.

@@ -15,6 +15,7 @@ mod classes;
 mod costs;
 mod decaying_mean;
 mod estimate;
+mod gather;
 mod layout;
 mod outcome;
 mod report;

@@ -17,7 +17,11 @@ use routing::route::adaptive::{Outcome, RunningStatement};
 use routing::statement::preparation::Wait;
 use routing::trace::Span;
 use sql::{Kind, ParsedQuery};
-use state::shm::{GainTime, SessionCount, Unprepared};
+use state::shm::{GainTime, LongRead, SessionCount, Unprepared};
+
+/// PostgreSQL sends the rows of a running statement only when they fill a buffer of this size (`PQ_SEND_BUFFER_SIZE`).
+const SERVER_BUFFER: u32 = 8000;
+const NEVER: u16 = u16::MAX;
 
 /// What the measurement of the first running statement depends on.
 #[derive(Default)]
@@ -92,6 +96,8 @@ pub(crate) struct Running {
     call: Option<Call>,
     /// Maximum number of rows of an Execute.
     row_limit: u32,
+    /// Hundredths of a second after which its answer has exceeded `SERVER_BUFFER`, if it has.
+    streams_after: u16,
 }
 
 share_default!(VecDeque<Running>);
@@ -163,7 +169,17 @@ impl Requests {
         let call = kind.query().and_then(|query| ctx.begin_call(query, text, Some((node, rule))));
         self.add_running(
             ctx,
-            Running { node, sent, kind, ticket, span, call, row_limit: 0, is_batched: false },
+            Running {
+                node,
+                sent,
+                kind,
+                ticket,
+                span,
+                call,
+                row_limit: 0,
+                streams_after: NEVER,
+                is_batched: false,
+            },
         );
     }
 
@@ -206,9 +222,21 @@ impl Requests {
 
     /// Counts bytes of the answer to the running statement.
     #[inline(always)]
-    pub(crate) fn count_answer_bytes(&mut self, bytes: usize) {
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        self.response.answer_length = self.response.answer_length.saturating_add(bytes);
+    pub(crate) fn count_answer_bytes(&mut self, bytes: usize, now: Instant) {
+        let before = self.response.answer_length;
+        self.response.answer_length = before.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
+        if self.response.answer_length > SERVER_BUFFER && before <= SERVER_BUFFER {
+            self.note_streaming(now);
+        }
+    }
+
+    #[cold]
+    fn note_streaming(&mut self, now: Instant) {
+        let elapsed =
+            self.running_since().map_or(0, |since| now.saturating_duration_since(since).as_millis());
+        if let Some(running) = self.first_running() {
+            running.streams_after = (elapsed / 10).min(u128::from(NEVER - 1)) as u16;
+        }
     }
 
     /// Records that a speculative execution has measured the running statement at `index`. `result` says whether its
@@ -271,7 +299,17 @@ impl Requests {
 
         self.add_running(
             ctx,
-            Running { node, sent, kind, ticket: None, span: None, call, row_limit: 0, is_batched: true },
+            Running {
+                node,
+                sent,
+                kind,
+                ticket: None,
+                span: None,
+                call,
+                row_limit: 0,
+                streams_after: NEVER,
+                is_batched: true,
+            },
         );
     }
 
@@ -369,6 +407,13 @@ impl Requests {
             Some(ticket) => end_measurement(shared, ticket, micros, failed.unwrap_or(Outcome::Ok)),
             None => {}
         }
+        if let Some(text) = running.kind.query().and_then(ParsedQuery::known_fingerprint)
+            && shared.segment.long_reads.is_news(text.key, micros)
+            && failed.is_none()
+            && !is_unrepresentative
+        {
+            note_long_read(shared, running, text.key, duration);
+        }
         if failed.is_none() && !running.is_batched && !duration.is_zero() {
             ctx.pool.connections.round_trips.note(running.node, end.saturating_duration_since(running.sent));
             if ctx.config.auto_prepare {
@@ -409,6 +454,22 @@ impl Requests {
         }
         ctx.client.shorten_last_statement();
     }
+}
+
+/// Records the duration of a read that is long, or was long before.
+#[cold]
+fn note_long_read(shared: &WorkerState, running: &Running, fingerprint: u64, duration: Duration) {
+    let Some(statement) = running.kind.query().and_then(ParsedQuery::single) else { return };
+    // A read cannot be repeated once the client has rows of it. So they must come in its last tenth, and not from a portal that
+    // the client fetches in parts.
+    let is_silent = running.streams_after == NEVER
+        || Duration::from_millis(10 * u64::from(running.streams_after)) >= duration - duration / 10;
+    let is_repeatable = match statement.kind {
+        Kind::Select | Kind::Execute(_) => is_silent && running.row_limit == 0,
+        Kind::CopyTo { .. } => false,
+        _ => return,
+    };
+    shared.segment.long_reads.note(fingerprint, LongRead { duration, is_repeatable });
 }
 
 #[cold]

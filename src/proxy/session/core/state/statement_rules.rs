@@ -4,7 +4,7 @@ use super::ServerState;
 use crate::session::client::{Client, Ctx, TOO_LONG_STATEMENT};
 use crate::session::halt::Halt;
 use crate::session::worker_state::WorkerState;
-use admin::RuleRoute;
+use routing::route::ReadDemand;
 use sql::{Kind, ParsedQuery, Statement};
 use state::shm::{CountedFailure, FixedStr, RuleCount, StatementRule};
 
@@ -66,9 +66,10 @@ impl<'a> RuleMatcher<'a> {
         self.shared.rules.all().iter().filter(move |rule| !rule.only_counts && self.matches(rule))
     }
 
-    /// Returns the nodes that rules demand for a read. The primary wins, since it can serve all.
-    pub(crate) fn route(self) -> Option<RuleRoute> {
-        self.in_force().filter_map(RuleRoute::of).min()
+    /// Returns what the rules demand for a read.
+    pub(crate) fn demand(self) -> ReadDemand {
+        let rules = &self.shared.rules;
+        self.in_force().fold(ReadDemand::default(), |demand, rule| demand.and(rule, rules.nodes_of(rule)))
     }
 
     /// True if a rule rejects the statement.
