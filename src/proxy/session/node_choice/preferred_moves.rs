@@ -123,13 +123,17 @@ impl PreferredMoves {
 }
 
 impl NodeChooser {
-    /// Drops the preference for a standby that is not known to have the last write to the tables of the read. Such tables are
-    /// usually written all the time, so the read would wait for its move and then run on the primary anyway.
+    /// Drops the preference if the standby whose position would decide about the move is not known to have `written`, the last write
+    /// to the tables of the read. Such tables are usually written all the time, so the read would wait, and then run on the primary
+    /// anyway.
     #[inline(never)]
     pub(super) fn drop_futile_preference(&mut self, ctx: &Ctx<'_>, core: &Core, drawn: NodeId, written: u64) {
+        let standby = [Some(drawn), self.reads.home()]
+            .into_iter()
+            .flatten()
+            .find(|node| ctx.view.primary != Some(*node));
         self.positions.is_preferred = self.positions.has_move_wait
-            || ctx.view.primary == Some(drawn)
-            || written <= core.servers.replayed(ctx, drawn).1;
+            || standby.is_none_or(|standby| written <= core.servers.replayed(ctx, standby).1);
     }
 
     /// True if a preferred read may go from its home standby to the primary without any query. That is always safe, but the

@@ -7,6 +7,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::LONGEST_MOVE_WAIT;
 use base::types::NodeId;
 
 /// A wait is short if it takes no longer than one page from a disk, plus `READ_TIMES_PER_WAIT`.
@@ -68,6 +69,8 @@ impl MoveCredit {
                 FULL_CREDIT.min(account.credit + 1)
             }
             Some(_) => account.credit.saturating_sub(1),
+            // The queried node hangs, or its pool is blocked, so each further read would lose the same time.
+            None if waited >= LONGEST_MOVE_WAIT => 0,
             None => account.credit.saturating_sub(FAILURE_COST),
         };
         if account.credit == 0 {
@@ -109,6 +112,11 @@ mod tests {
         assert_eq!(count_waits(&mut credit, &mut now, SHORT, None), 4);
         assert!(!credit.is_ample(1) && credit.admit(2, now));
         assert!(count_waits(&mut credit, &mut now, SHORT, Some(SHORT)) >= 750);
+    }
+
+    #[test]
+    fn one_timeout_stops_the_waits() {
+        assert_eq!(count_waits(&mut MoveCredit::default(), &mut Instant::now(), LONGEST_MOVE_WAIT, None), 1);
     }
 
     #[test]
