@@ -38,6 +38,7 @@ impl Request {
             // These contain nothing about users.
             Request::ShowNodes
             | Request::ShowCache
+            | Request::ShowBuffers
             | Request::ShowVersion
             | Request::ShowBackendStats
             | Request::ShowHealthCheckStats
@@ -49,6 +50,7 @@ impl Request {
             | Request::ShowAdaptiveStatements
             | Request::ShowSessions
             | Request::ShowTraffic
+            | Request::ShowPlacement
             | Request::ShowBlockedStatements
             | Request::ShowRules => AccessLevel::User,
             // These mask the texts of the configuration.

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::read_shares::{Balancing, millis, percent};
-use super::{AccessLevel, Context, StatementFingerprint, statements};
+use super::{AccessLevel, Context, PlacementReport, StatementFingerprint, placement, statements};
 use base::report::report;
 use base::types::NodeId;
 use routing::route::adaptive::{AdaptiveSettings, ClassCosts, NodeReport, Score};
@@ -36,6 +36,8 @@ report! {
         recent_reads: u64 => bctl(8, "Recent Reads"),
         /// The reads that have recently taken the most time; empty unless the algorithm is adaptive.
         statements: Vec<StatementCosts>,
+        /// The cache placement, and the hit rates of the servers.
+        placement: PlacementReport => bctl_nested(9, PlacementReport::bctl_fields()),
     }
 
     /// What adaptive load balancing has learned about a read.
@@ -136,6 +138,7 @@ fn summarize(context: &Context<'_>, balancing: &Balancing) -> AdaptiveReport {
         backends: report.nodes.iter().map(|node| complete(node.clone(), balancing)).collect(),
         recent_reads: balancing.reads.total(),
         statements: Vec::new(),
+        placement: placement(context),
     }
 }
 

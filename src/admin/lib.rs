@@ -63,6 +63,7 @@ pub mod operator;
 mod operator_command;
 mod overview;
 pub mod pgbouncer;
+mod placement;
 mod processes;
 mod read_shares;
 mod replication;
@@ -108,6 +109,7 @@ pub use overview::{
     FailoverRefusal, Overview, clients_of_old_program, needs_reserved_connections, overview, primary,
     readiness, service_readiness,
 };
+pub use placement::{NodeBuffers, PlacedGroup, PlacementReport, placement, placement_reason};
 pub use processes::{
     ConnectionCounts, PoolReport, PoolTotals, connection_counts, connections_by_process, find_process,
     pool_totals, pools, process_workers, worker_pids, workers,
@@ -155,6 +157,8 @@ pub enum Request {
     ShowHealthCheckStats,
     ShowAdaptive,
     ShowAdaptiveStatements,
+    ShowBuffers,
+    ShowPlacement,
     /// A parameter, a group of parameters, or `all`.
     ConfigShow(String),
 }
@@ -283,6 +287,8 @@ pub fn handle(request: Request, context: &Context<'_>) -> Result<Reply, AdminErr
         }
         Request::ShowAdaptive => own_table(adaptive_summary(context).backends),
         Request::ShowAdaptiveStatements => own_table(adaptive_report(context).statements),
+        Request::ShowBuffers => own_table(placement(context).nodes),
+        Request::ShowPlacement => own_table(placement(context).groups),
         Request::ShowProcesses => table(columns::PROCESSES, processes::processes(context)),
         Request::ShowPools => {
             table(columns::POOLS, pools(context).map(|pool| pool.values(context)).collect())

@@ -18,6 +18,7 @@
 //! | When do all reads of a session go to the primary? | `routing/route/session_history.rs` |
 //! | Which node gets the reads, and when does a standby lag too much? | `routing/route/node.rs`; by latency, `routing/route/adaptive/choose.rs` |
 //! | Which nodes does an operator's rule allow, and where do long reads gather? | `routing/route/read_demand.rs`, `routing/route/adaptive/gather.rs` |
+//! | Which node should cache which data? | `routing/route/placement/mod.rs` |
 //! | Has the standby replayed the writes that the read must see? | `proxy/session/node_choice/positions.rs` |
 //! | Does a function, view or trigger write, or leave session state? | `routing/catalog/walk.rs` |
 //! | What is known about the functions of extensions? | `routing/catalog/known_functions.rs`, `routing/catalog/extensions.rs` |

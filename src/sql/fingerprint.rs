@@ -180,7 +180,7 @@ pub(super) fn after_number(mut rest: &[u8]) -> &[u8] {
 }
 
 /// Returns the text after the closing quote of a string; doubled quotes do not close it.
-fn after_string(mut rest: &[u8], has_escapes: bool) -> &[u8] {
+pub(super) fn after_string(mut rest: &[u8], has_escapes: bool) -> &[u8] {
     loop {
         let special = if has_escapes { memchr2(b'\'', b'\\', rest) } else { memchr(b'\'', rest) };
         rest = match slice_from(rest, special) {

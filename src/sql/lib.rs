@@ -21,6 +21,7 @@
 //! | How is a text classified that the grammar refuses? | by its words, in `sql/unparsed.rs` |
 //! | Which texts share a parse result, and which a fingerprint? | `sql/normalize.rs`, `sql/fingerprint.rs` |
 //! | Which literals can become parameters? | `sql/literals.rs` |
+//! | Which value selects the rows of a read? | `sql/selecting_value.rs` |
 //! | Which settings can a plan have built in? | `sql/setting_groups.rs` |
 //! | Can a result change without a write? | `sql/time_dependent.rs` |
 //! | Which statements must a read-only session not send? | `sql/read_only.rs` |
@@ -53,6 +54,7 @@ mod quote;
 mod read_only;
 mod redact;
 mod row_choice;
+mod selecting_value;
 mod sequence_calls;
 mod setting_groups;
 mod settings;
@@ -86,6 +88,7 @@ pub use quote::{quote_ident, quote_literal};
 pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, outline, shorten, summary, without_literals};
 pub use row_choice::{Choice, Column, OrderedJoin, has_distinct_positions, may_choose_rows, skips_rows};
+pub use selecting_value::{SelectingValue, selecting_value};
 pub use sequence_calls::{SequenceCall, sequence_calls};
 pub use setting_groups::SettingGroups;
 pub use settings::{

@@ -66,9 +66,7 @@ class Servers:
             self.sql(port, "ALTER SYSTEM SET max_connections = 3500")
             for setting in self.settings:
                 self.sql(port, f"ALTER SYSTEM SET {setting}")
-            restart = [f"{self.bin}/pg_ctl", "-D", f"{cluster}/node{id}", "-l", f"{cluster}/node{id}.log",
-                       "-w", "-s", "-m", "fast", "restart"]
-            subprocess.run(self.as_server(restart), check=True, cwd=self.directory)
+            self.control(id, "restart")
         # Not the database postgres: pgpool-II and pgbalancer do not pool connections to it.
         self.sql(self.ports[0], "CREATE DATABASE bench")
         subprocess.run([f"{self.bin}/pgbench", *self.at(self.ports[0]), "-i", "-q", "-s", str(self.scale), "bench"],
@@ -76,6 +74,12 @@ class Servers:
         self.sql(self.ports[0], f"CREATE USER bencher PASSWORD '{SECRET}'")
         self.sql(self.ports[0], "GRANT ALL ON ALL TABLES IN SCHEMA public TO bencher", "bench")
         self.sql(self.ports[0], "CREATE UNLOGGED TABLE bulk (line text)", "bench")
+
+    def control(self, id, action, environment=None):
+        """Starts, stops or restarts a server."""
+        node = self.directory / f"cluster/node{id}"
+        command = [f"{self.bin}/pg_ctl", "-D", str(node), "-l", f"{node}.log", "-w", "-s", "-m", "fast", action]
+        subprocess.run(self.as_server(command), check=True, cwd=self.directory, env=environment)
 
     def make_certificate(self):
         """Creates a certificate and key for all programs (RSA, 2,048 bits, as is usual for PostgreSQL)."""

@@ -16,6 +16,7 @@ pub(crate) mod bctl_doctor;
 mod bctl_real;
 mod blocked_statements;
 pub(crate) mod built_in_settings;
+mod cache_placement;
 mod cancel;
 mod catalog;
 mod catalog_locks;

@@ -2,7 +2,8 @@
 //!
 //! The standby replays nothing during a sequence, so a stale read is a difference. Another session writes and
 //! changes the definitions in use, and a third one migrates another tenant meanwhile. `GROWN_SEQUENCES_SEED=n`
-//! runs sequence n, and `GROWN_SEQUENCES=n` runs n sequences from there on. A sequence that differs is shrunk.
+//! runs sequence n, and `GROWN_SEQUENCES=n` runs n sequences from there on. `GROWN_SEQUENCES_CONFIGURATION=n`
+//! uses configuration n for all of them. A sequence that differs is shrunk.
 
 use crate::cases::random_sessions::{Changes, Op, Random, Side, Step, Vocabulary, compare, describe, shrink};
 use crate::harness::balancer::Conf;
@@ -16,11 +17,12 @@ const MAX_DIFFERENCES: usize = 5;
 const TENANTS: usize = 2;
 
 /// The seeds use these in turn.
-const CONFIGURATIONS: [fn(Conf) -> Conf; 4] = [
+const CONFIGURATIONS: [fn(Conf) -> Conf; 5] = [
     |conf| conf,
     |conf| conf.set("debug_batches", "on"),
     |conf| conf.set("num_init_children", "1").set("default_pool_size", "3").set("monotonic_reads", "off"),
     |conf| conf.set("memory_cache_enabled", "on"),
+    |conf| conf.set("ai_cache_placement", "always").set("backend_weight0", "0.5"),
 ];
 
 static VOCABULARY: Vocabulary = Vocabulary {
@@ -260,8 +262,11 @@ fn grown_sequences_get_what_a_direct_connection_gets() {
     let first = number("GROWN_SEQUENCES_SEED");
     let count = number("GROWN_SEQUENCES").unwrap_or(if first.is_some() { 1 } else { SEQUENCES });
     let first = first.unwrap_or(1);
+    let configuration = number("GROWN_SEQUENCES_CONFIGURATION");
     let differences: Vec<String> = (first..first + count)
-        .filter_map(|seed| pairs[seed as usize % CONFIGURATIONS.len()].run_seed(seed))
+        .filter_map(|seed| {
+            pairs[configuration.unwrap_or(seed) as usize % CONFIGURATIONS.len()].run_seed(seed)
+        })
         .take(MAX_DIFFERENCES)
         .collect();
     for pair in &mut pairs {

@@ -477,6 +477,7 @@ fn pairs(direct: &Cluster, cluster: &Arc<Cluster>) -> Vec<Pair> {
             .clone()
             .set("backend_weight0", "1")
             .set("statement_level_load_balance", "on")
+            .set("ai_cache_placement", "always")
             .with_balanced_transactions(),
         // All on the primary, which needs no `read_after_write`.
         batching.set("backend_weight0", "1").set("backend_weight1", "0").set("read_after_write", "off"),

@@ -560,6 +560,23 @@ export interface Responses {
     exploration_queries: number
     exploration_rate: number
     learning_rate: number
+    placement: {
+      active: boolean
+      groups: Array<{
+        bytes: number | null
+        database: string
+        home: string
+        share: number
+        tables: string
+      }>
+      nodes: Array<{
+        hit_rate: number | null
+        misses_per_100_reads: number | null
+        node: number
+        shared_buffers: number | null
+      }>
+      reason: string
+    }
     recent_reads: number
     statements: Array<{
       costs: string

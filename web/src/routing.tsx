@@ -6,6 +6,7 @@ import { AdaptiveState } from './balancing'
 import { duration, number, percent } from './format'
 import { usePolled } from './live'
 import { hasSeveralNodes, nameOf, withNames } from './names'
+import { Placement } from './placement'
 
 interface RoutingPageProps {
   nodes: Node[]
@@ -67,6 +68,7 @@ export function RoutingPage({ nodes, history, events, query }: RoutingPageProps)
       <div aria-live="polite">{typeof route === 'string' ? <p class="banner bad">{route}</p> : route && <RouteResult route={route} nodes={nodes} />}</div>
       {shortened !== null && route === undefined && <ShortenedStatement fingerprint={shortened} query={query} />}
       {hasSeveralNodes() && <AdaptiveState history={history} events={events} />}
+      {hasSeveralNodes() && <Placement />}
     </>
   )
 }

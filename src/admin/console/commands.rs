@@ -26,6 +26,12 @@ static REPORTS: &[(&str, Request, &str)] = &[
         Request::ShowAdaptiveStatements,
         "Learned cost of the busiest reads on each node (pgbalancer only).",
     ),
+    ("pool_buffers", Request::ShowBuffers, "Hit rate of each node's shared buffers (pgbalancer only)."),
+    (
+        "pool_placement",
+        Request::ShowPlacement,
+        "The node that caches each group of tables (pgbalancer only).",
+    ),
     ("pool_cache", Request::ShowCache, "Query cache statistics."),
     (
         "pool_statements",

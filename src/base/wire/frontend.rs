@@ -158,15 +158,18 @@ pub fn bind(body: &[u8]) -> Result<Bind, ParseError> {
 /// # Errors
 /// The message is malformed.
 pub fn bound_integer(body: &[u8], number: u16) -> Result<Option<i32>, ParseError> {
-    Ok(match bound_value(body, number)? {
-        // Drivers choose the type by the value.
-        Some((value, true)) if matches!(value.len(), 2 | 4 | 8) => {
-            let sign = if value.first().is_some_and(|first| *first >= 0x80) { -1 } else { 0 };
-            i32::try_from(value.iter().fold(sign, |number: i64, byte| number << 8 | i64::from(*byte))).ok()
-        }
-        Some((value, false)) => std::str::from_utf8(value).ok().and_then(|text| text.trim().parse().ok()),
-        _ => None,
-    })
+    Ok(bound_value(body, number)?
+        .and_then(|(value, is_binary)| integer_of(value, is_binary)?.try_into().ok()))
+}
+
+/// Reads the value of a parameter as an integer of any size, since drivers choose the type by the value.
+pub fn integer_of(value: &[u8], is_binary: bool) -> Option<i64> {
+    if !is_binary {
+        return std::str::from_utf8(value).ok()?.trim().parse().ok();
+    }
+    let sign = if value.first().is_some_and(|first| *first >= 0x80) { -1 } else { 0 };
+    matches!(value.len(), 2 | 4 | 8)
+        .then(|| value.iter().fold(sign, |number, byte| number << 8 | i64::from(*byte)))
 }
 
 /// Returns the parameter with this number, from 1, and whether it is binary. `None`: it is NULL or missing.

@@ -142,6 +142,24 @@ pub(super) const ADAPTIVE_STATEMENTS: List = List {
     fields: admin::StatementCosts::bctl_fields,
 };
 
+pub(super) const BUFFERS: List = List {
+    path: "/ai-stats",
+    key: "placement.nodes",
+    heading: "Shared Buffers:",
+    singular: "Node",
+    plural: "nodes",
+    fields: admin::NodeBuffers::bctl_fields,
+};
+
+pub(super) const PLACED_GROUPS: List = List {
+    path: "/ai-stats",
+    key: "placement.groups",
+    heading: "Groups of Tables:",
+    singular: "Group",
+    plural: "groups",
+    fields: admin::PlacedGroup::bctl_fields,
+};
+
 pub(super) const HEALTH_CHECKS: List = List {
     path: "/health/stats",
     key: "nodes",

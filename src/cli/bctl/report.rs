@@ -190,7 +190,7 @@ pub(super) fn adaptive(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
         lists::ADAPTIVE_NODES.path,
         &AdaptiveReport::bctl_fields(),
         "",
-        &[lists::ADAPTIVE_NODES, lists::ADAPTIVE_STATEMENTS],
+        &[lists::ADAPTIVE_NODES, lists::ADAPTIVE_STATEMENTS, lists::BUFFERS, lists::PLACED_GROUPS],
     )
 }
 
@@ -362,7 +362,8 @@ fn format_parameter(parameter: &Value) -> String {
 
 /// Returns the objects of a list.
 pub(super) fn objects(answer: &Value, key: &str) -> Vec<Value> {
-    answer.get(key).and_then(Value::as_array).cloned().unwrap_or_default()
+    let list = key.split('.').try_fold(answer, |value, key| value.get(key));
+    list.and_then(Value::as_array).cloned().unwrap_or_default()
 }
 
 /// Formats a list as a table, or as blocks with the ID of the object, or numbered from 1.

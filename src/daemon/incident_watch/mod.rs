@@ -1,10 +1,12 @@
 //! Runs the detectors for nodes, logins and pools once a second, saves the events, and keeps the window of recent reads.
 //!
 //! It reads shared memory, and the report on a silent gateway. The servers are queried when an incident begins, for its cause.
+//! This process also learns the cache placement, which needs the same clock and the same logins.
 
 mod causes;
 mod event_file;
 mod gateway;
+mod placement;
 
 use std::collections::BTreeMap;
 use std::ops::DerefMut;
@@ -22,6 +24,7 @@ use base::sys::{clock, host};
 use causes::Causes;
 use event_file::EventFile;
 use gateway::GatewayWatch;
+use placement::PlacementWatch;
 use routing::route::{self, adaptive::AdaptiveSettings};
 
 /// Time between two probes.
@@ -47,6 +50,7 @@ pub fn run(context: ChildContext) -> ! {
             primaries: SecondPrimaryDetector::default(),
             slow_nodes: SlowNodeDetector::default(),
             causes: Causes::new(),
+            placement: PlacementWatch::new(&context),
             file: EventFile::new(&context),
             context,
         })
@@ -70,6 +74,7 @@ struct Watch {
     primaries: SecondPrimaryDetector,
     slow_nodes: SlowNodeDetector,
     causes: Causes,
+    placement: PlacementWatch,
     file: EventFile,
 }
 
@@ -86,6 +91,7 @@ impl Service for Watch {
             self.probe();
             self.next_probe = now + self.choose_interval(now);
         }
+        self.placement.advance(&self.context, now);
         Ok(Some(self.next_probe - now))
     }
 

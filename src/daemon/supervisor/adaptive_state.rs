@@ -14,8 +14,8 @@ use base::sys::{clock, state_file};
 use base::types::NodeId;
 use routing::route;
 use routing::route::adaptive::{AdaptiveSettings, MAX_STATE, StateError, server_lines};
-use state::config::Config;
-use state::shm::EventKind;
+use state::config::{CachePlacement, Config};
+use state::shm::{EventKind, PlacementState};
 
 /// Interval for saving the state.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -25,6 +25,10 @@ const SCORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Health score (0 to 1) below which a node counts as failing, until it exceeds `HEALTHY`.
 const FAILING: f64 = 0.5;
 const HEALTHY: f64 = 0.75;
+
+/// A line of the saved state which says that reads were being placed. Without it, a restart would scatter the reads until the
+/// misses had been measured again. Release 1.4.0 refuses new kinds of lines, and takes this one for a class without measurements.
+const PLACEMENT_LINE: &str = "class 706c6163656d6e74 all 0 0\n";
 
 /// State file and schedule.
 pub(super) struct AdaptiveStateFile {
@@ -84,6 +88,9 @@ impl Supervisor {
         match model.import(&settings, &text, clock::monotonic_micros()) {
             Ok(()) => {
                 model.forget_other_servers(&text, &self.config.node_addresses());
+                if text.contains(PLACEMENT_LINE) {
+                    self.segment.placement.set_state(PlacementState::Active);
+                }
                 base::log!(Log, "loaded the state of adaptive routing from {}", path.display());
             }
             Err(error) => {
@@ -168,8 +175,13 @@ impl Supervisor {
         if self.service_owner != ServiceOwner::Current || !settings.must_measure_statements() {
             return;
         }
-        let text =
+        let mut text =
             model.export(&settings, clock::monotonic_micros()) + &server_lines(&self.config.node_addresses());
+        if self.config.cache_placement() == CachePlacement::On
+            && self.segment.placement.state() == PlacementState::Active
+        {
+            text += PLACEMENT_LINE;
+        }
         self.file_writer.replace(FileUpdate {
             path,
             content: text.into_bytes(),
@@ -183,6 +195,7 @@ impl Supervisor {
         if let Some(model) = route::adaptive_model(&self.segment) {
             model.reset();
         }
+        self.segment.placement.set_state(PlacementState::Unknown);
         self.save_adaptive_state();
         self.note_event(EventKind::Ai, "reset", "requested by an operator");
         Answer::Done

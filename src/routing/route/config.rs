@@ -8,7 +8,7 @@ use base::sys::clock;
 use base::types::RoutingScope;
 use sql::{Kind, ParsedQuery};
 pub(super) use state::config::CheckTempTable as CheckTemp;
-use state::config::{self, Config};
+use state::config::{self, CachePlacement, Config};
 pub use state::config::{ClusteringMode as Mode, DisableLoadBalanceOnWrite as OnWrite, ReadAfterWrite};
 
 /// Parameters of routing. `Default` has pgpool-II's defaults, with load balancing on.
@@ -22,6 +22,8 @@ pub struct RouteConfig {
     pub statement_level: bool,
     /// `load_balance_algorithm` and the parameters of adaptive load balancing.
     pub adaptive: AdaptiveSettings,
+    /// See [`Config::cache_placement`].
+    pub cache_placement: CachePlacement,
     /// `disable_load_balance_on_write`.
     pub on_write: OnWrite,
     /// `delay_threshold` in bytes; 0: no limit.
@@ -141,6 +143,7 @@ impl From<&Config> for RouteConfig {
             load_balance: config.load_balance_mode,
             statement_level: config.statement_level_load_balance || adaptive.must_measure_statements(),
             adaptive,
+            cache_placement: config.cache_placement(),
             on_write: config.disable_load_balance_on_write,
             delay_threshold,
             delay_threshold_micros,
@@ -234,6 +237,7 @@ impl Default for RouteConfig {
             load_balance: true,
             statement_level: false,
             adaptive: AdaptiveSettings::new(Algorithm::WeightedRandom, 0.01, 0.1, [0.4, 0.3, 0.3]),
+            cache_placement: CachePlacement::Off,
             on_write: OnWrite::Transaction,
             delay_threshold: 0,
             delay_threshold_micros: 0,

@@ -18,6 +18,7 @@ mod config;
 mod explain;
 mod input;
 mod node;
+pub mod placement;
 mod read_demand;
 mod read_rules;
 mod reason;

@@ -112,6 +112,8 @@ words! {
         PeakEwma = "peak_ewma",
         Adaptive = "adaptive" | "ai" | "on" | "true" | "yes" | "1",
     }
+    /// `ai_cache_placement`: whether reads of the same data prefer the same node: never, while that saves waits for the disk, or always.
+    CachePlacement { Off = "off" | "false" | "no" | "0", On = "on" | "true" | "yes" | "1", Always = "always" }
     /// `relcache_query_target`.
     RelcacheQueryTarget { Primary = "primary" | "master", LoadBalanceNode = "load_balance_node" }
     /// `check_temp_table`. Also accepts booleans, as it was one before pgpool-II 4.1.

@@ -340,6 +340,12 @@ impl Config {
         self.balance_algorithm() == LoadBalanceAlgorithm::Adaptive
     }
 
+    /// Returns `ai_cache_placement`, or `Off` if adaptive load balancing has no choice between nodes.
+    pub fn cache_placement(&self) -> CachePlacement {
+        let has_choice = self.is_adaptive() && self.load_balance_mode && self.backends().len() > 1;
+        if has_choice { self.ai_cache_placement } else { CachePlacement::Off }
+    }
+
     /// Resolves a file name relative to the directory of the configuration file.
     pub fn path(&self, name: &str) -> PathBuf {
         self.base_dir.join(Path::new(name))

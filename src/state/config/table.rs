@@ -803,6 +803,8 @@ parameters! {
             "Weight of the response time in the score of a node (pgbalancer only).";
         ai_load_weight: f64 = float(0.3, 0.0, 1.0), Reload,
             "Weight of the load in the score of a node (pgbalancer only).";
+        ai_cache_placement: CachePlacement = words("on", CachePlacement::WORDS), Reload,
+            "Sends reads of the same data to the same node if the servers wait for their disks (pgbalancer only).";
         ai_state_file: String = text(""), Init,
             "File that keeps the measurements over restarts; '': with adaptive load balancing, pgbalancer_learned.PORT in work_dir (pgbalancer only).";
     }

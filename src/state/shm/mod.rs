@@ -35,6 +35,7 @@ mod past_positions;
 mod pause;
 mod peers;
 mod pin_cause;
+mod placement;
 mod pool_board;
 mod processes;
 mod program;
@@ -91,6 +92,9 @@ pub use pause::PauseRegion;
 pub(crate) use peers::usage_key;
 pub use peers::{LimitShare, PeerRegion, PeerView, UsageKey, counted_keys};
 pub use pin_cause::PinCause;
+pub use placement::{
+    BufferRow, GroupRow, Home, MAX_HOMES, PLACEMENT_SAMPLES, PlacementRegion, PlacementState, ReadSample,
+};
 pub use pool_board::{ForeignWant, MAX_WANTS, PoolBoard, WantRow};
 pub use processes::{ProcessGroup, ProcessKind, ProcessRegion};
 pub use program::{ConfigFilesRow, Generation, Program};

@@ -21,11 +21,11 @@ use super::region::Allocator;
 use super::{
     AuthThrottle, CacheRegion, CatalogRegion, CheckedDefaults, CommitLog, ConnectionRegion, Counters,
     DatabaseHolds, EventRings, FailureCounts, Generation, LeaseRegion, LongReads, MemberWrites, MemoryRegion,
-    MqttRegion, NodeRegion, OriginalTimes, PastPositions, PauseRegion, PeerRegion, PoolBoard, Program,
-    RecentLogins, RecentReads, RecoveryConflicts, RecoveryRegion, RefusedLogins, ResultStore, RoutingStats,
-    RuleRegion, ScramKeyCache, SequenceMarks, SessionRegion, SessionRow, SessionStatus, SharedResults,
-    SnapshotTurns, StatementStats, TrafficStats, UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow,
-    Written,
+    MqttRegion, NodeRegion, OriginalTimes, PastPositions, PauseRegion, PeerRegion, PlacementRegion,
+    PoolBoard, Program, RecentLogins, RecentReads, RecoveryConflicts, RecoveryRegion, RefusedLogins,
+    ResultStore, RoutingStats, RuleRegion, ScramKeyCache, SequenceMarks, SessionRegion, SessionRow,
+    SessionStatus, SharedResults, SnapshotTurns, StatementStats, TrafficStats, UpgradeRegion, WatchdogRegion,
+    WorkerRegion, WorkerRow, Written,
 };
 use base::sys::clock;
 
@@ -121,6 +121,7 @@ pub struct Regions {
     pub recovery_conflicts: RecoveryConflicts,
     pub long_reads: LongReads,
     pub past_positions: PastPositions,
+    pub placement: PlacementRegion,
     /// Statistics of adaptive load balancing, aligned to a CPU cache line; see `route::adaptive::layout`.
     pub adaptive: &'static [AtomicU64],
     words: &'static [AtomicU64],
@@ -194,6 +195,7 @@ impl Regions {
             recovery_conflicts: RecoveryConflicts::declare(memory),
             long_reads: LongReads::declare(memory),
             past_positions: PastPositions::declare(memory),
+            placement: PlacementRegion::declare(memory),
             adaptive: memory.take(&[sizes.adaptive_words]),
             words,
             words_needed: memory.position,

@@ -68,6 +68,7 @@ impl Balanced {
     /// used.
     #[inline(always)]
     pub(super) fn on_request(&mut self, ctx: &mut Ctx<'_>, header: Header, input: &[u8]) -> Step {
+        ctx.shared.placer.note_request(input);
         let Some(mut request) = Decoded::decode(ctx, &self.core, &self.copies, header, input)? else {
             await_rest(header, input)?;
             return self.on_undecoded_message(ctx, header, input);

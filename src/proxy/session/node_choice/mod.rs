@@ -19,6 +19,7 @@
 //! The *class* of a statement groups the texts that differ only in their literals. Adaptive load balancing measures the speed of
 //! the nodes for each class.
 
+mod cache_placement;
 mod cached_routes;
 mod catch_up;
 mod conflicting_reads;
@@ -46,6 +47,7 @@ use monotonic_reads::ReadHistory;
 use positions::PositionProgress;
 use routing::route::adaptive::StatementClass;
 use routing::route::{self, Preference, Reason};
+use sql::ParsedQuery;
 use state::view::NodeView;
 use steered_reads::Demanded;
 use strict_reads::Arrival;
@@ -129,6 +131,18 @@ impl NodeChooser {
         core: &Core,
         class: StatementClass,
     ) -> Option<NodeId> {
+        self.placed_read_node(ctx, core, class, None)
+    }
+
+    /// Like `read_node`. If the read is given, the node that should have its data in the cache is preferred.
+    #[inline(always)]
+    fn placed_read_node(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        core: &Core,
+        class: StatementClass,
+        read: Option<(&ParsedQuery, &[u8])>,
+    ) -> Option<NodeId> {
         if let Some(node) = core.state.transaction_read_node(&ctx.routes) {
             // A transaction reads on one node. If that node is unavailable, the write node takes over: another standby may
             // lag behind.
@@ -146,7 +160,7 @@ impl NodeChooser {
         };
         if !known.is_some_and(may_keep) {
             let drawn = self
-                .choose_load_balance_node(ctx, &core.servers, class)
+                .choose_load_balance_node(ctx, &core.servers, class, read)
                 .filter(|node| core.servers.is_node_usable(ctx, *node));
             self.session_node = drawn;
             if ctx.routes.statement_level {
@@ -187,7 +201,9 @@ impl NodeChooser {
         ctx: &mut Ctx<'_>,
         servers: &Servers,
         class: StatementClass,
+        read: Option<(&ParsedQuery, &[u8])>,
     ) -> Option<NodeId> {
+        let spot = cache_placement::spot_of(ctx, read);
         let shared = &mut *ctx.shared;
         let number = shared.random.uniform();
         let preference = self.redirect_preference.as_deref().copied();
@@ -198,7 +214,7 @@ impl NodeChooser {
         let micros = shared.micros();
         let mut choice = None;
         let view = &*ctx.view;
-        let WorkerState { common, random, scratch, now, .. } = shared;
+        let WorkerState { common, random, scratch, now, placer, .. } = shared;
         let routes = &*common.routes;
         let scratch = scratch.candidates_mut();
 
@@ -209,10 +225,19 @@ impl NodeChooser {
             if !route::has_standby(view, scratch) {
                 return route::draw_by_weight(view, number, &is_allowed);
             }
-            choice = model.choose(&routes.adaptive, scratch, class, micros, &mut || random.bits());
+            let random = &mut || random.bits();
+            choice = match spot {
+                Some(spot) if placer.order(spot, scratch) => {
+                    model.choose_first(&routes.adaptive, scratch, class, spot.part(), micros, random)
+                }
+                _ => model.choose(&routes.adaptive, scratch, class, micros, random),
+            };
             choice.map(|choice| choice.node)
         };
         let node = route::choose_balance_node(view, routes, preference, number, draw);
+        if let (Some(spot), Some(node)) = (spot, node) {
+            placer.count(spot, node);
+        }
         ctx.client.note_choice(choice);
         self.positions.is_preferred |= choice.is_some_and(|choice| choice.is_preferred);
         if let (Some(choice), Some(reads)) = (choice, self.reads.used_mut())
@@ -234,7 +259,7 @@ impl NodeChooser {
             return false;
         }
         for _ in 0..DRAWS {
-            let drawn = self.choose_load_balance_node(ctx, servers, StatementClass::UNKNOWN);
+            let drawn = self.choose_load_balance_node(ctx, servers, StatementClass::UNKNOWN, None);
             if drawn.is_some_and(|node| !servers.is_exhausted(ctx, node)) {
                 self.session_node = drawn;
                 self.statement_node = drawn;
@@ -263,7 +288,7 @@ impl NodeChooser {
     /// Chooses the load balance node of a new session, and returns it.
     pub(crate) fn choose_session_node(&mut self, ctx: &mut Ctx<'_>, servers: &Servers) -> Option<NodeId> {
         self.load_redirect_preference(ctx);
-        self.session_node = self.choose_load_balance_node(ctx, servers, StatementClass::UNKNOWN);
+        self.session_node = self.choose_load_balance_node(ctx, servers, StatementClass::UNKNOWN, None);
         self.session_node
     }
 

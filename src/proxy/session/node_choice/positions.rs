@@ -176,7 +176,8 @@ impl NodeChooser {
         let class = ctx.shared.class(query, text);
         let write_node = core.state.write_node(ctx);
         let given = demanded.or(core.requests.sync_group_node());
-        let mut node = given.or_else(|| self.read_node(ctx, core, class)).or(write_node);
+        let mut node =
+            given.or_else(|| self.placed_read_node(ctx, core, class, Some((query, text)))).or(write_node);
 
         // No proof is needed if the configuration allows stale reads, unless the query cache has shown this transaction data
         // that the node may lack. And a transaction that has its snapshot on the node must stay there, and would not see

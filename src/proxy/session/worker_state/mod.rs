@@ -41,6 +41,7 @@ use routing::catalog::event_triggers::EventTriggers;
 use routing::catalog::freshness::{Moment, PendingChecks};
 use routing::route;
 use routing::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
+use routing::route::placement::Placer;
 use routing::statement::route_cache::RouteCache;
 use routing::statement::stalls::Stalls;
 use routing::trace::Tracer;
@@ -89,6 +90,7 @@ pub struct WorkerState {
     /// Statements with statistics, unless these are off.
     pub statements: Option<TrackedStatements>,
     pub route_cache: RouteCache,
+    pub placer: Placer,
     pub known_answers: KnownAnswers,
     /// By [`RouteEntry::text_key`](routing::statement::route_cache::RouteEntry::text_key): the transactions that have taken sequence values.
     pub sequence_uses: foldhash::HashMap<u64, u8>,
@@ -210,6 +212,7 @@ impl WorkerState {
             parsed_queries: sql::ParseCache::new(PARSE_CACHE_SIZE),
             statements: TrackedStatements::load(&segment, worker, now),
             route_cache: RouteCache::default(),
+            placer: Placer::default(),
             sequence_uses: foldhash::HashMap::default(),
             event_triggers: EventTriggers::default(),
             catalog_checks: PendingChecks::default(),

@@ -103,6 +103,8 @@ const SIMILAR_LATENCY_RATIO: f32 = 1.5;
 const COLD_START_MICROS: f32 = 30_000.0;
 /// A node with this multiple of the lowest cost is far worse.
 const FAR_WORSE_RATIO: f32 = 4.0;
+/// A node keeps its placed reads up to this multiple of the lowest cost, at which a draw would leave it a third of its share.
+const PLACED_COST_RATIO: f32 = 1.05;
 /// Statements that a fast node is assumed to run beyond its known capacity, until some have waited.
 pub(super) const HEADROOM: f32 = 4.0;
 /// Factor for the service time beyond the tolerances.
@@ -137,8 +139,23 @@ impl Model<'_> {
             Algorithm::WeightedRandom => draw(by_weight(candidates), random).map(Choice::of),
             Algorithm::LeastConnections => self.least_connections(candidates, random).map(Choice::of),
             Algorithm::PeakEwma => self.peak_ewma(settings, candidates, now, random).map(Choice::of),
-            Algorithm::Adaptive => self.adaptive(settings, candidates, class, now, random),
+            Algorithm::Adaptive => self.adaptive(settings, candidates, class, None, now, random),
         }
+    }
+
+    /// Like [`Model::choose`] with the algorithm `adaptive`, but takes the first candidate that is about as good as the best one.
+    /// The cache placement has sorted them. A node that is warming up gets the read only if `part`, from 0 to 1, is below the
+    /// part of its share that it may take.
+    pub fn choose_first(
+        &self,
+        settings: &AdaptiveSettings,
+        candidates: &[Candidate],
+        class: StatementClass,
+        part: f32,
+        now: u64,
+        random: &mut impl FnMut() -> u64,
+    ) -> Option<Choice> {
+        self.adaptive(settings, candidates, class, Some(part), now, random)
     }
 
     fn least_connections(
@@ -181,10 +198,13 @@ impl Model<'_> {
         settings: &AdaptiveSettings,
         candidates: &[Candidate],
         class: StatementClass,
+        placed_part: Option<f32>,
         now: u64,
         random: &mut impl FnMut() -> u64,
     ) -> Option<Choice> {
-        let class = self.class_view(class, now, settings.time_constant);
+        let mut class = self.class_view(class, now, settings.time_constant);
+        // Misses make a class look skewed. Choosing by the number of running statements would scatter its reads, and keep it so.
+        class.is_skewed &= placed_part.is_none();
         if unit(random()) < settings.exploration
             && !class.is_long
             && let Some(node) = self.node_to_explore(candidates, now, random)
@@ -192,7 +212,8 @@ impl Model<'_> {
             return Some(Choice { explored: true, ..Choice::of(node) });
         }
         // With many candidates, evaluate a window that begins at a random one.
-        let begin = if candidates.len() > MAX_CANDIDATES { random() as usize % candidates.len() } else { 0 };
+        let has_window = candidates.len() > MAX_CANDIDATES && placed_part.is_none();
+        let begin = if has_window { random() as usize % candidates.len() } else { 0 };
         let (behind, before) =
             candidates.split_at_checked(begin).map_or((candidates, candidates), |(a, b)| (b, a));
         let window = || behind.iter().chain(before).take(MAX_CANDIDATES);
@@ -205,6 +226,11 @@ impl Model<'_> {
                 evaluation.cost > FAR_WORSE_RATIO * least && evaluation.minimum_share == 0.0
             })
             .fold(0, |bits, (one, _)| bits | node_bit(one.node));
+        let placed =
+            placed_part.and_then(|part| candidates.get(first_acceptable(&evaluations, least, part)?));
+        if let Some(one) = placed {
+            return Some(Choice { far_worse, is_preferred: true, ..Choice::of(one.node) });
+        }
         draw(window().map(|one| one.node).zip(shares), random)
             .map(|node| Choice { far_worse, ..Choice::of(node) })
     }
@@ -344,6 +370,18 @@ impl Model<'_> {
         let evaluated = candidates.iter().zip(&evaluations).zip(shares);
         evaluated.filter(|((_, evaluation), _)| evaluation.is_known).map(score).collect()
     }
+}
+
+/// Returns the position of the first candidate that may take a placed read; see [`Model::choose_first`].
+fn first_acceptable(evaluations: &[Evaluation], least: f32, part: f32) -> Option<usize> {
+    let total_weight: f32 = evaluations.iter().map(|one| one.weight).sum();
+    evaluations.iter().position(|one| {
+        if one.cost <= PLACED_COST_RATIO * least {
+            part < one.estimate.warm
+        } else {
+            part * one.weight < one.minimum_share * total_weight
+        }
+    })
 }
 
 /// Returns the shares with which the candidates are drawn, in any unit; `least`: the lowest cost of all.

@@ -551,3 +551,20 @@ fn only_a_much_slower_node_is_far_worse() {
     let choice = model.choose(&settings, &candidates(&[1.0; 3]), CLASS, now, &mut bits(1)).unwrap();
     assert_eq!([0, 1, 2].map(|node| choice.is_far_worse(node)), [false, false, true]);
 }
+
+#[test]
+fn placed_read_leaves_its_node_only_if_that_is_slow_or_lags() {
+    let settings = AdaptiveSettings::default();
+    for (micros, relative_delay, expected) in [(1500, 0.1, 0), (20_000, 0.0, 1), (300, 0.9, 1)] {
+        let words = words(1, 3);
+        let model = Model::new(&words, 1, 3).unwrap();
+        let now = teach(&model, &settings, CLASS, &[micros, 300, 300], 100, SECOND);
+        let mut candidates = candidates(&[1.0; 3]);
+        candidates[0].relative_delay = relative_delay;
+        let mut random = bits(5);
+        for _ in 0..100 {
+            let choice = model.choose_first(&settings, &candidates, CLASS, 0.5, now, &mut random);
+            assert_eq!(choice.unwrap().node, expected, "{micros} µs, delay {relative_delay}");
+        }
+    }
+}

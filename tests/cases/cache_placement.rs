@@ -1,0 +1,81 @@
+//! `ai_cache_placement`: reads of the same data go to the same node, and the reports show where.
+
+use std::collections::BTreeSet;
+
+use super::rest_sessions::bctl;
+use crate::harness::balancer::Conf;
+use crate::harness::{Balancer, Client, shared, wait};
+
+const SCHEMA: &str = "CREATE TABLE accounts (id int PRIMARY KEY, filler char(84));
+    INSERT INTO accounts SELECT g, '' FROM generate_series(1, 30000) g; ANALYZE accounts";
+const READ: &str = "SELECT current_setting('port') FROM accounts WHERE id = $1";
+
+/// Reads an account with a literal, and returns the port of the server.
+fn read(client: &mut Client, id: usize) -> String {
+    client.query_value(&READ.replace("$1", &id.to_string()))
+}
+
+#[test]
+fn neighbouring_keys_are_read_on_one_node_in_each_protocol() {
+    let cluster = shared();
+    let database = cluster.database("placement");
+    cluster.prepare(&database, SCHEMA);
+    let conf = Conf::of(cluster).set("ai_cache_placement", "always").set("rest_api_enabled", "on");
+    let balancer = Balancer::start(conf);
+    let mut client = Client::connect(&balancer.target(&database));
+    client.parse("named", READ).sync().send().read_until_ready().succeeded();
+
+    // On a busy machine a node can be slow for a while, and then rightly loses its reads.
+    wait::until_true("each block of keys to be read on one node, and each node to have a block", || {
+        let mut ports_of_block = |first: usize| {
+            let [second, third] = [first + 100, first + 200].map(|id| id.to_string());
+            let named = client.bind("", "named", &[&third]).execute("", 0).sync().send().read_until_ready();
+            let unnamed = client.extended(READ, &[&second]);
+            BTreeSet::from([read(&mut client, first), unnamed.value().unwrap(), named.value().unwrap()])
+        };
+        let blocks: Vec<_> = (16..28).map(|block| ports_of_block(block * 1024)).collect();
+        blocks.iter().all(|ports| ports.len() == 1) && BTreeSet::from_iter(blocks).len() == 3
+    });
+
+    wait::until_true("the report to show the table and the hit rates", || {
+        (1..100).for_each(|id| drop(read(&mut client, id * 300)));
+        client.query("SHOW POOL_PLACEMENT").column("tables") == ["public.accounts"]
+            && client.query("SHOW POOL_BUFFERS").column("hit_rate").iter().all(|it| it.parse::<f64>().is_ok())
+    });
+    let shown = bctl(&balancer, &["ai"]).succeeded().out;
+    assert!(shown.contains("Cache Placement: yes") && shown.contains("split by value"), "{shown}");
+}
+
+mod long {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::harness::Cluster;
+    use crate::harness::rest::get;
+
+    /// The user of the checks may not see the waits of other sessions, so the measured latencies count as the cost of the misses.
+    #[test]
+    fn misses_start_the_placement_and_the_parameter_ends_it() {
+        let cluster = Cluster::private_with_standbys(None, 1);
+        cluster.prepare("postgres", "CREATE ROLE checker LOGIN");
+        cluster.prepare("postgres", SCHEMA);
+        cluster.nodes.iter().for_each(|node| node.restart_with("shared_buffers = 2MB\n"));
+        let mut balancer = Balancer::start(
+            Conf::of(&cluster).set("sr_check_user", "'checker'").set("rest_api_enabled", "on"),
+        );
+        let mut client = Client::connect(&balancer.target("postgres"));
+        wait::until("the placement to start", Duration::from_secs(120), || {
+            (1..300).for_each(|id| drop(read(&mut client, id * 7919 % 30000)));
+            (client.query("SHOW POOL_PLACEMENT").column("home") == ["split by value"]).then_some(())
+        });
+        balancer.stop();
+        balancer.start_again(&[]);
+        let shown = get(&balancer, "/api/v1/ai-stats").success_json();
+        assert_eq!(shown["placement"]["active"], true, "it outlasts a restart");
+        balancer.rewrite(|conf| conf.set("ai_cache_placement", "off"));
+        balancer.reload();
+        wait::until_true("the placement to end", || {
+            get(&balancer, "/api/v1/ai-stats").success_json()["placement"]["active"] == false
+        });
+    }
+}
