@@ -806,7 +806,7 @@ parameters! {
         ai_cache_placement: CachePlacement = words("on", CachePlacement::WORDS), Reload,
             "Sends reads of the same data to the same node if the servers wait for their disks (pgbalancer only).";
         ai_state_file: String = text(""), Init,
-            "File that keeps the measurements over restarts; '': with adaptive load balancing, pgbalancer_learned.PORT in work_dir (pgbalancer only).";
+            "File that keeps the measurements; '' means pgbalancer_learned.PORT in work_dir (pgbalancer only).";
     }
     Rest {
         rest_api_enabled: bool = switch(false).was(&["enable_rest_api"]).recommended("on"), Init,
