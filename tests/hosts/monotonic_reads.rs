@@ -127,6 +127,40 @@ fn reads_continue_and_never_go_back_in_a_failover() {
     (0..20).for_each(|way| assert_eq!(read(&cluster, &mut client, way).1, 1));
 }
 
+/// Each block of keys prefers its own node, and the session reads the blocks in turn without a pause.
+#[test]
+fn busy_session_follows_the_placement_and_never_goes_back() {
+    let cluster = delayed(["0", "0"]);
+    cluster.prepare(
+        "postgres",
+        "CREATE TABLE accounts (id int PRIMARY KEY, n int, filler char(84));
+         INSERT INTO accounts SELECT g, 0, '' FROM generate_series(1, 30000) g; ANALYZE accounts",
+    );
+    let conf = Conf::of(&cluster).set("ai_cache_placement", "always").set("delay_threshold_by_time", "0");
+    let balancer = Balancer::start(conf);
+    let mut client = Client::connect(&balancer.target("postgres"));
+    let mut newest = 0;
+    let mut read_blocks = || -> Vec<(usize, u64)> {
+        let read = |block: usize| {
+            let text = format!("{} WHERE id = {}", READ.replace("written", "accounts"), block * 1024);
+            let (node, n) = parse(&cluster, &client.query_value(&text));
+            assert!(n >= newest, "node {node} has returned {n} after {newest}");
+            newest = n;
+            (node, n)
+        };
+        (1..29).map(read).collect()
+    };
+    for (paused, written) in [(1, 1), (2, 2)] {
+        wait::until_true("frequent moves to the standby", || {
+            read_blocks().array_windows().filter(|[from, to]| from.0 != paused && to.0 == paused).count() >= 4
+        });
+        cluster.on_node(paused, "postgres", "SELECT pg_wal_replay_pause()");
+        cluster.on_primary("postgres", "UPDATE accounts SET n = n + 1 WHERE id % 1024 = 0");
+        wait::until_true("the write to be read", || read_blocks().iter().all(|(_, n)| *n == written));
+        cluster.on_node(paused, "postgres", "SELECT pg_wal_replay_resume()");
+    }
+}
+
 mod long {
     use super::*;
 
