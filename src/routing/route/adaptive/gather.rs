@@ -17,7 +17,9 @@ use base::types::NodeId;
 const FILLED_PART: f32 = 0.5;
 /// A standby that needs this multiple of the time of the fastest node gets no long reads.
 const SLOW_RATIO: f32 = 2.0;
-/// Nor does one with a lower health.
+/// The same for the measured times of the read itself. They are few, and vary with its parameters.
+const OWN_SLOW_RATIO: f32 = 3.0;
+/// Nor does a standby with a lower health.
 const MIN_HEALTH: f32 = 0.9;
 
 impl Model<'_> {
@@ -31,6 +33,11 @@ impl Model<'_> {
         (class, duration): (StatementClass, Duration),
         now: u64,
     ) -> Vec<NodeId> {
+        let own_slot = self.own_slot(class);
+        let own_time = |node: NodeId| {
+            let mean = Mean::load(own_slot.as_ref()?.on.get(node)?);
+            (mean.weight > 0.0).then_some(mean.mean)
+        };
         let class = self.class_view(class, now, settings.time_constant);
         let estimate = |candidate: &Candidate| {
             let mut estimate = Estimate::default();
@@ -46,6 +53,9 @@ impl Model<'_> {
             Some(candidate.node) != primary && it.health >= MIN_HEALTH && time(it) <= SLOW_RATIO * fastest
         });
 
+        let least = candidates.iter().filter_map(|it| own_time(it.node)).fold(f32::INFINITY, f32::min);
+        nodes.retain(|(it, _)| own_time(it.node).is_none_or(|time| time <= OWN_SLOW_RATIO * least));
+
         // If the typical statement is long, too, there are no short ones to protect, and a full cluster needs its primary.
         let is_unusual =
             duration.as_micros() as f32 > LONG_COST_RATIO * Mean::load(self.typical()).mean.exp2();
@@ -57,10 +67,14 @@ impl Model<'_> {
         };
         nodes.retain(|(_, it)| is_unusual || load(it) < 1.0);
 
-        // Standbys with room come first, by weight and then by number. Full ones follow by their load.
+        // Standbys with room come first, by weight and then by number. Full ones follow by their load. But each
+        // standby runs the read once, or we would never learn that it is long only on the first one.
         let rank = |it: &Estimate| if load(it) < 1.0 { 0.0 } else { load(it) };
         nodes.sort_by(|(a, of_a), (b, of_b)| {
-            rank(of_a).total_cmp(&rank(of_b)).then(b.weight.total_cmp(&a.weight))
+            rank(of_a)
+                .total_cmp(&rank(of_b))
+                .then(own_time(a.node).is_some().cmp(&own_time(b.node).is_some()))
+                .then(b.weight.total_cmp(&a.weight))
         });
         nodes.into_iter().map(|(candidate, _)| candidate.node).collect()
     }
@@ -88,6 +102,9 @@ mod tests {
 
         let candidates = [0, 1, 2, 3].map(|node| Candidate { node, weight: 1.0, relative_delay: 0.0 });
         let gather = || model.gather(&settings, &candidates, Some(0), (report, Duration::from_secs(3)), 1);
+        run(1, report, 3_000_000, Outcome::Ok);
+        assert_eq!(gather(), [2, 1], "node 2 has never run it");
+        run(2, report, 3_000_000, Outcome::Ok);
         assert_eq!(gather(), [1, 2]);
         let _first = begin(1, report);
         assert_eq!(gather(), [1, 2]);
