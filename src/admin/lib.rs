@@ -68,6 +68,7 @@ mod processes;
 mod read_shares;
 mod replication;
 mod route;
+mod rule_effects;
 mod sessions;
 mod signal;
 mod standby_use;

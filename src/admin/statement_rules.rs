@@ -6,12 +6,13 @@ use std::num::NonZeroU32;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{AdminError, Context};
+use super::rule_effects::why_no_effect;
+use super::{AccessLevel, AdminError, Context};
 use base::report::report;
 use base::stored::is_unset;
 use base::types::NodeId;
 use state::shm::{
-    AddressHashes, FixedStr, MAX_RULE_NODES, MAX_RULE_REASON, NodeSet, RuleCount, StatementRule,
+    AddressHashes, DisabledRule, FixedStr, MAX_RULE_NODES, MAX_RULE_REASON, NodeSet, RuleCount, StatementRule,
 };
 
 /// Identifies all statements that differ only in literals, parameters, comments, white space and case.
@@ -388,6 +389,10 @@ report! {
         running: u64 => bctl(7, "Running").show(6, "running"),
         /// Statements in the queue now.
         waiting: u64 => bctl(8, "Waiting").show(7, "waiting"),
+        /// Why the rule, or one of its actions, has no effect on this member; empty if no reason is known.
+        no_effect: String => bctl(10, "No Effect").major().show(10, "no_effect"),
+        /// This version cannot apply the rule, usually because a newer one has written it. Only its name is known.
+        is_disabled: bool,
     }
 }
 
@@ -395,6 +400,8 @@ report! {
 pub fn statement_rules(context: &Context<'_>) -> Vec<RuleReport> {
     let segment = context.segment;
     let servers = context.config.server_hashes();
+    let is_visible = |rule: &StatementRule| rule.user.is_empty() || context.may_see(rule.user.as_str());
+    let visible: Vec<StatementRule> = segment.rules.all().filter(is_visible).collect();
     let report = |rule: StatementRule| RuleReport {
         name: rule.name.to_string(),
         fingerprint: fingerprint_of(&rule),
@@ -422,13 +429,17 @@ pub fn statement_rules(context: &Context<'_>) -> Vec<RuleReport> {
         queued: segment.rules.total(rule.id, RuleCount::Queued),
         running: segment.rules.total(rule.id, RuleCount::Running),
         waiting: segment.rules.total(rule.id, RuleCount::Waiting),
+        no_effect: why_no_effect(context, &rule, &visible),
+        is_disabled: false,
     };
-    segment
-        .rules
-        .all()
-        .filter(|rule| rule.user.is_empty() || context.may_see(rule.user.as_str()))
-        .map(report)
-        .collect()
+    let report_disabled = |rule: DisabledRule| RuleReport {
+        no_effect: format!("it is disabled: {}", rule.error),
+        is_disabled: true,
+        ..report(StatementRule { name: rule.name, ..StatementRule::default() })
+    };
+    // A disabled rule may be about any user.
+    let disabled = segment.rules.disabled().filter(|_| context.has_access(AccessLevel::Viewer));
+    visible.iter().copied().map(report).chain(disabled.map(report_disabled)).collect()
 }
 
 report! {

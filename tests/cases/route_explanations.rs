@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::fixture::{Fixture, reads_on_node_1};
 use crate::harness::balancer::Conf;
+use crate::harness::message::Reply;
 use crate::harness::replay::Replay;
 use crate::harness::rest::{get, post};
 use crate::harness::{Balancer, Client, Cluster, seeds, wait};
@@ -146,6 +147,7 @@ impl World<'_> {
         let mut conf = Conf::of(cluster)
             .set("rest_api_enabled", "on")
             .set("sr_check_period", "1")
+            .set("failover_wait_timeout", "1")
             .set("delay_threshold_by_time", "0")
             .set("database_read_only2", "on")
             .set("database_name3", "'*'");
@@ -197,6 +199,9 @@ impl World<'_> {
             json!({"nodes": [1]}),
             json!({"nodes": [0, 2]}),
             json!({"nodes": [1], "max_lag_seconds": 3600}),
+            json!({"nodes": [1, 2], "max_lag_seconds": 1}),
+            json!({"max_lag_seconds": 3600, "no_primary": true}),
+            json!({"nodes": [1], "no_primary": true}),
         ];
         let mut rule = json!({"name": name});
         for part in [rng.pick(&conditions), rng.pick(&actions)] {
@@ -216,15 +221,18 @@ impl World<'_> {
         let node = column("node_id").parse().ok();
         let candidates = column("candidates").split(", ").filter_map(|it| it.parse().ok()).collect();
 
-        let reply = client.query(case.sql);
+        let mut reply = Reply::default();
+        // The error 57P03 ends the session, so that no ReadyForQuery follows.
+        _ = client.simple(case.sql).send().try_read_until_ready(&mut reply);
         let real = match reply.error() {
             None => Some(self.cluster.node_of_port(&reply.value().unwrap())),
             Some(error) if error.code == "57B01" => None,
+            // A rule excludes the primary, and its standby has not caught up.
+            Some(error) if error.code == "57P03" => None,
             // A read-only session or transaction cannot run some statements, so their node does not show.
             Some(error) if ["25006", "0A000"].contains(&&*error.code) => node,
             Some(error) => return Err(format!("{error:?}")),
         };
-        client.terminate();
         if !explained_outcomes(&column("target"), node, candidates).contains(&real) {
             return Err(format!("it ran on {real:?}, but the session has explained {:?}", explained.rows()));
         }
@@ -245,7 +253,8 @@ impl World<'_> {
         let expects_all = self.is_drawn_by_weight && begin.is_none();
         for session in 0..60 {
             real.insert(self.run(case)?);
-            if session >= 5 && (!expects_all || explained.is_subset(&real)) {
+            // A rejection has no random part, and may take a second.
+            if (session >= 5 || real.contains(&None)) && (!expects_all || explained.is_subset(&real)) {
                 break;
             }
         }

@@ -102,6 +102,32 @@ fn queued_statements_hold_no_connection() {
 }
 
 #[test]
+fn rule_without_an_effect_says_why() {
+    let setup = Setup::new("rule_effect", &[("backend_weight2", "0")]);
+    let mut client = setup.connect();
+    let no_effect = |client: &mut Client| client.query("SHOW POOL_RULES").column("no_effect").remove(0);
+    setup.rule("TAG 'a=b' ROUTE 'standby'");
+    wait::until_equal("no statement has met its conditions yet".to_owned(), || no_effect(&mut client));
+    for (sql, reason) in [
+        ("SELECT random() /*a='b'*/", "all its statements have run on the primary: function … is volatile"),
+        ("SELECT 1 /*a='b'*/", ""),
+    ] {
+        wait::until_equal(reason.to_owned(), || {
+            client.query(sql).succeeded();
+            no_effect(&mut client)
+        });
+    }
+    for (command, reason) in [
+        ("WEIGHT 1 0", "all standbys are down, lag too much or have the weight 0"),
+        ("RULE 'p' TAG 'a=b' ROUTE 'primary'", "rule p sends all its reads to the primary"),
+        ("RULE 'p' TAG 'a=b' REJECT", "rule p rejects all its statements"),
+    ] {
+        client.query(&format!("PGPOOL {command}")).succeeded();
+        assert_eq!(no_effect(&mut client), reason);
+    }
+}
+
+#[test]
 fn queue_does_not_deadlock_with_locks_of_a_transaction() {
     let setup = Setup::new("rule_locks", &[]);
     setup.limit(1);

@@ -188,6 +188,12 @@ fn rule_with_an_unknown_condition_is_disabled_and_kept() {
     );
     assert!(balancer.log_contains("restored rule \"c\""));
     client.query("PGPOOL DROP RULE 'b'").succeeded();
+    let rules = client.query("SHOW POOL_RULES");
+    assert_eq!(rules.column("name"), ["c", "a"]);
+    assert_eq!(
+        rules.column("no_effect")[1],
+        "it is disabled: this version does not understand its field \"host\""
+    );
     let lines = || fs::read_to_string(&path).unwrap();
     wait::until_true("the next save", || lines().contains("\"value\":null"));
     assert!([0, 2, 3].iter().all(|at| lines().contains(&kept[*at])), "{}", lines());

@@ -157,6 +157,10 @@ async function routeIsExplained(page) {
   await see(page, 'locks rows');
   await see(page.locator('.adaptive'), /^\d+ %$/);
   await shoot(page, 'routing');
+  await open(page, 'routing?sql=TABLE stock');
+  await see(page, 'pgbalancer cannot tell where it runs');
+  await open(page, 'routing?sql=SELECT item FRO&shortened=');
+  await see(page, 'Only the start of this statement is known');
 }
 
 async function configurationIsReloaded(page) {

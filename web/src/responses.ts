@@ -428,10 +428,12 @@ export interface Responses {
       database: string | null
       expires_at: number | null
       fingerprint: string | null
+      is_disabled: boolean
       matched: number
       max_concurrent: number | null
       max_lag_seconds: number | null
       name: string
+      no_effect: string
       no_prepare: boolean
       no_primary: boolean
       nodes: Array<number> | null

@@ -122,6 +122,7 @@ export function LimitButton({ statement, rules, onDone }: { statement: Pick<Stat
 }
 
 export function RuleBadge({ rule }: { rule: Rule }) {
+  if (rule.is_disabled) return <span class="state">disabled</span>
   return <span class={rule.count_only ? 'state' : 'state warn'}>{withNames(rule.count_only ? `only counts: ${rule.actions}` : rule.actions)}</span>
 }
 
@@ -145,13 +146,14 @@ export function RuleList({ rules, statements, mayChange, onDone }: RuleListProps
               <RuleBadge rule={rule} /> {number(rule.matched)} matched · {rule.running} running · {rule.waiting} waiting ·{' '}
               {[rule.expires_at && `ends ${time(rule.expires_at)}`, rule.conditions, rule.reason].filter(Boolean).join(' · ')}
             </small>
+            {rule.no_effect !== '' && !rule.count_only && <small>No effect: {rule.no_effect}</small>}
           </div>
           {mayChange && (
             <ActionButton
               label="Remove"
               action={{
                 title: 'Remove this rule?',
-                about: `"${rule.actions}" no longer applies to ${rule.conditions}.`,
+                about: rule.is_disabled ? 'The version that has set it will not apply it either.' : `"${rule.actions}" no longer applies to ${rule.conditions}.`,
                 button: 'Remove rule',
                 run: () => post('statements/rules/drop', { name: rule.name }),
                 onDone,

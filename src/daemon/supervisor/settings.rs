@@ -90,7 +90,7 @@ impl Supervisor {
                 Some(Ok(_)) => return Err("there are too many rules".to_owned()),
                 // The setting itself stays, so that it is saved for the version that understands it, and can be dropped.
                 Some(Err(error)) => {
-                    self.segment.rules.remove(name);
+                    self.segment.rules.disable(name, &error.to_string());
                     Line::new(Level::Warning, format!("rule {name:?} is disabled: {error}"))
                         .hint("Run the version that has set the rule, or remove it with \"bctl rules drop\".")
                         .emit();

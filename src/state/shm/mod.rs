@@ -118,7 +118,9 @@ pub use sessions::SessionRegion;
 pub use shared_results::{ResultSlot, SharedResults};
 pub use snapshot_lock::{LockMode, SnapshotLock, SnapshotTurns};
 pub use start_permit::StartPermit;
-pub use statement_rules::{MAX_RULE_REASON, REPEATED_READS_RULE, RuleCount, RuleRegion, StatementRule};
+pub use statement_rules::{
+    DisabledRule, MAX_RULE_REASON, REPEATED_READS_RULE, RuleCount, RuleRegion, StatementRule,
+};
 pub use statement_stats::{
     LATENCY_BOUNDS, LATENCY_CLASSES, OTHERS, SessionCount, SessionTotals, Traffic, TrafficCounts,
     TrafficStats, UserTotals, latency_class,

@@ -78,6 +78,15 @@ row! {
     }
 }
 
+row! {
+    /// A rule that this version cannot apply. It is kept apart from the others, so that no session can match it.
+    pub struct DisabledRule {
+        /// Empty in an unused row.
+        pub name: FixedStr<64>,
+        pub error: FixedStr<192>,
+    }
+}
+
 impl StatementRule {
     /// Returns the form in which the rule is saved and sent to other members.
     pub fn to_json(&self) -> String {
@@ -122,6 +131,10 @@ pub enum RuleCount {
     Matched,
     /// Statements that had to wait.
     Queued,
+    /// Statements that have run on a standby or a named node, as the rule asks.
+    Steered,
+    /// If a statement has run on the primary instead: the number of the routing rule that has sent it there, plus 1.
+    Obstacle,
     /// Statements that count towards `max_concurrent` now.
     Running,
     /// Statements that wait now.
@@ -148,6 +161,7 @@ region! {
     /// The supervisor writes the rules, and each worker its counts.
     pub struct RuleRegion(sizes, generation: Generation) {
         rules: Table<Row<StatementRule>> = [STATEMENT_RULES],
+        disabled: Table<Row<DisabledRule>> = [STATEMENT_RULES],
         counts: Grid<WorkerCounts> = [STATEMENT_RULES + 1, sizes.workers],
     }
 }
@@ -175,6 +189,7 @@ impl RuleRegion {
             }
         });
         let Some(id) = known.or_else(|| new_ids.find(is_free)) else { return false };
+        self.forget_disabled(rule.name.as_str());
         self.rules[row_of(id)].set(&StatementRule { id, ..*rule });
         self.generation.increment();
         true
@@ -182,10 +197,31 @@ impl RuleRegion {
 
     /// Removes a rule; returns false if there is none with this name. Only for the supervisor.
     pub fn remove(&self, name: &str) -> bool {
+        self.forget_disabled(name);
         let Some(rule) = self.find(name) else { return false };
         self.rules[row_of(rule.id)].set(&StatementRule::default());
         self.generation.increment();
         true
+    }
+
+    /// Returns the rules that this version cannot apply.
+    pub fn disabled(&self) -> impl Iterator<Item = DisabledRule> + '_ {
+        self.disabled.iter().take_while(|row| row.is_written()).map(Row::get).filter(|it| !it.name.is_empty())
+    }
+
+    /// Takes the rule with this name out of force, and keeps the reason for reports. Only for the supervisor.
+    pub fn disable(&self, name: &str, error: &str) {
+        self.remove(name);
+        if let Some(row) = self.disabled.iter().find(|row| row.get().name.is_empty()) {
+            row.set(&DisabledRule { name: name.into(), error: error.into() });
+        }
+    }
+
+    fn forget_disabled(&self, name: &str) {
+        let mut rows = self.disabled.iter().take_while(|row| row.is_written());
+        if let Some(row) = rows.find(|row| row.get().name == name.into()) {
+            row.set(&DisabledRule::default());
+        }
     }
 
     /// Returns a count of a worker for the rule with this ID.
@@ -198,6 +234,11 @@ impl RuleRegion {
     /// Sums a count over all workers.
     pub fn total(&self, id: u64, count: RuleCount) -> u64 {
         (0..self.counts.of(row_of(id)).len()).map(|worker| self.count(worker, id, count)).sum()
+    }
+
+    /// Returns the greatest value of a count in any worker.
+    pub fn greatest(&self, id: u64, count: RuleCount) -> u64 {
+        (0..self.counts.of(row_of(id)).len()).map(|worker| self.count(worker, id, count)).max().unwrap_or(0)
     }
 
     /// Sets a count. Only for that worker. Of two workers that each write and then read, at least one sees the other's count.

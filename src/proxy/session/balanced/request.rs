@@ -113,7 +113,7 @@ impl Balanced {
         }
         self.core.requests.add_statement(query, write);
         if !ctx.shared.rules.all().is_empty() {
-            self.core.state.rules(ctx, query, text).count();
+            self.core.state.rules(ctx, query, text).count_execution(node, self.chooser.rule());
         }
         if !only_unlocks {
             // The session's later reads must not see older data than this statement does.

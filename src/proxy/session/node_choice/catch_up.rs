@@ -139,6 +139,13 @@ pub(super) fn note_answer(ctx: &mut Ctx<'_>, info_query: &InfoQuery, lsn: Option
     }
 }
 
+/// Forgets which standbys the read has asked, but keeps its goal. An explanation uses this to try another order of them.
+pub(super) fn restart_round(ctx: &mut Ctx<'_>) {
+    if let Some(wait) = ctx.client.message_mut().rare.used_mut().and_then(|rare| rare.catch_up.as_mut()) {
+        (wait.answers, wait.next_query) = (0, ctx.shared.now);
+    }
+}
+
 /// True if the session pauses between two queries, so that the worker's timer must wake it.
 pub(crate) fn awaits_catch_up(client: &Client) -> bool {
     client.wait() == Some(WaitFor::CatchUp)

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::catch_up::restart_round;
 use super::{NodeChooser, Placement};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
@@ -133,7 +134,7 @@ impl NodeChooser {
             if report.rule != route.reason.rule() && trials.has_only(ctx.view.primary) {
                 report.target = Target::Primary.describe();
             }
-            report.passed_over = self.explain_other_nodes(ctx, core, &trials);
+            report.passed_over = explain_other_nodes(ctx, core, (query, text), &trials);
             report.candidates = trials.candidates.into_iter().collect();
         } else {
             let sharing = route::candidates(&ctx.view, &ctx.routes, &|_| true);
@@ -194,6 +195,8 @@ impl NodeChooser {
         for number in numbers {
             ctx.client.set_number(number);
             for drawn in drawable.iter().copied() {
+                // A read that may wait asks its standbys in turn, and each trial begins that round anew.
+                restart_round(ctx);
                 // A trial has no earlier reads, so that `monotonic_reads` neither holds it back nor remembers it.
                 let mut trial = NodeChooser {
                     session_node: Some(drawn),
@@ -240,11 +243,19 @@ impl NodeChooser {
                 trials.diverted.extend(drawn.filter(|drawn| *drawn != node).map(|drawn| (drawn, self.rule)));
             }
             Placement::NoNode | Placement::Halt(Halt::Reject(_)) => {}
-            Placement::QueryCatalog(InfoQuery::ReplayLsn(standby, _)) => {
-                trials.candidates.extend(core.state.write_node(ctx).into_iter().chain([standby]));
-            }
+            // The answer would decide between the standbys that the read aims at, and the primary.
             Placement::QueryCatalog(_) | Placement::Halt(_) => {
-                trials.candidates.extend(core.state.write_node(ctx).into_iter().chain(drawn));
+                let demand = core.state.rules(ctx, statement.0, statement.1).demand();
+                trials.candidates.extend(core.state.write_node(ctx).filter(|_| !demand.excludes_primary));
+                if demand.is_empty() {
+                    trials.candidates.extend(drawn);
+                } else {
+                    let demanded = demand.candidates(&ctx.view, &ctx.routes, &|_| true);
+                    trials.candidates.extend(demanded.iter().map(|it| it.node));
+                }
+                if let Placement::QueryCatalog(InfoQuery::ReplayLsn(standby, _)) = placement {
+                    trials.candidates.insert(standby);
+                }
             }
         }
         Ok(())
@@ -269,22 +280,38 @@ impl NodeChooser {
         };
         is_allowed(node) && !is_left_out()
     }
+}
 
-    /// Returns a line for each node that is not a candidate.
-    fn explain_other_nodes(&self, ctx: &Ctx<'_>, core: &Core, trials: &Trials) -> Vec<String> {
-        let why = |node: &NodeView| match trials.diverted.get(&node.id) {
-            Some(rule) => Reason::of_node_choice(*rule, node.id)
-                .map_or_else(|| route::describe_rule(0), |reason| reason.to_string()),
-            None if !node.usable => ctx.why_unusable(node.id),
-            None if !core.servers.is_node_responsive(ctx, node.id) => "it does not respond".to_owned(),
-            None if !ctx.config.may_read_on(node.id) => "database_nodes does not list it".to_owned(),
-            None if !node.shares_reads() => "its weight is 0".to_owned(),
-            None if let Some(reason) = lag_of(ctx, node.id) => reason.to_string(),
-            None => "a redirect preference list sends the reads elsewhere".to_owned(),
-        };
-        let others = ctx.view.nodes.iter().filter(|it| !it.is_removed && !trials.candidates.contains(&it.id));
-        others.map(|node| format!("node {}: {}", node.id, why(node))).collect()
-    }
+/// Returns a line for each node that is not a candidate.
+fn explain_other_nodes(
+    ctx: &Ctx<'_>,
+    core: &Core,
+    (query, text): Statement<'_>,
+    trials: &Trials,
+) -> Vec<String> {
+    let named = core.state.rules(ctx, query, text).demand().nodes;
+    let has_named_candidate =
+        named.is_some_and(|nodes| nodes.iter().any(|it| trials.candidates.contains(&it)));
+    let describe = |rule: u8, node: NodeId| {
+        Reason::of_node_choice(rule, node)
+            .map_or_else(|| route::describe_rule(0), |reason| reason.to_string())
+    };
+    let why = |node: &NodeView| match trials.diverted.get(&node.id) {
+        _ if !node.usable => ctx.why_unusable(node.id),
+        _ if !core.servers.is_node_responsive(ctx, node.id) => "it does not respond".to_owned(),
+        _ if named.is_some_and(|nodes| !nodes.contains(node.id)) => Reason::OperatorRoute.to_string(),
+        Some(rule) => describe(*rule, node.id),
+        // A rule can name a node that is never drawn, so that it has no trial of its own.
+        None if named.is_some() && !has_named_candidate => {
+            lag_of(ctx, node.id).unwrap_or(Reason::NoRuleNode).to_string()
+        }
+        None if !ctx.config.may_read_on(node.id) => "database_nodes does not list it".to_owned(),
+        None if !node.shares_reads() => "its weight is 0".to_owned(),
+        None if let Some(reason) = lag_of(ctx, node.id) => reason.to_string(),
+        None => "a redirect preference list sends the reads elsewhere".to_owned(),
+    };
+    let others = ctx.view.nodes.iter().filter(|it| !it.is_removed && !trials.candidates.contains(&it.id));
+    others.map(|node| format!("node {}: {}", node.id, why(node))).collect()
 }
 
 impl Trials {

@@ -4,6 +4,7 @@ use super::ServerState;
 use crate::session::client::{Client, Ctx, TOO_LONG_STATEMENT};
 use crate::session::halt::Halt;
 use crate::session::worker_state::WorkerState;
+use base::types::NodeId;
 use routing::route::ReadDemand;
 use sql::{Kind, ParsedQuery, Statement};
 use state::shm::{CountedFailure, FixedStr, RuleCount, StatementRule};
@@ -113,6 +114,27 @@ impl<'a> RuleMatcher<'a> {
     pub(crate) fn count(self) {
         for rule in self.shared.rules.all().iter().filter(|rule| self.matches(rule)) {
             self.shared.rules.count(rule.id, RuleCount::Matched, 1);
+        }
+    }
+
+    /// Counts a statement that is sent to `node`, which the routing rule with this number has chosen. Reports use that number to
+    /// tell why a rule that asks for standbys or certain nodes has no effect.
+    pub(crate) fn count_execution(self, node: NodeId, routing_rule: u8) {
+        self.count();
+        let WorkerState { rules, segment, worker, cluster, .. } = self.shared;
+        for rule in self.in_force() {
+            let demand = ReadDemand::default().and(rule, rules.nodes_of(rule));
+            if demand.is_empty() || demand.uses_primary {
+                continue;
+            }
+            let is_named = !demand.uses_standby && demand.nodes.is_some_and(|nodes| nodes.contains(node));
+            // Nobody expects a write on a standby, so its reason must not replace that of a read.
+            let is_first = || segment.rules.count(*worker, rule.id, RuleCount::Obstacle) == 0;
+            if cluster.primary != Some(node) || is_named {
+                rules.count(rule.id, RuleCount::Steered, 1);
+            } else if self.query.single().is_some_and(|it| it.kind == Kind::Select) || is_first() {
+                segment.rules.set_count(*worker, rule.id, RuleCount::Obstacle, u64::from(routing_rule) + 1);
+            }
         }
     }
 
