@@ -19,7 +19,8 @@ HERE = pathlib.Path(__file__).parent
 GROUPS, CLIENTS = 3, 4
 # Seconds: the warm-up of a turn, the longest time for learning, and the time after the loss of a node.
 WARM, LEARNING, AFTER_LOSS = 4, 60, 60
-TITLES = {"pgbouncer": "pgbouncer, round robin", "hand": "pgbouncer, placed by hand", "earlier": "earlier program", "sample-file": "pgbalancer"}
+TITLES = {"pgbouncer": "pgbouncer, round robin", "hand": "pgbouncer, placed by hand", "earlier": "earlier program",
+          "sample-file-unplaced": "pgbalancer, ai_cache_placement = off", "sample-file": "pgbalancer"}
 
 READ = "SELECT balance FROM {table} WHERE id = :id;\n"
 # The group of clients number :part reads one of :parts parts of the data.
@@ -104,7 +105,7 @@ class Site:
         return subprocess.run(self.servers.psql(port, text, "bench"), check=True, capture_output=True, text=True).stdout
 
     def misses(self):
-        return sum(int(self.query(port, "SELECT sum(blks_read) FROM pg_stat_database")) for port in self.servers.ports), time.monotonic()
+        return sum(int(self.query(port, "SELECT sum(blks_read) FROM pg_stat_database")) for port in self.servers.ports)
 
     def learn(self, limit):
         """Runs the load until pgbalancer places its reads. Returns the seconds, or None if it has not begun within the limit."""
@@ -123,13 +124,15 @@ class Site:
     def turn(self, name, seconds):
         """Returns the statements a second, and the pages from disk for 100 statements."""
         groups = self.start_clients(name, WARM + seconds)
-        time.sleep(WARM)
-        before, began = self.misses()
-        time.sleep(max(0, seconds - 0.5))
-        after, ended = self.misses()
+        # A server process publishes its counters once a second, so they are read between those moments, and whole seconds apart.
+        start = time.monotonic() + WARM - 0.5
+        time.sleep(start - time.monotonic())
+        before = self.misses()
+        time.sleep(start + seconds - time.monotonic())
+        after = self.misses()
         statements = len(re.findall("^SELECT", self.script.read_text(), re.MULTILINE))
         rate = statements * statistics.mean(self.rates(groups)[WARM:])
-        return {"rate": rate, "pages": 100 * (after - before) / (ended - began) / rate}
+        return {"rate": rate, "pages": 100 * (after - before) / seconds / rate}
 
     def lose_node(self, name):
         """Stops a standby under load. Returns the mean latency in ms: before that, and in parts of the minute after it."""
@@ -173,12 +176,12 @@ def compare_losses(site, names):
 
 def measure(options, targets):
     results = {}
-    programs = ["earlier", "sample-file"] if targets.earlier else ["sample-file"]
+    programs = ["earlier" if targets.earlier else "sample-file-unplaced", "sample-file"]
     with Servers(options.bin, options.cluster, scale=1, settings=["shared_buffers = '32MB'"]) as servers:
         site = Site(servers, targets)
         for title in (title for title in LOADS if re.search(options.loads, title)):
             can_divide = ":parts" in LOADS[title] and "UPDATE" not in LOADS[title]
-            others = ["pgbouncer", "hand"] if can_divide else [] if targets.earlier or "UPDATE" in LOADS[title] else ["pgbouncer"]
+            others = ["pgbouncer", "hand"] if can_divide else []
             results[title] = compare(site, options, title, others + programs)
         if re.search(options.loads, NODE_LOSS):
             results[NODE_LOSS] = compare_losses(site, programs)

@@ -104,6 +104,8 @@ class Targets:
                 lines = ["profile = recommended", f"rest_api_port = {free_port()}"]
             if name.endswith("-unbatched"):
                 lines.append("read_batch_size = 1")
+            if name.endswith("-unplaced"):
+                lines.append("ai_cache_placement = off")
             if name.endswith("-pool"):
                 lines = ["num_init_children = 1", "sessions_per_child = 10100", "pool_mode = transaction",
                          f"default_pool_size = {POOL_SIZE}", f"backend_max_connections = {POOL_SIZE}"]
