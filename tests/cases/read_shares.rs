@@ -51,34 +51,6 @@ fn standby_with_one_slow_statement_does_not_look_healthy() {
     assert!(shown.contains("Reason: has the weight 0") && shown.contains("Share by Node: 0: "), "{shown}");
 }
 
-#[test]
-fn default_transactions_of_psycopg_are_the_obstacle() {
-    let balancer = start(Conf::of(shared()).with_weighted_reads());
-    let run = |mode: &str| {
-        tools::run(tools::python(&balancer.target("postgres"), "default_transactions.py").arg(mode))
-            .succeeded()
-    };
-    run("default");
-    let report = standbys(&balancer);
-    assert_eq!(
-        (&report["share"], &report["obstacle"]["name"]),
-        (&0.0.into(), &"writable_transaction".into())
-    );
-    assert_eq!(nodes(&balancer)[0]["share_reason"], "needs_primary");
-    for command in ["gain", "doctor"] {
-        let shown = bctl(&balancer, &[command]).out;
-        for text in
-            ["standbys have served 0 % of the last 100 reads", "transaction may write", "read_only = True"]
-        {
-            assert!(shown.contains(text), "{command}: {shown}");
-        }
-    }
-    wait::until_true("the remedy to work", || {
-        run("read_only");
-        standbys(&balancer)["share"].as_f64() > Some(0.2)
-    });
-}
-
 mod hosts {
     use super::*;
     use crate::harness::Cluster;
@@ -122,5 +94,39 @@ mod hosts {
         });
         rest::post(&balancer, "/api/v1/nodes/1/detach", "{}").success_json();
         assert_eq!(nodes(&balancer)[1]["share_explanation"], "is detached");
+    }
+}
+
+mod interop {
+    use super::*;
+
+    #[test]
+    fn default_transactions_of_psycopg_are_the_obstacle() {
+        let balancer = start(Conf::of(shared()).with_weighted_reads());
+        let run = |mode: &str| {
+            tools::run(tools::python(&balancer.target("postgres"), "default_transactions.py").arg(mode))
+                .succeeded()
+        };
+        run("default");
+        let report = standbys(&balancer);
+        assert_eq!(
+            (&report["share"], &report["obstacle"]["name"]),
+            (&0.0.into(), &"writable_transaction".into())
+        );
+        assert_eq!(nodes(&balancer)[0]["share_reason"], "needs_primary");
+        for command in ["gain", "doctor"] {
+            let shown = bctl(&balancer, &[command]).out;
+            for text in [
+                "standbys have served 0 % of the last 100 reads",
+                "transaction may write",
+                "read_only = True",
+            ] {
+                assert!(shown.contains(text), "{command}: {shown}");
+            }
+        }
+        wait::until_true("the remedy to work", || {
+            run("read_only");
+            standbys(&balancer)["share"].as_f64() > Some(0.2)
+        });
     }
 }
