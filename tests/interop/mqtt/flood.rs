@@ -53,8 +53,10 @@ fn ten_thousand_events_at_once_are_published_or_counted() {
     let took = begun.elapsed();
     eprintln!("{ALL} events in {} ms", took.as_millis());
     let row = wait::until("all to be published", Duration::from_secs(60), || {
-        let row = turn(&mut publisher);
-        (row.queued == 0).then_some(row)
+        // The MQTT process takes a turn at each acknowledgement, which is far more often than this wait calls us.
+        let until = Instant::now() + Duration::from_secs(1);
+        let turns = std::iter::repeat_with(|| turn(&mut publisher));
+        turns.take_while(|_| Instant::now() < until).find(|row| row.queued == 0)
     });
     assert!(row.missed > 0 && row.refused == 0, "{row:?}");
     // Each event has two messages. The others are the online status, the snapshot of no nodes, and the missed

@@ -24,7 +24,7 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// Interval for polling the library while it connects or sends. It announces a result only after the first poll.
 const BUSY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum number of unacknowledged messages. Brokers accept 20 or more.
+/// Maximum number of messages that the library has not written yet, with `mqtt_qos = 0`.
 const MAX_INFLIGHT: usize = 16;
 
 /// Time limit for disconnecting.
@@ -275,11 +275,19 @@ impl Publisher {
 
     /// Sends queued messages, up to the limit of unacknowledged ones.
     fn send(&mut self, now: Instant) {
-        while matches!(self.state, State::Connected(_)) && self.inflight.len() < MAX_INFLIGHT {
+        // If the write of a message with a QoS above 0 fails, the Paho library frees that message twice (`MQTTAsync_processCommand`).
+        // After a broker has closed its socket, the first write still succeeds, and only the next one fails. So we wait for each
+        // acknowledgement before we send the next message.
+        let limit = if self.config.mqtt_qos == 0 { MAX_INFLIGHT } else { 1 };
+        while matches!(self.state, State::Connected(_)) && self.inflight.len() < limit {
             let Some(entry) = self.queue.pop() else { return };
             let Some(link) = &self.link else { return };
             match link.publish(&entry.message) {
-                Some(token) => self.inflight.push_back(InflightMessage { entry, token }),
+                Some(token) => {
+                    self.inflight.push_back(InflightMessage { entry, token });
+                    // The first poll makes the library wake us when the result arrives.
+                    self.process_deliveries();
+                }
                 None => {
                     self.queue.push_first(entry);
                     return self.connect(now);
