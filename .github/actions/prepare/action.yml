@@ -32,7 +32,5 @@ runs:
         path: |
           ${{ env.CARGO_HOME }}/registry
           ${{ env.CARGO_HOME }}/bin/cargo-nextest
-          target/debug/.fingerprint
           target/debug/build
-          target/debug/deps
           target/postgres
