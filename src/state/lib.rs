@@ -13,7 +13,7 @@
 //! | Question | File |
 //! |---|---|
 //! | Where is a parameter defined, with its default in each profile? | `state/config/table.rs`; the reference is generated from it |
-//! | How is a file read, and which combinations are refused? | `state/config/load.rs`, `state/config/check.rs` |
+//! | How is a file read, and which combinations are refused? | `state/config/lines.rs`, `state/config/load.rs`, `state/config/check.rs` |
 //! | Which changes does a reload apply? | `state/config/reload.rs` |
 //! | What does the database name of a client stand for? | `state/config/databases.rs` |
 //! | Which pool sizes and time limits apply? | `state/config/budget.rs`, `state/config/timeouts.rs` |

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::lines::unreadable;
 use super::load::{self, ConfigBuilder, Loaded};
 use super::param::{Group, Param};
 use super::table::{PARAMETERS, of_group};
@@ -287,7 +288,7 @@ impl MainSettings {
         };
         let path = inboxes.path(&inboxes.cluster, ClusterFile::Settings);
         let read = || base::stored::from_json(&std::fs::read(&path)?);
-        read().map(Some).map_err(|error| load::unreadable(&path, &error))
+        read().map(Some).map_err(|error| unreadable(&path, &error))
     }
 
     fn values(&self) -> impl Iterator<Item = (&'static Param, Option<usize>, Value)> {

@@ -1,4 +1,4 @@
-//! Loads a `Config`: reads the lines of the files, interprets names and values, then checks the whole.
+//! Loads a `Config`: has `lines.rs` read the files, interprets names and values, then checks the whole.
 //! Reports all errors at once. `parse_text` reads files only through the function that it is given.
 
 use std::collections::HashMap;
@@ -7,20 +7,17 @@ use std::path::{Path, PathBuf};
 
 use super::clusters::{self, MAIN_CLUSTER, MainSettings};
 use super::legacy_mode::OldMode;
-use super::lexer::{self, Line, Quoting};
+use super::lexer::{self, Quoting};
+use super::lines::{Mistake, Read, Setting, TAKEN_AS_ON, error_at, read_lines, unreadable};
 use super::names::{self, Meaning, Naming, UnknownName};
 use super::param::Param;
 use super::table::{self, Config};
-use super::value::{Kind, Value};
+use super::value::Value;
 use super::{
     ClusteringMode, ConfigError, FilePosition, InvalidConfig, Note, Profile, ReadAfterWrite, check,
     discovered,
 };
 use base::sys::command_user::read_config;
-use base::sys::user_file;
-
-/// Maximum nesting depth of `include`.
-const MAX_INCLUDE_DEPTH: usize = 10;
 
 /// A valid configuration, with the warnings about its files.
 #[derive(Debug)]
@@ -41,9 +38,6 @@ pub struct Loaded {
     /// Lines with older defaults that a migrated file must set explicitly.
     pub(super) old_defaults: Vec<String>,
 }
-
-/// Reads the text of a file; the error for a missing file is `NotFound`.
-type Read<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
 /// Loads the configuration file. If it does not exist, all parameters have their defaults, with a warning.
 ///
@@ -73,10 +67,6 @@ pub(super) fn load_with(path: &Path, main: Option<&MainSettings>) -> Result<Load
         }
         Err(error) => Err(unreadable(path, &error).into()),
     }
-}
-
-pub(super) fn unreadable(path: &Path, error: &io::Error) -> ConfigError {
-    ConfigError { place: None, text: format!("cannot read \"{}\": {error}", path.display()) }
 }
 
 fn parse(text: &str, path: &Path, main: Option<&MainSettings>) -> Result<Loaded, InvalidConfig> {
@@ -116,16 +106,7 @@ fn build(
     read: Read<'_>,
     main: Option<&MainSettings>,
 ) -> Result<Loaded, InvalidConfig> {
-    let mut lines = SettingsReader {
-        read,
-        settings: Vec::new(),
-        notes: Vec::new(),
-        errors: Vec::new(),
-        mistakes: Vec::new(),
-        first_words: Vec::new(),
-        has_include_cycle: false,
-    };
-    lines.read_text(text, file, 0);
+    let lines = read_lines(text, file, read);
     let base_dir = match file.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
         _ => PathBuf::from("."),
@@ -188,7 +169,7 @@ fn build(
     } else {
         // After an error in a line that decides about the pid file, the name that remains may belong to another instance.
         let is_in_doubt = lines.first_words.iter().any(|(place, word)| {
-            names::may_move_pid_file(word) && errors.iter().any(|error| error.place.as_ref() == Some(place))
+            errors.iter().any(|error| error.place.as_ref() == Some(place)) && names::may_move_pid_file(word)
         });
         let pid_file_name = (!is_in_doubt).then(|| config.pid_file_name.clone());
         Err(InvalidConfig { notes, errors, pid_file_name })
@@ -212,151 +193,7 @@ fn read_member_number(base: &Path, read: Read<'_>) -> Result<Option<usize>, Stri
     Ok(None)
 }
 
-/// A setting in a file.
-struct Setting {
-    name: String,
-    value: String,
-    quoting: Quoting,
-    place: FilePosition,
-}
-
-/// A line that pgpool-II accepts, although it does not do what its author has meant.
-///
-/// Files of pgpool-II must keep working, so without the recommended profile it only gets a warning.
-struct Mistake {
-    place: FilePosition,
-    fault: String,
-    /// What happens if the file is used nevertheless.
-    effect: &'static str,
-}
-
-const TAKEN_AS_ON: &str = "taken as on, as in pgpool-II";
-
-/// Characters that word processors and web pages put in the place of quotes.
-const FALSE_QUOTES: [char; 10] = ['‘', '’', '‚', '“', '”', '„', '«', '»', '´', '`'];
-
-/// Returns the parameter with this name, before the other names in the files are known.
-fn meaning_of(name: &str) -> Meaning {
-    Naming::new(std::iter::once(name), 0).meaning(name)
-}
-
-/// First stage: reads files into settings.
-struct SettingsReader<'a> {
-    read: Read<'a>,
-    settings: Vec<Setting>,
-    notes: Vec<Note>,
-    errors: Vec<ConfigError>,
-    mistakes: Vec<Mistake>,
-    /// The name with which each line begins, even if the rest of it is invalid.
-    first_words: Vec<(FilePosition, String)>,
-    /// Set if files include each other; following every path would take exponential time.
-    has_include_cycle: bool,
-}
-
-impl SettingsReader<'_> {
-    fn read_text(&mut self, text: &str, file: &Path, depth: usize) {
-        for (line, text) in (1..).zip(text.split('\n')) {
-            let place = FilePosition { file: file.to_owned(), line };
-            let parsed = lexer::parse_line(text);
-            if parsed != Ok(Line::Empty) {
-                self.first_words.push((place.clone(), lexer::split_name(text).0.to_owned()));
-            }
-            match parsed {
-                Ok(Line::Empty) => {}
-                Ok(Line::Set { value, .. } | Line::Include(value)) if user_file::is_garbled(&value) => {
-                    self.errors
-                        .push(error_at(place, "the value holds a zero byte or is not UTF-8".to_owned()));
-                }
-                Ok(Line::Set { name, value, quoting, has_more_words }) => {
-                    let setting = Setting { name: name.to_owned(), value, quoting, place };
-                    self.check_form(&setting, has_more_words);
-                    self.settings.push(setting);
-                }
-                Ok(Line::NoValue(name)) => self.without_value(name, place),
-                Ok(Line::Include(name)) => self.include(&name, place, depth),
-                Err(text) => self.errors.push(error_at(place, text)),
-            }
-        }
-    }
-
-    /// Reports a value whose quotes are missing or unusual.
-    fn check_form(&mut self, setting: &Setting, has_more_words: bool) {
-        let Setting { name, value, quoting, place } = setting;
-        // Double quotes are a common way to write a value that contains single ones.
-        if *quoting == Quoting::Double && !value.contains('\'') {
-            let text = format!("{name}: use single quotes around a value");
-            self.notes.push(Note { place: Some(place.clone()), text });
-        }
-        let (fault, effect) = if *quoting == Quoting::None && value.starts_with(FALSE_QUOTES) {
-            (
-                "the value has typographic quotes: use straight ones (')",
-                "they are a part of it, as in pgpool-II",
-            )
-        } else if has_more_words {
-            (lexer::NEEDS_QUOTES, "the text is ignored, as in pgpool-II")
-        } else {
-            return;
-        };
-        let fault = format!("{name}: {fault}");
-        // No file of pgpool-II can depend on a mistake in a parameter that only we have.
-        if matches!(meaning_of(name), Meaning::Param(param, ..) if param.is_new()) {
-            self.errors.push(error_at(place.clone(), fault));
-        } else {
-            self.mistakes.push(Mistake { place: place.clone(), fault, effect });
-        }
-    }
-
-    /// Reports a name without a value. pgpool-II takes a bare `enable_pool_hba` or `ssl` as on, and refuses a missing number.
-    fn without_value(&mut self, name: &str, place: FilePosition) {
-        let fault = format!("{name} has no value");
-        let setting = |value: &str| Setting {
-            name: name.to_owned(),
-            value: value.to_owned(),
-            quoting: Quoting::None,
-            place: place.clone(),
-        };
-        let effect = match meaning_of(name) {
-            // It may be a misspelt switch, so it is reported like any other unknown name.
-            Meaning::Unknown(_) => return self.settings.push(setting("")),
-            Meaning::Param(param, ..) if param.is_switch_of_pgpool() => {
-                self.settings.push(setting("on"));
-                TAKEN_AS_ON
-            }
-            Meaning::Param(param, ..)
-                if !matches!(param.spec.kind, Kind::Text { .. } | Kind::List { .. }) =>
-            {
-                return self.errors.push(error_at(place, fault));
-            }
-            _ => "the line is ignored",
-        };
-        self.mistakes.push(Mistake { place, fault, effect });
-    }
-
-    fn include(&mut self, name: &str, place: FilePosition, depth: usize) {
-        if self.has_include_cycle {
-            return;
-        }
-        if depth == MAX_INCLUDE_DEPTH {
-            self.has_include_cycle = true;
-            self.errors.push(error_at(
-                place,
-                format!("files include each other more than {MAX_INCLUDE_DEPTH} levels"),
-            ));
-            return;
-        }
-        let path = place.file.parent().unwrap_or(Path::new("")).join(name);
-        match (self.read)(&path) {
-            Ok(text) => self.read_text(&text, &path, depth + 1),
-            Err(reason) => self.errors.push(error_at(place, unreadable(&path, &reason).text)),
-        }
-    }
-}
-
-fn error_at(place: FilePosition, text: String) -> ConfigError {
-    ConfigError { place: Some(place), text }
-}
-
-/// Second stage: interprets settings.
+/// Interprets the settings.
 pub(super) struct ConfigBuilder {
     pub(super) config: Config,
     places: HashMap<(&'static str, Option<usize>), FilePosition>,

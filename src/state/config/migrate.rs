@@ -6,7 +6,8 @@ use std::io;
 use std::path::Path;
 
 use super::lexer::{self, Line};
-use super::load::{self, Loaded, parse_text};
+use super::lines::unreadable;
+use super::load::{Loaded, parse_text};
 use super::names::Meaning;
 use super::{ConfigError, FilePosition, InvalidConfig, Note, reload};
 use base::sys::{command_user, user_file};
@@ -25,7 +26,7 @@ pub struct Migrated {
 /// # Errors
 /// The file cannot be read, or the configuration is invalid.
 pub fn migrate(path: &Path) -> Result<Migrated, InvalidConfig> {
-    let bytes = user_file::read(path).map_err(|error| load::unreadable(path, &error))?;
+    let bytes = user_file::read(path).map_err(|error| unreadable(path, &error))?;
     rewrite(&bytes, path, &command_user::read_config)
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod field;
 mod kerberos;
 mod legacy_mode;
 mod lexer;
+mod lines;
 mod lists;
 mod load;
 mod logging;

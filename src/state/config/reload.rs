@@ -5,6 +5,7 @@ use std::path::Path;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::lines::unreadable;
 use super::load::{self, Loaded};
 use super::param::{Change, Param};
 use super::table::PARAMETERS;
@@ -41,7 +42,7 @@ impl Config {
 /// The file cannot be read, or the configuration is invalid.
 pub fn reload(running: &Config, path: &Path) -> Result<Reloaded, InvalidConfig> {
     if let Err(error) = read_config(path) {
-        return Err(load::unreadable(path, &error).into());
+        return Err(unreadable(path, &error).into());
     }
     let loaded = load::load(path)?;
     let lacks_gateway = running.cluster.is_none() && loaded.config.cluster.is_some();
@@ -113,7 +114,7 @@ pub fn pending_changes(
     path: &Path,
     is_privileged: bool,
 ) -> Result<Vec<PendingChange>, InvalidConfig> {
-    read_config(path).map_err(|error| load::unreadable(path, &error))?;
+    read_config(path).map_err(|error| unreadable(path, &error))?;
     let new = load::load(path)?.config;
     let seen = running.as_seen_by(is_privileged);
     let new_seen = new.as_seen_by(is_privileged);
