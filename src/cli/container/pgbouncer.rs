@@ -77,9 +77,6 @@ pub(super) fn read(variables: &mut Variables, options: &mut Options) -> Vec<(Str
             Err(_) => variables.mistakes.push(format!("{variable}: must be a whole number, not \"{value}\"")),
         }
     }
-    if !pool_mode(variables, options).is_some_and(|mode| mode.eq_ignore_ascii_case("session")) {
-        refuse_resets_between_transactions(variables);
-    }
     keep_server_tls(variables, options);
     if options.own_rules.is_none() {
         refuse_stricter_logins(variables);
@@ -134,16 +131,15 @@ fn refuse_stricter_logins(variables: &mut Variables) {
     }
 }
 
-/// Returns the pool mode that takes precedence, if one is set.
-fn pool_mode(variables: &mut Variables, options: &Options) -> Option<String> {
-    let of_option = options.settings.iter().rev().find_map(|setting| setting.strip_prefix("pool_mode="));
-    let own = of_option.or_else(|| variables.peek("PGPOOL_PARAMS_POOL_MODE")).map(str::to_owned);
-    own.or_else(|| find(variables, "pool_mode").map(|(_, mode)| mode))
-}
-
 /// With these values, pgbouncer ends a `SET app.tenant` with its transaction. We keep it until the client disconnects, so the
 /// application's next request on that connection would see the rows of that tenant.
-fn refuse_resets_between_transactions(variables: &mut Variables) {
+///
+/// Session pooling is not affected, so `options` must have the settings from all sources.
+pub(super) fn refuse_resets_between_transactions(variables: &mut Variables, options: &Options) {
+    let pool_mode = options.settings.iter().rev().find_map(|setting| setting.strip_prefix("pool_mode="));
+    if pool_mode.is_some_and(|mode| mode.eq_ignore_ascii_case("session")) {
+        return;
+    }
     let resets = [
         find_value(variables, "server_reset_query_always", &["1"]),
         find_value(variables, "server_lifetime", &ZERO),

@@ -53,6 +53,7 @@ pub(super) fn complete(options: &mut Options, variables: &mut Variables, directo
     settings.extend(options.listen.take().map(|addresses| ("listen_addresses".to_owned(), addresses)));
     settings.extend(options.port.take().map(|port| ("port".to_owned(), port.to_string())));
     options.settings.splice(0..0, settings.iter().map(|(name, value)| format!("{name}={value}")));
+    pgbouncer::refuse_resets_between_transactions(variables, options);
     options.administrator =
         parameters::administrator(variables).map(|(name, password)| (name, Password::new(password)));
     options.allows_plaintext = variables.switch(ALLOW_PLAINTEXT, false);
