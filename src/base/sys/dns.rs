@@ -168,7 +168,7 @@ mod tests {
         let mut random = 1_u64;
         let mut draw = || {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (random >> 11) as f64 / (1_u64 << 53) as f64
+            crate::sys::random::fraction(random)
         };
         let mut heavy = 0;
         for _ in 0..1000 {

@@ -165,7 +165,7 @@ fn draw_gap(rate: f64) -> u64 {
         rate if rate >= 1.0 => 0,
         // Never 0, so the logarithm is finite.
         rate => {
-            let uniform = ((random_id() >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
+            let uniform = 1.0 - base::sys::random::fraction(random_id());
             (uniform.ln() / (-rate).ln_1p()) as u64
         }
     }

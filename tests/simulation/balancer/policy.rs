@@ -25,7 +25,7 @@ pub(super) trait Policy {
 
 /// Returns a random number in 0..1.
 pub(super) fn random_unit(dice: &mut Rng) -> f64 {
-    (dice.next() >> 11) as f64 / (1_u64 << 53) as f64
+    base::sys::random::fraction(dice.next())
 }
 
 /// Number of running statements on each node.

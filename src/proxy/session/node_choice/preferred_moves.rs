@@ -60,7 +60,7 @@ use std::time::Instant;
 use super::NodeChooser;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
-use crate::session::worker_state::LONGEST_MOVE_WAIT;
+use crate::session::worker_state::{LONGEST_MOVE_WAIT, MoveOutcome};
 use base::types::NodeId;
 use routing::route::InfoQuery;
 
@@ -85,6 +85,7 @@ pub(super) struct MoveWait {
     pub(super) commit: u64,
     since: Instant,
     proven_at: Option<Instant>,
+    has_queried_standby: bool,
 }
 
 impl PreferredMoves {
@@ -104,9 +105,11 @@ impl PreferredMoves {
     pub(super) fn on_request_finished(&mut self, ctx: &mut Ctx<'_>, seen: Option<u64>) {
         // Only now is the duration of the read known, which tells whether the wait before it was in proportion.
         let shared = &mut *ctx.shared;
-        if let Some(MoveWait { standby, since, proven_at: Some(proven_at), .. }) = self.wait.take() {
-            let credit = shared.observed.move_credit_mut();
-            credit.record(standby, proven_at - since, Some(shared.now - proven_at), shared.now);
+        if let Some(MoveWait { standby, since, proven_at: Some(proven_at), has_queried_standby, .. }) =
+            self.wait.take()
+        {
+            let outcome = MoveOutcome::Moved { read: shared.now - proven_at, has_queried_standby };
+            shared.observed.move_credit_mut().record(standby, proven_at - since, outcome, shared.now);
         }
 
         // Each position query and each commit takes a number. More than one number since the previous request means either that
@@ -170,7 +173,10 @@ impl NodeChooser {
             None => ctx.shared.observed.move_credit_mut().admit(standby, now).then_some(now)?,
         };
         self.positions.has_move_wait = true;
-        self.reads.preferred.wait = Some(MoveWait { standby, commit, since, proven_at: None });
+        // The standby is queried after the primary, so the last query tells.
+        let has_queried_standby = queried == standby;
+        self.reads.preferred.wait =
+            Some(MoveWait { standby, commit, since, proven_at: None, has_queried_standby });
         Some(true)
     }
 
@@ -182,7 +188,12 @@ impl NodeChooser {
         let now = ctx.shared.now;
         self.reads.preferred.wait = is_proven.then_some(MoveWait { proven_at: Some(now), ..wait });
         if !is_proven {
-            ctx.shared.observed.move_credit_mut().record(wait.standby, now - wait.since, None, now);
+            ctx.shared.observed.move_credit_mut().record(
+                wait.standby,
+                now - wait.since,
+                MoveOutcome::Stayed,
+                now,
+            );
         }
     }
 

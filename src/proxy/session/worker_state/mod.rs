@@ -57,6 +57,7 @@ use waiting_moves::WaitingMoves;
 pub(super) use endpoint::{Endpoint, NodePolicy};
 pub(super) use limit_schedule::SHORTEST_TICK;
 pub(super) use lock_waits::LockState;
+pub(super) use move_credit::MoveOutcome;
 pub(super) use observed::Move;
 pub(super) use position_queries::WaitingRead;
 pub(crate) use process_ids::FIRST_SESSION_PID;
@@ -351,7 +352,7 @@ impl Random {
 
     /// Returns a uniformly distributed number in 0..1.
     pub fn uniform(&mut self) -> f64 {
-        (self.bits() >> 11) as f64 / (1u64 << 53) as f64
+        base::sys::random::fraction(self.bits())
     }
 }
 

@@ -3,6 +3,9 @@
 //!
 //! It does not pay if the standby is usually behind, or if the answers take much longer than the reads, as with a primary in another
 //! region. So each standby has a credit. A move after a short wait adds to it, and a long or failed wait subtracts from it.
+//! A move that also had to query the standby's position leaves the credit as it is. Under frequent writes most moves need that second
+//! query, and they then cost more than the misses that they avoid.
+//!
 //! When the credit is used up, only an occasional read waits, to find out whether things have changed.
 
 use std::time::{Duration, Instant};
@@ -24,6 +27,17 @@ const FULL_CREDIT: u32 = 64;
 const TRIAL_INTERVAL: Duration = Duration::from_millis(250);
 /// After a long wait, the next trial is delayed by this many times its duration.
 const PAUSES_PER_WAIT: u32 = 20;
+
+/// How a wait for a move has ended.
+#[derive(Clone, Copy)]
+pub(crate) enum MoveOutcome {
+    /// The read has moved, and has then taken the time `read`.
+    Moved {
+        read: Duration,
+        has_queried_standby: bool,
+    },
+    Stayed,
+}
 
 /// The credits of the standbys in one worker.
 #[derive(Default)]
@@ -61,17 +75,19 @@ impl MoveCredit {
         self.accounts.iter().any(|account| account.standby == standby && account.credit >= AMPLE_CREDIT)
     }
 
-    /// Records a wait. `read` is the duration of the read after its move, and `None` if it could not move.
-    pub(crate) fn record(&mut self, standby: NodeId, waited: Duration, read: Option<Duration>, now: Instant) {
+    /// Records a wait.
+    pub(crate) fn record(&mut self, standby: NodeId, waited: Duration, outcome: MoveOutcome, now: Instant) {
         let account = self.account(standby, now);
-        account.credit = match read {
-            Some(read) if waited <= SHORT_WAIT + read * READ_TIMES_PER_WAIT => {
-                FULL_CREDIT.min(account.credit + 1)
+        account.credit = match outcome {
+            MoveOutcome::Moved { read, .. } if waited > SHORT_WAIT + read * READ_TIMES_PER_WAIT => {
+                account.credit.saturating_sub(1)
             }
-            Some(_) => account.credit.saturating_sub(1),
+            // A trial nearly always needs the standby's position, because nobody has asked for it lately.
+            MoveOutcome::Moved { has_queried_standby: true, .. } => account.credit.max(1),
+            MoveOutcome::Moved { .. } => FULL_CREDIT.min(account.credit + 1),
             // The queried node hangs, or its pool is blocked, so each further read would lose the same time.
-            None if waited >= LONGEST_MOVE_WAIT => 0,
-            None => account.credit.saturating_sub(FAILURE_COST),
+            MoveOutcome::Stayed if waited >= LONGEST_MOVE_WAIT => 0,
+            MoveOutcome::Stayed => account.credit.saturating_sub(FAILURE_COST),
         };
         if account.credit == 0 {
             account.next_trial = account.next_trial.max(now + TRIAL_INTERVAL.max(waited * PAUSES_PER_WAIT));
@@ -96,7 +112,8 @@ mod tests {
         for _ in 0..1000 {
             *now += Duration::from_millis(1);
             if credit.admit(1, *now) {
-                credit.record(1, waited, read, *now);
+                let moved = |read| MoveOutcome::Moved { read, has_queried_standby: false };
+                credit.record(1, waited, read.map_or(MoveOutcome::Stayed, moved), *now);
                 waits += 1;
             }
         }
@@ -112,6 +129,20 @@ mod tests {
         assert_eq!(count_waits(&mut credit, &mut now, SHORT, None), 4);
         assert!(!credit.is_ample(1) && credit.admit(2, now));
         assert!(count_waits(&mut credit, &mut now, SHORT, Some(SHORT)) >= 750);
+    }
+
+    #[test]
+    fn moves_that_query_the_standby_do_not_make_up_for_failures() {
+        for has_queried_standby in [false, true] {
+            let (mut credit, now) = (MoveCredit::default(), Instant::now());
+            let moved = MoveOutcome::Moved { read: SHORT, has_queried_standby };
+            for outcome in [moved, moved, moved, moved, MoveOutcome::Stayed].repeat(20) {
+                credit.record(1, SHORT, outcome, now);
+            }
+            assert_eq!(credit.admit(1, now), !has_queried_standby);
+            credit.record(1, SHORT, moved, now);
+            assert!(credit.admit(1, now), "a successful trial lets the reads wait again");
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::weights;
 use crate::route::adaptive::Candidate;
+use base::sys::random::{fraction, mix};
 use base::types::NodeId;
 use state::shm::stable_hash;
 use state::view::ClusterView;
@@ -77,16 +78,4 @@ impl Spot {
     pub fn part(self) -> f32 {
         fraction(self.hash) as f32
     }
-}
-
-/// Converts 64 bits to a number in 0..1.
-fn fraction(bits: u64) -> f64 {
-    (bits >> 11) as f64 / (1_u64 << 53) as f64
-}
-
-/// Makes each bit of the result depend on all bits of the argument (the last step of SplitMix64).
-fn mix(bits: u64) -> u64 {
-    let bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    bits ^ (bits >> 31)
 }
