@@ -88,7 +88,7 @@ mod hosts {
     #[test]
     fn long_read_waits_for_the_first_standby_but_not_for_ever() {
         let cluster = lagging_cluster();
-        let balancer = Balancer::start(Conf::of(&cluster).weights([100, 1, 1]));
+        let mut balancer = Balancer::start(Conf::of(&cluster).weights([100, 1, 1]));
         balancer.wait_roles();
         let mut client = Client::connect(&balancer.target("postgres"));
         let simple = |client: &mut Client| client.query_value(REPORT);
@@ -102,6 +102,16 @@ mod hosts {
         for read in [simple, as_jdbc] {
             wait::until_equal(1, || node_after_write(&cluster, &mut client, read));
         }
+        drop(client);
+        balancer.stop();
+        balancer.start_again(&[]);
+        balancer.wait_roles();
+        let mut client = Client::connect(&balancer.target("postgres"));
+        wait::until_true("the read to be known as long after a restart, before it has run again", || {
+            let rule = client.query(&format!("PGPOOL EXPLAIN ROUTE {REPORT}")).column("rule");
+            rule == ["long_read"] || rule == ["catch_up"]
+        });
+
         pause_replay(&cluster);
         client.query_value(WRITE);
         let explained = client.query(&format!("PGPOOL EXPLAIN ROUTE {REPORT}"));

@@ -13,8 +13,10 @@ use admin::ipc::message::Answer;
 use base::sys::{clock, state_file};
 use base::types::NodeId;
 use routing::route;
-use routing::route::adaptive::{AdaptiveSettings, MAX_STATE, StateError, server_lines};
-use state::config::{CachePlacement, Config};
+use routing::route::adaptive::{
+    AdaptiveSettings, MAX_STATE, StateError, export_other_facts, import_other_facts, server_lines,
+};
+use state::config::Config;
 use state::shm::{EventKind, PlacementState};
 
 /// Interval for saving the state.
@@ -25,10 +27,6 @@ const SCORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Health score (0 to 1) below which a node counts as failing, until it exceeds `HEALTHY`.
 const FAILING: f64 = 0.5;
 const HEALTHY: f64 = 0.75;
-
-/// A line of the saved state which says that reads were being placed. Without it, a restart would scatter the reads until the
-/// misses had been measured again. Release 1.4.0 refuses new kinds of lines, and takes this one for a class without measurements.
-const PLACEMENT_LINE: &str = "class 706c6163656d6e74 all 0 0\n";
 
 /// State file and schedule.
 pub(super) struct AdaptiveStateFile {
@@ -88,9 +86,7 @@ impl Supervisor {
         match model.import(&settings, &text, clock::monotonic_micros()) {
             Ok(()) => {
                 model.forget_other_servers(&text, &self.config.node_addresses());
-                if text.contains(PLACEMENT_LINE) {
-                    self.segment.placement.set_state(PlacementState::Active);
-                }
+                import_other_facts(&self.segment, &text);
                 base::log!(Log, "loaded the state of adaptive routing from {}", path.display());
             }
             Err(error) => {
@@ -175,13 +171,9 @@ impl Supervisor {
         if self.service_owner != ServiceOwner::Current || !settings.must_measure_statements() {
             return;
         }
-        let mut text =
-            model.export(&settings, clock::monotonic_micros()) + &server_lines(&self.config.node_addresses());
-        if self.config.cache_placement() == CachePlacement::On
-            && self.segment.placement.state() == PlacementState::Active
-        {
-            text += PLACEMENT_LINE;
-        }
+        let text = model.export(&settings, clock::monotonic_micros())
+            + &server_lines(&self.config.node_addresses())
+            + &export_other_facts(&self.segment);
         self.file_writer.replace(FileUpdate {
             path,
             content: text.into_bytes(),
@@ -196,6 +188,7 @@ impl Supervisor {
             model.reset();
         }
         self.segment.placement.set_state(PlacementState::Unknown);
+        self.segment.long_reads.forget();
         self.save_adaptive_state();
         self.note_event(EventKind::Ai, "reset", "requested by an operator");
         Answer::Done

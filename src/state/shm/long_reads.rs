@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Key | fingerprint, in all databases; for all workers |
 //! | Source | successful executions, from the first one that has taken `LONG` |
-//! | End | with the program; one short execution makes the read count as short |
+//! | End | one short execution makes the read count as short; adaptive load balancing saves the others over a restart |
 //! | If full | a long read displaces the one in its cell, which is then balanced like any read until it has run again |
 //!
 //! The measurements of adaptive load balancing cannot serve this purpose: they forget a statement that runs once an hour.
@@ -38,6 +38,17 @@ pub struct LongRead {
     pub is_repeatable: bool,
 }
 
+impl LongRead {
+    #[inline(always)]
+    fn of_cell(cell: u64) -> Option<LongRead> {
+        let millis = cell & MILLIS_BITS;
+        (millis >= LONG_MILLIS).then(|| LongRead {
+            duration: Duration::from_millis(millis),
+            is_repeatable: cell & REPEATABLE_BIT != 0,
+        })
+    }
+}
+
 region! {
     /// Written by any worker. One of two concurrent updates may be lost.
     pub struct LongReads(_) {
@@ -49,9 +60,20 @@ impl LongReads {
     /// Returns what is known about the read with this fingerprint, if it is long.
     #[inline(always)]
     pub fn get(&self, fingerprint: u64) -> Option<LongRead> {
-        let cell = self.cell_of(fingerprint).filter(|cell| cell & MILLIS_BITS >= LONG_MILLIS)?;
-        let duration = Duration::from_millis(cell & MILLIS_BITS);
-        Some(LongRead { duration, is_repeatable: cell & REPEATABLE_BIT != 0 })
+        LongRead::of_cell(self.cell_of(fingerprint)?)
+    }
+
+    /// Returns all long reads. Of each fingerprint, only the bits that identify it here are set.
+    pub fn all(&self) -> impl Iterator<Item = (u64, LongRead)> {
+        let cells = (0..).zip(self.cells.iter().map(Word::get));
+        cells.filter_map(|(index, cell): (u64, u64)| {
+            Some(((cell >> 32 << 32) | index, LongRead::of_cell(cell)?))
+        })
+    }
+
+    /// Forgets all reads.
+    pub fn forget(&self) {
+        self.cells.iter().for_each(|cell| cell.set(0));
     }
 
     /// True if an execution that has taken this time should be passed to [`Self::note`].

@@ -3,7 +3,7 @@
 //! Each line has fields separated by blanks: `pgbalancer-ai 1 <nodes>`, `typical <mean>`, `node <number>
 //! <name> <mean>`, `class <key> <node or all> <mean>`, `group <number> <node or all> <mean>`; a mean is its
 //! value and its weight. Running statements, errors and counters are not saved, because they mean nothing
-//! after a restart. Release 1.4.0 refuses a text with any other kind of line; `servers.rs` shows a way around that.
+//! after a restart. Release 1.4.0 refuses a text with any other kind of line; `servers.rs` and `other_facts.rs` show a way around that.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -132,7 +132,8 @@ impl<'a> Model<'a> {
             |(_, line): &(usize, &str)| KINDS.iter().any(|kind| line.split(' ').next() == Some(kind));
         let items = (2..).zip(lines).filter(is_known).map(item).collect::<Result<Vec<_>, _>>()?;
         self.reset();
-        for (item, mean) in items {
+        // A line without weight is no measurement, and must not take the slot of one.
+        for (item, mean) in items.into_iter().filter(|(_, mean)| mean.weight > 0.0) {
             let store = |word: Option<&AtomicU64>| {
                 if let Some(word) = word {
                     word.store(mean.encode(), Ordering::Relaxed);
