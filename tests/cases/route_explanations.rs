@@ -57,6 +57,27 @@ fn explanation_names_rules_and_missing_facts() {
     assert!(rules["rules"].as_array().unwrap().iter().all(|rule| rule["matched"] == 0), "{rules}");
 }
 
+/// The explanation needs the primary's WAL position, and so the only connection. It then answers without a server.
+#[test]
+fn session_is_idle_after_an_explanation_that_has_waited() {
+    let fixture = Fixture::new("explanation_waits", |conf| {
+        let conf = reads_on_node_1(conf).set("rest_api_enabled", "on").set("read_after_write", "strict");
+        conf.set("num_init_children", "1").set("default_pool_size", "1")
+    });
+    let waits = || {
+        let report = get(&fixture.balancer, "/api/v1/sessions").success_json();
+        report["sessions"].as_array().unwrap().iter().filter(|it| it["wait"] == "connection").count()
+    };
+    let [mut holder, mut asker] = [fixture.client(), fixture.client()];
+    asker.query("TABLE t").succeeded();
+    holder.run(&["BEGIN", "UPDATE t SET n = 2"]);
+    asker.simple("PGPOOL EXPLAIN ROUTE TABLE t").send();
+    wait::until_equal(1, waits);
+    holder.run(&["COMMIT"]);
+    asker.read_until_ready().succeeded();
+    wait::until_equal(0, waits);
+}
+
 #[test]
 fn session_with_a_long_statement_shows_that_it_is_cut() {
     let fixture = Fixture::new("shortened", |conf| conf.set("rest_api_enabled", "on"));

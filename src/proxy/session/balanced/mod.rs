@@ -321,7 +321,8 @@ impl Balanced {
         if self.core.requests.is_replaying() {
             self.failover.note_replayed_bytes(&mut self.core.requests, bytes);
         }
-        if ctx.client.end_message() {
+        // A request that we answer ourselves may have waited for a connection, too, because it needed an internal query.
+        if ctx.client.end_message() || (ctx.client.has_waited() && self.core.requests.is_all_answered()) {
             ctx.hide_wait(self.core.state.status());
         }
     }
