@@ -61,8 +61,9 @@ pub struct StatementCost {
     pub node_id: NodeId,
     /// Learned duration without waiting, in milliseconds; null if the read has not run there.
     pub learned_ms: Option<f64>,
-    /// Share of this read that the node would get now, unless the read needs the primary; 0 to 1.
-    pub share: f64,
+    /// Share of this read that the node would get now, unless the read needs the primary; 0 to 1. Null while the cache placement
+    /// chooses the nodes by the data of each read.
+    pub share: Option<f64>,
     /// True if the node is avoided because this read is slow there.
     pub is_slow: bool,
 }
@@ -70,7 +71,8 @@ pub struct StatementCost {
 /// Returns the whole report.
 pub fn adaptive_report(context: &Context<'_>) -> AdaptiveReport {
     let balancing = Balancing::read(context);
-    AdaptiveReport { statements: statement_costs(context, &balancing), ..summarize(context, &balancing) }
+    let summary = summarize(context, &balancing);
+    AdaptiveReport { statements: statement_costs(context, &balancing, summary.placement.active), ..summary }
 }
 
 /// Returns the report without its statements, whose texts are expensive to collect.
@@ -78,7 +80,7 @@ pub fn adaptive_summary(context: &Context<'_>) -> AdaptiveReport {
     summarize(context, &Balancing::read(context))
 }
 
-fn statement_costs(context: &Context<'_>, balancing: &Balancing) -> Vec<StatementCosts> {
+fn statement_costs(context: &Context<'_>, balancing: &Balancing, is_placing: bool) -> Vec<StatementCosts> {
     let known = if balancing.busiest.is_empty() { Vec::new() } else { statements(context) };
     let row = |class: &ClassCosts| {
         let fingerprint = StatementFingerprint(class.key).to_string();
@@ -89,12 +91,16 @@ fn statement_costs(context: &Context<'_>, balancing: &Balancing) -> Vec<Statemen
             || balancing.view.nodes.iter().filter_map(|node| Some((node.id, class.nodes.get(node.id)?)));
         let texts = costs().map(|(node, cost)| {
             let time = cost.micros.map_or_else(|| "unknown".to_owned(), millis);
-            format!("{node}: {time} ({})", percent(cost.share))
+            if is_placing {
+                format!("{node}: {time}")
+            } else {
+                format!("{node}: {time} ({})", percent(cost.share))
+            }
         });
         let nodes = costs().map(|(node_id, cost)| StatementCost {
             node_id,
             learned_ms: cost.micros.map(|micros| micros.round() / 1000.0),
-            share: cost.share,
+            share: (!is_placing).then_some(cost.share),
             is_slow: cost.better_micros.is_some(),
         });
         Some(StatementCosts {

@@ -230,7 +230,7 @@ impl Balancing {
         if is_high {
             return (ShareReason::TakesOver, "takes over reads from other nodes".to_owned());
         }
-        let text = "gets less than its weight, possibly because of load, lag, a rule or a recent outage";
+        let text = "gets less than its weight, possibly because of load, lag, a rule, the cache placement or a recent outage";
         (ShareReason::Other, text.to_owned())
     }
 }

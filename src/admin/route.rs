@@ -46,14 +46,17 @@ report! {
         reason: String => bctl(5, "Reason"),
         /// Nodes that could serve this read. For a statement that is not load balanced, the nodes that share other reads.
         candidates: Vec<NodeId> => bctl(6, "Candidates"),
+        /// The candidate that the cache placement prefers, because it should have the data of this read in its cache. Null
+        /// unless reads are being placed, or if that depends on the value of a parameter.
+        placed_on: Option<NodeId> => bctl(7, "Placed On").optional(),
         /// For a load-balanced read, why each other node would not get it.
-        passed_over: Vec<String> => bctl(7, "Passed Over").optional(),
+        passed_over: Vec<String> => bctl(8, "Passed Over").optional(),
         /// Names of the rules for statements that apply.
-        statement_rules: Vec<String> => bctl(8, "Statement Rules").optional(),
+        statement_rules: Vec<String> => bctl(9, "Statement Rules").optional(),
         /// Adaptive scores of the candidates; empty without adaptive load balancing.
         scores: Vec<NodeScore>,
         /// Facts that were missing, and what was assumed in their place, such as the database if the request has none.
-        assumed: Vec<String> => bctl(9, "Assumed"),
+        assumed: Vec<String> => bctl(10, "Assumed"),
     }
 }
 

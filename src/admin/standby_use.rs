@@ -112,12 +112,12 @@ fn obstacle_of_rule(rule: &ForcingRule, reads: u64, statements: &[StatementRepor
     let share = rule.reads as f64 / reads as f64;
     let cause = route::describe_rule(rule.number);
     // Only the statistics of a statement have the name of its table or function.
-    let detail = example.filter(|(_, it)| it.text != cause).map(|(_, it)| format!(" (mostly: {})", it.text));
+    let named = example.filter(|(_, it)| it.text != cause).map(|(_, it)| format!("for example, {}", it.text));
     let remedy = route::remedy(rule.name);
     let obstacle = Obstacle {
         name: rule.name.to_owned(),
         share,
-        explanation: explanation(share, &format!("{cause}{}", detail.unwrap_or_default())),
+        explanation: explanation(share, &named.unwrap_or(cause)),
         remedy: remedy.unwrap_or("No setting moves these reads. PGPOOL EXPLAIN ROUTE tells more.").to_owned(),
         fingerprint: example.and_then(|(statement, _)| statement.fingerprint.clone()),
     };

@@ -2,8 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::json;
+
 use super::rest_sessions::bctl;
 use crate::harness::balancer::Conf;
+use crate::harness::rest::post;
 use crate::harness::{Balancer, Client, shared, wait};
 
 const SCHEMA: &str = "CREATE TABLE accounts (id int PRIMARY KEY, filler char(84));
@@ -21,7 +24,8 @@ fn neighbouring_keys_are_read_on_one_node_in_each_protocol() {
     let database = cluster.database("placement");
     cluster.prepare(&database, SCHEMA);
     let conf = Conf::of(cluster).set("ai_cache_placement", "always").set("rest_api_enabled", "on");
-    let balancer = Balancer::start(conf);
+    // The writes of other tests on this cluster would keep a monotonic session from changing its node.
+    let balancer = Balancer::start(conf.set("monotonic_reads", "off"));
     let mut client = Client::connect(&balancer.target(&database));
     client.parse("named", READ).sync().send().read_until_ready().succeeded();
 
@@ -37,6 +41,20 @@ fn neighbouring_keys_are_read_on_one_node_in_each_protocol() {
         blocks.iter().all(|ports| ports.len() == 1) && BTreeSet::from_iter(blocks).len() == 3
     });
 
+    wait::until_true("each interface to name the node of each block", || {
+        (16..22).map(|block| block * 1024).all(|id: usize| {
+            let sql = READ.replace("$1", &id.to_string());
+            let by_api =
+                post(&balancer, "/api/v1/route", &json!({"sql": sql, "database": database}).to_string())
+                    .success_json();
+            let by_sql = client.query(&format!("PGPOOL EXPLAIN ROUTE {sql}")).column("placed_on");
+            let node = cluster.node_of_port(&read(&mut client, id));
+            by_api["placed_on"] == node
+                && by_api["scores"][node]["share"] == 1.0
+                && by_sql == [node.to_string()]
+        })
+    });
+
     wait::until_true("the report to show the table and the hit rates", || {
         (1..100).for_each(|id| drop(read(&mut client, id * 300)));
         client.query("SHOW POOL_PLACEMENT").column("tables") == ["public.accounts"]
@@ -44,6 +62,11 @@ fn neighbouring_keys_are_read_on_one_node_in_each_protocol() {
     });
     let shown = bctl(&balancer, &["ai"]).succeeded().out;
     assert!(shown.contains("Cache Placement: yes") && shown.contains("split by value"), "{shown}");
+    assert_eq!(
+        client.query(&format!("PGPOOL EXPLAIN ROUTE {READ}")).column("placed_on"),
+        [""],
+        "the value is unknown"
+    );
 }
 
 mod long {

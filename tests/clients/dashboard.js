@@ -340,6 +340,20 @@ async function onlyOperatorsSeeFindings(page) {
   }
 }
 
+async function ruleNamesNodesAndLag(page) {
+  await press(page.getByRole('row', { name: /max.*stock/ }), 'Limit');
+  await page.getByLabel('Choose its nodes').check();
+  await page.getByLabel(`${NODE[2]} (standby)`).check();
+  await page.getByLabel('Seconds that reads may lag').fill('60');
+  await page.getByLabel('Let a read fail').check();
+  await checkAccessibility(page, 'rule with nodes');
+  await shoot(page, 'rule');
+  await confirm(page, 'Apply rule');
+  await open(page, 'statements');
+  await see(page.getByRole('region', { name: 'Rules' }), `on ${NODE[2]}, up to 60 s behind, never on the primary`);
+  await open(page, 'cluster');
+}
+
 async function ownErrorsAreCounted(page) {
   await press(page.getByRole('row', { name: /max.*stock/ }), 'Limit');
   await page.getByLabel('Reject it').check();
@@ -499,7 +513,7 @@ const SCENARIOS = {
   ],
   incident: [operatorLogsIn, floodIsExplained, firstStatementIsLimited, statementsAreExplainedAndSorted],
   application: [operatorLogsIn, firstStatementIsLimited],
-  changes: [operatorLogsIn, greenNeedsAllReports, onlyOperatorsSeeFindings, ownErrorsAreCounted, eachChangeOfThePrimaryIsOneEvent],
+  changes: [operatorLogsIn, greenNeedsAllReports, onlyOperatorsSeeFindings, ruleNamesNodesAndLag, ownErrorsAreCounted, eachChangeOfThePrimaryIsOneEvent],
 };
 
 async function main() {

@@ -85,7 +85,7 @@ function Costs({ data }: { data: Balancing }) {
                 {nodes.map(({ learned_ms, share, is_slow }) => (
                   <td class={is_slow ? 'slow' : ''}>
                     {millis(learned_ms)}
-                    <small>{is_slow ? `slow, gets ${percent(share)}` : `gets ${percent(share)}`}</small>
+                    <small>{[is_slow && 'slow', share !== null && `gets ${percent(share)}`].filter(Boolean).join(', ')}</small>
                   </td>
                 ))}
               </tr>

@@ -587,7 +587,7 @@ export interface Responses {
         is_slow: boolean
         learned_ms: number | null
         node_id: number
-        share: number
+        share: number | null
       }>
       text: string
     }>
@@ -715,6 +715,7 @@ export interface Responses {
     node: number | null
     node_name: string | null
     passed_over: Array<string>
+    placed_on: number | null
     reason: string
     rule: string
     scores: Array<{

@@ -118,6 +118,7 @@ function RouteResult({ route, nodes }: { route: Route; nodes: Node[] }) {
         </p>
       )}
       {isBalanced && isShared && <p>Nodes that can serve it: {route.candidates.map(nameOf).join(', ')}</p>}
+      {route.placed_on !== null && <p>{nameOf(route.placed_on)} is preferred, because it should have this data in its cache.</p>}
       {route.passed_over.map((line) => (
         <p key={line}>Not on {withNames(line)}</p>
       ))}

@@ -38,6 +38,7 @@ pub fn explain_columns() -> Vec<String> {
         "passed_over",
         "statement_rules",
         "assumed",
+        "placed_on",
     ]
     .map(str::to_owned)
     .into()

@@ -45,6 +45,7 @@ pub(super) fn explain_route(
         report.passed_over.join("; "),
         report.statement_rules.join(", "),
         report.assumed.join("; "),
+        report.placed_on.map_or_else(String::new, number),
     ];
     Ok(ConsoleResult::Table { columns: console::explain_columns(), rows: vec![row] })
 }

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::catch_up::restart_round;
-use super::{NodeChooser, Placement};
+use super::{DRAWS, NodeChooser, Placement};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::halt::{Halt, NO_RULE_NODE};
@@ -134,6 +134,15 @@ impl NodeChooser {
             if report.rule != route.reason.rule() && trials.has_only(ctx.view.primary) {
                 report.target = Target::Primary.describe();
             }
+            // The placement only orders the nodes of an ordinary draw, which a rule or the gathering of long reads replaces.
+            if trials.candidates.len() > 1
+                && ![Reason::OperatorRoute, Reason::LongRead, Reason::CatchUp]
+                    .iter()
+                    .any(|it| it.rule() == report.rule)
+            {
+                report.placed_on =
+                    self.placed_node(ctx, core, (query, text)).filter(|it| trials.candidates.contains(it));
+            }
             report.passed_over = explain_other_nodes(ctx, core, (query, text), &trials);
             report.candidates = trials.candidates.into_iter().collect();
         } else {
@@ -141,7 +150,22 @@ impl NodeChooser {
             report.candidates = sharing.map(|it| it.node).collect();
         }
         report.scores = scores(ctx, &report.candidates, (query, text));
+        if let Some(placed) = report.placed_on {
+            report.scores.iter_mut().for_each(|score| score.share = f64::from(score.node_id == placed));
+        }
         Ok(report)
+    }
+
+    /// Returns the node that the cache placement prefers for a read. A single draw could miss it, because it may explore another
+    /// node.
+    fn placed_node(&self, ctx: &mut Ctx<'_>, core: &Core, (query, text): Statement<'_>) -> Option<NodeId> {
+        let class = ctx.shared.class(query, text);
+        let mut trial =
+            NodeChooser { redirect_preference: self.redirect_preference.clone(), ..NodeChooser::default() };
+        (0..DRAWS).find_map(|_| {
+            let node = trial.choose_load_balance_node(ctx, &core.servers, class, Some((query, text)));
+            node.filter(|_| trial.positions.is_preferred)
+        })
     }
 
     /// Chooses the node as for a real statement, but records nothing in the transaction or in the statistics.

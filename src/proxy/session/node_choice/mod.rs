@@ -60,7 +60,7 @@ pub(super) use placement::{Placement, apply_rule};
 pub(super) use resolved_route::{Messages, ResolvedRoute};
 pub(super) use strict_reads::is_strict_read;
 
-/// How often `leave_exhausted_node` repeats the random choice to find a node with a free connection.
+/// How often the random choice is repeated to find a certain node, such as one with a free connection.
 const DRAWS: usize = 16;
 /// Time after which a read that waits for a connection may use another node.
 const MOVE_AFTER: Duration = Duration::from_millis(500);
