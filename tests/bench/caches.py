@@ -10,8 +10,10 @@ import pathlib
 import re
 import statistics
 import subprocess
+import sys
 import time
 
+from accounts import cpu
 from servers import Servers
 from targets import Targets
 
@@ -27,6 +29,7 @@ READ = "SELECT balance FROM {table} WHERE id = :id;\n"
 ONE_TABLE = "\\set id random(1, 530000 / :parts) + :part * 530000 / :parts\n"
 SIX_TABLES = "\\set id random(1, 88000)\n\\set t random(1, 6 / :parts) + :part * 6 / :parts\n"
 READ_OR_WRITE = "\\if random(1, 10) = 1\nUPDATE {table} SET balance = balance + 1 WHERE id = :id;\n\\else\n" + READ + "\\endif\n"
+READ_OR_LOG = "\\if random(1, 100) <= {percent}\nINSERT INTO visits VALUES (:id);\n\\else\n" + READ + "\\endif\n"
 SYSBENCH = "".join(f"\\set t random(1, 16)\n\\set id random(1, 19900)\n\\set last :id + 99\n{text};\n" for text in [
     *["SELECT c FROM sbtest:t WHERE id = :id"] * 10,
     "SELECT c FROM sbtest:t WHERE id BETWEEN :id AND :last",
@@ -36,6 +39,7 @@ SYSBENCH = "".join(f"\\set t random(1, 16)\n\\set id random(1, 19900)\n\\set las
 LOADS = {
     "one table of 2.5 caches": ONE_TABLE + READ.format(table="accounts"),
     "six tables": SIX_TABLES + READ.format(table="accounts:t"),
+    "six tables, an instance for each group": SIX_TABLES + READ.format(table="accounts:t"),
     "data that fits": "\\set id random(1, 160000)\n" + READ.format(table="few_accounts"),
     "one table of 5 caches": "\\set id random(1, 1060000)\n" + READ.format(table="accounts"),
     "newest rows of a tenant": "\\set t random_zipfian(0, 1999, 1.001)\n"
@@ -43,6 +47,8 @@ LOADS = {
     "page of the shop": (HERE / "shop/page.sql").read_text(),
     "10 % writes, one table": ONE_TABLE + READ_OR_WRITE.format(table="accounts"),
     "10 % writes, six tables": SIX_TABLES + READ_OR_WRITE.format(table="accounts:t"),
+    "2 % writes to another table": SIX_TABLES + READ_OR_LOG.format(table="accounts:t", percent=2),
+    "10 % writes to another table": SIX_TABLES + READ_OR_LOG.format(table="accounts:t", percent=10),
     "hot key with half of the reads": "\\set id case when random(0, 1) = 0 then 7 else random(1, 530000) end\n" + READ.format(table="accounts"),
     "hot set that moves": "\\set step :step + 1\n\\set id (:step * 20 + random(1, 320000)) % 1060000\n" + READ.format(table="accounts"),
     "reads of sysbench, 16 tables": SYSBENCH,
@@ -50,6 +56,7 @@ LOADS = {
                               "SELECT i.id, c.name FROM tenant:t.invoices i JOIN tenant:t.clients c ON c.id = i.client_id WHERE c.id = :id;\n",
 }
 FIRST_LOAD, FITTING_LOAD, NODE_LOSS = "one table of 2.5 caches", "data that fits", "loss of a node"
+SEVERAL_INSTANCES = "six tables, an instance for each group"
 
 
 class Site:
@@ -62,9 +69,13 @@ class Site:
         self.targets.pgbouncer_more = ["[databases]", *(f"node{id} = host=127.0.0.1 port={port} dbname=bench"
                                                         for id, port in enumerate(servers.ports))]
         self.script = servers.directory / "load.sql"
-        self.ports = {}
+        # The ports of each target's instances, and their processes.
+        self.ports, self.roots = {}, {}
         library = servers.directory / "slow_disk.so"
-        self.environment = {**os.environ, "LD_PRELOAD": str(library)}
+        self.counter = servers.directory / "pages"
+        self.counter.write_bytes(bytes(8))
+        self.counter.chmod(0o666)
+        self.environment = {**os.environ, "LD_PRELOAD": str(library), "SLOW_DISK_COUNTER": str(self.counter)}
         subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, HERE / "floor/slow_disk.c"], check=True)
         subprocess.run([f"{servers.bin}/psql", "-X", "-q", "-v", "ON_ERROR_STOP=1", *servers.at(servers.ports[0]), "-f", HERE / "caches.sql",
                         "-f", HERE / "shop/schema.sql", "-c", "VACUUM FREEZE", "bench"], check=True, stdout=subprocess.DEVNULL)
@@ -74,22 +85,29 @@ class Site:
         servers.catch_up()
 
     @contextlib.contextmanager
-    def running(self, names, script):
+    def running(self, names, script, instances=1):
         """Starts the targets for a load, so that they have learned nothing."""
         self.script.write_text(script)
+        # Instances without a member channel change to this mode when they notice each other.
+        self.targets.more = ["read_after_write = strict"] if instances > 1 else []
         with contextlib.ExitStack() as stack:
             for name in names:
-                ports, _ = ([self.ports["pgbouncer"]], []) if name == "hand" else stack.enter_context(self.targets.running(name, 12))
-                if not ports:
+                if name == "hand":
+                    self.ports[name], self.roots[name] = self.ports["pgbouncer"], self.roots["pgbouncer"]
+                    continue
+                # Each instance needs a name of its own for its files.
+                started = [stack.enter_context(self.targets.running(name + "-further" * number, 12)) for number in range(instances)]
+                if not all(ports for ports, _ in started):
                     raise RuntimeError(f"could not start {TITLES[name]}")
-                self.ports[name] = ports[0]
+                self.ports[name], self.roots[name] = ([part[0] for part in parts] for parts in zip(*started))
             yield
 
     def start_clients(self, name, seconds):
         def start(group):
             part, parts = (group, GROUPS) if name == "hand" else (0, 1)
             database = f"node{group}" if name in ("pgbouncer", "hand") else "bench"
-            return subprocess.Popen([f"{self.servers.bin}/pgbench", *self.servers.at(self.ports[name]), "-n", "-c", str(CLIENTS), "-P", "1",
+            port = self.ports[name][group % len(self.ports[name])]
+            return subprocess.Popen([f"{self.servers.bin}/pgbench", *self.servers.at(port), "-n", "-c", str(CLIENTS), "-P", "1",
                                      "-T", str(seconds), "-f", self.script, f"-Dpart={part}", f"-Dparts={parts}", "-Dstep=0", database],
                                     stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
         return [start(group) for group in range(GROUPS)]
@@ -105,7 +123,7 @@ class Site:
         return subprocess.run(self.servers.psql(port, text, "bench"), check=True, capture_output=True, text=True).stdout
 
     def misses(self):
-        return sum(int(self.query(port, "SELECT sum(blks_read) FROM pg_stat_database")) for port in self.servers.ports)
+        return int.from_bytes(self.counter.read_bytes(), sys.byteorder)
 
     def learn(self, limit):
         """Runs the load until pgbalancer places its reads. Returns the seconds, or None if it has not begun within the limit."""
@@ -113,7 +131,7 @@ class Site:
         try:
             while time.monotonic() < began + limit:
                 time.sleep(1)
-                if self.query(self.ports["sample-file"], "SHOW POOL_PLACEMENT"):
+                if all(self.query(port, "SHOW POOL_PLACEMENT") for port in self.ports["sample-file"]):
                     return time.monotonic() - began
             return None
         finally:
@@ -122,17 +140,18 @@ class Site:
                 group.communicate()
 
     def turn(self, name, seconds):
-        """Returns the statements a second, and the pages from disk for 100 statements."""
-        groups = self.start_clients(name, WARM + seconds)
-        # A server process publishes its counters once a second, so they are read between those moments, and whole seconds apart.
-        start = time.monotonic() + WARM - 0.5
-        time.sleep(start - time.monotonic())
-        before = self.misses()
-        time.sleep(start + seconds - time.monotonic())
-        after = self.misses()
+        """Returns the statements a second, the pages from disk for 100 statements, and the CPU time of a statement in µs."""
+        def counters():
+            return self.misses(), cpu(self.roots[name]), cpu(self.servers.pids())
+        groups = self.start_clients(name, WARM + seconds + 1)
+        time.sleep(WARM)
+        before, start = counters(), time.monotonic()
+        time.sleep(seconds)
+        after, end = counters(), time.monotonic()
         statements = len(re.findall("^SELECT", self.script.read_text(), re.MULTILINE))
-        rate = statements * statistics.mean(self.rates(groups)[WARM:])
-        return {"rate": rate, "pages": 100 * (after - before) / seconds / rate}
+        rate = statements * statistics.mean(self.rates(groups)[WARM:WARM + seconds])
+        pages, pooler, server = ((new - old) / (end - start) / rate for new, old in zip(after, before))
+        return {"rate": rate, "pages": 100 * pages, "pooler": 1e6 * pooler, "server": 1e6 * server}
 
     def lose_node(self, name):
         """Stops a standby under load. Returns the mean latency in ms: before that, and in parts of the minute after it."""
@@ -147,18 +166,19 @@ class Site:
 
 
 def compare(site, options, title, names):
-    with site.running(names, LOADS[title]):
+    with site.running(names, LOADS[title], GROUPS if title == SEVERAL_INSTANCES else 1):
         learned = site.learn(20 if title == FITTING_LOAD else LEARNING)
         rounds = [{name: site.turn(name, options.seconds) for name in names} for _ in range(options.rounds)]
-        homes = [line.split("|")[-1] for line in site.query(site.ports["sample-file"], "SHOW POOL_PLACEMENT").splitlines()]
+        homes = [line.split("|")[-1] for line in site.query(site.ports["sample-file"][0], "SHOW POOL_PLACEMENT").splitlines()]
     print(f"\n### {title}: " + (f"placed after {learned:.0f} s" if learned else "not placed"),
           *(f"{homes.count(home)} × {home}" for home in sorted(set(homes))), sep="; ")
-    print("\n| target | statements a second | range | pages from disk per 100 statements |\n|---|--:|--:|--:|")
+    print("\n| target | statements a second | range | pages from disk per 100 statements | pooler, µs | servers, µs |\n|---|--:|--:|--:|--:|--:|")
     found = {}
     for name in names:
-        rates, pages = ([turns[name][key] for turns in rounds] for key in ("rate", "pages"))
-        found[name] = {"rate": statistics.median(rates), "pages": statistics.median(pages)}
-        print(f"| {TITLES[name]} | {found[name]['rate']:,.0f} | {min(rates):,.0f} to {max(rates):,.0f} | {found[name]['pages']:.1f} |", flush=True)
+        rates = [turns[name]["rate"] for turns in rounds]
+        row = found[name] = {key: statistics.median(turns[name][key] for turns in rounds) for key in rounds[0][name]}
+        print(f"| {TITLES[name]} | {row['rate']:,.0f} | {min(rates):,.0f} to {max(rates):,.0f} | {row['pages']:.1f} "
+              f"| {row['pooler']:.0f} | {row['server']:.0f} |", flush=True)
     return found
 
 
@@ -180,7 +200,7 @@ def measure(options, targets):
     with Servers(options.bin, options.cluster, scale=1, settings=["shared_buffers = '32MB'"]) as servers:
         site = Site(servers, targets)
         for title in (title for title in LOADS if re.search(options.loads, title)):
-            can_divide = ":parts" in LOADS[title] and "UPDATE" not in LOADS[title]
+            can_divide = ":parts" in LOADS[title] and "writes" not in title and title != SEVERAL_INSTANCES
             others = ["pgbouncer", "hand"] if can_divide else []
             results[title] = compare(site, options, title, others + programs)
         if re.search(options.loads, NODE_LOSS):

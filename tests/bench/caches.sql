@@ -5,6 +5,7 @@ CREATE FUNCTION pg_temp.create_accounts(name text, rows int) RETURNS void LANGUA
 END $$;
 SELECT pg_temp.create_accounts('accounts', 1060000), pg_temp.create_accounts('few_accounts', 160000);
 SELECT pg_temp.create_accounts('accounts' || n, 88000) FROM generate_series(1, 6) n;
+CREATE TABLE visits (account int);
 
 -- The rows of 2,000 tenants are mixed in one table.
 CREATE TABLE tickets AS SELECT g AS id, abs(hashint4(g / 3)) % 2000 AS tenant, g % 7 AS state, ''::char(200) AS body

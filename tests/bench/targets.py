@@ -101,10 +101,11 @@ class Targets:
             workers = 2 if name.endswith("-2") else 4 if name.endswith("-4") else 1
             lines = [f"num_init_children = {workers}", "sessions_per_child = 2500", "pool_mode = transaction"]
             if name.startswith(("sample-file", "earlier")):
-                lines = ["profile = recommended", f"rest_api_port = {free_port()}"]
+                # `global` is the default, but only as long as no other target has connections to the same primary.
+                lines = ["profile = recommended", f"rest_api_port = {free_port()}", "read_after_write = global"]
             if name.endswith("-unbatched"):
                 lines.append("read_batch_size = 1")
-            if name.endswith("-unplaced"):
+            if "-unplaced" in name:
                 lines.append("ai_cache_placement = off")
             if name.endswith("-pool"):
                 lines = ["num_init_children = 1", "sessions_per_child = 10100", "pool_mode = transaction",
