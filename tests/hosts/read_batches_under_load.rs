@@ -1,8 +1,7 @@
 //! Read batches next to writes, DDL, cancel requests, switchovers and crashes. The variable BATCHED_READS sets the number
 //! of reads.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
@@ -31,14 +30,23 @@ const DDL: [&str; 4] = [
     "DROP INDEX IF EXISTS by_version",
 ];
 
+/// What a reader remembers between its rounds.
+#[derive(Default)]
+struct Reader {
+    /// The version that it has committed last.
+    written: u64,
+    /// True if its current session has the named statement.
+    is_prepared: bool,
+}
+
 /// Sends a read with a unique answer. The number of the client selects the protocol.
-fn send_read(client: &mut Client, number: usize, round: u64, key: &str, token: &str) {
+fn send_read(client: &mut Client, number: usize, reader: &mut Reader, key: &str, token: &str) {
     const TEXT: &str = "SELECT n, $2::bigint, version FROM items WHERE n = $1";
     match number % 3 {
         0 => client.simple(&TEXT.replace("$1", key).replace("$2", token)),
         1 => client.parse("", TEXT).bind("", "", &[key, token]).describe('P', "").execute("", 0).sync(),
         _ => {
-            if round == 0 {
+            if !std::mem::replace(&mut reader.is_prepared, true) {
                 client.parse("read", TEXT).sync().send().read_until_ready().succeeded();
             }
             client.bind("", "read", &[key, token]).describe('P', "").execute("", 0).sync()
@@ -47,16 +55,19 @@ fn send_read(client: &mut Client, number: usize, round: u64, key: &str, token: &
     .send();
 }
 
-/// Reads a row, and checks the answer. `written`: the version that the client has committed last.
-fn read_row(client: &mut Client, number: usize, round: u64, written: &AtomicU64) -> Result<(), WorkError> {
+/// Reads a row, and checks the answer.
+fn read_row(client: &mut Client, number: usize, round: u64, reader: &mut Reader) -> Result<(), WorkError> {
     let (is_writer, is_canceller) = (number < WRITERS, number >= READERS - CANCELLERS);
     let key = if is_writer { number as u64 } else { (number as u64 + round * 7) % 100 }.to_string();
     if is_writer && round % 20 == 19 {
         let update = format!("UPDATE items SET version = version + 1 WHERE n = {key} RETURNING version");
-        written.store(load::run(client, &update)?.value().unwrap().parse().unwrap(), Relaxed);
+        // A write whose server crashes ends its session, and the next round has a new one.
+        let reply =
+            load::run(client, &update).inspect_err(|error| reader.is_prepared &= !error.is_fatal())?;
+        reader.written = reply.value().unwrap().parse().unwrap();
     }
     let token = (round * 100 + number as u64).to_string();
-    send_read(client, number, round, &key, &token);
+    send_read(client, number, reader, &key, &token);
     if is_canceller && round % 10 == 9 {
         client.cancel();
     }
@@ -68,7 +79,7 @@ fn read_row(client: &mut Client, number: usize, round: u64, written: &AtomicU64)
     assert_eq!(reply.kinds(), ["TDCZ", "12TDCZ", "2TDCZ"][number % 3], "client {number}, round {round}");
     let row: Vec<String> = reply.rows().remove(0).into_iter().flatten().collect();
     assert_eq!(row[..2], [key, token]);
-    assert!(row[2].parse::<u64>().unwrap() >= written.load(Relaxed), "client {number} misses its write");
+    assert!(row[2].parse::<u64>().unwrap() >= reader.written, "client {number} misses its write");
     Ok(())
 }
 
@@ -81,9 +92,9 @@ fn no_read_gets_a_wrong_lost_or_repeated_answer() {
     });
     fixture.cluster.prepare("postgres", TABLE);
     let target = fixture.balancer.target("postgres");
-    let written: Arc<Vec<AtomicU64>> = Arc::new((0..READERS).map(|_| AtomicU64::new(0)).collect());
+    let states: Vec<Mutex<Reader>> = (0..READERS).map(|_| Mutex::default()).collect();
     let readers = Load::start(&target, READERS, move |client, number, round| {
-        read_row(client, number, round, &written[number])
+        read_row(client, number, round, &mut states[number].lock().unwrap())
     });
     let changer = Load::start(&target, 1, |client, _, round| {
         thread::sleep(Duration::from_millis(500));
