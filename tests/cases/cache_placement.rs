@@ -69,6 +69,37 @@ fn neighbouring_keys_are_read_on_one_node_in_each_protocol() {
     );
 }
 
+#[test]
+fn placement_yields_where_a_worker_would_have_to_borrow_the_connection() {
+    let cluster = shared();
+    let database = cluster.database("placement_small_pool");
+    cluster.prepare(&database, SCHEMA);
+    let conf = Conf::of(cluster).set("ai_cache_placement", "always").set("monotonic_reads", "off");
+    let balancer = Balancer::start(conf.set("num_init_children", "2").set("default_pool_size", "1"));
+    let mut clients = balancer.clients_of_workers(2, |_| Client::connect(&balancer.target(&database)));
+    let [holder, reader] = &mut clients[..] else { unreachable!() };
+    let ids = || (16..28).map(|block| block * 1024);
+    let placed_on = |client: &mut Client, id: usize| {
+        let explain = format!("PGPOOL EXPLAIN ROUTE {}", READ.replace("$1", &id.to_string()));
+        client.query(&explain).column("placed_on").concat()
+    };
+    let id = wait::until("a block that is placed on the primary", wait::LIMIT, || {
+        ids().find(|id| placed_on(reader, *id) == "0")
+    });
+
+    // The reader's worker learns of the limit by waiting in vain.
+    holder.query("BEGIN; LOCK accounts IN ROW SHARE MODE").succeeded();
+    wait::until_true("only the blocks of the standbys to be placed", || {
+        read(reader, id);
+        BTreeSet::from_iter(ids().map(|id| placed_on(reader, id))) == ["", "1", "2"].map(String::from).into()
+    });
+    holder.query("COMMIT").succeeded();
+    reader.query("BEGIN; LOCK accounts IN ROW SHARE MODE; COMMIT").succeeded();
+    wait::until_true("the preference to return with the connection", || {
+        ids().any(|id| placed_on(reader, id) == "0")
+    });
+}
+
 mod long {
     use std::time::Duration;
 

@@ -138,7 +138,7 @@ pub(super) const ADAPTIVE_STATEMENTS: List = List {
     key: "statements",
     heading: "Busiest Reads:",
     singular: "Read",
-    plural: "statements",
+    plural: "reads",
     fields: admin::StatementCosts::bctl_fields,
 };
 

@@ -421,6 +421,13 @@ impl Pool {
         self.is_at_limit(node, member.pool().key()) && !member.pool().has_idle(&self.connections, node)
     }
 
+    /// True if a session of this shared pool could get a connection to `node` only by taking it from another worker or pool,
+    /// because this worker has none, and a limit allows no further one.
+    pub(crate) fn must_borrow(&self, member: &SharedPoolHandle, node: NodeId) -> bool {
+        let key = member.pool().key();
+        self.is_at_limit(node, key) && !self.connections.iter().any(|it| it.node == node && it.key == *key)
+    }
+
     /// True if a waiting session should be ended, so that its application reconnects with a new password: its pool has released no
     /// connection for a long time, and only the refused password prevents another one. The caller must also win `take_turn_to_end`.
     ///

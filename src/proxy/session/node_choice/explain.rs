@@ -159,6 +159,7 @@ impl NodeChooser {
     /// Returns the node that the cache placement prefers for a read. A single draw could miss it, because it may explore another
     /// node.
     fn placed_node(&self, ctx: &mut Ctx<'_>, core: &Core, (query, text): Statement<'_>) -> Option<NodeId> {
+        super::cache_placement::spot_of(ctx, Some((query, text)))?;
         let class = ctx.shared.class(query, text);
         let mut trial =
             NodeChooser { redirect_preference: self.redirect_preference.clone(), ..NodeChooser::default() };

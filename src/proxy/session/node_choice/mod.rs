@@ -214,6 +214,7 @@ impl NodeChooser {
         let micros = shared.micros();
         let mut choice = None;
         let view = &*ctx.view;
+        let pool = &*ctx.pool;
         let WorkerState { common, random, scratch, now, placer, .. } = shared;
         let routes = &*common.routes;
         let scratch = scratch.candidates_mut();
@@ -227,7 +228,8 @@ impl NodeChooser {
             }
             let random = &mut || random.bits();
             choice = match spot {
-                Some(spot) if placer.order(spot, scratch) => {
+                // With fewer connections than workers, following each preference would pass a connection on for most reads.
+                Some(spot) if placer.order(spot, scratch) && !servers.must_borrow(pool, scratch[0].node) => {
                     model.choose_first(&routes.adaptive, scratch, class, spot.part(), micros, random)
                 }
                 _ => model.choose(&routes.adaptive, scratch, class, micros, random),

@@ -119,6 +119,11 @@ impl Servers {
         self.shared_pooling.shared_pool.as_ref().is_some_and(|(_, pool)| ctx.pool.is_exhausted(pool, node))
     }
 
+    /// True if the session could get a connection to the node only from another worker or pool.
+    pub(crate) fn must_borrow(&self, pool: &Pool, node: NodeId) -> bool {
+        self.shared_pooling.shared_pool.as_ref().is_some_and(|(_, member)| pool.must_borrow(member, node))
+    }
+
     /// True if the session waits in a queue of the pool.
     #[inline]
     pub(crate) fn is_queued(&self) -> bool {
