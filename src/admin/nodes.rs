@@ -10,7 +10,6 @@ use super::{Context, NodeFault, connection_counts, time_text};
 use base::net::join_port;
 use base::report::{report, timestamp};
 use base::types::NodeId;
-use cluster::failover;
 use cluster::probe::seconds_text;
 use state::config::{Backend, ClusteringMode, Config, ShowRow};
 use state::shm::{NodeRow, NodeStatus, PgRole, PgStatus, Segment, TimelineState};
@@ -349,7 +348,7 @@ fn state_text(config: &Config, row: &NodeRow) -> &'static str {
         is_over(bytes, row.probe.lag_bytes) || is_over(micros, row.probe.lag_micros)
     };
     match row.status {
-        status if failover::is_detached_by_operator(status, row.reason.as_str()) => "detached",
+        _ if row.is_detached() => "detached",
         status if status.is_used() && row.probe.pg_role == PgRole::Standby && is_lagging() => "lagging",
         status => status_text(status),
     }

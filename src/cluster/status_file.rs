@@ -6,10 +6,9 @@
 //! failed. pgpool-II ignores the rest of a line, but reads only 8 bytes of it. Versions before 3.4 wrote 128
 //! integers of 4 bytes in native byte order: 0 unused, 1 waiting, 2 up, 3 down.
 
-use super::failover::{DETACHED, FAILED_PRIMARY};
 use base::log::Level;
 use base::types::{MAX_NODES, NodeId};
-use state::shm::{NodeStatus, Renumbering};
+use state::shm::{NodeStatus, Renumbering, StatusReason};
 
 /// Maximum file size in bytes; the rest has no meaning.
 pub const MAX_BYTES: u64 = (MAX_NODES * 16) as u64;
@@ -96,11 +95,10 @@ fn binary(bytes: &[u8]) -> Vec<String> {
 }
 
 /// Returns the file contents for these nodes, which must be in order of node ID.
-/// The last value is the reason of the status; reasons other than the constants of `failover` do not matter.
 ///
 /// A node in quarantine counts as up: only this member has detached it, and the next start checks it again. If this
 /// member became the leader then, all others would detach the node, too.
-pub fn write(nodes: impl IntoIterator<Item = (NodeId, NodeStatus, String)>) -> String {
+pub fn write(nodes: impl IntoIterator<Item = (NodeId, NodeStatus, StatusReason)>) -> String {
     let mut text = String::new();
     let mut next = 0;
     for (id, status, reason) in nodes {
@@ -110,8 +108,8 @@ pub fn write(nodes: impl IntoIterator<Item = (NodeId, NodeStatus, String)>) -> S
         next = id + 1;
         text.push_str(match status {
             NodeStatus::Up | NodeStatus::Waiting | NodeStatus::Quarantine => "up",
-            NodeStatus::Down if reason == DETACHED => DETACHED_LINE,
-            NodeStatus::Down if reason == FAILED_PRIMARY => FAILED_PRIMARY_LINE,
+            NodeStatus::Down if reason == StatusReason::Detached => DETACHED_LINE,
+            NodeStatus::Down if reason == StatusReason::FailedPrimary => FAILED_PRIMARY_LINE,
             NodeStatus::Down => "down",
             NodeStatus::Unused => "unused",
         });
@@ -128,12 +126,16 @@ mod tests {
     fn written_status_is_read_back() {
         use NodeStatus::{Down, Quarantine, Unused, Up, Waiting};
         let nodes = [(0, Up), (1, Waiting), (3, Down), (4, Unused), (5, Quarantine)];
-        let text = write(nodes.map(|(id, status)| (id, status, String::new())));
+        let text = write(nodes.map(|(id, status)| (id, status, "".into())));
         assert_eq!(text, "up\nup\nunused\ndown\nunused\nup\n");
         assert_eq!(read(text.as_bytes()).down, [3]);
-        let down = [(1, Down, DETACHED), (2, Down, "gone"), (3, Down, FAILED_PRIMARY)];
-        let nodes = [(0, Up, "")].into_iter().chain(down);
-        let text = write(nodes.map(|(id, status, reason)| (id, status, reason.to_owned())));
+        let down = [
+            (1, Down, StatusReason::Detached),
+            (2, Down, "gone".into()),
+            (3, Down, StatusReason::FailedPrimary),
+        ];
+        let nodes = [(0, Up, "".into())].into_iter().chain(down);
+        let text = write(nodes);
         assert_eq!(text, "up\ndown op\ndown\ndown pr\n");
         let saved = read(text.as_bytes());
         assert_eq!((saved.down, saved.detached, saved.failed_primary), (vec![1, 2, 3], vec![1], Some(3)));

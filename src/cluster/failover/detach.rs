@@ -14,22 +14,7 @@ use super::scripts::Job;
 use base::log::Level;
 use base::sys::process::ProcessId;
 use base::types::NodeId;
-use state::shm::{Cause, FailoverReason, NodeStatus};
-
-/// Reason of a detach by an operator.
-pub const DETACHED: &str = "detached";
-
-/// Reason stored with the status of a primary that has failed. From it, a process that takes over the nodes' states
-/// learns which node may return as the primary.
-pub const FAILED_PRIMARY: &str = "failed as the primary";
-
-/// Reason stored with the status of a node that may be the primary, but has not answered when pgbalancer started.
-pub const UNSEEN: &str = "has not answered at the start";
-
-/// True if this status and its reason result from a detach by an operator.
-pub fn is_detached_by_operator(status: NodeStatus, reason: &str) -> bool {
-    status == NodeStatus::Down && reason == DETACHED
-}
+use state::shm::{Cause, FailoverReason, NodeStatus, StatusReason};
 
 /// Minimum interval per node between log messages about a refused detach. Many sessions may report the same node at
 /// once.
@@ -171,7 +156,7 @@ impl Manager {
         let has_failed =
             self.node(id).is_some_and(|node| node.status == NodeStatus::Down && !node.is_detached);
         if has_failed && self.rules.promotes_by_sql() && self.primary.is_some() {
-            self.set_status(id, NodeStatus::Down, DETACHED);
+            self.set_status(id, NodeStatus::Down, StatusReason::Detached);
             self.act(Action::WriteStatusFile);
             return Reply::Done;
         }
@@ -215,7 +200,7 @@ impl Manager {
     }
 
     pub(super) fn detach_for_operator(&mut self, id: NodeId) {
-        self.detach_node(id, NodeStatus::Down, DETACHED, None, FailoverReason::Operator);
+        self.detach_node(id, NodeStatus::Down, StatusReason::Detached, None, FailoverReason::Operator);
     }
 
     /// Returns the refusal if an operator cannot detach the node: it is unknown, is detached already, or has
@@ -281,7 +266,7 @@ impl Manager {
         &mut self,
         id: NodeId,
         to: NodeStatus,
-        reason: &str,
+        reason: impl Into<StatusReason>,
         target: Option<NodeId>,
         why: FailoverReason,
     ) {
@@ -298,7 +283,8 @@ impl Manager {
             _ => ("degeneration", ChangeKind::Failover),
         };
         let place = self.address_text(id);
-        self.log_with(Level::Log, format!("=== Starting {what}. shutdown {place} ==="), reason);
+        let reason = reason.into();
+        self.log_with(Level::Log, format!("=== Starting {what}. shutdown {place} ==="), &reason.to_string());
 
         // The status changes before any script runs, so that sessions stop using the node at once.
         self.set_status(id, to, reason);

@@ -46,7 +46,7 @@ impl Manager {
             self.log(Level::Log, format!("starting follow degeneration. shutdown {place}"));
             if self.node(*id).is_some_and(|node| node.status != NodeStatus::Down) {
                 let reason = format!("does not follow the new primary, node {primary}, yet");
-                self.detach_healthy(*id, &reason);
+                self.detach_healthy(*id, reason);
                 self.write_status_file();
             }
         }

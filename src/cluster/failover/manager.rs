@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::choose_primary::Search;
-use super::detach::{DETACHED, FAILED_PRIMARY, UNSEEN, is_detached_by_operator};
 use super::failback::FailedPrimary;
 use super::node::{Node, Rules};
 use super::planned::Planned;
@@ -18,7 +17,7 @@ use crate::promotion::{Refusal, RefusalReason};
 use base::log::Level;
 use base::sys::process::ProcessId;
 use base::types::NodeId;
-use state::shm::{FailoverReason, NodeStatus, QueryHold, Renumbering};
+use state::shm::{FailoverReason, NodeStatus, QueryHold, Renumbering, StatusReason};
 
 /// Manages the status and roles of the nodes; see the module documentation.
 #[derive(Debug)]
@@ -220,16 +219,16 @@ impl Manager {
         let failed = self.failed_primary.as_ref().map(FailedPrimary::node);
         let reason = |node: &Node| {
             if node.is_detached {
-                DETACHED
+                StatusReason::Detached
             } else if failed == Some(node.id) {
-                FAILED_PRIMARY
+                StatusReason::FailedPrimary
             } else if self.unseen.contains(&node.id) && !node.is_usable() {
-                UNSEEN
+                StatusReason::Unseen
             } else {
-                ""
+                "".into()
             }
         };
-        let node = |node: &Node| (node.id, node.status, reason(node).to_owned());
+        let node = |node: &Node| (node.id, node.status, reason(node));
         NodeStates { nodes: self.nodes.iter().map(node).collect(), primary: self.primary, hold: self.hold }
     }
 
@@ -409,7 +408,7 @@ impl Manager {
         let id = node.id;
         let place = node.address_text();
         self.log(Level::Log, format!("node {id} at {place} was removed by a reload"));
-        let reason = "removed by a reload".to_owned();
+        let reason = "removed by a reload".into();
         let status = NodeStatus::Unused;
         self.act(Action::SetStatus { node: id, status, reason, detached_by_operator: false });
         self.attaches.retain(|attached| *attached != id);
@@ -435,11 +434,11 @@ impl Manager {
         }
         let failed = self.failed_primary_of(&states);
         for (id, status, reason) in states.nodes {
-            if reason == UNSEEN && states.primary.is_none() {
+            if reason == StatusReason::Unseen && states.primary.is_none() {
                 self.note_unseen(id);
             }
             if self.node(id).is_some_and(|node| node.status != status && status != NodeStatus::Unused) {
-                self.set_status(id, status, &reason);
+                self.set_status(id, status, reason);
                 self.is_file_outdated |= !self.retired;
             }
         }
@@ -474,8 +473,9 @@ impl Manager {
         let mut down = states.nodes.iter().filter(|(_, status, _)| *status == NodeStatus::Down);
         // If this member has put the primary into quarantine, only `before_quarantine` still names that node.
         let known = self.primary.or_else(|| self.before_quarantine?.primary);
-        let is_it = |(id, _, reason): &&(NodeId, NodeStatus, String)| {
-            reason == FAILED_PRIMARY || (known == Some(*id) && reason != DETACHED)
+        let is_it = |(id, _, reason): &&(NodeId, NodeStatus, StatusReason)| {
+            *reason == StatusReason::FailedPrimary
+                || (known == Some(*id) && *reason != StatusReason::Detached)
         };
         down.find(is_it).map(|(id, ..)| *id)
     }
@@ -507,21 +507,22 @@ impl Manager {
         self.node(id).map(Node::address_text).unwrap_or_default()
     }
 
-    pub(super) fn set_status(&mut self, id: NodeId, status: NodeStatus, reason: &str) {
-        self.change_status(id, status, reason, is_detached_by_operator(status, reason));
+    pub(super) fn set_status(&mut self, id: NodeId, status: NodeStatus, reason: impl Into<StatusReason>) {
+        self.change_status(id, status, reason.into(), false);
     }
 
     /// Detaches a node that is healthy, so that running reads may finish there.
-    pub(super) fn detach_healthy(&mut self, id: NodeId, reason: &str) {
-        self.change_status(id, NodeStatus::Down, reason, true);
+    pub(super) fn detach_healthy(&mut self, id: NodeId, reason: impl Into<StatusReason>) {
+        self.change_status(id, NodeStatus::Down, reason.into(), true);
     }
 
-    fn change_status(&mut self, id: NodeId, status: NodeStatus, reason: &str, detached_by_operator: bool) {
+    fn change_status(&mut self, id: NodeId, status: NodeStatus, reason: StatusReason, is_healthy: bool) {
         self.last_main = self.main().or(self.last_main);
         if let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) {
             node.status = status;
-            node.is_detached = is_detached_by_operator(status, reason);
-            self.act(Action::SetStatus { node: id, status, reason: reason.to_owned(), detached_by_operator });
+            node.is_detached = status == NodeStatus::Down && reason == StatusReason::Detached;
+            let detached_by_operator = is_healthy || node.is_detached;
+            self.act(Action::SetStatus { node: id, status, reason, detached_by_operator });
         }
     }
 

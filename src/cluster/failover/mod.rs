@@ -37,7 +37,6 @@ mod switchover;
 mod tests;
 
 pub use catch_up::CatchUp;
-pub use detach::{DETACHED, FAILED_PRIMARY, UNSEEN, is_detached_by_operator};
 pub use manager::Manager;
 pub use node::{Node, Rules, ServerLogin};
 pub use promotion_permit::PromotionPermit;
@@ -45,4 +44,3 @@ pub use request::{
     Action, Command, Input, NodeStates, Reply, Request, Script, ScriptEnd, ScriptId, SqlPromotion, Ticket,
 };
 pub use server_task::{Replacement, ServerTask};
-pub use switchover::SWITCHOVER;

@@ -10,7 +10,7 @@ use crate::promotion::Refusal;
 use base::log::Level;
 use base::sys::process::ProcessId;
 use base::types::NodeId;
-use state::shm::{Cause, CountedFailure, NodeStatus, PgRole, QueryHold};
+use state::shm::{Cause, CountedFailure, NodeStatus, PgRole, QueryHold, StatusReason};
 
 /// Request to the failover manager.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -198,7 +198,7 @@ pub enum Input {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStates {
     /// ID, status and reason of each node that both processes know.
-    pub nodes: Vec<(NodeId, NodeStatus, String)>,
+    pub nodes: Vec<(NodeId, NodeStatus, StatusReason)>,
     /// The primary.
     pub primary: Option<NodeId>,
     /// Work that sessions must hold back.
@@ -224,7 +224,7 @@ pub enum Action {
         /// Its new status.
         status: NodeStatus,
         /// Reason for the node's row.
-        reason: String,
+        reason: StatusReason,
         /// The node is healthy but detached by an operator, so running reads may finish there.
         detached_by_operator: bool,
     },

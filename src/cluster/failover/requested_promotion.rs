@@ -34,7 +34,7 @@ impl Manager {
             // The old primary counts as failed, so it is attached again if it answers before the promotion.
             self.await_promotion(ticket, (old, true), id);
             let reason = format!("does not answer, and an operator promotes node {id}");
-            self.detach_node(old, NodeStatus::Down, &reason, Some(id), FailoverReason::HealthCheck);
+            self.detach_node(old, NodeStatus::Down, reason, Some(id), FailoverReason::HealthCheck);
         } else {
             self.begin_late_failover(FailoverReason::Operator);
             self.await_promotion(ticket, (self.last_primary.unwrap_or(id), true), id);

@@ -17,10 +17,7 @@ use super::scripts::{Job, Work};
 use super::server_task::ServerTask;
 use base::log::Level;
 use base::types::NodeId;
-use state::shm::{FailoverReason, NodeStatus};
-
-/// First word of the reason with which a switchover detaches the old primary.
-pub const SWITCHOVER: &str = "switchover";
+use state::shm::{FailoverReason, NodeStatus, StatusReason};
 
 /// Time in which the replication check finds a node that was promoted although the script has failed.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(2);
@@ -103,8 +100,8 @@ impl Manager {
             let restart = self.restart_line(old, new);
             self.scripts.add_task(ServerTask::Demote { old, new, restart });
         }
-        let reason = format!("{SWITCHOVER} to node {new}");
-        self.detach_node(old, NodeStatus::Down, &reason, Some(new), FailoverReason::Operator);
+        let reason = StatusReason::Switchover(new);
+        self.detach_node(old, NodeStatus::Down, reason, Some(new), FailoverReason::Operator);
     }
 
     /// Detaches the primary for an operator, and defers the reply until `failover_command` has promoted another node.

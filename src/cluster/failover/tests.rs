@@ -1147,7 +1147,7 @@ fn failed_primary_is_known_to_the_next_process() {
     rig.fail(0);
     let told = rig.manager.node_states();
     // A follower of the watchdog cluster gets other reasons from the leader.
-    let other_reasons = told.nodes.iter().map(|(id, status, _)| (*id, *status, "reported".to_owned()));
+    let other_reasons = told.nodes.iter().map(|(id, status, _)| (*id, *status, "reported".into()));
     let followed = NodeStates { nodes: other_reasons.collect(), ..told.clone() };
     for states in [told, followed] {
         let mut next = Rig::new(rules());
@@ -1156,7 +1156,7 @@ fn failed_primary_is_known_to_the_next_process() {
         let lines = next.ask(Request::PrimaryReturned { node: 0, is_latest: false });
         assert_eq!(lines[0], "node 0 is the primary again: attaching it");
         next.ask(Request::Primary { node: Some(0) });
-        assert!(next.manager.node_states().nodes.iter().all(|(.., reason)| reason.is_empty()));
+        assert!(next.manager.node_states().nodes.iter().all(|(.., reason)| reason.to_string().is_empty()));
     }
 }
 

@@ -16,10 +16,10 @@ use super::payload::{
 use super::quorum::{QuorumRules, Votes};
 use super::request_log::vote_messages;
 use super::state::{Output, Watchdog};
-use crate::failover::{DETACHED, NodeStates, Request};
+use crate::failover::{NodeStates, Request};
 use base::log::Level;
 use base::types::NodeId;
-use state::shm::{AddressHashes, MemberState, NodeStatus, QueryHold, Renumbering};
+use state::shm::{AddressHashes, MemberState, NodeStatus, QueryHold, Renumbering, StatusReason};
 
 /// Time limit for the leader's answer, and for the election of a leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -380,9 +380,9 @@ impl Watchdog {
         // node automatically if it becomes the leader.
         let why = |node: NodeId| {
             if servers.detached_node_list.contains(&node) {
-                DETACHED.to_owned()
+                StatusReason::Detached
             } else {
-                format!("reported by the leader, member {leader}")
+                StatusReason::Other(format!("reported by the leader, member {leader}"))
             }
         };
         let nodes = news.iter().map(|(node, status)| (*node, *status, why(*node))).collect();

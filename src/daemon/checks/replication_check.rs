@@ -39,6 +39,7 @@ use state::config::{
 };
 use state::shm::{
     Cause, Leadership, NodeAddresses, NodeDefaults, NodeStatus, PgRole, Purpose, QueryHold, Renumbering,
+    StatusReason,
 };
 
 /// Stands for an `sr_check_period` of 0 where a period is needed.
@@ -229,7 +230,7 @@ impl Check {
 
     fn find_unseen_nodes(&mut self) {
         let segment = self.context.segment;
-        let is_unseen = |id: &NodeId| segment.nodes.get(*id).reason.as_str() == failover::UNSEEN;
+        let is_unseen = |id: &NodeId| segment.nodes.get(*id).status_reason() == StatusReason::Unseen;
         self.tracker.unseen = (0..segment.sizes().nodes).filter(is_unseen).collect();
     }
 
@@ -441,10 +442,7 @@ impl Check {
         let round = self.round.take();
         let current = self.context.segment.nodes.primary();
         let rules = self.rules();
-        let is_detached = |id: &NodeId| {
-            let row = self.context.segment.nodes.get(*id);
-            cluster::failover::is_detached_by_operator(row.status, row.reason.as_str())
-        };
+        let is_detached = |id: &NodeId| self.context.segment.nodes.get(*id).is_detached();
         self.tracker.detached = nodes.iter().map(CheckedNode::id).filter(is_detached).collect();
         let mut findings = self.tracker.round(&nodes, current, &rules, clock::unix_seconds());
         let primary = findings.new_primary.unwrap_or(current);

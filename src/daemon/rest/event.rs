@@ -10,8 +10,7 @@ use super::request::{MatchedEndpoint, RequestHead, parse_number};
 use crate::service::json;
 use admin::IncidentReport;
 use base::report::report;
-use cluster::failover::{DETACHED, SWITCHOVER};
-use state::shm::{EventKind, EventRow, RecordedEvents, Ring};
+use state::shm::{EventKind, EventRow, RecordedEvents, Ring, StatusReason};
 
 /// Kinds of events that belong to a failover while it runs, besides those that are named after it.
 const STEPS: [&str; 6] = ["node_status", "primary", "role", "promotion", "replication", "failback"];
@@ -102,10 +101,10 @@ impl From<&RecordedEvents> for EventList {
 /// Marks the causes, steps and effects of a failover. `rest` begins with its start.
 fn mark_steps(start: &EventRow, (earlier, rest): (&mut [Event], &mut [Event])) {
     let start = Event::from(start);
+    let is_by_operator =
+        matches!(start.reason.as_str().into(), StatusReason::Switchover(_) | StatusReason::Detached);
     let is_cause = |event: &&mut Event| match event.kind {
-        "promotion" => {
-            event.old == start.old && (start.reason.starts_with(SWITCHOVER) || start.reason == DETACHED)
-        }
+        "promotion" => event.old == start.old && is_by_operator,
         "node_status" => event.node == start.node && start.at - event.at <= CAUSE_SECONDS,
         _ => false,
     };

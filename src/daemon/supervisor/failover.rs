@@ -15,7 +15,7 @@ use base::sys::process::{Ending, ProcessId};
 use cluster::failover::{self, Action, CatchUp, Input, Manager, Node, Rules, ScriptEnd};
 use cluster::promotion::{Record, Refusal};
 use state::config::Config;
-use state::shm::{EventKind, FixedStr, QueryHold, RefusalRow, Segment, StartPermit};
+use state::shm::{EventKind, FixedStr, QueryHold, RefusalRow, Segment, StartPermit, StatusReason};
 
 /// Failover manager with its scripts and files.
 pub(super) struct Failover {
@@ -40,15 +40,14 @@ impl Failover {
     pub(super) fn new(config: &Config, segment: &Segment) -> Failover {
         let mut nodes = Node::configured(config, |id| segment.nodes.get(id).status);
         for node in &mut nodes {
-            let reason = segment.nodes.get(node.id).reason;
-            node.is_detached = failover::is_detached_by_operator(node.status, reason.as_str());
+            node.is_detached = segment.nodes.get(node.id).is_detached();
         }
 
         let mut manager = Manager::new(Rules::configured(config), nodes);
         for backend in config.backends() {
-            match segment.nodes.get(backend.id).reason.as_str() {
-                failover::FAILED_PRIMARY => manager.note_failed_primary(backend.id),
-                failover::UNSEEN => manager.note_unseen(backend.id),
+            match segment.nodes.get(backend.id).status_reason() {
+                StatusReason::FailedPrimary => manager.note_failed_primary(backend.id),
+                StatusReason::Unseen => manager.note_unseen(backend.id),
                 _ => {}
             }
         }
@@ -163,7 +162,7 @@ impl Supervisor {
                 Action::Log { level, text, detail } if detail.is_empty() => Line::new(level, text).emit(),
                 Action::Log { level, text, detail } => Line::new(level, text).detail(detail).emit(),
                 Action::SetStatus { node, status, reason, detached_by_operator } => {
-                    self.set_status(node, status, &reason, detached_by_operator);
+                    self.set_status(node, status, &reason.to_string(), detached_by_operator);
                     self.record_node_status(node, clock::unix_millis());
                 }
                 Action::SetPrimary(primary) => self.set_primary(primary),

@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 use super::event_loop::Supervisor;
 use admin::ipc::message::{Answer, WorkerCommand};
 use base::types::{MAX_NODES, NodeId};
-use cluster::failover::{DETACHED, FAILED_PRIMARY};
 use cluster::status_file::SavedStatus;
 use state::config::Config;
-use state::shm::{NodeStatus, PgRole, Segment};
+use state::shm::{NodeStatus, PgRole, Segment, StatusReason};
 
 /// Room for nodes that a reload adds; empty rows cost no memory.
 const SPARE_NODES: usize = 8;
@@ -36,12 +35,12 @@ impl Nodes<'_> {
             if !saved.down.contains(&id) {
                 self.segment.nodes.set_status(id, NodeStatus::Waiting, "", now);
             } else if saved.detached.contains(&id) {
-                self.segment.nodes.set_status(id, NodeStatus::Down, DETACHED, now);
+                self.segment.nodes.set_status(id, NodeStatus::Down, StatusReason::Detached, now);
             } else {
                 let reason = if saved.failed_primary == Some(id) {
-                    FAILED_PRIMARY
+                    StatusReason::FailedPrimary
                 } else {
-                    "down before the last shutdown"
+                    "down before the last shutdown".into()
                 };
                 self.segment.nodes.set_status(id, NodeStatus::Down, reason, now);
             }
@@ -129,7 +128,7 @@ mod tests {
         assert_eq!(segment.nodes.get(1).reason.as_str(), "down before the last shutdown");
         let saved = SavedStatus { detached: vec![1], ..saved };
         Nodes { segment: &segment, config: &config }.set_initial_states(&saved, 9);
-        assert_eq!(segment.nodes.get(1).reason.as_str(), DETACHED);
+        assert_eq!(segment.nodes.get(1).status_reason(), StatusReason::Detached);
     }
 
     #[test]

@@ -12,9 +12,9 @@ use admin::{Command, Weight, describe_rule};
 use base::log::{Level, Line};
 use base::sys::{clock, state_file};
 use base::types::NodeId;
-use cluster::failover::{self, DETACHED, Input, NodeStates};
+use cluster::failover::{Input, NodeStates};
 use state::config::{Config, WorkFile};
-use state::shm::{DatabaseHold, NodeStatus, QueryHold, Renumbering, StatementRule};
+use state::shm::{DatabaseHold, NodeStatus, QueryHold, Renumbering, StatementRule, StatusReason};
 
 /// Maximum number of bytes that are read from the file, more than all settings need.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -149,10 +149,13 @@ impl Supervisor {
         if must_wait || self.service_owner == ServiceOwner::Old {
             return Answer::Draining;
         }
-        let (status, reason) =
-            if is_detached { (NodeStatus::Down, DETACHED) } else { (NodeStatus::Waiting, "attached") };
+        let (status, reason) = if is_detached {
+            (NodeStatus::Down, StatusReason::Detached)
+        } else {
+            (NodeStatus::Waiting, "attached".into())
+        };
         base::log!(Log, "node {node} was {reason} on another member");
-        let nodes = vec![(node, status, reason.to_owned())];
+        let nodes = vec![(node, status, reason)];
         let primary = primary.filter(|id| *id != node);
         self.step_manager(Input::Import(NodeStates { nodes, primary, hold: QueryHold::Nothing }));
         self.request_replication_check();
@@ -160,8 +163,7 @@ impl Supervisor {
     }
 
     fn is_detached(&self, node: NodeId) -> bool {
-        let row = self.segment.nodes.get(node);
-        failover::is_detached_by_operator(row.status, row.reason.as_str())
+        self.segment.nodes.get(node).is_detached()
     }
 
     /// Records whether the failover manager has detached a node for an operator.

@@ -27,11 +27,10 @@ use base::sys::user_file::SearchedFile;
 use base::sys::{clock, command_user, limits, process, random, signals, state_file};
 use base::tls::{TicketKeys, TlsError};
 use base::types::{NodeId, exit};
-use cluster::failover::UNSEEN;
 use routing::catalog::store;
 use routing::route::adaptive::Model;
 use state::config::{self, Config, MemqcacheMethod, Profile, WorkFile};
-use state::shm::{NodeStatus, ProcessKind, ProcessRegion, Sizes};
+use state::shm::{NodeStatus, ProcessKind, ProcessRegion, Sizes, StatusReason};
 
 /// Configuration files that the program has written from other files, which may change.
 pub trait DerivedFiles: std::fmt::Debug + Send + Sync {
@@ -182,7 +181,7 @@ fn prepare(
     base::log!(Log, "allocating shared memory segment of size: {}", segment.bytes());
     Nodes { segment: &segment, config: &config }.set_initial_states(&saved, clock::unix_seconds());
     for id in &launch.unseen_nodes {
-        segment.nodes.set_status(*id, NodeStatus::Down, UNSEEN, clock::unix_seconds());
+        segment.nodes.set_status(*id, NodeStatus::Down, StatusReason::Unseen, clock::unix_seconds());
     }
     if config.has_channel() {
         segment.peers.expect_members();

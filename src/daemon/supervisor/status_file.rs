@@ -14,7 +14,7 @@ use base::sys::state_file;
 use base::types::NodeId;
 use cluster::status_file::{self, MAX_BYTES, SavedStatus};
 use state::config::{Config, WorkFile};
-use state::shm::{NodeAddresses, NodeStatus, Renumbering};
+use state::shm::{NodeAddresses, NodeStatus, Renumbering, StatusReason};
 
 /// Maximum size of the file with the addresses, more than 128 long host names need.
 const MAX_ADDRESS_BYTES: u64 = 1 << 20;
@@ -75,7 +75,7 @@ pub(super) fn load(path: &Path, discard: bool, config: &Config) -> SavedStatus {
 /// Returns the status file with these nodes, and the file with their addresses.
 pub(super) fn updates(
     config: &Config,
-    nodes: impl IntoIterator<Item = (NodeId, NodeStatus, String)>,
+    nodes: impl IntoIterator<Item = (NodeId, NodeStatus, StatusReason)>,
 ) -> [FileUpdate; 2] {
     let saved = StatusAddresses { status: status_file::write(nodes), addresses: config.node_addresses() };
     let addresses = FileUpdate {

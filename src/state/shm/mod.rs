@@ -60,6 +60,7 @@ mod start_permit;
 mod statement_rules;
 mod statement_stats;
 mod statement_table;
+mod status_reason;
 mod unbatched;
 mod unprepared;
 mod watchdog;
@@ -129,6 +130,7 @@ pub use statement_table::{
     MAX_STATEMENT_TEXT, StatementCount, StatementDetails, StatementLabel, StatementSlot, StatementStats,
     StatementTotals,
 };
+pub use status_reason::StatusReason;
 pub use unbatched::Unbatched;
 pub use unprepared::Unprepared;
 pub use watchdog::{MAX_MEMBERS, MemberRow, MemberState, Membership, WatchdogRegion, WatchdogRow};

@@ -6,7 +6,9 @@ use super::encoding::row;
 use super::fixed_str::FixedStr;
 use super::region::{Entries, Row, Table, Word, record, region};
 use super::rows::{HealthRow, NodeRow, NodeState, NodeStatus, PgRole, Probe};
-use super::{CacheRegion, CommitLog, Generation, Renumbering, ServerStart, StartPermit, seqlock};
+use super::{
+    CacheRegion, CommitLog, Generation, Renumbering, ServerStart, StartPermit, StatusReason, seqlock,
+};
 use base::sys::clock;
 use base::types::NodeId;
 
@@ -104,21 +106,21 @@ impl NodeRegion {
     }
 
     /// Changes the status of a node. Only for the supervisor.
-    pub fn set_status(&self, id: NodeId, status: NodeStatus, reason: &str, now: u64) {
-        self.change_status(id, status, reason, now, false);
+    pub fn set_status(&self, id: NodeId, status: NodeStatus, reason: impl Into<StatusReason>, now: u64) {
+        self.change_status(id, status, &reason.into(), now, false);
     }
 
     /// Detaches a node that has not failed, so running transactions may finish on it. Only for the
     /// supervisor.
-    pub fn set_detached(&self, id: NodeId, reason: &str, now: u64) {
-        self.change_status(id, NodeStatus::Down, reason, now, true);
+    pub fn set_detached(&self, id: NodeId, reason: impl Into<StatusReason>, now: u64) {
+        self.change_status(id, NodeStatus::Down, &reason.into(), now, true);
     }
 
     fn change_status(
         &self,
         id: NodeId,
         status: NodeStatus,
-        reason: &str,
+        reason: &StatusReason,
         now: u64,
         detached_by_operator: bool,
     ) {
@@ -126,7 +128,7 @@ impl NodeRegion {
         let was_used = self.get(id).status.is_used();
         let count = |happened: bool| u64::from(happened);
         let state = NodeState {
-            reason: reason.into(),
+            reason: reason.to_string().as_str().into(),
             changed_at: now,
             orderly: detached_by_operator,
             times_out: before.times_out + count(was_used && status == NodeStatus::Down),

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::StatusReason;
 use super::commit_log::ServerStart;
 use super::encoding::{ShmEncode, Source, code, row};
 use super::fixed_str::FixedStr;
@@ -230,6 +231,18 @@ pub struct NodeRow {
     pub is_primary: bool,
     /// Result of the last replication check.
     pub probe: Probe,
+}
+
+impl NodeRow {
+    /// Returns why the node has its status.
+    pub fn status_reason(&self) -> StatusReason {
+        self.reason.as_str().into()
+    }
+
+    /// True if an operator has detached the node, so that it is not attached automatically.
+    pub fn is_detached(&self) -> bool {
+        self.status == NodeStatus::Down && self.status_reason() == StatusReason::Detached
+    }
 }
 
 row! {

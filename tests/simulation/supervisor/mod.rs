@@ -8,12 +8,10 @@ mod scripts;
 use std::time::Duration;
 
 use base::types::NodeId;
-use cluster::failover::{
-    Action, CatchUp, Input, Manager, Node, Reply, Request, Rules, is_detached_by_operator,
-};
+use cluster::failover::{Action, CatchUp, Input, Manager, Node, Reply, Request, Rules};
 use proxy::session::WorkerTask;
 use state::config::Config;
-use state::shm::{Cause, NodeStatus, QueryHold};
+use state::shm::{Cause, NodeStatus, QueryHold, StatusReason};
 use state::view::ClusterView;
 
 use super::event::Event;
@@ -128,13 +126,13 @@ impl World {
             }
             Action::SetStatus { node, status, reason, detached_by_operator: orderly } => {
                 self.trace.note(now, || format!("supervisor: node {node} is {status:?}: {reason}"));
-                if is_detached_by_operator(status, &reason) {
+                if status == NodeStatus::Down && reason == StatusReason::Detached {
                     self.on_node_detached(node);
                 }
                 if orderly {
-                    self.segment.nodes.set_detached(node, &reason, seconds);
+                    self.segment.nodes.set_detached(node, reason, seconds);
                 } else {
-                    self.segment.nodes.set_status(node, status, &reason, seconds);
+                    self.segment.nodes.set_status(node, status, reason, seconds);
                 }
                 self.losses.push(now);
             }

@@ -129,7 +129,7 @@ impl Channel {
                 let node = self.context.borrow().config.node_with_shared_name(&name);
                 let has_failed = |node: &usize| {
                     let row = self.segment.nodes.get(*node);
-                    row.status == NodeStatus::Down && row.reason.as_str() != failover::DETACHED
+                    row.status == NodeStatus::Down && !row.is_detached()
                 };
                 let Some(node) = node.filter(has_failed) else { return Answer::Done };
                 Request::Failover(failover::Request::Attach { node })

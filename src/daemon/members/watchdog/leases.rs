@@ -8,7 +8,7 @@ use admin::ipc::child_context::ChildContext;
 use admin::ipc::message::{Request, wake_supervisor};
 use base::sys::clock;
 use base::types::NodeId;
-use cluster::failover::{NodeStates, is_detached_by_operator};
+use cluster::failover::NodeStates;
 use cluster::promotion::Policy;
 use cluster::watchdog::QuorumRules;
 use cluster::watchdog::lease::{Grant, LeaseVote, Observation, Primary, ReceivedVote, Voter};
@@ -146,13 +146,12 @@ fn follow(context: &ChildContext, chosen: Primary) {
     // The leader is about to notice the promotion by another program, too.
     let is_ahead = !Policy::configured(&context.config).is_sole_promoter
         && own.is_some_and(|own| own.timeline > chosen.timeline);
-    let is_excluded =
-        row.status == NodeStatus::Quarantine || is_detached_by_operator(row.status, row.reason.as_str());
+    let is_excluded = row.status == NodeStatus::Quarantine || row.is_detached();
     if is_ahead || is_excluded || probed_primary(segment, node) != Some(chosen) {
         return;
     }
     let attached =
-        (!row.status.is_used()).then(|| (node, NodeStatus::Waiting, "chosen by the members".to_owned()));
+        (!row.status.is_used()).then(|| (node, NodeStatus::Waiting, "chosen by the members".into()));
     let states =
         NodeStates { nodes: attached.into_iter().collect(), primary: Some(node), hold: QueryHold::Nothing };
     // The next grant repeats it.

@@ -32,7 +32,6 @@ use base::log::{Level, Line};
 use base::net::{ConnId, Event, Net, Owner, Resolver, Transport};
 use base::sys::{clock, host};
 use base::types::SessionSlot;
-use cluster::failover::is_detached_by_operator;
 use cluster::watchdog::packet::{Packet, kind};
 use cluster::watchdog::{Input, Member, MemberConfig, Output, Watchdog, members};
 use connections::{CloseEffect, MemberConnections, listeners};
@@ -356,10 +355,7 @@ impl WatchdogProcess {
             let statuses = statuses.collect::<Vec<_>>();
             let used = statuses.iter().rposition(|status| *status != state::shm::NodeStatus::Unused);
             let statuses = statuses.into_iter().take(used.map_or(0, |last| last + 1)).collect();
-            let is_detached = |node: &usize| {
-                let row = segment.nodes.get(*node);
-                is_detached_by_operator(row.status, row.reason.as_str())
-            };
+            let is_detached = |node: &usize| segment.nodes.get(*node).is_detached();
             let detached = (0..segment.sizes().nodes).filter(is_detached).collect();
             let primary = segment.nodes.primary();
             // A reload may have begun while the statuses were read.
