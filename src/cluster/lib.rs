@@ -24,16 +24,16 @@
 //!
 //! | Question | File |
 //! |---|---|
-//! | Is a failed node detached? | `cluster/failover/detach.rs` |
+//! | Is a failed node detached? | `cluster/failover/manager/detach.rs` |
 //! | Which standby is promoted, and when is a promotion refused? | `cluster/promotion/election.rs` |
 //! | Is the primary really dead, or is only pgbalancer cut off? | `cluster/server_control/primary_liveness.rs` |
 //! | Which SQL steps promote the standby? | `cluster/server_control/replace.rs` |
-//! | When does `failover_command` run, and with which arguments? | `cluster/failover/scripts.rs`, `cluster/failover/command.rs` |
-//! | When is a failover finished? | `cluster/failover/choose_primary.rs` |
+//! | When does `failover_command` run, and with which arguments? | `cluster/failover/scripts/mod.rs`, `cluster/failover/scripts/command.rs` |
+//! | When is a failover finished? | `cluster/failover/manager/roles.rs` |
 //! | Which standbys are re-pointed, and which are synchronous? | `cluster/promotion/repair.rs`, `cluster/promotion/membership.rs` |
 //! | Which data may be rewound automatically? | `cluster/promotion/rewind_permit.rs` |
-//! | When is a node attached again? | `cluster/failover/failback.rs` |
-//! | What are the steps of a switchover, and of an online recovery? | `cluster/failover/switchover.rs`, `cluster/recovery/procedure.rs` |
+//! | When is a node attached again? | `cluster/failover/manager/attach.rs` |
+//! | What are the steps of a switchover, and of an online recovery? | `cluster/failover/planned/switchover.rs`, `cluster/recovery/procedure.rs` |
 //! | How do replication slots follow the primary? | `cluster/slots/mod.rs` |
 //!
 //! # Several instances
@@ -42,7 +42,7 @@
 //! |---|---|
 //! | Which member is the leader? | `cluster/watchdog/election.rs`; with etcd or Kubernetes, `cluster/watchdog/lease/roster.rs` |
 //! | Do enough members agree that a node has failed? | `cluster/watchdog/consensus.rs` |
-//! | What prevents commits on two primaries (split brain)? | `cluster/watchdog/lease/mod.rs`, `cluster/failover/promotion_permit.rs` |
+//! | What prevents commits on two primaries (split brain)? | `cluster/watchdog/lease/mod.rs`, `cluster/failover/promotion/permit.rs` |
 //! | How does a read see the writes through other members? | `cluster/watchdog/member_writes.rs` |
 #![forbid(unsafe_code)]
 #![warn(clippy::missing_errors_doc)]

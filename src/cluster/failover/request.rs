@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::node::{Node, Rules};
-use super::promotion_permit::PromotionPermit;
-use super::server_task::ServerTask;
+use super::nodes::Node;
+use super::promotion::PromotionPermit;
+use super::rules::Rules;
+use super::scripts::ServerTask;
 use crate::probe::Report;
 use crate::promotion::Refusal;
 use base::log::Level;
@@ -155,6 +156,35 @@ pub enum ScriptEnd {
     Failed(String),
     /// A server task is not possible with this login or server, for this reason. It has changed nothing.
     Unable(String),
+}
+
+impl ScriptEnd {
+    /// True if a script could not be run at all. The shell exits with 126 or 127 for a command that is not executable
+    /// or does not exist.
+    pub(super) fn has_not_run(&self) -> bool {
+        matches!(self, ScriptEnd::Exited(126 | 127) | ScriptEnd::NotStarted(_))
+    }
+
+    /// Returns how a script has failed, as the end of a sentence that begins with its name.
+    pub(super) fn script_failure(&self) -> Option<String> {
+        match self {
+            ScriptEnd::Exited(status @ 1..) => Some(format!("failed: exit status {status}")),
+            ScriptEnd::Killed(signal) => Some(format!("was killed by signal {signal}")),
+            ScriptEnd::NotStarted(why) => Some(format!("could not be started: {why}")),
+            _ => None,
+        }
+    }
+
+    /// Returns the reason of a failure.
+    pub(super) fn problem(&self) -> Option<String> {
+        match self {
+            ScriptEnd::Exited(0) | ScriptEnd::Chose(_) => None,
+            ScriptEnd::Refused(refusal) => Some(refusal.to_string()),
+            ScriptEnd::Exited(status) => Some(format!("exit status {status}")),
+            ScriptEnd::Killed(signal) => Some(format!("killed by signal {signal}")),
+            ScriptEnd::NotStarted(why) | ScriptEnd::Failed(why) | ScriptEnd::Unable(why) => Some(why.clone()),
+        }
+    }
 }
 
 /// Input of the failover manager.

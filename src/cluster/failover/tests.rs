@@ -44,6 +44,7 @@ fn rules() -> Rules {
 
 struct Rig {
     manager: Manager,
+    rules: Rules,
     now: Duration,
     /// Scripts that were started and have not ended.
     running: Vec<ScriptId>,
@@ -67,9 +68,10 @@ impl Rig {
     }
 
     fn of(rules: Rules, nodes: Vec<Node>) -> Rig {
-        let manager = Manager::new(rules, nodes);
+        let manager = Manager::new(rules.clone(), nodes);
         Rig {
             manager,
+            rules,
             now: Duration::from_secs(1000),
             running: Vec::new(),
             failures: Vec::new(),
@@ -141,6 +143,13 @@ impl Rig {
 
     fn ask_all(&mut self, requests: impl IntoIterator<Item = Request>) -> Vec<String> {
         requests.into_iter().flat_map(|request| self.ask(request)).collect()
+    }
+
+    /// Changes the configuration.
+    fn reload(&mut self, change: impl FnOnce(&mut Rules, &mut Vec<Node>)) -> Vec<String> {
+        let mut nodes = self.manager.nodes().to_vec();
+        change(&mut self.rules, &mut nodes);
+        self.step(Input::Reload(self.rules.clone(), nodes))
     }
 
     fn fail(&mut self, node: NodeId) -> Vec<String> {
@@ -288,7 +297,7 @@ fn failover_depends_on_cause_and_parameters() {
     ];
     for (cause, change, allowed, refusal) in cases {
         let mut rig = Rig::new(change(rules()));
-        rig.manager.nodes[1].allow_to_failover = allowed;
+        rig.reload(|_, nodes| nodes[1].allow_to_failover = allowed);
         rig.ask(failed(1, cause));
         assert!(rig.refusal().ends_with(refusal), "{cause:?} {:?}", rig.reply());
         assert_eq!(rig.refusal().is_empty(), refusal.is_empty(), "{cause:?}");
@@ -299,7 +308,7 @@ fn failover_depends_on_cause_and_parameters() {
 #[test]
 fn disallowed_failover_is_logged_once_a_second() {
     let mut rig = Rig::new(rules());
-    rig.manager.nodes[1].allow_to_failover = false;
+    rig.reload(|_, nodes| nodes[1].allow_to_failover = false);
     let text = "degenerate backend request for node_id: 1 from pid [7] is canceled because failover is \
                 disallowed on the node";
     assert_eq!(rig.fail(1), [text]);
@@ -637,7 +646,7 @@ fn follow_primary_command_skips_attached_nodes() {
 #[test]
 fn follow_primary_command_needs_a_new_primary() {
     let mut rig = following();
-    rig.manager.rules.search_primary_node_timeout = Some(seconds(1));
+    rig.reload(|rules, _| rules.search_primary_node_timeout = Some(seconds(1)));
     rig.fail(0);
     rig.end_script(0);
     let lines = rig.pass(seconds(1));
@@ -867,10 +876,10 @@ fn invalid_promotions_are_refused() {
         rig.refusal(),
         "invalid degenerate backend request, node id : 1 status: [3] is not valid for failover"
     );
-    rig.manager.nodes[0].allow_to_failover = false;
+    rig.reload(|_, nodes| nodes[0].allow_to_failover = false);
     rig.ask(promote(2, true));
     assert!(rig.refusal().ends_with("failover is disallowed on the node"));
-    rig.manager.nodes[0].allow_to_failover = true;
+    rig.reload(|_, nodes| nodes[0].allow_to_failover = true);
     rig.fail(0);
     rig.end_script(0);
     rig.ask(promote(2, true));
@@ -878,7 +887,7 @@ fn invalid_promotions_are_refused() {
     // The search is waiting for such a promotion.
     rig.ask(promote(2, false));
     assert_eq!((rig.refusal(), rig.manager.primary()), ("", Some(2)));
-    rig.manager.rules.streaming = false;
+    rig.reload(|rules, _| rules.streaming = false);
     rig.ask(promote(0, false));
     assert_eq!(rig.refusal(), "not in streaming replication mode");
 }
@@ -1196,4 +1205,31 @@ fn externally_managed_node_is_used_when_it_is_discovered() {
     let request = Request::Promote { node: 1, switchover: true, gracefully: true, accepts_slot_loss: false };
     rig.step(Input::Request { request, by: BY });
     assert!(rig.refusal().starts_with("another program manages the servers"));
+}
+
+#[test]
+fn facts_stay_with_their_servers_when_a_reload_renumbers_them() {
+    let mut rig = Rig::new(Rules { auto_failback: true, failover_command: String::new(), ..rules() });
+    let responding = |node| Request::NodeResponding { node, streams: true };
+    rig.fail(2);
+    rig.ask(responding(2));
+    rig.fail(2);
+    rig.fail(1);
+    rig.fail(0);
+    let rotate = |_: &mut Rules, nodes: &mut Vec<Node>| {
+        nodes.rotate_right(1);
+        nodes.iter_mut().enumerate().for_each(|(id, node)| node.id = id);
+    };
+    rig.reload(rotate);
+    assert_eq!(rig.manager.last_primary(), Some(1));
+
+    // Only the failed primary returns, under its new number.
+    rig.ask_all([0, 0, 1, 1].map(|node| Request::PrimaryReturned { node, is_latest: false }));
+    rig.ask(Request::Primary { node: Some(1) });
+    assert_eq!(rig.statuses(), [Down, Waiting, Down]);
+
+    // The server that has just had an automatic failback must wait for its next one.
+    assert!(rig.reload(rotate).contains(&"> primary Some(2)".to_owned()));
+    rig.ask_all([0, 1].map(responding));
+    assert_eq!(rig.statuses(), [Waiting, Down, Waiting]);
 }

@@ -86,7 +86,7 @@
 //!   `wd_*_removal_timeout` can break the overlap; `Config::promotion_warning` reports them.
 //! * Members of an earlier term that were cut off before they learned of its end may renew their leases among themselves. Then
 //!   only an operator who states that they are stopped (`--members-are-stopped`) closes a revoked roster.
-//! * The permission covers the *start* of a promotion (`cluster/failover/promotion_permit.rs`). If the old primary returns during the
+//! * The permission covers the *start* of a promotion (`cluster/failover/promotion/permit.rs`). If the old primary returns during the
 //!   promotion, it can get leases again. They end before the successor gets any, but the successor may lack their commits.
 //! * Leases protect all commits only if all members need them. A leader that needs none relies on the last answer of each
 //!   member. If it promotes alone, only leases that depend on its own vote are certain to have ended.

@@ -6,7 +6,7 @@
 
 use std::fmt::Write;
 
-use super::node::Node;
+use crate::failover::nodes::Node;
 use base::types::NodeId;
 
 /// Replacement for a missing value.

@@ -1,76 +1,10 @@
-//! Nodes and parameters of the failover manager.
+//! Parameters of the failover manager.
 
 use std::time::Duration;
 
-use base::types::NodeId;
+use super::request::Command;
 use state::config::{ClusteringMode, Config};
-use state::shm::NodeStatus;
-
-/// A configured node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Node {
-    /// Node ID.
-    pub id: NodeId,
-    /// Host name, address, or directory of the Unix socket.
-    pub host: String,
-    /// Port.
-    pub port: u16,
-    /// `backend_data_directoryN`; may be empty.
-    pub data_directory: String,
-    /// The node may be detached (`ALLOW_TO_FAILOVER`).
-    pub allow_to_failover: bool,
-    /// Current status.
-    pub status: NodeStatus,
-    /// An operator has detached the node, so it is not attached automatically.
-    pub is_detached: bool,
-}
-
-impl Node {
-    /// Creates a node in status `Waiting` that may be detached.
-    pub fn named(id: NodeId, host: &str, port: u16) -> Node {
-        Node {
-            id,
-            host: host.to_owned(),
-            port,
-            data_directory: String::new(),
-            allow_to_failover: true,
-            status: NodeStatus::Waiting,
-            is_detached: false,
-        }
-    }
-
-    /// Returns the configured nodes in order of node ID, with the statuses that `status` returns.
-    pub fn configured(config: &Config, status: impl Fn(NodeId) -> NodeStatus) -> Vec<Node> {
-        let node = |backend: state::config::Backend| Node {
-            id: backend.id,
-            data_directory: backend.data_directory,
-            allow_to_failover: backend.allow_to_failover,
-            status: status(backend.id),
-            ..Node::named(backend.id, &backend.hostname, backend.port)
-        };
-        config.backends().into_iter().map(node).collect()
-    }
-
-    /// True if sessions may use the node.
-    pub fn is_usable(&self) -> bool {
-        matches!(self.status, NodeStatus::Waiting | NodeStatus::Up)
-    }
-
-    /// Host and port in the format of pgpool-II's log.
-    pub(super) fn address_text(&self) -> String {
-        format!("host {}({})", self.host, self.port)
-    }
-
-    /// Status number in pgpool-II's messages.
-    pub(super) fn status_code(&self) -> u8 {
-        match self.status {
-            NodeStatus::Unused => 0,
-            NodeStatus::Waiting => 1,
-            NodeStatus::Up => 2,
-            NodeStatus::Down | NodeStatus::Quarantine => 3,
-        }
-    }
-}
+use state::shm::Cause;
 
 /// `auto_failback_interval` if another program manages the servers, or if `auto_failback` is off.
 const SHORT_FAILBACK_INTERVAL: Duration = Duration::from_secs(1);
@@ -151,6 +85,27 @@ impl Rules {
     /// Minimum time between two automatic attachments of a node, also if `auto_failback` is only implied.
     pub(super) fn failback_interval(&self) -> Duration {
         if self.auto_failback { self.auto_failback_interval } else { SHORT_FAILBACK_INTERVAL }
+    }
+
+    /// Returns the parameter whose value `off` keeps a node that has failed in this way. As in pgpool-II, the operator can forbid that
+    /// an error in a single session, or a server's shutdown message, detaches a node. That does not apply to the checks.
+    pub(super) fn parameter_that_ignores(&self, cause: Cause) -> Option<&'static str> {
+        match cause {
+            Cause::Session if !self.failover_on_backend_error => Some("failover_on_backend_error"),
+            Cause::Shutdown if !self.failover_on_backend_shutdown => Some("failover_on_backend_shutdown"),
+            Cause::Session | Cause::Shutdown | Cause::HealthCheck | Cause::FalsePrimary | Cause::Differs => {
+                None
+            }
+        }
+    }
+
+    /// Returns the script of a parameter, with its placeholders; empty if there is none.
+    pub(super) fn command_line(&self, command: Command) -> &str {
+        match command {
+            Command::Failover => &self.failover_command,
+            Command::Failback => &self.failback_command,
+            Command::FollowPrimary => &self.follow_primary_command,
+        }
     }
 
     /// Takes the parameters from the configuration.
