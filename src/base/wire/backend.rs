@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use super::error_origin::Origin;
 use super::read::Reader;
 use super::{ParseError, frame, write};
 
@@ -460,7 +461,12 @@ pub fn put_ready(out: &mut Vec<u8>, status: TxStatus) {
 
 /// Appends an ErrorResponse message.
 pub fn put_error(out: &mut Vec<u8>, notice: &Notice<'_>) {
-    write::frame(out, ERROR_RESPONSE, |out| put_fields(out, notice));
+    put_error_from(out, notice, None);
+}
+
+/// Appends an ErrorResponse message that may name the file and the routine of PostgreSQL's own error.
+pub fn put_error_from(out: &mut Vec<u8>, notice: &Notice<'_>, origin: Option<Origin>) {
+    write::frame(out, ERROR_RESPONSE, |out| put_fields(out, notice, origin));
 }
 
 /// Appends an ErrorResponse message with the body of another one.
@@ -470,11 +476,10 @@ pub fn put_error_body(out: &mut Vec<u8>, body: &[u8]) {
 
 /// Appends a NoticeResponse message.
 pub fn put_notice(out: &mut Vec<u8>, notice: &Notice<'_>) {
-    write::frame(out, NOTICE_RESPONSE, |out| put_fields(out, notice));
+    write::frame(out, NOTICE_RESPONSE, |out| put_fields(out, notice, None));
 }
 
-fn put_fields(out: &mut Vec<u8>, notice: &Notice<'_>) {
-    let (file, routine) = super::error_origin::of(notice.code, notice.message).unzip();
+fn put_fields(out: &mut Vec<u8>, notice: &Notice<'_>, origin: Option<Origin>) {
     let fields = [
         (b'S', Some(notice.severity)),
         (b'V', Some(notice.severity)),
@@ -482,8 +487,8 @@ fn put_fields(out: &mut Vec<u8>, notice: &Notice<'_>) {
         (b'M', Some(notice.message)),
         (b'D', notice.detail),
         (b'H', notice.hint),
-        (b'F', file),
-        (b'R', routine),
+        (b'F', origin.map(|origin| origin.file)),
+        (b'R', origin.map(|origin| origin.routine)),
     ];
     for (kind, text) in fields {
         if let Some(text) = text {

@@ -3,29 +3,59 @@
 //! Drivers tell errors with the same code apart by their routine. For example, asyncpg prepares a statement again only after
 //! one from `RevalidateCachedQuery`. The line (`L`) differs between versions, and is left out.
 
-/// SQLSTATE, a part of the message, source file and routine.
-const ORIGINS: [[&str; 4]; 16] = [
-    ["0A000", "cached plan must not change", "plancache.c", "RevalidateCachedQuery"],
-    ["25P02", "current transaction is aborted", "postgres.c", "exec_simple_query"],
-    ["25P03", "timeout", "postgres.c", "ProcessInterrupts"],
-    ["25P04", "timeout", "postgres.c", "ProcessInterrupts"],
-    ["26000", "unnamed prepared statement", "postgres.c", "exec_bind_message"],
-    ["26000", "prepared statement", "prepare.c", "FetchPreparedStatement"],
-    ["28P01", "password authentication failed", "auth.c", "auth_failed"],
-    ["42501", "to cancel query", "signalfuncs.c", "pg_cancel_backend"],
-    ["42501", "to terminate process", "signalfuncs.c", "pg_terminate_backend"],
-    ["42P03", "already exists", "portalmem.c", "CreatePortal"],
-    ["42P05", "already exists", "prepare.c", "StorePreparedStatement"],
-    ["53300", "too many connections for role", "miscinit.c", "InitializeSessionUserId"],
-    ["53300", "too many connections for database", "postinit.c", "CheckMyDatabase"],
-    ["55006", "is being accessed by other users", "dbcommands.c", "dropdb"],
-    ["57014", "canceling statement", "postgres.c", "ProcessInterrupts"],
-    ["57P01", "due to administrator command", "postgres.c", "ProcessInterrupts"],
-];
+use super::sqlstate;
 
-/// Returns file and routine; `None` for an error that PostgreSQL does not have.
-pub(super) fn of(code: &str, message: &str) -> Option<(&'static str, &'static str)> {
-    let [.., file, routine] =
-        ORIGINS.iter().find(|[known, part, ..]| *known == code && message.contains(part))?;
-    Some((file, routine))
+/// The place in PostgreSQL's source code that raises an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Origin {
+    pub file: &'static str,
+    pub routine: &'static str,
 }
+
+/// What a driver can recognize an error by. A plain SQLSTATE converts into a code without an origin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ErrorCode<'a> {
+    pub sqlstate: &'a str,
+    /// `None` for an error that PostgreSQL does not have.
+    pub origin: Option<Origin>,
+}
+
+impl<'a> From<&'a str> for ErrorCode<'a> {
+    fn from(sqlstate: &'a str) -> ErrorCode<'a> {
+        ErrorCode { sqlstate, origin: None }
+    }
+}
+
+const fn raised_in(sqlstate: &'static str, file: &'static str, routine: &'static str) -> ErrorCode<'static> {
+    ErrorCode { sqlstate, origin: Some(Origin { file, routine }) }
+}
+
+pub const CHANGED_RESULT_TYPE: ErrorCode<'_> =
+    raised_in(sqlstate::FEATURE_NOT_SUPPORTED, "plancache.c", "RevalidateCachedQuery");
+pub const TRANSACTION_ABORTED: ErrorCode<'_> =
+    raised_in(sqlstate::IN_FAILED_SQL_TRANSACTION, "postgres.c", "exec_simple_query");
+pub const IDLE_IN_TRANSACTION_TIMEOUT: ErrorCode<'_> =
+    raised_in(sqlstate::IDLE_IN_TRANSACTION_SESSION_TIMEOUT, "postgres.c", "ProcessInterrupts");
+pub const TRANSACTION_TIMEOUT: ErrorCode<'_> =
+    raised_in(sqlstate::TRANSACTION_TIMEOUT, "postgres.c", "ProcessInterrupts");
+pub const NO_UNNAMED_STATEMENT: ErrorCode<'_> =
+    raised_in(sqlstate::INVALID_SQL_STATEMENT_NAME, "postgres.c", "exec_bind_message");
+pub const NO_SUCH_STATEMENT: ErrorCode<'_> =
+    raised_in(sqlstate::INVALID_SQL_STATEMENT_NAME, "prepare.c", "FetchPreparedStatement");
+pub const WRONG_PASSWORD: ErrorCode<'_> = raised_in(sqlstate::INVALID_PASSWORD, "auth.c", "auth_failed");
+pub const CANCEL_DENIED: ErrorCode<'_> =
+    raised_in(sqlstate::INSUFFICIENT_PRIVILEGE, "signalfuncs.c", "pg_cancel_backend");
+pub const TERMINATE_DENIED: ErrorCode<'_> =
+    raised_in(sqlstate::INSUFFICIENT_PRIVILEGE, "signalfuncs.c", "pg_terminate_backend");
+pub const CURSOR_EXISTS: ErrorCode<'_> = raised_in(sqlstate::DUPLICATE_CURSOR, "portalmem.c", "CreatePortal");
+pub const STATEMENT_EXISTS: ErrorCode<'_> =
+    raised_in(sqlstate::DUPLICATE_PREPARED_STATEMENT, "prepare.c", "StorePreparedStatement");
+pub const ROLE_CONNECTION_LIMIT: ErrorCode<'_> =
+    raised_in(sqlstate::TOO_MANY_CONNECTIONS, "miscinit.c", "InitializeSessionUserId");
+pub const DATABASE_CONNECTION_LIMIT: ErrorCode<'_> =
+    raised_in(sqlstate::TOO_MANY_CONNECTIONS, "postinit.c", "CheckMyDatabase");
+pub const DATABASE_IN_USE: ErrorCode<'_> = raised_in(sqlstate::OBJECT_IN_USE, "dbcommands.c", "dropdb");
+pub const STATEMENT_CANCELED: ErrorCode<'_> =
+    raised_in(sqlstate::QUERY_CANCELED, "postgres.c", "ProcessInterrupts");
+pub const TERMINATED_BY_ADMINISTRATOR: ErrorCode<'_> =
+    raised_in(sqlstate::ADMIN_SHUTDOWN, "postgres.c", "ProcessInterrupts");

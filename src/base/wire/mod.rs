@@ -6,7 +6,7 @@ use thiserror::Error;
 
 pub mod backend;
 pub mod encoding;
-mod error_origin;
+pub mod error_origin;
 pub mod frame;
 pub mod frontend;
 mod read;

@@ -444,8 +444,8 @@ pub(crate) fn greet(ctx: &mut Ctx<'_>) {
     if !ctx.shared.spare_slots.enter_console(ctx.client.slot(), places) {
         return ctx.refuse_surplus_client();
     }
-    if let Err(text) = ctx.admit() {
-        return ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, &text);
+    if let Err((code, text)) = ctx.admit() {
+        return ctx.fatal(code, &text);
     }
     let mut key = vec![0; 4];
     random::fill(&mut key);

@@ -16,7 +16,7 @@ use auth::external::LookupResult;
 use base::net::inbox::Arrival;
 use base::tls::TlsInfo;
 use base::types::{NodeId, PoolSlot};
-use base::wire::{backend, sqlstate};
+use base::wire::{backend, error_origin, sqlstate};
 
 impl Session {
     pub(super) fn servers(&self) -> Option<&Servers> {
@@ -274,8 +274,10 @@ impl Session {
     pub fn cancel(&mut self, ctx: &mut Ctx<'_>) -> Vec<CancelTarget> {
         // Only internal queries run then (catalog, settings), which must not be cancelled.
         let is_waiting = ctx.client.is_blocked() && self.is_all_answered() && !ctx.client.input().is_empty();
-        let error =
-            ErrorReply::Local(sqlstate::QUERY_CANCELED, "canceling statement due to user request".to_owned());
+        let error = ErrorReply::Local(
+            error_origin::STATEMENT_CANCELED,
+            "canceling statement due to user request".to_owned(),
+        );
         match &mut self.kind {
             SessionKind::Balanced(session) if is_waiting => session.reject_waiting_message(ctx, error),
             SessionKind::Replicated(session) if is_waiting => session.reject_waiting_message(ctx, error),

@@ -3,6 +3,7 @@
 
 use base::types::NodeId;
 use base::wire::backend::{self, Notice};
+use base::wire::error_origin::ErrorCode;
 use base::wire::frame::FrameError;
 use base::wire::{ParseError, sqlstate};
 use routing::route::InfoQuery;
@@ -110,12 +111,12 @@ pub(crate) enum ClusterChange {
 /// Error for a statement that is not executed.
 pub(crate) enum ErrorReply {
     /// SQLSTATE and text.
-    Local(&'static str, String),
+    Local(ErrorCode<'static>, String),
     /// Complete ErrorResponse, usually of a server.
     FromServer(Vec<u8>),
     /// The statement fails only because it has no server or no connection. A direct connection would be closed by now, and clients
     /// rely on that, so this error ends the session (`proxy/session/failover/connection_loss.rs`).
-    Fatal { code: &'static str, message: String, detail: Option<String> },
+    Fatal { code: ErrorCode<'static>, message: String, detail: Option<String> },
 }
 
 impl WaitFor {
@@ -149,8 +150,8 @@ impl WaitFor {
 
 impl Halt {
     /// Rejects the statement with this SQLSTATE.
-    pub(super) fn reject(code: &'static str, message: impl Into<String>) -> Halt {
-        ErrorReply::Local(code, message.into()).into()
+    pub(super) fn reject(code: impl Into<ErrorCode<'static>>, message: impl Into<String>) -> Halt {
+        ErrorReply::Local(code.into(), message.into()).into()
     }
 
     /// Rejects the statement with an [`ErrorReply::Fatal`]. Unlike `close`, this lets the client get its earlier responses first.
@@ -177,8 +178,8 @@ impl ErrorReply {
     }
 
     /// Creates an [`ErrorReply::Fatal`] without a DETAIL.
-    pub(super) fn fatal(code: &'static str, message: impl Into<String>) -> ErrorReply {
-        ErrorReply::Fatal { code, message: message.into(), detail: None }
+    pub(super) fn fatal(code: impl Into<ErrorCode<'static>>, message: impl Into<String>) -> ErrorReply {
+        ErrorReply::Fatal { code: code.into(), message: message.into(), detail: None }
     }
 
     pub(super) fn is_fatal(&self) -> bool {
@@ -194,7 +195,7 @@ impl ErrorReply {
 
     pub(super) fn sqlstate(&self) -> &[u8] {
         match self {
-            ErrorReply::Local(code, _) | ErrorReply::Fatal { code, .. } => code.as_bytes(),
+            ErrorReply::Local(code, _) | ErrorReply::Fatal { code, .. } => code.sqlstate.as_bytes(),
             ErrorReply::FromServer(error) => {
                 backend::error(base::wire::frame::body(error)).unwrap_or_default().code
             }
@@ -204,13 +205,19 @@ impl ErrorReply {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         match self {
             ErrorReply::Local(code, message) => {
-                let notice = Notice { severity: "ERROR", code, message, detail: None, hint: None };
-                backend::put_error(out, &notice);
+                let notice =
+                    Notice { severity: "ERROR", code: code.sqlstate, message, detail: None, hint: None };
+                backend::put_error_from(out, &notice, code.origin);
             }
             ErrorReply::Fatal { code, message, detail } => {
-                let notice =
-                    Notice { severity: "FATAL", code, message, detail: detail.as_deref(), hint: None };
-                backend::put_error(out, &notice);
+                let notice = Notice {
+                    severity: "FATAL",
+                    code: code.sqlstate,
+                    message,
+                    detail: detail.as_deref(),
+                    hint: None,
+                };
+                backend::put_error_from(out, &notice, code.origin);
             }
             ErrorReply::FromServer(frame) => out.extend_from_slice(frame),
         }

@@ -10,7 +10,7 @@ use admin::ipc::cluster_request::ConsoleRound;
 use admin::ipc::message::{Answer, RequestId};
 use admin::{Actor, AdminError, Command};
 use base::types::SessionSlot;
-use base::wire::sqlstate;
+use base::wire::error_origin::{self, ErrorCode};
 
 /// Session that sent a command.
 pub(super) struct CommandRequester {
@@ -75,13 +75,19 @@ impl Worker {
         self.end_session(
             place,
             number,
-            sqlstate::ADMIN_SHUTDOWN,
+            error_origin::TERMINATED_BY_ADMINISTRATOR,
             "terminating connection due to administrator command",
         );
     }
 
     /// Ends a session and cancels its statements, as servers would notice the lost client only much later.
-    pub(super) fn end_session(&mut self, place: SessionSlot, number: u64, code: &str, message: &str) {
+    pub(super) fn end_session(
+        &mut self,
+        place: SessionSlot,
+        number: u64,
+        code: ErrorCode<'_>,
+        message: &str,
+    ) {
         self.cancel_statements(place, number, |session, ctx| session.cancel_before_end(ctx));
         self.with_same_session(place, number, |_, ctx| ctx.fatal(code, message));
     }

@@ -264,7 +264,7 @@ impl Worker {
             size >> 10,
             self.context.config.total_memory() >> 10
         );
-        self.end_session(slot, number, sqlstate::OUT_OF_MEMORY, &text);
+        self.end_session(slot, number, sqlstate::OUT_OF_MEMORY.into(), &text);
     }
 }
 

@@ -36,7 +36,7 @@ use base::sys;
 use base::sys::signals::{Signal, Signals};
 use base::sys::ticker::Ticker;
 use base::types::{SessionSlot, Ticket};
-use base::wire::sqlstate;
+use base::wire::error_origin;
 use command::CommandRequester;
 use delayed_auth_errors::{DelayedError, DelayedErrors};
 use lifecycle::Accepting;
@@ -427,7 +427,7 @@ impl Worker {
     /// Ends all sessions and server connections.
     fn stop_now(&mut self) -> i32 {
         let message = "terminating connection due to administrator command";
-        self.sessions.shut_all(&mut self.net, sqlstate::ADMIN_SHUTDOWN, message);
+        self.sessions.shut_all(&mut self.net, error_origin::TERMINATED_BY_ADMINISTRATOR, message);
         self.send_all_delayed_errors();
         self.sessions.close_all_servers(&mut self.net);
         0

@@ -302,7 +302,7 @@ impl Balanced {
             // A replay has found no server. Its first run was on the lost primary and may have written there, so the client must
             // get 08007 (outcome unknown) instead of a code that would invite a retry.
             if self.core.requests.must_confirm_read() && !ctx.client.is_read_only() {
-                *code = sqlstate::TRANSACTION_RESOLUTION_UNKNOWN;
+                *code = sqlstate::TRANSACTION_RESOLUTION_UNKNOWN.into();
                 message.push_str("; whether it took effect before is not known");
             }
             return ctx.end_with_error(&error);

@@ -8,6 +8,7 @@ use crate::session::halt::ErrorReply;
 use crate::session::worker_state::WorkerTask;
 use base::net::ConnId;
 use base::wire::backend::{self, Notice};
+use base::wire::error_origin::ErrorCode;
 use base::wire::sqlstate;
 use base::{log, sys};
 use state::shm::{Admission, LoginRefusal, RefusedClient, SessionRow, SessionStatus};
@@ -61,13 +62,20 @@ impl Client {
 
 impl Ctx<'_> {
     /// Sends a FATAL error and ends the session.
-    pub fn fatal(&mut self, code: &str, message: &str) {
+    pub fn fatal<'a>(&mut self, code: impl Into<ErrorCode<'a>>, message: &str) {
         self.fatal_with(code, message, None, None);
     }
 
-    pub(crate) fn fatal_with(&mut self, code: &str, message: &str, detail: Option<&str>, hint: Option<&str>) {
+    pub(crate) fn fatal_with<'a>(
+        &mut self,
+        code: impl Into<ErrorCode<'a>>,
+        message: &str,
+        detail: Option<&str>,
+        hint: Option<&str>,
+    ) {
+        let ErrorCode { sqlstate: code, origin } = code.into();
         let mut out = Vec::new();
-        backend::put_error(&mut out, &Notice { severity: "FATAL", code, message, detail, hint });
+        backend::put_error_from(&mut out, &Notice { severity: "FATAL", code, message, detail, hint }, origin);
         self.count_own_error();
         log_fatal(message, detail, hint);
         self.client.end(Ending::Message(out));
@@ -86,13 +94,13 @@ impl Ctx<'_> {
     }
 
     /// Like `fatal`, but the worker sends the error after `auth_failure_delay`; the session ends at once.
-    pub(crate) fn fatal_later(&mut self, code: &str, message: &str) {
+    pub(crate) fn fatal_later(&mut self, code: ErrorCode<'_>, message: &str) {
         if self.config.auth_failure_delay.is_zero() {
             return self.fatal(code, message);
         }
         let mut bytes = Vec::new();
-        let notice = Notice { severity: "FATAL", code, message, detail: None, hint: None };
-        backend::put_error(&mut bytes, &notice);
+        let notice = Notice { severity: "FATAL", code: code.sqlstate, message, detail: None, hint: None };
+        backend::put_error_from(&mut bytes, &notice, code.origin);
         self.count_own_error();
         log_fatal(message, None, None);
         self.client.end(Ending::DelayedMessage(bytes));

@@ -6,6 +6,7 @@
 
 use super::Client;
 use super::context::Ctx;
+use base::wire::error_origin::{self, ErrorCode};
 use base::wire::sqlstate;
 use state::config::limit_in_list;
 use state::shm::{Admission, FixedStr, SessionRow, SessionStatus, counted_keys};
@@ -18,7 +19,8 @@ impl Client {
             Limit::new("user", self.user(), list, parameters, general, |row| row.user)
         };
         let database = |list: &str, parameters, general| {
-            Limit::new("database", &key.database, list, parameters, general, |row| row.database)
+            let limit = Limit::new("database", &key.database, list, parameters, general, |row| row.database);
+            Limit { code: error_origin::DATABASE_CONNECTION_LIMIT, ..limit }
         };
         let mut limits = vec![
             user(
@@ -83,13 +85,15 @@ impl Ctx<'_> {
     }
 
     /// Admits the session unless a limit is reached; the error is the message for the client.
-    pub(crate) fn admit(&mut self) -> Result<(), String> {
+    pub(crate) fn admit(&mut self) -> Result<(), (ErrorCode<'static>, String)> {
         let limits = self.client.limits(self);
         for admission in [Admission::Asks, Admission::In] {
             self.client.identity.admission = admission;
             if !limits.is_empty() {
                 self.write_row(SessionStatus::Connecting, None);
-                limits.iter().try_for_each(|limit| self.client.check(self, limit))?;
+                limits.iter().try_for_each(|limit| {
+                    self.client.check(self, limit).map_err(|text| (limit.code, text))
+                })?;
             }
         }
         Ok(())
@@ -97,6 +101,7 @@ impl Ctx<'_> {
 }
 
 struct Limit {
+    code: ErrorCode<'static>,
     kind: &'static str,
     name: FixedStr<64>,
     /// Name of the parameter that sets the limit.
@@ -123,6 +128,14 @@ impl Limit {
             Some(max) => (max, parameters[0]),
             None => (general.unsigned_abs(), parameters[1]),
         };
-        Limit { kind, name: name.into(), parameter, max, elsewhere: 0, name_in_row }
+        Limit {
+            code: sqlstate::TOO_MANY_CONNECTIONS.into(),
+            kind,
+            name: name.into(),
+            parameter,
+            max,
+            elsewhere: 0,
+            name_in_row,
+        }
     }
 }

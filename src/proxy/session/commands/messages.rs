@@ -19,7 +19,7 @@ use crate::session::prepared::{ConsolePortal, Imitation, Portal, PrepareSource, 
 use crate::session::transaction::fail_transaction;
 use admin::console::{self, ConsoleCommand, ConsoleResult};
 use base::wire::frontend::{self, Bind, Execute, Parse};
-use base::wire::{backend, frame, sqlstate};
+use base::wire::{backend, error_origin, frame, sqlstate};
 
 impl Commands {
     /// Runs a command that has come as a simple query, and sends its result. An error fails the open transaction, as that of
@@ -120,14 +120,14 @@ pub(crate) fn bind_command(
     let whole = input.get(..length).ok_or(Halt::Incomplete)?;
     core.drain_all(ctx)?;
     let refusal = match frontend::bind(frame::body(whole)) {
-        Err(error) => ErrorReply::Local(sqlstate::PROTOCOL_VIOLATION, error.to_string()),
+        Err(error) => ErrorReply::Local(sqlstate::PROTOCOL_VIOLATION.into(), error.to_string()),
         Ok(Bind { parameter_count: 1.., .. }) => ErrorReply::Local(
-            sqlstate::PROTOCOL_VIOLATION,
+            sqlstate::PROTOCOL_VIOLATION.into(),
             "bind message supplies parameters, but the prepared statement requires none".to_owned(),
         ),
         Ok(_) if !portal.is_empty() && core.state.prepared().portals().contains(portal) => {
             let name = String::from_utf8_lossy(portal);
-            ErrorReply::Local(sqlstate::DUPLICATE_CURSOR, format!("cursor \"{name}\" already exists"))
+            ErrorReply::Local(error_origin::CURSOR_EXISTS, format!("cursor \"{name}\" already exists"))
         }
         Ok(Bind { formats, .. }) => {
             let charge = ctx.client.charge(size_of::<ConsolePortal>() + length);

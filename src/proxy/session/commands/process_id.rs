@@ -25,7 +25,7 @@ use crate::session::halt::{Halt, WaitFor};
 use crate::session::message_state::PendingSignal;
 use crate::session::worker_state::FIRST_SESSION_PID;
 use admin::{AdminError, Command, Signal, SignalError};
-use base::wire::{backend, sqlstate};
+use base::wire::{backend, error_origin, sqlstate};
 use routing::catalog::info_query;
 use routing::route::InfoQuery;
 use sql::{ParsedQuery, ProcessCall};
@@ -68,11 +68,12 @@ impl SessionSignal {
             (_, CommandProgress::Finished(Ok(()))) => true,
             (_, CommandProgress::Finished(Err(AdminError::Signal(SignalError::NoSession)))) => false,
             (_, CommandProgress::Finished(Err(AdminError::Signal(SignalError::Denied)))) => {
-                let action = if terminates { "terminate process" } else { "cancel query" };
-                return Err(Halt::reject(
-                    sqlstate::INSUFFICIENT_PRIVILEGE,
-                    format!("permission denied to {action}"),
-                ));
+                let (code, action) = if terminates {
+                    (error_origin::TERMINATE_DENIED, "terminate process")
+                } else {
+                    (error_origin::CANCEL_DENIED, "cancel query")
+                };
+                return Err(Halt::reject(code, format!("permission denied to {action}")));
             }
             (_, CommandProgress::Finished(Err(error))) => {
                 return Err(Halt::reject(

@@ -23,6 +23,7 @@ use crate::session::core::servers::{AttachedServer, LostConnection};
 use crate::session::core::state::Aborted;
 use crate::session::halt::ErrorReply;
 use crate::session::prepared::StatementCopies;
+use base::wire::error_origin::ErrorCode;
 use base::wire::sqlstate;
 use sql::{Kind, ParsedQuery, StatementEffect};
 use state::shm::PinCause;
@@ -127,11 +128,11 @@ fn end_session(ctx: &mut Ctx<'_>, core: &mut Core, lost: &LostConnection, may_ha
 
 /// Returns the SQLSTATE for a loss that has committed nothing. The server's own code is kept if it tells the client more: a time
 /// limit, or a conflict with recovery, after which applications repeat the transaction.
-fn failure_code(lost: &LostConnection) -> &'static str {
+fn failure_code(lost: &LostConnection) -> ErrorCode<'static> {
     lost.timeout_code().unwrap_or(if lost.code() == sqlstate::SERIALIZATION_FAILURE {
-        sqlstate::SERIALIZATION_FAILURE
+        sqlstate::SERIALIZATION_FAILURE.into()
     } else {
-        sqlstate::CONNECTION_FAILURE
+        sqlstate::CONNECTION_FAILURE.into()
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use base::wire::sqlstate;
+use base::wire::error_origin::{self, ErrorCode};
 use state::config::Timeouts;
 use state::shm::CountedFailure;
 
@@ -22,17 +22,17 @@ pub(crate) enum TimeLimit {
 }
 
 impl TimeLimit {
-    /// Returns the SQLSTATE and the text for a statement that exceeds the limit, as PostgreSQL has them.
-    pub(super) fn error(self) -> (&'static str, &'static str) {
+    /// Returns the code and the text for a statement that exceeds the limit, as PostgreSQL has them.
+    pub(super) fn error(self) -> (ErrorCode<'static>, &'static str) {
         match self {
             TimeLimit::Query | TimeLimit::Rule | TimeLimit::RepeatedRead => {
-                (sqlstate::QUERY_CANCELED, "canceling statement due to statement timeout")
+                (error_origin::STATEMENT_CANCELED, "canceling statement due to statement timeout")
             }
             TimeLimit::Transaction => {
-                (sqlstate::TRANSACTION_TIMEOUT, "terminating connection due to transaction timeout")
+                (error_origin::TRANSACTION_TIMEOUT, "terminating connection due to transaction timeout")
             }
             TimeLimit::IdleTransaction => (
-                sqlstate::IDLE_IN_TRANSACTION_SESSION_TIMEOUT,
+                error_origin::IDLE_IN_TRANSACTION_TIMEOUT,
                 "terminating connection due to idle-in-transaction timeout",
             ),
         }

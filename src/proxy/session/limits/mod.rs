@@ -26,6 +26,7 @@ use crate::session::halt::{ErrorReply, WaitFor};
 use crate::session::worker_state::{WorkerState, WorkerTask};
 use base::types::NodeId;
 use base::wire::backend::{self, ErrorFields, Notice, TxStatus};
+use base::wire::error_origin::ErrorCode;
 use base::wire::{frame, sqlstate};
 use deadline::{Occupation, TimeLimit};
 use state::config::{Timeout, Timeouts};
@@ -93,7 +94,7 @@ pub(crate) enum Overdue {
     /// Close the connections to these nodes, which have ignored the cancel requests.
     HungServers(Vec<NodeId>),
     /// End the session with this SQLSTATE and text.
-    Session(&'static str, &'static str),
+    Session(ErrorCode<'static>, &'static str),
 }
 
 impl TimeLimits {
@@ -500,9 +501,9 @@ impl TimeLimits {
             ctx.fatal_with(code, message, detail, None);
             return None;
         }
-        let notice = Notice { severity: "ERROR", code, message, detail, hint: None };
+        let notice = Notice { severity: "ERROR", code: code.sqlstate, message, detail, hint: None };
         let mut out = Vec::new();
-        backend::put_error(&mut out, &notice);
+        backend::put_error_from(&mut out, &notice, code.origin);
         out.get(frame::HEADER_LENGTH..).map(Into::into)
     }
 

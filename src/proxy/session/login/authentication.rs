@@ -21,6 +21,7 @@ use auth::password::Password;
 use auth::pool_passwd::Secret;
 use auth::server_login::RequestedAuth;
 use base::sys::random;
+use base::wire::error_origin::{self, ErrorCode};
 use base::wire::frame::Header;
 use base::wire::frontend;
 use base::wire::{backend, sqlstate};
@@ -390,7 +391,7 @@ impl Login {
                     if self.is_local(ctx) { format!(": {UNCHECKED_PASSWORD}") } else { String::new() };
                 let text =
                     format!("password authentication failed for user \"{}\"{remedy}", ctx.client.key().user);
-                self.reject_authentication(ctx, sqlstate::INVALID_PASSWORD, &text, UNCHECKED_PASSWORD);
+                self.reject_authentication(ctx, error_origin::WRONG_PASSWORD, &text, UNCHECKED_PASSWORD);
             }
             None if self.is_throttled(ctx) => self.reject_throttled(ctx),
             None => {
@@ -440,7 +441,7 @@ impl Login {
     pub(super) fn reject_password(&self, ctx: &mut Ctx<'_>, why: &str) {
         ctx.shared.segment.logins.record_password_mismatch(&ctx.client.key().user, ctx.shared.micros());
         let text = format!("password authentication failed for user \"{}\"", ctx.client.key().user);
-        self.reject_authentication(ctx, sqlstate::INVALID_PASSWORD, &text, why);
+        self.reject_authentication(ctx, error_origin::WRONG_PASSWORD, &text, why);
     }
 
     /// True if the server has rejected a password that only the server can check. Its error message is not
@@ -452,13 +453,19 @@ impl Login {
     }
 
     /// Rejects the client; the reason is only logged.
-    pub(super) fn reject_authentication(&self, ctx: &mut Ctx<'_>, code: &str, text: &str, why: &str) {
+    pub(super) fn reject_authentication<'a>(
+        &self,
+        ctx: &mut Ctx<'_>,
+        code: impl Into<ErrorCode<'a>>,
+        text: &str,
+        why: &str,
+    ) {
         base::log::Line::new(base::log::Level::Log, text).detail(why).emit();
         if self.is_throttled(ctx) {
             return self.reject_throttled(ctx);
         }
         ctx.shared.segment.failures.count(CountedFailure::Client);
-        ctx.fatal_later(code, text);
+        ctx.fatal_later(code.into(), text);
     }
 
     /// True if there are too many failed logins from the client's address.

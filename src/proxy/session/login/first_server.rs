@@ -13,7 +13,7 @@ use crate::session::core::servers::Attach;
 use crate::session::halt::{NO_STANDBY, WaitFor};
 use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
-use base::wire::sqlstate;
+use base::wire::{error_origin, sqlstate};
 use state::shm::{CountedFailure, QueryHold};
 use state::view::NodeView;
 
@@ -239,11 +239,11 @@ impl Login {
                 ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, "sorry, too many clients already")
             }
             (Limit::User, None) => ctx.fatal(
-                sqlstate::TOO_MANY_CONNECTIONS,
+                error_origin::ROLE_CONNECTION_LIMIT,
                 &format!("too many connections for role \"{}\"", key.user),
             ),
             (_, None) => ctx.fatal(
-                sqlstate::TOO_MANY_CONNECTIONS,
+                error_origin::DATABASE_CONNECTION_LIMIT,
                 &format!("too many connections for database \"{}\"", key.database),
             ),
         }

@@ -23,7 +23,7 @@ use auth::pool_passwd::Secret;
 use auth::scram::Derivation;
 use auth::server_login::RequestedAuth;
 use base::types::NodeId;
-use base::wire::sqlstate;
+use base::wire::{error_origin, sqlstate};
 use state::shm::{CountedFailure, LoginId};
 
 /// A running query that replaces a login.
@@ -123,11 +123,17 @@ impl Login {
         } else if let Some(closed) = access.closed {
             ctx.shared.segment.failures.count(CountedFailure::Client);
             let key = ctx.client.key();
-            let text = match closed {
-                Closed::Role => format!("too many connections for role \"{}\"", key.user),
-                Closed::Database => format!("too many connections for database \"{}\"", key.dbname()),
+            let (code, text) = match closed {
+                Closed::Role => (
+                    error_origin::ROLE_CONNECTION_LIMIT,
+                    format!("too many connections for role \"{}\"", key.user),
+                ),
+                Closed::Database => (
+                    error_origin::DATABASE_CONNECTION_LIMIT,
+                    format!("too many connections for database \"{}\"", key.dbname()),
+                ),
             };
-            ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, &text);
+            ctx.fatal(code, &text);
         } else if has_password == Some(true) && check.known.agrees_with(access, check.changes) {
             for id in [check.known.confirmed_by(check.id, check.changes), check.id] {
                 ctx.shared.segment.logins.record_accepted(id, ctx.shared.micros());

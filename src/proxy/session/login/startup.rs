@@ -232,8 +232,8 @@ impl Login {
             // The client has asked for the console, which a reload has turned into an ordinary database.
             return ctx.refuse_surplus_client();
         }
-        if let Err(text) = ctx.admit() {
-            return ctx.fatal(sqlstate::TOO_MANY_CONNECTIONS, &text);
+        if let Err((code, text)) = ctx.admit() {
+            return ctx.fatal(code, &text);
         }
         if ctx.client.key().is_replication() {
             return self.complete(ctx, Stage::ReplicationStream);

@@ -29,6 +29,7 @@ use crate::session::core::servers::Servers;
 use crate::session::halt::{ErrorReply, Halt, WaitFor};
 use base::types::NodeId;
 use base::wire::backend::{self, ErrorFields, Notice};
+use base::wire::error_origin::{self, ErrorCode};
 use base::wire::{frame, frontend, sqlstate};
 use sql::Kind;
 use state::config::ClusteringMode;
@@ -138,7 +139,7 @@ impl StatementCopies {
         forget_description(ctx, core);
         core.state.prepared_mut().undefine(b"");
         let message = String::from_utf8_lossy(CHANGED_TYPES.message).into_owned();
-        core.fail_sync_group(ctx, node, &ErrorReply::Local(sqlstate::FEATURE_NOT_SUPPORTED, message));
+        core.fail_sync_group(ctx, node, &ErrorReply::Local(error_origin::CHANGED_RESULT_TYPE, message));
         Err(WaitFor::Responses.into())
     }
 
@@ -420,11 +421,11 @@ pub(crate) fn describe_entry(prepared: Option<&Prepared>) -> OutstandingRequest 
 /// Returns PostgreSQL's ErrorResponse for a prepared statement with changed types.
 pub(crate) fn changed_types_error() -> Vec<u8> {
     let text = |bytes| std::str::from_utf8(bytes).unwrap_or_default();
-    let code = text(CHANGED_TYPES.code);
+    let ErrorCode { sqlstate: code, origin } = error_origin::CHANGED_RESULT_TYPE;
     let message = text(CHANGED_TYPES.message);
     let notice = Notice { severity: "ERROR", code, message, detail: None, hint: None };
     let mut out = Vec::new();
-    backend::put_error(&mut out, &notice);
+    backend::put_error_from(&mut out, &notice, origin);
     out
 }
 

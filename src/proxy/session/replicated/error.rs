@@ -3,6 +3,7 @@
 use super::flow::FlowError;
 use base::log;
 use base::wire::backend::{self, Notice};
+use base::wire::error_origin::{self, ErrorCode};
 use base::wire::sqlstate;
 
 /// Hint of pgpool-II for diverged nodes.
@@ -18,7 +19,7 @@ impl FlowError {
     pub(super) fn error_response(&self, statement: &[u8]) -> Vec<u8> {
         let statement = String::from_utf8_lossy(statement);
         let error = |code: &str, message: &str, hint: Option<&str>| {
-            log_and_build(self.is_fatal(), code, message, hint)
+            log_and_build(self.is_fatal(), code.into(), message, hint)
         };
         match self {
             FlowError::ServerError(frame) => frame.clone(),
@@ -43,9 +44,12 @@ impl FlowError {
                 "could not take a snapshot or commit: timed out waiting for other transactions",
                 Some("A node may hang that the health check has not detached yet."),
             ),
-            FlowError::Cancelled => {
-                error(sqlstate::QUERY_CANCELED, "canceling statement due to user request", None)
-            }
+            FlowError::Cancelled => log_and_build(
+                self.is_fatal(),
+                error_origin::STATEMENT_CANCELED,
+                "canceling statement due to user request",
+                None,
+            ),
             FlowError::NotParsed => error(
                 sqlstate::FEATURE_NOT_SUPPORTED,
                 "a statement that cannot be parsed is not replicated, because its values could differ by node",
@@ -60,12 +64,16 @@ impl FlowError {
     }
 }
 
-fn log_and_build(is_fatal: bool, code: &str, message: &str, hint: Option<&str>) -> Vec<u8> {
+fn log_and_build(is_fatal: bool, code: ErrorCode<'_>, message: &str, hint: Option<&str>) -> Vec<u8> {
     let (level, severity) =
         if is_fatal { (log::Level::Fatal, "FATAL") } else { (log::Level::Error, "ERROR") };
     let line = log::Line::new(level, message);
     hint.into_iter().fold(line, log::Line::hint).emit();
     let mut out = Vec::new();
-    backend::put_error(&mut out, &Notice { severity, code, message, detail: None, hint });
+    backend::put_error_from(
+        &mut out,
+        &Notice { severity, code: code.sqlstate, message, detail: None, hint },
+        code.origin,
+    );
     out
 }

@@ -9,6 +9,7 @@ use crate::session::client::Ctx;
 use crate::session::core::servers::LostConnection;
 use crate::session::halt::WaitFor;
 use base::types::NodeId;
+use base::wire::error_origin::{ErrorCode, Origin};
 use base::wire::sqlstate;
 
 /// A lost connection to a node that has the state of the session.
@@ -18,6 +19,13 @@ pub(super) struct ConnectionLoss {
     /// SQLSTATE and text of the server's last error.
     code: String,
     text: String,
+    origin: Option<Origin>,
+}
+
+impl ConnectionLoss {
+    fn end_session(&self, ctx: &mut Ctx<'_>) {
+        ctx.fatal(ErrorCode { sqlstate: &self.code, origin: self.origin }, &self.text);
+    }
 }
 
 impl Replicated {
@@ -31,9 +39,14 @@ impl Replicated {
             return self.on_replica_failed(ctx, node, lost.text());
         }
         let code = if lost.code().is_empty() { sqlstate::ADMIN_SHUTDOWN } else { lost.code() };
-        let loss = ConnectionLoss { node, code: code.to_owned(), text: lost.bare_message() };
+        let loss = ConnectionLoss {
+            node,
+            code: code.to_owned(),
+            text: lost.bare_message(),
+            origin: lost.session_end_code().origin,
+        };
         if !lost.is_server_down() {
-            return ctx.fatal(&loss.code, &loss.text);
+            return loss.end_session(ctx);
         }
         self.unclear_losses.push(loss);
         self.check_lost_nodes(ctx);
@@ -46,7 +59,7 @@ impl Replicated {
         {
             match self.core.servers.attached_server(loss.node).map(|link| link.opening()) {
                 Some(true) => break,
-                Some(false) => return ctx.fatal(&loss.code, &loss.text),
+                Some(false) => return loss.end_session(ctx),
                 None => match self.core.checkout_server(ctx, loss.node) {
                     Checkout::Ready(slot) => self.core.add_server(ctx, loss.node, slot, false),
                     Checkout::Opening(slot) => self.core.add_server(ctx, loss.node, slot, true),
@@ -76,7 +89,7 @@ impl Replicated {
         if matches!(failure.kind, FailureKind::Unreachable | FailureKind::Unavailable) {
             self.on_replica_failed(ctx, node, &loss.text);
         } else {
-            ctx.fatal(&loss.code, &loss.text);
+            loss.end_session(ctx);
         }
         true
     }

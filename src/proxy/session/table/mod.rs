@@ -14,6 +14,7 @@ mod memory;
 mod moves;
 mod unfinished_logins;
 
+use base::wire::error_origin::ErrorCode;
 use base::wire::sqlstate;
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -773,7 +774,7 @@ impl SessionTable {
     }
 
     /// Ends all sessions with this error.
-    pub(crate) fn shut_all(&mut self, wire: &mut dyn Transport, code: &str, message: &str) {
+    pub(crate) fn shut_all(&mut self, wire: &mut dyn Transport, code: ErrorCode<'_>, message: &str) {
         for slot in (0..self.slots.len() as u32).map(SessionSlot) {
             self.run_step(wire, slot, |_, ctx| ctx.fatal(code, message));
         }

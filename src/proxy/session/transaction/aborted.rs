@@ -16,7 +16,7 @@ use crate::session::halt::{ErrorReply, Halt, Step};
 use crate::session::prepared::{Imitation, Portal, Prepared};
 use base::wire::backend::{self, TxStatus};
 use base::wire::frame::{self, Header};
-use base::wire::{frontend, sqlstate};
+use base::wire::{error_origin, frontend};
 use routing::route::WriteKind;
 use sql::{Kind, ParseOutcome, ParsedQuery};
 
@@ -49,7 +49,7 @@ impl AllowedStatement {
 /// Returns PostgreSQL's error for a statement that is not allowed in a failed transaction.
 fn refusal() -> ErrorReply {
     let text = "current transaction is aborted, commands ignored until end of transaction block";
-    ErrorReply::Local(sqlstate::IN_FAILED_SQL_TRANSACTION, text.to_owned())
+    ErrorReply::Local(error_origin::TRANSACTION_ABORTED, text.to_owned())
 }
 
 /// Handles a client message in a transaction without server.
@@ -164,11 +164,14 @@ fn existing_statement(state: &ServerState, name: &[u8]) -> Result<Rc<Prepared>, 
     if let Some(prepared) = state.prepared().statements().get(name) {
         return Ok(Rc::clone(prepared));
     }
-    let text = match name {
-        b"" => "unnamed prepared statement does not exist".to_owned(),
-        _ => format!("prepared statement \"{}\" does not exist", String::from_utf8_lossy(name)),
+    let (code, text) = match name {
+        b"" => (error_origin::NO_UNNAMED_STATEMENT, "unnamed prepared statement does not exist".to_owned()),
+        _ => (
+            error_origin::NO_SUCH_STATEMENT,
+            format!("prepared statement \"{}\" does not exist", String::from_utf8_lossy(name)),
+        ),
     };
-    Err(ErrorReply::Local(sqlstate::INVALID_SQL_STATEMENT_NAME, text))
+    Err(ErrorReply::Local(code, text))
 }
 
 /// Returns the statement of a portal that was bound since the transaction has no server.

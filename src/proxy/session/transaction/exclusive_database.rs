@@ -16,7 +16,7 @@ use crate::session::halt::{ErrorReply, Halt, WaitFor};
 use crate::session::worker_state::WorkerTask;
 use admin::ipc::idle_filter::IdleFilter;
 use base::wire::backend::{self, Notice, TxStatus};
-use base::wire::sqlstate;
+use base::wire::error_origin::{self, ErrorCode};
 use routing::catalog::info_query::{DatabaseActions, InfoQuery};
 use sql::{DatabaseAction, ParsedQuery};
 use state::shm::{Admission, database_id};
@@ -117,14 +117,9 @@ fn in_use_error(database: &str, sessions: u64) -> ErrorReply {
     let message = &format!("database \"{database}\" is being accessed by other users");
     let detail = format!("Other sessions of pgbalancer in this database: {sessions}.");
     let hint = "SHOW POOL_SESSIONS lists them. PGPOOL TERMINATE and DROP DATABASE WITH (FORCE) end them.";
-    let notice = Notice {
-        severity: "ERROR",
-        code: sqlstate::OBJECT_IN_USE,
-        message,
-        detail: Some(&detail),
-        hint: Some(hint),
-    };
+    let ErrorCode { sqlstate: code, origin } = error_origin::DATABASE_IN_USE;
+    let notice = Notice { severity: "ERROR", code, message, detail: Some(&detail), hint: Some(hint) };
     let mut out = Vec::new();
-    backend::put_error(&mut out, &notice);
+    backend::put_error_from(&mut out, &notice, origin);
     ErrorReply::FromServer(out)
 }

@@ -26,7 +26,7 @@ use crate::session::prepared::{Prepared, StatementCopy, close_after_use, put_cop
 use base::types::{NodeId, PoolSlot};
 use base::wire::backend::{self, TxStatus};
 use base::wire::frame::{self, Header};
-use base::wire::{frontend, sqlstate};
+use base::wire::{error_origin, frontend, sqlstate};
 use routing::statement::preparation::Wait;
 use state::shm::{GainTime, Purpose, Unprepared};
 
@@ -252,7 +252,7 @@ impl Speculation {
         // the transaction fail with it.
         if commands.is_empty() && self.is_cancelled && self.error.is_none() {
             let error = ErrorReply::Local(
-                sqlstate::QUERY_CANCELED,
+                error_origin::STATEMENT_CANCELED,
                 "canceling statement due to user request".to_owned(),
             );
             error.put(self.error.insert(Vec::new()));

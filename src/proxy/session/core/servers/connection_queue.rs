@@ -91,7 +91,7 @@ impl Servers {
             base::log!(Log, "could not run statement: {}", text);
             ctx.shared.segment.failures.count(CountedFailure::QueryWaitTimeout);
             let detail = ctx.shared.describe_pinned_sessions(ctx.client.key());
-            return Err(ErrorReply::Fatal { code: WAITED_TOO_LONG, message: text, detail });
+            return Err(ErrorReply::Fatal { code: WAITED_TOO_LONG.into(), message: text, detail });
         }
         if config.query_wait_notify.is_some_and(|limit| waited >= limit)
             && !ctx.client.message().connection.has_told_client

@@ -10,6 +10,7 @@ use crate::session::client::{Ctx, Ending};
 use crate::session::core::Core;
 use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
+use base::wire::error_origin::{self, ErrorCode};
 use base::wire::{backend, frame, sqlstate};
 use state::config::FailoverSessionPolicy;
 use state::config::Profile;
@@ -87,8 +88,10 @@ impl LostConnection {
     }
 
     /// Returns the SQLSTATE if the server has ended a transaction that exceeded one of its time limits.
-    pub(crate) fn timeout_code(&self) -> Option<&'static str> {
-        [IDLE_IN_TRANSACTION, sqlstate::TRANSACTION_TIMEOUT].into_iter().find(|code| *code == self.code())
+    pub(crate) fn timeout_code(&self) -> Option<ErrorCode<'static>> {
+        [error_origin::IDLE_IN_TRANSACTION_TIMEOUT, error_origin::TRANSACTION_TIMEOUT]
+            .into_iter()
+            .find(|code| code.sqlstate == self.code())
     }
 
     /// True after `idle_in_transaction_session_timeout`: the server has run none of the unanswered requests.
@@ -97,12 +100,21 @@ impl LostConnection {
     }
 
     /// Returns the SQLSTATE for a session that ends with the connection.
-    pub(crate) fn session_end_code(&self) -> &'static str {
+    pub(crate) fn session_end_code(&self) -> ErrorCode<'static> {
         self.timeout_code().unwrap_or(if self.code() == sqlstate::IDLE_SESSION_TIMEOUT {
-            sqlstate::IDLE_SESSION_TIMEOUT
+            sqlstate::IDLE_SESSION_TIMEOUT.into()
+        } else if self.has_error(error_origin::TERMINATED_BY_ADMINISTRATOR) {
+            error_origin::TERMINATED_BY_ADMINISTRATOR
         } else {
-            sqlstate::ADMIN_SHUTDOWN
+            sqlstate::ADMIN_SHUTDOWN.into()
         })
+    }
+
+    /// True if the server has ended the connection with this SQLSTATE from this routine.
+    fn has_error(&self, code: ErrorCode<'_>) -> bool {
+        let Some(error) = &self.fatal_error else { return false };
+        let routine = backend::error(&error.body).unwrap_or_default().routine;
+        error.code == code.sqlstate && routine == code.origin.map(|origin| origin.routine.as_bytes())
     }
 
     /// True if an administrator has terminated the connection or shuts the server down.

@@ -246,7 +246,11 @@ impl Core {
         }
         ctx.client.message_mut().has_failed_group = true;
         let text = "this statement cannot follow a change in the same pipeline; send Sync before it, or use a transaction";
-        self.fail_sync_group(ctx, node, &ErrorReply::Local(sqlstate::FEATURE_NOT_SUPPORTED, text.to_owned()));
+        self.fail_sync_group(
+            ctx,
+            node,
+            &ErrorReply::Local(sqlstate::FEATURE_NOT_SUPPORTED.into(), text.to_owned()),
+        );
     }
 
     fn send_own_sync(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {

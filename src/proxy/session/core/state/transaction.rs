@@ -16,6 +16,7 @@ use crate::session::core::requests::{Requests, WriteSet};
 use crate::session::halt::ErrorReply;
 use base::types::NodeId;
 use base::wire::backend::TxStatus;
+use base::wire::error_origin::ErrorCode;
 use routing::route::{RouteConfig, WriteKind};
 use sql::{BeginOptions, Isolation, Kind, ParsedQuery, StateChange};
 
@@ -58,7 +59,7 @@ pub(crate) struct Transaction {
 pub(crate) struct Aborted {
     /// SQLSTATE and message for the loss of one of its nodes. `None` if a statement has failed before the write node knew of the
     /// transaction.
-    loss: Option<(&'static str, String)>,
+    loss: Option<(ErrorCode<'static>, String)>,
     /// The transaction was rolled back on its other nodes.
     rolled_back: bool,
 }
@@ -449,7 +450,7 @@ impl ServerState {
 
 impl Aborted {
     /// Creates the state of a transaction that has lost a node, of which the client does not know yet.
-    pub(crate) fn lost(code: &'static str, message: String) -> Aborted {
+    pub(crate) fn lost(code: ErrorCode<'static>, message: String) -> Aborted {
         Aborted { loss: Some((code, message)), rolled_back: false }
     }
 
@@ -460,7 +461,7 @@ impl Aborted {
 
     /// Returns the error that ends the session after a loss, or `None` after an ordinary statement error.
     pub(crate) fn loss(&self) -> Option<ErrorReply> {
-        self.loss.as_ref().map(|(code, message)| ErrorReply::fatal(code, message))
+        self.loss.as_ref().map(|(code, message)| ErrorReply::fatal(*code, message))
     }
 
     pub(crate) fn is_rolled_back(&self) -> bool {

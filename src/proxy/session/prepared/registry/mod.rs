@@ -23,7 +23,7 @@ use admin::console::ConsoleCommand;
 use base::sys::random::secret_hash;
 use base::types::NodeId;
 use base::wire::backend::ErrorFields;
-use base::wire::{frontend, sqlstate};
+use base::wire::{error_origin, frontend, sqlstate};
 use database_rights::DatabaseRights;
 use sql::ParsedQuery;
 
@@ -108,7 +108,7 @@ impl PreparedStatements {
         }
         let name = String::from_utf8_lossy(name);
         Err(ErrorReply::Local(
-            sqlstate::DUPLICATE_PREPARED_STATEMENT,
+            error_origin::STATEMENT_EXISTS,
             format!("prepared statement \"{name}\" already exists"),
         ))
     }
