@@ -56,7 +56,7 @@ pub struct Node {
     pub(super) replication_port: u16,
     pub(super) application_name: String,
     timeline: Option<u32>,
-    pub(super) pg_role: String,
+    pub(super) pg_role: ServerRole,
     /// The server is known not to follow the primary, or is a primary whose role is in doubt.
     pub(super) diverged: bool,
     /// With its present data, the server can be neither the primary nor a standby.
@@ -66,7 +66,7 @@ pub struct Node {
     #[serde(default)]
     parted_by_restore: bool,
     #[serde(default)]
-    pub(super) state: String,
+    pub(super) state: NodeState,
     /// The timeline for which the node has a rewind permit, if it has one.
     pub(super) rewind_timeline: Option<u32>,
     /// The node was the primary of `rewind_timeline`.
@@ -77,6 +77,31 @@ pub struct Node {
     pub recorded_timeline: Option<u32>,
     /// Start time of the server that has answered pgbalancer's last check, in Unix microseconds.
     pub(super) started_at: Option<u64>,
+}
+
+/// The values of a node's `state` in the REST API that matter here.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum NodeState {
+    /// pgbalancer uses the node, and knows no fault of it.
+    #[serde(rename = "up", alias = "waiting")]
+    InUse,
+    /// An operator has detached the node.
+    Detached,
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+/// The role that a server has reported to pgbalancer: `pg_role` in the REST API.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ServerRole {
+    Primary,
+    Standby,
+    #[default]
+    #[serde(other)]
+    Unknown,
 }
 
 /// The role in which the server on this host would start.
@@ -116,11 +141,19 @@ pub enum Finding {
 }
 
 impl Finding {
+    /// Returns the tag that ends the line about the wait. Programs look for it in the journal, so unlike the sentence before
+    /// it, it must not change. After `[later-timeline]`, `packaging/unblock-start` starts pgbalancer at once.
+    pub(super) fn tag(&self) -> &'static str {
+        match self {
+            Finding::LaterTimeline(_) | Finding::Unjudged => " [later-timeline]",
+            _ => "",
+        }
+    }
+
     pub(super) fn describe(&self) -> String {
         match self {
             Finding::Unreachable(why) => format!("could not ask pgbalancer for the primary (see -H): {why}"),
             Finding::LaterTimeline(other) => {
-                // `packaging/unblock-start` looks for the end of this text.
                 format!("no pgbalancer answers, and {other} has a later timeline")
             }
             Finding::Unusable(why) => why.clone(),
@@ -150,13 +183,13 @@ impl Report {
     /// Marks the nodes that an operator has detached on another instance as detached here, too, because a detach
     /// forbids an automatic rewind. Nodes are matched by address, since the instances may number them differently.
     pub(super) fn add_detaches(&mut self, other: &Report) {
-        for detached in other.nodes.iter().filter(|node| node.state == "detached") {
+        for detached in other.nodes.iter().filter(|node| node.state == NodeState::Detached) {
             let is_same = |it: &&mut Node| {
                 it.replication_host == detached.replication_host
                     && it.replication_port == detached.replication_port
             };
             if let Some(node) = self.nodes.iter_mut().find(is_same) {
-                node.state.clone_from(&detached.state);
+                node.state = NodeState::Detached;
             }
         }
     }
@@ -167,7 +200,7 @@ impl Report {
         let Status { paused, failover_in_progress, .. } = self.status;
         node.needs_rebuild
             && node.rewind_timeline.is_some()
-            && node.state != "detached"
+            && node.state != NodeState::Detached
             && !paused
             && !failover_in_progress
             && self.primary().is_some_and(|primary| primary.id != node.id)
@@ -246,7 +279,8 @@ impl StartGate {
                 // is also set for a primary of which pgbalancer could not prove that it is the latest one, or that has
                 // returned with older data.
                 let is_excluded = |own: &Node| {
-                    own.needs_rebuild || (own.diverged && own.pg_role != "primary" && !own.parted_by_restore)
+                    own.needs_rebuild
+                        || (own.diverged && own.pg_role != ServerRole::Primary && !own.parted_by_restore)
                 };
                 self.is_replaced |= own.is_some_and(is_excluded) || later().next().is_some();
             }
@@ -260,10 +294,10 @@ impl StartGate {
         // standbys.
         let is_alone = |node: &Node| {
             let is_other = |it: &&Node| it.id != node.id && own.is_none_or(|own| own.id != it.id);
-            report.nodes.iter().filter(is_other).all(|it| it.pg_role == "standby")
+            report.nodes.iter().filter(is_other).all(|it| it.pg_role == ServerRole::Standby)
         };
         later()
-            .filter(|it| self.role == Role::Incomplete && (it.pg_role == "standby" || is_alone(it)))
+            .filter(|it| self.role == Role::Incomplete && (it.pg_role == ServerRole::Standby || is_alone(it)))
             .max_by_key(|it| it.timeline)
             .ok_or(Finding::NoFailover)
     }
@@ -465,20 +499,42 @@ mod tests {
 
     #[test]
     fn detach_on_another_instance_prevents_the_rewind() {
-        let replaced = |id, state: &str| Node {
+        let replaced = |id, state| Node {
             id,
             replication_port: 5433,
             needs_rebuild: true,
             rewind_timeline: Some(1),
-            state: state.to_owned(),
+            state,
             ..Node::default()
         };
         let status = Status { primary: Some(0), ..Status::default() };
-        let mut report = Report { status, nodes: vec![Node::default(), replaced(1, "down")] };
+        let mut report = Report { status, nodes: vec![Node::default(), replaced(1, NodeState::Other)] };
         assert!(report.suggests_rewind(&report.nodes[1]));
         // The other instance numbers its nodes differently.
-        report.add_detaches(&Report { status: Status::default(), nodes: vec![replaced(0, "detached")] });
+        report.add_detaches(&Report {
+            status: Status::default(),
+            nodes: vec![replaced(0, NodeState::Detached)],
+        });
         assert!(!report.suggests_rewind(&report.nodes[1]));
+    }
+
+    #[test]
+    fn words_of_the_rest_api_are_understood() {
+        use state::shm::NodeStatus;
+        let state = |word: &str| serde_json::from_value::<NodeState>(word.into()).unwrap();
+        for status in [NodeStatus::Up, NodeStatus::Waiting] {
+            assert_eq!(state(admin::status_text(status)), NodeState::InUse);
+        }
+        assert_eq!(["detached", "lagging"].map(state), [NodeState::Detached, NodeState::Other]);
+        let roles = [admin::Role::Primary, admin::Role::Standby, admin::Role::Main]
+            .map(|role| serde_json::from_value::<ServerRole>(role.name().into()).unwrap());
+        assert_eq!(roles, [ServerRole::Primary, ServerRole::Standby, ServerRole::Unknown]);
+    }
+
+    #[test]
+    fn script_for_the_boot_looks_for_the_tag() {
+        let tag = Finding::LaterTimeline(String::new()).tag().trim();
+        assert!(include_str!("../../../packaging/unblock-start").contains(&format!("grep -qF '{tag}'")));
     }
 
     #[test]

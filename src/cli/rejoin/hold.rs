@@ -12,7 +12,7 @@
 use std::fs;
 
 use super::archive::history_timeline;
-use super::decision::Role;
+use super::decision::{NodeState, Role};
 use super::server::{AUTO_CONF, LocalServer, output};
 use super::{Options, Result, binding, rebuild, saved, say, waiting_standby};
 use auth::pgclient::conninfo::Fence;
@@ -138,7 +138,7 @@ pub(super) fn declare_copy(options: &Options, server: &LocalServer) -> Result<()
         && !server.is_held()
         && let Ok(report) = binding::query_after_check(options, server)
         && let Ok(Some(node)) = binding::prove(options, server, &report)
-        && ["up", "waiting"].contains(&node.state.as_str())
+        && node.state == NodeState::InUse
     {
         return Err(format!(
             "pgbalancer uses this server as node {0}; first run: bctl nodes detach {0}",

@@ -364,7 +364,7 @@ fn run_pass(options: &Options, server: &LocalServer) -> Result<Pass> {
             Verdict::RunAsStandby => standby.keep_running()?,
         }
         if why != last {
-            say(&format!("waiting: {why}"));
+            say(&format!("waiting: {why}{}", finding.tag()));
             last = why;
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -14,7 +14,7 @@
 //! clone (`binding.rs`).
 
 use super::binding::{Binding, Identity, runs_elsewhere};
-use super::decision::{self, Comparison, Finding, Method, Node, Relation, Role, StartGate};
+use super::decision::{self, Comparison, Finding, Method, Node, Relation, Role, ServerRole, StartGate};
 use super::primary::{Primary, Replication};
 use super::rewind_permit::{self, HoldReason};
 use super::server::LocalServer;
@@ -157,7 +157,7 @@ pub(super) fn probe(
             return Ok(Step::Wait(finding));
         }
     };
-    let may_be_standby = source.pg_role == "standby" && !report.is_primary(source);
+    let may_be_standby = source.pg_role == ServerRole::Standby && !report.is_primary(source);
     let primary = Primary::connect(server, others::address_of(source), &options.login, may_be_standby)?;
     choose_step(options, server, primary, identity, is_own_start)
 }

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::binding::Identity;
-use super::decision::{Node, Report};
+use super::decision::{Node, NodeState, Report};
 use super::primary::Primary;
 use super::server::{LocalServer, output};
 use super::{Options, Result, find_cluster, hold, install, is_own_address, others, saved, say};
@@ -99,7 +99,7 @@ impl Reporter {
         if self.logged_in_at.is_some_and(|at| at.elapsed() < LOGIN_INTERVAL) {
             return Ok(());
         }
-        let is_in_use = |node: &Node| ["up", "waiting"].contains(&node.state.as_str());
+        let is_in_use = |node: &Node| node.state == NodeState::InUse;
         for node in report.nodes.iter().filter(|node| node.id != own.id && is_in_use(node)) {
             Primary::connect(&self.server, others::address_of(node), &options.login, true)
                 .map_err(|why| format!("the login for pg_rewind fails on node {}; check its pg_hba.conf, and the password in rejoin.json: {why}", node.id))?;

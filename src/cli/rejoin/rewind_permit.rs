@@ -16,7 +16,7 @@
 //! The permit is part of pgbalancer's *record*, its saved knowledge of the last primary and of the servers that were
 //! replaced.
 
-use super::decision::{Comparison, Method, Node, Role};
+use super::decision::{Comparison, Method, Node, NodeState, Role};
 
 /// Why a server is not changed without a person.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub fn check(
     method: Method,
 ) -> Result<(), HoldReason> {
     let node = own.ok_or(HoldReason::Host)?;
-    if node.state == "detached" {
+    if node.state == NodeState::Detached {
         return Err(HoldReason::Detached);
     }
     match method {
