@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 
 use super::{Context, NodeFault, connection_counts, time_text};
-use base::net::join_port;
+use base::net::{ServerAddress, join_port};
 use base::report::{report, timestamp};
 use base::types::NodeId;
 use cluster::probe::seconds_text;
@@ -201,7 +201,7 @@ fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
         _ => None,
     };
     let fault = NodeFault::find(context.segment, backend.id, &row);
-    let (host, port) = backend.replication_address();
+    let ServerAddress { host, port } = backend.replication_address();
     let role = published_role(context, &row);
     let pg_role = server_role(config, &row);
     let is_rival = matches!(fault, Some(NodeFault::Diverged(_) | NodeFault::FalsePrimary))

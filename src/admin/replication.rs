@@ -5,6 +5,7 @@
 
 use super::Context;
 use auth::pgclient::conninfo::Source;
+use base::net::ServerAddress;
 use base::report::report;
 use base::types::NodeId;
 use cluster::probe;
@@ -43,9 +44,9 @@ pub struct ServerReplication {
     pub apply_delay: String,
     pub has_receiver: bool,
     /// Host and port of the server that sends the WAL, or that `primary_conninfo` names.
-    pub sender: Option<(String, u16)>,
+    pub sender: Option<ServerAddress>,
     /// IP address and port of the server itself.
-    pub address: Option<(String, u16)>,
+    pub address: Option<ServerAddress>,
     /// Its `application_name` as a standby, as far as the settings tell.
     pub standby_name: String,
     /// `application_name` and IP address of each receiver of its WAL. The address needs `pg_monitor`.
@@ -67,11 +68,11 @@ impl ServerReplication {
         let is_paused = next().as_deref() == Some("t");
         let apply_delay = next().unwrap_or_default();
         let has_receiver = next().as_deref() == Some("t");
-        let sender = next().zip(next().and_then(|port| port.parse().ok()));
+        let sender = next().zip(next().and_then(|port| port.parse().ok())).map(ServerAddress::from);
         let wait_event = next().unwrap_or_default();
         let oldest = next().and_then(|pid| pid.parse().ok());
         let oldest_transaction = oldest.zip(next().and_then(|age| age.parse().ok()));
-        let address = next().zip(next().and_then(|port| port.parse().ok()));
+        let address = next().zip(next().and_then(|port| port.parse().ok())).map(ServerAddress::from);
         let cluster_name = next().unwrap_or_default();
         let source = Source::parse(&next().unwrap_or_default(), &cluster_name);
         Some(ServerReplication {
@@ -214,12 +215,14 @@ fn upstream(
         if found.next().is_none() { Some(first.id) } else { None }
     };
     let server = |backend: &Backend| servers.iter().find(|server| server.node == backend.id);
-    let by_address = standby.sender.as_ref().and_then(|(host, port)| {
-        only(&|it| {
-            [(it.hostname.as_str(), it.port), it.replication_address()].contains(&(host.as_str(), *port))
-        })
-        .or_else(|| only(&|it| server(it).is_some_and(|it| it.address == standby.sender)))
-        .or_else(|| only(&|it| probe::node_with_address(host, *port, std::slice::from_ref(it)).is_some()))
+    let by_address = standby.sender.as_ref().and_then(|sender| {
+        only(&|it| [it.address(), it.replication_address()].contains(sender))
+            .or_else(|| only(&|it| server(it).is_some_and(|it| it.address == standby.sender)))
+            .or_else(|| {
+                only(&|it| {
+                    probe::node_with_address(&sender.host, sender.port, std::slice::from_ref(it)).is_some()
+                })
+            })
     });
     if by_address.is_some() || !standby.has_receiver {
         return by_address;
@@ -232,7 +235,7 @@ fn upstream(
     if by_configured_name.is_some() || servers.len() < backends.len() {
         return by_configured_name;
     }
-    let own_address = standby.address.as_ref().map(|(host, _)| host);
+    let own_address = standby.address.as_ref().map(|address| &address.host);
     only(&|it| own_address.is_some() && receivers(it).any(|(_, from)| from.as_ref() == own_address))
         .or_else(|| by_name(&standby.standby_name))
         .or_else(|| only(&|it| receivers(it).next().is_some()))
@@ -278,7 +281,7 @@ mod tests {
     fn rows_of_servers_are_parsed() {
         let read = standby();
         assert_eq!((read.is_standby, read.received, read.replayed), (true, Some(900), Some(900)));
-        assert_eq!((read.has_receiver, read.sender), (true, Some(("one".to_owned(), 5432))));
+        assert_eq!((read.has_receiver, read.sender), (true, Some(ServerAddress::new("one", 5432))));
         let values = ["t", "", "7", "t", "5min", "f", "", "", "", "12", "3.5"];
         let read = ServerReplication::from_row(1, row(&values)).unwrap();
         assert_eq!((read.received, read.is_paused, read.has_receiver), (None, true, false));
@@ -320,7 +323,7 @@ mod tests {
         let server = |node, receivers| ServerReplication {
             node,
             receivers,
-            address: Some((format!("10.0.0.{node}"), 5432)),
+            address: Some(ServerAddress::new(format!("10.0.0.{node}"), 5432)),
             ..standby()
         };
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
@@ -331,7 +334,10 @@ mod tests {
             ("alias", "walreceiver", "10.0.0.2", Some(1)),
             ("", "walreceiver", "", None),
         ] {
-            let last = ServerReplication { sender: text(sender).zip(Some(5432)), ..server(2, Vec::new()) };
+            let last = ServerReplication {
+                sender: text(sender).map(|host| ServerAddress::new(host, 5432)),
+                ..server(2, Vec::new())
+            };
             let servers = [
                 server(0, vec![(text("walreceiver"), None)]),
                 server(1, vec![(text(name), text(from))]),

@@ -14,6 +14,7 @@ use state::shm::{NameMask, Segment, Sizes, TableId, Written};
 
 use super::rng::Rng;
 use crate::harness::seeds::number;
+use base::sys::clock::Monotonic;
 
 const SECOND: u64 = 1_000_000;
 const STEP: u64 = SECOND / 10;
@@ -93,7 +94,10 @@ impl Member {
     }
 
     fn changes_request(&self, now: u64) -> ChangesRequest {
-        ChangesRequest { number: self.segment.commit_log.next_commit_number(), asked_at: now }
+        ChangesRequest {
+            number: self.segment.commit_log.next_commit_number(),
+            asked_at: Monotonic::from_micros(now),
+        }
     }
 
     /// Takes a turn of the watchdog process.
@@ -189,14 +193,17 @@ impl World {
             let changes_request = *link.changes_request.get_or_insert(next);
             if let Some((changes, vote)) = link.reply.take_if(|_| now >= member.cuts[1]) {
                 member.exchange.on_answer(&member.segment, name, changes_request, &changes);
-                let asked_at = Duration::from_micros(changes_request.asked_at);
+                let asked_at = Duration::from_micros(changes_request.asked_at.as_micros());
                 member.heard.insert(*number, ReceivedVote { vote, asked_at });
                 link.changes_request = Some(next);
-            } else if is_broken || now >= changes_request.asked_at + 3 * SECOND {
+            } else if is_broken || now >= changes_request.asked_at.as_micros() + 3 * SECOND {
                 member.exchange.on_failure(name);
                 *link = Link::default();
             } else if let Some(other) = other {
-                link.reply = Some((other.exchange.answer(&other.segment, &mut link.seen, now), other.vote));
+                link.reply = Some((
+                    other.exchange.answer(&other.segment, &mut link.seen, Monotonic::from_micros(now)),
+                    other.vote,
+                ));
             }
         }
         _ = member.exchange.publish(&member.segment, next);

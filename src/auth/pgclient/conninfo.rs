@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::net::split_port;
+use base::net::{ServerAddress, split_port};
 
 /// What pgbalancer has stopped on a server.
 ///
@@ -39,7 +39,7 @@ impl Fence {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
     /// Host and port; `None` if there are none or several.
-    pub address: Option<(String, u16)>,
+    pub address: Option<ServerAddress>,
     /// Its name in `synchronous_standby_names`.
     pub name: String,
     pub fence: Option<Fence>,
@@ -52,7 +52,10 @@ impl Source {
         let settings = settings(conninfo).unwrap_or_default();
         let get = |name: &str| settings.iter().rev().find(|(key, _)| key == name).map(|(_, it)| it.as_str());
         let host = get("host").or_else(|| get("hostaddr")).filter(|host| !host.contains(','));
-        let address = host.map(str::to_owned).zip(get("port").map_or(Some(5432), |port| port.parse().ok()));
+        let address = host
+            .map(str::to_owned)
+            .zip(get("port").map_or(Some(5432), |port| port.parse().ok()))
+            .map(ServerAddress::from);
         let names = [get("application_name").unwrap_or_default(), cluster_name];
         let name = names.into_iter().find(|name| !name.is_empty()).unwrap_or("walreceiver");
         Source { address, name: name.to_owned(), fence }
@@ -275,7 +278,7 @@ mod tests {
             (&fenced, "15/main", Some(("db1", 5432)), "a", Some(Fence::Receiver)),
             ("postgres://u:p@[::1]:7/x?application_name=a%20b", "", Some(("::1", 7)), "a b", None),
         ] {
-            let address = address.map(|(host, port)| (host.to_owned(), port));
+            let address = address.map(|(host, port)| ServerAddress::new(host, port));
             assert_eq!(
                 Source::parse(conninfo, cluster_name),
                 Source { address, name: name.to_owned(), fence }

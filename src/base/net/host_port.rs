@@ -1,6 +1,35 @@
-//! Texts with a host and a port.
+//! A host and a port, as a type and as a text.
 
 use std::fmt::Display;
+
+use serde::{Deserialize, Serialize};
+
+/// Where a server listens, as it is configured or reported. Files and messages hold it as `["host", port]`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(String, u16)", into = "(String, u16)")]
+pub struct ServerAddress {
+    /// Host name, IP address, or directory of a Unix-domain socket.
+    pub host: String,
+    pub port: u16,
+}
+
+impl ServerAddress {
+    pub fn new(host: impl Into<String>, port: u16) -> ServerAddress {
+        ServerAddress { host: host.into(), port }
+    }
+}
+
+impl From<(String, u16)> for ServerAddress {
+    fn from((host, port): (String, u16)) -> ServerAddress {
+        ServerAddress { host, port }
+    }
+}
+
+impl From<ServerAddress> for (String, u16) {
+    fn from(address: ServerAddress) -> (String, u16) {
+        (address.host, address.port)
+    }
+}
 
 /// Splits `host`, `host:port`, `[IPv6]:port` or an IPv6 address. Neither part is checked.
 pub fn split_port(text: &str) -> (&str, Option<&str>) {
@@ -21,6 +50,13 @@ pub fn join_port(host: &str, port: impl Display) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn address_is_stored_as_a_pair() {
+        let address: ServerAddress = serde_json::from_str(r#"["db1",5433]"#).unwrap();
+        assert_eq!(address, ServerAddress::new("db1", 5433));
+        assert_eq!(serde_json::to_string(&address).unwrap(), r#"["db1",5433]"#);
+    }
 
     #[test]
     fn ports_are_split_from_hosts() {

@@ -20,7 +20,7 @@ mod waker;
 
 pub use buffer_pool::BufferPool;
 pub use dns::{Resolved, Resolver};
-pub use host_port::{join_port, split_port};
+pub use host_port::{ServerAddress, join_port, split_port};
 pub use mail::{MAX_MAIL, Mail, Mailbox, Mailboxes};
 pub use reactor::Net;
 pub use reverse_dns::{HostName, ReverseResolver};

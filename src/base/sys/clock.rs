@@ -1,7 +1,16 @@
 //! Wall-clock time, monotonic time, and formatting in the local time zone.
+//!
+//! | Type | Use |
+//! |---|---|
+//! | `Instant` | timeouts within one process |
+//! | [`Monotonic`] | times that the processes of one host compare |
+//! | `SystemTime` | times that people read, that other hosts compare, or that outlast a reboot; may jump in both directions |
+//!
+//! Shared memory, files and messages hold times as integers. The conversions are here.
 
 use std::ffi::CString;
 use std::mem::MaybeUninit;
+use std::ops::Add;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Time since 1970; zero if the system clock is set to an earlier time.
@@ -11,12 +20,79 @@ pub fn since_epoch() -> Duration {
 
 /// Milliseconds since 1970.
 pub fn unix_millis() -> u64 {
-    u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX)
+    to_unix_millis(SystemTime::now())
 }
 
 /// Seconds since 1970.
 pub fn unix_seconds() -> u64 {
     since_epoch().as_secs()
+}
+
+/// The current time without its fraction of a second, for comparisons with times that are stored in whole seconds.
+pub fn current_second() -> SystemTime {
+    from_unix_seconds(unix_seconds())
+}
+
+/// Converts seconds since 1970. An impossible value, as in a damaged file, gives a time in the far future to which
+/// durations can still be added.
+pub fn from_unix_seconds(seconds: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(seconds.min(1 << 62))
+}
+
+/// Converts a time to whole seconds since 1970; zero for an earlier time.
+pub fn to_unix_seconds(time: SystemTime) -> u64 {
+    time_between(UNIX_EPOCH, time).as_secs()
+}
+
+/// Converts milliseconds since 1970.
+pub fn from_unix_millis(millis: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(millis)
+}
+
+/// Converts a time to whole milliseconds since 1970; zero for an earlier time.
+pub fn to_unix_millis(time: SystemTime) -> u64 {
+    u64::try_from(time_between(UNIX_EPOCH, time).as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns the time from `start` to `end`; zero if the clock was set back to before `start`.
+pub fn time_between(start: SystemTime, end: SystemTime) -> Duration {
+    end.duration_since(start).unwrap_or_default()
+}
+
+/// Returns the distance between two times, whichever is the later one.
+pub fn distance(one: SystemTime, other: SystemTime) -> Duration {
+    one.duration_since(other).unwrap_or_else(|negative| negative.duration())
+}
+
+/// A reading of CLOCK_MONOTONIC. Unlike an `Instant`, it can be passed to another process. The default is the boot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Monotonic(u64);
+
+impl Monotonic {
+    pub fn now() -> Monotonic {
+        Monotonic(monotonic_micros())
+    }
+
+    pub const fn from_micros(micros: u64) -> Monotonic {
+        Monotonic(micros)
+    }
+
+    pub const fn as_micros(self) -> u64 {
+        self.0
+    }
+
+    /// Returns the time that has passed since this reading.
+    pub fn elapsed(self) -> Duration {
+        Duration::from_micros(monotonic_micros().saturating_sub(self.0))
+    }
+}
+
+impl Add<Duration> for Monotonic {
+    type Output = Monotonic;
+
+    fn add(self, time: Duration) -> Monotonic {
+        Monotonic(self.0.saturating_add(micros(time)))
+    }
 }
 
 /// Converts a duration to microseconds.
@@ -99,5 +175,16 @@ mod tests {
     #[test]
     fn impossible_times_do_not_panic() {
         local_text(u64::MAX);
+        assert!(from_unix_seconds(u64::MAX) + Duration::from_hours(24) > SystemTime::now());
+    }
+
+    #[test]
+    fn a_clock_that_was_set_back_has_a_distance_but_no_time_between() {
+        let earlier = from_unix_seconds(7);
+        let later = from_unix_millis(9_500);
+        assert_eq!((to_unix_millis(earlier), to_unix_seconds(later)), (7_000, 9));
+        assert_eq!(time_between(earlier, later), Duration::from_millis(2_500));
+        assert_eq!(time_between(later, earlier), Duration::ZERO);
+        assert_eq!(distance(later, earlier), distance(earlier, later));
     }
 }

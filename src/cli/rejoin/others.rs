@@ -14,6 +14,7 @@ use super::primary::Primary;
 use super::server::LocalServer;
 use super::{Address, Options, failed, is_own_address, saved, say};
 use auth::pgclient::conninfo::Source;
+use base::net::ServerAddress;
 use base::types::MAX_NODES;
 
 const FILE: &str = "servers";
@@ -69,7 +70,9 @@ pub(super) fn query_timelines(options: &Options, server: &LocalServer, mut why: 
 fn find_addresses(options: &Options, server: &LocalServer) -> BTreeSet<Address> {
     let remembered = fs::read_to_string(server.save_root.join(FILE)).unwrap_or_default();
     let remembered = remembered.lines().take(MAX_NODES).filter_map(|line| line.parse().ok());
-    let source = Source::parse(&server.conninfo, "").address.map(|(host, port)| Address { host, port });
+    let source = Source::parse(&server.conninfo, "")
+        .address
+        .map(|ServerAddress { host, port }| Address { host, port });
     let all = options.servers.iter().cloned().chain(remembered).chain(source);
     all.filter(|it| !is_own_address(server, &it.host, it.port)).collect()
 }

@@ -15,6 +15,7 @@ use super::primary::Primary;
 use super::saved::{self, Saved};
 use super::{Options, Result, failed, hold, say, waiting_standby, wal};
 use auth::pgclient::conninfo::{Fence, Source};
+use base::net::ServerAddress;
 use base::sys::other_process;
 use base::sys::shell::quote_word;
 use cluster::promotion::{Branch, parse_history};
@@ -420,7 +421,7 @@ impl LocalServer {
             control.as_ref().is_some_and(|it| it.is_in_backup) || self.data.join("backup_label").exists();
         let source = Source::parse(&self.conninfo, "").address;
         let has_other_source =
-            source.is_some_and(|it| it != (primary.address.host.clone(), primary.address.port));
+            source.is_some_and(|it| it != ServerAddress::new(&primary.address.host, primary.address.port));
         let logs_hints = control.is_some_and(|control| control.logs_hints);
         Ok(Comparison {
             relation,

@@ -8,9 +8,10 @@ mod outcome;
 #[cfg(test)]
 mod tests;
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use base::log::{Level, Line};
+use base::sys::clock;
 use base::types::NodeId;
 use state::config::{Backend, Config};
 use state::shm::{HealthRow, NodeStatus, latency_class};
@@ -42,11 +43,11 @@ impl Rules {
     }
 }
 
-/// A point in time, by the monotonic clock and by the system clock (Unix seconds).
+/// A point in time, by the monotonic clock and by the system clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
     pub at: Instant,
-    pub unix: u64,
+    pub wall: SystemTime,
 }
 
 /// Next step of the health check process.
@@ -172,8 +173,8 @@ impl Checker {
         self.counts.total += 1;
         if is_detached(status) {
             self.counts.skip += 1;
-            self.counts.last = now.unix;
-            self.counts.last_skip = now.unix;
+            self.counts.last = clock::to_unix_seconds(now.wall);
+            self.counts.last_skip = clock::to_unix_seconds(now.wall);
             self.stage = Stage::Resting(Some(now.at));
             return Step::Wait(Some(period));
         }
@@ -220,7 +221,7 @@ impl Checker {
 
     fn logged_in(&mut self, now: Moment, round: Round, status: NodeStatus) -> Vec<Report> {
         self.counts.success += 1;
-        self.counts.last_success = now.unix;
+        self.counts.last_success = clock::to_unix_seconds(now.wall);
         self.logged_refusal = None;
         self.declared_down = false;
         let mut reports = self.succeeded(round);
@@ -297,7 +298,7 @@ impl Checker {
 
     fn count_failure(&mut self, now: Moment) {
         self.counts.fail += 1;
-        self.counts.last_fail = now.unix;
+        self.counts.last_fail = clock::to_unix_seconds(now.wall);
     }
 
     fn finish(&mut self, now: Moment, round: Round) {
@@ -309,7 +310,7 @@ impl Checker {
         counts.classes[latency_class(micros)] += 1;
 
         let is_first = counts.success + counts.fail == 1;
-        counts.last = now.unix;
+        counts.last = clock::to_unix_seconds(now.wall);
         counts.duration = counts.duration.saturating_add(took);
         counts.max_duration = counts.max_duration.max(took);
         counts.min_duration = if is_first { took } else { counts.min_duration.min(took) };

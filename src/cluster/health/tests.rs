@@ -3,6 +3,7 @@
 use super::*;
 use auth::pgclient::client::ClientError;
 use auth::server_login::LoginError;
+use base::sys::clock::from_unix_seconds as unix_time;
 
 const PERIOD: Duration = Duration::from_secs(10);
 const DELAY: Duration = Duration::from_secs(2);
@@ -27,7 +28,10 @@ impl Scene {
     }
 
     fn now(&self) -> Moment {
-        Moment { at: self.start + Duration::from_millis(self.millis), unix: 1000 + self.millis / 1000 }
+        Moment {
+            at: self.start + Duration::from_millis(self.millis),
+            wall: unix_time(1000 + self.millis / 1000),
+        }
     }
 
     fn step(&mut self) -> Step {

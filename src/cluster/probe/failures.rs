@@ -3,20 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::time::{Duration, SystemTime};
 
 use super::{CheckedNode, Reply, Unreachable};
+use base::sys::clock;
 use base::types::NodeId;
 
 /// Time after which a standby counts as dead, and after which it is reported again. Most restarts take less.
-const DEAD_SECONDS: u64 = 15;
+const DEAD_TIME: Duration = Duration::from_secs(15);
 
 /// Standbys that fail in each round.
 #[derive(Debug, Default)]
 pub(super) struct DeadStandbys {
     /// Nodes that were running once. Others may not have been started yet.
     known: BTreeSet<NodeId>,
-    /// Time of the first failure, or of the last report (Unix seconds).
-    failing_since: BTreeMap<NodeId, u64>,
+    /// Time of the first failure, or of the last report.
+    failing_since: BTreeMap<NodeId, SystemTime>,
     /// Number of sessions at the end of the last round, for the standbys that refused the connection then.
     refused_at: BTreeMap<NodeId, u64>,
 }
@@ -27,7 +29,7 @@ impl DeadStandbys {
         &mut self,
         nodes: &[CheckedNode],
         primary: Option<NodeId>,
-        now: u64,
+        now: SystemTime,
     ) -> Vec<(NodeId, String)> {
         // If the primary does not answer either, the network of this host may have failed.
         let has_primary = nodes.iter().any(|node| Some(node.id()) == primary && node.is_running());
@@ -42,7 +44,7 @@ impl DeadStandbys {
                     if has_primary && node.is_usable() && self.known.contains(&id) =>
                 {
                     let since = self.failing_since.entry(id).or_insert(now);
-                    if now.saturating_sub(*since) >= DEAD_SECONDS && node.backend.allow_to_failover {
+                    if clock::time_between(*since, now) >= DEAD_TIME && node.backend.allow_to_failover {
                         *since = now;
                         dead.push((id, reason.clone()));
                     }

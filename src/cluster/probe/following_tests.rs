@@ -2,6 +2,7 @@
 
 use super::tests::{RULES, chosen, failed, node, on_timeline, standby_of, texts, with_status};
 use super::*;
+use base::sys::clock::from_unix_seconds as unix_time;
 
 /// A standby without a WAL receiver, as after the death of its primary.
 fn alone() -> Reply {
@@ -44,7 +45,7 @@ fn standbys_that_do_not_follow_the_primary_are_found() {
     ];
     for (name, others, expected) in cases {
         let asked: Vec<CheckedNode> = std::iter::once(primary()).chain(others).collect();
-        let found = Tracker::default().round(&asked, Some(1), &RULES, 1);
+        let found = Tracker::default().round(&asked, Some(1), &RULES, unix_time(1));
         assert_eq!(diverged(&found), expected, "{name}");
         let unknown = found.probes.iter().filter(|(id, _)| expected.contains(id));
         unknown
@@ -52,7 +53,7 @@ fn standbys_that_do_not_follow_the_primary_are_found() {
     }
     let service = CheckedNode { backend: Backend { always_primary: true, ..primary().backend }, ..primary() };
     let nodes = [service, node(2, alone()), node(3, receiving(2)), node(4, receiving(1))];
-    assert_eq!(diverged(&Tracker::default().round(&nodes, Some(1), &RULES, 1)), [4]);
+    assert_eq!(diverged(&Tracker::default().round(&nodes, Some(1), &RULES, unix_time(1))), [4]);
 }
 
 /// Between the death of the primary and the promotion there are no commits that a standby could lack.
@@ -60,7 +61,8 @@ fn standbys_that_do_not_follow_the_primary_are_found() {
 fn standbys_lose_their_reads_only_to_a_new_primary() {
     let mut tracker = Tracker::default();
     let mut round = |first: Reply, second: Reply, third: Reply, current| {
-        let found = tracker.round(&[node(0, first), node(1, second), node(2, third)], current, &RULES, 1);
+        let found =
+            tracker.round(&[node(0, first), node(1, second), node(2, third)], current, &RULES, unix_time(1));
         let events: Vec<String> = found.events.iter().map(|event| event.new.clone()).collect();
         let warnings =
             texts(&found).iter().filter(|text| text.contains("does not follow the primary")).count();
@@ -84,7 +86,12 @@ fn standbys_lose_their_reads_only_to_a_new_primary() {
 fn crash_of_the_primary_within_a_round_leaves_the_reads() {
     let mut tracker = Tracker::default();
     let mut round = |first: Reply, second: Reply, third: Reply| {
-        diverged(&tracker.round(&[node(0, first), node(1, second), node(2, third)], Some(0), &RULES, 1))
+        diverged(&tracker.round(
+            &[node(0, first), node(1, second), node(2, third)],
+            Some(0),
+            &RULES,
+            unix_time(1),
+        ))
     };
     assert_eq!(round(on_timeline(1), standby_of(0), standby_of(0)), [0; 0]);
     assert_eq!(round(on_timeline(1), standby_of(0), alone()), [0; 0]);
@@ -130,9 +137,9 @@ fn promotion_is_recent_for_a_minute() {
             let asked = [node(0, on_timeline(1)), node(1, second), node(2, third)];
             tracker.round(&asked, Some(0), &RULES, now).new_primary
         };
-        assert_eq!(round(standby_of(0), standby_of(0), 100), None);
-        assert_eq!(round(on_timeline(2), standby_of(0), 101), None);
-        assert_eq!(round(on_timeline(2), alone(), now), expected);
+        assert_eq!(round(standby_of(0), standby_of(0), unix_time(100)), None);
+        assert_eq!(round(on_timeline(2), standby_of(0), unix_time(101)), None);
+        assert_eq!(round(on_timeline(2), alone(), unix_time(now)), expected);
     }
 }
 
@@ -172,7 +179,7 @@ fn returned_primary_is_found() {
         ("in use", vec![node(0, on_timeline(1)), node(1, alone())], None, None),
     ];
     for (name, asked, current, expected) in cases {
-        let found = Tracker::default().round(&asked, current, &RULES, 1);
+        let found = Tracker::default().round(&asked, current, &RULES, unix_time(1));
         assert_eq!(found.returned_primary, expected, "{name}");
     }
 }
@@ -187,17 +194,17 @@ fn dead_standbys_are_reported_after_some_seconds() {
     };
     let ok = || on_timeline(1);
     let refused = || Reply::Refused("wrong password".to_owned());
-    assert!(dead(ok(), failed(), 1).is_empty());
-    assert!(dead(ok(), failed(), 20).is_empty(), "it may not have been started yet");
-    assert!(dead(ok(), standby_of(0), 21).is_empty());
-    assert!(dead(ok(), failed(), 22).is_empty());
-    assert!(dead(ok(), failed(), 36).is_empty());
-    assert_eq!(dead(ok(), failed(), 37), [1]);
-    assert!(dead(ok(), failed(), 38).is_empty());
-    assert_eq!(dead(ok(), failed(), 52), [1], "repeated, as the request may have been refused");
-    assert!(dead(ok(), refused(), 70).is_empty(), "the server is running");
-    assert!(dead(failed(), failed(), 71).is_empty());
-    assert!(dead(failed(), failed(), 90).is_empty(), "the network of this host may have failed");
+    assert!(dead(ok(), failed(), unix_time(1)).is_empty());
+    assert!(dead(ok(), failed(), unix_time(20)).is_empty(), "it may not have been started yet");
+    assert!(dead(ok(), standby_of(0), unix_time(21)).is_empty());
+    assert!(dead(ok(), failed(), unix_time(22)).is_empty());
+    assert!(dead(ok(), failed(), unix_time(36)).is_empty());
+    assert_eq!(dead(ok(), failed(), unix_time(37)), [1]);
+    assert!(dead(ok(), failed(), unix_time(38)).is_empty());
+    assert_eq!(dead(ok(), failed(), unix_time(52)), [1], "repeated, as the request may have been refused");
+    assert!(dead(ok(), refused(), unix_time(70)).is_empty(), "the server is running");
+    assert!(dead(failed(), failed(), unix_time(71)).is_empty());
+    assert!(dead(failed(), failed(), unix_time(90)).is_empty(), "the network of this host may have failed");
 }
 
 /// It followed another node before the failure, too.
@@ -206,7 +213,7 @@ fn outdated_standby_does_not_delay_the_return_of_the_primary() {
     let mut tracker = Tracker::default();
     let mut round = |status, reply, current| {
         let asked = [with_status(status, 0, reply), node(1, alone())];
-        tracker.round(&asked, current, &RULES, 1).returned_primary
+        tracker.round(&asked, current, &RULES, unix_time(1)).returned_primary
     };
     assert_eq!(round(NodeStatus::Up, on_timeline(2), Some(0)), None);
     assert_eq!(round(NodeStatus::Down, failed(), None), None);
@@ -219,7 +226,7 @@ fn refused_logins_count_like_missing_ones() {
     let refused = || Reply::Refused("wrong password".to_owned());
     let primary = |replies: [Reply; 3], current| {
         let asked = replies.into_iter().enumerate().map(|(id, reply)| node(id, reply)).collect::<Vec<_>>();
-        let found = Tracker::default().round(&asked, current, &RULES, 1);
+        let found = Tracker::default().round(&asked, current, &RULES, unix_time(1));
         found.new_primary.unwrap_or(current)
     };
     assert_eq!(primary([refused(), refused(), refused()], None), Some(0));
@@ -234,8 +241,9 @@ fn returned_primary_with_a_newer_timeline_was_promoted() {
     for (timeline, is_latest) in [(2, false), (3, true)] {
         let mut tracker = Tracker::default();
         let down = |reply| with_status(NodeStatus::Down, 1, reply);
-        tracker.round(&[node(0, on_timeline(2)), down(failed())], Some(0), &RULES, 1);
-        let found = tracker.round(&[node(0, failed()), down(on_timeline(timeline))], None, &RULES, 2);
+        tracker.round(&[node(0, on_timeline(2)), down(failed())], Some(0), &RULES, unix_time(1));
+        let found =
+            tracker.round(&[node(0, failed()), down(on_timeline(timeline))], None, &RULES, unix_time(2));
         assert_eq!((found.returned_primary, found.is_returned_latest), (Some(1), is_latest));
     }
 }
@@ -245,12 +253,12 @@ fn returned_primary_with_a_newer_timeline_was_promoted() {
 fn address_for_writers_returns_after_that_for_readers_was_the_primary() {
     let mut tracker = Tracker::default();
     let writers = |reply| with_status(NodeStatus::Down, 0, reply);
-    tracker.round(&[node(0, on_timeline(1)), node(1, standby_of(0))], Some(0), &RULES, 1);
-    tracker.round(&[writers(failed()), node(1, on_timeline(2))], None, &RULES, 2);
+    tracker.round(&[node(0, on_timeline(1)), node(1, standby_of(0))], Some(0), &RULES, unix_time(1));
+    tracker.round(&[writers(failed()), node(1, on_timeline(2))], None, &RULES, unix_time(2));
     for now in [3, 4] {
-        tracker.round(&[writers(on_timeline(2)), node(1, on_timeline(2))], Some(1), &RULES, now);
+        tracker.round(&[writers(on_timeline(2)), node(1, on_timeline(2))], Some(1), &RULES, unix_time(now));
     }
-    let found = tracker.round(&[writers(on_timeline(2)), node(1, standby_of(0))], None, &RULES, 5);
+    let found = tracker.round(&[writers(on_timeline(2)), node(1, standby_of(0))], None, &RULES, unix_time(5));
     assert_eq!((found.returned_primary, found.is_returned_latest), (Some(0), true));
 }
 
@@ -258,9 +266,11 @@ fn address_for_writers_returns_after_that_for_readers_was_the_primary() {
 #[test]
 fn last_primary_returns_as_the_latest_one() {
     let mut tracker = Tracker::default();
-    tracker.round(&[node(0, on_timeline(2)), node(1, standby_of(0))], Some(0), &RULES, 1);
+    tracker.round(&[node(0, on_timeline(2)), node(1, standby_of(0))], Some(0), &RULES, unix_time(1));
     let detached = with_status(NodeStatus::Down, 0, on_timeline(2));
-    assert!(tracker.round(&[detached, node(1, standby_of(0))], None, &RULES, 2).is_returned_latest);
+    assert!(
+        tracker.round(&[detached, node(1, standby_of(0))], None, &RULES, unix_time(2)).is_returned_latest
+    );
 }
 
 /// Node 0 was replaced by node 1, which has failed, and node 2 has its writes.
@@ -270,23 +280,23 @@ fn attached_former_primary_does_not_replace_the_last_one() {
     let former = || on_timeline(1);
     let before =
         [with_status(NodeStatus::Down, 0, former()), node(1, on_timeline(2)), node(2, standby_of(1))];
-    tracker.round(&before, Some(1), &RULES, 1);
+    tracker.round(&before, Some(1), &RULES, unix_time(1));
     let mut round = |nodes: Vec<CheckedNode>, now| tracker.round(&nodes, None, &RULES, now).new_primary;
-    assert_eq!(round(vec![node(0, former()), node(1, failed()), node(2, alone())], 2), None);
-    assert_eq!(round(vec![node(0, former()), node(1, failed()), node(2, standby_of(0))], 3), None);
+    assert_eq!(round(vec![node(0, former()), node(1, failed()), node(2, alone())], unix_time(2)), None);
+    assert_eq!(round(vec![node(0, former()), node(1, failed()), node(2, standby_of(0))], unix_time(3)), None);
     let alone = [node(0, former()), node(1, failed())];
-    assert_eq!(tracker.round(&alone, None, &RULES, 4).new_primary, None);
-    tracker.accept(0, 5);
-    assert_eq!(tracker.round(&alone, None, &RULES, 5).new_primary, Some(Some(0)));
+    assert_eq!(tracker.round(&alone, None, &RULES, unix_time(4)).new_primary, None);
+    tracker.accept(0, unix_time(5));
+    assert_eq!(tracker.round(&alone, None, &RULES, unix_time(5)).new_primary, Some(Some(0)));
 }
 
 #[test]
 fn primary_that_is_promoted_again_counts_as_new() {
     let mut tracker = Tracker::default();
     let before = [node(0, on_timeline(1)), node(1, standby_of(0)), node(2, standby_of(0))];
-    tracker.round(&before, Some(0), &RULES, 1);
+    tracker.round(&before, Some(0), &RULES, unix_time(1));
     let after = [node(0, on_timeline(2)), node(1, alone()), node(2, Reply::TimedOut)];
-    assert_eq!(diverged(&tracker.round(&after, None, &RULES, 2)), [1, 2]);
+    assert_eq!(diverged(&tracker.round(&after, None, &RULES, unix_time(2))), [1, 2]);
 }
 
 #[test]

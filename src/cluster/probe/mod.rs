@@ -25,6 +25,7 @@ mod warnings;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,7 @@ use auth::pgclient::conninfo::{Fence, Source};
 use auth::pgclient::same_server::Processes;
 use auth::pgclient::server_defaults::SeenDefaults;
 use base::log::{Level, Line};
+use base::sys::clock::{self, Monotonic};
 use base::types::NodeId;
 use state::config::{Backend, LogStandbyDelay};
 use state::shm::{EventKind, EventNote, Leadership, NodeStatus, PgRole, Probe, ServerStart, TimelineState};
@@ -61,8 +63,8 @@ use warnings::Warnings;
 pub struct Answer {
     /// `pg_is_in_recovery()`: the node is a standby.
     pub in_recovery: bool,
-    /// Time before the first query was sent (CLOCK_MONOTONIC in microseconds).
-    pub asked_at: u64,
+    /// Time before the first query was sent.
+    pub asked_at: Monotonic,
     /// WAL position written by a primary or replayed by a standby; `None` if unknown.
     pub lsn: Option<Lsn>,
     /// WAL insert position of a primary. It covers all commits, including those not written to disk yet.
@@ -82,10 +84,10 @@ pub struct Answer {
     pub system_id: Option<u64>,
     /// Major version of PostgreSQL.
     pub version: Option<u32>,
-    /// The clock of the server (Unix seconds).
-    pub server_time: Option<u64>,
-    /// Time at which a primary wrote the checkpoint that is in the control file of this standby (Unix seconds).
-    pub checkpoint_time: Option<u64>,
+    /// The clock of the server.
+    pub server_time: Option<SystemTime>,
+    /// Time at which a primary wrote the checkpoint that is in the control file of this standby.
+    pub checkpoint_time: Option<SystemTime>,
     /// Timeline of the last WAL of a standby that does not stream.
     pub stored_timeline: Option<u32>,
     /// The standby streams, and `timeline` comes from its control file, which is outdated until the next restartpoint.
@@ -202,7 +204,7 @@ impl Answer {
     /// True if `primary_conninfo` names this node.
     pub(super) fn is_pointed_at(&self, backend: &Backend) -> bool {
         let address = self.source.as_ref().and_then(|source| source.address.as_ref());
-        address.is_some_and(|(host, port)| primary::is_address_of(host, *port, backend))
+        address.is_some_and(|it| primary::is_address_of(&it.host, it.port, backend))
     }
 }
 
@@ -426,8 +428,8 @@ pub struct Tracker {
     record: Record,
     /// The primary in use and the chosen one in the last round.
     last_round: (Option<NodeId>, Option<NodeId>),
-    /// The node that is about to become the primary, and the time of its acceptance (Unix seconds).
-    accepted: Option<(NodeId, u64)>,
+    /// The node that is about to become the primary, and the time of its acceptance.
+    accepted: Option<(NodeId, SystemTime)>,
     /// The node that a failover or an operator has chosen, until it answers. A primary that is only inherited ends no dispute.
     chosen: Option<NodeId>,
     /// An operator has chosen that node, whatever it lacks.
@@ -441,8 +443,8 @@ pub struct Tracker {
     last_report: Report,
     warnings: Warnings,
     roles: BTreeMap<NodeId, PgRole>,
-    /// Times at which standbys were found to be primaries (Unix seconds).
-    promotions: BTreeMap<NodeId, u64>,
+    /// Times at which standbys were found to be primaries.
+    promotions: BTreeMap<NodeId, SystemTime>,
     failures: BTreeMap<NodeId, String>,
     other_primaries: Vec<NodeId>,
     /// The node that all standbys followed when other primaries were logged last.
@@ -479,13 +481,13 @@ impl Tracker {
         &self.record
     }
 
-    /// Merges the stored record into the tracker's record, before the queries of a round. `now`: Unix seconds.
-    pub fn merge_record(&mut self, stored: &Record, backends: &[Backend], now: u64) {
+    /// Merges the stored record into the tracker's record, before the queries of a round.
+    pub fn merge_record(&mut self, stored: &Record, backends: &[Backend], now: SystemTime) {
         self.record.merge(stored, backends, now);
     }
 
-    /// Accepts a node as the next primary, whatever its history. `now`: Unix seconds.
-    pub fn accept(&mut self, node: NodeId, now: u64) {
+    /// Accepts a node as the next primary, whatever its history.
+    pub fn accept(&mut self, node: NodeId, now: SystemTime) {
         self.accepted = Some((node, now));
         self.chosen = Some(node);
         self.accepts_loss = false;
@@ -522,7 +524,7 @@ impl Tracker {
         nodes: &[CheckedNode],
         current: Option<NodeId>,
         rules: &Rules,
-        now: u64,
+        now: SystemTime,
     ) -> Findings {
         if rules.defers_to_site {
             let revealed = self.hidden_timelines.reveal(nodes);
@@ -553,7 +555,7 @@ impl Tracker {
         nodes: &[CheckedNode],
         current: Option<NodeId>,
         rules: &Rules,
-        now: u64,
+        now: SystemTime,
     ) -> Findings {
         let mut findings = Findings::default();
         let known = if rules.has_roles { current } else { None };
@@ -624,10 +626,10 @@ impl Tracker {
         nodes: &[CheckedNode],
         current: Option<NodeId>,
         rules: &Rules,
-        now: u64,
+        now: SystemTime,
         findings: &mut Findings,
     ) -> (Choice, Assessment) {
-        const ACCEPTANCE_SECONDS: u64 = 10;
+        const ACCEPTANCE_TIME: Duration = Duration::from_secs(10);
         self.record.note_round(nodes, now);
         // An operator, a watchdog member or the program before an upgrade has named the primary.
         if let Some(named) = current
@@ -636,8 +638,8 @@ impl Tracker {
         {
             self.accepted = Some((named, now));
         }
-        let is_valid = |(id, at): &(NodeId, u64)| {
-            current.map_or(now.saturating_sub(*at) < ACCEPTANCE_SECONDS, |current| current == *id)
+        let is_valid = |(id, at): &(NodeId, SystemTime)| {
+            current.map_or(clock::time_between(*at, now) < ACCEPTANCE_TIME, |current| current == *id)
         };
         self.accepted = self.accepted.filter(is_valid);
         let promoted = self.recent_promotions(nodes, now);
@@ -724,7 +726,13 @@ impl Tracker {
     }
 
     /// Notes a primary that has returned with older data, and the choice that ends this finding.
-    fn note_rollback(&mut self, nodes: &[CheckedNode], rules: &Rules, now: u64, findings: &mut Findings) {
+    fn note_rollback(
+        &mut self,
+        nodes: &[CheckedNode],
+        rules: &Rules,
+        now: SystemTime,
+        findings: &mut Findings,
+    ) {
         self.warnings.note_lost_wal(nodes, &self.record, &mut findings.lines);
         // Members without a store share no record. The operator's choice reaches them as the primary that the leader names.
         if let Some((id, _)) = self.accepted
@@ -755,7 +763,7 @@ impl Tracker {
         assessment: &Assessment,
         primary: Option<NodeId>,
         rules: &Rules,
-        now: u64,
+        now: SystemTime,
     ) -> Option<Report> {
         let is_rival = |node: &&CheckedNode| {
             node.claims_primary() && assessment.timeline_state(node.id()).needs_rebuild()
@@ -805,8 +813,8 @@ impl Tracker {
     }
 
     /// Returns the nodes in use that were standbys a minute ago and are primaries now.
-    fn recent_promotions(&mut self, nodes: &[CheckedNode], now: u64) -> Vec<NodeId> {
-        const RECENT_SECONDS: u64 = 60;
+    fn recent_promotions(&mut self, nodes: &[CheckedNode], now: SystemTime) -> Vec<NodeId> {
+        const RECENT_TIME: Duration = Duration::from_secs(60);
         for node in nodes.iter().filter(|node| node.answer().is_some()) {
             if !node.claims_primary() || !node.is_usable() {
                 self.promotions.remove(&node.id());
@@ -814,7 +822,7 @@ impl Tracker {
                 self.promotions.insert(node.id(), now);
             }
         }
-        let is_recent = |at: u64| now.saturating_sub(at) < RECENT_SECONDS;
+        let is_recent = |at| clock::time_between(at, now) < RECENT_TIME;
         self.promotions.iter().filter(|(_, at)| is_recent(**at)).map(|(id, _)| *id).collect()
     }
 

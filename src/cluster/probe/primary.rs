@@ -336,11 +336,9 @@ pub fn node_with_address(host: &str, port: u16, backends: &[Backend]) -> Option<
 /// Different names of one host are not recognized, except for the local host; then the standby counts as
 /// following an unknown node.
 pub(super) fn is_address_of(host: &str, port: u16, backend: &Backend) -> bool {
-    [(backend.hostname.as_str(), backend.port), backend.replication_address()].into_iter().any(
-        |(own_host, own_port)| {
-            port == own_port && (host == own_host || (is_local(host) && is_local(own_host)))
-        },
-    )
+    [backend.address(), backend.replication_address()]
+        .into_iter()
+        .any(|own| port == own.port && (host == own.host || (is_local(host) && is_local(&own.host))))
 }
 
 fn is_local(host: &str) -> bool {

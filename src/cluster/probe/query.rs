@@ -10,7 +10,7 @@ use auth::pgclient::conninfo::Source;
 use auth::pgclient::repeated_queries::RepeatedQueries;
 use auth::pgclient::same_server::{PROCESSES_SQL, Processes, SERVER_START_SQL};
 use auth::pgclient::server_defaults::{self, SeenDefaults};
-use base::sys::clock;
+use base::sys::clock::{self, Monotonic};
 use state::position::{INSERT_POSITION_SQL, Lsn, parse_last_record_end, parse_lsn, parse_timeline};
 use state::shm::ServerStart;
 
@@ -95,7 +95,7 @@ pub fn query_node_again(
     queries: &mut RepeatedQueries,
     limit: Duration,
 ) -> Result<Answer, ClientError> {
-    let asked_at = clock::monotonic_micros();
+    let asked_at = Monotonic::now();
     let version = client.major_version();
     let mut round = queries.begin(client, limit)?;
     let in_recovery = match single(&round.rows(ROLE)?) {
@@ -117,8 +117,9 @@ pub fn query_node_again(
     }
     let control = allowed_rows(CONTROL)?.unwrap_or_default();
     answer.system_id = single(&control).and_then(|id| id.parse().ok()).map(i64::cast_unsigned);
-    answer.server_time = column(&control, 1).and_then(|time| time.parse().ok());
-    answer.checkpoint_time = column(&control, 2).and_then(|time| time.parse().ok());
+    answer.server_time = column(&control, 1).and_then(|time| time.parse().ok()).map(clock::from_unix_seconds);
+    answer.checkpoint_time =
+        column(&control, 2).and_then(|time| time.parse().ok()).map(clock::from_unix_seconds);
     // One statement, because each reading of this view is expensive.
     let processes = format!(
         "SELECT {CONNECTIONS}, {SETUP}, {PROCESSES_SQL}, bool_or({IS_BLOCKED_SQL}), \

@@ -1,8 +1,11 @@
 //! Builds the shared-memory row of a node: role, replication delay, and the reason for the role.
 
+use std::time::SystemTime;
+
 use super::primary::{Choice, root};
 use super::{Answer, CheckedNode, Reply, Rules, delay};
 use crate::promotion::Quorum;
+use base::sys::clock;
 use base::types::NodeId;
 use state::shm::{FixedStr, PgRole, PgStatus, Probe};
 
@@ -14,7 +17,7 @@ pub(super) fn probe(
     nodes: &[CheckedNode],
     choice: &Choice,
     rules: &Rules,
-    now: u64,
+    now: SystemTime,
 ) -> Probe {
     let pg_status = match node.reply {
         Reply::NotQueried | Reply::TimedOut => PgStatus::Unknown,
@@ -36,8 +39,8 @@ pub(super) fn probe(
         sync_state: FixedStr::from(delay.sync_state),
         // A WAL position on another timeline does not tell which data the node has.
         replay_lsn: if diverged { 0 } else { lsn.unwrap_or(0) },
-        at: now,
-        asked_at: node.answer().map_or(0, |answer| answer.asked_at),
+        at: clock::to_unix_seconds(now),
+        asked_at: node.answer().map_or(0, |answer| answer.asked_at.as_micros()),
         diverged,
         timeline: node.timeline().unwrap_or(0),
         system_id: node.answer().and_then(|answer| answer.system_id).unwrap_or(0),

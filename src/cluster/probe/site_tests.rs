@@ -2,6 +2,7 @@
 
 use super::tests::{RULES, failed, node, on_timeline};
 use super::*;
+use base::sys::clock::from_unix_seconds as unix_time;
 
 fn standby(sender: Option<NodeId>) -> Reply {
     Reply::Answered(Answer {
@@ -19,7 +20,7 @@ fn run(rounds: impl IntoIterator<Item = Vec<Reply>>) -> (Option<NodeId>, Finding
     let mut findings = Findings::default();
     for (now, replies) in (1..).zip(rounds) {
         let nodes: Vec<_> = replies.into_iter().enumerate().map(|(id, reply)| node(id, reply)).collect();
-        findings = tracker.round(&nodes, primary, &Rules { defers_to_site: true, ..RULES }, now);
+        findings = tracker.round(&nodes, primary, &Rules { defers_to_site: true, ..RULES }, unix_time(now));
         primary = findings.new_primary.unwrap_or(primary);
     }
     (primary, findings)

@@ -1,6 +1,7 @@
 //! Tests of the evaluation, with constructed answers.
 
 use super::*;
+use base::sys::clock::from_unix_seconds as unix_time;
 use state::shm::{Leadership, PgStatus};
 
 pub(crate) const RULES: Rules = Rules {
@@ -215,15 +216,15 @@ fn owner_is_the_node_that_all_standbys_follow() {
 fn role_changes_are_logged_once() {
     let mut tracker = Tracker::default();
     let asked = [node(0, primary(5)), node(1, standby(5))];
-    let first = tracker.round(&asked, None, &RULES, 1);
+    let first = tracker.round(&asked, None, &RULES, unix_time(1));
     assert_eq!(
         texts(&first),
         ["find_primary_node: primary node is 0", "find_primary_node: standby node is 1"]
     );
     assert_eq!(first.new_primary, Some(Some(0)));
-    let second = tracker.round(&asked, Some(0), &RULES, 2);
+    let second = tracker.round(&asked, Some(0), &RULES, unix_time(2));
     assert!(second.lines.is_empty() && second.new_primary.is_none());
-    let third = tracker.round(&[node(0, failed()), node(1, on_timeline(2))], Some(0), &RULES, 3);
+    let third = tracker.round(&[node(0, failed()), node(1, on_timeline(2))], Some(0), &RULES, unix_time(3));
     assert_eq!(third.new_primary, Some(Some(1)));
     let lines: Vec<String> = third.lines.iter().map(ToString::to_string).collect();
     assert_eq!(
@@ -234,15 +235,16 @@ fn role_changes_are_logged_once() {
              DETAIL:  node 0 does not answer: connection refused; node 1 is not in recovery, timeline 2"
         ]
     );
-    let fourth = tracker.round(&[node(0, failed()), node(1, on_timeline(2))], Some(1), &RULES, 4);
+    let fourth = tracker.round(&[node(0, failed()), node(1, on_timeline(2))], Some(1), &RULES, unix_time(4));
     assert!(fourth.lines.is_empty());
 }
 
 #[test]
 fn former_primary_does_not_replace_its_silent_successor() {
     let mut tracker = Tracker::default();
-    tracker.round(&[node(0, failed()), node(1, on_timeline(2))], Some(1), &RULES, 1);
-    let found = tracker.round(&[node(0, on_timeline(1)), node(1, Reply::TimedOut)], Some(1), &RULES, 2);
+    tracker.round(&[node(0, failed()), node(1, on_timeline(2))], Some(1), &RULES, unix_time(1));
+    let found =
+        tracker.round(&[node(0, on_timeline(1)), node(1, Reply::TimedOut)], Some(1), &RULES, unix_time(2));
     assert_eq!(found.new_primary, None);
     assert!(found.probes[0].1.diverged, "it must get no reads");
 }
@@ -250,11 +252,11 @@ fn former_primary_does_not_replace_its_silent_successor() {
 #[test]
 fn silent_primary_is_not_announced() {
     let mut tracker = Tracker::default();
-    let silent = tracker.round(&[node(0, failed()), node(1, standby(5))], Some(0), &RULES, 1);
+    let silent = tracker.round(&[node(0, failed()), node(1, standby(5))], Some(0), &RULES, unix_time(1));
     assert!(!texts(&silent).contains(&"find_primary_node: primary node is 0"));
-    let back = tracker.round(&[node(0, primary(5)), node(1, standby(5))], Some(0), &RULES, 2);
+    let back = tracker.round(&[node(0, primary(5)), node(1, standby(5))], Some(0), &RULES, unix_time(2));
     assert_eq!(texts(&back), ["find_primary_node: primary node is 0"]);
-    let gone = tracker.round(&[node(0, standby(5)), node(1, standby(5))], Some(0), &RULES, 3);
+    let gone = tracker.round(&[node(0, standby(5)), node(1, standby(5))], Some(0), &RULES, unix_time(3));
     assert_eq!(gone.new_primary, Some(None));
     assert!(texts(&gone).contains(&"find_primary_node: no primary node found"));
 }
@@ -269,7 +271,7 @@ fn reason_of_each_role_is_recorded() {
         node(4, Reply::TimedOut),
         node(5, failed()),
     ];
-    let found = Tracker::default().round(&split, Some(0), &RULES, 1);
+    let found = Tracker::default().round(&split, Some(0), &RULES, unix_time(1));
     let why: Vec<(bool, &str)> =
         found.probes.iter().map(|(_, probe)| (probe.diverged, probe.why.as_str())).collect();
     assert_eq!(
@@ -284,12 +286,12 @@ fn reason_of_each_role_is_recorded() {
         ]
     );
     let modes = [node(0, Reply::NotQueried), node(1, Reply::NotQueried), always(2, failed())];
-    let found = Tracker::default().round(&modes[..2], None, &RULES, 1);
+    let found = Tracker::default().round(&modes[..2], None, &RULES, unix_time(1));
     let why = |found: &Findings| -> Vec<String> {
         found.probes.iter().map(|(_, probe)| probe.why.to_string()).collect()
     };
     assert_eq!(why(&found), ["counts as the primary; roles are not checked", "is not checked for its role"]);
-    let found = Tracker::default().round(&modes[2..], None, &RULES, 1);
+    let found = Tracker::default().round(&modes[2..], None, &RULES, unix_time(1));
     assert_eq!(why(&found), ["has ALWAYS_PRIMARY in its backend_flag"]);
 }
 
@@ -303,7 +305,7 @@ fn wal_positions_of_false_primaries_are_ignored() {
     };
     let asked =
         [node(0, at(100, None)), node(1, at(900, None)), node(2, at(800, Some(1))), node(3, at(90, Some(0)))];
-    let found = Tracker::default().round(&asked, Some(0), &RULES, 1);
+    let found = Tracker::default().round(&asked, Some(0), &RULES, unix_time(1));
     let seen: Vec<_> = found.probes.iter().map(|(_, probe)| (probe.replay_lsn, probe.lag_bytes)).collect();
     assert_eq!(seen, [(100, Some(0)), (0, None), (0, None), (90, Some(10))]);
 }
@@ -321,7 +323,7 @@ fn second_primary_is_logged_once() {
             .map(ToString::to_string)
             .collect()
     };
-    let first: Vec<String> = warnings(&tracker.round(&asked, Some(1), &RULES, 1));
+    let first: Vec<String> = warnings(&tracker.round(&asked, Some(1), &RULES, unix_time(1)));
     assert_eq!(
         first,
         ["WARNING:  node 0 says it is a primary, and so does node 1: keeping node 1\n\
@@ -329,13 +331,13 @@ fn second_primary_is_logged_once() {
           standbys.\n\
           HINT:  Stop the false primary, or enable detach_false_primary."]
     );
-    let second: Vec<String> = warnings(&tracker.round(&asked, Some(1), &RULES, 2));
+    let second: Vec<String> = warnings(&tracker.round(&asked, Some(1), &RULES, unix_time(2)));
     assert!(second.is_empty());
     let [one, other] = asked;
     let asked = [one, other, node(2, standby_of(1))];
-    let third: Vec<String> = warnings(&tracker.round(&asked, Some(1), &RULES, 3));
+    let third: Vec<String> = warnings(&tracker.round(&asked, Some(1), &RULES, unix_time(3)));
     assert!(third[0].contains("DETAIL:  All standbys follow node 1. No reads"), "{third:?}");
-    let fourth: Vec<String> = warnings(&tracker.round(&asked, Some(1), &RULES, 4));
+    let fourth: Vec<String> = warnings(&tracker.round(&asked, Some(1), &RULES, unix_time(4)));
     assert!(fourth.is_empty());
 }
 
@@ -371,11 +373,11 @@ fn false_primaries_are_detached_after_two_rounds() {
     for (name, asked, current, truth, expected) in cases {
         let ids = |found: &Findings| found.false_primaries.iter().map(|(id, _)| *id).collect::<Vec<_>>();
         let mut tracker = Tracker::default();
-        let first = tracker.round(&asked, current, &rules, 1);
+        let first = tracker.round(&asked, current, &rules, unix_time(1));
         assert!(ids(&first).is_empty(), "{name}");
         assert_eq!(first.primary_uncertain, !expected.is_empty(), "{name}");
         let current = first.new_primary.unwrap_or(current);
-        let second = tracker.round(&asked, current, &rules, 2);
+        let second = tracker.round(&asked, current, &rules, unix_time(2));
         assert_eq!(ids(&second), expected, "{name}");
         let now = second.new_primary.unwrap_or(current);
         assert_eq!(now, truth.or(current), "{name}");
@@ -387,9 +389,15 @@ fn false_primaries_are_detached_after_two_rounds() {
             };
             assert!(texts(&second).contains(&line.as_str()), "{name}: {:?}", texts(&second));
         }
-        assert!(ids(&tracker.round(&asked, now, &rules, 3)).is_empty(), "{name}: repeated too soon");
+        assert!(
+            ids(&tracker.round(&asked, now, &rules, unix_time(3))).is_empty(),
+            "{name}: repeated too soon"
+        );
         let mut off = Tracker::default();
-        assert!((1..4).all(|round| ids(&off.round(&asked, now, &RULES, round)).is_empty()), "{name}");
+        assert!(
+            (1..4).all(|round| ids(&off.round(&asked, now, &RULES, unix_time(round))).is_empty()),
+            "{name}"
+        );
     }
 }
 
@@ -401,7 +409,7 @@ fn one_round_is_not_enough_to_detach() {
     let split = [node(0, primary(1)), node(1, primary(1)), node(2, standby_of(1))];
     let over = [node(0, standby_of(1)), node(1, primary(1)), node(2, standby_of(1))];
     for asked in [&split, &over, &split] {
-        assert!(tracker.round(asked, Some(0), &rules, 1).false_primaries.is_empty());
+        assert!(tracker.round(asked, Some(0), &rules, unix_time(1)).false_primaries.is_empty());
     }
 }
 
@@ -419,7 +427,7 @@ fn next_round_follows_soon_while_primary_is_uncertain() {
         (vec![], None, false),
     ];
     for (asked, current, expected) in cases {
-        let found = Tracker::default().round(&asked, current, &RULES, 1);
+        let found = Tracker::default().round(&asked, current, &RULES, unix_time(1));
         assert_eq!(found.primary_uncertain, expected, "{asked:?}");
     }
 }
@@ -445,10 +453,16 @@ fn detached_nodes_that_answer_are_reported_each_round() {
     ];
     for (status, reply, expected) in cases {
         let asked = [node(0, feeder.clone()), with_status(status, 1, reply)];
-        assert_eq!(tracker.round(&asked, Some(0), &RULES, 1).responding_nodes, expected, "{asked:?}");
+        assert_eq!(
+            tracker.round(&asked, Some(0), &RULES, unix_time(1)).responding_nodes,
+            expected,
+            "{asked:?}"
+        );
     }
     let down = |reply| with_status(NodeStatus::Down, 1, reply);
-    let told = |asked: &[CheckedNode]| Tracker::default().round(asked, Some(0), &RULES, 1).responding_nodes;
+    let told = |asked: &[CheckedNode]| {
+        Tracker::default().round(asked, Some(0), &RULES, unix_time(1)).responding_nodes
+    };
     assert_eq!(told(&[node(0, primary(1)), down(standby(1))]), [(1, false)]);
     assert_eq!(told(&[node(0, primary(1)), down(standby_of(0))]), [(1, true)]);
     assert_eq!(told(&[node(0, failed()), down(standby(1))]), [(1, false)]);
@@ -473,7 +487,7 @@ fn delay_is_computed_in_bytes_and_time() {
     for (written, replayed, lag, bytes, micros) in cases {
         let feed = Answer { lsn: Some(written), replicas: vec![replica(lag)], ..Answer::default() };
         let asked = [node(0, Reply::Answered(feed)), node(1, standby(replayed)), node(2, failed())];
-        let found = Tracker::default().round(&asked, Some(0), &RULES, 77);
+        let found = Tracker::default().round(&asked, Some(0), &RULES, unix_time(77));
         let probes: Vec<&Probe> = found.probes.iter().map(|(_, probe)| probe).collect();
         assert_eq!((probes[0].lag_bytes, probes[0].pg_role), (Some(0), PgRole::Primary));
         assert_eq!((probes[1].lag_bytes, probes[1].lag_micros), (bytes, micros));
@@ -502,7 +516,7 @@ fn delay_is_logged_according_to_log_standby_delay() {
     ];
     for (log_standby_delay, delay_threshold, delay_threshold_micros, expected) in cases {
         let rules = Rules { log_standby_delay, delay_threshold, delay_threshold_micros, ..RULES };
-        let found = Tracker::default().round(&asked, Some(0), &rules, 1);
+        let found = Tracker::default().round(&asked, Some(0), &rules, unix_time(1));
         let line = texts(&found).into_iter().find(|text| text.starts_with("Replication of"));
         let text = |behind: &str| {
             format!("Replication of node: 1 is behind {behind} from the primary server (node: 0)")
@@ -519,12 +533,12 @@ fn delay_is_not_estimated_from_the_wal_of_a_replaced_cluster() {
         let nodes = [node(0, primary(written)), node(1, standby(replayed))];
         tracker.round(&nodes, Some(0), &rules, now).probes[1].1.lag_micros
     };
-    assert_eq!(delay(9000, 9000, 1), Some(0));
+    assert_eq!(delay(9000, 9000, unix_time(1)), Some(0));
 
     // Both nodes are servers of a new cluster now. A standby that really falls behind is still noticed.
-    assert_eq!(delay(100, 100, 20), Some(0));
-    assert_eq!(delay(200, 100, 21), Some(0));
-    assert_eq!(delay(200, 100, 25), Some(3_000_000));
+    assert_eq!(delay(100, 100, unix_time(20)), Some(0));
+    assert_eq!(delay(200, 100, unix_time(21)), Some(0));
+    assert_eq!(delay(200, 100, unix_time(25)), Some(3_000_000));
 }
 
 #[test]
@@ -532,7 +546,7 @@ fn delay_command_overrides_delay_reported_by_primary() {
     let asked = [node(0, primary(1000)), node(1, standby(0)), node(2, standby(0))];
     let given = Delays::from([(1, Some(2_500_000)), (2, None)]);
     let rules = Rules { delay_threshold: 1, external_delays: Some(given.clone()), ..RULES };
-    let found = Tracker::default().round(&asked, Some(0), &rules, 1);
+    let found = Tracker::default().round(&asked, Some(0), &rules, unix_time(1));
     let seen: Vec<_> = found.probes.iter().map(|(_, probe)| (probe.lag_micros, probe.lag_bytes)).collect();
     assert_eq!(seen, [(Some(0), Some(0)), (Some(2_500_000), Some(1000)), (None, Some(1000))]);
     assert!(!texts(&found).iter().any(|text| text.starts_with("Replication of")), "logged by note_given");
@@ -575,7 +589,7 @@ fn only_the_leader_of_an_external_manager_is_a_primary() {
         |replies: [Reply; 3]| (0..).zip(replies).map(|(id, reply)| node(id, reply)).collect::<Vec<_>>();
     let round = |nodes: &[CheckedNode], current, leader| {
         let rules = Rules { leadership: Leadership::Managed(leader), ..RULES };
-        let findings = Tracker::default().round(nodes, current, &rules, 1);
+        let findings = Tracker::default().round(nodes, current, &rules, unix_time(1));
         let diverged = findings.probes.iter().filter(|(_, probe)| probe.diverged).map(|(id, _)| *id);
         (findings.new_primary.unwrap_or(current), diverged.collect::<Vec<_>>())
     };
@@ -598,7 +612,7 @@ fn only_the_leader_of_an_external_manager_is_a_primary() {
 fn detached_leader_of_an_external_manager_returns() {
     let nodes = [with_status(NodeStatus::Down, 0, primary(1)), node(1, standby_of(0))];
     let returned = |leadership| {
-        let findings = Tracker::default().round(&nodes, None, &Rules { leadership, ..RULES }, 1);
+        let findings = Tracker::default().round(&nodes, None, &Rules { leadership, ..RULES }, unix_time(1));
         if findings.is_returned_latest { findings.returned_primary } else { None }
     };
     assert_eq!(returned(Leadership::Managed(Some(0))), Some(0));

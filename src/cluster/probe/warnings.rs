@@ -1,24 +1,26 @@
 //! Logs servers that must be rebuilt, and finds servers whose disk has stalled.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
 
 use super::{CheckedNode, Rules};
 use crate::promotion::{Advice, Assessment, ForkSides, Record, Refusal, rebuild_commands};
 use base::log::{Level, Line};
+use base::sys::clock;
 use base::types::NodeId;
 use state::position::Lsn;
 use state::shm::TimelineState;
 
 /// Time without progress after which a disk counts as stalled.
-const STALL_SECONDS: u64 = 5;
+const STALL_TIME: Duration = Duration::from_secs(5);
 
 /// State kept between rounds, so that only changes are logged.
 #[derive(Debug, Default)]
 pub(super) struct Warnings {
     /// The timeline state that was logged last, and the primary at that time.
     timeline_states: BTreeMap<NodeId, (TimelineState, Option<NodeId>)>,
-    /// Primaries that have waited for their disk in each round: the flushed position, and since when (Unix seconds).
-    waiting: BTreeMap<NodeId, (Option<Lsn>, u64)>,
+    /// Primaries that have waited for their disk in each round: the flushed position, and since when.
+    waiting: BTreeMap<NodeId, (Option<Lsn>, SystemTime)>,
     stalled: Vec<NodeId>,
     /// The last answer of the recorded primary was behind the record.
     was_behind: bool,
@@ -29,17 +31,18 @@ impl Warnings {
         self.stalled.contains(&node)
     }
 
-    pub(super) fn note_disks(&mut self, nodes: &[CheckedNode], now: u64, lines: &mut Vec<Line>) {
+    pub(super) fn note_disks(&mut self, nodes: &[CheckedNode], now: SystemTime, lines: &mut Vec<Line>) {
         for (id, answer) in nodes.iter().filter_map(|node| Some((node.id(), node.answer()?))) {
             let before = self.waiting.remove(&id).filter(|(flushed, _)| *flushed == answer.flushed);
             let since = before.map_or(now, |(_, since)| since);
             if answer.waits_for_disk {
                 self.waiting.insert(id, (answer.flushed, since));
             }
-            let is_stalled = answer.waits_for_disk && now.saturating_sub(since) >= STALL_SECONDS;
+            let is_stalled = answer.waits_for_disk && clock::time_between(since, now) >= STALL_TIME;
             if is_stalled && !self.is_stalled(id) {
                 self.stalled.push(id);
-                let text = format!("the disk of node {id} has completed no write for {STALL_SECONDS} s");
+                let text =
+                    format!("the disk of node {id} has completed no write for {} s", STALL_TIME.as_secs());
                 lines.push(Line::new(Level::Warning, text));
             } else if !is_stalled && self.is_stalled(id) {
                 self.stalled.retain(|stalled| *stalled != id);

@@ -3,6 +3,7 @@
 use super::{Record, Refusal, differ, rebuild_commands};
 use crate::probe::CheckedNode;
 use auth::pgclient::conninfo;
+use base::net::ServerAddress;
 use base::sys::shell::quote_word;
 use state::config::Backend;
 use state::shm::TimelineState;
@@ -102,9 +103,10 @@ impl Record {
 
     /// Returns the command that makes a new standby. `rejoin` never replaces the data of another cluster.
     fn copy_command(&self, node: &Backend, primary: &Backend) -> String {
-        let (host, port) = primary.replication_address();
+        let ServerAddress { host, port } = primary.replication_address();
         let port = port.to_string();
-        let settings = [("host", host), ("port", &port), ("application_name", self.streaming_name(node))];
+        let settings =
+            [("host", host.as_str()), ("port", &port), ("application_name", self.streaming_name(node))];
         let source =
             conninfo::text(settings.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())));
         format!("pg_basebackup -R -c fast -D NEW_DATADIR -U REPLICATION_USER -d {}", quote_word(&source))

@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 
 use super::Record;
 use crate::probe::CheckedNode;
+use base::net::ServerAddress;
 use base::types::NodeId;
 
 impl Record {
@@ -46,7 +47,7 @@ impl Record {
 
             // Standbys name their source by its replication address, so that must lead to the same server,
             // too.
-            if let Some((host, port)) = &node.backend.replication {
+            if let Some(ServerAddress { host, port }) = &node.backend.replication {
                 self.aliases.insert(format!("{host}:{port}"), original.as_ref().unwrap_or(&address).clone());
             }
             self.aliases.extend(original.map(|original| (address, original)));

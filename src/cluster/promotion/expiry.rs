@@ -20,6 +20,8 @@
 //!
 //! The next observation of the primary resets the time. The record's list of replaced primaries does not expire.
 
+use std::time::SystemTime;
+
 use serde::{Deserialize, Serialize};
 
 use super::proof::Trust;
@@ -27,6 +29,7 @@ use super::quorum::Quorum;
 use super::record::{Record, RecordedPrimary};
 use super::{Election, RefusalReason};
 use crate::probe::{Answer, CheckedNode, Reply};
+use base::sys::clock;
 use state::position::Lsn;
 
 /// A longer interval between two rounds counts as unwatched time.
@@ -83,8 +86,8 @@ impl MonitoringGaps {
 
 impl Record {
     /// Notes whether this round has watched the servers, and whether the primary was running. It is called
-    /// before the round is evaluated. `now` is in Unix seconds.
-    pub fn note_round(&mut self, nodes: &[CheckedNode], now: u64) {
+    /// before the round is evaluated.
+    pub fn note_round(&mut self, nodes: &[CheckedNode], now: SystemTime) {
         // If no host answers at all, pgbalancer itself may be cut off, and the primary may be working
         // normally. Such a round counts as unwatched time. A closed port is an answer.
         let is_reached = |node: &CheckedNode| {
@@ -107,11 +110,12 @@ impl Record {
 
     /// Adds the time since the last round to the unwatched time, if that interval was too long or no server was
     /// reached. A record from a file needs this before an election, or the time for which pgbalancer was stopped would
-    /// not count. `now`: Unix seconds.
-    pub fn note_time(&mut self, now: u64) {
+    /// not count.
+    pub fn note_time(&mut self, now: SystemTime) {
         let Some(RecordedPrimary { watch, running_at, .. }) = &mut self.primary else { return };
+        let second = clock::to_unix_seconds(now);
         // After the clock was set back, the true interval is unknown.
-        let gap = watch.until.replace(now).unwrap_or(*running_at).abs_diff(now);
+        let gap = watch.until.replace(second).unwrap_or(*running_at).abs_diff(second);
         if gap > ROUND_SECONDS || watch.is_blind {
             let counter = if watch.is_down { &mut watch.seconds_down } else { &mut watch.seconds_up };
             *counter = counter.saturating_add(gap);

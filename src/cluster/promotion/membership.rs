@@ -38,6 +38,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +50,7 @@ use base::types::NodeId;
 use state::position::Lsn;
 
 /// A standby must have been missing for this long before it is removed from the list.
-const ABSENCE_SECONDS: u64 = 10;
+const ABSENCE_TIME: Duration = Duration::from_secs(10);
 
 /// Begins the log message at the end of a removal.
 const LEFT: &str = "a failover no longer needs the standby";
@@ -127,8 +128,8 @@ impl Synchronous {
 #[derive(Debug, Default)]
 struct Presence {
     flushed: Option<Lsn>,
-    /// The first of the rounds without a sign of it: the time (Unix seconds), and the position of the primary.
-    missing_since: Option<(u64, Lsn)>,
+    /// The first of the rounds without a sign of it: the time, and the position of the primary.
+    missing_since: Option<(SystemTime, Lsn)>,
     /// The standby is `Leaving`, and its WAL senders no longer confirm commits.
     is_ignored: bool,
     /// The primary's position one round after `is_ignored` was set: P in the module documentation.
@@ -138,7 +139,7 @@ struct Presence {
 impl Presence {
     /// Notes one round. A standby counts as present if it is up to date, or if its position has at least
     /// advanced.
-    fn note(&mut self, flushed: Option<Lsn>, is_well: bool, round: (u64, Lsn)) {
+    fn note(&mut self, flushed: Option<Lsn>, is_well: bool, round: (SystemTime, Lsn)) {
         let is_seen = is_well || flushed > self.flushed;
         self.missing_since = (!is_seen).then(|| self.missing_since.unwrap_or(round));
         self.flushed = flushed;
@@ -167,13 +168,13 @@ impl QuorumKeeper {
     }
 
     /// Evaluates a round that the record has already noted, and returns the next change of the setting, if
-    /// any. The caller must store the record before it makes the change. `now` is in Unix seconds.
+    /// any. The caller must store the record before it makes the change.
     pub fn next_change(
         &mut self,
         nodes: &[CheckedNode],
         primary: &CheckedNode,
         record: &mut Record,
-        now: u64,
+        now: SystemTime,
     ) -> Option<QuorumChange> {
         self.next_change_on_primary(nodes, primary, record, now)
             .or_else(|| nodes.iter().find_map(restore_on_standby))
@@ -204,7 +205,7 @@ impl QuorumKeeper {
         nodes: &[CheckedNode],
         primary: &CheckedNode,
         record: &mut Record,
-        now: u64,
+        now: SystemTime,
     ) -> Option<QuorumChange> {
         let answer = primary.answer()?;
         let key = (primary.id(), answer.timeline, answer.synchronous_standby_names.clone());
@@ -260,7 +261,7 @@ impl QuorumKeeper {
                 // A missing standby is removed only if the others have shown that they can confirm commits
                 // without it.
                 let is_due =
-                    |(since, lsn): (u64, Lsn)| now >= since + ABSENCE_SECONDS && have_others_flushed(lsn);
+                    |(since, lsn): (SystemTime, Lsn)| now >= since + ABSENCE_TIME && have_others_flushed(lsn);
                 absent.extend(
                     (may_remove && presence.missing_since.is_some_and(is_due)).then_some(name.as_str()),
                 );

@@ -92,8 +92,8 @@
 //! | `DOWN_SECONDS` | 60 s | an unwatched primary stays down for so long, so that a failover outlasts a restart of pgbalancer |
 //! | `BRIEF_SECONDS` | 10 s | no other instance makes a failover while this one restarts for so long |
 //! | `SYNCHRONOUS_SECONDS` | 600 s | unwatched replication stays synchronous for so long; covers the reboot of a host |
-//! | `ABSENCE_SECONDS` | 10 s | absence after which a standby leaves the synchronous list |
-//! | `GRACE_SECONDS` | 10 s | time for the source of a standby to restart, before the standby is re-pointed |
+//! | `ABSENCE_TIME` | 10 s | absence after which a standby leaves the synchronous list |
+//! | `GRACE_TIME` | 10 s | time for the source of a standby to restart, before the standby is re-pointed |
 //! | `MAX_SAMPLES` | 32 | stored positions; dropping one can only raise the estimate of the lost time |
 //! | `REPLAY_STEP` | 16 MiB | WAL that a promotion replays in a moment; only orders candidates of equal WAL |
 

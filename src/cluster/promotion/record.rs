@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
+use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
@@ -28,8 +29,9 @@ use super::{Assessment, Loss, record_format};
 use crate::probe::follows;
 use crate::probe::{Answer, CheckedNode, Reply};
 use crate::slots::SlotMemory;
+use base::net::ServerAddress;
 use base::stored::{self, UnknownFields};
-use base::sys::twin_file;
+use base::sys::{clock, twin_file};
 use base::types::NodeId;
 use state::config::Backend;
 use state::position::Lsn;
@@ -158,18 +160,19 @@ impl RecordedPrimary {
     }
 
     /// Adds an observation of the primary, which also resets the count of unwatched time.
-    fn add_sample(&mut self, lsn: Lsn, now: u64) {
+    fn add_sample(&mut self, lsn: Lsn, now: SystemTime) {
         self.samples.retain(|(earlier, _)| *earlier < lsn);
-        self.samples.push((lsn, now));
-        self.running_at = now;
+        let second = clock::to_unix_seconds(now);
+        self.samples.push((lsn, second));
+        self.running_at = second;
         self.watch = MonitoringGaps::default();
         if self.samples.len() > MAX_SAMPLES {
             // Drop the sample whose removal leaves the smallest gap relative to its age. Recent positions
             // thus stay dense, and a dropped sample can only raise the estimate of the lost time.
             let gap = |at: &usize| {
                 let [before, after] =
-                    [at - 1, at + 1].map(|at| self.samples.get(at).map_or(now, |(_, time)| *time));
-                after.saturating_sub(before).saturating_mul(1000) / now.saturating_sub(before).max(1)
+                    [at - 1, at + 1].map(|at| self.samples.get(at).map_or(second, |(_, time)| *time));
+                after.saturating_sub(before).saturating_mul(1000) / second.saturating_sub(before).max(1)
             };
             let at = (1..self.samples.len() - 1).min_by_key(gap).unwrap_or(0);
             self.samples.remove(at);
@@ -270,14 +273,14 @@ impl Record {
     /// because otherwise it would confirm that server's synchronous commits, which the new primary lacks.
     pub(crate) fn is_pointed_at_former(&self, answer: &Answer) -> bool {
         let address = answer.source.as_ref().and_then(|source| source.address.as_ref());
-        let address = address.map(|(host, port)| format!("{host}:{port}"));
+        let address = address.map(|ServerAddress { host, port }| format!("{host}:{port}"));
         let source = address.and_then(|it| self.excluded.get(self.aliases.get(&it).unwrap_or(&it)));
         answer.in_recovery && source.is_some_and(|it| it.is_former)
     }
 
     /// Records an observation of the primary that is in use. If this is another primary than before, the
     /// former one is excluded. `now` is in Unix seconds.
-    pub fn note_primary(&mut self, nodes: &[CheckedNode], primary: NodeId, now: u64) {
+    pub fn note_primary(&mut self, nodes: &[CheckedNode], primary: NodeId, now: SystemTime) {
         let Some(node) = nodes.iter().find(|node| node.id() == primary) else { return };
         let address = node.address();
 
@@ -289,7 +292,7 @@ impl Record {
             if let Some(recorded) = recorded
                 && matches!(node.reply, Reply::Refused(_) | Reply::Answered(_))
             {
-                recorded.running_at = now;
+                recorded.running_at = clock::to_unix_seconds(now);
             }
             return;
         };
@@ -355,7 +358,7 @@ impl Record {
             branch: branch.clone(),
             watch: MonitoringGaps::default(),
             samples: Vec::new(),
-            running_at: now,
+            running_at: clock::to_unix_seconds(now),
             synchronous: Synchronous { since: lsn, ..Synchronous::default() },
             version: None,
             rollback: None,

@@ -6,6 +6,7 @@
 //! *round* is one run of the replication check on all servers.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,7 @@ use super::quorum::Quorum;
 use crate::probe::follows;
 use crate::probe::{Answer, CheckedNode};
 use auth::pgclient::conninfo::Fence;
-use base::net::join_port;
+use base::net::{ServerAddress, join_port};
 use base::sys::shell::quote_word;
 use base::types::NodeId;
 use state::config::Backend;
@@ -115,14 +116,14 @@ fn is_astray(node: &CheckedNode, answer: &Answer, primary: &CheckedNode, nodes: 
 }
 
 /// Standbys that should stream from the primary instead of their present source, each with the time since
-/// when that is so (Unix seconds). They are re-pointed only after a grace period, because their source may
+/// when that is so. They are re-pointed only after a grace period, because their source may
 /// just be restarting.
 #[derive(Debug, Default)]
-pub(crate) struct MisdirectedStandbys(BTreeMap<NodeId, u64>);
+pub(crate) struct MisdirectedStandbys(BTreeMap<NodeId, SystemTime>);
 
 impl MisdirectedStandbys {
     /// Time that a source gets for a restart before its standbys are re-pointed.
-    const GRACE_SECONDS: u64 = 10;
+    const GRACE_TIME: Duration = Duration::from_secs(10);
 
     /// Updates the list from a round, and returns the changes that re-point the standbys whose grace period is over.
     /// `primary` is `None` unless the primary has answered; all grace periods then start again.
@@ -131,7 +132,7 @@ impl MisdirectedStandbys {
         nodes: &[CheckedNode],
         assessment: &Assessment,
         primary: Option<&CheckedNode>,
-        now: u64,
+        now: SystemTime,
     ) -> Vec<(NodeId, Change)> {
         let before = std::mem::take(&mut self.0);
         let Some(primary) = primary else { return Vec::new() };
@@ -157,7 +158,7 @@ impl MisdirectedStandbys {
             }
         }
 
-        let due = self.0.iter().filter(|(_, since)| now >= *since + MisdirectedStandbys::GRACE_SECONDS);
+        let due = self.0.iter().filter(|(_, since)| now >= **since + MisdirectedStandbys::GRACE_TIME);
         due.map(|(id, _)| (*id, Change::Follow(primary.id()))).collect()
     }
 }
@@ -200,6 +201,6 @@ pub fn rebuild_commands(node: &Backend, primary: &Backend) -> String {
         "" => String::new(),
         name => format!(" --name {}", quote_word(name)),
     };
-    let (host, port) = primary.replication_address();
-    format!("pgbalancer rejoin -D {data} --primary {}{name}", quote_word(&join_port(host, port)))
+    let ServerAddress { host, port } = primary.replication_address();
+    format!("pgbalancer rejoin -D {data} --primary {}{name}", quote_word(&join_port(&host, port)))
 }

@@ -27,6 +27,7 @@
 //! The finding is kept only where pgbalancer promotes, and has several nodes.
 
 use std::collections::BTreeSet;
+use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +35,7 @@ use super::dispute::is_unfinished;
 use super::record::{Excluded, RecordedPrimary};
 use super::{Assessor, Record, differ};
 use crate::probe::{Answer, CheckedNode, follows};
+use base::sys::clock;
 use base::types::NodeId;
 use state::position::Lsn;
 use state::shm::TimelineState;
@@ -65,7 +67,8 @@ impl Rollback {
     }
 }
 
-fn has_checkpoint_after(standby: &CheckedNode, time: u64) -> bool {
+fn has_checkpoint_after(standby: &CheckedNode, unix_seconds: u64) -> bool {
+    let time = clock::from_unix_seconds(unix_seconds);
     standby.answer().is_some_and(|it| it.in_recovery && it.checkpoint_time > Some(time))
 }
 
@@ -158,7 +161,7 @@ impl Record {
     /// Begins, updates or ends the finding that the primary was restored. This runs before a round is
     /// evaluated, because the restored server soon writes past its old position and then looks normal. `now`
     /// is in Unix seconds.
-    pub(crate) fn note_rollback(&mut self, nodes: &[CheckedNode], promotes_by_sql: bool, now: u64) {
+    pub(crate) fn note_rollback(&mut self, nodes: &[CheckedNode], promotes_by_sql: bool, now: SystemTime) {
         self.note_restored_predecessors(nodes);
         // A standby that was rebuilt no longer has the WAL that the operator has given up.
         self.left_behind.retain(|address, found_at| {
@@ -183,7 +186,7 @@ impl Record {
             timeline,
             end: flushed,
             // The clock of the server may be ahead, or may have been rolled back, too.
-            found_at: now.max(answer.server_time.unwrap_or(0)),
+            found_at: clock::to_unix_seconds(now.max(answer.server_time.unwrap_or(now))),
             followers: BTreeSet::new(),
             rebuilt: BTreeSet::new(),
         });

@@ -14,6 +14,8 @@
 //! A new leader must not overwrite a record that it has not read. So each change of the writer begins an epoch, and an offer
 //! counts only if it names the stored epoch.
 
+use std::time::SystemTime;
+
 use serde::{Deserialize, Serialize};
 
 use super::membership::Transition;
@@ -53,7 +55,7 @@ impl SharedRecord {
 impl Record {
     /// Merges the record from the store into this member's own. The later of the two wins, and is completed
     /// from the other. `now` is in Unix seconds.
-    pub fn merge(&mut self, stored: &Record, backends: &[Backend], now: u64) {
+    pub fn merge(&mut self, stored: &Record, backends: &[Backend], now: SystemTime) {
         let mut other = Record { trust: stored.trust.max(Trust::Restored), ..stored.clone() };
         other.note_time(now);
         self.note_time(now);

@@ -10,6 +10,8 @@ use super::*;
 use crate::probe::tests::{failed, node};
 use crate::probe::{Replica, Reply, Upstream};
 use auth::pgclient::conninfo::{Fence, Source};
+use base::net::ServerAddress;
+use base::sys::clock::from_unix_seconds as unix_time;
 
 const POLICY: Policy = Policy {
     is_only_instance: false,
@@ -39,7 +41,7 @@ fn primary(forks: &[Lsn], lsn: Lsn) -> Answer {
 fn standby(name: &str, forks: &[Lsn], lsn: Lsn) -> Answer {
     let Answer { system_id, timeline, history, lsn, .. } = primary(forks, lsn);
     let source = Source {
-        address: Some(("host0".to_owned(), 5432)),
+        address: Some(ServerAddress::new("host0", 5432)),
         name: name.to_owned(),
         fence: Some(Fence::Receiver),
     };
@@ -84,7 +86,7 @@ fn record(standby_names: &str, senders: &[&str]) -> Record {
         let replicas = senders.iter().map(replica).collect();
         let first = Answer { synchronous_standby_names, replicas, ..primary(&[], lsn) };
         let nodes = cluster([first, standby("a", &[], lsn), standby("b", &[], lsn)].map(Some));
-        record.note_primary(&nodes, 0, now);
+        record.note_primary(&nodes, 0, unix_time(now));
         record.note_rivals(&nodes, &assess(&nodes, &record, Context::default()), Some(0));
     }
     record
@@ -121,10 +123,10 @@ fn asynchronous_loss_is_limited_in_bytes_and_time() {
     assert_eq!(elect(&record, None, None), Err(RefusalReason::NoCandidate));
     assert_eq!(elect(&Record::default(), at(100), at(100)), Err(RefusalReason::NeverObserved));
     let mut burst = record.clone();
-    burst.note_primary(&cluster([Some(primary(&[], 200))]), 0, 11);
+    burst.note_primary(&cluster([Some(primary(&[], 200))]), 0, unix_time(11));
     assert_eq!(elect(&burst, at(149), None), Err(RefusalReason::LossLimit), "51 bytes and 1 s");
     let mut unobserved = record.clone();
-    unobserved.note_primary(&[node(0, Reply::Refused(String::new()))], 0, 60);
+    unobserved.note_primary(&[node(0, Reply::Refused(String::new()))], 0, unix_time(60));
     assert_eq!(
         elect(&unobserved, at(100), None),
         Err(RefusalReason::LossLimit),
@@ -207,7 +209,7 @@ fn accidental_promotion_with_less_wal_prevents_no_catch_up() {
 fn servers_are_judged_by_their_histories() {
     use TimelineState::{Diverged, Foreign, Primary, Standby, Superseded};
     let mut record = record("", &[]);
-    record.note_primary(&cluster([None, Some(primary(&[100], 200)), None]), 1, 20);
+    record.note_primary(&cluster([None, Some(primary(&[100], 200)), None]), 1, unix_time(20));
     let with = |other| timeline_states(&record, [None, Some(primary(&[100], 200)), Some(other)]);
     for (other, expected) in [
         (standby("b", &[], 100), Standby),
@@ -247,7 +249,7 @@ fn primary_that_has_lost_data_is_not_used() {
 fn repairs_lead_to_one_primary_with_standbys() {
     let mut record = record("", &[]);
     let new = || Some(primary(&[100], 200));
-    record.note_primary(&cluster([None, new(), None]), 1, 20);
+    record.note_primary(&cluster([None, new(), None]), 1, unix_time(20));
     let repairs = |old, other| {
         let nodes = cluster([old, new(), other]);
         find_repairs(&nodes, &assess(&nodes, &record, Context::default()), &nodes[1])
@@ -268,7 +270,8 @@ fn repairs_lead_to_one_primary_with_standbys() {
 #[test]
 fn record_stays_small_and_keeps_recent_positions() {
     let mut record = Record::default();
-    (1..10_000).for_each(|now| record.note_primary(&cluster([Some(primary(&[], now * 10))]), 0, now));
+    (1..10_000)
+        .for_each(|now| record.note_primary(&cluster([Some(primary(&[], now * 10))]), 0, unix_time(now)));
     assert!(record.to_bytes().len() < 1024);
     for age in [0, 3, 60, 5000] {
         let seconds = record.primary.as_ref().unwrap().loss((9999 - age) * 10).seconds.unwrap();
@@ -280,7 +283,7 @@ fn record_stays_small_and_keeps_recent_positions() {
 fn former_primary_returns_if_its_successor_follows_it() {
     let timeline_state = |forks: &[Lsn], lsn, successor: Option<Answer>| {
         let mut record = record("", &[]);
-        record.note_primary(&cluster([None, Some(primary(forks, 110))]), 1, 11);
+        record.note_primary(&cluster([None, Some(primary(forks, 110))]), 1, unix_time(11));
         assess(&cluster([Some(primary(&[], lsn)), successor]), &record, Context::default()).timeline_state(0)
     };
     let follower = |lsn| Some(streaming(0, standby("a", &[], lsn)));
@@ -293,7 +296,7 @@ fn former_primary_returns_if_its_successor_follows_it() {
 #[test]
 fn replaced_primary_returns_only_if_all_nodes_stream_from_it() {
     let mut record = record("", &[]);
-    record.note_primary(&cluster([None, Some(primary(&[100], 110)), None]), 1, 11);
+    record.note_primary(&cluster([None, Some(primary(&[100], 110)), None]), 1, unix_time(11));
     let timeline_state = |one, two| timeline_states(&record, [Some(primary(&[], 120)), one, two])[0];
     let follower = |forks: &[Lsn]| Some(streaming(0, standby("a", forks, 120)));
     assert_eq!(timeline_state(follower(&[]), follower(&[])), TimelineState::Primary);
@@ -313,8 +316,8 @@ fn time_without_any_server_counts_despite_the_store() {
     let silent = [0, 1, 2].map(|id| node(id, Reply::TimedOut));
     let backends = silent.clone().map(|node| node.backend);
     for now in 11..60 {
-        record.merge(&record.clone(), &backends, now);
-        record.note_round(&silent, now);
+        record.merge(&record.clone(), &backends, unix_time(now));
+        record.note_round(&silent, unix_time(now));
     }
     let at = |name| Some(standby(name, &[], 100));
     assert_eq!(elect(&record, at("a"), at("b")), Err(RefusalReason::Unwatched));
@@ -326,7 +329,7 @@ fn replaced_primary_may_have_returned_unseen() {
     let mut record = record(names, &["a", "b"]);
     let promoted = Answer { synchronous_standby_names: names.to_owned(), ..primary(&[100], 110) };
     let other = Some(standby("b", &[100], 110));
-    record.note_primary(&cluster([None, Some(promoted), other.clone()]), 1, 11);
+    record.note_primary(&cluster([None, Some(promoted), other.clone()]), 1, unix_time(11));
     assert_eq!(elect(&record, None, other), Err(RefusalReason::NoQuorum { nodes: vec![0], others: 0 }));
 }
 
@@ -335,7 +338,7 @@ fn standby_of_a_twin_has_diverged_from_the_first_round() {
     let promoted = || Some(primary(&[100], 110));
     let answers = [promoted(), promoted(), Some(standby("b", &[100], 110))];
     let mut record = Record::default();
-    record.note_primary(&cluster(answers.clone()), 1, 11);
+    record.note_primary(&cluster(answers.clone()), 1, unix_time(11));
     assert_eq!(timeline_states(&record, answers)[2], TimelineState::Diverged);
 }
 
@@ -361,11 +364,11 @@ fn rewind_permit_needs_a_failover_watched_or_made_here() {
         record.rewind_permit(&nodes[0], &nodes) == Some(RewindPermit { timeline: 1, was_primary: true })
     };
     let running = || Some(primary(&[], 120));
-    assert!(has_permit(None, 11, false));
-    assert!(has_permit(running(), 11, true));
-    assert!(!has_permit(running(), 11, false));
+    assert!(has_permit(None, unix_time(11), false));
+    assert!(has_permit(running(), unix_time(11), true));
+    assert!(!has_permit(running(), unix_time(11), false));
     // After an outage.
-    assert!(has_permit(None, 99, true));
-    assert!(!has_permit(None, 99, false));
-    assert!(!has_permit(running(), 99, true));
+    assert!(has_permit(None, unix_time(99), true));
+    assert!(!has_permit(None, unix_time(99), false));
+    assert!(!has_permit(running(), unix_time(99), true));
 }

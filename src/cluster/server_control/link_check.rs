@@ -17,6 +17,7 @@ use super::{POLL_INTERVAL, constant, value};
 use crate::probe::node_with_address;
 use auth::pgclient::client::{Client, ClientError};
 use auth::pgclient::conninfo;
+use base::net::ServerAddress;
 use base::sys::random;
 use base::sys::shell::quote_word;
 use state::config::Backend;
@@ -53,8 +54,8 @@ pub enum Link {
 
 /// Returns the options with which a server with this `primary_conninfo` would reach a source; `None` if they are unknown.
 pub fn options_towards(old: &str, source: &Backend) -> Option<Options> {
-    let (host, port) = source.replication_address();
-    if let Some(new) = conninfo::with_address(old, host, port) {
+    let ServerAddress { host, port } = source.replication_address();
+    if let Some(new) = conninfo::with_address(old, &host, port) {
         return conninfo::options(&new);
     }
     // A list of hosts stays as it is.

@@ -1,6 +1,6 @@
 //! Brings servers into the wanted state next to a primary, and reports only the results that it has observed.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use super::POLL_INTERVAL;
 use super::servers::{Observations, Servers};
@@ -47,7 +47,7 @@ pub fn reconcile(servers: &mut dyn Servers, task: Reconciliation, record: &Recor
     // The servers must be assessed against this primary, even if the given record still names its
     // predecessor.
     let mut record = record.clone();
-    record.note_primary(&seen.nodes, primary, 0);
+    record.note_primary(&seen.nodes, primary, UNIX_EPOCH);
 
     // `open` has the nodes without a result. Each pass works out the changes again from their latest answers,
     // and `made` keeps a change from being repeated while it takes effect.

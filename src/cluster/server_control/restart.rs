@@ -16,7 +16,7 @@ use super::POLL_INTERVAL;
 use super::replace::Failover;
 use crate::probe::{CheckedNode, Reply};
 use crate::promotion::{Change, RefusalReason};
-use base::sys::clock;
+use base::sys::clock::Monotonic;
 use base::types::NodeId;
 use state::config::Config;
 use state::shm::Segment;
@@ -30,14 +30,14 @@ const LOGIN_INTERVAL: Duration = Duration::from_millis(100);
 pub struct RestartGrace {
     primary: NodeId,
     time: Duration,
-    /// An earlier answer of the server says nothing about its failure (CLOCK_MONOTONIC in microseconds).
-    begun_at: u64,
+    /// An earlier answer of the server says nothing about its failure.
+    begun_at: Monotonic,
 }
 
 impl RestartGrace {
     /// Leaves two thirds of `failover_wait_timeout` for the shutdown, and for the start or the failover.
     pub fn new(config: &Config, primary: NodeId) -> RestartGrace {
-        RestartGrace { primary, time: config.failover_wait_timeout / 3, begun_at: clock::monotonic_micros() }
+        RestartGrace { primary, time: config.failover_wait_timeout / 3, begun_at: Monotonic::now() }
     }
 
     /// Waits until the replication check has queried the primary after its failure, because only then can we
@@ -45,7 +45,7 @@ impl RestartGrace {
     pub(super) fn await_check(&self, segment: &Segment) {
         let node = self.primary;
         let started = Instant::now();
-        while (1..self.begun_at).contains(&segment.nodes.get(node).probe.asked_at)
+        while (1..self.begun_at.as_micros()).contains(&segment.nodes.get(node).probe.asked_at)
             && started.elapsed() < CHECK_TIME
         {
             thread::sleep(POLL_INTERVAL / 4);
@@ -59,7 +59,7 @@ impl RestartGrace {
     /// Returns the rest of the grace time; zero after a crash.
     pub(super) fn time_left(&self, segment: &Segment) -> Duration {
         let Some(at) = segment.nodes.get(self.primary).probe.shutdown_at else { return Duration::ZERO };
-        self.time.saturating_sub(Duration::from_micros(clock::monotonic_micros().saturating_sub(at)))
+        self.time.saturating_sub(Monotonic::from_micros(at).elapsed())
     }
 }
 

@@ -17,6 +17,7 @@ use crate::promotion::Change;
 use auth::pgclient::client::{Client, ClientError, Limits};
 use auth::pgclient::conninfo::{self, Fence};
 use auth::server_login::{KerberosError, LoginError};
+use base::net::ServerAddress;
 use base::sys::clock;
 use base::types::NodeId;
 use state::shm::NodeStatus;
@@ -195,12 +196,12 @@ impl ServerControl {
                 self.point_old_primary(client, node, primary, None)?;
             }
             Change::Follow(primary) => {
-                let (host, port) = self.backend(primary)?.replication_address();
+                let ServerAddress { host, port } = self.backend(primary)?.replication_address();
                 // The slot comes first: the standby cannot stream if the new source lacks its
                 // `primary_slot_name`.
                 self.prepare_slot(&value(client, SLOT)?, primary)?;
                 // With several hosts, the standby finds the primary by itself.
-                let point = |old: &str| conninfo::with_address(old, host, port);
+                let point = |old: &str| conninfo::with_address(old, &host, port);
                 rewrite_conninfo(client, None, |old| point(old).unwrap_or_else(|| old.to_owned()))?;
             }
             Change::Rejoin(primary) => self.rejoin(client, node, primary)?,

@@ -7,6 +7,7 @@ use crate::promotion::Quorum;
 use crate::slots::default_name;
 use auth::pgclient::client::Client;
 use auth::pgclient::conninfo::{self, Fence, Source};
+use base::net::ServerAddress;
 use base::types::NodeId;
 
 pub(super) struct StandbySettings {
@@ -26,7 +27,7 @@ impl ServerControl {
         new: NodeId,
     ) -> Result<StandbySettings, Failure> {
         let backend = self.backend(old)?;
-        let (host, port) = self.backend(new)?.replication_address();
+        let ServerAddress { host, port } = self.backend(new)?.replication_address();
         let successor = &mut self.try_connect(new)?;
         let own = value(client, CONNINFO)?;
         let other = value(successor, CONNINFO)?;
@@ -45,10 +46,10 @@ impl ServerControl {
             }
         };
         let conninfo = match own {
-            "" => conninfo::of_other_standby(other, &name, host, port),
+            "" => conninfo::of_other_standby(other, &name, &host, port),
             // With several hosts, the standby finds the primary by itself.
             own => {
-                conninfo::with_name(conninfo::with_address(own, host, port).as_deref().unwrap_or(own), &name)
+                conninfo::with_name(conninfo::with_address(own, &host, port).as_deref().unwrap_or(own), &name)
             }
         };
         let conninfo = conninfo.ok_or_else(|| format!("set primary_conninfo on node {old}"))?;

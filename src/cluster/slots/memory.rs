@@ -1,12 +1,14 @@
 //! Remembers which node a slot belongs to, since the slots themselves do not tell.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 use super::{Receivers, Slots, default_name};
 use crate::probe::CheckedNode;
 use base::stored::UnknownFields;
+use base::sys::clock;
 
 /// Part of the record of the primary.
 ///
@@ -70,7 +72,7 @@ pub(super) struct NodeSlot {
 
 impl SlotMemory {
     /// Notes a round in which the primary has answered. `now`: Unix seconds.
-    pub fn note(&mut self, nodes: &[CheckedNode], primary: &CheckedNode, now: u64) {
+    pub fn note(&mut self, nodes: &[CheckedNode], primary: &CheckedNode, now: SystemTime) {
         let Some(slots) = primary.slots() else { return };
         let former = std::mem::replace(&mut self.primary, primary.address());
         if former != self.primary {
@@ -101,17 +103,19 @@ impl SlotMemory {
         self.given_up.insert(format!("{host}:{port}"));
     }
 
-    fn note_departures(&mut self, nodes: &[CheckedNode], now: u64) {
+    fn note_departures(&mut self, nodes: &[CheckedNode], now: SystemTime) {
         let is_node = |address: &String| nodes.iter().any(|node| node.address() == *address);
         for (address, own) in self.physical.iter().filter(|(address, _)| !is_node(address)) {
             let all = self.physical.values().map(|slot| (&slot.name, &slot.source)).chain(&self.retired);
             // A cascading standby may still need its original there.
             let copies = all.filter(|(name, source)| **name != own.name && source.as_ref() != Some(address));
             let names = copies.map(|(name, _)| name.clone()).collect();
-            self.departed.insert(address.clone(), LeftCopies { names, since: now });
+            self.departed.insert(address.clone(), LeftCopies { names, since: clock::to_unix_seconds(now) });
         }
         self.departed.retain(|address, copies| {
-            !is_node(address) && !copies.names.is_empty() && now < copies.since + DEPARTED_DAYS * 24 * 3600
+            !is_node(address)
+                && !copies.names.is_empty()
+                && now < clock::from_unix_seconds(copies.since) + Duration::from_hours(DEPARTED_DAYS * 24)
         });
     }
 

@@ -5,11 +5,13 @@
 //! been in use on the primary, and it is reported until its receiver streams again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 use super::{Slot, Slots};
 use crate::probe::CheckedNode;
+use base::sys::clock;
 
 /// Days after which a receiver that has not returned counts as retired.
 const REPORTED_DAYS: u64 = 7;
@@ -36,7 +38,7 @@ pub struct LeftSlot<'a> {
     name: &'a str,
     source: &'a str,
     /// Time of the change, in Unix seconds.
-    pub since: u64,
+    pub since: SystemTime,
 }
 
 impl LeftSlot<'_> {
@@ -70,7 +72,7 @@ impl Receivers {
         nodes: &[CheckedNode],
         primary: &CheckedNode,
         of_nodes: &BTreeSet<&String>,
-        now: u64,
+        now: SystemTime,
     ) {
         let Some(on_primary) = primary.slots() else { return };
         let address = primary.address();
@@ -101,7 +103,8 @@ impl Receivers {
                 receiver.left_at = None;
                 on_primary.get(name).is_some()
             } else {
-                now < receiver.left_at.get_or_insert(now).saturating_add(REPORTED_DAYS * 24 * 3600)
+                let left_at = *receiver.left_at.get_or_insert(clock::to_unix_seconds(now));
+                now < clock::from_unix_seconds(left_at) + Duration::from_hours(REPORTED_DAYS * 24)
             };
             is_wanted && !of_nodes.contains(name) && !is_used_on_standby(name)
         });
@@ -121,7 +124,9 @@ impl Receivers {
 
     /// Returns the slots that a change of the primary has left behind.
     pub fn left_behind(&self) -> impl Iterator<Item = LeftSlot<'_>> {
-        self.0.iter().filter_map(|(name, it)| Some(LeftSlot { name, source: &it.source, since: it.left_at? }))
+        self.0.iter().filter_map(|(name, it)| {
+            Some(LeftSlot { name, source: &it.source, since: clock::from_unix_seconds(it.left_at?) })
+        })
     }
 
     /// True if the slot of a former primary keeps only WAL that its receiver has got, as the slot on the present primary shows.

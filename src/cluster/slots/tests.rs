@@ -6,6 +6,7 @@ use super::SlotChange::{Advance, Await, Create, Drop, DropLogical};
 use super::*;
 use crate::probe::tests::node;
 use crate::probe::{Answer, Reply};
+use base::sys::clock::from_unix_seconds as unix_time;
 
 struct Rig {
     answers: Vec<Option<Answer>>,
@@ -81,7 +82,7 @@ impl Rig {
         let primary = nodes.iter().find(|node| node.claims_primary()).unwrap();
         let standbys = nodes.iter().filter(|node| node.answer().is_some_and(|it| it.in_recovery));
         let standbys: Vec<usize> = standbys.map(CheckedNode::id).collect();
-        self.memory.note(&nodes, primary, 0);
+        self.memory.note(&nodes, primary, unix_time(0));
         self.keeper.find_work(&nodes, (primary, &standbys), &self.memory, self.now).remove(&id).unwrap()
     }
 }

@@ -65,19 +65,21 @@
 //!   strict, until the list was empty once.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use base::sys::clock::Monotonic;
 use state::shm::Segment;
 
-/// If a member has answered no request for this many microseconds, reads stop waiting for it, and are strict.
-const WAIT_TIME: u64 = 500_000;
+/// If a member has answered no request for this long, reads stop waiting for it, and are strict.
+const WAIT_TIME: Duration = Duration::from_millis(500);
 
-/// If a member has answered no request for this many microseconds, we may have missed its DDL.
-const SILENCE: u64 = 2_000_000;
+/// If a member has answered no request for this long, we may have missed its DDL.
+const SILENCE: Duration = Duration::from_secs(2);
 
-/// Microseconds after DDL for which other members may not know of it. Must exceed `SILENCE`.
-const DDL_TIME: u64 = 3_000_000;
+/// Time after DDL for which other members may not know of it. Must exceed `SILENCE`.
+const DDL_TIME: Duration = Duration::from_secs(3);
 
 /// Tables and catalogs that have changed since the last call on this connection.
 #[derive(Serialize, Deserialize)]
@@ -97,8 +99,8 @@ pub struct Changes {
 pub struct ChangesRequest {
     /// A new commit number. The answer counts for reads that have arrived before it.
     pub number: u64,
-    /// The time just after `number` was taken (CLOCK_MONOTONIC in microseconds).
-    pub asked_at: u64,
+    /// The time just after `number` was taken.
+    pub asked_at: Monotonic,
 }
 
 /// The last answer of a member; the default if its connection has failed.
@@ -136,7 +138,7 @@ pub struct WriteExchange {
     /// different sum shows that there was DDL.
     answered_in: (u64, u64),
     /// When DDL was last noticed.
-    ddl_at: u64,
+    ddl_at: Monotonic,
 }
 
 impl WriteExchange {
@@ -150,7 +152,7 @@ impl WriteExchange {
 
     /// Returns our own changes, as the answer to another member's request. `seen` has the state of the markers at the
     /// last answer on that connection, and is updated, so that each change is reported once.
-    pub fn answer(&self, segment: &Segment, seen: &mut Vec<u64>, now: u64) -> Changes {
+    pub fn answer(&self, segment: &Segment, seen: &mut Vec<u64>, now: Monotonic) -> Changes {
         // This is checked before the markers are read. The end of an upgrade sets a marker, and an answer that claims
         // to be complete must include it.
         let is_complete = self.check_own_knowledge(segment, now).is_ok();
@@ -223,18 +225,20 @@ impl WriteExchange {
         let requests = self.answers.values().map(|answer| answer.request);
         let oldest = requests.min_by_key(|request| request.number).unwrap_or(now);
         shared.set_answered(oldest.number);
-        shared.expect_answers_until(oldest.asked_at + WAIT_TIME);
+        shared.expect_answers_until((oldest.asked_at + WAIT_TIME).as_micros());
         Ok(())
     }
 
     /// Checks that this member knows all its own writes, the complete list of members, and their recent DDL. Otherwise
     /// its reads are strict, and its answers are marked as incomplete.
-    fn check_own_knowledge(&self, segment: &Segment, now: u64) -> Result<(), StrictReason> {
+    fn check_own_knowledge(&self, segment: &Segment, now: Monotonic) -> Result<(), StrictReason> {
         let silent = self.answers.iter().find(|(_, answer)| now >= answer.request.asked_at + SILENCE);
         match silent {
             _ if !self.takes_part => Err(StrictReason::Configuration),
             _ if !segment.member_writes.is_only_program() => Err(StrictReason::Upgrade),
-            _ if now >= segment.member_writes.complete_until(self.term) => Err(StrictReason::List),
+            _ if now.as_micros() >= segment.member_writes.complete_until(self.term) => {
+                Err(StrictReason::List)
+            }
             Some((name, _)) => Err(StrictReason::Silent(name.clone())),
             None => Ok(()),
         }

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::ops::DerefMut;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use super::health_connection::{HealthConnection, HealthLogin};
 use super::silence_check::SilenceCheck;
@@ -20,7 +20,8 @@ use admin::ipc::service_command::HealthCommand;
 use auth::pgclient::client::{Limits, Target};
 use auth::pool_passwd::PoolPasswd;
 use base::log;
-use base::sys::{clock, state_file, title};
+use base::net::ServerAddress;
+use base::sys::{state_file, title};
 use base::types::NodeId;
 use cluster::health::{Checker, Moment, Outcome, Report, Rules, Step};
 use cluster::{down_request, failover};
@@ -54,7 +55,7 @@ struct Check {
     /// Counters at the last reported result.
     reported: HealthRow,
     /// Host name and port of the server that is checked.
-    address: Option<(String, u16)>,
+    address: Option<ServerAddress>,
 }
 
 impl Service for Check {
@@ -329,5 +330,5 @@ fn read_some(file: &mut File) -> io::Result<String> {
 }
 
 fn moment() -> Moment {
-    Moment { at: Instant::now(), unix: clock::unix_seconds() }
+    Moment { at: Instant::now(), wall: SystemTime::now() }
 }

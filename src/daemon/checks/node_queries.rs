@@ -20,7 +20,7 @@ use auth::pgclient::same_server::{POOLER, shares_processes};
 use auth::pgclient::server_defaults::SeenDefaults;
 use auth::pool_passwd::Secret;
 use base::log;
-use base::sys::clock;
+use base::sys::clock::Monotonic;
 use base::types::NodeId;
 use cluster::health;
 use cluster::probe::query::{query_defaults, query_history, query_node_again, query_origin, query_server};
@@ -130,7 +130,7 @@ struct NodeState {
     /// Reply with the last error, until the node answers again.
     failing: Option<Reply>,
     /// See [`state::shm::Probe::shutdown_at`].
-    shutdown_at: Option<u64>,
+    shutdown_at: Option<Monotonic>,
     /// The server has refused all logins since the start of its clean shutdown.
     is_stopping: bool,
     /// Logins for [`Renewal`] since the last reload.
@@ -197,7 +197,7 @@ impl NodeState {
 struct Finished {
     id: NodeId,
     /// CLOCK_MONOTONIC in microseconds.
-    started_at: u64,
+    started_at: Monotonic,
     epoch: u64,
     client: Option<Connection>,
     outcome: Result<Answer, ClientError>,
@@ -311,7 +311,7 @@ impl NodeQueries {
     }
 
     /// See [`state::shm::Probe::shutdown_at`].
-    pub(super) fn shutdown_at(&self, id: NodeId) -> Option<u64> {
+    pub(super) fn shutdown_at(&self, id: NodeId) -> Option<Monotonic> {
         self.nodes.get(&id)?.shutdown_at
     }
 }
@@ -324,7 +324,7 @@ impl Finished {
         extra: Option<ExtraLogin>,
         job: &Job,
     ) -> Finished {
-        let started_at = clock::monotonic_micros();
+        let started_at = Monotonic::now();
         let mut was_terminated = false;
         match query_or_reconnect(client, extra, job, &mut was_terminated) {
             Ok((client, answer)) => {

@@ -26,7 +26,7 @@ use admin::ipc::service_command::CheckCommand;
 use auth::pgclient::client::Target;
 use auth::pool_passwd::PoolPasswd;
 use base::log;
-use base::sys::clock;
+use base::sys::clock::{self, Monotonic};
 use base::types::NodeId;
 use cluster::failover::{self, ServerLogin};
 use cluster::probe::{
@@ -69,8 +69,8 @@ struct Check {
     last_round_start: Option<Instant>,
     /// Start of the last round that also logs the delays and runs `replication_delay_source_cmd`.
     last_delay_round_start: Option<Instant>,
-    /// Newest commit before the open round, and the time it was read (microseconds of CLOCK_MONOTONIC).
-    commits: (u64, u64),
+    /// Newest commit before the open round, and the time it was read.
+    commits: (u64, Monotonic),
     /// Number of sessions that had begun before the open round.
     sessions: u64,
     positions: CommitPositions,
@@ -169,7 +169,7 @@ impl Service for Check {
             }
             CheckCommand::AcceptLoss => self.tracker.accept_loss(),
             CheckCommand::AcceptPrimary(node) => {
-                self.tracker.accept(node, clock::unix_seconds());
+                self.tracker.accept(node, clock::current_second());
                 self.is_round_requested = true;
             }
         }
@@ -203,7 +203,7 @@ impl Check {
             round: None,
             last_round_start: None,
             last_delay_round_start: None,
-            commits: (0, 0),
+            commits: Default::default(),
             sessions: 0,
             positions: CommitPositions::default(),
             primary_run: None,
@@ -341,7 +341,7 @@ impl Check {
         let Some(writer) = &mut self.record_writer else { return };
         writer.uses_store = config.has_member_store() && Policy::configured(config).is_sole_promoter;
         if let Some(stored) = writer.read_store() {
-            self.tracker.merge_record(stored, &config.backends(), clock::unix_seconds());
+            self.tracker.merge_record(stored, &config.backends(), clock::current_second());
         }
     }
 
@@ -360,7 +360,7 @@ impl Check {
         self.sessions = self.context.segment.sessions.begun();
         // Taken before the queries start, so that the position in the primary's answer covers all earlier
         // commits.
-        self.commits = (self.context.segment.commit_log.next_commit_number(), clock::monotonic_micros());
+        self.commits = (self.context.segment.commit_log.next_commit_number(), Monotonic::now());
         let config = &self.context.config;
         if measures_delay(config) && reports_delay {
             self.delays.start(config, self.context.segment.nodes.primary());
@@ -444,14 +444,14 @@ impl Check {
         let rules = self.rules();
         let is_detached = |id: &NodeId| self.context.segment.nodes.get(*id).is_detached();
         self.tracker.detached = nodes.iter().map(CheckedNode::id).filter(is_detached).collect();
-        let mut findings = self.tracker.round(&nodes, current, &rules, clock::unix_seconds());
+        let mut findings = self.tracker.round(&nodes, current, &rules, clock::current_second());
         let primary = findings.new_primary.unwrap_or(current);
         self.server_changes.note_round(&nodes, primary);
         self.other_instances.note_round(&self.context.segment, &self.context.config, &nodes, primary, now);
         for (id, probe) in &mut findings.probes {
             (probe.connections, probe.connection_limit) = self.available_connections(&nodes, *id);
             probe.server_change = self.server_changes.last(*id);
-            probe.shutdown_at = self.node_queries.shutdown_at(*id);
+            probe.shutdown_at = self.node_queries.shutdown_at(*id).map(Monotonic::as_micros);
             probe.is_pooler = self.node_queries.is_pooler(*id);
         }
         // With a health check, its parameters decide when a node that no session needs has failed.
@@ -508,7 +508,7 @@ impl Check {
         }
         // Sent after the findings, so that a command that waits for this round sees its results. It also wakes the supervisor:
         // a switchover waits for the positions.
-        self.request(&Request::NoteRound { begun_at: self.commits.1 });
+        self.request(&Request::NoteRound { begun_at: self.commits.1.as_micros() });
 
         if self.context.config.checks_roles_on_demand() {
             // SHOW POOL_NODES may wait for this round.
@@ -622,7 +622,7 @@ impl Check {
             // Read before the test: if a login finds another postmaster in between, the position counts for the former one.
             let primary_changes = segment.commit_log.primary_changes();
             if !segment.commit_log.is_check_outdated(node.backend.id) {
-                segment.past_positions.note(answer.asked_at, primary_changes, inserted);
+                segment.past_positions.note(answer.asked_at.as_micros(), primary_changes, inserted);
             }
             if segment.cache.results().is_some() || config.monotonic_reads || may_share_connections {
                 segment.commit_log.record_primary_position(commits, inserted);

@@ -10,7 +10,8 @@
 use std::collections::BTreeMap;
 
 use base::log;
-use base::sys::clock;
+use base::net::ServerAddress;
+use base::sys::clock::{self, Monotonic};
 use base::types::NodeId;
 use cluster::probe::CheckedNode;
 use state::shm::{ServerChange, ServerStart};
@@ -23,9 +24,9 @@ pub(super) struct ServerChanges {
 
 #[derive(Default)]
 struct Watched {
-    address: (String, u16),
+    address: ServerAddress,
     /// The server that has last answered here as the primary in use, and the start of that query.
-    primary: Option<(ServerStart, u64)>,
+    primary: Option<(ServerStart, Monotonic)>,
     change: ServerChange,
 }
 
@@ -34,7 +35,7 @@ impl ServerChanges {
     pub(super) fn note_round(&mut self, nodes: &[CheckedNode], primary: Option<NodeId>) {
         for node in nodes {
             let id = node.id();
-            let address = (node.backend.hostname.clone(), node.backend.port);
+            let address = node.backend.address();
             let watched = self.nodes.entry(id).or_default();
             // If a reload has changed the address, running transactions may finish on the former server.
             if watched.address != address {
@@ -48,8 +49,11 @@ impl ServerChanges {
                     Log,
                     "the server of node {id} was restarted or replaced: ending the connections to the former one"
                 );
-                watched.change =
-                    ServerChange { found_at: clock::monotonic_micros(), new_server: server, former_asked_at };
+                watched.change = ServerChange {
+                    found_at: clock::monotonic_micros(),
+                    new_server: server,
+                    former_asked_at: former_asked_at.as_micros(),
+                };
             }
             if primary == Some(id) && !answer.in_recovery {
                 watched.primary = Some((server, answer.asked_at));

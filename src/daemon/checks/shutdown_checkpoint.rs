@@ -17,6 +17,7 @@ use admin::ipc::child_context::ChildContext;
 use auth::pgclient::client::{Client, ClientError};
 use auth::pool_passwd::PoolPasswd;
 use base::log;
+use base::sys::clock::Monotonic;
 use base::types::NodeId;
 use cluster::probe::CheckedNode;
 use state::position::{Lsn, parse_lsn};
@@ -30,7 +31,7 @@ pub(super) struct PrimaryRun {
     node: NodeId,
     server: ServerStart,
     timeline: u32,
-    asked_at: u64,
+    asked_at: Monotonic,
     inserted: Lsn,
     /// The standbys that may have served reads.
     standbys: Vec<NodeId>,
@@ -68,7 +69,7 @@ impl PrimaryRun {
     ) -> Option<Lsn> {
         let segment = &context.segment;
         segment.nodes.get(self.node).probe.shutdown_at?;
-        if !segment.commit_log.is_last_used_run(self.node, self.server, self.asked_at) {
+        if !segment.commit_log.is_last_used_run(self.node, self.server, self.asked_at.as_micros()) {
             return None;
         }
         // A session may have read WAL of a later run on any of them, so all must tell their position.

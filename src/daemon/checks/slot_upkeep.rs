@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::service::check_login;
 use admin::ipc::child_context::ChildContext;
@@ -29,7 +29,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 const DEPARTED_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Seconds in which a receiver can create its slot on a new primary without a warning in the log.
-const RECEIVER_GRACE_SECONDS: u64 = 10;
+const RECEIVER_GRACE_TIME: Duration = Duration::from_secs(10);
 
 /// The planner, and the work on each server.
 pub(super) struct SlotUpkeep {
@@ -81,8 +81,8 @@ impl SlotUpkeep {
         let primary = context.segment.nodes.primary();
         if let Some(work) = primary.and_then(|id| work_by_node.get_mut(&id)) {
             let left = memory.receivers.left_behind();
-            let overdue = left
-                .filter(|slot| clock::unix_seconds().saturating_sub(slot.since) >= RECEIVER_GRACE_SECONDS);
+            let overdue =
+                left.filter(|slot| clock::time_between(slot.since, SystemTime::now()) >= RECEIVER_GRACE_TIME);
             work.warnings.extend(overdue.map(|slot| format!("{}; {}", slot.describe(), slot.advise())));
         }
 

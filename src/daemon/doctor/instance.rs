@@ -106,7 +106,7 @@ impl Instance {
             Ok(record) => instance.record = record,
             Err(text) => problems.push(unreadable(text)),
         }
-        instance.record.note_time(clock::unix_seconds());
+        instance.record.note_time(clock::current_second());
         let path = directory.join(WorkFile::Status.name());
         match state_file::read(&path, status_file::MAX_BYTES) {
             Ok(bytes) => instance.status = status_file::read(&bytes),

@@ -44,7 +44,7 @@ pub(super) fn problems(
         return flagged;
     }
     let mut tracker = Tracker::with_record(instance.record.clone());
-    let findings = tracker.round(&nodes, None, &rules(config), clock::unix_seconds());
+    let findings = tracker.round(&nodes, None, &rules(config), clock::current_second());
     let chosen = findings.new_primary.flatten();
     let primary = backends.iter().find(|backend| Some(backend.id) == chosen);
     let is_recorded = instance.record.primary_node(&nodes).is_some();

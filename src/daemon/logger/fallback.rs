@@ -1,6 +1,7 @@
 //! Writes log lines that the log file does not accept to standard error, with a rate limit, and counts them.
 
 use std::io::Write;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Maximum lines per second: enough to see the problem, too few to fill a journal.
 const MAX_LINES_PER_SECOND: u64 = 50;
@@ -8,7 +9,7 @@ const MAX_LINES_PER_SECOND: u64 = 50;
 /// Standard error with a rate limit.
 pub(super) struct Fallback<W> {
     to: W,
-    second: u64,
+    second: SystemTime,
     written: u64,
     /// Lines since `recovered` that were not written to the file.
     missed: u64,
@@ -16,11 +17,11 @@ pub(super) struct Fallback<W> {
 
 impl<W: Write> Fallback<W> {
     pub(super) fn new(to: W) -> Fallback<W> {
-        Fallback { to, second: 0, written: 0, missed: 0 }
+        Fallback { to, second: UNIX_EPOCH, written: 0, missed: 0 }
     }
 
-    /// Takes lines that could not be written to the file.
-    pub(super) fn write(&mut self, lines: &[u8], now: u64) {
+    /// Takes lines that could not be written to the file. `now` is a whole second.
+    pub(super) fn write(&mut self, lines: &[u8], now: SystemTime) {
         if self.second != now {
             self.second = now;
             self.written = 0;
@@ -55,7 +56,7 @@ mod tests {
         let mut fallback = Fallback::new(Vec::new());
         let lines = b"a line\n".repeat(MAX_LINES_PER_SECOND as usize);
         for now in [7, 7, 7, 8] {
-            fallback.write(&lines, now);
+            fallback.write(&lines, base::sys::clock::from_unix_seconds(now));
         }
         assert_eq!(fallback.to.len(), lines.len() * 2);
         assert_eq!(fallback.recovered(), MAX_LINES_PER_SECOND * 4);

@@ -5,6 +5,7 @@ use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Stderr, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::fallback::Fallback;
 use super::rotation::{Cause, Settings, due, truncates};
@@ -15,9 +16,9 @@ pub(super) struct LogFile {
     settings: Settings,
     open: Option<OpenFile>,
     /// Time of the next rotation by age.
-    rotates_at: Option<u64>,
+    rotates_at: Option<SystemTime>,
     /// Time before which opening is not retried after a failure.
-    retry_at: u64,
+    retry_at: SystemTime,
     fallback: Fallback<Stderr>,
     /// Current error, which is logged once.
     trouble: Option<String>,
@@ -32,14 +33,14 @@ struct OpenFile {
 }
 
 impl LogFile {
-    pub(super) fn new(settings: Settings, now: u64) -> LogFile {
+    pub(super) fn new(settings: Settings, now: SystemTime) -> LogFile {
         let until = settings.next_rotation(now);
         let fallback = Fallback::new(io::stderr());
         LogFile {
             settings,
             open: None,
             rotates_at: until,
-            retry_at: 0,
+            retry_at: UNIX_EPOCH,
             fallback,
             trouble: None,
             has_partial_line: false,
@@ -47,7 +48,7 @@ impl LogFile {
     }
 
     /// Time at which `write` must be called even if there is nothing to write.
-    pub(super) fn next_rotation(&self) -> Option<u64> {
+    pub(super) fn next_rotation(&self) -> Option<SystemTime> {
         self.rotates_at
     }
 
@@ -56,7 +57,7 @@ impl LogFile {
     }
 
     /// Writes whole lines, after a rotation if one is due.
-    pub(super) fn write(&mut self, lines: &[u8], now: u64) {
+    pub(super) fn write(&mut self, lines: &[u8], now: SystemTime) {
         let size = self.open.as_ref().map_or(0, |open| open.size);
         if let Some(cause) = due(&self.settings, self.rotates_at, size, now) {
             self.switch_file(Some(cause), now);
@@ -73,12 +74,12 @@ impl LogFile {
     }
 
     /// Reopens the log file after a signal, even if its name is unchanged.
-    pub(super) fn rotate(&mut self, now: u64) {
+    pub(super) fn rotate(&mut self, now: SystemTime) {
         self.switch_file(None, now);
     }
 
     /// Applies changed parameters; another directory or name takes effect at once.
-    pub(super) fn reload(&mut self, settings: Settings, now: u64) {
+    pub(super) fn reload(&mut self, settings: Settings, now: SystemTime) {
         let renamed =
             (&settings.directory, &settings.pattern) != (&self.settings.directory, &self.settings.pattern);
         let aged = settings.age != self.settings.age;
@@ -91,7 +92,7 @@ impl LogFile {
         }
     }
 
-    fn switch_file(&mut self, cause: Option<Cause>, now: u64) {
+    fn switch_file(&mut self, cause: Option<Cause>, now: SystemTime) {
         // Rotation by age names the file after the time it was due, even if that is noticed late.
         let moment = if cause == Some(Cause::Age) { self.rotates_at.unwrap_or(now) } else { now };
         if cause == Some(Cause::Age) {
@@ -107,7 +108,7 @@ impl LogFile {
     }
 
     /// Opens the file if none is open or if it was removed.
-    fn ensure_open(&mut self, now: u64) {
+    fn ensure_open(&mut self, now: SystemTime) {
         match &self.open {
             Some(open) if open.is_removed() => self.open(open.path.clone(), false, now),
             None if now >= self.retry_at => self.open(self.settings.path(now), false, now),
@@ -116,14 +117,14 @@ impl LogFile {
     }
 
     /// Opens a file. On failure the old file, if any, stays in use.
-    fn open(&mut self, path: PathBuf, truncate: bool, now: u64) {
+    fn open(&mut self, path: PathBuf, truncate: bool, now: SystemTime) {
         match OpenFile::new(path.clone(), &self.settings, truncate) {
             Ok(open) => {
                 self.has_partial_line = open.has_partial_line();
                 self.open = Some(open);
             }
             Err(error) => {
-                self.retry_at = now + 1;
+                self.retry_at = now + Duration::from_secs(1);
                 let text = format!("could not open log file \"{}\": {error}", path.display());
                 self.fail(text, if self.open.is_some() { PREVIOUS_FILE_HINT } else { STDERR_HINT });
             }
@@ -154,7 +155,7 @@ impl LogFile {
     /// After an error, tests whether the file is writable again by logging the number of missing lines.
     ///
     /// Called when there is nothing to write.
-    fn retry_after_error(&mut self, now: u64) {
+    fn retry_after_error(&mut self, now: SystemTime) {
         if self.trouble.is_none() {
             return;
         }
@@ -251,16 +252,14 @@ impl OpenFile {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::super::rotation::tests::settings;
     use super::*;
     use base::sys::clock;
 
-    /// Unix time of a full hour in local time.
-    fn hour() -> u64 {
-        let now: u64 = 1_700_000_000;
-        now - now.checked_add_signed(clock::local_offset(now)).unwrap() % 3600
+    /// A full hour in local time.
+    fn hour() -> SystemTime {
+        let now = 1_700_000_000_u64;
+        clock::from_unix_seconds(now - now.checked_add_signed(clock::local_offset(now)).unwrap() % 3600)
     }
 
     fn in_dir(age: u64, size: u64) -> (tempfile::TempDir, Settings) {
@@ -269,7 +268,7 @@ mod tests {
         (dir, settings)
     }
 
-    fn read(settings: &Settings, now: u64) -> String {
+    fn read(settings: &Settings, now: SystemTime) -> String {
         std::fs::read_to_string(settings.path(now)).unwrap_or_default()
     }
 
@@ -280,19 +279,23 @@ mod tests {
         let start = hour();
         std::fs::create_dir_all(&settings.directory).unwrap();
         for minute in [0, 1] {
-            std::fs::write(settings.path(start + minute * 60), "before\n").unwrap();
+            std::fs::write(settings.path(start + Duration::from_secs(minute * 60)), "before\n").unwrap();
         }
-        let mut file = LogFile::new(settings.clone(), start + 5);
-        file.write(b"one\n", start + 5);
-        assert_eq!(file.next_rotation(), Some(start + 60));
-        file.write(b"", start + 60);
-        file.write(b"two\n", start + 61);
+        let mut file = LogFile::new(settings.clone(), start + Duration::from_secs(5));
+        file.write(b"one\n", start + Duration::from_secs(5));
+        assert_eq!(file.next_rotation(), Some(start + Duration::from_secs(60)));
+        file.write(b"", start + Duration::from_secs(60));
+        file.write(b"two\n", start + Duration::from_secs(61));
         assert_eq!(read(&settings, start), "before\none\n", "the first file is not truncated");
-        assert_eq!(read(&settings, start + 60), "two\n", "a file opened by age is truncated");
+        assert_eq!(
+            read(&settings, start + Duration::from_secs(60)),
+            "two\n",
+            "a file opened by age is truncated"
+        );
         // Late rotation: named after the time it was due; the next one counts from now.
-        file.write(b"late\n", start + 200);
-        assert_eq!(read(&settings, start + 120), "late\n");
-        assert_eq!(file.next_rotation(), Some(start + 240));
+        file.write(b"late\n", start + Duration::from_secs(200));
+        assert_eq!(read(&settings, start + Duration::from_secs(120)), "late\n");
+        assert_eq!(file.next_rotation(), Some(start + Duration::from_secs(240)));
     }
 
     #[test]
@@ -301,10 +304,10 @@ mod tests {
         let start = hour();
         let mut file = LogFile::new(settings.clone(), start);
         for (text, now) in [("12345678\n", 0), ("same\n", 1), ("next\n", 60)] {
-            file.write(text.as_bytes(), start + now);
+            file.write(text.as_bytes(), start + Duration::from_secs(now));
         }
         assert_eq!(read(&settings, start), "12345678\nsame\n");
-        assert_eq!(read(&settings, start + 60), "next\n");
+        assert_eq!(read(&settings, start + Duration::from_secs(60)), "next\n");
     }
 
     #[test]
@@ -339,7 +342,7 @@ mod tests {
         file.reload(other.clone(), start);
         file.write(b"else\n", start);
         assert_eq!(read(&other, start), "else\n");
-        assert_eq!(file.next_rotation(), Some(start + 60));
+        assert_eq!(file.next_rotation(), Some(start + Duration::from_secs(60)));
     }
 
     #[test]
@@ -369,7 +372,7 @@ mod tests {
         std::fs::remove_file(dir.path().join("a")).unwrap();
         file.write(b"lost\n", start);
         assert!(file.is_in_trouble());
-        file.write(b"kept\n", start + 1);
-        assert_eq!(read(&settings, start + 1), "kept\n");
+        file.write(b"kept\n", start + Duration::from_secs(1));
+        assert_eq!(read(&settings, start + Duration::from_secs(1)), "kept\n");
     }
 }

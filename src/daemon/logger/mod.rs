@@ -66,7 +66,7 @@ struct Logger {
 
 impl Logger {
     fn new(context: ChildContext, pipe: OwnedFd, lost: &'static AtomicU64) -> io::Result<Logger> {
-        let file = LogFile::new(settings(&context.config), clock::unix_seconds());
+        let file = LogFile::new(settings(&context.config), clock::current_second());
         let signals = Signals::new()?;
         let assembler = Assembler::default();
         let out = Vec::new();
@@ -126,13 +126,13 @@ impl Logger {
                 .emit();
         }
         self.out.extend_from_slice(&log::take_buffered_records());
-        self.file.write(&self.out, clock::unix_seconds());
+        self.file.write(&self.out, clock::current_second());
         // Only after the write: if the collector is killed in between, the next one reports the loss.
         self.lost.fetch_sub(lost, Ordering::Relaxed);
         // Errors of the write have been logged by now.
         let more = log::take_buffered_records();
         if !more.is_empty() {
-            self.file.write(&more, clock::unix_seconds());
+            self.file.write(&more, clock::current_second());
         }
         self.out.clear();
         self.out.shrink_to(READ_SIZE);
@@ -145,9 +145,10 @@ impl Logger {
 
     /// Sleeps until a descriptor is readable or an action is due.
     fn wait(&self, ending: bool) {
-        let rotation = self.file.next_rotation().map(|at| {
-            Duration::from_secs(at.saturating_sub(clock::unix_seconds())).max(Duration::from_millis(1))
-        });
+        let rotation = self
+            .file
+            .next_rotation()
+            .map(|at| clock::time_between(clock::current_second(), at).max(Duration::from_millis(1)));
         let look = (self.assembler.is_waiting() || self.file.is_in_trouble()).then_some(CHECK_INTERVAL);
         let end = ending.then_some(FINAL_SILENCE);
         let timeout = [rotation, look, end].into_iter().flatten().min();
@@ -168,9 +169,9 @@ impl Logger {
             match signal {
                 Signal::Hangup => {
                     self.context.reload();
-                    self.file.reload(settings(&self.context.config), clock::unix_seconds());
+                    self.file.reload(settings(&self.context.config), clock::current_second());
                 }
-                Signal::User1 => self.file.rotate(clock::unix_seconds()),
+                Signal::User1 => self.file.rotate(clock::current_second()),
                 Signal::Terminate | Signal::Interrupt | Signal::Quit | Signal::User2 | Signal::Child => {}
             }
         }

@@ -1,7 +1,7 @@
 //! Rotation of log files: when a file ends and the name of the next. Gets the time as an argument.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base::sys::clock;
 
@@ -24,17 +24,18 @@ pub(super) struct Settings {
 
 impl Settings {
     /// Path of the file at this time.
-    pub(super) fn path(&self, now: u64) -> PathBuf {
-        self.directory.join(clock::local_format(&self.pattern, now))
+    pub(super) fn path(&self, now: SystemTime) -> PathBuf {
+        self.directory.join(clock::local_format(&self.pattern, clock::to_unix_seconds(now)))
     }
 
     /// Next multiple of the age in local time, so that daily files start at midnight.
-    pub(super) fn next_rotation(&self, now: u64) -> Option<u64> {
+    pub(super) fn next_rotation(&self, now: SystemTime) -> Option<SystemTime> {
         let age = i64::try_from(self.age.as_secs()).ok().filter(|age| *age > 0)?;
-        let offset = clock::local_offset(now);
-        let local = i64::try_from(now).ok()?.checked_add(offset)?;
+        let second = clock::to_unix_seconds(now);
+        let offset = clock::local_offset(second);
+        let local = i64::try_from(second).ok()?.checked_add(offset)?;
         let next = (local - local.rem_euclid(age)).checked_add(age)? - offset;
-        u64::try_from(next).ok()
+        u64::try_from(next).ok().map(clock::from_unix_seconds)
     }
 }
 
@@ -48,7 +49,12 @@ pub(super) enum Cause {
 }
 
 /// Returns the reason to end a file of `size` bytes now, if any. `until` is its rotation time by age.
-pub(super) fn due(settings: &Settings, until: Option<u64>, size: u64, now: u64) -> Option<Cause> {
+pub(super) fn due(
+    settings: &Settings,
+    until: Option<SystemTime>,
+    size: u64,
+    now: SystemTime,
+) -> Option<Cause> {
     if until.is_some_and(|until| until <= now) {
         return Some(Cause::Age);
     }
@@ -76,22 +82,27 @@ pub(super) mod tests {
         }
     }
 
+    fn next_rotation(age: u64, second: u64) -> Option<u64> {
+        settings(age, 0).next_rotation(clock::from_unix_seconds(second)).map(clock::to_unix_seconds)
+    }
+
     #[test]
     fn rotation_is_at_multiples_of_the_age_in_local_time() {
         let now = 1_700_000_123;
         let local = |at: u64| at.checked_add_signed(clock::local_offset(at)).unwrap();
         for age in [60, 600, 3600, 86_400, 7 * 86_400] {
-            let next = settings(age, 0).next_rotation(now).unwrap();
+            let next = next_rotation(age, now).unwrap();
             assert_eq!(local(next) % age, 0, "{age}");
             assert!(next > now && next - now <= age, "{age}");
             assert_eq!(
-                settings(age, 0).next_rotation(next).unwrap(),
+                next_rotation(age, next).unwrap(),
                 next + age,
                 "{age}: the next rotation counts from there"
             );
         }
-        assert_eq!(settings(0, 0).next_rotation(now), None);
-        assert_eq!(settings(60, 0).next_rotation(u64::MAX), None);
+        assert_eq!(next_rotation(0, now), None);
+        let end_of_time = std::time::UNIX_EPOCH + Duration::from_secs(i64::MAX.unsigned_abs());
+        assert_eq!(settings(60, 0).next_rotation(end_of_time), None);
     }
 
     #[test]
@@ -104,9 +115,15 @@ pub(super) mod tests {
             (None, 4999, u64::MAX, None),
             (None, 5000, 0, Some(Cause::Size)),
         ] {
-            assert_eq!(due(&settings(60, 5000), until, size, now), cause, "{until:?} {size} {now}");
+            let found = due(
+                &settings(60, 5000),
+                until.map(clock::from_unix_seconds),
+                size,
+                clock::from_unix_seconds(now),
+            );
+            assert_eq!(found, cause, "{until:?} {size} {now}");
         }
-        assert_eq!(due(&settings(60, 0), None, u64::MAX, 0), None);
+        assert_eq!(due(&settings(60, 0), None, u64::MAX, clock::from_unix_seconds(0)), None);
     }
 
     #[test]
@@ -122,6 +139,6 @@ pub(super) mod tests {
     fn file_name_uses_local_time() {
         let text = clock::local_text(1_700_000_123);
         let expected = format!("/d/p-{}{}.log", &text[11..13], &text[14..16]);
-        assert_eq!(settings(60, 0).path(1_700_000_123).to_str().unwrap(), expected);
+        assert_eq!(settings(60, 0).path(clock::from_unix_seconds(1_700_000_123)).to_str().unwrap(), expected);
     }
 }

@@ -1,5 +1,7 @@
 //! Translates events into MQTT messages.
 
+use std::time::SystemTime;
+
 use super::cluster_info::{ClusterInfo, NodeInfo};
 use super::payload::{
     ClusterEvent, ClusterList, Connections, Failover, FailoverEvent, HealthCheck, ListedCluster, Missed,
@@ -9,6 +11,7 @@ use super::time::iso;
 use super::topic::{self, Topic};
 use crate::service::json;
 use admin::{IncidentReport, status_text};
+use base::sys::clock;
 use state::config::Config;
 use state::config::mqtt_topics::event_name;
 use state::shm::{EventKind, EventRow, Ring};
@@ -95,7 +98,7 @@ fn node_messages(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
             // The retained status also names the role, so later subscribers would otherwise get the former one.
             if let Some(info) = node_info(cluster, node) {
                 let role = if row.new.as_str() == "primary" { "primary" } else { "standby" };
-                let state = NodeState { role, ..state(info, row.at_millis) };
+                let state = NodeState { role, ..state(info, time_of(row)) };
                 all.push(message(cluster, &topic::NODE_STATUS, &node.to_string(), &state));
             }
             all
@@ -124,18 +127,18 @@ fn status_change(row: &EventRow, node: usize, cluster: &ClusterInfo) -> Vec<Mess
     let change = NodeStatusChange {
         event: "node_status_change",
         id: row.number,
-        timestamp: iso(row.at_millis),
+        timestamp: iso(time_of(row)),
         node_id: Some(node),
         old_status: row.old.to_string(),
         new_status: row.new.to_string(),
         reason: row.reason.to_string(),
         health_score: node_info(cluster, node).and_then(|facts| facts.health_score),
-        nodes: states(cluster, row.at_millis),
+        nodes: states(cluster, time_of(row)),
     };
     let mut all = vec![message(cluster, &topic::NODES_STATUS, "", &change)];
     // Status at the time of the event: `facts` may be newer.
     if let Some(info) = node_info(cluster, node) {
-        let now = NodeState { reason: row.reason.to_string(), ..state(info, row.at_millis) };
+        let now = NodeState { reason: row.reason.to_string(), ..state(info, time_of(row)) };
         let status = if is_used(row.new.as_str()) { "up" } else { "down" };
         let known = ["waiting", "up", "down", "quarantine", "unused"];
         let state = known.into_iter().find(|known| *known == row.new.as_str()).unwrap_or(now.state);
@@ -149,15 +152,15 @@ fn node_info(cluster: &ClusterInfo, node: usize) -> Option<&NodeInfo> {
     cluster.nodes.iter().find(|info| info.id == node)
 }
 
-fn states(cluster: &ClusterInfo, at_millis: u64) -> Vec<NodeState> {
-    cluster.nodes.iter().map(|info| state(info, at_millis)).collect()
+fn states(cluster: &ClusterInfo, at: SystemTime) -> Vec<NodeState> {
+    cluster.nodes.iter().map(|info| state(info, at)).collect()
 }
 
-fn state(info: &NodeInfo, at_millis: u64) -> NodeState {
+fn state(info: &NodeInfo, at: SystemTime) -> NodeState {
     NodeState {
         node_id: info.id,
         status: if info.status.is_used() { "up" } else { "down" },
-        timestamp: at_millis / 1000,
+        timestamp: clock::to_unix_seconds(at),
         state: status_text(info.status),
         role: info.role,
         host: info.host.clone(),
@@ -180,7 +183,7 @@ fn health_check(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
     let of_all = HealthCheck {
         event: "health_check",
         id: row.number,
-        timestamp: iso(row.at_millis),
+        timestamp: iso(time_of(row)),
         node_id: node,
         status: row.new.to_string(),
         response_time_ms,
@@ -224,7 +227,7 @@ fn failover(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
     let whole = Failover {
         event: "failover",
         id: row.number,
-        timestamp: iso(row.at_millis),
+        timestamp: iso(time_of(row)),
         old_primary,
         new_primary,
         reason: reason.clone(),
@@ -243,12 +246,12 @@ fn failover(row: &EventRow, cluster: &ClusterInfo) -> Vec<Message> {
 }
 
 /// Message about events that the ring overwrote before they were read.
-pub(crate) fn missed_message(cluster: &ClusterInfo, ring: Ring, missed: u64, at_millis: u64) -> Message {
+pub(crate) fn missed_message(cluster: &ClusterInfo, ring: Ring, missed: u64, at: SystemTime) -> Message {
     let of = match ring {
         Ring::Events => "events",
         Ring::Measurements => "readings",
     };
-    let missed = Missed { event: "missed", missed, of, timestamp: at_millis / 1000 };
+    let missed = Missed { event: "missed", missed, of, timestamp: clock::to_unix_seconds(at) };
     message(cluster, &topic::MISSED, "", &missed)
 }
 
@@ -256,30 +259,30 @@ pub(crate) fn missed_message(cluster: &ClusterInfo, ring: Ring, missed: u64, at_
 ///
 /// Retained messages may be outdated. The first message is sent before the queued ones, the others after
 /// them.
-pub(crate) fn connect_messages(cluster: &ClusterInfo, at_millis: u64) -> (Message, Vec<Message>) {
+pub(crate) fn connect_messages(cluster: &ClusterInfo, at: SystemTime) -> (Message, Vec<Message>) {
     let mut all = Vec::new();
     if cluster.node_status {
         let snapshot = NodeStatusChange {
             event: "snapshot",
             id: 0,
-            timestamp: iso(at_millis),
+            timestamp: iso(at),
             node_id: None,
             old_status: String::new(),
             new_status: String::new(),
             reason: "connected to the broker".to_owned(),
             health_score: None,
-            nodes: states(cluster, at_millis),
+            nodes: states(cluster, at),
         };
         all.push(message(cluster, &topic::NODES_STATUS, "", &snapshot));
         for info in &cluster.nodes {
             let id = info.id.to_string();
-            all.push(message(cluster, &topic::NODE_STATUS, &id, &state(info, at_millis)));
+            all.push(message(cluster, &topic::NODE_STATUS, &id, &state(info, at)));
             let role = NodeRole {
                 node_id: info.id,
                 role: info.role.to_owned(),
                 old_role: String::new(),
                 reason: "connected to the broker".to_owned(),
-                timestamp: at_millis / 1000,
+                timestamp: clock::to_unix_seconds(at),
             };
             all.push(message(cluster, &topic::NODE_ROLE, &id, &role));
         }
@@ -317,6 +320,10 @@ fn message(
         payload: json::text(&WithInstance { payload, instance: &cluster.names.instance }).into_bytes(),
         retained: topic.retained,
     }
+}
+
+fn time_of(row: &EventRow) -> SystemTime {
+    clock::from_unix_millis(row.at_millis)
 }
 
 fn event_value(row: &EventRow, name: &str) -> Option<u64> {
@@ -439,7 +446,7 @@ mod tests {
         ] {
             assert_eq!(topics(&messages(&row(kind, "", "", [0; 6]), &quiet)), left);
         }
-        assert!(connect_messages(&quiet, 0).1.is_empty());
+        assert!(connect_messages(&quiet, clock::from_unix_seconds(0)).1.is_empty());
     }
 
     #[test]

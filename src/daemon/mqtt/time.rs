@@ -1,13 +1,13 @@
 //! Timestamps in ISO 8601.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The last millisecond of the year 9999, at which the format ends.
-const LAST: u64 = 253_402_300_799_999;
+const LAST: Duration = Duration::from_millis(253_402_300_799_999);
 
-/// Formats milliseconds since 1970 as `2026-11-28T09:46:59.123Z`.
-pub(super) fn iso(millis: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(millis.min(LAST))).to_string()
+/// Formats a time as `2026-11-28T09:46:59.123Z`.
+pub(super) fn iso(time: SystemTime) -> String {
+    humantime::format_rfc3339_millis(time.clamp(UNIX_EPOCH, UNIX_EPOCH + LAST)).to_string()
 }
 
 #[cfg(test)]
@@ -23,7 +23,7 @@ mod tests {
             (1_767_225_599_001, "2025-12-31T23:59:59.001Z"),
             (u64::MAX, "9999-12-31T23:59:59.999Z"),
         ] {
-            assert_eq!(iso(millis), expected);
+            assert_eq!(iso(base::sys::clock::from_unix_millis(millis)), expected);
         }
     }
 }

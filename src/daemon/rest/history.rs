@@ -196,14 +196,14 @@ impl Samples {
         (self.last + 1 - self.rows.len() as u64..).zip(&self.rows).filter(move |(own, _)| *own > number)
     }
 
-    /// Returns the interval and the rows for the last `range` seconds, as far as they have changed after the sample `since`.
-    fn select(&self, range: u64, since: u64) -> (u64, Vec<&Sample>) {
+    /// Returns the interval and the rows for the last `range` seconds, as far as they have changed after the sample number `known`.
+    fn select(&self, range: u64, known: u64) -> (u64, Vec<&Sample>) {
         // While the samples reach back to the start, they serve any range.
         let has_all_samples = self.last == self.rows.len() as u64;
         let (interval, mut rows): (_, Vec<_>) = if range <= HOUR || has_all_samples {
-            (SAMPLE_SECONDS, self.after(since).map(|(_, sample)| sample).collect())
+            (SAMPLE_SECONDS, self.after(known).map(|(_, sample)| sample).collect())
         } else {
-            (SUMMARY_SECONDS, self.summaries.iter().filter(|it| it.last > since).map(|it| &it.sum).collect())
+            (SUMMARY_SECONDS, self.summaries.iter().filter(|it| it.last > known).map(|it| &it.sum).collect())
         };
         let end = rows.last().map_or(0, |row| row.at);
         rows.retain(|row| end.saturating_sub(row.at) < range);

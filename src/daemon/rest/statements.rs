@@ -1,6 +1,7 @@
 //! Statistics by statement, as a report and as metrics.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -10,11 +11,12 @@ use super::error::ApiError;
 use super::prometheus_text::Page;
 use super::request::MatchedEndpoint;
 use admin::{Context, StatementReport};
+use base::sys::clock;
 
 /// Number of statements with metrics.
 const WITH_METRICS: usize = 20;
-/// Seconds between two copies of the total times.
-const COPY_SECONDS: u64 = 300;
+/// Time between two copies of the total times.
+const COPY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Statistics of this instance since its start.
 #[derive(Serialize, JsonSchema)]
@@ -40,18 +42,18 @@ pub(super) fn statements(
 pub(super) struct EarlierTimes {
     older: BTreeMap<[String; 3], f64>,
     newer: BTreeMap<[String; 3], f64>,
-    copied_at: u64,
+    copied_at: Option<SystemTime>,
 }
 
 impl EarlierTimes {
     /// Returns the statements with the most time since the older copy.
-    fn select(&mut self, mut all: Vec<StatementReport>, now: u64) -> Vec<StatementReport> {
+    fn select(&mut self, mut all: Vec<StatementReport>, now: SystemTime) -> Vec<StatementReport> {
         let key = |it: &StatementReport| labels(it).map(|(_, value)| value.to_owned());
         all.retain(|it| it.fingerprint.is_some());
-        if now.abs_diff(self.copied_at) >= COPY_SECONDS {
+        if self.copied_at.is_none_or(|at| clock::distance(at, now) >= COPY_INTERVAL) {
             self.older =
                 std::mem::replace(&mut self.newer, all.iter().map(|it| (key(it), it.total_ms)).collect());
-            self.copied_at = now;
+            self.copied_at = Some(now);
         }
         all.sort_by_cached_key(|it| (self.older.get(&key(it)).unwrap_or(&0.0) - it.total_ms) as i64);
         all.truncate(WITH_METRICS);
@@ -66,7 +68,7 @@ fn labels(statement: &StatementReport) -> [(&str, &str); 3] {
 
 /// Appends the metrics of the statements with the most recent time.
 pub(super) fn statement_metrics(page: &mut Page, context: &Context<'_>, earlier: &mut EarlierTimes) {
-    let statements = earlier.select(admin::statements(context), context.now);
+    let statements = earlier.select(admin::statements(context), clock::from_unix_seconds(context.now));
     let mut metric = |name: &str, about: &str, value: fn(&StatementReport) -> f64| {
         page.family(name, "counter", about);
         statements.iter().for_each(|it| page.sample(name, &labels(it), value(it)));
@@ -96,8 +98,8 @@ mod tests {
         };
         let mut earlier = EarlierTimes::default();
         let mut all = (0..50).map(|it| row(it, 1e9)).collect::<Vec<_>>();
-        assert_eq!(earlier.select(all.clone(), 1000).len(), WITH_METRICS);
+        assert_eq!(earlier.select(all.clone(), SystemTime::UNIX_EPOCH).len(), WITH_METRICS);
         all.push(row(50, 9.0));
-        assert_eq!(earlier.select(all, 1000 + COPY_SECONDS)[0], row(50, 9.0));
+        assert_eq!(earlier.select(all, SystemTime::UNIX_EPOCH + COPY_INTERVAL)[0], row(50, 9.0));
     }
 }

@@ -37,6 +37,7 @@ use super::watch::Watch;
 use auth::pgclient::client::{Client, ClientError, Row, Target};
 use auth::pgclient::same_server::SERVER_START_SQL;
 use auth::pool_passwd::Secret;
+use base::net::ServerAddress;
 use sql::quote_literal;
 use state::shm::{NameMask, Purpose, stable_hash};
 
@@ -218,8 +219,8 @@ impl Connection {
         self.client.major_version()
     }
 
-    fn origin(&self) -> (String, u16) {
-        (self.target.host.clone(), self.target.port)
+    fn origin(&self) -> ServerAddress {
+        ServerAddress::new(&self.target.host, self.target.port)
     }
 
     /// Returns the IMMUTABLE functions of users that can build the settings of one session into a plan, as `schema.name`.
@@ -467,7 +468,7 @@ pub struct Loader {
     /// By source. Empty after `forget_rows`.
     rows: Vec<Rows>,
     /// Host and port of the server that the rows are from.
-    origin: (String, u16),
+    origin: ServerAddress,
     last_scan: Option<Scan>,
     /// The last schema cache, while its rows are kept, and what has happened to these since.
     last_schema_cache: Option<KeptSchemaCache>,

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::Span;
 use crate::route;
 use base::identity::VERSION;
+use base::net::ServerAddress;
 
 /// Name of the service and of the library that makes the spans.
 const NAME: &str = "pgbalancer";
@@ -18,11 +19,8 @@ const CLIENT: u8 = 3;
 /// Status code of a failed span.
 const ERROR: u8 = 2;
 
-/// Host and port of a node.
-pub(super) type Address = (String, u16);
-
 /// Returns the body of a request. `nodes`: addresses by node number.
-pub(super) fn request(spans: &[Box<Span>], host: &str, nodes: &[Address]) -> String {
+pub(super) fn request(spans: &[Box<Span>], host: &str, nodes: &[ServerAddress]) -> String {
     let resource = [text("service.name", NAME), text("service.version", VERSION), text("host.name", host)];
     let spans: Vec<Value> = spans.iter().map(|span| encode(span, nodes)).collect();
     let scope = json!({"name": NAME, "version": VERSION});
@@ -33,7 +31,7 @@ pub(super) fn request(spans: &[Box<Span>], host: &str, nodes: &[Address]) -> Str
     .to_string()
 }
 
-fn encode(span: &Span, nodes: &[Address]) -> Value {
+fn encode(span: &Span, nodes: &[ServerAddress]) -> Value {
     let statement = sql::without_literals(&String::from_utf8_lossy(&span.text));
     let command = statement.split(|letter: char| !letter.is_ascii_alphabetic()).next();
     let command = command.unwrap_or_default().to_ascii_uppercase();
@@ -48,7 +46,7 @@ fn encode(span: &Span, nodes: &[Address]) -> Value {
     if !statement.is_empty() {
         attributes.extend([text("db.operation.name", &command), text("db.query.text", &statement)]);
     }
-    if let Some((host, port)) = nodes.get(span.node) {
+    if let Some(ServerAddress { host, port }) = nodes.get(span.node) {
         attributes.extend([text("server.address", host), number("server.port", usize::from(*port))]);
     }
     let mut encoded = json!({

@@ -8,8 +8,9 @@ use ureq::tls::RootCerts;
 use ureq::{Agent, Proxy};
 
 use super::Span;
-use super::otlp::{self, Address};
+use super::otlp;
 use base::http_client;
+use base::net::ServerAddress;
 use state::config::Config;
 use state::shm::Segment;
 
@@ -30,7 +31,7 @@ pub(super) struct Exporter {
     url: String,
     headers: Vec<(String, String)>,
     host: String,
-    nodes: Vec<Address>,
+    nodes: Vec<ServerAddress>,
     segment: Segment,
     /// The last export was dropped; this is logged only once.
     is_failing: bool,
@@ -57,8 +58,8 @@ impl Exporter {
         };
         let mut nodes = Vec::new();
         for backend in config.backends() {
-            nodes.resize(backend.id, Address::default());
-            nodes.push((backend.hostname, backend.port));
+            nodes.resize(backend.id, ServerAddress::default());
+            nodes.push(backend.address());
         }
         let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
         Exporter {

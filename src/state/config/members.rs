@@ -2,6 +2,7 @@
 
 use super::{ClusteringMode, Config, ReadAfterWrite, WdLeaderElection};
 use crate::shm::AddressHashes;
+use base::net::ServerAddress;
 use base::sys::host;
 use base::types::NodeId;
 
@@ -62,7 +63,7 @@ impl Config {
 
     /// Returns a hash of the address of each node, which identifies its server on all members.
     pub fn server_hashes(&self) -> AddressHashes {
-        let hash = |(name, port): (String, u16)| {
+        let hash = |ServerAddress { host: name, port }| {
             // If members run on the hosts of the servers, a local address means another server to each of them.
             let is_local = name.is_empty()
                 || name.starts_with(['/', '@'])

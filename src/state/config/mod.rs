@@ -48,6 +48,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use base::log::{Level, Line};
+use base::net::ServerAddress;
 use base::sys::clock;
 use base::tls::ServerTlsConfig;
 use base::types::NodeId;
@@ -188,7 +189,7 @@ pub struct Backend {
     /// `application_name` with which the standby connects to the primary.
     pub application_name: String,
     /// Host and port with which standbys connect to this server, if they differ from those above.
-    pub replication: Option<(String, u16)>,
+    pub replication: Option<ServerAddress>,
     /// Rank in a failover among standbys with equal WAL, highest first. A node with 0 is never promoted by one.
     pub priority: u32,
     /// True unless `backend_flag` has `DISALLOW_TO_FAILOVER`.
@@ -208,9 +209,14 @@ pub struct Backend {
 }
 
 impl Backend {
+    /// Returns the host and port to which pgbalancer connects.
+    pub fn address(&self) -> ServerAddress {
+        ServerAddress::new(&self.hostname, self.port)
+    }
+
     /// Returns the host and port that the standbys of this server have in `primary_conninfo`.
-    pub fn replication_address(&self) -> (&str, u16) {
-        self.replication.as_ref().map_or((&self.hostname, self.port), |(host, port)| (host, *port))
+    pub fn replication_address(&self) -> ServerAddress {
+        self.replication.clone().unwrap_or_else(|| self.address())
     }
 }
 
@@ -249,7 +255,7 @@ impl Config {
             data_directory: self.backend_data_directory.get(id).clone(),
             application_name: self.backend_application_name.get(id).clone(),
             replication: (other_host.is_some() || other_port.is_some())
-                .then(|| (other_host.unwrap_or(hostname).clone(), other_port.unwrap_or(port))),
+                .then(|| ServerAddress::new(other_host.unwrap_or(hostname), other_port.unwrap_or(port))),
             priority: u32::try_from(*self.backend_priority.get(id)).unwrap_or(0),
             allow_to_failover: !has("DISALLOW_TO_FAILOVER"),
             always_primary: has("ALWAYS_PRIMARY"),

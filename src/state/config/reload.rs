@@ -32,7 +32,7 @@ pub struct Reloaded {
 impl Config {
     /// Returns the addresses of the nodes.
     pub fn node_addresses(&self) -> NodeAddresses {
-        self.backends().into_iter().map(|backend| (backend.id, (backend.hostname, backend.port))).collect()
+        self.backends().into_iter().map(|backend| (backend.id, backend.address())).collect()
     }
 }
 

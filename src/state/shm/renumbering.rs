@@ -13,10 +13,11 @@
 
 use std::collections::BTreeMap;
 
+use base::net::ServerAddress;
 use base::types::NodeId;
 
 /// Host name and port of each node.
-pub type NodeAddresses = BTreeMap<NodeId, (String, u16)>;
+pub type NodeAddresses = BTreeMap<NodeId, ServerAddress>;
 
 /// A hash of the address of each node, which a member sends along with its node numbers. Empty if the sender has none.
 pub type AddressHashes = BTreeMap<NodeId, u64>;
@@ -87,7 +88,8 @@ mod tests {
 
     #[test]
     fn nodes_are_matched_by_address_and_then_by_number() {
-        let list = |hosts: &str| hosts.chars().map(|host| (host.to_string(), 5432)).enumerate().collect();
+        let list =
+            |hosts: &str| hosts.chars().map(|host| ServerAddress::new(host, 5432)).enumerate().collect();
         for (before, after, expected) in [
             ("abc", "bc", Some([None, Some(0), Some(1)])),
             ("abc", "bad", Some([Some(1), Some(0), Some(2)])),

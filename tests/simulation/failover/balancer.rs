@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use base::sys::clock;
 use base::types::NodeId;
 use cluster::failover::{Action, Input, Manager, Node, Request, Rules};
 use cluster::probe::{self, CheckedNode, Reply, Tracker, Unreachable};
@@ -101,7 +102,7 @@ impl World {
                 Action::SetPrimary(Some(primary)) => self.judge_new_primary(primary),
                 Action::AcceptLoss => balancer.tracker.accept_loss(),
                 Action::AcceptPrimary(node) => {
-                    balancer.tracker.accept(node, now / SECOND);
+                    balancer.tracker.accept(node, clock::from_unix_seconds(now / SECOND));
                     balancer.next_round_at = now;
                 }
                 Action::CheckNodes | Action::SetStatus { .. } => balancer.next_round_at = now,
@@ -199,7 +200,12 @@ impl World {
         let (current, Some(balancer)) = (self.announced_primary(), &mut self.balancer) else { return };
         balancer.tracker.detached =
             balancer.manager.nodes().iter().filter(|it| it.is_detached).map(|it| it.id).collect();
-        let findings = balancer.tracker.round(&nodes, current, &rules, self.schedule.now / SECOND);
+        let findings = balancer.tracker.round(
+            &nodes,
+            current,
+            &rules,
+            clock::from_unix_seconds(self.schedule.now / SECOND),
+        );
         balancer.probes.clone_from(&findings.probes);
         if current.is_some_and(|id| nodes[id].claims_primary()) {
             balancer.permit.note_answer(round.snapshot.at);

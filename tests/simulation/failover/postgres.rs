@@ -6,6 +6,7 @@ use cluster::promotion::QuorumChange;
 use std::collections::BTreeMap;
 
 use auth::pgclient::conninfo::{Fence, Source};
+use base::net::ServerAddress;
 use base::types::NodeId;
 use cluster::probe::{Answer, Replica, Reply, Upstream};
 use cluster::promotion::{Branch, Change, Fork};
@@ -551,7 +552,7 @@ impl Cluster {
         let server = &self.servers[id];
         let (timeline, end) = (Some(server.timeline()), Some(lsn(server.wal.len())));
         let name = server.source.map_or("walreceiver".to_owned(), |_| format!("node{id}"));
-        let address = server.source.map(|source| (format!("db{source}"), 5432));
+        let address = server.source.map(|source| ServerAddress::new(format!("db{source}"), 5432));
         let common = Answer {
             in_recovery: server.is_standby,
             lsn: Some(lsn(server.replayed)),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use base::sys::clock;
+use base::sys::clock::{self, Monotonic};
 use base::types::NodeId;
 use cluster::failover::Request;
 use cluster::health::{self, Checker, Moment, Outcome, Report, Step};
@@ -90,7 +90,7 @@ impl Checks {
     }
 
     pub(super) fn accept(&mut self, node: NodeId, now: Micros) {
-        self.tracker.accept(node, now / SECOND);
+        self.tracker.accept(node, clock::from_unix_seconds(now / SECOND));
     }
 
     fn next(&self, held: bool, now: Instant) -> Instant {
@@ -223,7 +223,7 @@ impl World {
         let received = feeder.map(|id| &self.cluster.nodes[id].storage).filter(|it| !it.is_standby);
         Answer {
             in_recovery,
-            asked_at,
+            asked_at: Monotonic::from_micros(asked_at),
             server: Some(node.storage.start_time),
             lsn: Some(node.storage.position()),
             timeline: if in_recovery { received.map(|it| it.timeline) } else { Some(node.storage.timeline) },
@@ -253,7 +253,12 @@ impl World {
             })
             .collect();
         let seconds = self.network.schedule.now / SECOND;
-        let findings = checks.tracker.round(&asked, self.segment.nodes.primary(), &checks.rules, seconds);
+        let findings = checks.tracker.round(
+            &asked,
+            self.segment.nodes.primary(),
+            &checks.rules,
+            clock::from_unix_seconds(seconds),
+        );
         checks.interval.note_round(findings.primary_uncertain, now);
         self.apply(findings);
     }
@@ -339,6 +344,6 @@ impl World {
     }
 
     fn moment(&self) -> Moment {
-        Moment { at: self.instant(), unix: self.now() / SECOND }
+        Moment { at: self.instant(), wall: clock::from_unix_seconds(self.now() / SECOND) }
     }
 }

@@ -16,6 +16,7 @@ use super::request::Action;
 use super::rules::Rules;
 use super::step::{Decision, Step};
 use base::log::Level;
+use base::net::ServerAddress;
 use base::sys::process::ProcessId;
 use base::types::NodeId;
 use key::Keys;
@@ -340,5 +341,5 @@ impl Nodes {
 }
 
 fn addresses(nodes: &[Node]) -> NodeAddresses {
-    nodes.iter().map(|node| (node.id, (node.host.clone(), node.port))).collect()
+    nodes.iter().map(|node| (node.id, ServerAddress::new(&node.host, node.port))).collect()
 }

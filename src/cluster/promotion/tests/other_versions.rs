@@ -9,7 +9,7 @@ fn after_failover() -> Value {
     let mut record = record("", &[]);
     let nodes = cluster([None, Some(primary(&[100], 200)), None]);
     record.grant_rewind_permits(&nodes, 1, true);
-    record.note_primary(&nodes, 1, 20);
+    record.note_primary(&nodes, 1, unix_time(20));
     json!(record)
 }
 
@@ -58,10 +58,14 @@ fn unknown_fields_survive_a_round_and_a_merge() {
     }
     let nodes = cluster([None, Some(primary(&[100], 300)), None]);
     let mut observed = parse(&json);
-    observed.note_primary(&nodes, 1, 21);
+    observed.note_primary(&nodes, 1, unix_time(21));
     let mut merged = parse(&after_failover());
-    merged.note_primary(&nodes, 1, 21);
-    merged.merge(&parse(&json), &nodes.iter().map(|it| it.backend.clone()).collect::<Vec<_>>(), 21);
+    merged.note_primary(&nodes, 1, unix_time(21));
+    merged.merge(
+        &parse(&json),
+        &nodes.iter().map(|it| it.backend.clone()).collect::<Vec<_>>(),
+        unix_time(21),
+    );
     for written in [json!(observed), json!(merged)] {
         for place in places {
             assert_eq!(written.pointer(place).unwrap()["added"], place);

@@ -6,7 +6,7 @@ use super::*;
 
 fn after_failover() -> Record {
     let mut record = record("", &[]);
-    record.note_primary(&cluster([None, Some(primary(&[100], 200)), None]), 1, 20);
+    record.note_primary(&cluster([None, Some(primary(&[100], 200)), None]), 1, unix_time(20));
     record
 }
 
@@ -20,7 +20,7 @@ fn position_expires_only_in_unwatched_time() {
         let mut record = record("", &[]);
         let mut nodes = cluster([None, seen]);
         nodes.iter_mut().filter(|it| it.answer().is_none()).for_each(|it| it.reply = Reply::TimedOut);
-        rounds.iter().for_each(|now| record.note_round(&nodes, *now));
+        rounds.iter().for_each(|now| record.note_round(&nodes, unix_time(*now)));
         elect(&Record::parse(&record.to_bytes()).unwrap(), at_100("a"), None)
     };
     let hour: Vec<u64> = (11..3600).collect();
@@ -36,8 +36,8 @@ fn position_expires_only_in_unwatched_time() {
 #[test]
 fn unreliable_record_does_not_prove_that_the_primary_stayed_down() {
     let mut record = record("", &[]);
-    record.note_round(&cluster([None, at_100("a"), at_100("b")]), 11);
-    record.note_time(40);
+    record.note_round(&cluster([None, at_100("a"), at_100("b")]), unix_time(11));
+    record.note_time(unix_time(40));
     assert_eq!(elect(&record, at_100("a"), at_100("b")), Ok(1));
     record.distrust();
     assert_eq!(elect(&record, at_100("a"), at_100("b")), Err(RefusalReason::Unwatched));
@@ -46,10 +46,10 @@ fn unreliable_record_does_not_prove_that_the_primary_stayed_down() {
 #[test]
 fn old_list_of_synchronous_standbys_proves_less() {
     let mut record = record("a", &["a"]);
-    record.note_time(100);
+    record.note_time(unix_time(100));
     assert_eq!(elect(&record, at_100("a"), None), Err(RefusalReason::NoQuorum { nodes: vec![2], others: 0 }));
     assert_eq!(elect(&record, at_100("a"), at_100("b")), Ok(1));
-    record.note_time(1000);
+    record.note_time(unix_time(1000));
     assert_eq!(elect(&record, at_100("a"), at_100("b")), Err(RefusalReason::Unwatched));
     assert_eq!(elect(&record, Some(primary(&[150], 200)), Some(standby("b", &[150], 200))), Ok(1));
 }
@@ -57,7 +57,7 @@ fn old_list_of_synchronous_standbys_proves_less() {
 #[test]
 fn replaced_server_is_remembered_while_it_is_no_node() {
     let mut record = after_failover();
-    record.note_time(1 << 40);
+    record.note_time(unix_time(1 << 40));
     record.note_rivals(&cluster([None, Some(primary(&[100], 200))])[1..], &Assessment::default(), Some(1));
     assert!(record.is_pointed_at_former(&standby("b", &[], 100)));
 }
@@ -95,7 +95,7 @@ fn server_that_another_instance_may_have_used_is_not_passed_over() {
     let mut record = record("ANY 1 (a, b)", &["a", "b"]);
     let promoted = || Some(primary(&[90], 200));
     assert_eq!(elect(&record, promoted(), at_100("b")), Ok(2));
-    record.note_time(100);
+    record.note_time(unix_time(100));
     let result = elect(&record, promoted(), at_100("b"));
     assert!(matches!(result, Err(RefusalReason::Forked(_))), "{result:?}");
 }
@@ -103,7 +103,7 @@ fn server_that_another_instance_may_have_used_is_not_passed_over() {
 /// Returns the record that a process finds which starts at this second.
 fn restored_at(record: &Record, now: u64) -> Record {
     let mut restored = Record::parse(&record.to_bytes()).unwrap();
-    restored.note_time(now);
+    restored.note_time(unix_time(now));
     restored
 }
 
@@ -126,7 +126,7 @@ fn restored_record_needs_a_witness_after_a_long_break() {
     );
     let synchronous = new().map(|it| Answer { synchronous_standby_names: "b".to_owned(), ..it });
     assert_eq!(timeline_states(&long, [old(), synchronous, at_100("b")])[0], Primary, "it has no commit");
-    record.note_primary(&cluster([old(), None, None]), 0, 11);
+    record.note_primary(&cluster([old(), None, None]), 0, unix_time(11));
     assert_eq!(timeline_states(&restored_at(&record, 100), [old(), None, None])[0], Primary);
 }
 
@@ -169,7 +169,7 @@ fn former_primary_is_not_promoted_on_an_outdated_record_while_a_node_is_silent()
     let mut watched = record("", &[]);
     let spare = restored_at(&watched, 100);
     assert_eq!(elect(&watched, None), Ok(()));
-    watched.note_primary(&cluster([Some(primary(&[], 100)), at_100("a"), None]), 0, 11);
+    watched.note_primary(&cluster([Some(primary(&[], 100)), at_100("a"), None]), 0, unix_time(11));
     assert_eq!(elect(&restored_at(&watched, 100), None), Err(RefusalReason::Unwatched), "silent before");
     assert_eq!(elect(&spare, None), Err(RefusalReason::Unwatched));
     assert_eq!(elect(&spare, at_100("b")), Ok(()));
@@ -199,7 +199,7 @@ fn only_an_unwatched_fork_with_a_follower_stops_the_writes() {
     let mut watched = record("", &[]);
     round(&mut watched, [old(), at_100("a"), at_100("b")]);
     let mut spare = restored_at(&watched, 100);
-    spare.note_primary(&cluster([old(), None, None]), 0, 100);
+    spare.note_primary(&cluster([old(), None, None]), 0, unix_time(100));
     assert_eq!(
         round(&mut watched, [old(), new(), follower()]),
         [TimelineState::Primary, TimelineState::Ahead]
@@ -220,7 +220,7 @@ fn merge_keeps_the_later_primary_and_the_better_watch() {
     let backends: Vec<_> = nodes.iter().map(|it| it.backend.clone()).collect();
     let merge = |own: &Record, stored: &Record| {
         let mut merged = own.clone();
-        merged.merge(stored, &backends, 21);
+        merged.merge(stored, &backends, unix_time(21));
         merged
     };
     let old = record("", &[]);
@@ -229,7 +229,7 @@ fn merge_keeps_the_later_primary_and_the_better_watch() {
     for merged in [merge(&old, &new), merge(&new, &old), merge(&Record::default(), &new)] {
         assert!(!merged.differs_in_roles(&new));
     }
-    (11..21).for_each(|now| watched.note_round(&nodes, now));
+    (11..21).for_each(|now| watched.note_round(&nodes, unix_time(now)));
     for merged in [merge(&old, &watched), merge(&watched, &old)] {
         assert_eq!(elect(&merged, at_100("a"), None), Ok(1));
     }

@@ -5,13 +5,13 @@ use TimelineState::{Parted, Primary, RolledBack, Standby};
 
 /// A standby that reports streaming from node 0, with a checkpoint of this time.
 fn follower(lsn: Lsn, checkpoint_time: u64) -> Option<Answer> {
-    Some(Answer { checkpoint_time: Some(checkpoint_time), ..streaming(0, standby("a", &[], lsn)) })
+    Some(Answer { checkpoint_time: Some(unix_time(checkpoint_time)), ..streaming(0, standby("a", &[], lsn)) })
 }
 
 /// Node 0 was found at position 50 at second 20, and pgbalancer has restarted.
 fn rolled_back() -> Record {
     let mut record = record("", &[]);
-    record.note_rollback(&cluster([Some(primary(&[], 50)), follower(100, 5), None]), true, 20);
+    record.note_rollback(&cluster([Some(primary(&[], 50)), follower(100, 5), None]), true, unix_time(20));
     Record::parse(&record.to_bytes()).unwrap()
 }
 
@@ -24,7 +24,7 @@ fn rollback_lasts_until_all_standbys_are_rebuilt() {
         (follower(200, 30), follower(200, 30), [Primary, Standby, Standby]),
     ] {
         let answers = [Some(primary(&[], 200)), one, two];
-        record.note_rollback(&cluster(answers.clone()), true, 40);
+        record.note_rollback(&cluster(answers.clone()), true, unix_time(40));
         assert_eq!(timeline_states(&record, answers), expected);
     }
     assert_eq!(elect(&rolled_back(), follower(100, 5), None), Err(RefusalReason::RolledBack(0)));
@@ -35,7 +35,7 @@ fn standby_that_has_only_lagged_is_not_rebuilt() {
     for (checkpoint_time, expected) in [(5, RolledBack), (15, Primary)] {
         let mut record = record("", &[]);
         let answers = [Some(primary(&[], 50)), follower(50, checkpoint_time)];
-        record.note_rollback(&cluster(answers.clone()), true, 20);
+        record.note_rollback(&cluster(answers.clone()), true, unix_time(20));
         assert_eq!(timeline_states(&record, answers)[0], expected);
     }
 }
@@ -58,11 +58,11 @@ fn members_share_the_finding_and_its_end() {
     let backends: Vec<_> = nodes.iter().map(|node| node.backend.clone()).collect();
     let mut leader = rolled_back();
     let mut member = record("", &[]);
-    member.merge(&leader, &backends, 11);
+    member.merge(&leader, &backends, unix_time(11));
     assert_eq!(timeline_states(&member, [Some(primary(&[], 200)), None, None])[0], RolledBack);
-    leader.note_primary(&nodes, 0, 21);
-    leader.merge(&member, &backends, 21);
-    member.merge(&leader, &backends, 21);
+    leader.note_primary(&nodes, 0, unix_time(21));
+    leader.merge(&member, &backends, unix_time(21));
+    member.merge(&leader, &backends, unix_time(21));
     assert_eq!(timeline_states(&member, answers)[..2], [Primary, Parted]);
 }
 
@@ -90,8 +90,12 @@ fn member_without_a_store_keeps_the_finding_until_a_choice() {
         (13, 200, None, RolledBack),
         (14, 200, Some(0), Primary),
     ] {
-        let findings =
-            tracker.round(&cluster([Some(primary(&[], lsn)), follower(100, 5)]), current, &rules, now);
+        let findings = tracker.round(
+            &cluster([Some(primary(&[], lsn)), follower(100, 5)]),
+            current,
+            &rules,
+            unix_time(now),
+        );
         assert_eq!(findings.probes[0].1.timeline_state, expected, "second {now}");
     }
 }
@@ -99,12 +103,12 @@ fn member_without_a_store_keeps_the_finding_until_a_choice() {
 #[test]
 fn chosen_backup_of_an_earlier_timeline_reaches_the_members() {
     let mut member = record("", &[]);
-    member.note_primary(&cluster([Some(primary(&[100], 200)), None]), 0, 11);
+    member.note_primary(&cluster([Some(primary(&[100], 200)), None]), 0, unix_time(11));
     let nodes = cluster([Some(primary(&[], 50)), None]);
-    member.note_rollback(&nodes, true, 12);
+    member.note_rollback(&nodes, true, unix_time(12));
     let mut leader = member.clone();
-    leader.note_primary(&nodes, 0, 13);
-    member.merge(&leader, &[nodes[0].backend.clone()], 13);
+    leader.note_primary(&nodes, 0, unix_time(13));
+    member.merge(&leader, &[nodes[0].backend.clone()], unix_time(13));
     assert!(!member.has_rollback());
     assert_eq!(member.recorded_timeline(), Some(1));
 }
@@ -114,9 +118,9 @@ fn finding_of_a_follower_ends_if_the_leader_has_missed_it() {
     let nodes = cluster([Some(primary(&[], 200)), None, None]);
     for (leader_saw_it_at, stays) in [(30, true), (100, false)] {
         let mut leader = record("", &[]);
-        leader.note_primary(&nodes, 0, leader_saw_it_at);
+        leader.note_primary(&nodes, 0, unix_time(leader_saw_it_at));
         let mut member = rolled_back();
-        member.merge(&leader, &[nodes[0].backend.clone()], leader_saw_it_at);
+        member.merge(&leader, &[nodes[0].backend.clone()], unix_time(leader_saw_it_at));
         assert_eq!(member.has_rollback(), stays, "second {leader_saw_it_at}");
     }
 }

@@ -127,7 +127,7 @@ pub(super) fn run(launch: &Launch, config: &Config, instance: &Instance) -> Vec<
     let login = Login::configured(launch, config);
     let (nodes, servers) = survey::read_all(&login, &config.backends());
     let mut tracker = Tracker::with_record(instance.record.clone());
-    let findings = tracker.round(&nodes, None, &replication::rules(config), clock::unix_seconds());
+    let findings = tracker.round(&nodes, None, &replication::rules(config), clock::current_second());
     let is_standby = |server: &&SurveyedServer| {
         findings
             .probes

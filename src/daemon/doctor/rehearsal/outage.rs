@@ -3,6 +3,7 @@
 use super::survey::SurveyedServer;
 use super::{Cluster, Forecast};
 use crate::doctor::Problem;
+use base::net::ServerAddress;
 use cluster::probe::{CheckedNode, Reply, node_with_address};
 use cluster::promotion::{Election, Policy, Refusal, RefusalReason, Successor};
 use cluster::server_control::link_check::Link;
@@ -142,7 +143,7 @@ impl Cluster<'_> {
         source: &SurveyedServer,
         forecast: &mut Forecast,
     ) {
-        let (host, port) = source.backend.replication_address();
+        let ServerAddress { host, port } = source.backend.replication_address();
         let id = source.id();
         match self.links.get(&(follower.id(), id)) {
             Some(Link::Works) => {}

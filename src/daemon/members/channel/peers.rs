@@ -17,7 +17,8 @@ use admin::ipc::message::wake_supervisor;
 use admin::operator::Entry;
 use base::log::{Level, Line};
 use base::stored::known_items;
-use base::sys::{clock, process, signals};
+use base::sys::clock::Monotonic;
+use base::sys::{process, signals};
 use cluster::watchdog::lease::LeaseVote;
 use state::config::Budget;
 use state::shm::{
@@ -87,9 +88,17 @@ impl Status {
             settings.filter_map(|(it, version)| Some((it.renumbered(&renumbering)?, version))).collect();
     }
 
-    fn row(&self, asked_at: u64) -> PeerView {
+    fn row(&self, asked_at: Monotonic) -> PeerView {
         let Status { view, switchovers, sessions, connections, is_paused, needs_no_lease, .. } = *self;
-        PeerView { view, switchovers, asked_at, sessions, connections, is_paused, needs_no_lease }
+        PeerView {
+            view,
+            switchovers,
+            asked_at: asked_at.as_micros(),
+            sessions,
+            connections,
+            is_paused,
+            needs_no_lease,
+        }
     }
 }
 
@@ -231,7 +240,7 @@ impl Channel {
         let calls = if self.segment.cache.results().is_some() { CACHE_CALLS } else { 1 };
         let name = member.name.as_str();
         loop {
-            let asked_at = clock::monotonic_micros();
+            let asked_at = Monotonic::now();
             self.request_changes(name, &mut link).await?;
             self.on_status(member, link.call(&Call::Status).await?, asked_at);
             for _ in 1..calls {
@@ -242,7 +251,7 @@ impl Channel {
         }
     }
 
-    fn on_status(&self, member: &Instance, mut status: Status, asked_at: u64) {
+    fn on_status(&self, member: &Instance, mut status: Status, asked_at: Monotonic) {
         status.renumber(&self.numbering.borrow().nodes);
         self.settings.borrow_mut().merge_all(std::mem::take(&mut status.settings));
         let mut peers = self.peers.borrow_mut();
@@ -316,7 +325,7 @@ impl Channel {
     pub(super) fn publish(&self) {
         let Some(own) = self.own.get() else { return };
         self.publish_usage();
-        let row = self.status().row(clock::monotonic_micros());
+        let row = self.status().row(Monotonic::now());
         let peers = self.peers.borrow();
         self.segment.peers.set_view(own.number, Some(row));
         self.segment.peers.set_writes_known_until(

@@ -16,7 +16,7 @@ use super::{Channel, INTERVAL};
 use crate::members::watchdog::listen_for_members;
 use admin::ipc::message::{Answer, Request, Ticket};
 use admin::{Command, DatabaseChange, Instance};
-use base::sys::clock;
+use base::sys::clock::Monotonic;
 use cluster::failover;
 use state::shm::{NodeStatus, Renumbering};
 
@@ -90,8 +90,7 @@ impl Channel {
                     link.send(&status).await?;
                 }
                 Call::Changes => {
-                    let changes =
-                        self.writes.borrow().answer(&self.segment, &mut markers, clock::monotonic_micros());
+                    let changes = self.writes.borrow().answer(&self.segment, &mut markers, Monotonic::now());
                     link.send(&changes).await?;
                 }
                 Call::Sessions => {

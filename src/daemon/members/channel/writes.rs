@@ -7,13 +7,14 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Channel;
 use super::link::{Call, Link};
-use base::sys::{clock, process, signals};
+use base::sys::clock::Monotonic;
+use base::sys::{process, signals};
 use cluster::watchdog::member_writes::{ChangesRequest, StrictReason};
 
 impl Channel {
     fn next_request(&self) -> ChangesRequest {
         let number = self.segment.commit_log.next_commit_number();
-        ChangesRequest { number, asked_at: clock::monotonic_micros() }
+        ChangesRequest { number, asked_at: Monotonic::now() }
     }
 
     pub(super) async fn request_changes(&self, name: &str, link: &mut Link) -> io::Result<()> {
@@ -49,7 +50,7 @@ impl Channel {
         self.writes.borrow_mut().takes_part = self.takes_part();
         let now = self.next_request();
         let strict_reason = self.writes.borrow_mut().publish(&self.segment, now).err();
-        for worker in self.segment.member_writes.end_waits(now.asked_at) {
+        for worker in self.segment.member_writes.end_waits(now.asked_at.as_micros()) {
             // A worker that has exited needs no signal.
             _ = process::send_signal(self.segment.workers.get(worker).pid, signals::WAKE);
         }

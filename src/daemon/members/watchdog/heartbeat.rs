@@ -13,6 +13,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 
 use crate::service::background_tasks::{BackgroundTasks, TaskSender};
 use base::log;
+use base::net::ServerAddress;
 use base::sys::{clock, random, socket};
 use cluster::watchdog::{
     Heartbeat, HeartbeatCheck, HeartbeatKeys, LivenessEvent, Member, PACKET_LENGTH, members,
@@ -129,35 +130,39 @@ pub(super) fn start(
 }
 
 /// Destinations of heartbeats to a member. `heartbeat_hostnameN` may list hosts separated by semicolons.
-fn addresses(config: &Config, member: usize, host: &str) -> Vec<(String, u16)> {
+fn addresses(config: &Config, member: usize, host: &str) -> Vec<ServerAddress> {
     let port = u16::try_from(*config.heartbeat_port.get(member))
         .ok()
         .filter(|port| *port != 0)
         .unwrap_or(DEFAULT_PORT);
     let hosts = config.heartbeat_hostname.get(member);
     let hosts = if hosts.is_empty() { host } else { hosts };
-    hosts.split(';').map(|host| (host.trim().to_owned(), port)).filter(|(host, _)| !host.is_empty()).collect()
+    hosts
+        .split(';')
+        .map(|host| ServerAddress::new(host.trim(), port))
+        .filter(|it| !it.host.is_empty())
+        .collect()
 }
 
 /// Addresses on which this member receives heartbeats.
-fn own_addresses(config: &Config) -> Vec<(String, u16)> {
+fn own_addresses(config: &Config) -> Vec<ServerAddress> {
     let own = config.own_member;
     let mut found = addresses(config, own, config.hostname.get(own));
     let listed = config.wd_heartbeat_listen_addresses.split(';').map(str::trim);
     let listed: Vec<&str> = listed.filter(|host| !host.is_empty()).collect();
-    let port = found.first().map_or(DEFAULT_PORT, |(_, port)| *port);
+    let port = found.first().map_or(DEFAULT_PORT, |address| address.port);
     if !listed.is_empty() {
-        found = listed.into_iter().map(|host| (host.to_owned(), port)).collect();
+        found = listed.into_iter().map(|host| ServerAddress::new(host, port)).collect();
     }
     if let Some(port) = u16::try_from(config.wd_heartbeat_listen_port).ok().filter(|port| *port != 0) {
-        found.iter_mut().for_each(|address| address.1 = port);
+        found.iter_mut().for_each(|address| address.port = port);
     }
     found
 }
 
 /// Receives heartbeats on one address until the process exits.
 fn receive_heartbeats(
-    (host, port): &(String, u16),
+    ServerAddress { host, port }: &ServerAddress,
     check: &Mutex<HeartbeatCheck>,
     signer: &Signer,
     members: &[Member],
@@ -224,7 +229,7 @@ fn listen(host: &str, port: u16) -> UdpSocket {
 
 /// Sends heartbeats to one address.
 struct Sender {
-    to: (String, u16),
+    to: ServerAddress,
     device: String,
     from: String,
     pgpool_port: u16,
@@ -272,7 +277,7 @@ impl Sender {
     /// Returns a socket and the destination. A connected socket would drop one heartbeat after each ICMP error, and other
     /// hosts can forge those.
     fn open(&self) -> io::Result<(UdpSocket, SocketAddr)> {
-        let mut addresses = (self.to.0.as_str(), self.to.1).to_socket_addrs()?;
+        let mut addresses = (self.to.host.as_str(), self.to.port).to_socket_addrs()?;
         let to = addresses.next().ok_or(io::ErrorKind::NotFound)?;
         let any: SocketAddr = match to {
             SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -288,7 +293,7 @@ impl Sender {
     /// Logs an error once per outage.
     fn log_error_once(&self, error: &io::Error, warned: &mut bool) {
         if !std::mem::replace(warned, true) {
-            log!(Warning, "could not send a heartbeat to {}:{}: {error}", self.to.0, self.to.1);
+            log!(Warning, "could not send a heartbeat to {}:{}: {error}", self.to.host, self.to.port);
         }
     }
 }
@@ -297,7 +302,7 @@ impl Sender {
 fn heartbeat_is_sent_after_an_icmp_error() {
     let closed_port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let sender = Sender {
-        to: ("127.0.0.1".to_owned(), closed_port),
+        to: ServerAddress::new("127.0.0.1", closed_port),
         device: String::new(),
         from: String::new(),
         pgpool_port: 1,

@@ -1,7 +1,7 @@
 //! Publishes events: reads the rings in shared memory, queues messages and reconnects to the broker.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use paho_mqtt::DeliveryToken;
 
@@ -180,7 +180,7 @@ impl Publisher {
             let cluster_info = cluster_info.get_or_insert_with(|| self.cluster_info());
             if events.missed > 0 {
                 self.row.missed += events.missed;
-                let message = missed_message(cluster_info, ring, events.missed, clock::unix_millis());
+                let message = missed_message(cluster_info, ring, events.missed, SystemTime::now());
                 self.queue.push(Entry { message, event: None, is_last: false });
             }
             for row in &events.rows {
@@ -249,7 +249,7 @@ impl Publisher {
         if self.outage.should_log_connected() {
             log!(Log, "connected to MQTT broker {}", self.config.broker().address());
         }
-        let (first, others) = connect_messages(&self.cluster_info(), clock::unix_millis());
+        let (first, others) = connect_messages(&self.cluster_info(), SystemTime::now());
         let entry = |message: Message| Entry { message, event: None, is_last: false };
         self.queue.push_first(entry(first));
         for message in others {

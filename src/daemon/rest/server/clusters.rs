@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use http_body_util::BodyExt;
 use hyper::Response;
@@ -23,7 +23,6 @@ use crate::service::json;
 use admin::{AccessLevel, service_readiness};
 use auth::token::Role;
 use base::net::inbox::Inboxes;
-use base::sys::clock;
 use state::config::{Config, MAIN_CLUSTER};
 
 const STOP: &str = "/api/v1/control/stop";
@@ -155,7 +154,7 @@ impl ServiceRequest<'_> {
     }
 
     fn admit(&self, required: AccessLevel) -> Result<Role, ApiError> {
-        Ok(self.server.authorize(required, &self.head, self.origin, clock::unix_seconds())?.role)
+        Ok(self.server.authorize(required, &self.head, self.origin, SystemTime::now())?.role)
     }
 
     /// Returns an error with the names of the clusters, if the client may know them.

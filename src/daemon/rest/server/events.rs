@@ -65,12 +65,11 @@ impl RestServer {
         &self,
         client: &Sender<Bytes>,
         ring: Ring,
-        since: u64,
+        mut seen: u64,
         may_read: impl Fn(&RestServer) -> bool,
     ) {
         let segment = self.context.borrow().segment;
         let mut wake_ups = self.wake_streams.subscribe();
-        let mut seen = since;
         let mut last_sent = Instant::now();
         let mut text = RETRY_FIELD.to_owned();
         loop {

@@ -136,8 +136,8 @@ impl RestServer {
     }
 
     /// Returns the claims of a token that is valid at time `now`, if its user is unchanged and has not logged out.
-    pub(super) fn check_token(&self, token: &str, now: u64) -> Result<Claims, TokenError> {
-        let claims = self.tokens.borrow().check(token, now)?;
+    pub(super) fn check_token(&self, token: &str, now: SystemTime) -> Result<Claims, TokenError> {
+        let claims = self.tokens.borrow().check(token, clock::to_unix_seconds(now))?;
         if self.logouts.borrow().has_ended(&claims) {
             return Err(TokenError::LoggedOut);
         }

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use hyper::Response;
 use serde::{Deserialize, Serialize};
@@ -76,8 +77,8 @@ impl Logouts {
         claims.iat < self.complete_since || self.tokens.contains(&claims.into())
     }
 
-    fn add(&mut self, claims: &Claims, now: u64) {
-        self.tokens.retain(|token| token.expires_at > now);
+    fn add(&mut self, claims: &Claims, now: SystemTime) {
+        self.tokens.retain(|token| clock::from_unix_seconds(token.expires_at) > now);
         self.tokens.insert(claims.into());
         if self.tokens.len() > MAX_TOKENS
             && let Some(oldest) = self.tokens.pop_first()
@@ -95,7 +96,7 @@ impl RestServer {
     /// Returns the claims of the request's token, if that is from a login to this cluster and still valid.
     pub(super) fn login_of(&self, head: &RequestHead<'_>) -> Result<Claims, TokenError> {
         let token = head.authorization.and_then(bearer_token).ok_or(TokenError::Malformed)?;
-        self.check_token(token, clock::unix_seconds())
+        self.check_token(token, SystemTime::now())
     }
 
     /// Ends the token of the request.
@@ -106,7 +107,7 @@ impl RestServer {
     ) -> Result<Response<ResponseBody>, ApiError> {
         let claims =
             self.login_of(head).map_err(|_| ApiError::bad_request("the request has no token of a login"))?;
-        self.logouts.borrow_mut().add(&claims, clock::unix_seconds());
+        self.logouts.borrow_mut().add(&claims, SystemTime::now());
         base::log!(Log, "REST user \"{}\" from {}: logout: done", claims.sub.escape_debug(), origin.text);
 
         // A stalled disk must hold one thread at most. The list is copied after the wait, so that the last write has all tokens.
@@ -144,7 +145,7 @@ mod tests {
         let last = MAX_TOKENS as u64;
         let mut logouts =
             Logouts { complete_since: 0, tokens: (0..last).map(|iat| (&claims(iat)).into()).collect() };
-        logouts.add(&claims(last), last);
+        logouts.add(&claims(last), clock::from_unix_seconds(last));
         assert_eq!([0, last, last + 1].map(|iat| logouts.has_ended(&claims(iat))), [true, true, false]);
         assert_eq!(logouts.tokens.len(), MAX_TOKENS);
     }

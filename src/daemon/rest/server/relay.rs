@@ -4,7 +4,7 @@
 
 use std::error::Error;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
@@ -26,7 +26,6 @@ use crate::rest::{ApiError, Identity, MatchedEndpoint, Peer, Policy, RequestHead
 use admin::AccessLevel;
 use admin::ipc::cluster_request::{ClusterRequest, HttpClient};
 use auth::token::{Role, TokenError};
-use base::sys::clock;
 use state::config::MAIN_CLUSTER;
 
 /// Time after which a silent cluster counts as frozen.
@@ -56,7 +55,7 @@ impl RestServer {
         head: &RequestHead<'_>,
         peer: Peer,
         client: &HttpClient,
-        now: u64,
+        now: SystemTime,
     ) -> Result<Identity, ApiError> {
         if client.has_metrics_token && required == AccessLevel::Metrics {
             return Ok(Identity { user: String::new(), role: Role::Viewer });
@@ -88,7 +87,7 @@ impl RestServer {
         let is_metrics =
             MatchedEndpoint::find(head).is_ok_and(|it| it.endpoint.access == AccessLevel::Metrics);
         let required = if is_metrics { AccessLevel::Metrics } else { AccessLevel::Viewer };
-        let identity = self.authorize(required, head, origin, clock::unix_seconds()).ok();
+        let identity = self.authorize(required, head, origin, SystemTime::now()).ok();
         // The token that an open API issues without a password proves nothing to another cluster.
         let is_anonymous = cluster != MAIN_CLUSTER
             && identity.as_ref().is_some_and(|it| it.user.is_empty() && it.role == Role::Operator);

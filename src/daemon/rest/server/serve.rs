@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::path::Path;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Bytes, Incoming};
@@ -85,7 +85,7 @@ impl RestServer {
             head.target.starts_with("/clusters/main/") && !self.context.borrow().config.is_further_cluster();
         let cluster = if names_this_one || !clusters.is_empty() { take_name(&mut head) } else { None };
         let policy = Rc::clone(&self.policy.borrow());
-        let now = clock::unix_seconds();
+        let now = SystemTime::now();
         if let Some(asset) = Asset::find(head.method, head.target) {
             // Links on other sites may lead to the dashboard.
             policy.check_host(&RequestHead { fetch_site: None, ..head }, origin.peer)?;
@@ -121,7 +121,7 @@ impl RestServer {
         origin: &Origin,
         body: &mut Incoming,
     ) -> Result<Response<ResponseBody>, ApiError> {
-        let admit = |need| self.authorize(need, &head, origin, clock::unix_seconds());
+        let admit = |need| self.authorize(need, &head, origin, SystemTime::now());
         let identity = admit(found.endpoint.access)?;
         found.refuse_query_of_action()?;
         let is_operator = identity.role == Role::Operator;
@@ -187,7 +187,7 @@ impl RestServer {
     ) -> impl Fn(&RestServer) -> bool + use<> {
         let authorization = head.authorization.map(str::to_owned);
         let origin = origin.clone();
-        let now = clock::unix_seconds();
+        let now = SystemTime::now();
         move |server| {
             let head = RequestHead { authorization: authorization.as_deref(), ..RequestHead::default() };
             server.authorize(required, &head, &origin, now).is_ok()
@@ -199,7 +199,7 @@ impl RestServer {
         required: AccessLevel,
         head: &RequestHead<'_>,
         origin: &Origin,
-        now: u64,
+        now: SystemTime,
     ) -> Result<Identity, ApiError> {
         if let Some(client) = &origin.relayed
             && self.context.borrow().config.is_further_cluster()

@@ -18,6 +18,9 @@
 //! A duration that grows over hours is never suspected. The chart of a day shows such a growth.
 
 use std::collections::VecDeque;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use base::sys::clock;
 
 /// Minimum of calls in a window.
 const WINDOW_CALLS: u64 = 5;
@@ -32,12 +35,12 @@ const FEW_WINDOWS: usize = 2;
 const UNEXPLAINED_WINDOWS: usize = 6;
 /// Slow windows that still become a part of the past, so that a recurring phase is reported only once.
 const LEARNED_WINDOWS: usize = 24;
-/// Seconds between DDL and its effect, in both directions: DDL may be noticed late.
-const DDL_SECONDS: u64 = 30;
-/// Seconds without a call after which a slowdown ends.
-const IDLE_SECONDS: u64 = 900;
-/// Seconds after which a slow duration is the usual one.
-pub(super) const DAY: u64 = 86_400;
+/// Time between DDL and its effect, in both directions: DDL may be noticed late.
+const DDL_TIME: Duration = Duration::from_secs(30);
+/// Time without a call after which a slowdown ends.
+const IDLE_TIME: Duration = Duration::from_mins(15);
+/// Time after which a slow duration is the usual one.
+pub(super) const DAY: Duration = Duration::from_hours(24);
 
 /// Calls that a server has answered.
 #[derive(Clone, Copy, Default)]
@@ -104,16 +107,15 @@ pub(super) struct Ddl {
 }
 
 /// A time in which a statement is slow.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct Slowdown {
-    /// Unix seconds.
-    pub since: u64,
+    pub since: SystemTime,
     pub usual_ms: f64,
     pub ddl: Option<Ddl>,
     /// Duration that a tenth of the earlier windows has exceeded; `None` if there were too few.
     high_ms: Option<f64>,
     /// First and last time of DDL that may be the cause.
-    ddl_period: (u64, u64),
+    ddl_period: (SystemTime, SystemTime),
     /// The calls of the slow windows.
     calls: Calls,
     windows: usize,
@@ -121,7 +123,7 @@ pub(super) struct Slowdown {
     unexplained: usize,
     fast: usize,
     /// End of the last slow window.
-    pub slow_until: u64,
+    pub slow_until: SystemTime,
     is_confirmed: bool,
 }
 
@@ -149,10 +151,10 @@ pub(super) struct Detector {
     median_ms: Option<f64>,
     window: Calls,
     /// Start of the open window and of the previous one, and end of the first one.
-    window_start: u64,
-    previous_start: u64,
-    first_end: Option<u64>,
-    last_call: u64,
+    window_start: Option<SystemTime>,
+    previous_start: Option<SystemTime>,
+    first_end: Option<SystemTime>,
+    last_call: Option<SystemTime>,
     suspicion: Option<Slowdown>,
 }
 
@@ -170,18 +172,18 @@ impl Detector {
     /// Takes the calls between `start` and `now`. `find_ddl` gets a first and a last time. Returns the end of a confirmed slowdown.
     pub(super) fn advance(
         &mut self,
-        (start, now): (u64, u64),
+        (start, now): (SystemTime, SystemTime),
         calls: Calls,
         noise: &Noise,
-        find_ddl: impl FnOnce((u64, u64)) -> Option<Ddl>,
+        find_ddl: impl FnOnce((SystemTime, SystemTime)) -> Option<Ddl>,
     ) -> Option<End> {
         if calls.count == 0 {
-            let is_idle = now.abs_diff(self.last_call) >= IDLE_SECONDS;
+            let is_idle = self.last_call.is_none_or(|at| clock::distance(at, now) >= IDLE_TIME);
             return self.suspicion.take_if(|it| it.is_confirmed && is_idle).map(|_| End::Unused);
         }
-        self.last_call = now;
+        self.last_call = Some(now);
         if self.window.count == 0 {
-            self.previous_start = std::mem::replace(&mut self.window_start, start);
+            self.previous_start = self.window_start.replace(start);
         }
         self.window.add(calls);
         let typical_ms = self.window.typical_ms()?;
@@ -208,26 +210,33 @@ impl Detector {
     /// Returns the suspicion after this window.
     fn examine(
         &mut self,
-        now: u64,
+        now: SystemTime,
         window: Calls,
         noise: &Noise,
-        find_ddl: impl FnOnce((u64, u64)) -> Option<Ddl>,
+        find_ddl: impl FnOnce((SystemTime, SystemTime)) -> Option<Ddl>,
     ) -> Option<Slowdown> {
         let earlier = self.suspicion.take().filter(|it| it.windows < LEARNED_WINDOWS || it.unexplained > 0);
         let usual_ms = earlier.as_ref().map(|it| it.usual_ms).or(self.median_ms)?;
         let typical_ms =
             window.typical_ms().filter(|ms| *ms >= (FACTOR * usual_ms).max(usual_ms + MIN_INCREASE_MS))?;
+        let since = self.window_start?;
         let mut slowdown = earlier.unwrap_or_else(|| Slowdown {
-            since: self.window_start,
+            since,
             usual_ms,
             high_ms: (self.past.len() >= UNEXPLAINED_WINDOWS)
                 .then(|| quantile(self.past.iter().copied(), 0.9)),
             // DDL before the first window cannot explain a difference from that window.
             ddl_period: (
-                self.previous_start.saturating_sub(DDL_SECONDS).max(self.first_end.unwrap_or(0)),
-                now + DDL_SECONDS,
+                self.previous_start.map(|start| start - DDL_TIME).max(self.first_end).unwrap_or(UNIX_EPOCH),
+                now + DDL_TIME,
             ),
-            ..Slowdown::default()
+            ddl: None,
+            calls: Calls::default(),
+            windows: 0,
+            unexplained: 0,
+            fast: 0,
+            slow_until: now,
+            is_confirmed: false,
         });
         // The first window may also have fast calls.
         if slowdown.windows > 0 {
@@ -247,7 +256,7 @@ impl Detector {
     }
 
     /// Continues or ends the confirmed slowdown.
-    fn follow(&mut self, now: u64, window: Calls, noise: &Noise) -> Option<End> {
+    fn follow(&mut self, now: SystemTime, window: Calls, noise: &Noise) -> Option<End> {
         let slowdown = self.suspicion.as_mut()?;
         // The limit is half of the limit for a start, so that a duration near one of them causes no series of events.
         let limit_ms =
@@ -260,12 +269,12 @@ impl Detector {
         slowdown.windows += 1;
         slowdown.fast = 0;
         slowdown.slow_until = now;
-        self.suspicion.take_if(|it| now.abs_diff(it.since) >= DAY)?;
+        self.suspicion.take_if(|it| clock::distance(it.since, now) >= DAY)?;
         self.past.clear();
         Some(End::Accepted)
     }
 
-    fn learn(&mut self, now: u64, typical_ms: f64) {
+    fn learn(&mut self, now: SystemTime, typical_ms: f64) {
         // A confirmed slowdown must not become the median of a short past.
         if self
             .slowdown()

@@ -13,6 +13,7 @@ mod tests;
 
 use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -29,6 +30,7 @@ use super::history::{HOUR, rounded};
 use super::request::MatchedEndpoint;
 use super::statement_load::{MeasuredLoad, statement_name};
 use admin::{Context, StatementKey};
+use base::sys::clock;
 use state::shm::{EventKind, EventRow, IncidentNote, Segment, StatementCount, StatementSlot, stable_hash};
 
 /// Share of its recent load that a statement keeps with each sample. A third remains after ten minutes.
@@ -70,7 +72,7 @@ pub(super) struct StatementPasts {
     rows: HashMap<(usize, usize), RowTotals>,
     pasts: HashMap<StatementKey, Past>,
     slowdowns: Slowdowns,
-    sampled_at: u64,
+    sampled_at: Option<SystemTime>,
 }
 
 impl StatementPasts {
@@ -93,18 +95,18 @@ impl StatementPasts {
             rows.retain(|row| row.kind == EventKind::Migration);
             rows
         });
-        let find_ddl = |key: &StatementKey, (first, last): (u64, u64)| {
+        let find_ddl = |key: &StatementKey, (first, last): (SystemTime, SystemTime)| {
             let database = context.config.real_database(key.2.as_str());
             let is_near = |row: &&EventRow| {
                 row.incident.subject.as_str() == database
-                    && row.incident.started_at_millis / 1000 <= last
-                    && row.incident.seen_at_millis / 1000 >= first
+                    && clock::from_unix_seconds(row.incident.started_at_millis / 1000) <= last
+                    && clock::from_unix_seconds(row.incident.seen_at_millis / 1000) >= first
             };
             let tables = migrations.iter().filter(is_near).flat_map(EventRow::changed_tables);
             ddl_for(slots.get(key)?.text().as_str(), tables.collect())
         };
-        let notes =
-            self.add_sample((context.now.saturating_sub(seconds), context.now), &activities, find_ddl);
+        let now = clock::from_unix_seconds(context.now);
+        let notes = self.add_sample((now - Duration::from_secs(seconds), now), &activities, find_ddl);
         self.drop_single_calls();
         self.shrink_to(context.segment.sizes().statements);
         notes
@@ -150,11 +152,11 @@ impl StatementPasts {
 
     fn add_sample(
         &mut self,
-        (start, now): (u64, u64),
+        (start, now): (SystemTime, SystemTime),
         activities: &HashMap<StatementKey, Activity>,
-        find_ddl: impl Fn(&StatementKey, (u64, u64)) -> Option<Ddl>,
+        find_ddl: impl Fn(&StatementKey, (SystemTime, SystemTime)) -> Option<Ddl>,
     ) -> Vec<IncidentNote> {
-        self.sampled_at = now;
+        self.sampled_at = Some(now);
         let mut durations = Vec::new();
         for (key, activity) in activities {
             let past = self.pasts.entry(*key).or_default();
@@ -220,7 +222,7 @@ pub(super) struct SlowerStatements {
 }
 
 pub(super) fn slower(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<SlowerStatements, ApiError> {
-    let all = view.history.statements.borrow().slowdowns.all(view.admin.now);
+    let all = view.history.statements.borrow().slowdowns.all(clock::from_unix_seconds(view.admin.now));
     let texts = admin::statement_texts(&view.admin, all.iter().map(|(key, _)| *key).collect());
     let statements =
         all.into_iter().map(|(key, report)| SlowerStatement { text: texts.get(&key).cloned(), ..report });
@@ -235,5 +237,7 @@ pub(super) fn history(
     let name = matched.query_text("statement");
     let range = matched.query_number("range")?.unwrap_or(HOUR);
     let found = all.pasts.iter().find(|(key, _)| name == Some(&statement_name(key)));
-    Ok(found.map_or(&Series::default(), |(_, past)| &past.series).report(all.sampled_at, range))
+    Ok(found
+        .map_or(&Series::default(), |(_, past)| &past.series)
+        .report(all.sampled_at.unwrap_or(UNIX_EPOCH), range))
 }

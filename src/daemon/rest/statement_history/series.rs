@@ -1,15 +1,17 @@
 //! The chart of one statement: a fixed number of points for each range. Intervals without calls take no memory.
 
 use std::collections::VecDeque;
+use std::time::SystemTime;
 
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::super::history::{HOUR, SAMPLE_SECONDS, rounded};
 use super::detector::{Calls, DAY};
+use base::sys::clock;
 
 /// Range and interval of each resolution, in seconds.
-const RESOLUTIONS: [(u64, u64); 3] = [(900, SAMPLE_SECONDS), (HOUR, 30), (DAY, 360)];
+const RESOLUTIONS: [(u64, u64); 3] = [(900, SAMPLE_SECONDS), (HOUR, 30), (DAY.as_secs(), 360)];
 
 /// Measurements of one statement. The lists are empty if it has none in the range.
 #[derive(Default, Serialize, JsonSchema)]
@@ -43,9 +45,9 @@ pub(super) struct Series([VecDeque<Point>; RESOLUTIONS.len()]);
 
 impl Series {
     /// Adds the sample at `now`. `timed`: those of its calls that have a duration.
-    pub(super) fn add(&mut self, now: u64, calls: u64, seconds: f64, timed: Calls) {
+    pub(super) fn add(&mut self, now: SystemTime, calls: u64, seconds: f64, timed: Calls) {
         for (points, (range, interval)) in self.0.iter_mut().zip(RESOLUTIONS) {
-            let number = (now / interval) as u32;
+            let number = (clock::to_unix_seconds(now) / interval) as u32;
             let length = (range / interval) as u32;
             // The clock may be set back.
             while points.pop_back_if(|point| point.number > number).is_some() {}
@@ -62,25 +64,26 @@ impl Series {
     }
 
     /// Returns the `range` seconds up to the sample at `now`, from the first point on.
-    pub(super) fn report(&self, now: u64, range: u64) -> StatementHistory {
+    pub(super) fn report(&self, now: SystemTime, range: u64) -> StatementHistory {
+        let second = clock::to_unix_seconds(now);
         // A new statement has its whole past in a finer resolution.
         let [.., (_, longest)] = RESOLUTIONS;
         let [.., day] = &self.0;
-        let age = day.front().map_or(0, |point| now.saturating_sub(u64::from(point.number) * longest));
-        let range = range.min(age + SAMPLE_SECONDS).min(DAY);
+        let age = day.front().map_or(0, |point| second.saturating_sub(u64::from(point.number) * longest));
+        let range = range.min(age + SAMPLE_SECONDS).min(DAY.as_secs());
         let fitting = self.0.iter().zip(RESOLUTIONS).find(|(_, (kept, _))| range <= *kept);
         let (points, interval) = fitting.map_or((day, longest), |(points, (_, interval))| (points, interval));
         let mut report = StatementHistory { interval, ..StatementHistory::default() };
-        let last = now / interval;
+        let last = second / interval;
         let mut points =
             points.iter().filter(|it| u64::from(it.number) + range.div_ceil(interval) > last).peekable();
         for number in points.peek().map_or(u64::MAX, |point| point.number.into())..=last {
             let point =
                 points.next_if(|point| u64::from(point.number) == number).copied().unwrap_or_default();
             // The last interval has only a part of its samples.
-            let seconds = interval.min((now / SAMPLE_SECONDS + 1) * SAMPLE_SECONDS - number * interval);
+            let seconds = interval.min((second / SAMPLE_SECONDS + 1) * SAMPLE_SECONDS - number * interval);
             let timed = Calls { count: point.timed_calls as u64, errors: 0, log_sum: point.log_sum.into() };
-            report.at.push(number * interval + seconds - SAMPLE_SECONDS + now % SAMPLE_SECONDS);
+            report.at.push(number * interval + seconds - SAMPLE_SECONDS + second % SAMPLE_SECONDS);
             report.duration_ms.push(timed.typical_ms().map(rounded));
             report.calls.push(rounded(f64::from(point.calls) / seconds as f64));
             report.load.push(rounded(f64::from(point.seconds) / seconds as f64));
@@ -92,16 +95,21 @@ impl Series {
 #[test]
 fn two_days_keep_one_day_with_correct_rates() {
     let mut series = Series::default();
-    let end = 2 * DAY + 42;
+    let end = 2 * DAY.as_secs() + 42;
     for now in (2..=end).step_by(5) {
-        series.add(now, 10, 5.0, Calls { count: 10, errors: 0, log_sum: 10.0 * 3f64.ln() });
+        series.add(
+            clock::from_unix_seconds(now),
+            10,
+            5.0,
+            Calls { count: 10, errors: 0, log_sum: 10.0 * 3f64.ln() },
+        );
     }
     assert_eq!(series.0.each_ref().map(VecDeque::len), [180, 120, 240]);
     for (range, points) in [(900, 180), (HOUR, 120), (6 * HOUR, 60), (u64::MAX, 240)] {
-        let report = series.report(end, range);
+        let report = series.report(clock::from_unix_seconds(end), range);
         assert_eq!((report.calls, report.at.last()), (vec![2.0; points], Some(&end)));
         assert_eq!(report.duration_ms, vec![Some(3.0); points]);
     }
-    assert_eq!(series.report(end + 5, 10).duration_ms, [Some(3.0), None]);
-    assert!(series.report(end, 0).at.is_empty());
+    assert_eq!(series.report(clock::from_unix_seconds(end + 5), 10).duration_ms, [Some(3.0), None]);
+    assert!(series.report(clock::from_unix_seconds(end), 0).at.is_empty());
 }

@@ -4,16 +4,18 @@
 //! highest factor, and ends with the last slowdown.
 
 use std::collections::{HashMap, VecDeque};
+use std::time::{Duration, SystemTime};
 
 use super::detector::{DAY, End, Slowdown};
 use admin::{StatementFingerprint, StatementKey};
 use base::report::report;
+use base::sys::clock;
 use state::shm::{EventKind, IncidentNote};
 
 /// Number of ended slowdowns that are kept.
 const MAX_ENDED: usize = 200;
-/// Seconds between the starts of slowdowns that share an incident.
-const TOGETHER_SECONDS: u64 = 300;
+/// Time between the starts of slowdowns that share an incident.
+const TOGETHER_TIME: Duration = Duration::from_mins(5);
 
 report! {
     /// A time in which a statement was slower than before.
@@ -45,14 +47,14 @@ report! {
 /// Slowdowns with a common start.
 struct Incident {
     subject: String,
-    since: u64,
+    since: SystemTime,
     worst: SlowerStatement,
     /// The lasting slowdowns, each with the time of its last slow calls.
-    lasting: HashMap<StatementKey, (SlowerStatement, u64)>,
+    lasting: HashMap<StatementKey, (SlowerStatement, SystemTime)>,
     /// Number of all its slowdowns.
     count: usize,
     /// Time and kind of the last end of a slowdown.
-    end: Option<(u64, End)>,
+    end: Option<(SystemTime, End)>,
 }
 
 impl Incident {
@@ -79,8 +81,8 @@ impl Incident {
             subject: self.subject.clone(),
             summary: format!("statement {fingerprint} of database \"{database}\" {factor} times slower"),
             cause,
-            started_at_millis: self.since * 1000,
-            ended_at_millis: end.map(|(at, _)| at * 1000),
+            started_at_millis: clock::to_unix_millis(self.since),
+            ended_at_millis: end.map(|(at, _)| clock::to_unix_millis(at)),
         }
     }
 }
@@ -104,12 +106,12 @@ impl Slowdowns {
             factor: (slowdown.slow_ms() / slowdown.usual_ms).round() as u64,
             usual_ms: super::rounded(slowdown.usual_ms),
             slow_ms: super::rounded(slowdown.slow_ms()),
-            since: slowdown.since,
+            since: clock::to_unix_seconds(slowdown.since),
             until: None,
             ddl_tables: slowdown.ddl.iter().flat_map(|ddl| ddl.tables.clone()).collect(),
         };
         let is_related = |it: &Incident| {
-            it.since.abs_diff(report.since) <= TOGETHER_SECONDS
+            clock::distance(it.since, slowdown.since) <= TOGETHER_TIME
                 && (report.ddl_tables.is_empty() || !it.worst.ddl_tables.is_empty())
         };
         let own = self.incidents.iter().position(|it| it.lasting.contains_key(key));
@@ -119,7 +121,7 @@ impl Slowdowns {
             let worst = report.clone();
             self.incidents.push(Incident {
                 subject,
-                since: report.since,
+                since: slowdown.since,
                 worst,
                 lasting: HashMap::new(),
                 count: 0,
@@ -142,7 +144,10 @@ impl Slowdowns {
         for incident in &mut self.incidents {
             if let Some((report, until)) = incident.lasting.remove(key) {
                 incident.end = Some((incident.end.map_or(until, |(at, _)| at.max(until)), end));
-                self.ended.push_front((*key, SlowerStatement { until: Some(until), ..report }));
+                self.ended.push_front((
+                    *key,
+                    SlowerStatement { until: Some(clock::to_unix_seconds(until)), ..report },
+                ));
                 self.ended.truncate(MAX_ENDED);
             }
         }
@@ -156,11 +161,13 @@ impl Slowdowns {
     }
 
     /// Returns the lasting slowdowns by factor, and then the ended ones of the last day.
-    pub(super) fn all(&self, now: u64) -> Vec<(StatementKey, SlowerStatement)> {
+    pub(super) fn all(&self, now: SystemTime) -> Vec<(StatementKey, SlowerStatement)> {
         let lasting = self.incidents.iter().flat_map(|incident| &incident.lasting);
         let mut all: Vec<_> = lasting.map(|(key, (report, _))| (*key, report.clone())).collect();
         all.sort_by_key(|(key, report)| (std::cmp::Reverse(report.factor), key.0));
-        all.extend(self.ended.iter().filter(|(_, it)| it.until >= Some(now.saturating_sub(DAY))).cloned());
+        all.extend(
+            self.ended.iter().filter(|(_, it)| it.until >= Some(clock::to_unix_seconds(now - DAY))).cloned(),
+        );
         all
     }
 }

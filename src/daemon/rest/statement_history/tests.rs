@@ -29,14 +29,19 @@ fn run(
     let mut incidents = HashMap::new();
     for start in (0..seconds).step_by(5) {
         let activities = (0..statements).map(|number| (key(number), load(number, start))).collect();
-        let find_ddl = |key: &StatementKey, (first, last): (u64, u64)| {
+        let find_ddl = |key: &StatementKey, period| {
+            let [first, last] = <[_; 2]>::from(period).map(clock::to_unix_seconds);
             ddl_at.filter(|at| (first..=last.min(start)).contains(at))?;
             ddl_for(
                 if key.0 == 0 { "TABLE public.Orders" } else { "TABLE orders_view" },
                 vec!["orders", "stock"],
             )
         };
-        let notes = pasts.add_sample((start, start + 5), &activities, find_ddl);
+        let notes = pasts.add_sample(
+            (clock::from_unix_seconds(start), clock::from_unix_seconds(start + 5)),
+            &activities,
+            find_ddl,
+        );
         incidents.extend(notes.into_iter().map(|note| (note.subject.clone(), note)));
     }
     incidents.into_values().collect()
@@ -114,7 +119,7 @@ fn failing_calls_are_not_the_usual_duration() {
 fn end_without_a_recovery_is_explained() {
     for (last_call, end) in [(900, "without a recovery."), (u64::MAX, "counts as usual.")] {
         let load = |_, at| activity(if at < last_call { 50 } else { 0 }, if at < 600 { 1.0 } else { 90.0 });
-        let note = single(run(1, DAY + HOUR, None, load));
+        let note = single(run(1, DAY.as_secs() + HOUR, None, load));
         assert!(note.cause.ends_with(end), "{note:?}");
     }
 }
@@ -126,10 +131,17 @@ fn flood_of_single_calls_displaces_no_regular_statement() {
         let mut activities: HashMap<_, _> =
             (0..50).map(|it| (key(sample * 50 + it), activity(1, 1.0))).collect();
         activities.insert(key(0), activity(2, 1.0));
-        pasts.add_sample((sample * 5 - 5, sample * 5), &activities, |_, _| None);
+        pasts.add_sample(
+            (clock::from_unix_seconds(sample * 5 - 5), clock::from_unix_seconds(sample * 5)),
+            &activities,
+            |_, _| None,
+        );
         pasts.shrink_to(10);
     }
-    assert_eq!((pasts.pasts.len(), pasts.pasts[&key(0)].series.report(495, 900).at.len()), (10, 99));
+    assert_eq!(
+        (pasts.pasts.len(), pasts.pasts[&key(0)].series.report(clock::from_unix_seconds(495), 900).at.len()),
+        (10, 99)
+    );
 }
 
 #[test]
@@ -137,7 +149,11 @@ fn past_of_a_single_call_ends_with_its_row() {
     let mut pasts = StatementPasts::default();
     let activities = [(0, 2), (1, 1), (2, 1)].map(|(number, calls)| (key(number), activity(calls, 1.0)));
     pasts.rows.insert((0, 1), RowTotals { key_hash: stable_hash(&key(1)), ..RowTotals::default() });
-    pasts.add_sample((0, 5), &activities.into(), |_, _| None);
+    pasts.add_sample(
+        (clock::from_unix_seconds(0), clock::from_unix_seconds(5)),
+        &activities.into(),
+        |_, _| None,
+    );
     pasts.drop_single_calls();
     assert_eq!([0, 1, 2].map(|number| pasts.pasts.contains_key(&key(number))), [true, true, false]);
 }

@@ -9,6 +9,7 @@
 use std::sync::atomic::Ordering;
 
 use super::layout::{Model, TOTAL_SLOTS};
+use base::net::ServerAddress;
 use base::types::NodeId;
 use state::shm::NodeAddresses;
 
@@ -17,7 +18,7 @@ pub fn server_lines(addresses: &NodeAddresses) -> String {
     addresses.iter().map(|(node, address)| server_line(*node, address) + "\n").collect()
 }
 
-fn server_line(node: NodeId, (host, port): &(String, u16)) -> String {
+fn server_line(node: NodeId, ServerAddress { host, port }: &ServerAddress) -> String {
     // FNV-1a, because later releases must compute the same hash. The key of a class is never 0.
     let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     let hash = format!("{host}:{port}").bytes().fold(0xcbf2_9ce4_8422_2325, add);
