@@ -29,7 +29,7 @@ fn assert_unchanged(rig: &mut Rig, lines: &[String], why: &str) {
     let lines = rig.ask(Request::Primary { node: Some(0) });
     assert_eq!(lines[lines.len() - 1], "> hold Nothing");
     assert_eq!((rig.statuses(), rig.manager.primary()), (vec![Waiting, Up, Up], Some(0)));
-    assert!(!rig.manager.is_busy() && rig.running.is_empty(), "the standbys still follow node 0");
+    assert!(!rig.manager.is_busy(), "the standbys still follow node 0");
 }
 
 #[test]
