@@ -19,7 +19,7 @@
 //! | Where are `SHOW POOL_…` and `PGPOOL …` parsed? | `admin/console/commands.rs` |
 //! | Where is pgbouncer's console? | `admin/console/pgbouncer.rs`; its reports in `admin/pgbouncer/mod.rs` |
 //! | How does a pause or a weight reach all members, and which change wins? | `admin/operator/mod.rs` |
-//! | How do I add such a setting of operators? | `admin/operator/setting.rs`, and `enforce` in `daemon/supervisor/settings.rs` |
+//! | How do I add such a setting of operators? | `admin/operator/setting.rs`, and `enforce` in `daemon/supervisor/settings/effects.rs` |
 //! | What can a child ask the supervisor, and the supervisor a service? | `admin/ipc/message.rs`, `admin/ipc/service_command.rs` |
 //!
 //! # Reports

@@ -6,26 +6,28 @@
 //! * **Main types:** `Supervisor` starts the children, and makes every change of a node's state. `Service` is the trait of
 //!   all children except workers and the logger.
 //! * **Must not know:** `proxy`. The supervisor starts workers from a table that it gets from `cli/child_processes.rs`.
-//! * **Read first:** `daemon/supervisor/event_loop.rs`, then `daemon/service/mod.rs`.
+//! * **Read first:** `daemon/supervisor/mod.rs`, then `daemon/service/mod.rs`.
 //!
 //! # Supervisor
 //!
 //! | Question | File |
 //! |---|---|
-//! | What happens at the start, a reload and a shutdown? | `daemon/supervisor/start.rs`, `daemon/supervisor/reload.rs`, `daemon/supervisor/shutdown.rs` |
-//! | When is a crashed child replaced? | `daemon/supervisor/process_table.rs` |
-//! | How is a hanging child noticed? | `daemon/supervisor/liveness_check.rs` |
-//! | Where is a failover executed? | `daemon/supervisor/failover.rs`; `cluster/README.md` lists the stages |
-//! | Where is the command of an operator executed? | `daemon/supervisor/operator_commands.rs` |
-//! | What happens if `work_dir` is full or read-only? | `daemon/supervisor/unsaved_state.rs` |
+//! | What happens at the start, a reload and a shutdown? | `daemon/supervisor/coordinator/start.rs`, `daemon/supervisor/coordinator/on_reload.rs`, `daemon/supervisor/shutdown.rs` |
+//! | Which parts does it have, and where does a new fact about a node go? | `daemon/supervisor/mod.rs` |
+//! | When is a crashed child replaced? | `daemon/supervisor/children/mod.rs` |
+//! | How is a hanging child noticed? | `daemon/supervisor/children/liveness_check.rs` |
+//! | Where is a failover executed? | `daemon/supervisor/coordinator/on_failover.rs`; `cluster/README.md` lists the stages |
+//! | Where is the command of an operator executed? | `daemon/supervisor/coordinator/on_command.rs` |
+//! | What happens if `work_dir` is full or read-only? | `daemon/supervisor/work_dir/mod.rs` |
 //! | How does an upgrade keep the clients connected? | `daemon/supervisor/upgrade/mod.rs` |
-//! | How do I add an event, and its MQTT message? | `state/shm/rows.rs`, `daemon/supervisor/events.rs`, `daemon/mqtt/message.rs` |
+//! | Which program does what during an upgrade? | `daemon/supervisor/upgrade/duties.rs` |
+//! | How do I add an event, and its MQTT message? | `state/shm/rows.rs`, `daemon/supervisor/announcements/mod.rs`, `daemon/mqtt/message.rs` |
 //!
 //! * The supervisor reads certificates and `pool_hba.conf` before the fork, so a restarted worker does not depend on these
 //!   files.
 //! * The supervisor writes events to rings in shared memory, which readers follow at their own speed.
 //! * **Invariant:** After its start, the supervisor writes to `work_dir` only through child processes
-//!   (`daemon/supervisor/file_writer.rs`).
+//!   (`daemon/supervisor/work_dir/file_writer.rs`).
 //!
 //! # Services
 //!

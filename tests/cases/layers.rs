@@ -135,16 +135,31 @@ const POOL_PARTS: [&str; 8] =
 
 #[test]
 fn parts_of_the_pool_use_only_those_before_them() {
+    assert_parts_in_order("proxy", "pool", &POOL_PARTS, "Pool");
+}
+
+/// The modules of the supervisor, except its coordinator. Each may use only those before it.
+const SUPERVISOR_PARTS: &str = "disk_job launch listen node_keys outcome pidfile config_files preflight children upgrade \
+                                presence clusters work_dir announcements adaptive_state failover settings commands shutdown";
+
+#[test]
+fn parts_of_the_supervisor_use_only_those_before_them() {
+    let parts: Vec<&str> = SUPERVISOR_PARTS.split_whitespace().collect();
+    assert_parts_in_order("daemon", "supervisor", &parts, "coordinator");
+}
+
+/// Checks that no part of a folder uses a later part, or the `coordinator` that calls them all.
+fn assert_parts_in_order(area: &str, folder: &str, parts: &[&str], coordinator: &str) {
     let mut wrong = Vec::new();
-    for (at, part) in POOL_PARTS.iter().enumerate() {
-        let files = sources(&format!("proxy/pool/{part}"));
+    for (at, part) in parts.iter().enumerate() {
+        let files = sources(&format!("{area}/{folder}/{part}"));
         assert!(!files.is_empty(), "{part}");
         for (file, text) in files {
             let module: Vec<&str> =
                 file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').skip(1).collect();
             for path in uses(&module, &text) {
-                let used = path.strip_prefix("pool::").and_then(first_name).unwrap_or_default();
-                if used == "Pool" || POOL_PARTS[at + 1..].contains(&used.as_str()) {
+                let used = path.strip_prefix(&format!("{folder}::")).and_then(first_name).unwrap_or_default();
+                if used == coordinator || parts[at + 1..].contains(&used.as_str()) {
                     wrong.push(format!("{file} uses {path}"));
                 }
             }

@@ -1,6 +1,6 @@
 //! Settings of operators: the pause, held databases, weights, detached nodes and rules. Has no I/O and no clock.
 //!
-//! The supervisor owns the one [`OperatorSettings`], and `daemon/supervisor/settings.rs` is its only writer. A setting is a key
+//! The supervisor owns the one [`OperatorSettings`], and `daemon/supervisor/settings/mod.rs` is its only writer. A setting is a key
 //! with a text, so the code that carries settings knows none of them:
 //!
 //! | To | Way |

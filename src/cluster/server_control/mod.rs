@@ -1,7 +1,7 @@
 //! Promotes, restarts and re-points PostgreSQL servers by SQL, without scripts and ssh.
 //!
 //! Executes the tasks that the failover manager decides on. Each one blocks, so it runs in a process of its own
-//! (`supervisor::server_task`). Its output is logged line by line; the last line is the result.
+//! (`daemon/supervisor/failover/server_task.rs`). Its output is logged line by line; the last line is the result.
 
 mod demote;
 pub mod link_check;

@@ -234,7 +234,7 @@ impl Check {
         self.tracker.unseen = (0..segment.sizes().nodes).filter(is_unseen).collect();
     }
 
-    /// Follows a reload that may have renumbered the nodes (`supervisor/renumber.rs`), or changed their addresses. The record
+    /// Follows a reload that may have renumbered the nodes (`supervisor/coordinator/on_reload.rs`), or changed their addresses. The record
     /// identifies servers by their addresses, so it stays valid. What the rounds have collected by node number is dropped after a
     /// renumbering, as at a start of this process.
     fn follow_node_list(&mut self) {

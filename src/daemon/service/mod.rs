@@ -27,7 +27,7 @@
 //! 3. The frame delivers a reload, then commands and answers, then a stop. Signals and messages travel separately, and
 //!    this order keeps a stop from overtaking a command, such as the one that stops the other members.
 //!
-//! Each turn is a heartbeat (`daemon/supervisor/liveness_check.rs`), so work that may block for seconds belongs in a thread.
+//! Each turn is a heartbeat (`daemon/supervisor/children/liveness_check.rs`), so work that may block for seconds belongs in a thread.
 //!
 //! # Wake-ups
 //!

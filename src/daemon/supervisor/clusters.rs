@@ -18,19 +18,18 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::time::{Duration, Instant};
 
-use super::event_loop::Supervisor;
-use super::process_table::log_ending;
-use super::upgrade::ServiceOwner;
-use super::{Launch, PidFile, SLOW_CHECK};
-use admin::ipc::message::StopMode;
+use super::children::{SLOW_CHECK, log_ending};
+use super::launch::Launch;
+use super::pidfile::PidFile;
+use super::presence::Presence;
+use super::upgrade::{Duty, Upgrade};
 use base::net::inbox::{ClusterFile, Inboxes};
 use base::sys::inherited_fds::{self, SpawnOptions};
 use base::sys::process::{self, Ending, ProcessId};
 use base::sys::signals::Number;
 use base::sys::{file, poll};
-use base::types::exit;
 use state::config::{Config, MAIN_CLUSTER, MainSettings};
-use state::shm::ProcessRegion;
+use state::shm::{ProcessRegion, Segment};
 
 /// Environment variable with the descriptors of a [`Membership`].
 const VARIABLE: &str = "PGBALANCER_CLUSTER";
@@ -115,15 +114,6 @@ fn note_start_of(inboxes: &Inboxes, cluster: &str, failure: Option<&str>) {
     };
 }
 
-/// The other supervisors of the service.
-#[derive(Default)]
-pub(super) struct Clusters {
-    pub(super) membership: Option<Membership>,
-    /// Empty unless this is the main supervisor, and it owns the service.
-    further: BTreeMap<String, Cluster>,
-    next_check: Option<Instant>,
-}
-
 struct Cluster {
     pid_file: PidFile,
     /// Its supervisor, as last seen.
@@ -163,7 +153,22 @@ impl Cluster {
     }
 }
 
+/// The other supervisors of the service.
+#[derive(Default)]
+pub(super) struct Clusters {
+    membership: Option<Membership>,
+    /// Empty unless this is the main supervisor, and it owns the service.
+    further: BTreeMap<String, Cluster>,
+    next_check: Option<Instant>,
+    /// From the beginning of a shutdown, no cluster is started.
+    is_stopping: bool,
+}
+
 impl Clusters {
+    pub(super) fn new(membership: Option<Membership>) -> Clusters {
+        Clusters { membership, ..Clusters::default() }
+    }
+
     /// Starts the new program of an upgrade.
     pub(super) fn spawn_successor(&self, options: SpawnOptions<'_>) -> io::Result<ProcessId> {
         match &self.membership {
@@ -175,6 +180,13 @@ impl Clusters {
     /// Leaves the clusters to the new program.
     pub(super) fn hand_over(&mut self) {
         self.further.clear();
+    }
+
+    /// Begins a shutdown, which the clusters get as this signal.
+    pub(super) fn stop(&mut self, signal: Number) {
+        self.is_stopping = true;
+        self.signal(signal);
+        self.check_soon();
     }
 
     pub(super) fn signal(&mut self, signal: Number) {
@@ -192,7 +204,7 @@ impl Clusters {
     }
 
     /// Lets the next turn look at all clusters.
-    pub(super) fn check_soon(&mut self) {
+    fn check_soon(&mut self) {
         self.next_check = Some(Instant::now());
     }
 
@@ -213,39 +225,23 @@ impl Clusters {
             let _ = fs::remove_dir_all(&inboxes.directory);
         }
     }
-}
 
-impl Launch {
-    /// Returns the options for a further cluster of the service with this main file.
-    pub fn of_cluster(&self, main: &Config, cluster: &str) -> Launch {
-        let config_path = main.cluster_file(cluster);
-        Launch {
-            hba: config_path.with_file_name("pool_hba.conf").into(),
-            pcp: config_path.with_file_name("pcp.conf").into(),
-            foreground: true,
-            config_path,
-            ..self.clone()
-        }
-    }
-}
-
-impl Supervisor {
     /// Gives the clusters the settings that are in force, and adds and removes clusters. Returns the errors.
-    pub(super) fn configure_clusters(&mut self) -> Vec<String> {
-        let Some(inboxes) = self.clusters.inboxes() else { return Vec::new() };
-        if self.service_owner != ServiceOwner::Current {
+    pub(super) fn configure(&mut self, config: &Config, upgrade: &Upgrade) -> Vec<String> {
+        let Some(inboxes) = self.inboxes() else { return Vec::new() };
+        if !upgrade.has(Duty::Service) {
             return Vec::new();
         }
-        let wanted = self.config.further_clusters();
+        let wanted = config.further_clusters();
         let files = fs::read_dir(&inboxes.directory).into_iter().flatten().flatten();
         let running =
             files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".pid")?.to_owned()));
         for name in running.chain(wanted.iter().map(ToString::to_string)) {
-            self.clusters.further.entry(name).or_insert_with_key(|name| Cluster::find(inboxes, name));
+            self.further.entry(name).or_insert_with_key(|name| Cluster::find(inboxes, name));
         }
         let mut errors = Vec::new();
-        for (name, cluster) in &mut self.clusters.further {
-            let settings = MainSettings::new(&self.config, name, &inboxes.directory);
+        for (name, cluster) in &mut self.further {
+            let settings = MainSettings::new(config, name, &inboxes.directory);
             let path = inboxes.path(name, ClusterFile::Settings);
             let write = || file::replace(&path, &serde_json::to_vec(&settings)?, 0o600);
             if let Err(error) = write() {
@@ -262,68 +258,80 @@ impl Supervisor {
                 cluster.signal(Number::SIGUSR1);
             }
         }
-        self.clusters.check_soon();
+        self.check_soon();
         errors
     }
 
-    /// Starts the clusters that do not run, and upgrades those of the old program. In a further cluster, follows the end of the service.
-    pub(super) fn maintain_clusters(&mut self) {
-        if let Some(main) = self.clusters.main_supervisor()
-            && matches!(poll::readable([main], Some(Duration::ZERO)), Ok([true]))
-        {
+    /// Returns true once, if this is a further cluster and the service has ended.
+    pub(super) fn check_main_supervisor(&mut self) -> bool {
+        let has_ended = self
+            .main_supervisor()
+            .is_some_and(|main| matches!(poll::readable([main], Some(Duration::ZERO)), Ok([true])));
+        if has_ended {
             base::log!(Warning, "the main supervisor of the service has ended");
-            self.clusters.membership = None;
-            self.stop(StopMode::Fast, exit::FATAL);
+            self.membership = None;
         }
+        has_ended
+    }
+
+    /// Starts the clusters that do not run, and upgrades those of the old program. `output` replaces their standard error.
+    pub(super) fn maintain(
+        &mut self,
+        config: &Config,
+        segment: &Segment,
+        launch: &Launch,
+        upgrade: &Upgrade,
+        presence: &Presence,
+        output: Option<BorrowedFd<'_>>,
+    ) {
         let now = Instant::now();
-        if self.clusters.due().is_none_or(|due| due > now) {
+        if self.due().is_none_or(|due| due > now) {
             return;
         }
-        self.clusters.next_check =
-            Some(now + if self.stopping.is_some() { SHUTDOWN_CHECK } else { SLOW_CHECK });
-        let mut further = std::mem::take(&mut self.clusters.further);
+        self.next_check = Some(now + if self.is_stopping { SHUTDOWN_CHECK } else { SLOW_CHECK });
+        // A new supervisor would not know of a pause.
+        let may_start =
+            segment.pause.number().is_none() && !self.is_stopping && upgrade.has(Duty::StartPrograms);
+        let mut further = std::mem::take(&mut self.further);
         for (name, cluster) in &mut further {
-            self.maintain_cluster(name, cluster, now);
+            if cluster.pid.is_some_and(|pid| cluster.outdated == Some(pid) || !process::is_alive(pid)) {
+                cluster.refresh();
+            }
+            if !may_start || cluster.is_removed || cluster.next_attempt > now {
+                continue;
+            }
+            if cluster.pid.is_none() {
+                cluster.next_attempt = now + RETRY_INTERVAL;
+                cluster.pid = self.start_cluster(name, config, launch, presence, output);
+            } else if cluster.pid == cluster.outdated {
+                cluster.next_attempt = now + RETRY_INTERVAL;
+                cluster.signal(Number::SIGUSR2);
+            }
         }
         further.retain(|_, cluster| cluster.pid.is_some() || !cluster.is_removed);
-        self.clusters.further = further;
+        self.further = further;
     }
 
-    fn maintain_cluster(&self, name: &str, cluster: &mut Cluster, now: Instant) {
-        if cluster.pid.is_some_and(|pid| cluster.outdated == Some(pid) || !process::is_alive(pid)) {
-            cluster.refresh();
-        }
-        // A new supervisor would not know of a pause.
-        if cluster.is_removed
-            || self.segment.pause.number().is_some()
-            || self.stopping.is_some()
-            || self.successor.is_some()
-            || cluster.next_attempt > now
-        {
-            return;
-        }
-        if cluster.pid.is_none() {
-            cluster.next_attempt = now + RETRY_INTERVAL;
-            cluster.pid = self.start_cluster(name);
-        } else if cluster.pid == cluster.outdated {
-            cluster.next_attempt = now + RETRY_INTERVAL;
-            cluster.signal(Number::SIGUSR2);
-        }
-    }
-
-    fn start_cluster(&self, name: &str) -> Option<ProcessId> {
-        let membership = self.clusters.membership.as_ref()?;
-        let mut arguments = self.launch.of_cluster(&self.config, name).arguments();
-        if self.launch.discard_status && self.is_starting() {
+    fn start_cluster(
+        &self,
+        name: &str,
+        config: &Config,
+        launch: &Launch,
+        presence: &Presence,
+        output: Option<BorrowedFd<'_>>,
+    ) -> Option<ProcessId> {
+        let membership = self.membership.as_ref()?;
+        let mut arguments = launch.of_cluster(config, name).arguments();
+        if launch.discard_status && presence.is_starting() {
             arguments.push("-D".into());
         }
         let options = SpawnOptions {
-            program: &self.launch.program.path,
-            name: &self.launch.program.name,
+            program: &launch.program.path,
+            name: &launch.program.name,
             arguments,
             environment: Vec::new(),
             keep: Vec::new(),
-            output: self.collector.as_ref().map(|collector| collector.stderr()),
+            output,
         };
         match membership.spawn(name, options) {
             Ok(pid) => {
@@ -339,9 +347,8 @@ impl Supervisor {
     }
 
     /// Logs the end of a child if it was the supervisor of a cluster. Before its start is complete, its own log may lead nowhere.
-    pub(super) fn note_cluster_exit(&mut self, pid: ProcessId, ending: Ending) {
-        let Some((name, cluster)) =
-            self.clusters.further.iter_mut().find(|(_, cluster)| cluster.pid == Some(pid))
+    pub(super) fn note_exit(&mut self, pid: ProcessId, ending: Ending, segment: &Segment) {
+        let Some((name, cluster)) = self.further.iter_mut().find(|(_, cluster)| cluster.pid == Some(pid))
         else {
             return;
         };
@@ -349,7 +356,7 @@ impl Supervisor {
             log_ending(&format!("cluster \"{name}\""), pid, ending);
         }
         if matches!(ending, Ending::Killed(_) | Ending::Exited(process::PANICKED)) {
-            let processes = self.segment.processes;
+            let processes = segment.processes;
             processes.count_crash(processes.kind(ProcessRegion::SUPERVISOR));
         }
         if let Some(failure) = Inboxes::get().and_then(|inboxes| inboxes.failure(name)) {
@@ -357,38 +364,6 @@ impl Supervisor {
         } else {
             cluster.next_attempt = cluster.next_attempt.min(Instant::now() + SLOW_CHECK);
         }
-        self.clusters.check_soon();
+        self.check_soon();
     }
-}
-
-/// Problems in the files of the further clusters. Each text begins with the name of its cluster.
-#[derive(Default)]
-pub struct ClusterProblems {
-    /// One text for each cluster that rejects its files.
-    pub rejections: Vec<String>,
-    /// Warnings about files that are used nevertheless.
-    pub warnings: Vec<String>,
-}
-
-/// Checks the files of the further clusters, as their start does.
-pub fn check_clusters(launch: &Launch, main: &Config) -> ClusterProblems {
-    let mut problems = ClusterProblems::default();
-    if !main.has_gateway() {
-        return problems;
-    }
-    for name in main.further_clusters() {
-        let rejection = match main.load_cluster(name) {
-            Ok(loaded) => {
-                problems
-                    .warnings
-                    .extend(loaded.notes.iter().map(|note| format!("cluster \"{name}\": {note}")));
-                super::check(&launch.of_cluster(main, name), &loaded.config)
-                    .err()
-                    .map(|error| error.to_string())
-            }
-            Err(rejected) => Some(rejected.summary()),
-        };
-        problems.rejections.extend(rejection.map(|text| format!("cluster \"{name}\": {text}")));
-    }
-    problems
 }

@@ -1,6 +1,6 @@
 //! The heartbeats with which child processes show the supervisor that they do not hang. The supervisor is the parent process.
 //! It collects the heartbeats at regular *liveness checks*, and a process that keeps missing them is *silent*
-//! (`daemon/supervisor/liveness_check.rs`).
+//! (`daemon/supervisor/children/liveness_check.rs`).
 //!
 //! *Workers* are the children that serve clients. A service with several PostgreSQL clusters also has a *gateway*, which
 //! accepts all clients and passes each one to the cluster of its database.

@@ -8,14 +8,14 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::{InheritedFds, Predecessor, ServiceOwner};
-use crate::supervisor::event_loop::Supervisor;
+use super::{ServiceOwner, Upgrade};
+use crate::supervisor::children::Children;
 use admin::incident::SavedEvents;
-use admin::operator::{Entry, Setting};
+use admin::operator::{Entry, OperatorSettings, Setting};
 use auth::oauth;
 use base::stored::{self, known_items};
-use base::sys::clock;
 use base::sys::inherited_fds::{self, create_memory_file, read_memory_file};
+use state::config::Config;
 use state::shm::{NodeAddresses, Renumbering, Ring, UpgradeStage};
 
 /// Environment variable with the descriptor of a [`Handover`].
@@ -26,27 +26,32 @@ const OAUTH_KEYS: &str = "PGBALANCER_OAUTH_KEYS";
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Handover {
+pub(in crate::supervisor) struct Handover {
     #[serde(deserialize_with = "known_items")]
-    settings: Vec<Entry>,
+    pub(in crate::supervisor) settings: Vec<Entry>,
     #[serde(deserialize_with = "known_items")]
-    overrides: Vec<(Setting, String)>,
+    pub(in crate::supervisor) overrides: Vec<(Setting, String)>,
     #[serde(flatten)]
-    events: SavedEvents,
-    history: String,
+    pub(in crate::supervisor) events: SavedEvents,
+    pub(in crate::supervisor) history: String,
     node_addresses: NodeAddresses,
 }
 
-impl Supervisor {
+impl Upgrade {
     /// Returns the files for the new program, each with its environment variable.
-    pub(super) fn export_state(&self) -> io::Result<[(&'static str, File); 2]> {
-        let history = self.history.as_ref().map(read_memory_file).transpose()?.unwrap_or_default();
+    pub(super) fn export_state(
+        &self,
+        settings: &OperatorSettings,
+        config: &Config,
+        children: &Children,
+    ) -> io::Result<[(&'static str, File); 2]> {
+        let history = children.read_history()?;
         let state = Handover {
-            settings: self.settings().versions().all(),
-            overrides: self.settings().overrides(&self.config),
+            settings: settings.versions().all(),
+            overrides: settings.overrides(config),
             events: SavedEvents::of(&self.segment.events, &Ring::ALL),
             history: String::from_utf8_lossy(&history).into_owned(),
-            node_addresses: self.config.node_addresses(),
+            node_addresses: config.node_addresses(),
         };
         Ok([
             (STATE, create_memory_file(&serde_json::to_vec(&state)?)?),
@@ -54,18 +59,19 @@ impl Supervisor {
         ])
     }
 
-    /// Continues the state of the old program, or else the state in the files. An error leaves the old program in service.
-    pub(in crate::supervisor) fn restore_state(
+    /// Returns the state of the old program, which owns the service until this one takes over; `None` if this is no upgrade.
+    pub(in crate::supervisor) fn import_state(
         &mut self,
-        inheritance: &mut Option<InheritedFds>,
-    ) -> io::Result<()> {
+        is_upgrade: bool,
+        config: &Config,
+    ) -> io::Result<Option<Handover>> {
         let mut state = None;
-        if inheritance.is_some() {
+        if is_upgrade {
             let json =
                 take_file(STATE)?.ok_or_else(|| io::Error::other("the old program has passed no state"))?;
             let handover: Handover = stored::from_json(&json)?;
             // The two programs exchange the states of the nodes by their numbers.
-            let addresses = self.config.node_addresses();
+            let addresses = config.node_addresses();
             if let Some(changes) = Renumbering::between(&handover.node_addresses, &addresses) {
                 let text = format!(
                     "the configuration file renumbers the nodes ({changes}): reload it before the upgrade"
@@ -75,21 +81,12 @@ impl Supervisor {
             state = Some(handover);
             self.service_owner = ServiceOwner::Old;
             self.segment.lease.set_upgrade_stage(UpgradeStage::Waiting);
-            self.set_other_program(true);
+            self.set_other_program(true, config);
         }
         if let Some(Err(error)) = take_file(OAUTH_KEYS)?.map(|json| oauth::import_keys(self.segment, &json)) {
             base::log!(Warning, "upgrade: could not pass the keys of OAuth providers: {error}");
         }
-        let is_inherited = state.is_some();
-        let Handover { settings, overrides, events, history, .. } = state.unwrap_or_default();
-        self.history = Some(create_memory_file(history.as_bytes())?);
-        let events = if is_inherited { events } else { self.load_events() };
-        self.last_logged_event = events.restore(&self.segment, clock::unix_millis());
-        self.restore_settings(is_inherited.then_some(settings));
-        self.end_overrides(overrides, &self.config.clone());
-        // Only now, because the old program must stay unchanged if this one fails to start.
-        self.predecessor = inheritance.take().map(Predecessor::new);
-        Ok(())
+        Ok(state)
     }
 }
 

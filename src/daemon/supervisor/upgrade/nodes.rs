@@ -1,44 +1,45 @@
 //! Node states during an upgrade: one of the two programs decides, the other follows.
 
-use super::{ServiceOwner, UpgradeMessage, send_message};
-use crate::supervisor::event_loop::Supervisor;
+use super::link::{UpgradeMessage, send_message};
+use super::{Decider, ServiceOwner, Upgrade};
 use admin::ipc::message::Answer;
 use base::sys::process::ProcessId;
-use cluster::failover::{Input, NodeStates, Request};
-use state::shm::QueryHold;
+use cluster::failover::{Manager, NodeStates, Request};
 
-impl Supervisor {
-    /// Leaves the decisions about nodes to the new program and sends it the states known here.
-    pub(super) fn hand_over_nodes(&mut self) {
-        let states = self.failover.manager.node_states();
-        self.step_manager(Input::Retire);
+impl Upgrade {
+    /// Returns the answer to a request about nodes that the other program decides.
+    pub(in crate::supervisor) fn divert_node_request(
+        &self,
+        request: &Request,
+        by: ProcessId,
+    ) -> Option<Answer> {
+        match (self.node_decider(), request) {
+            (Decider::ThisProgram, _) => None,
+            // `Primary` only reports an observation, which this program needs before it takes over.
+            (Decider::OldProgram, Request::Primary { .. }) => None,
+            (Decider::OldProgram, _) => {
+                Some(Answer::Refused("the old program still decides about nodes".to_owned()))
+            }
+            // The other program has a replication check of its own.
+            (Decider::NewProgram, Request::Report(_)) => Some(Answer::Done),
+            (Decider::NewProgram, _) => Some(self.forward_to_successor(request.clone(), by)),
+        }
+    }
+
+    /// Sends the new program the last node states that this one has decided.
+    pub(in crate::supervisor) fn hand_over_nodes(&self, states: NodeStates) {
         if let Some(successor) = &self.successor {
             // If the new program is gone, its closed link shows it.
             let _ = send_message(&successor.link, &UpgradeMessage::Nodes(states, 0));
         }
     }
 
-    /// Adopts the node states of the old program; from now on this program decides.
-    pub(super) fn inherit_nodes(&mut self, states: NodeStates) {
-        self.step_manager(Input::Import(states));
-        self.write_status_file();
-        self.send_states_to_predecessor();
-    }
-
-    /// Adopts the node states that the new program has decided.
-    pub(super) fn follow_successor(&mut self, states: NodeStates, hold: u64) {
-        if let Some(successor) = &mut self.successor {
-            successor.hold = (states.hold == QueryHold::Transactions).then_some(hold);
-        }
-        self.step_manager(Input::Import(states));
-    }
-
     /// Sends the node states to the old program.
-    pub(in crate::supervisor) fn send_states_to_predecessor(&self) {
+    pub(in crate::supervisor) fn send_states_to_predecessor(&self, manager: &Manager) {
         if let Some(predecessor) = &self.predecessor
             && self.service_owner != ServiceOwner::Old
         {
-            let states = self.failover.manager.node_states();
+            let states = manager.node_states();
             let (_, hold) = self.segment.pause.hold();
             // If the old program is gone, its closed link shows it; if it does not read, it is about to exit.
             let _ = send_message(&predecessor.link, &UpgradeMessage::Nodes(states, hold));
@@ -61,7 +62,7 @@ impl Supervisor {
     }
 
     /// Reports a node failure in a session of this program to the new one, which decides.
-    pub(in crate::supervisor) fn forward_to_successor(&self, request: Request, by: ProcessId) -> Answer {
+    fn forward_to_successor(&self, request: Request, by: ProcessId) -> Answer {
         let Request::Failed { node, reason, cause } = request else {
             return Answer::Refused("the program that has taken over decides about nodes".to_owned());
         };
