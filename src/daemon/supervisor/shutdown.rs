@@ -208,7 +208,7 @@ impl Shutdown {
     ) -> Progress {
         let Some(stopping) = &mut self.stopping else { return Progress::Nothing };
         // After an upgrade the old program lets its scripts finish, because only it gets their result.
-        let hears = upgrade.node_decider() == Decider::NewProgram && stopping.mode == StopMode::Smart;
+        let hears = upgrade.node_decider() == Decider::Successor && stopping.mode == StopMode::Smart;
         let are_scripts_over = !failover.scripts().any_running();
         // Not even SIGKILL ends a process that waits for a hanging disk.
         let may_save = stopping.save_deadline().is_none_or(|at| at > now);

@@ -185,7 +185,7 @@ impl Supervisor {
     /// Tells the manager when the open transactions have ended, and then how far the standby to promote is
     /// behind.
     fn check_planned_change(&mut self, is_drained: bool) {
-        if self.upgrade.node_decider() == Decider::NewProgram {
+        if self.upgrade.node_decider() == Decider::Successor {
             if is_drained {
                 self.upgrade.report_drained_hold();
             }

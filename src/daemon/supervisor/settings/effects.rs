@@ -104,7 +104,7 @@ impl Settings {
         manager: &Manager,
     ) -> Effect {
         // The old program of an upgrade gets all node states from the new one.
-        if self.is_detached(node) == is_detached || upgrade.node_decider() == Decider::NewProgram {
+        if self.is_detached(node) == is_detached || upgrade.node_decider() == Decider::Successor {
             return Effect::Complete;
         }
         let primary = manager.primary();
@@ -114,7 +114,7 @@ impl Settings {
         // A failed node is detached when it returns.
         let must_wait = is_detached && (stays || self.segment.nodes.get(node).status == NodeStatus::Down);
         // Before its takeover, a new program may not know the primary.
-        if must_wait || upgrade.node_decider() == Decider::OldProgram {
+        if must_wait || upgrade.node_decider() == Decider::Predecessor {
             return Effect::Postponed;
         }
         let (status, reason) = if is_detached {

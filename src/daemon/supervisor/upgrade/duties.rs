@@ -41,9 +41,9 @@ pub(in crate::supervisor) enum Duty {
 /// The program that decides about the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::supervisor) enum Decider {
-    OldProgram,
+    Predecessor,
     ThisProgram,
-    NewProgram,
+    Successor,
 }
 
 impl Upgrade {
@@ -63,9 +63,9 @@ impl Upgrade {
 
     pub(in crate::supervisor) fn node_decider(&self) -> Decider {
         match self.service_owner {
-            ServiceOwner::Old => Decider::OldProgram,
+            ServiceOwner::Old => Decider::Predecessor,
             ServiceOwner::Current => Decider::ThisProgram,
-            ServiceOwner::New => Decider::NewProgram,
+            ServiceOwner::New => Decider::Successor,
         }
     }
 

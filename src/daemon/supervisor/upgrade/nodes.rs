@@ -16,13 +16,13 @@ impl Upgrade {
         match (self.node_decider(), request) {
             (Decider::ThisProgram, _) => None,
             // `Primary` only reports an observation, which this program needs before it takes over.
-            (Decider::OldProgram, Request::Primary { .. }) => None,
-            (Decider::OldProgram, _) => {
+            (Decider::Predecessor, Request::Primary { .. }) => None,
+            (Decider::Predecessor, _) => {
                 Some(Answer::Refused("the old program still decides about nodes".to_owned()))
             }
             // The other program has a replication check of its own.
-            (Decider::NewProgram, Request::Report(_)) => Some(Answer::Done),
-            (Decider::NewProgram, _) => Some(self.forward_to_successor(request.clone(), by)),
+            (Decider::Successor, Request::Report(_)) => Some(Answer::Done),
+            (Decider::Successor, _) => Some(self.forward_to_successor(request.clone(), by)),
         }
     }
 
