@@ -198,3 +198,22 @@ fn failover_needs_no_superuser() {
     Client::connect(&balancer.target("postgres")).query("INSERT INTO t VALUES (1)").succeeded();
     wait_statuses(&balancer, ["down", "up", "up"]);
 }
+
+mod long {
+    use super::*;
+    use crate::harness::process;
+
+    /// Waits for the command's time limit of 20 s.
+    #[test]
+    fn hanging_server_restart_command_is_killed_with_its_children() {
+        let cluster = Cluster::private();
+        let dir = process::server_dir("restart");
+        let file = dir.path().join("pid");
+        let command = format!("'sleep 600 & echo $! >{}; wait'", file.display());
+        let balancer = start(without_scripts(&cluster).set("server_restart_command", &command));
+        let refused = tool(&balancer, "pcp_promote_node 1").err;
+        assert!(refused.contains("server_restart_command has not finished in time"), "{refused}");
+        let child = std::fs::read_to_string(&file).unwrap().trim().parse().unwrap();
+        wait::until_true("the end of the command's child", || !process::is_alive(child));
+    }
+}

@@ -1,5 +1,6 @@
 //! Runs shell commands of an operator in the background.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -117,16 +118,36 @@ pub fn has_processes(pid: ProcessId) -> bool {
 /// Ignores zombies, which stay in the group forever in a container without an init process.
 fn has_live_process(group: ProcessId) -> bool {
     // On systems without /proc, zombies count until they are reaped.
-    let Ok(processes) = std::fs::read_dir("/proc") else { return true };
-    processes.flatten().any(|process| {
+    live_processes(group).is_none_or(|mut processes| processes.next().is_some())
+}
+
+/// Returns the processes of a group, without zombies; `None` on systems without /proc.
+fn live_processes(group: ProcessId) -> Option<impl Iterator<Item = ProcessId>> {
+    let processes = std::fs::read_dir("/proc").ok()?;
+    Some(processes.flatten().filter_map(move |process| {
+        let pid = process.file_name().to_str()?.parse().ok()?;
         // "PID (name) STATE PARENT GROUP …". The name may contain any character, so the rest is searched
         // behind its end.
         let stat = std::fs::read_to_string(process.path().join("stat")).unwrap_or_default();
         let mut words = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
         let state = words.next();
         let of = words.nth(1);
-        of.and_then(|of| of.parse().ok()) == Some(group) && !matches!(state, Some("Z" | "X"))
-    })
+        let is_live = !matches!(state, Some("Z" | "X"));
+        (is_live && of?.parse() == Ok(group)).then_some(pid)
+    }))
+}
+
+/// Kills all that a task of [`fork`] has started in its process group, but not the task itself. Does nothing on systems without
+/// /proc.
+pub fn kill_rest_of_task() {
+    let task = process::own_id();
+    let mut signalled = BTreeSet::from([task]);
+    // A process may fork between the search and its signal, so the search is repeated.
+    while let Some(pid) = live_processes(task).and_then(|mut all| all.find(|pid| !signalled.contains(pid))) {
+        // This fails if the process has just ended, or belongs to another user, as after `sudo`.
+        let _ = process::send_signal(pid, Signal::SIGKILL);
+        signalled.insert(pid);
+    }
 }
 
 /// Quotes a text as one word of a command line.
@@ -164,6 +185,21 @@ mod tests {
         assert!(OFlag::from_bits_retain(fcntl(&shell.output, F_GETFL).unwrap()).contains(OFlag::O_NONBLOCK));
         let pid = Pid::from_raw(shell.pid);
         assert_eq!(all(shell), ("/bin/sh\nerr\n".to_owned(), WaitStatus::Exited(pid, 7)));
+    }
+
+    #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+    fn task_kills_its_grandchildren_and_goes_on() {
+        let task = fork(|output| {
+            // The subshell ends at once, so its child has no parent in the group.
+            let started = Command::new("/bin/sh").args(["-c", "(sleep 600 &)"]).stdout(output).status();
+            kill_rest_of_task();
+            if started.is_ok() { 7 } else { 1 }
+        })
+        .unwrap();
+        let pid = Pid::from_raw(task.pid);
+        // The end of the pipe shows that the sleeping process has exited.
+        assert_eq!(all(task), (String::new(), WaitStatus::Exited(pid, 7)));
     }
 
     #[test]

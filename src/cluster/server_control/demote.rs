@@ -18,7 +18,7 @@ use super::{
 };
 use auth::pgclient::client::{Client, ClientError};
 use auth::pgclient::conninfo::Fence;
-use base::sys::shell::quote_word;
+use base::sys::shell::{self, quote_word};
 use base::types::NodeId;
 
 /// Time limit for `CHECKPOINT`. It is generous, because otherwise the stop of the primary would have to write the same
@@ -149,16 +149,18 @@ impl ServerControl {
         let failed = |error: std::io::Error| format!("server_restart_command: {error}");
         let output = self.output.try_clone().map_err(failed)?;
         let errors = self.output.try_clone().map_err(failed)?;
-        let mut shell = Command::new("/bin/sh");
-        shell.arg("-c").arg(line).stdin(Stdio::null()).stdout(output).stderr(errors);
-        let mut child = shell.spawn().map_err(failed)?;
+        let mut command = Command::new("/bin/sh");
+        command.arg("-c").arg(line).stdin(Stdio::null()).stdout(output).stderr(errors);
+        let mut child = command.spawn().map_err(failed)?;
         let until = Instant::now() + STOP_LIMIT;
         loop {
             match child.try_wait().map_err(failed)? {
                 Some(status) if status.success() => return Ok(()),
                 Some(status) => return Err(format!("server_restart_command failed: {status}")),
                 None if Instant::now() >= until => {
+                    // An `ssh` that outlived its shell could restart the server when it is the primary again.
                     let _ = child.kill();
+                    shell::kill_rest_of_task();
                     return Err("server_restart_command has not finished in time".to_owned());
                 }
                 None => thread::sleep(POLL_INTERVAL),
