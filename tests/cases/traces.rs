@@ -73,6 +73,26 @@ fn rejected_spans_are_counted_and_delay_no_statement() {
 }
 
 #[test]
+fn spans_that_a_successful_response_rejects_count_as_dropped() {
+    let responses = [
+        r#"{"partialSuccess": {"rejectedSpans": "1", "errorMessage": "too old"}}"#,
+        r#"{"partialSuccess": {"rejectedSpans": 9}}"#,
+        r#"{"partialSuccess": {"rejectedSpans": "0", "errorMessage": "only a warning"}}"#,
+    ]
+    .into_iter();
+    let responses = std::sync::Mutex::new(responses);
+    let collector =
+        FakeApiServer::start(move |_| (200, responses.lock().unwrap().next().unwrap().to_owned()));
+    let balancer = start(|conf| with_collector(conf, collector.port, "1"));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    for counts in [[0.0, 1.0], [0.0, 2.0], [1.0, 2.0]] {
+        client.query("SELECT 1").succeeded();
+        wait::until_equal(counts, || span_counts(&balancer));
+    }
+    balancer.wait_log("the collector has rejected 1 of 1 spans: too old");
+}
+
+#[test]
 fn statement_that_was_not_parsed_is_sent_without_its_text() {
     let collector = FakeApiServer::start(|_| (200, "{}".to_owned()));
     let balancer = start(|conf| with_collector(conf, collector.port, "1"));

@@ -31,6 +31,25 @@ pub(super) fn request(spans: &[Box<Span>], host: &str, nodes: &[ServerAddress]) 
     .to_string()
 }
 
+/// The part of an export that a collector has not accepted. OTLP forbids sending it again.
+pub(super) struct Rejection {
+    pub(super) spans: u64,
+    pub(super) reason: String,
+}
+
+/// Reads the field `partialSuccess` of a successful response. Returns `None` if all spans were accepted.
+pub(super) fn rejection(response: &[u8]) -> Option<Rejection> {
+    let response: Value = serde_json::from_slice(response).ok()?;
+    let partial = response.get("partialSuccess")?;
+    // The JSON form of Protobuf writes a 64-bit integer as a string, but also allows a number.
+    let spans = match partial.get("rejectedSpans")? {
+        Value::String(digits) => digits.parse().ok()?,
+        number => number.as_u64()?,
+    };
+    let reason = partial.get("errorMessage").and_then(Value::as_str).unwrap_or("no reason given");
+    (spans > 0).then(|| Rejection { spans, reason: reason.to_owned() })
+}
+
 fn encode(span: &Span, nodes: &[ServerAddress]) -> Value {
     let statement = sql::without_literals(&String::from_utf8_lossy(&span.text));
     let command = statement.split(|letter: char| !letter.is_ascii_alphabetic()).next();

@@ -8,7 +8,7 @@ use ureq::tls::RootCerts;
 use ureq::{Agent, Proxy};
 
 use super::Span;
-use super::otlp;
+use super::otlp::{self, Rejection};
 use base::http_client;
 use base::net::ServerAddress;
 use state::config::Config;
@@ -22,6 +22,9 @@ const EXPORT_DELAY: Duration = Duration::from_secs(1);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum size of a response in bytes.
+const MAX_RESPONSE_SIZE: u64 = 1 << 20;
+
 /// Pauses before an export is sent again. Then it is dropped.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
 
@@ -33,7 +36,7 @@ pub(super) struct Exporter {
     host: String,
     nodes: Vec<ServerAddress>,
     segment: Segment,
-    /// The last export was dropped; this is logged only once.
+    /// Spans of the last export were dropped; this is logged only once.
     is_failing: bool,
 }
 
@@ -105,29 +108,44 @@ impl Exporter {
         }
         let count = export.len() as u64;
         match sent {
-            Ok(()) => {
+            Ok(None) => {
                 self.segment.failures.count_spans(count, 0);
                 if std::mem::take(&mut self.is_failing) {
                     base::log!(Log, "traces are sent to {} again", self.url);
                 }
             }
+            Ok(Some(Rejection { spans, reason })) => {
+                let rejected = spans.min(count);
+                self.segment.failures.count_spans(count - rejected, rejected);
+                self.log_failure(&format!(
+                    "the collector has rejected {rejected} of {count} spans: {reason:.200}"
+                ));
+            }
             Err(error) => {
                 self.segment.failures.count_spans(0, count);
-                if !std::mem::replace(&mut self.is_failing, true) {
-                    base::log!(Warning, "could not send traces to {}: {}", self.url, error.text);
-                }
+                self.log_failure(&error.text);
             }
         }
     }
 
-    fn send(&self, body: &str) -> Result<(), SendError> {
+    fn log_failure(&mut self, reason: &str) {
+        if !std::mem::replace(&mut self.is_failing, true) {
+            base::log!(Warning, "could not send traces to {}: {reason}", self.url);
+        }
+    }
+
+    fn send(&self, body: &str) -> Result<Option<Rejection>, SendError> {
         let mut request = self.agent.post(&self.url).content_type("application/json");
         for (name, value) in &self.headers {
             request = request.header(name, value);
         }
         match request.send(body) {
-            Ok(response) => match response.status().as_u16() {
-                200..=299 => Ok(()),
+            Ok(mut response) => match response.status().as_u16() {
+                200..=299 => {
+                    // The status says that the export has arrived, so it is not repeated if the body is unreadable.
+                    let body = response.body_mut().with_config().limit(MAX_RESPONSE_SIZE).read_to_vec();
+                    Ok(otlp::rejection(&body.unwrap_or_default()))
+                }
                 status => Err(SendError {
                     text: format!("status {status}"),
                     is_temporary: matches!(status, 429 | 502 | 503 | 504),
