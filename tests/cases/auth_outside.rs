@@ -322,6 +322,35 @@ mod interop {
 
     /// All clients are in one worker.
     #[test]
+    fn ldap_filter_and_tls_settings_are_those_of_libldap() {
+        let slapd = Slapd::start_with_client_certificates();
+        let hba = format!(
+            "host all all all ldap ldapserver=127.0.0.1 ldapport={} ldaptls=1 ldapbasedn=dc=test \
+             ldapsearchfilter=\"(& (uid=$username) (| (sn=alice) (sn=star\\*user)) )\"\n",
+            slapd.port
+        );
+        let home = slapd.dir.path().display();
+        let balancer = Balancer::start_with_launcher(conf(), |dir| {
+            process::write(&dir.join("pool_hba.conf"), &hba);
+            vec!["env".to_owned(), format!("HOME={home}"), format!("LDAPCONF={home}/ldap.conf")]
+        });
+        let write = |name: &str, text: String| process::write(&slapd.dir.path().join(name), text);
+        write(".ldaprc", format!("TLS_CERT {home}/cert.pem\nTLS_KEY {home}/key.pem\n"));
+        write("ldap.conf", format!("TLS_CACERT {home}/missing.pem\n"));
+        assert_refused(&balancer, "alice", "alice_secret", "LDAP authentication failed");
+        balancer.wait_log("missing.pem\": No such file or directory");
+        for line in [format!("TLS_CACERT {home}/cert.pem"), format!("TLS_CACERTDIR {home}")] {
+            write("ldap.conf", line);
+            assert_accepted(&balancer, "alice", "alice_secret");
+        }
+        assert_refused(&balancer, "scram_user", "scram_user_secret", "LDAP authentication failed");
+        balancer.wait_log("LDAP user \"scram_user\" does not exist");
+        write("ldap.conf", "TLS_REQCERT never".to_owned());
+        assert_accepted(&balancer, "alice", "alice_secret");
+        balancer.wait_log("the certificates of LDAP servers are not verified");
+    }
+
+    #[test]
     fn hung_ldap_server_delays_only_waiting_clients() {
         let slapd = Slapd::start();
         let balancer = start(

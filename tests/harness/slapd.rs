@@ -27,6 +27,15 @@ impl Slapd {
 
     /// Starts a server with further users.
     pub(crate) fn start_with(users: &[String]) -> Slapd {
+        Slapd::start_configured(users, "")
+    }
+
+    /// Starts a server that demands its own certificate from TLS clients, too.
+    pub(crate) fn start_with_client_certificates() -> Slapd {
+        Slapd::start_configured(&[], "TLSVerifyClient demand\n")
+    }
+
+    fn start_configured(users: &[String], lines: &str) -> Slapd {
         super::tier::require_interop();
         let dir = process::server_dir("slapd");
         let path = dir.path().display().to_string();
@@ -37,6 +46,7 @@ impl Slapd {
             format!(
                 "include /etc/ldap/schema/core.schema\n\
                  TLSCertificateFile {path}/cert.pem\nTLSCertificateKeyFile {path}/key.pem\n\
+                 TLSCACertificateFile {path}/cert.pem\n{lines}\
                  access to attrs=userPassword by anonymous auth by * none\naccess to * by * read\n\
                  database ldif\nsuffix dc=test\ndirectory {path}\n"
             ),

@@ -7,6 +7,7 @@ use ldap3::{
     LdapConn, LdapConnSettings, LdapError, LdapResult, SearchEntry, SearchOptions, SearchResult, ldap_escape,
 };
 
+use super::ldap_conf::LdapConf;
 use crate::hba::{DnLookup, Ldap, Scope, Servers};
 use base::sys::{dns, random};
 
@@ -65,16 +66,20 @@ fn servers(options: &Ldap) -> Result<Vec<String>, String> {
 }
 
 fn log_in(options: &Ldap, server: &str, user: &str, password: &str) -> Result<(), Failure> {
-    let settings = LdapConnSettings::new().set_conn_timeout(STEP_TIMEOUT).set_starttls(options.start_tls);
+    let mut settings = LdapConnSettings::new().set_conn_timeout(STEP_TIMEOUT).set_starttls(options.start_tls);
+    let mut hint = String::new();
+    if options.is_ldaps || options.start_tls {
+        // The OpenSSL error, such as an untrusted certificate, may surface only as a broken pipe.
+        let mut hints =
+            vec!["if it is reachable, check its certificate and TLS_CACERT in ldap.conf".to_owned()];
+        let connector = LdapConf::read(|name| std::env::var(name).ok())
+            .connector(&mut hints)
+            .map_err(|error| Failure::Refused(format!("could not set up TLS for LDAP: {error}")))?;
+        settings = settings.set_connector(connector);
+        hint = format!(" ({})", hints.join("; "));
+    }
     let scheme = if options.is_ldaps { "ldaps" } else { "ldap" };
     let unavailable = |error: LdapError| {
-        // The OpenSSL error, such as an untrusted certificate, may surface only as a broken pipe.
-        let tls = options.is_ldaps || options.start_tls;
-        let hint = if tls {
-            " (if it is reachable, check its certificate and this host's trusted certificates)"
-        } else {
-            ""
-        };
         Failure::Unavailable(format!("could not connect to LDAP server \"{server}\": {error}{hint}"))
     };
     let mut ldap = LdapConn::with_settings(settings, &format!("{scheme}://{server}")).map_err(unavailable)?;

@@ -5,6 +5,8 @@
 
 #[cfg(feature = "ldap")]
 mod ldap;
+#[cfg(feature = "ldap")]
+mod ldap_conf;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, ToSocketAddrs};

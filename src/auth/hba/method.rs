@@ -8,9 +8,9 @@ use zeroize::Zeroizing;
 
 use super::gss::Gss;
 use super::ident::{self, Map};
-use super::ldap_url;
 use super::oauth::{self, OAuth};
 use super::token::{Field, Token};
+use super::{ldap_filter, ldap_url};
 
 /// Authentication method of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -312,7 +312,7 @@ impl Options {
             DnLookup::Search {
                 base,
                 scope: self.scope.unwrap_or(Scope::Subtree),
-                filter,
+                filter: ldap_filter::normalize(&filter)?,
                 bind_dn: self.bind_dn.unwrap_or_default(),
                 bind_password: self.bind_password.unwrap_or_default(),
             }

@@ -17,6 +17,7 @@ mod bypass;
 mod gss;
 mod ident;
 mod include;
+mod ldap_filter;
 mod ldap_url;
 mod method;
 mod oauth;
@@ -465,6 +466,7 @@ mod tests {
             ("ldap ldapserver=h ldapprefix=a ldapbasedn=b", mixed),
             ("ldap ldapprefix=a ldapurl=ldap://h/b", mixed),
             ("ldap ldapserver=h", none),
+            ("ldap ldapserver=h ldapbasedn=b ldapsearchfilter=(a=b", "invalid LDAP search filter \"(a=b\""),
             (
                 "ldap ldapserver=h ldapbasedn=b ldapsearchattribute=c ldapsearchfilter=d",
                 "cannot use ldapsearchattribute together with ldapsearchfilter",
