@@ -3,6 +3,7 @@
 
 mod broker;
 mod flood;
+mod limits;
 mod names;
 
 use std::collections::BTreeSet;

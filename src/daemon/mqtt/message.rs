@@ -255,13 +255,21 @@ pub(crate) fn missed_message(cluster: &ClusterInfo, ring: Ring, missed: u64, at:
     message(cluster, &topic::MISSED, "", &missed)
 }
 
-/// Messages at the start of a broker connection: "online", and all retained topics.
-///
-/// Retained messages may be outdated. The first message is sent before the queued ones, the others after
-/// them.
-pub(crate) fn connect_messages(cluster: &ClusterInfo, at: SystemTime) -> (Message, Vec<Message>) {
+/// Returns the retained topics of all nodes. `removed`: former nodes, whose retained messages an empty payload deletes.
+pub(crate) fn snapshot_messages(
+    cluster: &ClusterInfo,
+    removed: &[usize],
+    reason: &str,
+    at: SystemTime,
+) -> Vec<Message> {
     let mut all = Vec::new();
     if cluster.node_status {
+        for id in removed {
+            for topic in [&topic::NODE_STATUS, &topic::NODE_ROLE] {
+                let topic = cluster.names.topic(topic.address, &id.to_string());
+                all.push(Message { topic, payload: Vec::new(), retained: true });
+            }
+        }
         let snapshot = NodeStatusChange {
             event: "snapshot",
             id: 0,
@@ -269,7 +277,7 @@ pub(crate) fn connect_messages(cluster: &ClusterInfo, at: SystemTime) -> (Messag
             node_id: None,
             old_status: String::new(),
             new_status: String::new(),
-            reason: "connected to the broker".to_owned(),
+            reason: reason.to_owned(),
             health_score: None,
             nodes: states(cluster, at),
         };
@@ -281,13 +289,18 @@ pub(crate) fn connect_messages(cluster: &ClusterInfo, at: SystemTime) -> (Messag
                 node_id: info.id,
                 role: info.role.to_owned(),
                 old_role: String::new(),
-                reason: "connected to the broker".to_owned(),
+                reason: reason.to_owned(),
                 timestamp: clock::to_unix_seconds(at),
             };
             all.push(message(cluster, &topic::NODE_ROLE, &id, &role));
         }
     }
-    (status_message(cluster, "online"), all)
+    all
+}
+
+/// First message of a connection.
+pub(crate) fn online_message(cluster: &ClusterInfo) -> Message {
+    status_message(cluster, "online")
 }
 
 /// Last will: the broker publishes it when the connection breaks.
@@ -446,7 +459,7 @@ mod tests {
         ] {
             assert_eq!(topics(&messages(&row(kind, "", "", [0; 6]), &quiet)), left);
         }
-        assert!(connect_messages(&quiet, clock::from_unix_seconds(0)).1.is_empty());
+        assert!(snapshot_messages(&quiet, &[1], "", SystemTime::now()).is_empty());
     }
 
     #[test]

@@ -20,6 +20,8 @@ pub use asyncapi::document;
 pub(crate) use backoff::Backoff;
 pub use cluster_info::{ClusterInfo, NodeInfo};
 pub use message::{Message, messages};
-pub(crate) use message::{clusters_message, connect_messages, disconnect_message, last_will, missed_message};
+pub(crate) use message::{
+    clusters_message, disconnect_message, last_will, missed_message, online_message, snapshot_messages,
+};
 pub use outage::Outage;
 pub use queue::{Entry, Queue};

@@ -66,6 +66,18 @@ impl Queue {
         self.shrink();
     }
 
+    /// Inserts a message behind the first one.
+    pub(crate) fn push_second(&mut self, entry: Entry) {
+        self.readings += usize::from(entry.is_reading());
+        self.entries.insert(self.entries.len().min(1), entry);
+        self.shrink();
+    }
+
+    /// Removes the retained messages that belong to no event, before newer ones are queued. They do not count as dropped.
+    pub(crate) fn remove_snapshots(&mut self) {
+        self.entries.retain(|entry| entry.event.is_some() || !entry.message.retained);
+    }
+
     pub fn pop(&mut self) -> Option<Entry> {
         let entry = self.entries.pop_front()?;
         self.readings -= usize::from(entry.is_reading());

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use paho_mqtt::{
     AsyncClient, ConnectOptions, ConnectOptionsBuilder, ConnectToken, CreateOptions, CreateOptionsBuilder,
-    DeliveryToken, Error, PersistenceType, PropertyCode, QoS, SslOptionsBuilder,
+    DeliveryToken, Error, PersistenceType, PropertyCode, QoS, ReasonCode, SslOptionsBuilder,
 };
 
+use super::limits::{Limits, Refusal, Retain};
 use crate::mqtt::Message;
 use crate::service;
 use state::config::{Broker, Config, MqttVersion};
@@ -95,7 +96,7 @@ impl BrokerSettings {
     ///
     /// # Errors
     /// If a file cannot be read.
-    pub fn connect_options(&self, will: Option<&Message>) -> Result<ConnectOptions, String> {
+    pub fn connect_options(&self, will: Option<paho_mqtt::Message>) -> Result<ConnectOptions, String> {
         let mut options = ConnectOptionsBuilder::with_mqtt_version(self.raw_version());
         options.keep_alive_interval(self.keep_alive).connect_timeout(self.limit).max_inflight(100);
         match self.version {
@@ -106,7 +107,7 @@ impl BrokerSettings {
             MqttVersion::V5 => options.clean_start(true),
         };
         if let Some(will) = will {
-            options.will_message(to_paho_message(will, self.qos));
+            options.will_message(will);
         }
         if !self.username.is_empty() {
             options.user_name(self.username.clone());
@@ -151,23 +152,25 @@ impl BrokerSettings {
                  host or mqtt_tls_ca_file, or it rejected the client certificate"
                     .to_owned()
             }
-            Error::TcpTlsConnectFailure | Error::TcpConnectCompletionFailure => "connection refused".to_owned(),
+            Error::TcpTlsConnectFailure => "connection refused".to_owned(),
             Error::TcpConnectTimeout => "connection timed out".to_owned(),
             // The library reports nothing else if the broker closes the connection during the handshake.
-            Error::Failure if self.broker.tls => "the broker closed the connection during the handshake, or TLS failed".to_owned(),
-            Error::Failure => "the broker closed the connection during the handshake".to_owned(),
+            Error::Failure | Error::TcpConnectCompletionFailure if self.broker.tls => {
+                "the broker closed the connection during the handshake, or TLS failed".to_owned()
+            }
+            Error::Failure | Error::TcpConnectCompletionFailure => "the broker closed the connection during the handshake".to_owned(),
             other => other.to_string(),
         }
     }
 }
 
-fn to_paho_message(message: &Message, qos: i32) -> paho_mqtt::Message {
+fn to_paho_message(message: &Message, qos: i32, may_retain: bool) -> paho_mqtt::Message {
     let qos = match qos {
         0 => QoS::AtMostOnce,
         1 => QoS::AtLeastOnce,
         _ => QoS::ExactlyOnce,
     };
-    if message.retained {
+    if message.retained && may_retain {
         paho_mqtt::Message::new_retained(message.topic.as_str(), message.payload.as_slice(), qos)
     } else {
         paho_mqtt::Message::new(message.topic.as_str(), message.payload.as_slice(), qos)
@@ -224,23 +227,48 @@ impl BrokerConnection {
     }
 
     /// Starts to connect.
-    pub(super) fn connect(&mut self, will: &Message) -> Result<(), String> {
+    pub(super) fn connect(&mut self, will: &Message, limits: &Limits) -> Result<(), String> {
+        let will = to_paho_message(will, limits.qos, limits.retain == Retain::Available);
         let options = self.settings.connect_options(Some(will))?;
         self.is_lost.store(false, Ordering::Release);
         self.connecting = Some(self.client.connect(options));
         Ok(())
     }
 
-    /// Result of connecting; `None` while in progress, `Ok(true)` if the previous session continues.
-    pub(super) fn poll_connect(&mut self) -> Option<Result<bool, String>> {
+    /// Result of connecting; `None` while in progress, `Ok(true)` if the previous session continues. Updates `limits` with what the
+    /// answer tells about them.
+    pub(super) fn poll_connect(&mut self, limits: &mut Limits) -> Option<Result<bool, String>> {
         let token = self.connecting.as_mut()?;
         let waker = Arc::new(ServiceWaker).into();
         let Poll::Ready(result) = Pin::new(token).poll(&mut Context::from_waker(&waker)) else { return None };
         self.connecting = None;
         Some(match result {
-            Ok(response) => Ok(response.connect_response().is_some_and(|response| response.session_present)),
-            Err(error) => Err(self.settings.describe_error(&error)),
+            Ok(response) => {
+                // Paho itself obeys the other two limits, Receive Maximum and Server Keep Alive.
+                let property = |code| response.properties().get_int(code);
+                limits.qos = limits.qos.min(property(PropertyCode::MaximumQos).unwrap_or(2));
+                limits.max_packet_size = property(PropertyCode::MaximumPacketSize).map(i32::cast_unsigned);
+                if property(PropertyCode::RetainAvailable) == Some(0) {
+                    limits.retain = Retain::Unavailable;
+                }
+                Ok(response.connect_response().is_some_and(|response| response.session_present))
+            }
+            Err(error) => {
+                *limits = limits.after_refusal(self.classify(&error), self.settings.qos);
+                Err(self.settings.describe_error(&error))
+            }
         })
+    }
+
+    fn classify(&self, error: &Error) -> Refusal {
+        match error {
+            Error::ReasonCode(ReasonCode::RetainNotSupported, _) => Refusal::RetainedWill,
+            Error::ReasonCode(ReasonCode::QosNotSupported, _) => Refusal::QosOfWill,
+            Error::TcpConnectCompletionFailure if self.settings.version == MqttVersion::V3_1_1 => {
+                Refusal::Unexplained
+            }
+            _ => Refusal::Other,
+        }
     }
 
     pub(super) fn is_lost(&self) -> bool {
@@ -248,8 +276,9 @@ impl BrokerConnection {
     }
 
     /// Sends a message; `None` if there is no connection.
-    pub(super) fn publish(&self, message: &Message) -> Option<DeliveryToken> {
-        self.client.try_publish(to_paho_message(message, self.settings.qos)).ok()
+    pub(super) fn publish(&self, message: &Message, limits: &Limits) -> Option<DeliveryToken> {
+        let may_retain = limits.retain != Retain::Unavailable;
+        self.client.try_publish(to_paho_message(message, limits.qos, may_retain)).ok()
     }
 
     /// Result of a message; `None` if it is still pending.

@@ -1,11 +1,13 @@
 //! The MQTT process: reads events from shared memory and publishes them to a broker.
 //!
 //! A thin layer: `daemon::mqtt` decides which messages an event produces, which are queued, and what is logged
-//! during an outage. The Eclipse Paho client has threads of its own, so it is created after the fork and only
-//! here. No other process waits for this one.
+//! during an outage. `limits` and `suspects` decide what this broker can take. The Eclipse Paho client has threads of its own,
+//! so it is created after the fork and only here. No other process waits for this one.
 
 pub mod connection;
+mod limits;
 mod publisher;
+mod suspects;
 
 use std::ops::DerefMut;
 use std::time::{Duration, Instant};

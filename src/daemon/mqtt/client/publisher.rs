@@ -1,19 +1,22 @@
 //! Publishes events: reads the rings in shared memory, queues messages and reconnects to the broker.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant, SystemTime};
 
 use paho_mqtt::DeliveryToken;
 
 use super::connection::{BrokerConnection, BrokerSettings, DeliveryResult};
+use super::limits::{Limits, Retain};
+use super::suspects::Suspects;
 use crate::mqtt::{
-    Backoff, ClusterInfo, Entry, Message, Outage, Queue, clusters_message, connect_messages,
-    disconnect_message, last_will, messages, missed_message,
+    Backoff, ClusterInfo, Entry, Outage, Queue, clusters_message, disconnect_message, last_will, messages,
+    missed_message, online_message, snapshot_messages,
 };
 use crate::supervisor::SLOW_CHECK;
 use admin::{AccessLevel, Context};
 use base::log;
 use base::sys::clock;
+use base::types::NodeId;
 use state::config::Config;
 use state::config::mqtt_topics::TopicNames;
 use state::shm::{MqttRow, Ring, Segment};
@@ -58,6 +61,12 @@ pub struct Publisher {
     state: State,
     backoff: Backoff,
     outage: Outage,
+    limits: Limits,
+    /// The last warnings about the limits.
+    logged_limits: Vec<String>,
+    suspects: Suspects,
+    /// The nodes for which the broker may have retained messages.
+    known_nodes: BTreeSet<NodeId>,
     /// Row in shared memory, as last written.
     row: MqttRow,
     /// Messages dropped by earlier MQTT processes.
@@ -70,7 +79,16 @@ impl Publisher {
     /// Continues at the event where the previous MQTT process stopped.
     pub fn new(segment: Segment, config: Config) -> Publisher {
         let row = segment.mqtt.get();
+        // The row of a removed node keeps its reason, so we also know of removals that an earlier process may have missed.
+        let was_used = |id: &NodeId| !segment.nodes.get(*id).reason.as_str().is_empty();
         Publisher {
+            known_nodes: (0..segment.sizes().nodes)
+                .filter(was_used)
+                .chain(config.node_addresses().into_keys())
+                .collect(),
+            limits: Limits::none(BrokerSettings::configured(&config).qos),
+            logged_limits: Vec::new(),
+            suspects: Suspects::default(),
             queue: Queue::new(usize::try_from(config.mqtt_queue_size).unwrap_or(usize::MAX)),
             read: row.seen,
             dropped_before: row.dropped,
@@ -112,7 +130,14 @@ impl Publisher {
             return false;
         }
         self.queue.resize(usize::try_from(config.mqtt_queue_size).unwrap_or(usize::MAX));
+        let has_other_nodes = config.node_addresses() != self.config.node_addresses();
         self.config = config;
+        self.known_nodes.extend(self.config.node_addresses().into_keys());
+        if has_other_nodes {
+            // Earlier events must not overwrite the snapshot.
+            self.read_events();
+            self.queue_snapshot("the list of nodes has changed");
+        }
         self.queue_clusters();
         true
     }
@@ -140,7 +165,8 @@ impl Publisher {
     }
 
     fn publish_disconnect(&mut self, link: &BrokerConnection, until: Instant) {
-        let mut token = link.publish(&disconnect_message(&ClusterInfo::from_config(&self.config)));
+        let mut token =
+            link.publish(&disconnect_message(&ClusterInfo::from_config(&self.config)), &self.limits);
         while let Some(waiting) = token.as_mut()
             && Instant::now() < until
             && !link.is_lost()
@@ -201,22 +227,35 @@ impl Publisher {
                 }
             }
             State::Disconnected(_) => {}
-            State::Connecting => match self.link.as_mut().and_then(BrokerConnection::poll_connect) {
-                None => {}
-                Some(Ok(has_session)) => self.on_connected(now, has_session),
-                Some(Err(reason)) => self.failed(now, Duration::ZERO, &reason),
-            },
+            State::Connecting => {
+                match self.link.as_mut().and_then(|link| link.poll_connect(&mut self.limits)) {
+                    None => {}
+                    Some(Ok(has_session)) => self.on_connected(now, has_session),
+                    Some(Err(reason)) => self.failed(now, Duration::ZERO, &reason),
+                }
+            }
             State::Connected(since) if self.link.as_ref().is_none_or(BrokerConnection::is_lost) => {
                 self.process_deliveries();
-                if !self.has_persistent_session() {
+                let lasted = now.saturating_duration_since(since);
+                let is_given_up = self.suspects.on_loss(now);
+                let former_limits = self.limits;
+                self.limits = former_limits.after_loss(lasted, self.wanted_qos());
+                // In a persistent session the library itself sends the unanswered message again, exactly as it was.
+                let is_unwanted = is_given_up
+                    || (former_limits.retain, self.limits.retain) == (Retain::Doubted, Retain::Unavailable);
+                if is_unwanted || !self.has_persistent_session() {
                     self.requeue_inflight();
                     // Otherwise the library would resend its unsent messages first.
                     self.link = None;
                 }
-                self.failed(now, now.saturating_duration_since(since), "the connection was lost");
+                self.failed(now, lasted, "the connection was lost");
             }
             State::Connected(_) => {}
         }
+    }
+
+    fn wanted_qos(&self) -> i32 {
+        i32::try_from(self.config.mqtt_qos).unwrap_or(0)
     }
 
     fn has_persistent_session(&self) -> bool {
@@ -228,7 +267,7 @@ impl Publisher {
             Some(link) => link,
             none => none.insert(BrokerConnection::new(BrokerSettings::configured(&self.config))?),
         };
-        link.connect(&last_will(&ClusterInfo::from_config(&self.config)))?;
+        link.connect(&last_will(&ClusterInfo::from_config(&self.config)), &self.limits)?;
         self.state = State::Connecting;
         Ok(())
     }
@@ -249,13 +288,39 @@ impl Publisher {
         if self.outage.should_log_connected() {
             log!(Log, "connected to MQTT broker {}", self.config.broker().address());
         }
-        let (first, others) = connect_messages(&self.cluster_info(), SystemTime::now());
-        let entry = |message: Message| Entry { message, event: None, is_last: false };
-        self.queue.push_first(entry(first));
-        for message in others {
-            self.queue.push(entry(message));
-        }
+        self.log_limits();
+
+        // The broker may have lost its retained messages. Those of queued events are older, so the snapshot follows them.
+        self.queue.remove_snapshots();
+        self.queue_snapshot("connected to the broker");
         self.queue_clusters();
+        let online = Entry {
+            message: online_message(&ClusterInfo::from_config(&self.config)),
+            event: None,
+            is_last: false,
+        };
+        if self.suspects.may_be_status() {
+            self.queue.push_second(online);
+        } else {
+            self.queue.push_first(online);
+        }
+    }
+
+    fn log_limits(&mut self) {
+        let warnings = self.limits.warnings(self.wanted_qos());
+        for warning in warnings.iter().filter(|warning| !self.logged_limits.contains(warning)) {
+            log!(Warning, "{warning}");
+        }
+        self.logged_limits = warnings;
+    }
+
+    fn queue_snapshot(&mut self, reason: &str) {
+        let configured = self.config.node_addresses();
+        let removed: Vec<_> =
+            self.known_nodes.iter().copied().filter(|id| !configured.contains_key(id)).collect();
+        for message in snapshot_messages(&self.cluster_info(), &removed, reason, SystemTime::now()) {
+            self.queue.push(Entry { message, event: None, is_last: false });
+        }
     }
 
     fn queue_clusters(&mut self) {
@@ -281,9 +346,17 @@ impl Publisher {
         let limit = if self.config.mqtt_qos == 0 { MAX_INFLIGHT } else { 1 };
         while matches!(self.state, State::Connected(_)) && self.inflight.len() < limit {
             let Some(entry) = self.queue.pop() else { return };
+            if let Err(reason) =
+                self.limits.check_size(&entry.message).and_then(|()| self.suspects.check(&entry.message, now))
+            {
+                self.count_refusal(reason);
+                self.finish(&entry);
+                continue;
+            }
             let Some(link) = &self.link else { return };
-            match link.publish(&entry.message) {
+            match link.publish(&entry.message, &self.limits) {
                 Some(token) => {
+                    self.suspects.on_sent(&entry.message);
                     self.inflight.push_back(InflightMessage { entry, token });
                     // The first poll makes the library wake us when the result arrives.
                     self.process_deliveries();
@@ -309,20 +382,28 @@ impl Publisher {
             match link.poll_delivery(&mut message.token) {
                 None => return,
                 Some(DeliveryResult::Accepted) => self.row.published += 1,
-                Some(DeliveryResult::Refused(reason)) => {
-                    self.row.refused += 1;
-                    self.refusal = reason;
-                }
+                Some(DeliveryResult::Refused(reason)) => self.count_refusal(reason),
                 // The connection is about to be lost, so all unacknowledged messages are sent again.
                 Some(DeliveryResult::Unknown) => return self.requeue_inflight(),
             }
             let Some(InflightMessage { entry, .. }) = self.inflight.pop_front() else { return };
-            if let Some((ring, number)) = entry.event
-                && entry.is_last
-                && let Some(seen) = self.row.seen.get_mut(ring as usize)
-            {
-                *seen = number;
-            }
+            self.suspects.on_answer(&entry.message);
+            self.finish(&entry);
+        }
+    }
+
+    fn count_refusal(&mut self, reason: String) {
+        self.row.refused += 1;
+        self.refusal = reason;
+    }
+
+    /// Notes that a message is settled, so that the next MQTT process does not repeat its event.
+    fn finish(&mut self, entry: &Entry) {
+        if let Some((ring, number)) = entry.event
+            && entry.is_last
+            && let Some(seen) = self.row.seen.get_mut(ring as usize)
+        {
+            *seen = number;
         }
     }
 
