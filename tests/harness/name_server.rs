@@ -24,7 +24,7 @@ pub(crate) enum Outage {
 pub(crate) struct NameServer {
     records: Arc<Mutex<Records>>,
     outage: Arc<Mutex<Option<Outage>>>,
-    _resolver_settings: tempfile::TempDir,
+    resolver_settings: tempfile::TempDir,
 }
 
 impl NameServer {
@@ -37,13 +37,19 @@ impl NameServer {
             let records = Arc::clone(&records);
             move || serve(&socket, &records, &outage)
         });
-        NameServer { records, outage, _resolver_settings: settings }
+        NameServer { records, outage, resolver_settings: settings }
     }
 
     /// Sets the addresses of a host.
     pub(crate) fn set_addresses(&self, name: &str, addresses: &[&str]) {
         let address = |text: &&str| text.parse::<Ipv4Addr>().unwrap().octets().to_vec();
         self.set(name, ADDRESS, addresses.iter().map(address).collect());
+    }
+
+    /// Makes this domain the search list of the resolver.
+    pub(crate) fn set_search_domain(&self, domain: &str) {
+        let file = self.resolver_settings.path().join("resolv.conf");
+        std::fs::write(file, format!("nameserver 127.0.0.1\nsearch {domain}\n")).unwrap();
     }
 
     /// Begins or ends an outage.

@@ -55,7 +55,8 @@ fn servers(options: &Ldap) -> Result<Vec<String>, String> {
                 let text = "LDAP authentication could not find DNS SRV records for";
                 format!("{text} \"{domain}\" (ldapserver would name a server): {error}")
             };
-            let offers = dns::lookup_srv(&format!("_ldap._tcp.{domain}")).map_err(|e| why(&e))?;
+            // The final dot turns the search list off, so that no server of another domain gets passwords.
+            let offers = dns::lookup_srv(&format!("_ldap._tcp.{domain}.")).map_err(|e| why(&e))?;
             if offers.is_empty() {
                 return Err(why(&"no such service"));
             }

@@ -28,16 +28,7 @@ pub struct SrvRecord {
 
 #[link(name = "resolv")]
 unsafe extern "C" {
-    #[cfg_attr(target_os = "macos", link_name = "res_9_query")]
-    fn res_query(
-        name: *const c_char,
-        class: c_int,
-        kind: c_int,
-        answer: *mut c_uchar,
-        length: c_int,
-    ) -> c_int;
-
-    /// As `res_query`, but also tries the domains of the search list.
+    /// Sends a query, and tries the domains of the search list as `getaddrinfo` does.
     #[cfg_attr(target_os = "macos", link_name = "res_9_search")]
     fn res_search(
         name: *const c_char,
@@ -62,7 +53,8 @@ pub fn lookup_ttl(host: &str) -> Option<Duration> {
     shortest_lifetime(&answer).map(|seconds| Duration::from_secs(seconds.into()))
 }
 
-/// Looks up the hosts of a service such as `_ldap._tcp.example.com`. The result is not ordered.
+/// Looks up the hosts of a service such as `_ldap._tcp.example.com`. The result is not ordered. The search list of
+/// the resolver applies, unless the name ends with a dot.
 ///
 /// Blocks on name servers: never call it in an event loop.
 ///
@@ -74,7 +66,7 @@ pub fn lookup_srv(name: &str) -> io::Result<Vec<SrvRecord>> {
     // SAFETY: the name ends with NUL, and the buffer has the given length; both live until the call returns.
     // The resolver keeps its state per thread.
     let length = unsafe {
-        res_query(name.as_ptr(), INTERNET.into(), SRV.into(), answer.as_mut_ptr(), MAX_ANSWER as c_int)
+        res_search(name.as_ptr(), INTERNET.into(), SRV.into(), answer.as_mut_ptr(), MAX_ANSWER as c_int)
     };
     let length = usize::try_from(length).map_err(|_| io::Error::other("DNS has no SRV records for it"))?;
     answer.truncate(length);
