@@ -14,6 +14,7 @@ use nix::pty::openpty;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::cases::bctl_doctor::run_with;
 use crate::harness::certs::Authority;
 use crate::harness::replay::Replay;
 use crate::harness::tools::{self, CommandOutput};
@@ -235,6 +236,52 @@ fn checks_read_a_changed_password_from_its_file() {
             cluster.on_primary("shop", &format!("SELECT count(*) {checks}")) != "0"
         });
     }
+}
+
+#[test]
+fn wal_functions_that_aurora_refuses_are_reported_once() {
+    const REFUSE: &str = "DO $$ DECLARE name text; BEGIN
+        FOREACH name IN ARRAY '{pg_current_wal_lsn, pg_current_wal_insert_lsn, pg_last_wal_replay_lsn}'::text[] LOOP
+            EXECUTE format('ALTER FUNCTION %I RENAME TO %I', name, 'real_' || name);
+            EXECUTE format('CREATE FUNCTION pg_catalog.%I() RETURNS pg_lsn LANGUAGE plpgsql AS %L', name,
+                $f$BEGIN RAISE feature_not_supported USING MESSAGE = 'not supported for ' || 'Aurora'; END$f$);
+        END LOOP; END $$";
+    let (cluster, home) = (managed_cluster(1), Home::new());
+    cluster.prepare("shop", REFUSE);
+    let urls = [0, 1]
+        .map(|node| format!("postgres://{USER}:{USER}_secret@127.0.0.1:{}/shop", cluster.nodes[node].port));
+    let start = |options: &[&str]| home.start(home.command(&[&urls[0], &urls[1]]).args(options));
+    let problems = || {
+        let conf = home.temporary_directories()[0].join("pgbalancer.conf");
+        let (_, problems) = run_with(&conf, &[]);
+        problems.into_iter().filter(|(text, _)| text.contains("WAL position")).collect::<Vec<_>>()
+    };
+    let refusals =
+        || [0, 1].map(|node| cluster.nodes[node].log.text().matches("not supported for Aurora").count());
+
+    let pooler = start(&[]);
+    let warnings = || pooler.log().matches("Its WAL position is unknown").count();
+    wait::until_equal(2, warnings);
+    let before = refusals();
+    let mut rounds = BTreeSet::new();
+    wait::until_true("further rounds", || {
+        pooler.sql("SELECT count(*) FROM pg_am");
+        let last =
+            "SELECT max(query_start) FROM pg_stat_activity WHERE application_name LIKE 'pgbalancer check %'";
+        rounds.insert(cluster.on_node(1, "postgres", last));
+        rounds.len() > 3
+    });
+    assert_eq!((refusals(), warnings()), (before, 2));
+
+    let (text, solution) = problems().remove(0);
+    assert!(text.starts_with("[0,1] "), "{text}");
+    drop(pooler);
+    let (lines, _) = solution.split_once(": set ").unwrap().1.split_once(" in /").unwrap();
+    let options: Vec<String> =
+        lines.split(", ").map(|line| format!("--set={}", line.replace(' ', ""))).collect();
+    let pooler = start(&options.iter().map(String::as_str).collect::<Vec<_>>());
+    wait::until_equal(cluster.nodes[1].port.to_string(), || pooler.sql("SELECT inet_server_port()"));
+    assert_eq!(problems(), []);
 }
 
 #[test]

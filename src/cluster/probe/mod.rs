@@ -15,6 +15,7 @@ mod outage;
 mod position_history;
 mod primary;
 pub mod query;
+mod refusals;
 mod round;
 mod row;
 #[cfg(test)]
@@ -54,6 +55,7 @@ use position_history::PositionHistory;
 pub(crate) use primary::streams_from_standby;
 use primary::{Choice, accept_leader, choose, returned_primary, streams_from};
 pub use primary::{follows, node_with_address};
+pub use refusals::Refusals;
 pub use round::Round;
 use state::position::Lsn;
 use warnings::Warnings;
@@ -134,6 +136,8 @@ pub struct Answer {
     pub defaults: SeenDefaults,
     /// Where `synchronous_standby_names` is set; `None` if that was not queried, or the login may not see it.
     pub standby_names_origin: Option<SettingOrigin>,
+    /// Errors of the queries that the server refuses for a lasting reason.
+    pub refusals: Vec<String>,
 }
 
 /// What the process that replays the WAL waits for.
@@ -168,6 +172,11 @@ impl Answer {
     /// Returns the end of the WAL on the server's disk. A promotion replays all of it.
     pub fn wal_end(&self) -> Option<Lsn> {
         self.flushed.or(self.received.max(self.lsn))
+    }
+
+    /// True if the server will not report its WAL position in later rounds either.
+    pub fn refuses_position(&self) -> bool {
+        self.lsn.is_none() && !self.refusals.is_empty()
     }
 
     /// Returns the fence that pgbalancer has set on the server, if any.
@@ -571,6 +580,7 @@ impl Tracker {
         self.note_failures(nodes, &mut findings.lines);
         self.note_roles(nodes, &choice, &mut findings.lines);
         self.note_other_primaries(&choice, rules, &mut findings.lines);
+        self.warnings.note_refusals(nodes, &mut findings.lines);
         self.warnings.note_timeline_states(
             nodes,
             &self.record,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Answer, ConnectionCount, Replica, SettingOrigin, StartupWait, Upstream};
+use super::{Answer, ConnectionCount, Refusals, Replica, SettingOrigin, StartupWait, Upstream};
 use crate::promotion::{Fork, parse_history};
 use crate::slots::{self, Slots};
 use auth::pgclient::client::{Client, ClientError, Row};
@@ -83,7 +83,7 @@ const MIN_SENDER_VERSION: u32 = 11;
 /// # Errors
 /// The connection fails, the time is over, or the server does not tell its role.
 pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, ClientError> {
-    query_node_again(client, &mut RepeatedQueries::default(), limit)
+    query_node_again(client, &mut RepeatedQueries::default(), &mut Refusals::default(), limit)
 }
 
 /// As [`query_node`], for a connection that is queried periodically.
@@ -93,6 +93,7 @@ pub fn query_node(client: &mut Client, limit: Duration) -> Result<Answer, Client
 pub fn query_node_again(
     client: &mut Client,
     queries: &mut RepeatedQueries,
+    refusals: &mut Refusals,
     limit: Duration,
 ) -> Result<Answer, ClientError> {
     let asked_at = Monotonic::now();
@@ -111,7 +112,9 @@ pub fn query_node_again(
         "SELECT pg_catalog.pg_current_wal_lsn(), {INSERT_POSITION_SQL}, pg_catalog.pg_current_wal_flush_lsn(), {LOCAL_COMMITS}"
     );
     let tells_sender = version >= MIN_SENDER_VERSION;
-    let mut allowed_rows = |query: &str| none_if_refused(round.rows(query));
+    let mut refused = Vec::new();
+    let mut allowed_rows =
+        |query: &str| none_if_refused(refusals.rows(&mut round, query, &mut refused)).map(Option::flatten);
     if version >= slots::MIN_VERSION {
         answer.slots = allowed_rows(slots::QUERY)?.and_then(|rows| Slots::parse(single(&rows)?));
     }
@@ -146,7 +149,7 @@ pub fn query_node_again(
             answer.timeline = if answer.is_receiving == Some(true) { answer.stored_timeline } else { None };
             answer.may_have_later_timeline = answer.timeline.is_some() && column(&setup, 5) != Some("t");
         }
-        return Ok(answer);
+        return Ok(Answer { refusals: refused, ..answer });
     }
     let mut rows = |query: &str| allowed_rows(query).map(Option::unwrap_or_default);
     let written = rows(&written)?;
@@ -157,6 +160,7 @@ pub fn query_node_again(
         has_local_commits: column(&written, 3) == Some("t"),
         timeline: single(&rows(TIMELINE)?).and_then(parse_timeline),
         replicas: rows(REPLICAS)?.iter().map(replica).collect(),
+        refusals: refused,
         ..answer
     })
 }

@@ -1,9 +1,9 @@
-//! Logs servers that must be rebuilt, and finds servers whose disk has stalled.
+//! Logs servers that must be rebuilt or that refuse queries, and finds servers whose disk has stalled.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use super::{CheckedNode, Rules};
+use super::{Answer, CheckedNode, Rules};
 use crate::promotion::{Advice, Assessment, ForkSides, Record, Refusal, rebuild_commands};
 use base::log::{Level, Line};
 use base::sys::clock;
@@ -24,6 +24,8 @@ pub(super) struct Warnings {
     stalled: Vec<NodeId>,
     /// The last answer of the recorded primary was behind the record.
     was_behind: bool,
+    /// The [`Answer::refusals`] that were logged last.
+    refusals: BTreeMap<NodeId, Vec<String>>,
 }
 
 impl Warnings {
@@ -63,6 +65,25 @@ impl Warnings {
             .detail("It lacks WAL that it had flushed, so acknowledged commits may be missing.")
             .hint("Standbys with that WAL cannot follow it; see doc/copies.md.");
         lines.push(line);
+    }
+
+    /// Tells once which queries a server refuses, and what does not work without them.
+    pub(super) fn note_refusals(&mut self, nodes: &[CheckedNode], lines: &mut Vec<Line>) {
+        for (id, answer) in nodes.iter().filter_map(|node| Some((node.id(), node.answer()?))) {
+            let logged = self.refusals.entry(id).or_default();
+            if *logged == answer.refusals {
+                continue;
+            }
+            logged.clone_from(&answer.refusals);
+            let Some(error) = answer.refusals.first() else { continue };
+            let line = Line::new(
+                Level::Warning,
+                format!("node {id} refuses queries of the replication check: {error}"),
+            )
+            .detail(describe_missing_facts(answer))
+            .hint("Run \"bctl doctor\". After you have granted a missing privilege, reload pgbalancer.");
+            lines.push(line);
+        }
     }
 
     pub(super) fn note_duplicate(&mut self, id: NodeId, lines: &mut Vec<Line>) {
@@ -122,4 +143,28 @@ impl Warnings {
             });
         }
     }
+}
+
+/// Tells what is turned off for a server that refuses queries.
+fn describe_missing_facts(answer: &Answer) -> String {
+    let mut sentences = Vec::new();
+    if answer.refuses_position() {
+        sentences.push(
+            "Its WAL position is unknown, so reads that depend on a delay threshold, read_after_write or monotonic_reads \
+             stay on the primary.",
+        );
+    }
+    if answer.branch().is_none() {
+        sentences.push("Its timeline is unknown, so it is not compared with those of the other servers.");
+    }
+    if answer.in_recovery && answer.is_receiving.is_none() {
+        sentences.push("It is unknown whether it streams from the primary.");
+    }
+    if answer.slots.is_none() {
+        sentences.push("Its replication slots are not maintained.");
+    }
+    if sentences.is_empty() {
+        sentences.push("Reports about this server are incomplete.");
+    }
+    sentences.join(" ")
 }

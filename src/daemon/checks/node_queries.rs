@@ -24,7 +24,7 @@ use base::sys::clock::Monotonic;
 use base::types::NodeId;
 use cluster::health;
 use cluster::probe::query::{query_defaults, query_history, query_node_again, query_origin, query_server};
-use cluster::probe::{Answer, Reply, SettingOrigin, Unreachable};
+use cluster::probe::{Answer, Refusals, Reply, SettingOrigin, Unreachable};
 use cluster::promotion::{Branch, QuorumChange, QuorumKeeper};
 use state::shm::ServerStart;
 
@@ -108,6 +108,7 @@ pub(super) struct NodeQueries {
 struct Connection {
     client: Client,
     queries: RepeatedQueries,
+    refusals: Refusals,
     branch: Option<Branch>,
     /// The time of a reload, and the defaults of the server after it.
     defaults: (String, SeenDefaults),
@@ -416,6 +417,7 @@ impl Connection {
                 RepeatedQueries::default()
             },
             client,
+            refusals: Refusals::default(),
             branch: None,
             defaults: Default::default(),
             origin: None,
@@ -470,7 +472,8 @@ impl Connection {
 
     /// Runs the queries of a round. `first_limit` applies to those that each round has.
     fn query(&mut self, job: &Job, first_limit: Duration) -> Result<Answer, ClientError> {
-        let mut answer = query_node_again(&mut self.client, &mut self.queries, first_limit)?;
+        let mut answer =
+            query_node_again(&mut self.client, &mut self.queries, &mut self.refusals, first_limit)?;
         if job.needs_direct_address {
             self.look_for_pooler(job, &answer)?;
         }

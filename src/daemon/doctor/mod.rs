@@ -195,6 +195,7 @@ fn diagnose_loaded(
     problems.extend(server_defaults::problems(&facts));
     problems.extend(logins::problems(launch, config, &facts));
     problems.extend(replication::problems(launch, config, &facts, &instance));
+    problems.extend(replication::refused_positions(launch, config, &facts));
     problems.extend(recovery_targets::problems(config, &facts));
     problems.extend(replication::election_problems(config));
     problems.extend(single_sign_on::problems(launch, config));

@@ -15,7 +15,7 @@ use cluster::promotion::{
 };
 use cluster::server_control::retry_interval;
 use state::config::quote;
-use state::config::{Backend, ClusteringMode, Config, LogStandbyDelay};
+use state::config::{Backend, ClusteringMode, Config, LogStandbyDelay, ReadAfterWrite};
 use state::shm::{EventKind, Leadership, NodeStatus, PgRole, Probe, TimelineState};
 
 /// Replication delay that is a problem even without `delay_threshold`: one WAL segment.
@@ -107,6 +107,36 @@ pub(super) fn problems(
         }
     }
     problems
+}
+
+/// Returns a problem if servers refuse to report their WAL positions, as Aurora does, while reads on standbys depend on them.
+pub(super) fn refused_positions(launch: &Launch, config: &Config, facts: &[ServerFacts]) -> Option<Problem> {
+    let has_standbys =
+        config.backend_clustering_mode == ClusteringMode::StreamingReplication && facts.len() > 1;
+    let refusing = facts.iter().filter(|server| server.answer.as_ref().is_some_and(Answer::refuses_position));
+    let nodes: Vec<NodeId> = refusing.map(|server| server.node).collect();
+    if nodes.is_empty() || !has_standbys || !config.load_balance_mode {
+        return None;
+    }
+    let (max_bytes, max_micros) = config.delay_limits();
+    let obstacles = [
+        ("delay_threshold = 0", max_bytes > 0),
+        ("delay_threshold_by_time = 0", max_micros > 0 && config.replication_delay_source_cmd.is_empty()),
+        ("read_after_write = off", config.read_after_write != ReadAfterWrite::Off),
+        ("monotonic_reads = off", config.monotonic_reads),
+    ];
+    let lines: Vec<&str> = obstacles.iter().filter(|(_, applies)| *applies).map(|(line, _)| *line).collect();
+    if lines.is_empty() {
+        return None;
+    }
+    let text =
+        "the server refuses to report its WAL position, so reads that must be fresh stay on the primary";
+    let fix = format!(
+        "grant the WAL functions to sr_check_user; or, as Aurora lacks them, accept reads that miss recent writes: set {} in {}",
+        lines.join(", "),
+        launch.config_path.display()
+    );
+    Some(Problem { nodes, ..Problem::new(text, fix) })
 }
 
 /// Returns the problems with the settings that decide which instance promotes.
