@@ -7,8 +7,11 @@ use auth::pgclient::client::Row;
 /// Stands for the name of the instance in the pattern of host names.
 const INSTANCE: char = '?';
 
-/// Lists the instances and whether each is the writer. Deleted instances stay in the list for some time.
-pub const STATUS_SQL: &str = "SELECT server_id, session_id = 'MASTER_SESSION_ID' FROM pg_catalog.aurora_replica_status() \
+/// Lists the instances, whether each is the writer, and the time of its row in microseconds. Deleted instances stay in the
+/// list for some time.
+pub const STATUS_SQL: &str = "SELECT server_id, session_id = 'MASTER_SESSION_ID', \
+    (pg_catalog.date_part('epoch', last_update_timestamp) * 1000000)::pg_catalog.int8 \
+    FROM pg_catalog.aurora_replica_status() \
     WHERE session_id = 'MASTER_SESSION_ID' OR last_update_timestamp IS NULL \
     OR last_update_timestamp > pg_catalog.now() - interval '5 minutes'";
 
@@ -30,18 +33,41 @@ pub fn endpoints(addresses: &[String]) -> impl Iterator<Item = (&str, u16)> {
 }
 
 /// Interprets the rows of `STATUS_SQL`.
+///
+/// After a failover, the row of the former writer may stay for a while. Like the AWS Advanced JDBC Wrapper, we take the
+/// writer whose row is the newest, and ignore the other one.
 pub fn topology(rows: &[Row], pattern: &str) -> Topology {
-    let mut topology = Topology { members: Vec::new(), leader: Leader::None };
-    for row in rows {
-        let [Some(name), is_writer] = row.as_slice() else { continue };
-        let address = pattern.replace(INSTANCE, name);
-        let (host, port) = split_port(&address, 5432);
-        topology.members.push(Member { name: name.clone(), ..Member::at(host, port) });
-        if is_writer.as_deref() == Some("t") {
-            topology.leader = Leader::Member(name.clone());
+    let instances: Vec<Instance<'_>> = rows.iter().filter_map(Instance::read).collect();
+    let writers = instances.iter().filter(|instance| instance.is_writer);
+    let writer = writers.max_by_key(|instance| instance.updated_at);
+    let mut members = Vec::new();
+    for instance in &instances {
+        if !instance.is_writer || writer == Some(instance) {
+            let address = pattern.replace(INSTANCE, instance.name);
+            let (host, port) = split_port(&address, 5432);
+            members.push(Member { name: instance.name.to_owned(), ..Member::at(host, port) });
         }
     }
-    topology
+    Topology { members, leader: writer.map_or(Leader::None, |writer| Leader::Member(writer.name.to_owned())) }
+}
+
+/// A row of `STATUS_SQL`.
+#[derive(PartialEq)]
+struct Instance<'a> {
+    name: &'a str,
+    is_writer: bool,
+    updated_at: Option<i64>,
+}
+
+impl Instance<'_> {
+    fn read(row: &Row) -> Option<Instance<'_>> {
+        let [Some(name), is_writer, updated_at] = row.as_slice() else { return None };
+        Some(Instance {
+            name,
+            is_writer: is_writer.as_deref() == Some("t"),
+            updated_at: updated_at.as_ref().and_then(|micros| micros.parse().ok()),
+        })
+    }
 }
 
 #[cfg(test)]
@@ -61,10 +87,24 @@ mod tests {
         assert_eq!(pattern(&["db.example.com"]), None);
     }
 
+    fn row(name: &str, is_writer: &str, updated_at: Option<&str>) -> Row {
+        [Some(name), Some(is_writer), updated_at].map(|value| value.map(str::to_owned)).to_vec()
+    }
+
+    #[test]
+    fn newest_of_several_writers_counts() {
+        let mut rows = [row("new", "t", Some("10")), row("old", "t", Some("9")), row("undated", "t", None)];
+        for _ in 0..rows.len() {
+            rows.rotate_left(1);
+            let found = topology(&rows, "?");
+            assert_eq!((found.leader, found.members.len()), (Leader::Member("new".to_owned()), 1));
+        }
+    }
+
     #[test]
     fn writer_and_readers_are_read() {
-        let row = |name: &str, writer: &str| vec![Some(name.to_owned()), Some(writer.to_owned())];
-        let found = topology(&[row("one", "f"), row("two", "t"), vec![None]], "?.example.com");
+        let found =
+            topology(&[row("one", "f", Some("1")), row("two", "t", None), vec![None]], "?.example.com");
         assert_eq!(found.leader, Leader::Member("two".to_owned()));
         let hosts: Vec<_> = found.members.iter().map(|member| (&*member.name, &*member.host)).collect();
         assert_eq!(hosts, [("one", "one.example.com"), ("two", "two.example.com")]);
