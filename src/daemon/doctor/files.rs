@@ -98,6 +98,7 @@ fn used_certificates(config: &Config) -> impl Iterator<Item = (&'static str, Pat
         ("backend_sslcert", &config.backend_sslcert, true),
         ("backend_sslrootcert", &config.backend_sslrootcert, true),
         ("backend_discovery_ca_file", &config.backend_discovery_ca_file, config.has_external_manager()),
+        ("backend_discovery_cert_file", &config.backend_discovery_cert_file, config.has_external_manager()),
         ("etcd_ca_file", &config.etcd_ca_file, config.use_watchdog),
         ("etcd_cert_file", &config.etcd_cert_file, config.use_watchdog),
         ("mqtt_tls_ca_file", &config.mqtt_tls_ca_file, config.mqtt_enabled),

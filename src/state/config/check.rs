@@ -32,7 +32,7 @@ pub(super) fn check_all(builder: &mut ConfigBuilder, own: Result<Option<usize>, 
     errors.extend(super::databases::check(builder));
     errors.extend(super::read_only::check(builder));
     errors.extend(check_system(builder));
-    errors.extend(check_etcd(builder));
+    errors.extend(check_pairs(builder));
     errors.extend(check_etcd_tls(builder));
     if config.use_watchdog {
         errors.extend(check_watchdog(builder, own));
@@ -100,11 +100,19 @@ fn check_auth_query(config: &Config) -> Option<String> {
     (!query.contains("$1")).then(|| "auth_query needs the parameter $1 for the user name".to_owned())
 }
 
-fn check_etcd(builder: &ConfigBuilder) -> Option<ConfigError> {
+/// Reports credentials for etcd or Patroni of which one half is missing.
+fn check_pairs(builder: &ConfigBuilder) -> Option<ConfigError> {
     let Config { etcd_user, etcd_password, etcd_cert_file, etcd_key_file, .. } = &builder.config;
+    let Config { backend_discovery_cert_file: cert_file, backend_discovery_key_file: key_file, .. } =
+        &builder.config;
     let pairs = [
         ("etcd_user", "etcd_password", etcd_user.is_empty() == etcd_password.is_empty()),
         ("etcd_cert_file", "etcd_key_file", etcd_cert_file.is_empty() == etcd_key_file.is_empty()),
+        (
+            "backend_discovery_cert_file",
+            "backend_discovery_key_file",
+            cert_file.is_empty() == key_file.is_empty(),
+        ),
     ];
     let (one, other, _) = pairs.into_iter().find(|(.., is_complete)| !is_complete)?;
     Some(error_at(
@@ -139,6 +147,12 @@ fn check_discovery(config: &Config) -> Option<&'static str> {
     }
     if config.backend_clustering_mode != ClusteringMode::StreamingReplication {
         return Some("backend_discovery needs backend_clustering_mode = streaming_replication");
+    }
+    if config.backend_discovery == BackendDiscovery::Patroni
+        && !config.backend_discovery_cert_file.is_empty()
+        && !config.backend_discovery_addresses.iter().all(|url| is_https(url))
+    {
+        return Some("backend_discovery_cert_file needs https:// in each address of Patroni");
     }
     config
         .backend_discovery_addresses

@@ -466,6 +466,16 @@ mod tests {
     }
 
     #[test]
+    fn certificate_for_patroni_needs_its_key_and_https() {
+        let lines =
+            "backend_discovery = patroni\nbackend_discovery_cert_file = c\nbackend_discovery_addresses =";
+        assert!(errors(&format!("{lines} 'https://a'"), &[])[0].contains("must be set together"));
+        assert!(
+            errors(&format!("{lines} a\nbackend_discovery_key_file = k"), &[])[0].contains("needs https://")
+        );
+    }
+
+    #[test]
     fn invalid_mqtt_parameters_are_rejected() {
         for (lines, says) in [
             ("mqtt_broker = 'http://b'", "is not mqtt"),

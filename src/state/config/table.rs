@@ -168,6 +168,10 @@ parameters! {
             "Addresses at which backend_discovery asks for the nodes (pgbalancer only).";
         backend_discovery_ca_file: String = text(""), Reload,
             "CA certificates for https addresses; '' uses those of the system (pgbalancer only).";
+        backend_discovery_cert_file: String = text(""), Reload,
+            "Client certificate for the REST API of Patroni (pgbalancer only).";
+        backend_discovery_key_file: String = text(""), Reload,
+            "Private key of backend_discovery_cert_file (pgbalancer only).";
     }
     Pool {
         process_management_mode: ProcessManagementMode = words("static", ProcessManagementMode::WORDS), Reload,
