@@ -159,6 +159,8 @@ pub fn check_files(launch: &Launch, loaded: &Loaded) -> Vec<FileProblem> {
         ("backend_sslkey", &config.backend_sslkey, verifies),
         ("ssl_crl_file", &config.ssl_crl_file, verifies),
         ("backend_discovery_ca_file", &config.backend_discovery_ca_file, config.has_external_manager()),
+        ("backend_discovery_cert_file", &config.backend_discovery_cert_file, config.has_external_manager()),
+        ("backend_discovery_key_file", &config.backend_discovery_key_file, config.has_external_manager()),
         ("rest_api_auth_file", &config.rest_api_auth_file, config.rest_api_enabled),
         ("mqtt_tls_ca_file", &config.mqtt_tls_ca_file, config.mqtt_enabled),
         ("mqtt_tls_cert_file", &config.mqtt_tls_cert_file, config.mqtt_enabled),
