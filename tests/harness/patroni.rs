@@ -50,6 +50,14 @@ pub(crate) struct PatroniCluster {
 impl PatroniCluster {
     /// Starts etcd and this number of members, and waits until all replicas stream.
     pub(crate) fn start(count: usize) -> PatroniCluster {
+        let mut cluster = PatroniCluster::without_members();
+        (0..count).for_each(|_| cluster.add_member());
+        cluster.wait_streaming();
+        cluster
+    }
+
+    /// Starts only etcd.
+    pub(crate) fn without_members() -> PatroniCluster {
         let dir = process::server_dir("patroni").keep();
         let lock_dir = tempfile::tempdir().unwrap();
         let lock_path = lock_dir.path().join("lock");
@@ -59,32 +67,27 @@ impl PatroniCluster {
         let (etcd_port, etcd_peer_port) = (ports::free(), ports::free());
         let etcd = spawn_etcd(&dir, "127.0.0.1", etcd_port, etcd_peer_port);
         let members = Vec::new();
-        let mut cluster = PatroniCluster {
-            members,
-            etcd_port,
-            etcd_peer_port,
-            etcd,
-            dir,
-            _lock: lock,
-            _lock_dir: lock_dir,
-        };
-        (0..count).for_each(|_| cluster.add_member());
-        cluster.wait_streaming();
-        cluster
+        PatroniCluster { members, etcd_port, etcd_peer_port, etcd, dir, _lock: lock, _lock_dir: lock_dir }
     }
 
     /// Starts another member, which copies the leader.
     pub(crate) fn add_member(&mut self) {
+        self.add_member_with(self.etcd_port, "");
+    }
+
+    /// Starts a member that reaches etcd only through this port. `restapi`: further settings of its REST API.
+    pub(crate) fn add_member_with(&mut self, etcd_port: u16, restapi: &str) {
         let name = format!("node{}", self.members.len());
         // `pgbalancer init` looks for standbys on the five ports after a server. An HTTP server there would let it wait.
         let [api_port, port, ..] = [(); 7].map(|()| ports::free());
         let home = self.dir.join(&name);
         std::fs::create_dir(&home).unwrap();
         process::give_to_server_user(&home);
-        let (data, bin, etcd) = (home.join("data"), &shared().nodes[0].bin, self.etcd_port);
+        let data = home.join("data");
+        let bin = &shared().nodes[0].bin;
         let text = format!(
-            "scope: demo\nname: {name}\netcd3: {{hosts: '127.0.0.1:{etcd}'}}\n\
-             restapi: {{listen: '127.0.0.1:{api_port}', connect_address: '127.0.0.1:{api_port}'}}\n\
+            "scope: demo\nname: {name}\netcd3: {{hosts: '127.0.0.1:{etcd_port}', use_proxies: true}}\n\
+             restapi: {{listen: '127.0.0.1:{api_port}', connect_address: '127.0.0.1:{api_port}', {restapi}}}\n\
              bootstrap: {{dcs: {SETTINGS}, initdb: [{{encoding: UTF8}}, {{locale: C.UTF-8}}, no-sync]}}\n\
              postgresql:\n  basebackup: [{{checkpoint: fast}}, no-sync]\n  listen: 127.0.0.1:{port}\n  pgpass: {}\n  connect_address: 127.0.0.1:{port}\n  data_dir: {}\n  bin_dir: {}\n  \
              parameters: {{unix_socket_directories: '{}'}}\n  \
@@ -175,7 +178,7 @@ impl PatroniCluster {
     }
 
     /// Returns the members as the first agent reports them that answers.
-    fn report(&self) -> Vec<Value> {
+    pub(crate) fn report(&self) -> Vec<Value> {
         let ask = |member: &Member| {
             let url = format!("http://127.0.0.1:{}/cluster", member.api_port);
             let request = ureq::get(&url).config().timeout_global(Some(Duration::from_secs(2))).build();

@@ -1,12 +1,20 @@
-//! Node discovery: real Patroni clusters under load, DNS, and a simulated Aurora cluster.
+//! Node discovery: real and simulated Patroni clusters, DNS, and a simulated Aurora cluster.
 
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::harness::balancer::Conf;
+use serde_json::{Value, json};
+
+use crate::cases::bctl_doctor::run_with;
+use crate::harness::balancer::{Conf, Program};
+use crate::harness::certs::Authority;
+use crate::harness::haproxy::Haproxy;
 use crate::harness::history::{LEDGER, Workload};
+use crate::harness::http::FakeApiServer;
 use crate::harness::name_server::NameServer;
 use crate::harness::patroni::{KEY_PATH, PatroniCluster};
-use crate::harness::{Balancer, Client, Cluster, ConnectTarget, namespace, wait};
+use crate::harness::process::quoted;
+use crate::harness::{Balancer, Client, Cluster, ConnectTarget, namespace, shared, wait};
 
 /// Clients that write through each program.
 const WRITERS: usize = 8;
@@ -54,13 +62,16 @@ pub(crate) fn wait_members(patroni: &PatroniCluster, balancers: &[Balancer]) {
 
 impl Fixture {
     fn start(members: usize) -> Fixture {
-        let patroni = PatroniCluster::start(members);
+        Fixture::with(PatroniCluster::start(members))
+    }
+
+    fn with(patroni: PatroniCluster) -> Fixture {
         Client::connect(&patroni.target(patroni.leader())).query(LEDGER).succeeded();
         let etcd = format!("http://127.0.0.1:{}/{KEY_PATH}", patroni.etcd_port);
         let sources = [("patroni", patroni.api_addresses()), ("etcd", etcd)];
         let balancers = sources.map(|(source, addresses)| Balancer::start_unready(conf(source, &addresses)));
         wait_members(&patroni, &balancers);
-        let servers = (0..members).map(|id| patroni.target(id)).collect();
+        let servers = (0..patroni.members.len()).map(|id| patroni.target(id)).collect();
         let workload =
             Workload::start(&balancers.each_ref().map(|it| it.target("postgres")), WRITERS, servers);
         Fixture { patroni, balancers, workload }
@@ -81,6 +92,104 @@ impl Fixture {
     }
 }
 
+/// The REST API of a Patroni agent for the servers of the shared cluster. Paths without an answer return 503.
+struct FakeAgent {
+    server: FakeApiServer,
+    answers: Arc<Mutex<Value>>,
+}
+
+impl FakeAgent {
+    fn start() -> FakeAgent {
+        let answers = Arc::<Mutex<Value>>::default();
+        let known = Arc::clone(&answers);
+        let server = FakeApiServer::start(move |request| {
+            let answer = known.lock().unwrap()[request.line.trim_start_matches("GET ")].clone();
+            if answer == "hangs" {
+                wait::hold(Duration::from_secs(10));
+            }
+            (if answer.is_object() { 200 } else { 503 }, answer.to_string())
+        });
+        FakeAgent { server, answers }
+    }
+
+    fn answer(&self, path: &str, body: Value) {
+        self.answers.lock().unwrap()[path] = body;
+    }
+
+    fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.server.port)
+    }
+
+    /// Returns its entry in the answer to `/cluster`.
+    fn member(&self, node: usize, role: &str) -> Value {
+        json!({ "name": format!("node{node}"), "role": role, "state": "running", "api_url": self.url() + "/patroni",
+            "host": "127.0.0.1", "port": shared().nodes[node].port })
+    }
+
+    /// Waits for a request to this path, and returns how often `/cluster` was requested since the last call.
+    fn wait_request(&self, path: &str) -> usize {
+        let mut lines = Vec::new();
+        wait::until_true(path, || {
+            lines.extend(self.server.take_requests().into_iter().map(|request| request.line));
+            lines.contains(&format!("GET {path}"))
+        });
+        lines.iter().filter(|line| *line == "GET /cluster").count()
+    }
+}
+
+#[test]
+fn pending_pod_is_skipped_and_claims_about_the_leader_expire() {
+    let agents = [FakeAgent::start(), FakeAgent::start()];
+    let pending =
+        json!({ "name": "node2", "role": "replica", "state": "", "api_url": null, "lag": "unknown" });
+    let cluster =
+        |role| json!({ "members": [agents[0].member(0, role), agents[1].member(1, "replica"), pending] });
+    agents[0].answer("/cluster", cluster("leader"));
+    agents[0].answer("/config", json!({ "ttl": 2 }));
+    let balancer = Balancer::start_unready(conf("patroni", &agents[0].url()));
+    balancer.wait_log("primary node is 0");
+    let ports = [0, 1].map(|node| shared().nodes[node].port);
+    wait_nodes(&balancer, &ports, ports[0]);
+
+    let mut position = balancer.log().len();
+    agents[0].answer("/cluster", cluster("replica"));
+    balancer.wait_log_after(&mut position, "patroni names no leader, so no node gets writes");
+    agents[0].answer("/cluster", Value::Null);
+    balancer.wait_log_after(&mut position, "the roles that the servers report count");
+    wait_nodes(&balancer, &ports, ports[0]);
+    for agent in &agents {
+        balancer.wait_log(&format!("{}/cluster: 503", agent.url()));
+    }
+}
+
+#[test]
+fn leader_in_failsafe_mode_keeps_its_writes() {
+    let [leader, replica] = [FakeAgent::start(), FakeAgent::start()];
+    leader
+        .answer("/cluster", json!({ "members": [leader.member(0, "leader"), replica.member(1, "replica")] }));
+    let balancer = Balancer::start_unready(conf("patroni", &leader.url()));
+    balancer.wait_log("primary node is 0");
+    let ports = [0, 1].map(|node| shared().nodes[node].port);
+    wait_nodes(&balancer, &ports, ports[0]);
+
+    // The leader has lost etcd, and its keys have expired.
+    leader.answer("/primary", json!({ "failsafe_mode_is_active": true }));
+    replica.answer(
+        "/failsafe",
+        json!({ "node0": leader.url() + "/patroni", "node1": replica.url() + "/patroni" }),
+    );
+    replica.answer("/cluster", json!({ "members": [replica.member(1, "replica")] }));
+    leader.answer("/cluster", json!("hangs"));
+    leader.wait_request("/primary");
+    assert_eq!(leader.wait_request("/primary"), 0, "requests that hang would use up its threads");
+    assert!(!balancer.log_contains("names no leader"));
+    wait_nodes(&balancer, &ports, ports[0]);
+
+    // An agent that has only not given up yet proves nothing.
+    leader.answer("/primary", json!({ "role": "primary" }));
+    balancer.wait_log("patroni names no leader");
+}
+
 #[test]
 fn servers_join_and_move_with_dns() {
     namespace::enter();
@@ -93,7 +202,8 @@ fn servers_join_and_move_with_dns() {
     cluster.catch_up();
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     names.set_service(SERVICE, "db.test", &ports[..2]);
-    let balancer = Balancer::start_unready(conf("dns", SERVICE));
+    names.set_search_domain("test");
+    let balancer = Balancer::start_unready(conf("dns", "_postgresql._tcp.db"));
     wait_nodes(&balancer, &ports[..2], ports[0]);
     names.set_service(SERVICE, "db.test", &ports);
     wait_nodes(&balancer, &ports, ports[0]);
@@ -193,6 +303,37 @@ mod interop {
     use super::*;
 
     #[test]
+    fn patroni_gets_a_client_certificate_and_doctor_asks_the_source() {
+        let authority = Authority::new();
+        let server = authority.sign("server", "patroni", "IP:127.0.0.1");
+        let client = authority.sign("client", "pgbalancer", "DNS:client");
+        let mut patroni = PatroniCluster::without_members();
+        let [cert, key, ca] = [&server.cert, &server.key, &authority.cert()].map(|file| quoted(file));
+        let tls = format!("certfile: {cert}, keyfile: {key}, cafile: {ca}, verify_client: required");
+        patroni.add_member_with(patroni.etcd_port, &tls);
+        let url = format!("https://{}", patroni.api_addresses());
+        let anonymous = conf("patroni", &url).set("backend_discovery_ca_file", &ca);
+        let certified = anonymous
+            .clone()
+            .set("backend_discovery_cert_file", &quoted(&client.cert))
+            .set("backend_discovery_key_file", &quoted(&client.key));
+        let balancer = Balancer::start_unready(certified);
+        wait::until("the primary", wait::LIMIT * 3, || {
+            balancer.log_contains("primary node is 0").then_some(())
+        });
+
+        let problems = |conf| {
+            let balancer = Balancer::prepare(Program::under_test(), conf);
+            format!("{:?}", run_with(&balancer.conf_path(), &[]).1)
+        };
+        assert!(problems(anonymous).contains("could not get the nodes from patroni"));
+        let etcd = |path| conf("etcd", &format!("127.0.0.1:{}/{path}", patroni.etcd_port));
+        assert!(problems(etcd("service/dmeo")).contains("no key begins with /service/dmeo/"));
+        let found = problems(etcd(KEY_PATH).set("sr_check_user", "'unknown_role'"));
+        assert!(found.contains("unknown_role"), "the discovered server is examined: {found}");
+    }
+
+    #[test]
     fn loss_of_the_primary_host_fails_only_open_transactions() {
         let mut fixture = Fixture::start(2);
         fixture.patroni.replicate_synchronously();
@@ -206,6 +347,32 @@ mod interop {
 
 mod long {
     use super::*;
+
+    #[test]
+    fn leader_without_etcd_gets_writes_in_failsafe_mode() {
+        let mut patroni = PatroniCluster::without_members();
+        let etcd = ConnectTarget { port: patroni.etcd_port, ..shared().target(0, "postgres") };
+        let relay = Haproxy::before(&[etcd], "");
+        patroni.add_member_with(relay.target.port, "");
+        patroni.configure(r#"{"failsafe_mode": true}"#);
+        patroni.add_member();
+        patroni.wait_streaming();
+        let fixture = Fixture::with(patroni);
+        fixture.workload.wait_writes();
+        let positions = fixture.balancers.each_ref().map(|balancer| balancer.log().len());
+        drop(relay);
+        wait::until("the keys of the leader to expire", wait::LIMIT * 2, || {
+            (fixture.patroni.report().len() == 1).then_some(())
+        });
+        // Longer than a missing member stays a node.
+        wait::hold(Duration::from_secs(12));
+        for (balancer, position) in fixture.balancers.iter().zip(positions) {
+            let log = balancer.log().split_off(position);
+            assert!(!log.contains("names no leader") && !log.contains("nodes have changed"), "{log}");
+        }
+        fixture.workload.wait_writes();
+        fixture.workload.finish(0).assert_durable();
+    }
 
     #[test]
     fn patroni_cluster_is_followed_under_load() {

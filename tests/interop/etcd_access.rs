@@ -47,10 +47,10 @@ impl Etcd {
             .unwrap()
     }
 
-    /// Writes the key of a Patroni member, and waits until pgbalancer has read it.
+    /// Writes the key of a member as Patroni 3.0.2 does, and waits until pgbalancer has read it.
     fn announce(&self, node: usize, token: &str, balancer: &Balancer) {
         let address = format!("127.0.0.1:{}", shared().nodes[node].port);
-        let value = json!({ "conn_url": format!("postgres://{address}/postgres"), "state": "running", "replication_state": "streaming" });
+        let value = json!({ "conn_url": format!("postgres://{address}/postgres"), "state": "running", "role": "replica", "version": "3.0.2" });
         let key = BASE64.encode(format!("/service/demo/members/node{node}"));
         self.post("kv/put", token, &json!({ "key": key, "value": BASE64.encode(value.to_string()) }));
         let port = format!("\"port\":{}", shared().nodes[node].port);

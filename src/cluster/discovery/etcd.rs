@@ -5,10 +5,10 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::address::split_port;
-use super::patroni::is_on;
+use super::patroni::{self, FailsafeMembers};
 use super::{Leader, Member, Topology};
 
 /// Remaining lifetime of the leader lock from which on its holder gets no more writes. The next answer may come a second
@@ -20,6 +20,13 @@ const MIN_LOCK_TTL: Duration = Duration::from_secs(5);
 pub struct RangeAnswer {
     #[serde(default)]
     kvs: Vec<KeyValue>,
+}
+
+impl RangeAnswer {
+    /// True if no key has the prefix. Patroni keeps some keys even while all members are stopped.
+    pub fn is_empty(&self) -> bool {
+        self.kvs.is_empty()
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -45,20 +52,6 @@ impl LeaseAnswer {
     }
 }
 
-/// Value of a member's key.
-#[derive(Debug, Deserialize)]
-struct MemberValue {
-    conn_url: String,
-    #[serde(default)]
-    state: String,
-    #[serde(default)]
-    replication_state: String,
-    #[serde(default)]
-    role: String,
-    #[serde(default)]
-    tags: Map<String, Value>,
-}
-
 /// Returns the body of a request for all keys that start with `prefix`.
 pub fn range_request(prefix: &str) -> Value {
     let mut end = prefix.as_bytes().to_vec();
@@ -81,6 +74,7 @@ pub struct ClusterKeys {
     /// Name of the leader, and the lease of its lock.
     leader: Option<(String, String)>,
     is_paused: bool,
+    failsafe: FailsafeMembers,
 }
 
 impl ClusterKeys {
@@ -94,9 +88,10 @@ impl ClusterKeys {
             match key.strip_prefix(prefix) {
                 Some("leader") => keys.leader = Some((value, row.lease.clone())),
                 Some("config") => {
-                    let config = serde_json::from_str::<Map<String, Value>>(&value).unwrap_or_default();
-                    keys.is_paused = is_on(&config, "pause");
+                    let config = serde_json::from_str::<Value>(&value).unwrap_or_default();
+                    keys.is_paused = patroni::is_on(&config["pause"]);
                 }
+                Some("failsafe") => keys.failsafe = serde_json::from_str(&value).unwrap_or_default(),
                 Some(key) => keys
                     .members
                     .extend(key.strip_prefix("members/").and_then(|name| read_member(name, &value))),
@@ -111,33 +106,30 @@ impl ClusterKeys {
         self.leader.as_ref().map(|(_, lease)| lease.as_str())
     }
 
+    /// Returns name and base URL of the members that may lead in `failsafe_mode`.
+    pub fn failsafe_candidates(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.failsafe.candidates(self.leader.as_ref().map(|(name, _)| name.as_str()))
+    }
+
     /// Returns members and leader. `lock_ttl`: remaining lifetime of the leader lock.
-    pub fn topology(self, lock_ttl: Duration) -> Topology {
-        let leader = match self.leader {
+    pub fn topology(&self, lock_ttl: Duration) -> Topology {
+        let leader = match &self.leader {
             _ if self.is_paused => Leader::Unmanaged,
-            Some((name, _)) if lock_ttl >= MIN_LOCK_TTL => Leader::Member(name),
+            Some((name, _)) if lock_ttl >= MIN_LOCK_TTL => Leader::Member(name.clone()),
             _ => Leader::None,
         };
-        Topology { members: self.members, leader }
+        Topology { members: self.members.clone(), leader }
     }
 }
 
 fn read_member(name: &str, value: &str) -> Option<Member> {
-    let value: MemberValue = serde_json::from_str(value).ok()?;
+    let fields: Value = serde_json::from_str(value).ok()?;
     // postgres://host:port/database
-    let (_, rest) = value.conn_url.split_once("://")?;
+    let (_, rest) = fields["conn_url"].as_str()?.split_once("://")?;
     let authority = rest.split('/').next()?;
     let address = authority.rsplit('@').next()?;
     let (host, port) = split_port(address, 5432);
-    let is_primary = ["primary", "master"].contains(&value.role.as_str());
-    let is_streaming = ["streaming", "in archive recovery"].contains(&value.replication_state.as_str());
-    Some(Member {
-        name: name.to_owned(),
-        host: host.to_owned(),
-        port,
-        takes_reads: !is_on(&value.tags, "noloadbalance"),
-        is_ready: value.state == "running" && (is_primary || is_streaming),
-    })
+    Some(patroni::member(name, host, port, &fields))
 }
 
 #[cfg(test)]
@@ -182,10 +174,27 @@ mod tests {
     }
 
     #[test]
+    fn standby_of_patroni_3_0_2_is_ready() {
+        let value = r#"{"conn_url":"postgres://h1:5432/postgres","api_url":"http://h1:8008/patroni","state":"running",
+            "role":"replica","version":"3.0.2","xlog_location":67108960,"timeline":1}"#;
+        assert!(read_member("node1", value).unwrap().is_ready);
+    }
+
+    #[test]
     fn roles_are_free_in_a_pause() {
-        let rows = [("/a/b/config", r#"{"pause": true}"#), ("/a/b/members/node0", NODE0)];
-        let keys = ClusterKeys::read(&answer(&rows), "/a/b/");
-        assert_eq!(keys.topology(Duration::ZERO).leader, Leader::Unmanaged);
+        for (value, leader) in [
+            ("true", Leader::Unmanaged),
+            ("1", Leader::Unmanaged),
+            (r#""Yes""#, Leader::Unmanaged),
+            (r#""off""#, Leader::None),
+        ] {
+            let config = format!(r#"{{"pause": {value}}}"#);
+            let keys = ClusterKeys::read(
+                &answer(&[("/a/b/config", &config), ("/a/b/members/node0", NODE0)]),
+                "/a/b/",
+            );
+            assert_eq!(keys.topology(Duration::ZERO).leader, leader, "{value}");
+        }
     }
 
     #[test]

@@ -69,7 +69,7 @@ impl LockWatch {
     }
 
     /// Returns the member that may get writes now. If the source has not answered for the lifetime of a lock, the roles
-    /// that the servers report count again: the primary may have been replaced meanwhile.
+    /// that the servers report count again, whatever it has said last: any server may have become the primary meanwhile.
     ///
     /// If a leader is still reported after the lifetime of the lock, its agent must have renewed the lock, and only this
     /// host cannot reach the agent. Then the report alone counts.
@@ -79,8 +79,8 @@ impl LockWatch {
         let may_expire = silence + renewal_interval + SAFETY_MARGIN >= ttl;
         let was_renewed = self.reported_at.saturating_duration_since(self.confirmed_at) > ttl + SAFETY_MARGIN;
         match self.leader {
+            _ if now.saturating_duration_since(self.reported_at) > ttl => &Leader::Unmanaged,
             Leader::Member(_) if self.is_silent && may_expire && !was_renewed => &Leader::None,
-            Leader::Member(_) if now.saturating_duration_since(self.reported_at) > ttl => &Leader::Unmanaged,
             _ => &self.leader,
         }
     }
@@ -108,9 +108,22 @@ mod tests {
         assert_eq!(watch.leader(at(21)), &a());
         // The lock was renewed at 5 - 10 or later, so it may expire at 25.
         assert_eq!(watch.leader(at(22)), &Leader::None);
-        assert_eq!(watch.leader(at(100)), &Leader::None);
+        assert_eq!(watch.leader(at(40)), &Leader::None);
         watch.update(Leader::Member("b".to_owned()), false, timing, at(28));
         assert_eq!(watch.leader(at(28)), &Leader::Member("b".to_owned()));
+    }
+
+    #[test]
+    fn each_claim_expires_with_the_lifetime_of_the_lock() {
+        let start = Instant::now();
+        let timing = LockTiming::default();
+        for (leader, is_confirmed) in [(a(), true), (a(), false), (Leader::None, true), (Leader::None, false)]
+        {
+            let mut watch = LockWatch::new(start);
+            watch.update(leader, is_confirmed, timing, start);
+            assert_ne!(watch.leader(start + timing.ttl), &Leader::Unmanaged);
+            assert_eq!(watch.leader(start + timing.ttl + Duration::from_secs(1)), &Leader::Unmanaged);
+        }
     }
 
     #[test]

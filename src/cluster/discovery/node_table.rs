@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::Member;
+use super::{Leader, Member, Topology};
 use base::types::NodeId;
 use state::config::DiscoveredNode;
 
@@ -33,6 +33,18 @@ impl NodeTable {
     /// Returns the ID of a member in use.
     pub fn id_of(&self, name: &str) -> Option<NodeId> {
         self.nodes.iter().find(|node| node.name == name && !node.is_gone).map(|node| node.id)
+    }
+
+    /// Adds a leader that its source does not list, with the last known address and tags. A leader in Patroni's
+    /// `failsafe_mode` cannot renew its entry, and would otherwise be removed.
+    pub fn add_unlisted_leader(&self, topology: &mut Topology) {
+        if let Leader::Member(name) = &topology.leader
+            && topology.members.iter().all(|member| member.name != *name)
+            && let Some(node) = self.nodes.iter().find(|node| node.name == *name)
+        {
+            let member = Member::at(&node.host, node.port);
+            topology.members.push(Member { name: name.clone(), takes_reads: node.takes_reads, ..member });
+        }
     }
 
     /// Takes over the members that a source has reported. Returns true if the nodes have changed.
@@ -160,6 +172,19 @@ mod tests {
         assert_eq!((table.nodes()[1].host.as_str(), table.nodes().len()), ("10.0.0.9", 2));
         assert!(table.update(&[member("a"), Member { name: "z".to_owned(), ..moved }], now));
         assert_eq!(used(&table), [(0, "a"), (1, "z")]);
+    }
+
+    #[test]
+    fn leader_stays_although_it_is_not_listed() {
+        let mut table = NodeTable::new(Vec::new(), 8);
+        let start = Instant::now();
+        table.update(&[Member { takes_reads: false, ..member("a") }, member("b")], start);
+        for now in [start, start + REMOVAL_DELAY] {
+            let mut topology =
+                Topology { members: vec![member("b")], leader: Leader::Member("a".to_owned()) };
+            table.add_unlisted_leader(&mut topology);
+            assert!(!table.update(&topology.members, now));
+        }
     }
 
     #[test]

@@ -2,9 +2,11 @@
 //! names.
 //!
 //! Sends requests in threads; `cluster::discovery` interprets the answers. Writes the nodes to a file that belongs to the
-//! configuration, and has all processes reload it. An unavailable source changes nothing.
+//! configuration, and has all processes reload it. While the source is unavailable, the nodes stay, but its last word on
+//! the leader expires.
 
 mod addresses;
+mod patroni_api;
 mod source;
 
 use std::ops::DerefMut;
@@ -19,8 +21,10 @@ use admin::ipc::child_context::ChildContext;
 use admin::ipc::message::{Answer, Request, RequestId};
 use auth::pool_passwd::PoolPasswd;
 use base::log::{Level, Line};
+use base::types::MAX_NODES;
 use cluster::discovery::{Leader, LockWatch, Member, NodeTable};
-use source::{Memory, Report, Source};
+use patroni_api::Memory;
+use source::{Report, Source};
 use state::config::{self, Config, DiscoveredNode, WorkFile};
 use state::shm::{Leadership, QueryHold};
 
@@ -41,14 +45,26 @@ pub fn run(context: ChildContext) -> ! {
     service::run("discovery", || Ok(Discovery::new(context)))
 }
 
+/// Asks the source once, and returns the nodes that a first start would use. Blocks.
+///
+/// # Errors
+/// The source gives no usable answer.
+pub(crate) fn find_nodes(config: &Config, passwords: &PoolPasswd) -> Result<Vec<DiscoveredNode>, String> {
+    let report = Source::configured(config, passwords)?.ask(&mut Memory::default())?;
+    let mut table = NodeTable::new(Vec::new(), MAX_NODES);
+    table.update(&report.topology.members, Instant::now());
+    Ok(table.nodes().to_vec())
+}
+
 struct Discovery {
     context: ChildContext,
     passwords: PoolPasswd,
-    queries: BackgroundTasks<Result<Report, String>>,
+    queries: BackgroundTasks<(Memory, Result<Report, String>)>,
     is_querying: bool,
     next_query: Instant,
-    /// What the source has told about itself.
     memory: Memory,
+    /// True if the source has answered since the start of the process.
+    has_answered: bool,
     /// The last error, until the source answers again.
     last_error: Option<String>,
     nodes: NodeTable,
@@ -96,6 +112,7 @@ impl Discovery {
             is_querying: false,
             next_query: now,
             memory: Memory::default(),
+            has_answered: false,
             last_error: None,
             nodes: NodeTable::new(known_nodes(config), context.segment.sizes().nodes),
             is_unsaved: false,
@@ -109,8 +126,9 @@ impl Discovery {
 
     /// Takes the answer of the source, and asks again if that is due. Returns the time of the next action.
     fn follow_source(&mut self, now: Instant) -> Instant {
-        while let Some(answer) = self.queries.next_result() {
+        while let Some((memory, answer)) = self.queries.next_result() {
             self.is_querying = false;
+            self.memory = memory;
             match answer {
                 Ok(report) => self.apply(report, now),
                 Err(error) => self.log_error_once(error),
@@ -128,9 +146,13 @@ impl Discovery {
         let is_urgent = self.context.segment.pause.hold().0 == QueryHold::Writes;
         self.next_query = now + if is_urgent { URGENT_QUERY_INTERVAL } else { QUERY_INTERVAL };
         self.passwords.refresh();
-        let source = Source::configured(&self.context.config, &self.passwords, &self.memory);
+        let source = Source::configured(&self.context.config, &self.passwords);
         let started = source.and_then(|source| {
-            let ask = move || source.ask();
+            let mut memory = self.memory.clone();
+            let ask = move || {
+                let answer = source.ask(&mut memory);
+                (memory, answer)
+            };
             self.queries.start("source".to_owned(), ask).map_err(|error| error.to_string())
         });
         match started {
@@ -139,11 +161,12 @@ impl Discovery {
         }
     }
 
-    fn apply(&mut self, report: Report, now: Instant) {
+    fn apply(&mut self, mut report: Report, now: Instant) {
         if self.last_error.take().is_some() {
             base::log!(Log, "{} answers again", self.source_name());
         }
-        self.memory = report.memory;
+        self.has_answered = true;
+        self.nodes.add_unlisted_leader(&mut report.topology);
         self.is_unsaved |= self.nodes.update(&report.topology.members, now);
         if self.is_unsaved {
             self.publish_nodes();
@@ -178,7 +201,7 @@ impl Discovery {
         };
         let segment = self.context.segment;
         // Before the first answer the nodes report their roles themselves.
-        if self.memory.has_answered() && segment.nodes.leadership() != leadership {
+        if self.has_answered && segment.nodes.leadership() != leadership {
             segment.nodes.set_leadership(leadership);
             self.request(&Request::CheckRoles);
             let text = match leadership {

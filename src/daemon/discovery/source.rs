@@ -5,48 +5,24 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
+use super::patroni_api::{Memory, PatroniApi};
 use crate::service::check_login;
 use crate::service::etcd_client::EtcdClient;
 use auth::pgclient::client::{Client, Target};
 use auth::pool_passwd::{PoolPasswd, Secret};
-use base::http_client::HttpClient;
 use base::sys::dns;
 use cluster::discovery::address::{Url, split_port};
 use cluster::discovery::etcd::{ClusterKeys, LeaseAnswer, RangeAnswer, key_prefix, range_request};
-use cluster::discovery::{Leader, LockTiming, Member, Topology, aurora, patroni};
+use cluster::discovery::{Leader, Member, Topology, aurora};
 use state::config::{BackendDiscovery, Config};
 use state::shm::Purpose;
 
 /// Time limit for a request. Patroni does not answer for ten seconds if it cannot reach etcd.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Interval for reading the timing of Patroni's leader lock.
-const TIMING_INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 const PATRONI_PORT: u16 = 8008;
 const ETCD_PORT: u16 = 2379;
 const POSTGRES_PORT: u16 = 5432;
-
-/// What a source has told about itself.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Memory {
-    /// URLs of the members' REST APIs, the leader first.
-    api_urls: Vec<String>,
-    /// Timing of the leader lock, and when it was read.
-    timing: Option<(LockTiming, Instant)>,
-    has_answered: bool,
-}
-
-impl Memory {
-    pub(super) fn timing(&self) -> LockTiming {
-        self.timing.map(|(timing, _)| timing).unwrap_or_default()
-    }
-
-    /// True if the source has answered since the start of the process.
-    pub(super) fn has_answered(&self) -> bool {
-        self.has_answered
-    }
-}
 
 /// Answer of a source.
 pub(super) struct Report {
@@ -55,13 +31,12 @@ pub(super) struct Report {
     pub(super) is_confirmed: bool,
     /// When the request was sent.
     pub(super) asked_at: Instant,
-    pub(super) memory: Memory,
 }
 
 /// A source that is ready for one query.
 pub(super) enum Source {
-    Patroni { http: HttpClient, urls: Vec<String>, memory: Memory },
-    Etcd { client: EtcdClient, urls: Vec<Url> },
+    Patroni { api: PatroniApi, urls: Vec<String> },
+    Etcd { client: EtcdClient, api: PatroniApi, urls: Vec<Url> },
     Dns(Vec<String>),
     Aurora { targets: Vec<Target>, secret: Option<Secret>, pattern: String },
 }
@@ -71,28 +46,18 @@ impl Source {
     ///
     /// # Errors
     /// A parameter cannot be used.
-    pub(super) fn configured(
-        config: &Config,
-        passwords: &PoolPasswd,
-        memory: &Memory,
-    ) -> Result<Source, String> {
+    pub(super) fn configured(config: &Config, passwords: &PoolPasswd) -> Result<Source, String> {
         let addresses = &config.backend_discovery_addresses;
-        let ca_file = &config.backend_discovery_ca_file;
-        let ca_file = (!ca_file.is_empty()).then_some(ca_file);
-        let http =
-            || HttpClient::new(REQUEST_TIMEOUT, ca_file.map(|file| config.path(file)).as_deref(), None);
         let urls = |port| addresses.iter().map(move |address| Url::parse(address, port));
         match config.backend_discovery {
             BackendDiscovery::Off => Err("backend_discovery is off".to_owned()),
-            BackendDiscovery::Patroni => {
-                let mut all = memory.api_urls.clone();
-                all.extend(
-                    urls(PATRONI_PORT).map(|url| url.base).filter(|url| !memory.api_urls.contains(url)),
-                );
-                Ok(Source::Patroni { http: http()?, urls: all, memory: memory.clone() })
-            }
+            BackendDiscovery::Patroni => Ok(Source::Patroni {
+                api: PatroniApi::configured(config)?,
+                urls: urls(PATRONI_PORT).map(|url| url.base).collect(),
+            }),
             BackendDiscovery::Etcd => Ok(Source::Etcd {
                 client: EtcdClient::configured(config, REQUEST_TIMEOUT),
+                api: PatroniApi::configured(config)?,
                 urls: urls(ETCD_PORT).collect(),
             }),
             BackendDiscovery::Dns => Ok(Source::Dns(addresses.clone())),
@@ -104,17 +69,12 @@ impl Source {
     ///
     /// # Errors
     /// It gives no usable answer.
-    pub(super) fn ask(self) -> Result<Report, String> {
+    pub(super) fn ask(self, memory: &mut Memory) -> Result<Report, String> {
         let asked_at = Instant::now();
-        let report = |topology| Report {
-            topology,
-            is_confirmed: true,
-            asked_at,
-            memory: Memory { has_answered: true, ..Memory::default() },
-        };
+        let report = |topology| Report { topology, is_confirmed: true, asked_at };
         match self {
-            Source::Patroni { http, urls, memory } => query_patroni(&http, &urls, memory),
-            Source::Etcd { client, urls } => query_etcd(&client, &urls).map(report),
+            Source::Patroni { api, urls } => api.query(&urls, memory),
+            Source::Etcd { client, api, urls } => query_etcd(&client, &api, &urls).map(report),
             Source::Dns(names) => query_dns(&names).map(report),
             Source::Aurora { targets, secret, pattern } => {
                 query_aurora(&targets, secret.as_ref(), &pattern).map(report)
@@ -123,41 +83,33 @@ impl Source {
     }
 }
 
-/// Calls `ask` with one address after the other until one answers; returns the last error if none does.
-fn first_answer<'a, A, T>(addresses: &'a [A], ask: impl Fn(&'a A) -> Result<T, String>) -> Result<T, String> {
-    let mut error = "there is no address to ask".to_owned();
+/// Calls `ask` with one address after the other until one answers; returns the error of each if none does.
+pub(super) fn first_answer<'a, A, T>(
+    addresses: &'a [A],
+    mut ask: impl FnMut(&'a A) -> Result<T, String>,
+) -> Result<T, String> {
+    let mut errors = Vec::new();
     for address in addresses {
         match ask(address) {
             Ok(answer) => return Ok(answer),
-            Err(text) => error = text,
+            Err(error) => errors.push(error),
         }
     }
-    Err(error)
+    Err(if errors.is_empty() { "there is no address to ask".to_owned() } else { errors.join("; ") })
 }
 
-/// Asks the leader first: its answer also shows that it can renew its lock.
-fn query_patroni(http: &HttpClient, urls: &[String], memory: Memory) -> Result<Report, String> {
-    let (url, asked_at, cluster) = first_answer(urls, |url| {
-        let asked_at = Instant::now();
-        let cluster: patroni::Cluster = http.get(&format!("{url}/cluster"))?;
-        Ok((url, asked_at, cluster))
-    })?;
-    let known = memory.timing.filter(|(_, read_at)| read_at.elapsed() < TIMING_INTERVAL);
-    let timing = known.or_else(|| {
-        let settings: Option<patroni::Settings> = http.get(&format!("{url}/config")).ok();
-        settings.map(|settings| (settings.lock_timing(), asked_at))
-    });
-    let memory =
-        Memory { api_urls: cluster.api_urls(), timing: timing.or(memory.timing), has_answered: true };
-    Ok(Report { is_confirmed: cluster.is_of_leader(url), topology: cluster.topology(), asked_at, memory })
-}
-
-fn query_etcd(client: &EtcdClient, urls: &[Url]) -> Result<Topology, String> {
+fn query_etcd(client: &EtcdClient, api: &PatroniApi, urls: &[Url]) -> Result<Topology, String> {
     let path = urls.iter().map(|url| url.path.as_str()).find(|path| !path.is_empty());
     let path = path.ok_or("the address needs the path of the cluster, such as /service/demo")?;
     let prefix = key_prefix(path);
     first_answer(urls, |url| {
         let answer: RangeAnswer = client.post(&url.base, "kv/range", &range_request(&prefix))?;
+        if answer.is_empty() {
+            return Err(format!(
+                "{}: no key begins with {prefix} (namespace and scope in patroni.yml)",
+                url.base
+            ));
+        }
         let keys = ClusterKeys::read(&answer, &prefix);
         let lock_ttl = match keys.leader_lease() {
             Some(lease) => {
@@ -165,7 +117,13 @@ fn query_etcd(client: &EtcdClient, urls: &[Url]) -> Result<Topology, String> {
             }
             None => Duration::ZERO,
         };
-        Ok(keys.topology(lock_ttl))
+        let mut topology = keys.topology(lock_ttl);
+        if topology.leader == Leader::None
+            && let Some(leader) = api.find_failsafe_leader(keys.failsafe_candidates())
+        {
+            topology.leader = leader;
+        }
+        Ok(topology)
     })
 }
 

@@ -4,6 +4,7 @@
 //! `server` logs in and collects facts; `logins` and `replication` judge them without I/O on the network.
 //! `rehearsal` forecasts the failure of each server.
 
+mod discovery;
 mod extensions;
 mod files;
 mod hardening;
@@ -169,7 +170,7 @@ fn diagnose_loaded(
     checks_hardening: bool,
 ) -> Diagnosis {
     let path = launch.config_path.display();
-    let loaded = match loaded {
+    let mut loaded = match loaded {
         Ok(loaded) if launch.config_path.exists() => loaded,
         Ok(_) => {
             let text = format!("configuration file {path} does not exist");
@@ -184,6 +185,7 @@ fn diagnose_loaded(
     };
     let is_unattended = live.is_unattended;
     let mut problems = files::problems(launch, &loaded, is_unattended);
+    problems.extend(discovery::examine(launch, &mut loaded.config));
     let config = &loaded.config;
     problems.extend(settings::problems(launch, config));
     // Before the servers are queried, so that the record is not newer than their answers.

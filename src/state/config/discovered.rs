@@ -41,7 +41,7 @@ impl Config {
 
     /// Replaces the configured nodes by the discovered ones, if there are any. Other parameters of a node, such as its
     /// weight, stay.
-    fn replace_nodes(&mut self, nodes: &[DiscoveredNode]) {
+    pub fn replace_nodes(&mut self, nodes: &[DiscoveredNode]) {
         let used = || nodes.iter().filter(|node| !node.is_gone && node.id < MAX_NODES);
         if used().next().is_none() {
             return;
