@@ -132,6 +132,26 @@ fn idle_connections_leave_room_under_the_limit_of_a_role_or_database() {
     }
 }
 
+/// After a start from a URL, the checks have the role and the database of the clients.
+#[test]
+fn checks_leave_room_under_the_limit_of_their_role_or_database() {
+    let cluster = Cluster::without_standbys();
+    let database = cluster.database("limited");
+    for object in ["ROLE alice".to_owned(), format!("DATABASE {database}")] {
+        cluster.on_primary("postgres", &format!("ALTER {object} CONNECTION LIMIT 20"));
+        let mut conf = Conf::of(&cluster).set("default_pool_size", "30");
+        for check in ["sr_check", "health_check"] {
+            conf = conf.set(&format!("{check}_user"), "alice").set(&format!("{check}_database"), &database);
+        }
+        let balancer = Balancer::start(conf);
+        let target = balancer.target(&database).with_user("alice");
+        let mut clients: Vec<Client> = (0..30).map(|_| Client::connect(&target)).collect();
+        burst(&mut clients);
+        let _direct = [(); 2].map(|()| connect_directly(&cluster, &database));
+        cluster.on_primary("postgres", &format!("ALTER {object} CONNECTION LIMIT -1"));
+    }
+}
+
 #[test]
 fn withdrawn_access_ends_while_the_primary_is_full() {
     let (cluster, mut admin) = small_server();

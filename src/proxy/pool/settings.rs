@@ -36,6 +36,8 @@ pub struct NodeAddress {
     pub require_auth: RequireAuth,
     /// `backend_options`.
     pub options: String,
+    /// The user and the database of each connection that the checks keep to the node.
+    pub check_logins: Vec<(String, String)>,
 }
 
 /// Pool settings from pgpool.conf.
@@ -81,6 +83,7 @@ impl Settings {
             kerberos: backend.kerberos,
             require_auth: backend.require_auth,
             options: backend.options,
+            check_logins: config.kept_check_logins(backend.id),
         });
         Settings {
             node_addresses: sites.collect(),

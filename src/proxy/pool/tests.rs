@@ -79,6 +79,7 @@ fn address(node: NodeId, host: &str, processors: Option<usize>) -> NodeAddress {
         kerberos: None,
         require_auth: Default::default(),
         options: String::new(),
+        check_logins: Vec::new(),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Config, Profile, ReadAfterWrite};
+use super::{ClusteringMode, Config, Profile, ReadAfterWrite, is_template};
 use base::types::NodeId;
 
 impl Config {
@@ -28,6 +28,23 @@ impl Config {
     /// True if the replication check runs only at the start, after a failure and for a command.
     pub fn checks_roles_on_demand(&self) -> bool {
         self.sr_check_period.is_none() && !self.needs_current_roles()
+    }
+
+    /// Returns the user and the database of each check that keeps a connection to the node.
+    pub fn kept_check_logins(&self, node: NodeId) -> Vec<(String, String)> {
+        let mut logins = Vec::new();
+        if self.backend_clustering_mode == ClusteringMode::StreamingReplication
+            && !self.checks_roles_on_demand()
+        {
+            logins.push((self.sr_check_user.clone(), self.sr_check_database.clone()));
+        }
+        if self.profile == Profile::Recommended && self.health_check_period.get(node).is_some() {
+            let database = self.health_check_database.get(node);
+            let database = if database.is_empty() { "postgres" } else { database };
+            logins.push((self.health_check_user.get(node).clone(), database.to_owned()));
+        }
+        logins.retain(|(user, database)| !user.is_empty() && !is_template(database));
+        logins
     }
 
     /// Lets the replication check use the login of the health check, if it has none. `names_database`: the file sets

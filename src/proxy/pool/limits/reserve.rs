@@ -1,6 +1,6 @@
 //! Keeps a few connections free under each connection limit of a server: `max_connections`, and the `CONNECTION LIMIT` of a role or
-//! a database. These connections are the *reserve*. pgbalancer needs them for its checks and for the logins of new clients, and
-//! tools such as a schema migration need them to connect directly.
+//! a database. These connections are the *reserve*. pgbalancer needs them for the logins of new clients, and tools such as a
+//! schema migration need them to connect directly. The connections that the checks keep are no part of the reserve.
 //!
 //! The replication check, which polls each server in the background, measures how many connections the server has left. The limits
 //! of a role and a database are read at each login, and each worker remembers those that its own logins have found.
@@ -63,7 +63,7 @@ impl Limits {
     /// Returns the limit of the role or the database whose reserve would be in use if the node had the connections in `rows`, and
     /// `further` new ones with the user and database of `key`. `rows` are the entries that all workers publish for their
     /// connections. Connections that are exempt from pgbalancer's own limits, such as those for LISTEN, count here, because the
-    /// server counts them.
+    /// server counts them. So do those of the checks, which have the role and the database of the clients after a start from a URL.
     fn used_reserve(
         &self,
         table: &Connections,
@@ -74,21 +74,26 @@ impl Limits {
     ) -> Option<Limit> {
         let segment = table.shm.segment()?;
         let (limits, _) = self.known.get(&limits_id(node, key))?;
-        let is_over = |limit: Option<u64>, counts: &dyn Fn(&&PoolRow) -> bool| {
+        let address = table.settings.node_addresses.iter().find(|address| address.node == node)?;
+        let is_over = |limit: Option<u64>, pooled: usize, checks: usize| {
             // A limit that is too low for a reserve is left to the server.
             let usable = table.settings.budget.without_reserve(limit).filter(|usable| Some(*usable) != limit);
             usable.is_some_and(|usable| {
-                rows.iter().filter(counts).count() as u64 + further
-                    > segment.peers.limit_share().of(usable, [0; 2])
+                let share = segment.peers.limit_share().of(usable, [0; 2]);
+                // With many members, the checks alone could fill a share.
+                pooled as u64 + further > share.saturating_sub(checks as u64).max(1)
             })
         };
         let own =
             PoolRow { user: key.user.as_str().into(), database_id: key.database_id(), ..PoolRow::default() };
-        if is_over(limits.role, &|row| row.user == own.user) {
-            Some(Limit::User)
-        } else {
-            is_over(limits.database, &|row| row.database_id == own.database_id).then_some(Limit::Database)
+        let pooled = rows.iter().filter(|row| row.user == own.user).count();
+        let checks = address.check_logins.iter().filter(|(user, _)| *user == key.user).count();
+        if is_over(limits.role, pooled, checks) {
+            return Some(Limit::User);
         }
+        let pooled = rows.iter().filter(|row| row.database_id == own.database_id).count();
+        let checks = address.check_logins.iter().filter(|(_, database)| database == key.dbname()).count();
+        is_over(limits.database, pooled, checks).then_some(Limit::Database)
     }
 
     /// Like `used_reserve`, for the connections that all workers have published.

@@ -120,6 +120,7 @@ impl SessionFixture {
             kerberos: None,
             require_auth: Default::default(),
             options: String::new(),
+            check_logins: Vec::new(),
         };
         let settings = Settings {
             node_addresses: vec![address(PRIMARY), address(STANDBY)],
