@@ -53,6 +53,7 @@ impl Manager {
     /// Handles the report that a node answers which is not in normal use. A node in quarantine returns at
     /// once, because the cluster has never detached it. A detached node returns only if it `streams` from the
     /// primary, so that it cannot serve data that has diverged, and only if that disturbs no change or script.
+    /// Without a primary, that is reported only if there are only standbys (`probe/only_standbys.rs`).
     pub(super) fn on_node_responding(&mut self, id: NodeId, streams: bool, by: ProcessId) -> Decision {
         let node = self.nodes.require(id)?;
         match node.status {
@@ -66,7 +67,7 @@ impl Manager {
                 self.step.log(Level::Log, text);
                 self.fail_back(id);
             }
-            NodeStatus::Down if streams && self.primary.is_known() => {
+            NodeStatus::Down if streams && (!self.primary.is_lost() || self.nodes.all().len() == 1) => {
                 if !self.is_busy() && node.may_fail_back(&self.rules, self.step.now()) {
                     self.nodes.note_auto_failback(&mut self.step, &self.rules, id);
                     return self.nodes.request_attach(&mut self.step, id, by);
