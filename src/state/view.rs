@@ -20,7 +20,8 @@ pub struct ClusterView {
     pub nodes: Vec<NodeView>,
     /// The primary, if it is known and usable.
     pub primary: Option<NodeId>,
-    /// The only usable node in the view of a read-only session. `None` in all other views.
+    /// The only usable node in the view of a session that stays on one node: a read-only one, or any while there are only standbys.
+    /// `None` in all other views.
     pub home: Option<NodeId>,
     /// The usable node with the lowest ID.
     pub main: Option<NodeId>,
@@ -28,6 +29,8 @@ pub struct ClusterView {
     pub suspects: Vec<NodeId>,
     /// Work that sessions must hold back during a failover or switchover.
     pub hold: QueryHold,
+    /// The primary is none of the nodes, so reads do not wait for one (`cluster/probe/only_standbys.rs`).
+    pub has_only_standbys: bool,
     /// The primary is usable only as long as its lease lasts.
     pub is_leased: bool,
     /// This member needs a lease and has none for a usable primary.
@@ -101,6 +104,13 @@ impl ClusterView {
             })
             .collect();
         let usable = |id: &NodeId| nodes.iter().any(|node| node.id == *id && node.usable);
+        // The supervisor's search for a primary holds back everything that has no other node. It must not stop the reads on the
+        // only node. Among several nodes, the search may succeed.
+        let (requested_hold, _) = segment.pause.hold();
+        let has_only_standbys = primary.is_none()
+            && segment.nodes.has_only_standbys()
+            && config.may_have_only_standbys()
+            && (requested_hold != QueryHold::Writes || nodes.len() == 1);
         let main = nodes.iter().find(|node| node.usable).map(|node| node.id);
         let primary = primary.filter(usable);
         // The lease of `read_after_write = members` is for any node, so it outlasts the primary.
@@ -108,7 +118,11 @@ impl ClusterView {
         let lacks_lease = needs_lease && primary.is_none() && !has_lease_for_any();
         // Without the hold, writes would go to the main node, which may be an old primary.
         let holds_writes = lacks_lease || segment.nodes.awaits_first_primary();
-        let hold = if holds_writes { QueryHold::Writes } else { segment.pause.hold().0 };
+        let hold = match requested_hold {
+            _ if holds_writes => QueryHold::Writes,
+            QueryHold::Writes if has_only_standbys => QueryHold::Nothing,
+            hold => hold,
+        };
         let paused = segment.pause.number().is_some();
         let is_leased = needs_lease && primary.is_some();
         let held_databases = segment.database_holds.all().collect();
@@ -121,6 +135,7 @@ impl ClusterView {
             suspects,
             nodes,
             hold,
+            has_only_standbys,
             is_leased,
             lacks_lease,
             paused,

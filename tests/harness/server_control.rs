@@ -99,6 +99,11 @@ impl Node {
     pub(crate) fn hand_over_to(&self, successor: &Node) {
         self.stop();
         successor.promote();
+        self.start_as_standby_of(successor);
+    }
+
+    /// Starts this stopped primary as a standby.
+    pub(crate) fn start_as_standby_of(&self, successor: &Node) {
         let source = format!(
             "primary_conninfo = 'host={} port={} user=postgres application_name=node{}'\n",
             successor.host, successor.port, self.id

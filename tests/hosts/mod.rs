@@ -18,6 +18,7 @@ mod monotonic_reads;
 mod moved_servers;
 pub(crate) mod native_replication;
 mod only_node;
+mod only_standbys;
 pub(crate) mod operations_under_load;
 mod operator_promotion;
 mod operator_table;

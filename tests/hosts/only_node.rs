@@ -220,6 +220,37 @@ mod long {
         NamedPrimary::start(|conf| conf.set("pool_mode", "session")).switch_over(NamedPrimary::move_name);
     }
 
+    /// Checks that a transaction reaches the new primary after its session has read on the former one.
+    fn follow_name_in_transaction(pool_mode: &str) {
+        let site =
+            NamedPrimary::start(|conf| conf.set("sr_check_user", "postgres").set("pool_mode", pool_mode));
+        let target = site.balancer.target("postgres");
+        let mut client = Client::connect(&target);
+        client.run(&[WRITE]);
+        site.cluster.nodes[0].hand_over_to(&site.cluster.nodes[1]);
+        site.balancer.wait_log("is no longer the primary");
+        wait::until_true("the role", || Client::connect(&target).parameters["in_hot_standby"] == "on");
+        assert_eq!(client.query_value("SELECT count(*) FROM t"), "1");
+        client.simple("BEGIN").simple("SELECT count(*) FROM t").simple(WRITE).simple("COMMIT").send();
+        // A worker may look up the name later than the check does.
+        site.old_address.lead_to(&site.cluster.nodes[1]);
+        site.move_name();
+        for _ in 0..4 {
+            client.read_until_ready().succeeded();
+        }
+        assert_eq!(site.cluster.on_node(1, "postgres", "SELECT count(*) FROM t"), "2");
+    }
+
+    #[test]
+    fn transaction_follows_the_name() {
+        follow_name_in_transaction("transaction");
+    }
+
+    #[test]
+    fn transaction_follows_the_name_with_session_pooling() {
+        follow_name_in_transaction("session");
+    }
+
     #[test]
     fn waiting_writes_follow_the_name_with_a_check() {
         let site = NamedPrimary::start(|conf| conf.set("sr_check_user", "postgres"));

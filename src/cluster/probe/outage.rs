@@ -87,8 +87,8 @@ impl CommitPositions {
         }
     }
 
-    /// Adds the position of a clean shutdown, which covers all commits up to this one.
-    pub fn note_shutdown(&mut self, commit: u64, lsn: Lsn) {
+    /// Adds a position that covers all commits up to this one, such as that of a clean shutdown.
+    pub fn note_covering(&mut self, commit: u64, lsn: Lsn) {
         push(&mut self.received, commit, lsn);
     }
 

@@ -30,8 +30,8 @@ use base::sys::clock::{self, Monotonic};
 use base::types::NodeId;
 use cluster::failover::{self, ServerLogin};
 use cluster::probe::{
-    Answer, CheckInterval, CheckedNode, CommitPositions, Findings, Reply, Round, Rules, Tracker,
-    external_delay_messages,
+    Answer, CheckInterval, CheckedNode, CommitPositions, Findings, OnlyStandbys, PrimaryHistory, Reply,
+    Round, Rules, Tracker, external_delay_messages,
 };
 use cluster::promotion::{Policy, Record};
 use state::config::{
@@ -74,6 +74,7 @@ struct Check {
     /// Number of sessions that had begun before the open round.
     sessions: u64,
     positions: CommitPositions,
+    only_standbys: OnlyStandbys,
     /// With the number of changes of the primary at that time.
     primary_run: Option<(u64, PrimaryRun)>,
     /// True if a round must start at once.
@@ -206,6 +207,7 @@ impl Check {
             commits: Default::default(),
             sessions: 0,
             positions: CommitPositions::default(),
+            only_standbys: OnlyStandbys::new(context.segment.nodes.has_only_standbys()),
             primary_run: None,
             is_round_requested: false,
             has_retried_slow_node: false,
@@ -446,6 +448,7 @@ impl Check {
         self.tracker.detached = nodes.iter().map(CheckedNode::id).filter(is_detached).collect();
         let mut findings = self.tracker.round(&nodes, current, &rules, clock::current_second());
         let primary = findings.new_primary.unwrap_or(current);
+        let has_only_standbys = self.find_only_standbys(&nodes, current, &mut findings, now);
         self.server_changes.note_round(&nodes, primary);
         self.other_instances.note_round(&self.context.segment, &self.context.config, &nodes, primary, now);
         for (id, probe) in &mut findings.probes {
@@ -493,6 +496,9 @@ impl Check {
         let is_rejected = findings.probes.iter().any(|(id, probe)| Some(*id) == current && probe.diverged);
         self.publish_defaults(&nodes);
         self.apply(findings);
+        if self.context.segment.nodes.set_only_standbys(has_only_standbys) {
+            service::wake_workers(&self.context.segment);
+        }
         self.sleep.note_round(&self.context.segment, &nodes);
         if !is_rejected {
             self.learn_position(&nodes, current);
@@ -515,6 +521,29 @@ impl Check {
             self.context.segment.generation.increment();
             service::wake_workers(&self.context.segment);
         }
+    }
+
+    /// True if the primary is none of the nodes, and nothing will promote one of them.
+    fn find_only_standbys(
+        &mut self,
+        nodes: &[CheckedNode],
+        primary: Option<NodeId>,
+        findings: &mut Findings,
+        now: Instant,
+    ) -> bool {
+        let ChildContext { segment, config, .. } = &self.context;
+        if !config.may_have_only_standbys() {
+            self.only_standbys = OnlyStandbys::default();
+            return false;
+        }
+        let is_missing =
+            segment.commit_log.primary_changes() > 0 || segment.pause.hold().0 == QueryHold::Writes;
+        let history = match primary {
+            Some(id) => PrimaryHistory::Present(id),
+            None if is_missing => PrimaryHistory::Missing,
+            None => PrimaryHistory::NeverSeen,
+        };
+        self.only_standbys.update(nodes, history, findings, now)
     }
 
     fn schedule_next_round(&mut self, nodes: &[CheckedNode], findings: &Findings, now: Instant) {
@@ -660,7 +689,7 @@ impl Check {
             if let Some((_, run)) = &mut self.primary_run
                 && let Some(end) = run.find_end(&self.context, &self.passwords, &nodes)
             {
-                self.positions.note_shutdown(commit, end);
+                self.positions.note_covering(commit, end);
             }
             let record = self.tracker.record();
             let policy = Policy::configured(config);
@@ -671,6 +700,11 @@ impl Check {
                 record,
                 policy,
             );
+        }
+        if primary_changes == 0
+            && let Some(shown) = self.only_standbys.shown_position(&nodes)
+        {
+            self.positions.note_covering(commit, shown);
         }
         for id in nodes.iter().map(CheckedNode::id) {
             segment.commit_log.note_proven_commit(

@@ -5,7 +5,8 @@
 //! check publishes each change of the postmaster, and the workers end the connections to the former one as lost.
 //!
 //! Only a server that was in use as the primary can be replaced in this way. The address of a standby may lead to several
-//! servers at once, so another postmaster proves nothing there.
+//! servers at once, so another postmaster proves nothing there. The exception is a standby at the only node, if a primary follows it:
+//! sessions have read there, and must not send their writes on the same connections.
 
 use std::collections::BTreeMap;
 
@@ -27,6 +28,8 @@ struct Watched {
     address: ServerAddress,
     /// The server that has last answered here as the primary in use, and the start of that query.
     primary: Option<(ServerStart, Monotonic)>,
+    /// The same for a standby, if this is the only node.
+    standby: Option<(ServerStart, Monotonic)>,
     change: ServerChange,
 }
 
@@ -44,6 +47,11 @@ impl ServerChanges {
             let Some((answer, server)) = node.answer().and_then(|it| Some((it, it.server?))) else {
                 continue;
             };
+            if answer.in_recovery && nodes.len() == 1 {
+                watched.standby = Some((server, answer.asked_at));
+            } else if primary == Some(id) && watched.standby.is_some() {
+                watched.primary = watched.standby.take();
+            }
             if let Some((_, former_asked_at)) = watched.primary.take_if(|(known, _)| *known != server) {
                 log!(
                     Log,

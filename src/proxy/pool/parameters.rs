@@ -15,7 +15,7 @@ impl ServerParameters {
     }
 
     /// Returns whether the server is a primary or a standby. PostgreSQL 13 does not report that.
-    pub(super) fn role(&self) -> PgRole {
+    pub(crate) fn role(&self) -> PgRole {
         match self.get("in_hot_standby") {
             Some(b"on") => PgRole::Standby,
             Some(b"off") => PgRole::Primary,

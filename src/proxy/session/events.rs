@@ -138,7 +138,7 @@ impl Session {
     /// True if a change of the cluster state affects the session.
     pub(super) fn is_affected_by_cluster(&self, client: &Client, shared: &WorkerState) -> bool {
         self.is_waiting_for_cluster(client)
-            || client.is_read_only()
+            || client.has_home()
             || self.servers().is_some_and(|servers| servers.has_unusable_node(&shared.cluster))
             || match &self.kind {
                 SessionKind::Balanced(session) => session.is_outdated(&shared.cluster),
@@ -157,7 +157,7 @@ impl Session {
         }
     }
 
-    /// True if a read-only session loses nothing if it continues on another node.
+    /// True if a session with a home loses nothing if it continues on another node.
     pub(super) fn can_move(&self) -> bool {
         match &self.kind {
             SessionKind::Balanced(session) => session.core().can_move(),
@@ -165,7 +165,7 @@ impl Session {
         }
     }
 
-    /// Lets a read-only session continue on another node if it must, or if it `may_move` to a better one.
+    /// Lets a session with a home continue on another node if it must, or if it `may_move` to a better one.
     pub(super) fn update_home(&mut self, ctx: &mut Ctx<'_>, may_move: bool) {
         if ctx.update_home(may_move) {
             self.on_cluster_changed(ctx);
@@ -196,7 +196,7 @@ impl Session {
         let has_server = self.servers().is_some_and(|servers| !servers.links().is_empty());
         !only_awaits_client
             || (has_server && pool.settings().shares(client.key()))
-            || client.is_read_only()
+            || client.has_home()
             || client.is_outdated()
             || client.has_expiry()
             || client.has_idle_limit(shared)

@@ -104,6 +104,8 @@ pub(crate) enum ClusterChange {
     Switchover,
     /// The node is unreachable; it may recover or be replaced.
     Node(NodeId),
+    /// The standby may lack data that the session has read on another one.
+    Replay(NodeId),
     /// The node has reached its connection limit.
     ConnectionLimit(NodeId),
 }

@@ -30,6 +30,15 @@ impl Config {
         self.sr_check_period.is_none() && !self.needs_current_roles()
     }
 
+    /// False if a primary must be expected although all nodes are standbys, because pgbalancer, another member or a cluster manager
+    /// will provide one. pgpool-II always expects one.
+    pub fn may_have_only_standbys(&self) -> bool {
+        !(self.failover_by_sql
+            || self.uses_write_lease()
+            || self.has_external_manager()
+            || self.pgpool_quirks)
+    }
+
     /// Returns the user and the database of each check that keeps a connection to the node.
     pub fn kept_check_logins(&self, node: NodeId) -> Vec<(String, String)> {
         let mut logins = Vec::new();

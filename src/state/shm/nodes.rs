@@ -74,12 +74,14 @@ region! {
         /// Written by the replication check.
         is_asleep: &'static Word<bool>,
         has_unlisted_instance: &'static Word<bool>,
+        has_only_standbys: &'static Word<bool>,
         /// Written by any process; microseconds of CLOCK_MONOTONIC.
         last_needed_at: &'static Word,
         /// A [`StartPermit`]; written by any process.
         start_permit: &'static Word,
         /// Written by the supervisor.
         awaits_first_primary: &'static Word<bool>,
+        primary_lost_at: &'static Word,
         refusal: &'static Row<RefusalRow>,
         /// Number of the last reload that has renumbered the nodes; written by the supervisor.
         renumbering_reload: &'static Word,
@@ -164,6 +166,8 @@ impl NodeRegion {
         if let Some(id) = primary {
             self.commit_log.note_new_primary();
             self.commit_log.set_primary_server(self.commit_log.identified_server(id));
+        } else {
+            self.primary_lost_at.set(clock::monotonic_micros());
         }
         self.primary.set(primary.map_or(0, |id| id as u64 + 1));
         if primary.is_some() {
@@ -346,6 +350,26 @@ impl NodeRegion {
             self.awaits_first_primary.set(awaits);
             self.generation.increment();
         }
+    }
+
+    /// Returns when the primary was last lost without a successor (CLOCK_MONOTONIC in microseconds); 0: never.
+    pub fn primary_lost_at(&self) -> u64 {
+        self.primary_lost_at.get()
+    }
+
+    /// True if the last round of the replication check has found that the primary is none of the nodes.
+    pub fn has_only_standbys(&self) -> bool {
+        self.has_only_standbys.get()
+    }
+
+    /// Stores that finding, and returns whether it has changed. Only for the replication check.
+    pub fn set_only_standbys(&self, is_found: bool) -> bool {
+        let has_changed = self.has_only_standbys.get() != is_found;
+        if has_changed {
+            self.has_only_standbys.set(is_found);
+            self.generation.increment();
+        }
+        has_changed
     }
 
     /// Returns the load balance weight that an operator has set for a node.

@@ -40,7 +40,7 @@ impl World {
         let LossError { code, message, is_single_read: lone_read, is_pinned: bound, explicit, since, .. } =
             complaint;
         // The transaction of a pinned session may have stayed on the former primary until now, or on a promoted standby.
-        let reasons = ["another node is the primary now", "the read-only session has left the node"];
+        let reasons = ["another node is the primary now", "the session has left the node"];
         let is_left_behind = *bound && reasons.iter().any(|reason| message.contains(reason));
         let is_calm = self.now() >= self.end_of_recovery() && !is_left_behind;
         if message == DRAINED {

@@ -2,6 +2,10 @@
 //!
 //! Such a session has its own view of the cluster, which its steps find in `Ctx::view`. A read-only session sees one
 //! usable node, its home. That is its default node, so statements, logins and internal queries all go there.
+//!
+//! While all nodes are standbys, other sessions get a home, too. No node has the newest data then, so there is none that a read could
+//! fall back on, and staying on one node is what keeps a session's reads from going back in time. The load is balanced by session.
+//! After a change of its home, such a session waits until the new one has all that it has read (`node_choice/monotonic_reads.rs`).
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -10,7 +14,7 @@ use super::{Client, Ctx};
 use crate::session::worker_state::{Endpoint, NodePolicy, WorkerState};
 use base::types::{NodeId, RoutingScope};
 use routing::cache::QueryCache;
-use routing::route::{self, Reason};
+use routing::route::{self, ReadAfterWrite, Reason, RouteConfig};
 use sql::{ParsedQuery, Statement};
 use state::config::Config;
 use state::shm::{PgRole, QueryHold};
@@ -22,14 +26,16 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The nodes of a session, if its endpoint does not use all of them.
 pub(super) struct OwnNodes {
     view: Rc<ClusterView>,
-    /// Set for a read-only session.
+    /// Set if the session stays on one node.
     home: Option<Home>,
 }
 
-/// The node that runs all statements of a read-only session.
+/// The node that runs all statements of a session.
 #[derive(Default)]
 struct Home {
     node: Option<NodeId>,
+    /// The last home that was known to have all that the session had read.
+    verified: Option<NodeId>,
     /// The session moves as soon as it loses nothing by that.
     has_better_node: bool,
     /// The client opens several connections that need the same server.
@@ -55,6 +61,8 @@ impl Home {
         let cluster = &*shared.cluster;
         let is_allowed = match shared.segment.nodes.get(node.id).probe.pg_role {
             _ if node.is_primary => endpoint.config.read_only_fallback,
+            // Until a promoted server is announced as the primary, only read-only sessions have a reason to leave it.
+            _ if self.node == Some(node.id) && endpoint.nodes != NodePolicy::ReadOnly => true,
             // A node of unknown role may be the primary. But one failed check must not end transactions.
             PgRole::Unknown if self.node != Some(node.id) => false,
             role => role != PgRole::Primary && endpoint.config.may_read_on(node.id),
@@ -94,7 +102,7 @@ impl Home {
     }
 }
 
-/// Returns the view of a read-only session with this home.
+/// Returns the view of a session with this home.
 fn view_with_home(cluster: &ClusterView, home: Option<NodeId>) -> ClusterView {
     let primary = cluster.primary.filter(|primary| Some(*primary) == home);
     let mut view =
@@ -129,13 +137,44 @@ fn view_with_listed_nodes(cluster: &ClusterView, config: &Config) -> ClusterView
     view
 }
 
-impl OwnNodes {
-    pub(super) fn has_better_home(&self) -> bool {
-        self.home.as_ref().is_some_and(|home| home.has_better_node)
-    }
+/// True if a session that may write needs a home. Without guarantees for its reads, it may change its node with each of them.
+fn needs_home(cluster: &ClusterView, routes: &RouteConfig) -> bool {
+    let has_guarantees = routes.monotonic_reads || routes.read_after_write != ReadAfterWrite::Off;
+    cluster.has_only_standbys && (cluster.nodes.len() == 1 || (routes.load_balance && has_guarantees))
 }
 
 impl Client {
+    fn home(&self) -> Option<&Home> {
+        self.nodes.as_ref()?.home.as_ref()
+    }
+
+    fn home_mut(&mut self) -> Option<&mut Home> {
+        self.nodes.as_mut()?.home.as_mut()
+    }
+
+    /// True if the session stays on one node, or waits for one to stay on.
+    pub(crate) fn has_home(&self) -> bool {
+        self.home().is_some()
+    }
+
+    /// True if the session should move to another node.
+    #[inline]
+    pub(crate) fn has_better_home(&self) -> bool {
+        self.home().is_some_and(|home| home.has_better_node)
+    }
+
+    /// True if the node is the session's home, but may lack data that the session has read elsewhere.
+    pub(crate) fn is_unverified_home(&self, node: NodeId) -> bool {
+        self.home().is_some_and(|home| home.node == Some(node) && home.verified != home.node)
+    }
+
+    /// Records that the home has all that the session has read.
+    pub(crate) fn verify_home(&mut self) {
+        if let Some(home) = self.home_mut() {
+            home.verified = home.node;
+        }
+    }
+
     /// Records that the client has connected to `read_only_port`.
     pub fn note_read_only_port(&mut self) {
         self.has_read_only_port = true;
@@ -156,29 +195,30 @@ impl Client {
     /// Returns the cluster as the endpoint of the session may use it.
     #[inline]
     pub(crate) fn view<'a>(&'a self, shared: &'a WorkerState) -> &'a Rc<ClusterView> {
-        let nodes = self.config.as_ref().and_then(|own| own.nodes.as_ref());
-        nodes.map_or(&shared.cluster, |nodes| &nodes.view)
+        self.nodes.as_ref().map_or(&shared.cluster, |nodes| &nodes.view)
     }
 
     /// Derives the view of the session from the state of the cluster and from its endpoint.
     pub(crate) fn update_view(&mut self, shared: &mut WorkerState) {
-        let Some(own) = &mut self.config else { return };
-        let home = own.nodes.take().and_then(|nodes| nodes.home);
+        let home = self.nodes.take().and_then(|nodes| nodes.home);
         let endpoint = self.endpoint(shared);
-        let (view, home) = match endpoint.nodes {
-            NodePolicy::AllReaders => return,
-            // The primary checks the password, because a standby may still have an old one.
-            _ if self.has_unverified_password() && !self.key().is_physical_replication() => return,
-            NodePolicy::ListedReaders => (view_with_listed_nodes(&shared.cluster, &endpoint.config), None),
-            NodePolicy::ReadOnly => {
-                let mut home = home.unwrap_or_else(|| self.new_home(shared));
-                home.choose(shared, self.endpoint(shared), false);
-                (view_with_home(&shared.cluster, home.node), Some(home))
-            }
-        };
-        if let Some(own) = &mut self.config {
-            own.nodes = Some(Box::new(OwnNodes { view: Rc::new(view), home }));
+        let is_at_home =
+            endpoint.nodes == NodePolicy::ReadOnly || needs_home(&shared.cluster, &endpoint.routes);
+        if !is_at_home && endpoint.nodes == NodePolicy::AllReaders {
+            return;
         }
+        // The primary checks the password, because a standby may still have an old one.
+        if self.has_unverified_password() && !self.key().is_physical_replication() {
+            return;
+        }
+        let (view, home) = if is_at_home {
+            let mut home = home.unwrap_or_else(|| self.new_home(shared));
+            home.choose(shared, self.endpoint(shared), false);
+            (view_with_home(&shared.cluster, home.node), Some(home))
+        } else {
+            (view_with_listed_nodes(&shared.cluster, &endpoint.config), None)
+        };
+        self.nodes = Some(Box::new(OwnNodes { view: Rc::new(view), home }));
     }
 
     fn new_home(&self, shared: &mut WorkerState) -> Home {
@@ -209,11 +249,11 @@ impl Ctx<'_> {
         if self.client.is_read_only() { None } else { Some(cache) }
     }
 
-    /// Checks the home of a read-only session; returns whether it has changed. `may_move`: the session has nothing there.
+    /// Checks the home of the session; returns whether it has changed. `may_move`: the session has nothing there.
     pub(crate) fn update_home(&mut self, may_move: bool) -> bool {
-        let Some(own) = self.client.config.as_deref_mut() else { return false };
-        let Some(OwnNodes { view, home: Some(home) }) = own.nodes.as_deref_mut() else { return false };
-        home.choose(self.shared, &own.active, may_move);
+        let Client { config, nodes, .. } = &mut *self.client;
+        let Some(OwnNodes { view, home: Some(home) }) = nodes.as_deref_mut() else { return false };
+        home.choose(self.shared, config.as_ref().map_or(&self.shared.common, |own| &own.active), may_move);
         let has_changed = home.node != view.home;
         if has_changed {
             *view = Rc::new(view_with_home(&self.shared.cluster, home.node));
@@ -222,20 +262,18 @@ impl Ctx<'_> {
         has_changed
     }
 
-    /// Returns the nodes that a new read-only session like this one may get as its home.
+    /// Returns the nodes that a new session like this one may get as its home.
     pub(crate) fn possible_homes(&self) -> Vec<NodeId> {
-        let Some(own) = self.client.config.as_deref() else { return Vec::new() };
-        match own.nodes.as_deref().and_then(|nodes| nodes.home.as_ref()) {
+        match self.client.home() {
             Some(home) if home.needs_first_node => home.node.into_iter().collect(),
-            Some(home) => home.best_nodes(self.shared, &own.active),
+            Some(home) => home.best_nodes(self.shared, self.client.endpoint(self.shared)),
             None => Vec::new(),
         }
     }
 
-    /// Lets a read-only session leave a node to which it gets no connection.
+    /// Lets a session leave a home to which it gets no connection.
     pub(super) fn leave_unreachable_home(&mut self, node: NodeId) {
-        let home = self.client.config.as_mut().and_then(|own| own.nodes.as_mut()?.home.as_mut());
-        let Some(home) = home.filter(|home| home.node == Some(node)) else { return };
+        let Some(home) = self.client.home_mut().filter(|home| home.node == Some(node)) else { return };
         home.failed.push((node, self.shared.now + RETRY_AFTER));
         self.update_home(true);
     }
@@ -255,7 +293,7 @@ impl Ctx<'_> {
         let row = self.shared.segment.nodes.get(node);
         match row.reason.as_str() {
             _ if self.shared.cluster.is_removed(node) => "the node was removed from the configuration",
-            _ if self.view.is_removed(node) => "the read-only session has left the node",
+            _ if self.view.is_removed(node) => "the session has left the node",
             _ if self.view.lacks_lease && row.status.is_used() => return self.why_no_lease(),
             "" => "the node is down or detached",
             reason => reason,

@@ -31,6 +31,7 @@ use activity::Activity;
 use base::net::{ConnId, Peer};
 use base::types::SessionSlot;
 use credentials::Credentials;
+use endpoint::OwnNodes;
 use identity::ClientIdentity;
 use input::Input;
 use memory::MemoryAccount;
@@ -67,6 +68,8 @@ pub struct Client {
     message: MessageState,
     /// Set if the configuration is not the common one.
     config: Option<Box<SessionConfig>>,
+    /// Set if the session uses only some nodes.
+    nodes: Option<Box<OwnNodes>>,
     defined_settings: DefinedSettings,
     notified_commit: u64,
     memory: MemoryAccount,
@@ -99,6 +102,7 @@ impl Client {
             last_route_entry: None,
             message: MessageState::default(),
             config: None,
+            nodes: None,
             defined_settings: DefinedSettings::default(),
             notified_commit: 0,
             memory: MemoryAccount::default(),

@@ -5,7 +5,6 @@ use std::rc::Rc;
 
 use super::Client;
 use super::context::Ctx;
-use super::endpoint::OwnNodes;
 use crate::session::worker_state::{Endpoint, WorkerState};
 use base::log::{self, Levels};
 use state::config::{SessionOverrides, SetError, log_levels};
@@ -19,8 +18,6 @@ pub(crate) struct SessionConfig {
     pub(super) active: Endpoint,
     /// Log levels for this client; during its steps, those of the others.
     levels: Option<Levels>,
-    /// Set if the session uses only some nodes.
-    pub(super) nodes: Option<Box<OwnNodes>>,
 }
 
 impl SessionConfig {
@@ -38,7 +35,7 @@ impl SessionConfig {
             let levels = log_levels(&config);
             (Endpoint::new(Rc::new(config), base.nodes), Some(levels))
         };
-        Some(Box::new(SessionConfig { overrides, of_database, active, levels, nodes: None }))
+        Some(Box::new(SessionConfig { overrides, of_database, active, levels }))
     }
 }
 
@@ -57,24 +54,11 @@ impl Client {
         }
     }
 
-    /// True if the session is read-only, and should move to another node.
-    #[inline]
-    pub(crate) fn has_better_home(&self) -> bool {
-        self.config.as_ref().and_then(|own| own.nodes.as_deref()).is_some_and(OwnNodes::has_better_home)
-    }
-
     /// Applies the reloaded configuration with this row of the table of databases.
     pub(super) fn reload_config(&mut self, shared: &mut WorkerState, row: Option<usize>) {
         let overrides = self.config.as_ref().map(|own| own.overrides.clone()).unwrap_or_default();
         let of_database = shared.endpoint(row, self.user(), self.is_read_only());
-        self.set_config(SessionConfig::new(overrides, of_database, &shared.common));
-    }
-
-    /// Replaces the configuration, and keeps the nodes of the session.
-    fn set_config(&mut self, config: Option<Box<SessionConfig>>) {
-        if let (Some(old), Some(new)) = (std::mem::replace(&mut self.config, config), &mut self.config) {
-            new.nodes = old.nodes;
-        }
+        self.config = SessionConfig::new(overrides, of_database, &shared.common);
     }
 
     /// True if the session has set a parameter.
@@ -121,7 +105,7 @@ impl Ctx<'_> {
     /// Lets the rest of the step use another configuration; `None`: the common one.
     fn replace_session_config(&mut self, config: Option<Box<SessionConfig>>) {
         self.client.exchange_log_levels();
-        self.client.set_config(config);
+        self.client.config = config;
         self.client.exchange_log_levels();
         Endpoint { config: self.config, routes: self.routes, .. } = self.client.endpoint(self.shared).clone();
     }

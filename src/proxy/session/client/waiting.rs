@@ -210,6 +210,7 @@ impl Ctx<'_> {
     pub(crate) fn wait_timeout_message(&self, awaited: ClusterChange) -> String {
         let lease_wait = if self.client.is_read_only() { None } else { self.lease_wait() };
         let what = match awaited {
+            ClusterChange::Replay(node) => format!("backend {node} may lack data that the session has read"),
             ClusterChange::Primary if self.client.is_read_only() => NO_STANDBY.to_owned(),
             ClusterChange::Primary => lease_wait.clone().unwrap_or_else(|| "no primary".to_owned()),
             ClusterChange::Switchover => "a switchover is in progress".to_owned(),
@@ -224,6 +225,7 @@ impl Ctx<'_> {
                 let change = match awaited {
                     ClusterChange::Primary if lease_wait.is_some() => "a change",
                     ClusterChange::Primary => "a new one",
+                    ClusterChange::Replay(_) => "its replay",
                     ClusterChange::ConnectionLimit(_) => "a free connection",
                     ClusterChange::Switchover | ClusterChange::Node(_) => "a change",
                 };

@@ -3,6 +3,7 @@
 
 mod blocked_read;
 mod connection_loss;
+mod demoted_node;
 mod primary_search;
 mod read_only_error;
 mod recovery_conflict;
@@ -17,6 +18,7 @@ use read_only_error::ReadOnlyError;
 use replay::Replay;
 
 pub(super) use blocked_read::BlockedReadWatch;
+pub(super) use demoted_node::await_primary_after_demotion;
 pub(super) use recovery_conflict::{
     is_recovery_conflict, on_recovery_conflict, repeat_for_missing_file, without_cancelled_rows,
 };

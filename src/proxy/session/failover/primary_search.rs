@@ -8,6 +8,7 @@
 //! So a write that waits there repeats the search once a second, and begins with that node and its host name.
 
 use super::Failover;
+use super::demoted_node::is_demotion_recent;
 use crate::session::catalog::query_catalog;
 use crate::session::client::Ctx;
 use crate::session::core::Core;
@@ -99,6 +100,9 @@ impl Failover {
 
     /// True if a write should wait after the presumed primary has turned out to be a standby.
     pub(super) fn expects_new_primary(&self, ctx: &Ctx<'_>, servers: &Servers, node: NodeId) -> bool {
+        if ctx.view.has_only_standbys {
+            return is_demotion_recent(ctx);
+        }
         let shared = &*ctx.shared;
         let is_checked = ctx.view.primary == Some(node)
             && shared.segment.nodes.get(node).probe.pg_role != PgRole::Unknown

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::Failover;
+use super::demoted_node::is_demotion_recent;
 use super::recovery_conflict::is_missing_file;
 use crate::session::catalog::query_catalog;
 use crate::session::client::Ctx;
@@ -114,7 +115,7 @@ impl Failover {
             // The client knows the old types: it must prepare the statement again.
             return false;
         }
-        if ctx.client.is_read_only() {
+        if ctx.client.is_read_only() || (ctx.view.has_only_standbys && !is_demotion_recent(ctx)) {
             return false;
         }
         let can_retry = core.requests.can_retry_request();

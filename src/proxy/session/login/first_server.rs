@@ -14,7 +14,7 @@ use crate::session::halt::{NO_STANDBY, WaitFor};
 use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
 use base::wire::{error_origin, sqlstate};
-use state::shm::{CountedFailure, QueryHold};
+use state::shm::{CountedFailure, LoginId, PgRole, QueryHold};
 use state::view::NodeView;
 
 /// Time in which a server usually notices that a connection was closed.
@@ -23,6 +23,9 @@ const EXIT_TIME: Duration = Duration::from_millis(500);
 const GIVE_WAY_TIME: Duration = Duration::from_millis(1100);
 /// Time for which a client waits for room on a server, even with a shorter `failover_wait_timeout`.
 const MIN_WAIT_FOR_ROOM: Duration = Duration::from_secs(3);
+
+/// Time for which the role that a login has found counts without a replication check, whose interval this is.
+const ROLE_LIFETIME: Duration = Duration::from_secs(1);
 
 /// Whether a server at its connection limit will have room for a new client.
 #[derive(Clone, Copy, Default)]
@@ -54,6 +57,16 @@ impl Room {
         *self = Room::Expected(until);
         now < until
     }
+}
+
+/// True if the login has found a standby at the presumed primary, and only a new login can tell whether it still is one. Drivers that
+/// look for a primary reject a session that is reported as a standby, so a promotion must not stay hidden for `login_cache_ttl`.
+fn may_be_promoted(ctx: &Ctx<'_>, login: &KnownLogin, id: LoginId) -> bool {
+    let segment = &ctx.shared.segment;
+    login.parameters.role() == PgRole::Standby
+        && ctx.shared.cluster.primary == Some(login.node)
+        && segment.nodes.get(login.node).probe.pg_role == PgRole::Unknown
+        && segment.logins.accepted_at(id).is_none_or(|at| at <= ctx.shared.micros_before(ROLE_LIFETIME))
 }
 
 impl Login {
@@ -109,6 +122,7 @@ impl Login {
             && known.as_ref().is_some_and(|it| {
                 ctx.is_recent_login(it.confirmed_by(id, ctx.shared.segment.logins.changes()))
                     && !(it.has_values_of_primary && ctx.shared.cluster.primary == Some(node))
+                    && !may_be_promoted(ctx, it, id)
                     && (!is_unverified || ctx.is_recent_login(it.password_checked_by(id)))
             });
         let must_log_in = !is_recent && ctx.client.login_need() == LoginNeed::None;

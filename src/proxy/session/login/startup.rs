@@ -16,6 +16,7 @@ use auth::pool_passwd::PoolPasswd;
 use base::net::Owner;
 use base::net::inbox::CANCEL_FOUND;
 use base::tls::{self, Acceptor, TlsInfo};
+use base::types::NodeId;
 use base::wire::backend::{self, TxStatus};
 use base::wire::startup::{self, FirstPacket, Replication, Startup, TLS_HANDSHAKE};
 use base::wire::{frame, sqlstate};
@@ -248,19 +249,10 @@ impl Login {
             let name = ctx.client.application_name().unwrap_or_default();
             parameters.set(b"application_name", name.as_bytes());
         }
-        let view = &ctx.view;
-        let reaches_primary = if view.primary == Some(login.node) {
-            // The known login may be from before the promotion of its node.
-            ctx.shared.segment.nodes.get(login.node).probe.pg_role == PgRole::Primary
-        } else {
-            view.primary.is_some() || view.hold == QueryHold::Writes
-        };
-        if ctx.client.is_read_only() && parameters.get("in_hot_standby").is_some() {
-            // The known login may belong to another node.
-            parameters.set(b"in_hot_standby", if view.primary.is_some() { b"off" } else { b"on" });
-        } else if reaches_primary && parameters.get("in_hot_standby").is_some() {
-            // Drivers that look for a primary must accept the connection: their writes will reach it.
-            parameters.set(b"in_hot_standby", b"off");
+        if parameters.get("in_hot_standby").is_some()
+            && let Some(is_standby) = is_standby_for_client(ctx, login.node)
+        {
+            parameters.set(b"in_hot_standby", if is_standby { b"on" } else { b"off" });
         }
         if !ctx.config.shares_connections() && self.can_start_without_server(ctx) {
             // As in pgbouncer, a session takes its place in the pool with its first statement.
@@ -307,4 +299,25 @@ impl Login {
     pub(super) fn is_for_console(&self, ctx: &Ctx<'_>) -> bool {
         is_console(&ctx.config, &ctx.client.key().database)
     }
+}
+
+/// Returns the role that a new client is told, by which drivers with several hosts choose among them. `None`: the role that its known
+/// login to `node` has reported. That login may be older than a change of the role, or belong to another node.
+fn is_standby_for_client(ctx: &Ctx<'_>, node: NodeId) -> Option<bool> {
+    let view = &ctx.view;
+    if ctx.client.is_read_only() || view.has_only_standbys {
+        return Some(view.primary.is_none());
+    }
+    let nodes = &ctx.shared.segment.nodes;
+    let reaches_primary = if view.primary == Some(node) {
+        match nodes.get(node).probe.pg_role {
+            // Without a replication check, the last login of any worker tells the role.
+            PgRole::Unknown => nodes.was_primary_after(node, u64::MAX),
+            role => role == PgRole::Primary,
+        }
+    } else {
+        // Writes will reach the primary, or wait for the next one.
+        view.primary.is_some() || view.hold == QueryHold::Writes
+    };
+    reaches_primary.then_some(false)
 }

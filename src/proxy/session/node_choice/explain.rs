@@ -115,10 +115,16 @@ impl NodeChooser {
             (report.rule, report.reason) = (reason.rule().to_owned(), reason.to_string());
         };
         name_rule(&route.reason);
-        if ctx.client.is_read_only() {
-            report.target = "read-only endpoint".to_owned();
-            report.rule = "read_only_endpoint".to_owned();
-            report.reason = "a read-only session runs all its statements on one node".to_owned();
+        if ctx.client.has_home() {
+            if ctx.client.is_read_only() {
+                report.target = "read-only endpoint".to_owned();
+                report.rule = "read_only_endpoint".to_owned();
+                report.reason = "a read-only session runs all its statements on one node".to_owned();
+            } else {
+                report.target = "standby of the session".to_owned();
+                report.reason =
+                    "all nodes are standbys, so a session runs all its statements on one".to_owned();
+            }
             report.candidates = match positions {
                 Positions::OfThisSession => node.into_iter().collect(),
                 Positions::OfAnySession(_) => ctx.possible_homes(),

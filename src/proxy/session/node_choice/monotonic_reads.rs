@@ -167,6 +167,22 @@ impl NodeChooser {
         }
     }
 
+    /// Called before a statement while all nodes are standbys. Returns false if the session has just moved to this node
+    /// (`client/endpoint.rs`), and the node is not yet known to have all that the session has read. The replication check provides
+    /// that proof (`cluster/probe/only_standbys.rs`). It has already checked an only node.
+    pub(crate) fn try_verify_home(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, node: NodeId) -> bool {
+        if !ctx.client.is_unverified_home(node) {
+            return true;
+        }
+        self.end_reads(ctx, requests);
+        let seen = self.reads.used().map_or(0, |reads| reads.commit);
+        let is_proven = ctx.view.nodes.len() == 1 || seen <= ctx.shared.segment.commit_log.replayed(node).1;
+        if is_proven {
+            ctx.client.verify_home();
+        }
+        is_proven
+    }
+
     /// With `read_after_write = strict`, a read sees everything that was committed before it arrived. If all earlier reads
     /// had ended by then, it is monotonic on any node. In that case, makes `drawn` the session's home node and returns true.
     #[inline]

@@ -217,6 +217,7 @@ impl SessionTable {
         if self.shared.segment.nodes.is_renumbering(self.shared.applied_reloads) {
             view.paused = true;
             view.primary = None;
+            view.has_only_standbys = false;
             view.hold = QueryHold::Writes;
         }
         let before = std::mem::replace(&mut self.shared.cluster, Rc::new(view));

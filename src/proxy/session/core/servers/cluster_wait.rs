@@ -48,7 +48,7 @@ pub(crate) fn wait_for(ctx: &mut Ctx<'_>, requests: &Requests, awaited: ClusterC
     let cannot_change = match awaited {
         ClusterChange::Node(node) => ctx.shared.is_useless_to_await(node),
         ClusterChange::Primary => ctx.shared.has_lost_all_nodes(),
-        ClusterChange::Switchover | ClusterChange::ConnectionLimit(_) => false,
+        ClusterChange::Switchover | ClusterChange::Replay(_) | ClusterChange::ConnectionLimit(_) => false,
     };
     if !cannot_change && ctx.can_keep_waiting() {
         let is_full = matches!(awaited, ClusterChange::ConnectionLimit(_));

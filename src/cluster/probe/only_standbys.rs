@@ -1,0 +1,220 @@
+//! Recognizes an instance that has only standbys, because the primary is none of its nodes. Its sessions then use these standbys
+//! instead of waiting for a primary. There are two such cases:
+//!
+//! * **There has been no primary since the start, and each node has answered as a standby,** as with `host=replica1,replica2`.
+//!   A node that has never answered might be the primary. The finding lasts until there is a primary, also if a node fails.
+//! * **The only node has become a standby,** as at a switchover with a pooler on each host. Its address might lead to another
+//!   server by now, which lags. So that server must first replay the last known position of the primary, and all that it had
+//!   received at its first answer. It then has the commits that a failover to it would keep.
+//!
+//! If one of several nodes was the primary, a failover is expected, and `outage.rs` tells which reads may run meanwhile.
+//!
+//! The most advanced standby takes the place of the primary in comparisons: the replication delay of the others is measured
+//! against it, and its position covers all that sessions have read.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use super::{Answer, CheckedNode, Findings};
+use base::sys::clock;
+use base::types::NodeId;
+use state::position::Lsn;
+use state::shm::{NodeStatus, PgRole, ServerStart};
+
+/// Number of positions that are kept for the replication delay; a round adds one.
+const KEPT: usize = 600;
+
+/// What is known of the primary before a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PrimaryHistory {
+    /// There has been none since the start, and nothing waits for one.
+    NeverSeen,
+    /// There was one, or writes wait for one.
+    Missing,
+    Present(NodeId),
+}
+
+/// What the rounds have shown of the standbys.
+#[derive(Debug, Default)]
+pub struct OnlyStandbys {
+    is_found: bool,
+    /// Position of the primary at its last answer.
+    primary_position: Lsn,
+    /// The server of the only node, and the position that it must replay before it serves reads.
+    goal: Option<(Option<ServerStart>, Lsn)>,
+    /// The highest position that a standby is known to have replayed.
+    highest_replayed: Lsn,
+    /// Positions of the most advanced standby that another one lacks, each with the time when it was first seen.
+    lacking: VecDeque<(Lsn, Instant)>,
+}
+
+impl OnlyStandbys {
+    /// Continues with the finding of an earlier process.
+    pub fn new(is_found: bool) -> OnlyStandbys {
+        OnlyStandbys { is_found, ..OnlyStandbys::default() }
+    }
+
+    /// Evaluates a round, and returns whether there are only standbys. If so, adds their delays to `findings`, and lets detached
+    /// ones return.
+    pub fn update(
+        &mut self,
+        nodes: &[CheckedNode],
+        history: PrimaryHistory,
+        findings: &mut Findings,
+        now: Instant,
+    ) -> bool {
+        if let PrimaryHistory::Present(id) = history
+            && findings.new_primary != Some(None)
+        {
+            let answer = nodes.iter().find(|node| node.id() == id).and_then(CheckedNode::answer);
+            let primary_position = answer.and_then(|answer| answer.lsn).unwrap_or(self.primary_position);
+            *self = OnlyStandbys { primary_position, ..OnlyStandbys::default() };
+            return false;
+        }
+        // The sessions stay on their standbys until the supervisor has announced the new primary.
+        if findings.new_primary.flatten().is_some() {
+            return self.is_found;
+        }
+
+        self.is_found = match nodes {
+            _ if history == PrimaryHistory::NeverSeen => self.is_found || nodes.iter().all(is_standby),
+            [only] => {
+                only.answer().map_or(self.is_found, |answer| answer.in_recovery && self.has_caught_up(answer))
+            }
+            _ => false,
+        };
+        if self.is_found {
+            self.measure_delays(nodes, findings, now);
+            for node in nodes.iter().filter(|node| node.status == NodeStatus::Down && is_standby(node)) {
+                findings.responding_nodes.retain(|(id, _)| *id != node.id());
+                findings.responding_nodes.push((node.id(), node.is_receiving() || nodes.len() == 1));
+            }
+        }
+        self.is_found
+    }
+
+    /// True if the server of the only node has replayed what the former primary has left it.
+    fn has_caught_up(&mut self, answer: &Answer) -> bool {
+        self.goal.take_if(|(server, _)| *server != answer.server);
+        let first_goal = self.primary_position.max(answer.received.unwrap_or(0));
+        let (_, goal) = self.goal.get_or_insert((answer.server, first_goal));
+        answer.lsn.unwrap_or(0) >= *goal
+    }
+
+    fn measure_delays(&mut self, nodes: &[CheckedNode], findings: &mut Findings, now: Instant) {
+        let replayed = || nodes.iter().filter_map(|node| node.answer()?.lsn);
+        let Some((last, first)) = replayed().min().zip(replayed().max()) else { return };
+        if !have_same_wal(nodes) {
+            return self.lacking.clear();
+        }
+        self.lacking.retain(|(lsn, _)| last < *lsn && *lsn <= first);
+        if self.lacking.len() < KEPT && self.lacking.back().map_or(last, |(lsn, _)| *lsn) < first {
+            self.lacking.push_back((first, now));
+        }
+        for (_, probe) in &mut findings.probes {
+            if probe.pg_role == PgRole::Standby && probe.replay_lsn > 0 {
+                let oldest = self.lacking.iter().find(|(lsn, _)| *lsn > probe.replay_lsn);
+                probe.lag_bytes = Some(first.saturating_sub(probe.replay_lsn));
+                probe.lag_micros = Some(oldest.map_or(0, |(_, seen)| clock::micros(now - *seen)));
+            }
+        }
+    }
+
+    /// Returns a position that covers all that sessions have read before these answers, if there are only standbys.
+    ///
+    /// A silent standby may have shown more than it has reported last, and nobody can tell how much. The best bound is what the
+    /// others have received, provided that one of them still streams.
+    pub fn shown_position(&mut self, nodes: &[CheckedNode]) -> Option<Lsn> {
+        if !self.is_found || !have_same_wal(nodes) {
+            return None;
+        }
+        let replayed = || nodes.iter().map(|node| node.answer()?.lsn);
+        let highest = replayed().flatten().max()?;
+        if replayed().all(|lsn| lsn.is_some()) {
+            self.highest_replayed = highest;
+            return Some(highest);
+        }
+        self.highest_replayed = self.highest_replayed.max(highest);
+        let streaming = nodes.iter().filter(|node| node.is_receiving());
+        let received = streaming.filter_map(|node| node.answer()?.wal_end()).max()?;
+        Some(self.highest_replayed.max(received))
+    }
+}
+
+fn is_standby(node: &CheckedNode) -> bool {
+    node.answer().is_some_and(|answer| answer.in_recovery)
+}
+
+/// False if two nodes are known to be of different clusters or timelines, so that their positions cannot be compared.
+fn have_same_wal(nodes: &[CheckedNode]) -> bool {
+    are_equal(nodes.iter().filter_map(|node| node.answer()?.system_id))
+        && are_equal(nodes.iter().filter_map(CheckedNode::timeline))
+}
+
+fn are_equal<T: PartialEq>(mut values: impl Iterator<Item = T>) -> bool {
+    values.next().is_none_or(|first| values.all(|value| value == first))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PrimaryHistory::{Missing, NeverSeen, Present};
+    use super::*;
+    use crate::probe::Reply;
+    use crate::probe::tests::{failed, node};
+
+    fn standby(replayed: Lsn, received: Lsn) -> Answer {
+        Answer {
+            in_recovery: true,
+            lsn: Some(replayed),
+            received: Some(received),
+            is_receiving: Some(true),
+            ..Answer::default()
+        }
+    }
+
+    /// `None` stands for a node that does not answer.
+    fn nodes(answers: &[Option<Answer>]) -> Vec<CheckedNode> {
+        let replies = answers.iter().map(|answer| answer.clone().map_or_else(failed, Reply::Answered));
+        replies.enumerate().map(|(id, reply)| node(id, reply)).collect()
+    }
+
+    fn round(state: &mut OnlyStandbys, history: PrimaryHistory, answers: &[Option<Answer>]) -> bool {
+        state.update(&nodes(answers), history, &mut Findings::default(), Instant::now())
+    }
+
+    #[test]
+    fn several_nodes_must_all_have_answered_and_never_had_a_primary() {
+        let both = [Some(standby(5, 5)), Some(standby(7, 7))];
+        let one = [None, Some(standby(7, 7))];
+        let mut state = OnlyStandbys::default();
+        assert!(!round(&mut state, NeverSeen, &one));
+        assert!(round(&mut state, NeverSeen, &both));
+        assert!(round(&mut state, NeverSeen, &one));
+        assert!(!round(&mut state, Present(0), &[Some(Answer::default()), None]));
+        assert!(!round(&mut state, Missing, &both));
+    }
+
+    #[test]
+    fn only_node_must_replay_what_the_primary_has_left() {
+        let mut state = OnlyStandbys::default();
+        round(&mut state, Present(0), &[Some(Answer { lsn: Some(500), ..Answer::default() })]);
+        assert!(!round(&mut state, Missing, &[None]));
+        assert!(!round(&mut state, Missing, &[Some(standby(400, 540))]));
+        assert!(!round(&mut state, Missing, &[Some(standby(520, 600))]));
+        assert!(round(&mut state, Missing, &[Some(standby(540, 700))]));
+        let other_server = Answer { server: Some(9), ..standby(400, 400) };
+        assert!(!round(&mut state, Missing, &[Some(other_server)]));
+    }
+
+    #[test]
+    fn shown_position_covers_a_silent_standby_as_far_as_possible() {
+        let mut state = OnlyStandbys::new(true);
+        let mut shown = |answers: &[Option<Answer>]| state.shown_position(&nodes(answers));
+        assert_eq!(shown(&[Some(standby(5, 6)), Some(standby(7, 9))]), Some(7));
+        assert_eq!(shown(&[Some(standby(5, 6)), None]), Some(7));
+        assert_eq!(shown(&[Some(standby(5, 8)), None]), Some(8));
+        assert_eq!(shown(&[Some(Answer { is_receiving: Some(false), ..standby(8, 8) }), None]), None);
+        let of_cluster = |id| Some(Answer { system_id: Some(id), ..standby(9, 9) });
+        assert_eq!(shown(&[of_cluster(1), of_cluster(2)]), None);
+    }
+}

@@ -1,0 +1,179 @@
+//! The primary is none of the nodes: a pooler on the host of a standby, or one for several replicas.
+
+use std::collections::BTreeMap;
+
+use crate::harness::balancer::Conf;
+use crate::harness::cluster::Node;
+use crate::harness::{Balancer, Client, Cluster, wait};
+
+const WRITE: &str = "INSERT INTO t VALUES (1)";
+const COUNT: &str = "SELECT count(*) FROM t";
+
+/// The limit for waits is longer than any deadline of a test.
+fn conf_of(nodes: &[&Node]) -> Conf {
+    Conf::drop_in_with(nodes)
+        .set("profile", "recommended")
+        .set("num_init_children", "2")
+        .set("sessions_per_child", "100")
+        .set("rest_api_enabled", "off")
+        .set("failover_wait_timeout", "120")
+        .set("login_cache_ttl", "120")
+        .without_auth_query()
+        .without_pool_hba()
+}
+
+fn cluster_with_table(standbys: usize) -> Cluster {
+    let cluster = Cluster::private_with_standbys(None, standbys);
+    cluster.on_primary("postgres", "CREATE TABLE t (n int)");
+    cluster.catch_up();
+    cluster
+}
+
+fn connect(balancer: &Balancer) -> Client {
+    Client::connect(&balancer.target("postgres"))
+}
+
+fn wait_for_role(balancer: &Balancer, in_hot_standby: &str) {
+    wait::until_equal(in_hot_standby.to_owned(), || connect(balancer).parameters["in_hot_standby"].clone());
+}
+
+fn node_of(cluster: &Cluster, client: &mut Client) -> usize {
+    cluster
+        .node_of_port(&client.query_value("SELECT current_setting('port') FROM (SELECT count(*) FROM t) s"))
+}
+
+/// Returns a session on each of the two standbys, by node of the cluster.
+fn session_on_each_standby(cluster: &Cluster, balancer: &Balancer) -> BTreeMap<usize, Client> {
+    let mut sessions = BTreeMap::new();
+    wait::until_true("reads on both standbys", || {
+        let mut client = connect(balancer);
+        sessions.insert(node_of(cluster, &mut client), client);
+        sessions.len() == 2
+    });
+    sessions
+}
+
+#[test]
+fn demoted_server_serves_reads_and_writes_wait_for_its_promotion() {
+    let cluster = cluster_with_table(1);
+    let conf = conf_of(&[&cluster.nodes[0]]).set("backend_flag0", "'DISALLOW_TO_FAILOVER'");
+    let balancer = Balancer::start(conf);
+    let [mut writer, mut in_transaction] = [(); 2].map(|()| connect(&balancer));
+    writer.run(&[WRITE]);
+    in_transaction.run(&[WRITE]);
+
+    cluster.nodes[0].hand_over_to(&cluster.nodes[1]);
+    balancer.wait_log("is no longer the primary");
+    wait_for_role(&balancer, "on");
+    assert_eq!(writer.query_value(COUNT), "2");
+    let mut reader = connect(&balancer);
+    reader.run(&["BEGIN", COUNT, "COMMIT"]);
+    assert_eq!(reader.query_value("SELECT pg_is_in_recovery()"), "t");
+    assert_eq!(reader.query_value("SHOW transaction_read_only"), "on");
+
+    writer.simple(WRITE).send();
+    in_transaction.simple("BEGIN").simple(COUNT).simple(WRITE).simple("COMMIT").send();
+    reader.run(&[COUNT]);
+    cluster.nodes[0].promote();
+    writer.read_until_ready().succeeded();
+    for _ in 0..4 {
+        in_transaction.read_until_ready().succeeded();
+    }
+    wait_for_role(&balancer, "off");
+    assert_eq!(reader.query_value(COUNT), "4");
+}
+
+#[test]
+fn detached_server_returns_as_a_standby_and_rejects_writes() {
+    let cluster = cluster_with_table(1);
+    let conf = conf_of(&[&cluster.nodes[0]])
+        .set("failover_wait_timeout", "2")
+        .set("health_check_period", "1")
+        .set("health_check_max_retries", "0");
+    let balancer = Balancer::start(conf);
+    connect(&balancer).run(&[WRITE]);
+    cluster.nodes[0].stop();
+    balancer.wait_log("Failover done");
+    cluster.nodes[0].start_as_standby_of(&cluster.nodes[1]);
+    balancer.wait_log("Starting fail back");
+
+    wait_for_role(&balancer, "on");
+    let mut client = connect(&balancer);
+    assert_eq!(client.query(WRITE).error_code(), "25006");
+    assert_eq!(client.query_value(COUNT), "1");
+}
+
+#[test]
+fn promotion_is_reported_without_a_replication_check() {
+    let cluster = cluster_with_table(1);
+    let balancer = Balancer::start_unready(conf_of(&[&cluster.nodes[1]]).unset("sr_check_user"));
+    let roles = || {
+        let clients = balancer.clients_of_workers(2, |_| connect(&balancer));
+        clients.iter().map(|client| client.parameters["in_hot_standby"].clone()).collect::<Vec<_>>()
+    };
+    let mut with_connections = balancer.clients_of_workers(2, |_| connect(&balancer));
+    with_connections.iter_mut().for_each(|client| client.run(&["BEGIN", COUNT]));
+    assert_eq!(roles(), ["on", "on"]);
+    cluster.nodes[1].promote();
+    wait::until_true("the new role", || roles() == ["off", "off"]);
+}
+
+#[test]
+fn replicas_share_the_sessions_and_none_reads_older_data() {
+    let cluster = cluster_with_table(2);
+    let conf = conf_of(&[&cluster.nodes[1], &cluster.nodes[2]]).set("delay_threshold_by_time", "0");
+    let balancer = Balancer::start_unready(conf);
+    let mut sessions = session_on_each_standby(&cluster, &balancer);
+    let mut client = sessions.remove(&2).unwrap();
+    assert_eq!(client.query(WRITE).error_code(), "25006");
+
+    cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
+    cluster.on_primary("postgres", WRITE);
+    wait::until_equal("1".to_owned(), || client.query_value(COUNT));
+    // With a primary, these would run on different nodes.
+    for sql in
+        [COUNT, "SELECT count(*) FROM t WHERE random() < 2", "/*NO LOAD BALANCE*/ SELECT count(*) FROM t"]
+    {
+        for _ in 0..10 {
+            assert_eq!(client.query_value(sql), "1");
+        }
+    }
+
+    cluster.nodes[2].stop();
+    client.simple(COUNT).send();
+    balancer.wait_log("failed to connect to PostgreSQL server");
+    assert_eq!(connect(&balancer).query_value(COUNT), "0");
+    cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()");
+    assert_eq!(client.read_until_ready().value().unwrap(), "1");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn sessions_leave_a_replica_that_lags_behind_the_other() {
+        let cluster = cluster_with_table(2);
+        let balancer = Balancer::start_unready(conf_of(&[&cluster.nodes[1], &cluster.nodes[2]]));
+        let mut client = session_on_each_standby(&cluster, &balancer).remove(&1).unwrap();
+        cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
+        cluster.on_primary("postgres", WRITE);
+        wait::until_equal("1".to_owned(), || client.query_value(COUNT));
+    }
+
+    #[test]
+    fn sessions_follow_the_promotion_of_a_replica() {
+        for pool_mode in ["transaction", "session"] {
+            let cluster = cluster_with_table(2);
+            let conf = conf_of(&[&cluster.nodes[1], &cluster.nodes[2]]).set("pool_mode", pool_mode);
+            let balancer = Balancer::start_unready(conf);
+            let mut sessions = session_on_each_standby(&cluster, &balancer);
+            cluster.primary().stop();
+            cluster.nodes[2].promote();
+            wait_for_role(&balancer, "off");
+            for (client, count) in sessions.values_mut().zip(["1", "2"]) {
+                client.run(&[WRITE]);
+                assert_eq!(client.query_value(COUNT), count);
+            }
+        }
+    }
+}
