@@ -489,6 +489,46 @@ fn switchover_under_load_loses_no_session_and_no_row() {
 }
 
 #[test]
+fn graceful_detach_of_a_standby_holds_nobody_and_waits_for_its_work() {
+    let cluster = Cluster::private();
+    let balancer = start(conf(&cluster).weights([0, 0, 1]).set("failover_wait_timeout", "6"));
+    let target = balancer.target("postgres");
+    let port = "SELECT current_setting('port')";
+    let begin_report = || {
+        let mut report = Client::connect(&target);
+        wait::until_true("a transaction on node 2", || {
+            report.query("ROLLBACK");
+            report.query("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").succeeded();
+            cluster.node_of_port(&report.query_value(port)) == 2
+        });
+        report
+    };
+
+    // The report outlasts the limit. The operator is told so, and the report goes on.
+    let mut report = begin_report();
+    let refused = tool(&balancer, "pcp_detach_node -g 2");
+    assert!(
+        refused.err.contains("earlier transactions are still running"),
+        "{} {}",
+        refused.out,
+        refused.err
+    );
+    assert_eq!(cluster.node_of_port(&report.query_value(port)), 2);
+    report.query("COMMIT").succeeded();
+    tool(&balancer, "pcp_attach_node 2").succeeded();
+
+    let mut report = begin_report();
+    std::thread::scope(|scope| {
+        let detach = scope.spawn(|| tool(&balancer, "pcp_detach_node -g 2"));
+        let mut other = Client::connect(&target);
+        wait::until_true("new reads to go elsewhere", || cluster.node_of_port(&other.query_value(port)) != 2);
+        assert!(!detach.is_finished());
+        report.query("COMMIT").succeeded();
+        detach.join().unwrap().succeeded();
+    });
+}
+
+#[test]
 fn graceful_commands_wait_for_transactions_up_to_limit() {
     let cluster = Cluster::private();
     let scripts = Scripts::new();
@@ -504,21 +544,9 @@ fn graceful_commands_wait_for_transactions_up_to_limit() {
     assert!(refused.err.contains(why), "{} {}", refused.out, refused.err);
     assert!(balancer.log_contains(&format!("WARNING:  switchover to node 1: {why}")));
     open.query("INSERT INTO t VALUES (1)").succeeded();
-    // Other sessions wait meanwhile, and are served after the detach.
-    let mut waiting = None;
-    let detached = std::thread::scope(|scope| {
-        let detach = scope.spawn(|| tool(&balancer, "pcp_detach_node -g 2"));
-        balancer.wait_log(
-            "graceful detach of node 2: new transactions wait until open ones have ended, at most 5 s",
-        );
-        let mut other = Client::connect(&target);
-        other.simple("SELECT 'served'").send();
-        open.query("COMMIT").succeeded();
-        assert_eq!(other.read_until_ready().value().as_deref(), Some("served"));
-        waiting = Some(other);
-        detach.join().unwrap()
-    });
-    detached.succeeded();
+    // A transaction on the primary does not delay the detach of a standby.
+    tool(&balancer, "pcp_detach_node -g 2").succeeded();
+    open.query("COMMIT").succeeded();
     balancer.wait_log("failover_command for node 2 succeeded");
     wait_statuses(&balancer, ["up", "up", "down"]);
     // A standby that has not replayed all commits is not promoted, also if it stops after the check.

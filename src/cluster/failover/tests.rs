@@ -42,6 +42,10 @@ fn rules() -> Rules {
     }
 }
 
+fn replicating() -> Rules {
+    Rules { streaming: false, replicates: true, ..rules() }
+}
+
 struct Rig {
     manager: Manager,
     rules: Rules,
@@ -759,7 +763,7 @@ fn open_transactions_are_aborted_but_no_commit_is_lost() {
 
 #[test]
 fn planned_change_waits_for_scripts_before_holding_sessions() {
-    let mut rig = Rig::new(rules());
+    let mut rig = Rig::new(replicating());
     rig.fail(1);
     let lines = rig.ask(Request::Detach { node: 2, gracefully: true });
     assert!(!lines.iter().any(|line| line.contains("hold") || line.contains("wait")), "{lines:?}");
@@ -774,7 +778,7 @@ fn planned_change_waits_for_scripts_before_holding_sessions() {
     rig.step(Input::TransactionsEnded);
     assert_eq!((rig.statuses()[2], rig.reply()), (Down, &Reply::Done));
     // A hung script cancels the planned change.
-    let mut rig = Rig::new(rules());
+    let mut rig = Rig::new(replicating());
     rig.fail(1);
     rig.ask(Request::Detach { node: 2, gracefully: true });
     assert_eq!(
@@ -784,13 +788,21 @@ fn planned_change_waits_for_scripts_before_holding_sessions() {
 }
 
 #[test]
-fn graceful_detach_waits_for_transactions() {
-    let mut rig = Rig::new(rules());
+fn graceful_detach_of_a_node_that_gets_writes_waits_for_transactions() {
+    let mut rig = Rig::new(replicating());
     let lines = rig.ask(Request::Detach { node: 1, gracefully: true });
     assert_eq!(lines[lines.len() - 1], "> hold Transactions");
     assert_eq!(rig.statuses(), [Up, Up, Up]);
     let lines = rig.step(Input::TransactionsEnded);
     assert_eq!(lines[lines.len() - 1], "> hold Nothing");
+    assert_eq!((rig.statuses(), rig.reply()), (vec![Up, Down, Up], &Reply::Done));
+}
+
+#[test]
+fn graceful_detach_of_a_standby_holds_nobody() {
+    let mut rig = Rig::new(rules());
+    let lines = rig.ask(Request::Detach { node: 1, gracefully: true });
+    assert!(!lines.iter().any(|line| line.contains("hold")), "{lines:?}");
     assert_eq!((rig.statuses(), rig.reply()), (vec![Up, Down, Up], &Reply::Done));
 }
 
@@ -864,10 +876,11 @@ fn invalid_promotions_are_refused() {
     let mut rig = Rig::new(rules());
     rig.ask(promote(0, true));
     assert_eq!(rig.refusal(), "specified node is already primary node, can't promote node id 0");
-    rig.ask(Request::Detach { node: 1, gracefully: true });
+    rig.ask(Request::Detach { node: 0, gracefully: true });
     rig.ask(promote(2, true));
     assert_eq!(rig.refusal(), "another planned change or a search for a primary is in progress");
-    rig.step(Input::TransactionsEnded);
+    rig.pass(seconds(15));
+    rig.ask(Request::Detach { node: 1, gracefully: true });
     rig.end_script(0);
     rig.ask(promote(1, false));
     assert_eq!(rig.refusal(), "invalid promote backend request, node id : 1 status: [3] not valid");

@@ -6,6 +6,7 @@ use std::time::Duration;
 use admin::Command;
 use admin::ipc::message::{Answer, RequestId};
 use base::sys::clock::Monotonic;
+use base::types::NodeId;
 use cluster::failover::{self, Ticket};
 
 /// Result of handling a request.
@@ -28,6 +29,8 @@ pub(super) enum Wait {
     Round(Monotonic),
     /// The transactions from before the pause end.
     Drain,
+    /// The last connection to this detached node is closed.
+    NodeDrain(NodeId),
     /// The channel process reports the answers of the other members to this request.
     Members(RequestId),
     /// A setting changes after this revision.

@@ -103,7 +103,8 @@ impl Manager {
         self.nodes.deny_detach(&mut self.step, id, text)
     }
 
-    /// Handles an operator's command to detach a node. With `gracefully`, open transactions may end first.
+    /// Handles an operator's command to detach a node. With `gracefully`, the open transactions of a node that gets writes
+    /// may end first. A standby needs no such wait, because its running reads finish after any detach by an operator.
     pub(super) fn detach(&mut self, id: NodeId, gracefully: bool, by: ProcessId) -> Decision {
         // The node is down already because it has failed. Marking it as detached by the operator ends its rewind
         // permit, which lets `pgbalancer rejoin` rewind it automatically. So the operator can keep a failed primary
@@ -122,7 +123,7 @@ impl Manager {
             self.check_settled()?;
         }
         self.step.log_detach_request(id, by);
-        if gracefully {
+        if gracefully && (self.rules.replicates || self.primary() == Some(id)) {
             self.planned.schedule(&mut self.step, &self.rules, Goal::Detach(id));
         } else {
             let ticket = replaces_primary.then(|| self.step.defer_answer());

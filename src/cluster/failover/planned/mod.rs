@@ -1,4 +1,4 @@
-//! Changes that an operator has requested: a promotion, a switchover, or a graceful detach. This part decides when such a change
+//! Changes that an operator has requested: a promotion, a switchover, or the graceful detach of a node that gets writes. This part decides when such a change
 //! may be made, and when it is given up.
 //!
 //! Unlike a failover, it can wait for a good moment. It first waits for running scripts, then holds back new transactions until the

@@ -19,6 +19,9 @@ use state::config::Config;
 /// Time limit for the channel process, which uses shorter limits for its calls to members.
 const CHANNEL_TIMEOUT: Duration = Duration::from_secs(18);
 
+/// Interval at which the connections to a draining node are counted. Workers do not report when they close one.
+const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Number of settings that always fit into a datagram.
 const SETTINGS_PER_ANSWER: usize = 16;
 
@@ -150,9 +153,11 @@ impl Commands {
         children.retry_answers();
     }
 
-    /// Time at which the next request is given up.
+    /// Time at which the next request is given up, or must be checked again.
     pub(in crate::supervisor) fn due(&self) -> Option<Instant> {
-        self.deferred.iter().filter_map(|request| request.deadline).min()
+        let is_draining = self.deferred.iter().any(|request| matches!(request.wait, Wait::NodeDrain(_)));
+        let next_check = is_draining.then(|| Instant::now() + DRAIN_CHECK_INTERVAL);
+        self.deferred.iter().filter_map(|request| request.deadline).chain(next_check).min()
     }
 }
 
@@ -176,6 +181,12 @@ impl DeferredRequest {
                 let answer = settings.confirm_pause(None, config, children, upgrade);
                 (is_late || answer != Answer::Draining).then_some(answer)
             }
+            Wait::NodeDrain(node) if failover.has_connections_to(node) => is_late.then(|| {
+                Answer::Refused(format!(
+                    "node {node} is detached and gets no new work, but earlier transactions are still running there"
+                ))
+            }),
+            Wait::NodeDrain(_) => Some(Answer::Done),
             Wait::Members(_) => is_late.then(|| Answer::Refused(NO_CHANNEL.to_owned())),
             Wait::Saved(ref files) => work_dir.confirm_save(files, is_late),
             Wait::Settings(mut revision) => {

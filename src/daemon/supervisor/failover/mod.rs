@@ -27,6 +27,7 @@ use super::children::{Children, SLOW_CHECK};
 use super::upgrade::Upgrade;
 use admin::ipc::message::WorkerCommand;
 use base::sys::clock::Monotonic;
+use base::types::NodeId;
 use cluster::failover::{Action, CatchUp, Input, Manager, Node, Rules};
 use cluster::promotion::Record;
 use lease::LeaseState;
@@ -155,6 +156,13 @@ impl Failover {
     /// Records that the results of a round of the replication check have arrived.
     pub(super) fn note_round(&mut self, begun_at: Monotonic) {
         self.checked_at = begun_at;
+    }
+
+    /// True if a worker of any program may still have a connection for statements to this node.
+    pub(super) fn has_connections_to(&self, node: NodeId) -> bool {
+        let mut has_connections = self.segment.upgrade.unreadable().is_some();
+        self.segment.connections.for_each(node, |_, row| has_connections |= !row.is_replication);
+        has_connections
     }
 
     /// True if the results of a round that began at this time or later have arrived.
