@@ -1,11 +1,12 @@
 //! The *change*: all detaches, attaches and promotions that overlap in time. They are finished together, when no script is left and
 //! the search for a primary has ended. Only then is it known which primary the other nodes must follow.
 
-use super::nodes::{NodeKey, Nodes};
+use super::nodes::Nodes;
 use super::primary::Roles;
 use super::step::Step;
 use base::log::Level;
 use base::types::NodeId;
+use state::shm::NodeKey;
 
 /// The change in progress, if it is open. Each method that adds to it opens it.
 #[derive(Debug, Default)]

@@ -21,7 +21,7 @@
 //! | `change.rs` | which detaches, attaches and promotions are finished together |
 //!
 //! `step.rs` has the time and collects the actions. A new fact about a node goes into `nodes/node.rs`. A part that must name a node
-//! keeps its key (`nodes/key.rs`), which no reload changes.
+//! keeps its key (`state/shm/node_keys.rs`), which no reload changes.
 //!
 //! # Example: the primary crashes, with `failover_by_sql = on`
 //!

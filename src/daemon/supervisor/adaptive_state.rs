@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::{Duration, Instant};
 
-use super::node_keys::{NodeKey, NodeKeys};
 use super::upgrade::Upgrade;
 use super::work_dir::{FileUpdate, WorkDir};
 use base::sys::{clock, state_file};
@@ -16,7 +15,7 @@ use routing::route::adaptive::{
     AdaptiveSettings, MAX_STATE, StateError, export_other_facts, import_other_facts, server_lines,
 };
 use state::config::Config;
-use state::shm::{EventKind, PlacementState, Segment};
+use state::shm::{EventKind, NodeKey, NodeKeys, PlacementState, Segment};
 
 /// Interval for saving the state.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);

@@ -27,7 +27,7 @@
 //! configuration without starting it.
 //!
 //! A fact about a node belongs to the part that needs it, under a `NodeKey`, so that it follows its server when a reload
-//! renumbers the nodes (`node_keys.rs`).
+//! renumbers the nodes (`state/shm/node_keys.rs`).
 
 mod adaptive_state;
 mod announcements;
@@ -40,7 +40,6 @@ mod disk_job;
 mod failover;
 mod launch;
 mod listen;
-mod node_keys;
 mod outcome;
 mod pidfile;
 mod preflight;

@@ -6,7 +6,6 @@
 //! A new fact about a node goes into `Facts` (`node.rs`). It then stays with its server when a reload changes the node numbers, and
 //! ends when the node is removed. Other parts that must name a node keep its [`NodeKey`].
 
-mod key;
 mod node;
 
 use std::collections::VecDeque;
@@ -19,11 +18,9 @@ use base::log::Level;
 use base::net::ServerAddress;
 use base::sys::process::ProcessId;
 use base::types::NodeId;
-use key::Keys;
 use node::Facts;
-use state::shm::{Cause, NodeAddresses, NodeStatus, Renumbering, StatusReason};
+use state::shm::{Cause, NodeAddresses, NodeKey, NodeKeys, NodeStatus, Renumbering, StatusReason};
 
-pub(super) use key::NodeKey;
 pub use node::Node;
 
 /// Minimum interval per node between log messages about a refused detach. Many sessions may report the same node at once.
@@ -33,7 +30,7 @@ const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Nodes {
     list: Vec<Node>,
-    keys: Keys,
+    keys: NodeKeys,
     /// The last main node, kept while no node is usable.
     last_main: Option<NodeKey>,
     /// Nodes to attach as soon as no script is running.
@@ -296,7 +293,7 @@ impl Nodes {
         let Some(renumbering) = Renumbering::between(&addresses(&self.list), &addresses(reloaded)) else {
             return false;
         };
-        self.keys.renumber(self.list.iter().map(|node| node.id), &renumbering);
+        self.keys.renumber(&renumbering);
         for node in std::mem::take(&mut self.list) {
             match renumbering.new_id(node.id) {
                 Some(id) => self.list.push(Node { id, ..node }),

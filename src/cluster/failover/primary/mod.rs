@@ -6,13 +6,13 @@
 
 mod search;
 
-use super::nodes::{NodeKey, Nodes};
+use super::nodes::Nodes;
 use super::request::{Action, NodeStates};
 use super::rules::Rules;
 use super::step::Step;
 use base::types::NodeId;
 use search::Search;
-use state::shm::{FailoverReason, NodeStatus, StatusReason};
+use state::shm::{FailoverReason, NodeKey, NodeStatus, StatusReason};
 
 /// The primary and its history.
 #[derive(Debug)]

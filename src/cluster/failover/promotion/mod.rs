@@ -8,7 +8,7 @@ mod permit;
 
 use std::time::Duration;
 
-use super::nodes::{NodeKey, Nodes};
+use super::nodes::Nodes;
 use super::primary::Primary;
 use super::request::Action;
 use super::rules::Rules;
@@ -17,6 +17,7 @@ use super::step::Step;
 use crate::promotion::{Refusal, RefusalReason};
 use base::log::Level;
 use base::types::NodeId;
+use state::shm::NodeKey;
 
 pub use permit::PromotionPermit;
 

@@ -17,13 +17,12 @@ mod primary;
 use std::collections::HashMap;
 use std::time::Instant;
 
-use super::node_keys::NodeKey;
 use admin::incident::{SavedEvents, duration_text};
 use base::log::{self, Level, Line};
 use base::sys::clock;
 use base::types::NodeId;
 use primary::PrimaryHistory;
-use state::shm::{EventKind, EventRow, IncidentNote, Ring, Segment};
+use state::shm::{EventKind, EventRow, IncidentNote, NodeKey, Ring, Segment};
 
 /// What has been announced, so that nothing is announced twice.
 pub(super) struct Announcements {

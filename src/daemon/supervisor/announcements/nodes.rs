@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use super::{Announcements, text};
-use crate::supervisor::node_keys::NodeKeys;
 use admin::status_text;
 use base::log::{self, Level, Line};
 use base::net::join_port;
@@ -12,7 +11,7 @@ use base::types::NodeId;
 use cluster::promotion::Refusal;
 use routing::route;
 use state::config::Config;
-use state::shm::{EventKind, FixedStr, NodeStatus, RefusalRow};
+use state::shm::{EventKind, FixedStr, NodeKeys, NodeStatus, RefusalRow};
 
 /// Time for which a node that has moved is not reported again: each worker notices it.
 const MOVE_REPORT_INTERVAL: Duration = Duration::from_secs(5);

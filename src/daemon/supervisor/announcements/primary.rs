@@ -3,10 +3,9 @@
 
 use super::nodes::announce_node;
 use super::{Announcements, text};
-use crate::supervisor::node_keys::{NodeKey, NodeKeys};
 use base::types::NodeId;
 use state::config::Config;
-use state::shm::{EventKind, FailoverReason};
+use state::shm::{EventKind, FailoverReason, NodeKey, NodeKeys};
 
 /// What the events have said about the primary so far.
 #[derive(Default)]

@@ -26,7 +26,6 @@ use super::commands::Commands;
 use super::config_files::ConfigFiles;
 use super::failover::Failover;
 use super::launch::Launch;
-use super::node_keys::NodeKeys;
 use super::presence::Presence;
 use super::settings::Settings;
 use super::shutdown::Shutdown;
@@ -37,7 +36,7 @@ use base::sys::signals::{Signal, Signals};
 use base::types::exit;
 use cluster::failover::Input;
 use state::config::Config;
-use state::shm::Segment;
+use state::shm::{NodeKeys, Segment};
 
 pub use start::start;
 

@@ -12,7 +12,7 @@
 //! 4. Reports about nodes that were sent meanwhile may have the former numbers. The supervisor ignores all reports until the
 //!    first new round of the replication check has ended. Their senders repeat them.
 //!
-//! The facts that the parts keep about nodes need no step, because they are stored under keys (`supervisor/node_keys.rs`).
+//! The facts that the parts keep about nodes need no step, because they are stored under keys (`state/shm/node_keys.rs`).
 
 use super::Supervisor;
 use crate::supervisor::config_files::publish_files_state;

@@ -15,7 +15,6 @@ use crate::supervisor::commands::{Commands, log_promoter};
 use crate::supervisor::config_files::{self, ConfigFiles};
 use crate::supervisor::failover::{self, Failover, Nodes};
 use crate::supervisor::launch::Launch;
-use crate::supervisor::node_keys::NodeKeys;
 use crate::supervisor::pidfile::{PidFile, PidFileState};
 use crate::supervisor::presence::Presence;
 use crate::supervisor::settings::Settings;
@@ -33,7 +32,7 @@ use base::types::exit;
 use routing::catalog::store;
 use routing::route::adaptive::Model;
 use state::config::{self, Config, MemqcacheMethod, WorkFile};
-use state::shm::{EventKind, NodeStatus, Segment, Sizes, StatusReason};
+use state::shm::{EventKind, NodeKeys, NodeStatus, Segment, Sizes, StatusReason};
 
 /// Reason and exit code of a failed start.
 struct Failure {

@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use super::{Effect, Settings};
 use crate::supervisor::children::Children;
-use crate::supervisor::node_keys::{NodeKey, NodeKeys};
 use crate::supervisor::upgrade::Upgrade;
 use admin::ipc::message::Answer;
 use admin::operator::Setting;
@@ -15,7 +14,7 @@ use base::log::{Level, Line};
 use base::sys::clock;
 use cluster::failover;
 use state::config::Config;
-use state::shm::{Cause, EventKind};
+use state::shm::{Cause, EventKind, NodeKey, NodeKeys};
 
 const OLD_SESSIONS: &str =
     "the program from before the upgrade still has sessions, and these cannot be paused";

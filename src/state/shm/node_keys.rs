@@ -1,25 +1,25 @@
 //! Keys for facts about nodes, which stay valid when a reload renumbers the nodes.
 //!
 //! A `NodeId` is a position in the configuration. If an operator removes the first of three servers, the primary may go from
-//! number 1 to number 0, and code that remembers "1 is the primary" would announce a failover. So a part stores a [`NodeKey`], and
+//! number 1 to number 0, and code that remembers "1 is the primary" would announce a failover. So such code stores a [`NodeKey`], and
 //! asks for the present number when it needs one. An address would not do as a key, because a node may also get a new address.
 
 use std::collections::BTreeMap;
 
+use super::Renumbering;
 use base::types::{MAX_NODES, NodeId};
-use state::shm::Renumbering;
 
 /// Identifies a node for as long as the program runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct NodeKey {
+pub struct NodeKey {
     /// The numbering in which the node has first appeared.
     numbering: u64,
     first_id: NodeId,
 }
 
 /// Translates between keys and the present node numbers.
-#[derive(Default)]
-pub(super) struct NodeKeys {
+#[derive(Debug, Default)]
+pub struct NodeKeys {
     /// Counts the renumberings.
     numbering: u64,
     /// The nodes that are older than the present numbering.
@@ -27,19 +27,21 @@ pub(super) struct NodeKeys {
 }
 
 impl NodeKeys {
-    pub(super) fn key(&self, id: NodeId) -> NodeKey {
+    /// Returns the key of a node. Each number has one, even if it is not configured here, because another process may name it.
+    pub fn key(&self, id: NodeId) -> NodeKey {
         self.older.get(&id).copied().unwrap_or(NodeKey { numbering: self.numbering, first_id: id })
     }
 
     /// Returns the present number of a node; `None` if a renumbering has removed it.
-    pub(super) fn id(&self, key: NodeKey) -> Option<NodeId> {
+    pub fn id(&self, key: NodeKey) -> Option<NodeId> {
         if key.numbering == self.numbering {
             return Some(key.first_id);
         }
         self.older.iter().find(|(_, known)| **known == key).map(|(id, _)| *id)
     }
 
-    pub(super) fn renumber(&mut self, renumbering: &Renumbering) {
+    /// Moves the keys to the new numbers.
+    pub fn renumber(&mut self, renumbering: &Renumbering) {
         self.older =
             (0..MAX_NODES).filter_map(|old| Some((renumbering.new_id(old)?, self.key(old)))).collect();
         self.numbering += 1;
