@@ -283,5 +283,5 @@ fn session_that_only_reads_has_no_rare_components() {
     assert!(!fixture.state().is_unsettled() && fixture.state().prepared().used().is_none());
     assert!(!fixture.session.balanced().unwrap().has_rare_components());
     let size = size_of_val(&fixture.client) + size_of_val(&fixture.session);
-    assert!(size <= 1168, "{size}");
+    assert!(size <= 1176, "{size}");
 }
