@@ -207,7 +207,7 @@ fn check_cluster(context: &Context<'_>) -> Result<(), String> {
         return Err(format!("no node is in use: {}", states.collect::<Vec<_>>().join(", ")));
     }
     match context.segment.pause.hold().0 {
-        _ if context.segment.nodes.has_only_standbys() => {
+        _ if primary(context).is_none() && context.segment.nodes.has_only_standbys() => {
             return Err("there is no primary: all nodes are standbys".to_owned());
         }
         QueryHold::Nothing if primary(context).is_none() => return Err("there is no primary".to_owned()),

@@ -139,7 +139,7 @@ fn parts_of_the_pool_use_only_those_before_them() {
 }
 
 /// The modules of the supervisor, except its coordinator. Each may use only those before it.
-const SUPERVISOR_PARTS: &str = "disk_job launch listen node_keys outcome pidfile config_files preflight children upgrade \
+const SUPERVISOR_PARTS: &str = "disk_job launch listen outcome pidfile config_files preflight children upgrade \
                                 presence clusters work_dir announcements adaptive_state failover settings commands shutdown";
 
 #[test]

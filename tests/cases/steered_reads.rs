@@ -134,8 +134,21 @@ mod hosts {
         let mut standby = Client::connect(&cluster.target(1, "postgres"));
         let mut primary = Client::connect(&cluster.target(0, "postgres"));
         wait::until_true("a conflict", || {
+            // A read that finds the standby current has not waited. So the replay pauses until the read has asked for it twice.
+            standby.run(&["SELECT pg_wal_replay_pause()"]);
             let written = client.query_value(WRITE);
             client.simple(REPORT).send();
+            for _ in 0..2 {
+                let since = standby.query_value("SELECT now()");
+                let asked = format!(
+                    "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' AND \
+                     application_name <> 'pgbalancer' AND pid <> pg_backend_pid() AND state_change > '{since}'"
+                );
+                wait::until_true("a query of the position", || {
+                    standby.query_value(&asked) != "0" || client.has_unread_data()
+                });
+            }
+            standby.run(&["SELECT pg_wal_replay_resume()"]);
             wait::until_true("the report to begin", || {
                 standby.query_value("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
                     == "1"

@@ -491,7 +491,7 @@ fn switchover_under_load_loses_no_session_and_no_row() {
 #[test]
 fn graceful_detach_of_a_standby_holds_nobody_and_waits_for_its_work() {
     let cluster = Cluster::private();
-    let balancer = start(conf(&cluster).weights([0, 0, 1]).set("failover_wait_timeout", "6"));
+    let mut balancer = start(conf(&cluster).weights([0, 0, 1]).set("failover_wait_timeout", "4"));
     let target = balancer.target("postgres");
     let port = "SELECT current_setting('port')";
     let begin_report = || {
@@ -517,6 +517,8 @@ fn graceful_detach_of_a_standby_holds_nobody_and_waits_for_its_work() {
     report.query("COMMIT").succeeded();
     tool(&balancer, "pcp_attach_node 2").succeeded();
 
+    balancer.rewrite(|conf| conf.set("failover_wait_timeout", "120"));
+    balancer.reload();
     let mut report = begin_report();
     std::thread::scope(|scope| {
         let detach = scope.spawn(|| tool(&balancer, "pcp_detach_node -g 2"));

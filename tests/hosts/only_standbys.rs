@@ -148,7 +148,33 @@ fn replicas_share_the_sessions_and_none_reads_older_data() {
 }
 
 mod long {
+    use std::time::Duration;
+
     use super::*;
+
+    #[test]
+    fn session_waits_for_its_replica_after_a_restart_with_older_data() {
+        let cluster = cluster_with_table(2);
+        cluster.on_primary("postgres", "CHECKPOINT");
+        cluster.catch_up();
+        cluster.on_node(2, "postgres", "CHECKPOINT");
+        let conf = conf_of(&[&cluster.nodes[1], &cluster.nodes[2]]).set("delay_threshold_by_time", "0");
+        let balancer = Balancer::start_unready(conf.set("backend_flag1", "'DISALLOW_TO_FAILOVER'"));
+        let mut client = session_on_each_standby(&cluster, &balancer).remove(&2).unwrap();
+        cluster.on_primary("postgres", WRITE);
+        wait::until_equal("1".to_owned(), || client.query_value(COUNT));
+
+        // After a crash, the server opens as soon as it is consistent, and the delay keeps it from replaying the commit again.
+        cluster.on_node(2, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = '1h'");
+        cluster.nodes[2].kill();
+        cluster.nodes[2].start();
+        assert_eq!(cluster.on_node(2, "postgres", COUNT), "0");
+        client.simple(COUNT).send();
+        wait::hold(Duration::from_secs(1));
+        cluster.on_node(2, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = 0");
+        cluster.on_node(2, "postgres", "SELECT pg_reload_conf()");
+        assert_eq!(client.read_until_ready().value().unwrap(), "1");
+    }
 
     #[test]
     fn sessions_leave_a_replica_that_lags_behind_the_other() {

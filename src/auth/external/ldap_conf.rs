@@ -34,8 +34,9 @@ impl LdapConf {
             return conf;
         }
         let home = variable("HOME").map(PathBuf::from);
-        for path in SYSTEM_FILES {
-            conf.read_file(Path::new(path), &USER_ONLY);
+        // libldap knows only one of them, so a leftover at another place must not turn off the checks of certificates.
+        if let Some(path) = SYSTEM_FILES.map(Path::new).into_iter().find(|path| path.exists()) {
+            conf.read_file(path, &USER_ONLY);
         }
         conf.read_user_files(home.as_deref(), "ldaprc");
         if let Some(path) = variable("LDAPCONF") {

@@ -3,6 +3,8 @@
 //! A `NodeId` is a position in the configuration. If an operator removes the first of three servers, the primary may go from
 //! number 1 to number 0, and code that remembers "1 is the primary" would announce a failover. So such code stores a [`NodeKey`], and
 //! asks for the present number when it needs one. An address would not do as a key, because a node may also get a new address.
+//!
+//! Only work that a renumbering waits for may keep numbers, such as a running script.
 
 use std::collections::BTreeMap;
 

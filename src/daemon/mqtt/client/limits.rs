@@ -73,6 +73,12 @@ impl Limits {
         }
     }
 
+    /// True if a connection that has `lasted` this long proves that the broker has retained messages after all. It must then be
+    /// replaced, because with its will, the retained status would stay "online" after a crash.
+    pub(super) fn is_doubt_refuted(&self, lasted: Duration) -> bool {
+        self.retain == Retain::Doubted && lasted >= STABLE_AFTER
+    }
+
     /// Checks the size of a message, because the broker would close the connection for one that is too large.
     ///
     /// # Errors
@@ -116,6 +122,8 @@ mod tests {
         let doubted = Limits::none(1).after_refusal(Refusal::Unexplained, 1);
         assert_eq!(doubted.retain, Retain::Doubted);
         assert_eq!(doubted.after_refusal(Refusal::Unexplained, 1), Limits::none(1));
+        assert!(doubted.is_doubt_refuted(STABLE_AFTER) && !doubted.is_doubt_refuted(Duration::ZERO));
+        assert!(!Limits::none(1).is_doubt_refuted(STABLE_AFTER));
         assert_eq!(doubted.after_loss(STABLE_AFTER, 1), Limits::none(1));
         assert_eq!(doubted.after_loss(Duration::ZERO, 1).retain, Retain::Unavailable);
         assert_eq!(Limits::none(1).after_loss(Duration::ZERO, 1), Limits::none(1));

@@ -250,6 +250,13 @@ impl Publisher {
                 }
                 self.failed(now, lasted, "the connection was lost");
             }
+            State::Connected(since) if self.limits.is_doubt_refuted(now.saturating_duration_since(since)) => {
+                self.process_deliveries();
+                self.requeue_inflight();
+                self.link = None;
+                self.limits = Limits::none(self.wanted_qos());
+                self.failed(now, now - since, "reconnecting to have the last will retained");
+            }
             State::Connected(_) => {}
         }
     }

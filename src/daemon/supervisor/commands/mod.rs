@@ -4,7 +4,7 @@
 //!
 //! # Example
 //!
-//! An operator detaches a node gracefully.
+//! An operator detaches the primary gracefully.
 //!
 //! 1. [`Commands::note_request`] remembers that the status file must be written, and [`find_scope`] finds that the other members
 //!    must follow (`scope.rs`).
@@ -30,6 +30,7 @@ use state::config::Config;
 
 pub(super) use promotion::{await_roles, await_round, log_promoter, promotion_request};
 pub(super) use reload_answer::reload_answer;
+pub(super) use replies::await_drain;
 pub(super) use scope::{Scope, failover_request, find_scope};
 pub(super) use sessions::{apply_to_all_programs, signal_session, terminate_user};
 

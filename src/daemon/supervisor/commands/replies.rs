@@ -14,6 +14,7 @@ use admin::Command;
 use admin::ipc::message::{Answer, RequestId, SharedCommand};
 use admin::ipc::service_command::ChannelCommand;
 use base::sys::process::ProcessId;
+use cluster::failover::{Request, Rules};
 use state::config::Config;
 
 /// Time limit for the channel process, which uses shorter limits for its calls to members.
@@ -141,14 +142,11 @@ impl Commands {
             Some((at, request.find_answer(config, children, upgrade, work_dir, failover, settings)?))
         }) {
             let request = self.deferred.remove(at);
-            self.reply(
-                request.id,
-                Outcome::Answered(answer),
-                request.for_members,
-                config,
-                children,
-                settings,
-            );
+            let outcome = match (&request.wait, answer) {
+                (Wait::Leader(executed), Answer::Done) => await_drain(executed, config),
+                (_, answer) => Outcome::Answered(answer),
+            };
+            self.reply(request.id, outcome, request.for_members, config, children, settings);
         }
         children.retry_answers();
     }
@@ -158,6 +156,17 @@ impl Commands {
         let is_draining = self.deferred.iter().any(|request| matches!(request.wait, Wait::NodeDrain(_)));
         let next_check = is_draining.then(|| Instant::now() + DRAIN_CHECK_INTERVAL);
         self.deferred.iter().filter_map(|request| request.deadline).chain(next_check).min()
+    }
+}
+
+/// Returns what follows a request that the failover manager has executed. A graceful detach takes a standby out at once, so that new
+/// work goes elsewhere. Only the answer waits for its running work.
+pub(in crate::supervisor) fn await_drain(request: &Request, config: &Config) -> Outcome {
+    match *request {
+        Request::Detach { node, gracefully: true } => {
+            Outcome::Deferred(Wait::NodeDrain(node), Some(Rules::configured(config).drain_timeout))
+        }
+        _ => Outcome::Answered(Answer::Done),
     }
 }
 

@@ -11,7 +11,6 @@ use admin::ipc::service_command::WatchdogCommand;
 use admin::{Command, DatabaseChange, SessionId};
 use base::sys::process::ProcessId;
 use base::types::exit;
-use cluster::failover::Rules;
 
 /// Longest time that a pause request waits for running transactions.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,15 +19,9 @@ impl Supervisor {
     /// Executes a command on this member.
     pub(super) fn execute(&mut self, command: Command, by: ProcessId) -> Outcome {
         if let Some(request) = commands::failover_request(&command) {
-            return match (self.handle_failover_request(request, by), command) {
-                // A standby is detached at once, so that new work goes elsewhere. Only the answer waits for its running work.
-                (Outcome::Answered(Answer::Done), Command::Detach { node, gracefully: true }) => {
-                    Outcome::Deferred(
-                        Wait::NodeDrain(node),
-                        Some(Rules::configured(&self.config).drain_timeout),
-                    )
-                }
-                (outcome, _) => outcome,
+            return match self.handle_failover_request(request.clone(), by) {
+                Outcome::Answered(Answer::Done) => commands::await_drain(&request, &self.config),
+                outcome => outcome,
             };
         }
         let mut answer = Answer::Done;

@@ -65,6 +65,11 @@ impl Connections {
         self.servers.iter().filter(move |server| server.node == node).map(|server| server.start)
     }
 
+    /// True if the worker has an open connection to the node.
+    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
+        self.servers_of(node).next().is_some()
+    }
+
     /// True if the worker has connections to the node, and nothing suggests that its address leads to several servers.
     pub(in crate::pool) fn reaches_one_server(&self, log: &CommitLog, node: NodeId) -> bool {
         self.servers_of(node).count() == 1 && !log.has_several_servers(node)

@@ -256,7 +256,7 @@ impl Balanced {
         }
         if ctx.view.has_only_standbys {
             await_primary_after_demotion(ctx, &self.core, query, route.write)?;
-            if !self.chooser.try_verify_home(ctx, &self.core.requests, route.node) {
+            if !self.chooser.try_verify_home(ctx, &self.core, route.node) {
                 return Err(wait_for(ctx, &self.core.requests, ClusterChange::Replay(route.node)));
             }
         }

@@ -34,8 +34,8 @@ pub(super) struct OwnNodes {
 #[derive(Default)]
 struct Home {
     node: Option<NodeId>,
-    /// The last home that was known to have all that the session had read.
-    verified: Option<NodeId>,
+    /// The last home that was known to have all that the session had read, and its replay epoch at that time if that was known.
+    verified: Option<(NodeId, Option<u64>)>,
     /// The session moves as soon as it loses nothing by that.
     has_better_node: bool,
     /// The client opens several connections that need the same server.
@@ -163,15 +163,17 @@ impl Client {
         self.home().is_some_and(|home| home.has_better_node)
     }
 
-    /// True if the node is the session's home, but may lack data that the session has read elsewhere.
-    pub(crate) fn is_unverified_home(&self, node: NodeId) -> bool {
-        self.home().is_some_and(|home| home.node == Some(node) && home.verified != home.node)
+    /// True if the node is the session's home, but may lack data that the session has read: elsewhere, or there before a restart.
+    /// `epoch` is the node's replay epoch, which changes whenever it may have lost data that it has shown.
+    pub(crate) fn is_unverified_home(&self, node: NodeId, epoch: Option<u64>) -> bool {
+        let is_same = |(verified, then)| verified == node && (epoch.is_none() || epoch == then);
+        self.home().is_some_and(|home| home.node == Some(node) && !home.verified.is_some_and(is_same))
     }
 
     /// Records that the home has all that the session has read.
-    pub(crate) fn verify_home(&mut self) {
+    pub(crate) fn verify_home(&mut self, epoch: Option<u64>) {
         if let Some(home) = self.home_mut() {
-            home.verified = home.node;
+            home.verified = home.node.map(|node| (node, epoch));
         }
     }
 

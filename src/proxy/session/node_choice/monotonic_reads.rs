@@ -168,17 +168,21 @@ impl NodeChooser {
     }
 
     /// Called before a statement while all nodes are standbys. Returns false if the session has just moved to this node
-    /// (`client/endpoint.rs`), and the node is not yet known to have all that the session has read. The replication check provides
+    /// (`client/endpoint.rs`) or its server has restarted, and the node is not yet known to have all that the session has read. The replication check provides
     /// that proof (`cluster/probe/only_standbys.rs`). It has already checked an only node.
-    pub(crate) fn try_verify_home(&mut self, ctx: &mut Ctx<'_>, requests: &Requests, node: NodeId) -> bool {
-        if !ctx.client.is_unverified_home(node) {
+    pub(crate) fn try_verify_home(&mut self, ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> bool {
+        // Without a connection, the session must first try to get one. Otherwise it would wait for a proof from a dead server, instead
+        // of leaving it. The statement comes here again after the login.
+        let epoch =
+            if ctx.pool.connections.is_connected(node) { core.servers.replay_epoch(ctx, node) } else { None };
+        if !ctx.client.is_unverified_home(node, epoch) {
             return true;
         }
-        self.end_reads(ctx, requests);
+        self.end_reads(ctx, &core.requests);
         let seen = self.reads.used().map_or(0, |reads| reads.commit);
-        let is_proven = ctx.view.nodes.len() == 1 || seen <= ctx.shared.segment.commit_log.replayed(node).1;
+        let is_proven = ctx.view.nodes.len() == 1 || seen <= core.servers.replayed(ctx, node).1;
         if is_proven {
-            ctx.client.verify_home();
+            ctx.client.verify_home(epoch);
         }
         is_proven
     }
