@@ -53,6 +53,18 @@ fn session_on_each_standby(cluster: &Cluster, balancer: &Balancer) -> BTreeMap<u
     sessions
 }
 
+/// Waits for a round of the replication check that has begun after this call. The replay of the first standby must be paused.
+fn wait_for_round(cluster: &Cluster, balancer: &Balancer) {
+    let mut observer = connect(balancer);
+    let mut delay = || observer.query("SHOW POOL_NODES").column("replication_delay").remove(0);
+    // The first round that sees a write may have begun earlier.
+    for _ in 0..3 {
+        let before = delay();
+        cluster.on_primary("postgres", "SELECT pg_logical_emit_message(true, '', '')");
+        wait::until_true("a round", || delay() != before);
+    }
+}
+
 #[test]
 fn demoted_server_serves_reads_and_writes_wait_for_its_promotion() {
     let cluster = cluster_with_table(1);
@@ -121,6 +133,11 @@ fn promotion_is_reported_without_a_replication_check() {
 #[test]
 fn replicas_share_the_sessions_and_none_reads_older_data() {
     let cluster = cluster_with_table(2);
+    cluster.prepare(
+        "postgres",
+        "CREATE FUNCTION nap() RETURNS void STABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(60); END'",
+    );
+    cluster.catch_up();
     let conf = conf_of(&[&cluster.nodes[1], &cluster.nodes[2]]).set("delay_threshold_by_time", "0");
     let balancer = Balancer::start_unready(conf);
     let mut sessions = session_on_each_standby(&cluster, &balancer);
@@ -139,7 +156,15 @@ fn replicas_share_the_sessions_and_none_reads_older_data() {
         }
     }
 
+    // The check learns what this session has seen, but not what a read may see that runs until the replica stops.
+    let mut busy = session_on_each_standby(&cluster, &balancer).remove(&2).unwrap();
+    wait_for_round(&cluster, &balancer);
+    busy.simple("SELECT nap()").send();
+    let napping = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+    wait::until_equal("1".to_owned(), || cluster.on_node(2, "postgres", napping));
     cluster.nodes[2].stop();
+    let last = busy.read_until('E').error().unwrap();
+    assert!(last.code.starts_with("08") && last.message.contains("has just read"), "{last:?}");
     client.simple(COUNT).send();
     balancer.wait_log("failed to connect to PostgreSQL server");
     assert_eq!(connect(&balancer).query_value(COUNT), "0");
@@ -164,6 +189,9 @@ mod long {
         cluster.on_primary("postgres", WRITE);
         wait::until_equal("1".to_owned(), || client.query_value(COUNT));
 
+        cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()");
+        wait_for_round(&cluster, &balancer);
+
         // After a crash, the server opens as soon as it is consistent, and the delay keeps it from replaying the commit again.
         cluster.on_node(2, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = '1h'");
         cluster.nodes[2].kill();
@@ -174,6 +202,20 @@ mod long {
         cluster.on_node(2, "postgres", "ALTER SYSTEM SET recovery_min_apply_delay = 0");
         cluster.on_node(2, "postgres", "SELECT pg_reload_conf()");
         assert_eq!(client.read_until_ready().value().unwrap(), "1");
+    }
+
+    #[test]
+    fn sessions_from_before_the_answer_of_a_late_replica_continue() {
+        let cluster = cluster_with_table(2);
+        cluster.nodes[2].stop();
+        let conf =
+            conf_of(&[&cluster.nodes[1], &cluster.nodes[2]]).set("backend_flag1", "'DISALLOW_TO_FAILOVER'");
+        let balancer = Balancer::start_unready(conf);
+        let mut early: Vec<Client> = (0..6).map(|_| connect(&balancer)).collect();
+        early.iter_mut().for_each(|client| client.run(&[COUNT]));
+        cluster.nodes[2].start();
+        session_on_each_standby(&cluster, &balancer);
+        early.iter_mut().for_each(|client| assert_eq!(client.query_value(COUNT), "0"));
     }
 
     #[test]

@@ -10,7 +10,7 @@
 //! If one of several nodes was the primary, a failover is expected, and `outage.rs` tells which reads may run meanwhile.
 //!
 //! The most advanced standby takes the place of the primary in comparisons: the replication delay of the others is measured
-//! against it, and its position covers all that sessions have read.
+//! against it.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -42,8 +42,6 @@ pub struct OnlyStandbys {
     primary_position: Lsn,
     /// The server of the only node, and the position that it must replay before it serves reads.
     goal: Option<(Option<ServerStart>, Lsn)>,
-    /// The highest position that a standby is known to have replayed.
-    highest_replayed: Lsn,
     /// Positions of the most advanced standby that another one lacks, each with the time when it was first seen.
     lacking: VecDeque<(Lsn, Instant)>,
 }
@@ -120,24 +118,13 @@ impl OnlyStandbys {
         }
     }
 
-    /// Returns a position that covers all that sessions have read before these answers, if there are only standbys.
-    ///
-    /// A silent standby may have shown more than it has reported last, and nobody can tell how much. The best bound is what the
-    /// others have received, provided that one of them still streams.
-    pub fn shown_position(&mut self, nodes: &[CheckedNode]) -> Option<Lsn> {
+    /// Returns the position of each node that has answered, if there are only standbys. A session that leaves one of them waits
+    /// until its next one has replayed that position.
+    pub fn comparable_positions(&self, nodes: &[CheckedNode]) -> Vec<(NodeId, Lsn)> {
         if !self.is_found || !have_same_wal(nodes) {
-            return None;
+            return Vec::new();
         }
-        let replayed = || nodes.iter().map(|node| node.answer()?.lsn);
-        let highest = replayed().flatten().max()?;
-        if replayed().all(|lsn| lsn.is_some()) {
-            self.highest_replayed = highest;
-            return Some(highest);
-        }
-        self.highest_replayed = self.highest_replayed.max(highest);
-        let streaming = nodes.iter().filter(|node| node.is_receiving());
-        let received = streaming.filter_map(|node| node.answer()?.wal_end()).max()?;
-        Some(self.highest_replayed.max(received))
+        nodes.iter().filter_map(|node| Some((node.id(), node.answer()?.lsn?))).collect()
     }
 }
 
@@ -207,14 +194,11 @@ mod tests {
     }
 
     #[test]
-    fn shown_position_covers_a_silent_standby_as_far_as_possible() {
-        let mut state = OnlyStandbys::new(true);
-        let mut shown = |answers: &[Option<Answer>]| state.shown_position(&nodes(answers));
-        assert_eq!(shown(&[Some(standby(5, 6)), Some(standby(7, 9))]), Some(7));
-        assert_eq!(shown(&[Some(standby(5, 6)), None]), Some(7));
-        assert_eq!(shown(&[Some(standby(5, 8)), None]), Some(8));
-        assert_eq!(shown(&[Some(Answer { is_receiving: Some(false), ..standby(8, 8) }), None]), None);
+    fn positions_of_different_clusters_prove_nothing() {
+        let positions =
+            |answers: &[Option<Answer>]| OnlyStandbys::new(true).comparable_positions(&nodes(answers));
+        assert_eq!(positions(&[None, Some(standby(7, 9))]), [(1, 7)]);
         let of_cluster = |id| Some(Answer { system_id: Some(id), ..standby(9, 9) });
-        assert_eq!(shown(&[of_cluster(1), of_cluster(2)]), None);
+        assert_eq!(positions(&[of_cluster(1), of_cluster(2)]), []);
     }
 }

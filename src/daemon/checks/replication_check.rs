@@ -701,10 +701,8 @@ impl Check {
                 policy,
             );
         }
-        if primary_changes == 0
-            && let Some(shown) = self.only_standbys.shown_position(&nodes)
-        {
-            self.positions.note_covering(commit, shown);
+        for (id, lsn) in self.only_standbys.comparable_positions(&nodes) {
+            segment.commit_log.note_answer(id, commit, lsn);
         }
         for id in nodes.iter().map(CheckedNode::id) {
             segment.commit_log.note_proven_commit(

@@ -169,6 +169,10 @@ record! {
         /// The position that the standby must reach next, and the last commit that it has then.
         goal_lsn: Word,
         goal_commit: Word,
+        /// Its last answer to the replication check while there are only standbys: reads that had ended before this commit number
+        /// was taken have seen no WAL behind this position. Both outlast the server.
+        answered_commit: Word,
+        answered_lsn: Word,
     }
 }
 
@@ -408,7 +412,7 @@ impl CommitLog {
     }
 
     /// Returns the server that has last answered the replication check, if its start time is known.
-    pub(super) fn identified_server(&self, node: NodeId) -> Option<ServerStart> {
+    pub fn identified_server(&self, node: NodeId) -> Option<ServerStart> {
         Some(self.checked_server(node)).filter(|server| *server != UNKNOWN_START)
     }
 
@@ -502,6 +506,7 @@ impl CommitLog {
         oldest.server.set(0);
         oldest.reset();
         oldest.followed_primary.set(0);
+        oldest.answered_commit.set(0);
         oldest.server.set(server);
         Some(oldest)
     }
@@ -619,6 +624,25 @@ impl CommitLog {
             }
             self.generation.increment();
         }
+    }
+
+    /// Records the position that the server of the replication check has reported after `commit` was taken, while there are only
+    /// standbys. Raises the generation, so that waiting reads are retried.
+    pub fn note_answer(&self, node: NodeId, commit: u64, lsn: u64) {
+        let Some(standby) = self.find_or_add(node, self.checked_server(node)) else { return };
+        // A reader that sees the new commit number must see the new position, too.
+        standby.answered_lsn.set(lsn);
+        standby.answered_commit.raise(commit);
+        self.generation.increment();
+    }
+
+    /// Returns a position that covers what this server has shown to the reads that had ended before `commit` was taken. `None`: it
+    /// has not answered the replication check since.
+    pub fn shown_by(&self, server: ServerStart, commit: u64) -> Option<u64> {
+        let mut entries = self.all_standbys().filter(|standby| standby.server.get() == server);
+        entries
+            .find(|standby| standby.answered_commit.get() >= commit)
+            .map(|standby| standby.answered_lsn.get())
     }
 
     /// Called when a cancel request is sent. It can end a commit's wait for synchronous standbys (`SyncRepWaitForLSN`), and

@@ -65,9 +65,11 @@ impl Connections {
         self.servers.iter().filter(move |server| server.node == node).map(|server| server.start)
     }
 
-    /// True if the worker has an open connection to the node.
-    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
-        self.servers_of(node).next().is_some()
+    /// Returns the server of the worker's connections to the node; `None` without any, or if they lead to several or to an unknown one.
+    pub(crate) fn only_server(&self, node: NodeId) -> Option<ServerStart> {
+        let mut servers = self.servers_of(node);
+        let first = servers.next()?;
+        if servers.next().is_some() { None } else { first }
     }
 
     /// True if the worker has connections to the node, and nothing suggests that its address leads to several servers.

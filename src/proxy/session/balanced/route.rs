@@ -14,10 +14,10 @@ use std::rc::Rc;
 use super::Balanced;
 use crate::pool::{DefinedSettings, InternalQuery, OutstandingRequest};
 use crate::session::client::Ctx;
-use crate::session::core::servers::{Attach, wait_for, wait_to_begin};
+use crate::session::core::servers::{Attach, wait_to_begin};
 use crate::session::core::state::starts_with_transaction_end;
 use crate::session::failover::await_primary_after_demotion;
-use crate::session::halt::{ClusterChange, Halt, WaitFor};
+use crate::session::halt::{Halt, WaitFor};
 use crate::session::node_choice::{Messages, Placement, ResolvedRoute, cached_route, is_strict_read};
 use crate::session::prepared::check_statement_name;
 use crate::session::sequences::SequenceStatement;
@@ -256,9 +256,7 @@ impl Balanced {
         }
         if ctx.view.has_only_standbys {
             await_primary_after_demotion(ctx, &self.core, query, route.write)?;
-            if !self.chooser.try_verify_home(ctx, &self.core, route.node) {
-                return Err(wait_for(ctx, &self.core.requests, ClusterChange::Replay(route.node)));
-            }
+            self.chooser.verify_home(ctx, &self.core, route.node)?;
         }
         let begins = || query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)));
         // A strict read must see the commits made through other pgbalancer instances. It needs the current WAL position of the

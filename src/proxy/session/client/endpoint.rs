@@ -17,7 +17,7 @@ use routing::cache::QueryCache;
 use routing::route::{self, ReadAfterWrite, Reason, RouteConfig};
 use sql::{ParsedQuery, Statement};
 use state::config::Config;
-use state::shm::{PgRole, QueryHold};
+use state::shm::{PgRole, QueryHold, ServerStart};
 use state::view::{ClusterView, NO_LEASE, NodeView};
 
 /// Time for which a node is the last choice after a failed attempt to connect.
@@ -34,8 +34,7 @@ pub(super) struct OwnNodes {
 #[derive(Default)]
 struct Home {
     node: Option<NodeId>,
-    /// The last home that was known to have all that the session had read, and its replay epoch at that time if that was known.
-    verified: Option<(NodeId, Option<u64>)>,
+    history: HomeHistory,
     /// The session moves as soon as it loses nothing by that.
     has_better_node: bool,
     /// The client opens several connections that need the same server.
@@ -44,6 +43,17 @@ struct Home {
     random: f64,
     /// Unreachable nodes, and when they may be tried again.
     failed: Vec<(NodeId, Instant)>,
+}
+
+/// Where a session has read while all nodes are standbys (`node_choice/standby_homes.rs`).
+#[derive(Clone, Copy, Default)]
+pub(crate) struct HomeHistory {
+    /// The last home that was known to have all that the session had read.
+    pub(crate) node: Option<NodeId>,
+    /// The server that has shown the session its data, if that is known.
+    pub(crate) server: Option<ServerStart>,
+    /// The commit number that stands for the session's reads, and the position that its next server must replay for them.
+    pub(crate) goal: Option<(u64, u64)>,
 }
 
 /// Reasons against a node, the strongest first.
@@ -163,18 +173,9 @@ impl Client {
         self.home().is_some_and(|home| home.has_better_node)
     }
 
-    /// True if the node is the session's home, but may lack data that the session has read: elsewhere, or there before a restart.
-    /// `epoch` is the node's replay epoch, which changes whenever it may have lost data that it has shown.
-    pub(crate) fn is_unverified_home(&self, node: NodeId, epoch: Option<u64>) -> bool {
-        let is_same = |(verified, then)| verified == node && (epoch.is_none() || epoch == then);
-        self.home().is_some_and(|home| home.node == Some(node) && !home.verified.is_some_and(is_same))
-    }
-
-    /// Records that the home has all that the session has read.
-    pub(crate) fn verify_home(&mut self, epoch: Option<u64>) {
-        if let Some(home) = self.home_mut() {
-            home.verified = home.node.map(|node| (node, epoch));
-        }
+    /// Returns the history of the session's homes, if this node is its home.
+    pub(crate) fn home_history(&mut self, node: NodeId) -> Option<&mut HomeHistory> {
+        self.home_mut().filter(|home| home.node == Some(node)).map(|home| &mut home.history)
     }
 
     /// Records that the client has connected to `read_only_port`.

@@ -31,6 +31,7 @@ mod positions;
 mod preferred_moves;
 mod primary_by_default;
 mod resolved_route;
+mod standby_homes;
 mod steered_reads;
 mod strict_reads;
 

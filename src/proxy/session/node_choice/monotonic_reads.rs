@@ -82,6 +82,15 @@ impl ReadHistory {
         required == 0 || required <= servers.replayed(ctx, standby).1
     }
 
+    /// Returns the commit number that stands for all that the session has seen; 0 before its first read.
+    pub(super) fn commit(&self) -> u64 {
+        self.commit
+    }
+
+    pub(super) fn last_node(&self) -> Option<NodeId> {
+        self.last_node.map(|(node, _)| node)
+    }
+
     pub(super) fn home(&self) -> Option<NodeId> {
         self.home
     }
@@ -165,26 +174,6 @@ impl NodeChooser {
         {
             reads.commit = ctx.shared.segment.commit_log.commits() + 1;
         }
-    }
-
-    /// Called before a statement while all nodes are standbys. Returns false if the session has just moved to this node
-    /// (`client/endpoint.rs`) or its server has restarted, and the node is not yet known to have all that the session has read. The replication check provides
-    /// that proof (`cluster/probe/only_standbys.rs`). It has already checked an only node.
-    pub(crate) fn try_verify_home(&mut self, ctx: &mut Ctx<'_>, core: &Core, node: NodeId) -> bool {
-        // Without a connection, the session must first try to get one. Otherwise it would wait for a proof from a dead server, instead
-        // of leaving it. The statement comes here again after the login.
-        let epoch =
-            if ctx.pool.connections.is_connected(node) { core.servers.replay_epoch(ctx, node) } else { None };
-        if !ctx.client.is_unverified_home(node, epoch) {
-            return true;
-        }
-        self.end_reads(ctx, &core.requests);
-        let seen = self.reads.used().map_or(0, |reads| reads.commit);
-        let is_proven = ctx.view.nodes.len() == 1 || seen <= core.servers.replayed(ctx, node).1;
-        if is_proven {
-            ctx.client.verify_home(epoch);
-        }
-        is_proven
     }
 
     /// With `read_after_write = strict`, a read sees everything that was committed before it arrived. If all earlier reads
