@@ -49,11 +49,11 @@ struct Home {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct HomeHistory {
     /// The last home that was known to have all that the session had read.
-    pub(crate) node: Option<NodeId>,
+    pub(in crate::session) node: Option<NodeId>,
     /// The server that has shown the session its data, if that is known.
-    pub(crate) server: Option<ServerStart>,
+    pub(in crate::session) server: Option<ServerStart>,
     /// The commit number that stands for the session's reads, and the position that its next server must replay for them.
-    pub(crate) goal: Option<(u64, u64)>,
+    pub(in crate::session) goal: Option<(u64, u64)>,
 }
 
 /// Reasons against a node, the strongest first.
