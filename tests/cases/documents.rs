@@ -42,7 +42,7 @@ fn has_target(page: &Path, link: &str) -> bool {
 #[test]
 fn links_and_anchors_of_the_documents_exist() {
     let (mut checked, mut broken) = (0, Vec::new());
-    let places = ["README.md", ".github", "compat", "doc", "findings", "packaging", "src"];
+    let places = ["README.md", ".github", "compat", "doc", "packaging", "src", "tests/upstream"];
     for page in places.map(source).into_iter().flat_map(pages) {
         let text = prose(&page);
         let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
