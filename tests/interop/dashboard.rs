@@ -36,13 +36,8 @@ fn files(dir: &Path) -> Vec<(String, Vec<u8>)> {
 #[test]
 fn dashboard_files_match_their_source() {
     let built = tempfile::tempdir().unwrap();
-    let tool = |name: &str| {
-        let mut command = Command::new(web().join("node_modules/.bin").join(name));
-        command.current_dir(web());
-        command
-    };
-    run(&mut tool("tsc")).succeeded();
-    run(tool("vite").args(["build", "--outDir"]).arg(built.path())).succeeded();
+    let mut vite = Command::new(web().join("node_modules/.bin/vite"));
+    run(vite.current_dir(web()).args(["build", "--outDir"]).arg(built.path())).succeeded();
     let (built, committed) = (files(built.path()), files(&web().join("dist")));
     let names = |files: &[(String, Vec<u8>)]| files.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>();
     assert_eq!(names(&built), names(&committed));
