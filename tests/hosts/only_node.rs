@@ -121,6 +121,18 @@ impl NamedPrimary {
         assert_eq!(self.cluster.on_node(1, "postgres", "SELECT count(*) FROM t"), "5");
     }
 
+    /// Returns a client that has written on the primary, and has read there after it became a standby. Needs the replication check.
+    fn demote_after_write(&self) -> Client {
+        let target = self.balancer.target("postgres");
+        let mut client = Client::connect(&target);
+        client.run(&[WRITE]);
+        self.cluster.nodes[0].hand_over_to(&self.cluster.nodes[1]);
+        self.balancer.wait_log("is no longer the primary");
+        wait::until_true("the role", || Client::connect(&target).parameters["in_hot_standby"] == "on");
+        assert_eq!(client.query_value("SELECT count(*) FROM t"), "1");
+        client
+    }
+
     fn move_name(&self) {
         self.hosts.set(NAME, NEW);
     }
@@ -134,6 +146,26 @@ fn waiting_writes_follow_the_name_to_the_new_primary() {
 #[test]
 fn waiting_writes_follow_a_proxy_to_the_new_primary() {
     NamedPrimary::start(|conf| conf).switch_over(|it| it.old_address.lead_to(&it.cluster.nodes[1]));
+}
+
+/// A busy worker learns in one turn that there is a primary again, and that its connections lead to the former one.
+#[test]
+fn waiting_write_of_a_busy_worker_leaves_the_former_server() {
+    let site =
+        NamedPrimary::start(|conf| conf.set("sr_check_user", "postgres").set("num_init_children", "1"));
+    let mut writer = site.demote_after_write();
+    let mut reader = Client::connect(&site.balancer.target("postgres"));
+    writer.simple(WRITE).send();
+    // This leaves a connection to the standby in the pool, and the worker has seen the write by then.
+    reader.run(&["SELECT count(*) FROM t"]);
+    let worker = site.balancer.worker_of(&writer);
+    process::stop(worker);
+    let mut position = site.balancer.log().len();
+    site.old_address.lead_to(&site.cluster.nodes[1]);
+    site.balancer.wait_log_after(&mut position, "set new primary node: 0");
+    process::resume(worker);
+    writer.read_until_ready().succeeded();
+    assert_eq!(site.cluster.on_node(1, "postgres", "SELECT count(*) FROM t"), "2");
 }
 
 #[test]
@@ -224,13 +256,7 @@ mod long {
     fn follow_name_in_transaction(pool_mode: &str) {
         let site =
             NamedPrimary::start(|conf| conf.set("sr_check_user", "postgres").set("pool_mode", pool_mode));
-        let target = site.balancer.target("postgres");
-        let mut client = Client::connect(&target);
-        client.run(&[WRITE]);
-        site.cluster.nodes[0].hand_over_to(&site.cluster.nodes[1]);
-        site.balancer.wait_log("is no longer the primary");
-        wait::until_true("the role", || Client::connect(&target).parameters["in_hot_standby"] == "on");
-        assert_eq!(client.query_value("SELECT count(*) FROM t"), "1");
+        let mut client = site.demote_after_write();
         client.simple("BEGIN").simple("SELECT count(*) FROM t").simple(WRITE).simple("COMMIT").send();
         // A worker may look up the name later than the check does.
         site.old_address.lead_to(&site.cluster.nodes[1]);

@@ -187,7 +187,6 @@ impl SessionTable {
         if has_changed {
             self.shared.generation = generation;
             self.update_cluster_view(wire);
-            self.end_former_servers(wire);
             self.release_lost_cancels(wire);
         }
         has_changed
@@ -204,7 +203,7 @@ impl SessionTable {
         }
     }
 
-    /// Reads the cluster state, closes unusable idle connections, and notifies the sessions concerned.
+    /// Reads the cluster state, closes unusable connections, and notifies the sessions concerned.
     fn update_cluster_view(&mut self, wire: &mut dyn Transport) {
         let mut view = ClusterView::snapshot(&self.shared.segment, &self.shared.common.config);
         // After PAUSE, RELOAD and RESUME, the waiting statements must run with the new configuration. So no pause ends
@@ -227,8 +226,10 @@ impl SessionTable {
         }
         let view = &self.shared.cluster;
 
-        // Idle connections go first, so that the sessions that are woken below cannot check them out.
+        // Unusable connections go first, so that the sessions that are woken below cannot send their requests on them. The check
+        // publishes a change of the server before the new primary, so a view with that primary comes with the change.
         self.pool.connections.drop_idle(wire, |backend| !view.is_usable(backend.node));
+        self.end_former_servers(wire);
         self.follow_server_defaults(wire);
         self.pool.limits.follow_limit_share(
             &mut self.pool.connections,
