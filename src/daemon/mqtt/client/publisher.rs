@@ -262,7 +262,7 @@ impl Publisher {
     }
 
     fn wanted_qos(&self) -> i32 {
-        i32::try_from(self.config.mqtt_qos).unwrap_or(0)
+        BrokerSettings::configured(&self.config).qos
     }
 
     fn has_persistent_session(&self) -> bool {
