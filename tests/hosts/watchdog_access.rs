@@ -121,7 +121,8 @@ fn repeated_heartbeat_does_not_revive_a_member() {
         packet
     };
     let last = wait::until("a heartbeat", wait::LIMIT, || {
-        Some(forward()).filter(|_| all[0].log_contains("lifecheck started"))
+        let packet = forward();
+        all[0].log_contains("lifecheck started").then_some(packet)
     });
     let is_lost = || pcp::tool(&all[0], "pcp_watchdog_info").succeeded().out.contains("LOST");
     wait::until_true("the loss", is_lost);

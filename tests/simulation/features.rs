@@ -1,6 +1,5 @@
 //! Optional features of a run: forced batches, aliases, read-only endpoints, rules and the query cache.
 
-use sql;
 use state::shm::StatementRule;
 
 use super::rng::Rng;
