@@ -7,6 +7,7 @@ use clap::error::ErrorKind;
 use clap::{ArgAction, Parser};
 
 use super::init::{Options, Url};
+use super::migrate::Mode;
 use admin::ipc::message::StopMode;
 
 /// Does not repeat the word, which may contain a password.
@@ -35,6 +36,10 @@ pub(super) struct Arguments {
     pub(super) discard_status: bool,
     #[arg(long = "migrate", value_name = "FILE", group = "task")]
     pub(super) migrated: Option<PathBuf>,
+    #[arg(long, value_parser = ["recommended"])]
+    profile: Option<String>,
+    #[arg(long)]
+    write: bool,
     #[arg(long, value_name = "DIR")]
     pub(super) container: Option<PathBuf>,
     #[command(flatten)]
@@ -69,6 +74,8 @@ pub(super) enum Action {
     Connect,
     Upgrade,
     Migrate,
+    /// `--migrate` with `--profile`.
+    SwitchProfile(Mode),
     Init,
     /// A start with URLs instead of files.
     Serve,
@@ -132,6 +139,15 @@ fn choose_action(arguments: &Arguments) -> Result<Action, String> {
         _ if arguments.connect && !arguments.test_config => {
             Err("--connect extends -t: use -t --connect".to_owned())
         }
+        command if arguments.profile.is_some() || arguments.write => {
+            let is_alone = command.is_none() && !has_urls && arguments.config_path.is_none();
+            if arguments.migrated.is_none() || arguments.profile.is_none() || !is_alone {
+                return Err(
+                    "use --migrate FILE --profile=recommended [--write], which edits FILE itself".to_owned()
+                );
+            }
+            Ok(Action::SwitchProfile(if arguments.write { Mode::Write } else { Mode::Preview }))
+        }
         _ if arguments.commands.len() > 1 => Err(STRAY_WORD.to_owned()),
         Some("init") => Ok(Action::Init),
         _ if arguments.init.needs_init() => Err(ONLY_FOR_INIT.to_owned()),
@@ -177,6 +193,8 @@ mod tests {
             ("--connect -t", Action::Connect),
             ("--upgrade", Action::Upgrade),
             ("--migrate pgpool.conf", Action::Migrate),
+            ("--migrate pgpool.conf --profile recommended", Action::SwitchProfile(Mode::Preview)),
+            ("--write --profile=recommended --migrate=a", Action::SwitchProfile(Mode::Write)),
             ("init --primary db1", Action::Init),
             ("-f x init --standby db2:5433 --primary=db1 -U ann --force", Action::Init),
             ("init --primary postgres://a --standby=postgres://b --patroni http://a", Action::Init),
@@ -214,6 +232,10 @@ mod tests {
             "start",
             "--connect",
             "-t --upgrade",
+            "--profile recommended",
+            "--migrate a --write",
+            "--migrate a --profile pgpool",
+            "--migrate a --profile recommended -f b",
             "-Q",
             "--bogus",
             "-f",

@@ -50,6 +50,9 @@ fn test_file(launch: &Launch, result: Result<Loaded, InvalidConfig>) -> u8 {
             return exit::FATAL;
         }
     };
+    for warning in loaded.profile_warnings() {
+        eprintln!("{warning}");
+    }
     for note in &loaded.doubled_quotes {
         eprintln!("note: {note}");
     }

@@ -18,6 +18,7 @@
 //! | Which servers does `init` find, and which files does it write? | `cli/init/servers.rs`, `cli/init/draft.rs` |
 //! | How do I add a command to `bctl`? | `cli/bctl/args.rs`, `cli/bctl/help.rs`, and `cli/bctl/report.rs` or `cli/bctl/action.rs` |
 //! | How does `--migrate` convert the files of another pooler? | `cli/migrate/mod.rs` |
+//! | What does `--migrate --profile` print and write? | `cli/migrate/profile.rs` |
 //! | How do the variables of a container become a configuration? | `cli/container/mod.rs` |
 //! | Does `rejoin` start an old primary, wait, or rebuild it? | `cli/rejoin/decision.rs` |
 //! | Where are `pcp_*`, `wd_cli`, `pg_md5` and `pg_enc`? | `cli/pcp/tool.rs`, `cli/wd_cli/mod.rs`, `cli/encode/mod.rs` |
@@ -126,6 +127,10 @@ fn run_action(mut arguments: Arguments, name: &OsStr, help: fn() -> String) -> u
         Action::Migrate => {
             let target = arguments.config_path.is_some().then(|| launch(&arguments, name));
             migrate::run(&arguments.migrated.as_ref().map(absolute).unwrap_or_default(), target.as_ref())
+        }
+        Action::SwitchProfile(mode) => {
+            arguments.config_path = arguments.migrated.take();
+            migrate::switch_profile(&launch(&arguments, name), mode)
         }
         Action::Connect => control::connect(&launch(&arguments, name)),
         Action::Init => {

@@ -115,6 +115,7 @@ Usage:
   {program} [-f FILE] -t [--connect]
   {program} --migrate FILE > NEW_FILE
   {program} -f NEW_FILE --migrate FILE
+  {program} --migrate FILE --profile=recommended [--write]
   {program} rejoin -D DATADIR [-H HOST | --primary HOST]
 
 Common options:
@@ -133,6 +134,9 @@ Common options:
       --upgrade           replace the running pgbalancer by this version without interrupting clients
       --migrate=FILE      print a configuration file of any pgpool-II version with current parameter names;
                           convert pgbouncer.ini, and list the settings without a counterpart
+      --profile=recommended  with --migrate: show what this profile changes for a file of pgpool-II,
+                          the lines that work against it, and the SQL to run
+      --write             with --profile: edit that file and its included files, and keep them as NAME.old.N
   -v, --version           print the version and exit
   -h, --help              print this help and exit
 

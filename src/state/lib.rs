@@ -15,6 +15,7 @@
 //! | Where is a parameter defined, with its default in each profile? | `state/config/table.rs`; the reference is generated from it |
 //! | How is a file read, and which combinations are refused? | `state/config/lines.rs`, `state/config/load.rs`, `state/config/check.rs` |
 //! | Which changes does a reload apply? | `state/config/reload.rs` |
+//! | Which lines work against the recommended profile, and how is a file switched to it? | `state/config/profile_conflicts.rs`, `state/config/profile_switch.rs` |
 //! | What does the database name of a client stand for? | `state/config/databases.rs` |
 //! | Which pool sizes and time limits apply? | `state/config/budget.rs`, `state/config/timeouts.rs` |
 //! | Which files are in `work_dir`? | `state/config/work_file.rs` |

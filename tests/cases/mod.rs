@@ -76,6 +76,7 @@ mod primary_detection;
 mod privileged_settings;
 mod process_id;
 mod process_tree;
+mod profile;
 mod program_budgets;
 mod protocol;
 mod proxy_protocol;

@@ -95,6 +95,23 @@ pub(super) fn find() -> io::Result<Option<User>> {
     )))
 }
 
+/// Checks that this process may edit a file to which the configuration has led it. `path` has no symbolic links.
+///
+/// # Errors
+/// This is a tool of root, and another user can change the configuration, but not this file. With a link or an `include`, that
+/// user could make root edit any file.
+pub fn check_may_edit(path: &Path) -> io::Result<()> {
+    let of_file = find_writers(path)?;
+    let of_config = WRITERS.lock().unwrap_or_else(PoisonError::into_inner);
+    match of_config.iter().find(|(writer, _)| !of_file.contains_key(writer)) {
+        None => Ok(()),
+        Some((_, part)) => Err(io::Error::other(format!(
+            "another user can change {}, but not this file, so root does not edit it: make the changes by hand",
+            part.display()
+        ))),
+    }
+}
+
 /// Returns who can change the content that `path` leads to.
 fn find_writers(path: &Path) -> io::Result<Writers> {
     let mut writers = Writers::new();

@@ -20,7 +20,7 @@ use state::config::BackendSslmode;
 use state::shm::Purpose;
 
 /// User if neither `-U` nor PGUSER nor a URL is given.
-pub(super) const DEFAULT_USER: &str = "pgbalancer";
+pub(crate) const DEFAULT_USER: &str = "pgbalancer";
 
 /// Default of `sr_check_database` and of similar parameters.
 pub(super) const DEFAULT_DATABASE: &str = "postgres";

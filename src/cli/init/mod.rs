@@ -29,7 +29,8 @@ use daemon::doctor::{self, LiveReports, Problem, Unverified};
 use daemon::supervisor::Launch;
 pub(super) use draft::random_password;
 use draft::{Draft, Purpose};
-pub(super) use files::write_files;
+pub(super) use files::{keep_copy, write_files};
+pub(super) use login::DEFAULT_USER;
 use login::Login;
 use promotion::Promoter;
 use roles::Superuser;
@@ -144,7 +145,7 @@ pub(super) fn run(options: &Options, launch: &Launch) -> u8 {
         return exit::FATAL;
     }
     if options.prints_sql {
-        let user = options.user.as_deref().unwrap_or(login::DEFAULT_USER);
+        let user = options.user.as_deref().unwrap_or(DEFAULT_USER);
         let mut sql = setup_sql(user);
         if options.promoter == Some(Promoter::Pgbalancer) {
             sql.push_str(&promotion_grants(user));
@@ -213,7 +214,7 @@ fn prepare(options: &Options, launch: &Launch) -> Result<(Draft, Option<Superuse
     }
     // A role that is created must not get the name of an application's role from the URL.
     let user = match options.user.as_deref() {
-        None if options.superuser.is_some() => Some(login::DEFAULT_USER),
+        None if options.superuser.is_some() => Some(DEFAULT_USER),
         user => user,
     };
     let mut login = Login::new(user, &connection)?;

@@ -2,13 +2,17 @@
 //!
 //! The file of pgpool-II is printed with current names. That of pgbouncer also has users and passwords: with
 //! `-f` all files are written, otherwise only pgbalancer.conf is printed. The result never admits more clients than the source.
+//! `--profile` switches a file of pgpool-II to the recommended profile (`profile.rs`).
 
 mod access;
 mod databases;
+mod edited_files;
 mod ini;
 mod keepalive;
 mod output;
 pub(super) mod pgbouncer;
+mod profile;
+mod profile_effects;
 mod reset;
 mod skipped_rules;
 mod tls;
@@ -25,6 +29,7 @@ use base::sys::user_file;
 use base::types::exit;
 use daemon::supervisor::Launch;
 use output::{Converted, Part};
+pub(super) use profile::Mode;
 use state::config;
 
 /// Program that the file is for.
@@ -92,6 +97,16 @@ pub(super) fn run(path: &Path, target: Option<&Launch>) -> u8 {
             exit::USAGE
         }
     }
+}
+
+/// Switches the file of `launch` to the recommended profile.
+pub(super) fn switch_profile(launch: &Launch, mode: Mode) -> u8 {
+    let path = &launch.config_path;
+    if Source::of(&user_file::read_text(path).unwrap_or_default()) != Source::PgPool {
+        eprintln!("{} is no file of pgpool-II: use --migrate without --profile", path.display());
+        return exit::USAGE;
+    }
+    profile::run(launch, mode)
 }
 
 fn write(parts: &[Converted], launch: &Launch) -> u8 {

@@ -91,7 +91,11 @@ impl Instance {
             |text| Problem::new(text, "run this check as the user of pgbalancer, or repair the file");
         let uses_file = live.work_dir.is_some();
         if uses_file {
-            problems.extend(live.pending.iter().map(|change| {
+            // A new profile changes dozens of defaults, and one restart applies them all.
+            let has_new_profile = live.pending.iter().any(|change| change.name == "profile");
+            let is_implied =
+                |change: &&LiveChange| has_new_profile && change.needs_restart && change.name != "profile";
+            problems.extend(live.pending.iter().filter(|change| !is_implied(change)).map(|change| {
                 let fix = if change.needs_restart { "restart pgbalancer" } else { "bctl reload" };
                 Problem::new(format!("the value of {} in the file is not in force", change.name), fix)
             }));

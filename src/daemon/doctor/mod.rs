@@ -206,6 +206,7 @@ fn diagnose_loaded(
     }
     // A periodic check must not log in to every database.
     let mut notes = if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) };
+    notes.extend(loaded.profile_warnings().iter().map(ToString::to_string));
     notes.extend(config.additions_to_pgpool().map(str::to_owned));
     notes.extend(instance.advice.clone());
     notes.extend(server::rights_note(config, &facts));

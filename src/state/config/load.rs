@@ -1,7 +1,6 @@
 //! Loads a `Config`: has `lines.rs` read the files, interprets names and values, then checks the whole.
 //! Reports all errors at once. `parse_text` reads files only through the function that it is given.
 
-use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -13,10 +12,8 @@ use super::names::{self, Meaning, Naming, UnknownName};
 use super::param::Param;
 use super::table::{self, Config};
 use super::value::Value;
-use super::{
-    ClusteringMode, ConfigError, FilePosition, InvalidConfig, Note, Profile, ReadAfterWrite, check,
-    discovered,
-};
+use super::written::{Places, Written};
+use super::{ConfigError, FilePosition, InvalidConfig, Note, Profile, check, discovered};
 use base::sys::command_user::read_config;
 
 /// A valid configuration, with the warnings about its files.
@@ -29,6 +26,10 @@ pub struct Loaded {
     pub doubled_quotes: Vec<Note>,
     /// True if the files set `pool_passwd`.
     pub names_pool_passwd: bool,
+    /// The values of the files, and their lines.
+    pub(super) written: Written,
+    /// The lines with unknown names, which only a file without the recommended profile may have.
+    pub(super) unknown_names: Vec<Note>,
     /// Rules by which the names in the files were interpreted.
     pub(super) naming: Naming,
     /// True if the clustering mode comes from parameters of older versions.
@@ -51,13 +52,13 @@ pub fn load(path: &Path) -> Result<Loaded, InvalidConfig> {
 pub(super) fn load_with(path: &Path, main: Option<&MainSettings>) -> Result<Loaded, InvalidConfig> {
     match read_config(path) {
         Ok(text) => {
-            let mut loaded = parse(&text, path, main)?;
+            let mut loaded = parse(&text, path, &read_config, main)?;
             let note = discovered::apply(&mut loaded.config);
             loaded.notes.extend(note);
             Ok(loaded)
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound && main.is_none() => {
-            let mut loaded = parse("", path, None)?;
+            let mut loaded = parse("", path, &read_config, None)?;
             let text = format!(
                 "could not open configuration file: \"{}\": using default configuration parameter values",
                 path.display()
@@ -69,8 +70,14 @@ pub(super) fn load_with(path: &Path, main: Option<&MainSettings>) -> Result<Load
     }
 }
 
-fn parse(text: &str, path: &Path, main: Option<&MainSettings>) -> Result<Loaded, InvalidConfig> {
-    let mut loaded = build(text, path, &read_config, main).map_err(|mut invalid| {
+/// As [`parse_text`], with the paths that apply on this host.
+pub(super) fn parse(
+    text: &str,
+    path: &Path,
+    read: Read<'_>,
+    main: Option<&MainSettings>,
+) -> Result<Loaded, InvalidConfig> {
+    let mut loaded = build(text, path, read, main).map_err(|mut invalid| {
         if let Some(name) = &mut invalid.pid_file_name {
             relocate_default_pid_file(name);
         }
@@ -118,7 +125,7 @@ fn build(
     let naming = Naming::new(names, own_member);
     let mut builder = ConfigBuilder {
         config,
-        places: HashMap::new(),
+        places: Places::new(),
         inherited: Vec::new(),
         unknown_names: Vec::new(),
         mistakes: lines.mistakes,
@@ -134,25 +141,24 @@ fn build(
     } else if !builder.config.further_clusters().is_empty() {
         builder.config.cluster = Some(MAIN_CLUSTER.to_owned());
     }
-    builder.report_unknown_names();
+    let unknown_names = builder.report_unknown_names();
     builder.report_mistakes();
     let doubled_quotes = builder.check_doubled_quotes(&lines.settings);
-    builder.apply_profile();
-    builder.config.borrow_health_check_login(builder.place("sr_check_database").is_some());
     builder.apply_old_watchdog_defaults(own_member);
     if file.starts_with(DEBIAN_CONFIG_DIR) {
         builder.apply_debian_defaults();
     }
+    let written = Written {
+        config: builder.config,
+        places: builder.places.clone(),
+        inherited: builder.inherited.clone(),
+    };
+    builder.config = written.complete();
     if main.is_some() {
         clusters::close_shared_ports(&mut builder);
     }
     let needs_node_id = builder.old_names_identify_member && own == Ok(None);
     check::check_all(&mut builder, own);
-    builder.config.names_clear_text_auth = builder.place("allow_clear_text_frontend_auth").is_some();
-    builder.config.follows_instances = !builder.is_set("read_after_write")
-        && builder.config.read_after_write == ReadAfterWrite::Global
-        && builder.config.backend_clustering_mode == ClusteringMode::StreamingReplication;
-    builder.config.has_commit_readers = builder.config.shares_writes();
     let names_pool_passwd = builder.place("pool_passwd").is_some();
     let ConfigBuilder { config, notes, errors, old_mode, old_defaults, .. } = builder;
     if errors.is_empty() {
@@ -161,6 +167,8 @@ fn build(
             notes,
             doubled_quotes,
             names_pool_passwd,
+            written,
+            unknown_names,
             naming,
             old_mode,
             needs_node_id,
@@ -196,8 +204,8 @@ fn read_member_number(base: &Path, read: Read<'_>) -> Result<Option<usize>, Stri
 /// Interprets the settings.
 pub(super) struct ConfigBuilder {
     pub(super) config: Config,
-    places: HashMap<(&'static str, Option<usize>), FilePosition>,
-    /// Parameters that have their values from the main file of the service.
+    places: Places,
+    /// Parameters that have their values from the main file of the service, or from the package.
     inherited: Vec<&'static str>,
     /// Unknown names, which are reported as soon as the profile is known.
     unknown_names: Vec<(UnknownName, FilePosition)>,
@@ -330,15 +338,18 @@ impl ConfigBuilder {
     }
 
     /// Reports unknown names as errors with the recommended profile, as PostgreSQL does. pgpool-II ignores them, so a file that was
-    /// written for it only gets warnings.
-    fn report_unknown_names(&mut self) {
+    /// written for it only gets warnings. Returns the errors that these would become.
+    fn report_unknown_names(&mut self) -> Vec<Note> {
+        let mut tolerated = Vec::new();
         for (name, place) in std::mem::take(&mut self.unknown_names) {
             if self.config.profile == Profile::Recommended || name.is_malformed() {
                 self.errors.push(error_at(place, name.error()));
             } else {
                 self.note(&place, Some(name.warning()));
+                tolerated.push(Note { place: Some(place), text: name.error() });
             }
         }
+        tolerated
     }
 
     fn report_mistakes(&mut self) {
@@ -368,26 +379,17 @@ impl ConfigBuilder {
         notes
     }
 
-    fn apply_profile(&mut self) {
-        for param in table::PARAMETERS {
-            if !self.is_set(param.name)
-                && let Some(value) = param.profile_value(&self.config)
-            {
-                (param.field_mut)(&mut self.config).set(None, Some(value));
-            }
-        }
-    }
-
     fn apply_debian_defaults(&mut self) {
         for (name, default) in DEBIAN_DEFAULTS {
             let Some(param) = table::find(name).filter(|param| !self.is_set(param.name)) else { continue };
-            (param.field_mut)(&mut self.config).set(None, param.spec.kind.parse(default).ok());
+            let Ok(value) = param.spec.kind.parse(default) else { continue };
+            self.inherit(param, value);
             let default = lexer::quote(default);
             self.old_defaults.push(format!("{name} = {default}  # the default of Debian's pgpool-II"));
         }
     }
 
-    /// Sets a value of the main file.
+    /// Sets a value that has no line in these files, and that the profile must not replace.
     pub(super) fn inherit(&mut self, param: &'static Param, value: Value) {
         (param.field_mut)(&mut self.config).set(None, Some(value));
         self.inherited.push(param.name);

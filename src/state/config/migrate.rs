@@ -148,7 +148,7 @@ fn rename_setting(line: &[u8], old: &str, today: &str) -> Vec<u8> {
     [start, today.as_bytes(), rest, format!("  # was {old}").as_bytes(), end].concat()
 }
 
-fn comment_out(line: &[u8], why: &str) -> Vec<u8> {
+pub(super) fn comment_out(line: &[u8], why: &str) -> Vec<u8> {
     let (start, text, end) = split(line);
     [start, b"#", text, format!("  # {why}").as_bytes(), end].concat()
 }

@@ -1,5 +1,6 @@
 //! Configuration parameters, all defined in one table. Loads, checks, reloads and shows them, and renders the
-//! sample file and the reference page. Only `load`, `reload`, `migrate`, `discovered` and `clusters` read files. Callers log the notes.
+//! sample file and the reference page. Only `load`, `reload`, `migrate`, `profile_switch`, `discovered` and `clusters` read files.
+//! Callers log the notes.
 
 mod additions;
 mod budget;
@@ -29,6 +30,8 @@ mod password_command;
 mod pattern;
 mod pattern_list;
 mod profile;
+mod profile_conflicts;
+mod profile_switch;
 mod read_only;
 mod reload;
 #[cfg(test)]
@@ -43,6 +46,7 @@ pub mod unit;
 mod user_pools;
 pub mod value;
 mod work_file;
+mod written;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -73,6 +77,7 @@ pub use mqtt::Broker;
 pub use password_command::PasswordCommand;
 pub use pattern_list::{PatternError, PatternList};
 pub use profile::{RECOMMENDED_QUERY, SERVICE_CONFIG_DIR, SERVICE_STATE_DIR};
+pub use profile_switch::{ChangedValue, ProfileSwitch};
 pub use reload::{PendingChange, Reloaded, pending_changes, reload};
 pub use require_auth::RequireAuth;
 pub use session_overrides::{SessionOverrides, SetError};

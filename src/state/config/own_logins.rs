@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use super::field::ConfigField;
+use super::value::Value;
 use super::{ClusteringMode, Config, Profile, ReadAfterWrite, is_template};
 use base::types::NodeId;
 
@@ -54,6 +56,15 @@ impl Config {
         }
         logins.retain(|(user, database)| !user.is_empty() && !is_template(database));
         logins
+    }
+
+    /// Gives the health check the password of the replication check, unless it has its own. Called if it has the same user by default.
+    pub(super) fn borrow_replication_check_password(&mut self) {
+        let has_users_per_node = self.health_check_user.ids().next().is_some();
+        let has_password = ConfigField::get(&self.health_check_password, None) != Value::Text(String::new());
+        if !has_users_per_node && !has_password {
+            self.health_check_password.set(None, Some(Value::Text(self.sr_check_password.clone())));
+        }
     }
 
     /// Lets the replication check use the login of the health check, if it has none. `names_database`: the file sets

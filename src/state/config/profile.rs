@@ -17,7 +17,7 @@ pub enum Recommended {
 }
 
 /// More workers would rarely be busy, and each one makes batches smaller and moves of connections more frequent.
-const MAX_WORKERS: usize = 8;
+pub(super) const MAX_WORKERS: usize = 8;
 
 /// One worker carries over 12,000 statements a second, which keep several processors of a server busy.
 const PROCESSORS_PER_WORKER: usize = 4;
@@ -193,6 +193,21 @@ mod tests {
             assert_ne!((param.field)(&config).get(None), param.spec.kind.default_value(), "{}", param.name);
         }
         assert_eq!((config.health_check_user.get(1).as_str(), config.work_dir.as_str()), ("ann", "/x"));
+    }
+
+    #[test]
+    fn health_check_gets_the_password_together_with_the_user() {
+        for (lines, expected) in [
+            ("health_check_password = ''", "secret"),
+            ("health_check_password = own", "own"),
+            ("health_check_user = bob", ""),
+            ("health_check_user1 = bob", ""),
+        ] {
+            let config = read(&format!(
+                "profile = recommended\nsr_check_user = ann\nsr_check_password = secret\n{lines}"
+            ));
+            assert_eq!(config.health_check_password.get(1), expected, "{lines}");
+        }
     }
 
     #[test]

@@ -1,4 +1,6 @@
 //! Reload of the configuration: applies the changes that need no restart, and names the others.
+//!
+//! Defaults follow the running values of the parameters that need a restart (`written.rs`), so no reload applies half of a profile.
 
 use std::path::Path;
 
@@ -9,7 +11,7 @@ use super::lines::unreadable;
 use super::load::{self, Loaded};
 use super::param::{Change, Param};
 use super::table::PARAMETERS;
-use super::{Config, InvalidConfig, Note, show};
+use super::{Config, InvalidConfig, Note, discovered, show};
 use crate::shm::NodeAddresses;
 use base::sys::command_user::read_config;
 
@@ -57,39 +59,72 @@ pub fn reload(running: &Config, path: &Path) -> Result<Reloaded, InvalidConfig> 
 }
 
 fn merge(running: &Config, loaded: Loaded) -> Reloaded {
-    let mut result = Reloaded {
-        config: Config {
-            names_clear_text_auth: loaded.config.names_clear_text_auth,
-            follows_instances: loaded.config.follows_instances,
-            ..running.clone()
-        },
-        notes: loaded.notes,
-        changed: Vec::new(),
-        needs_restart: Vec::new(),
+    let Loaded { config: restarted, mut notes, written, .. } = loaded;
+    let awaits_restart = differing(running, &restarted).iter().any(|(param, _)| param.change == Change::Init);
+    let next = if awaits_restart {
+        let mut next = written.complete_until_restart(running);
+        // The discovered nodes are in the running `work_dir`.
+        notes.extend(discovered::apply(&mut next));
+        next
+    } else {
+        restarted.clone()
     };
-    for (param, id, needs_restart) in changes(running, &loaded.config) {
-        apply_change(&mut result, param, id, &loaded.config, needs_restart);
+    if restarted.profile != running.profile {
+        let text = format!(
+            "profile = {} needs a restart; until then, all defaults are those of profile = {}",
+            restarted.profile.word(),
+            running.profile.word()
+        );
+        notes.push(Note { place: written.place("profile").cloned(), text });
     }
-    result.config.has_commit_readers = result.config.shares_writes();
-    result
+
+    let mut config = Config {
+        names_clear_text_auth: next.names_clear_text_auth,
+        follows_instances: next.follows_instances,
+        ..running.clone()
+    };
+    let mut changed = Vec::new();
+    for (param, id) in differing(running, &next) {
+        let must_wait = match id {
+            Some(id) => is_bound_to_server(param, id, running, &next),
+            None => is_left_to_new_profile(param, running, &next, &restarted),
+        };
+        if must_wait {
+            continue;
+        }
+        let value = match id {
+            Some(id) => node_value(&next, param, id),
+            None => Some((param.field)(&next).get(None)),
+        };
+        (param.field_mut)(&mut config).set(id, value);
+        changed.push(param.name_of(id));
+    }
+    config.has_commit_readers = config.shares_writes();
+    let needs_restart =
+        differing(&config, &restarted).into_iter().map(|(param, id)| param.name_of(id)).collect();
+    Reloaded { config, notes, changed, needs_restart }
 }
 
-/// Returns the changed parameters, with the node number if any, and whether they need a restart.
-fn changes(running: &Config, new: &Config) -> Vec<(&'static Param, Option<usize>, bool)> {
-    let ids = |config: &Config| config.backends().iter().map(|backend| backend.id).collect::<Vec<_>>();
-    let used = ids(running);
-    let wanted = ids(new);
+/// True for the address of a node that must keep its server until the restart.
+fn is_bound_to_server(param: &Param, id: usize, running: &Config, next: &Config) -> bool {
+    if next.has_external_manager() || !SERVER_PARAMETERS.contains(&param.name) {
+        return false;
+    }
+    let has_node = |config: &Config| config.backends().iter().any(|backend| backend.id == id);
     // Without any backend, no client could connect. Replicated sessions cannot move to another server.
-    let replicates = running.backend_clustering_mode.replicates();
-    let is_kept =
-        |id: &usize| used.contains(id) && ((replicates && wanted.contains(id)) || wanted.is_empty());
-    let with_effect = |(param, id): (&'static Param, Option<usize>)| {
-        let bound = !new.has_external_manager()
-            && SERVER_PARAMETERS.contains(&param.name)
-            && id.as_ref().is_some_and(is_kept);
-        (param, id, bound || param.change == Change::Init)
-    };
-    differing(running, new).into_iter().map(with_effect).collect()
+    has_node(running)
+        && (next.backends().is_empty() || (running.backend_clustering_mode.replicates() && has_node(next)))
+}
+
+/// True if the line of a parameter was removed together with a change of the profile.
+///
+/// Whoever adds the recommended profile may drop `enable_pool_hba = on`, which that profile includes. The default of the running
+/// profile would then turn the rules off until the restart, so the parameter keeps its value.
+fn is_left_to_new_profile(param: &Param, running: &Config, next: &Config, restarted: &Config) -> bool {
+    let value = |config: &Config| (param.field)(config).get(None);
+    param.spec.recommended.is_some()
+        && value(next) != value(restarted)
+        && value(running) != param.default_in(running)
 }
 
 /// Parameter with a value in the configuration file that is not in force.
@@ -115,16 +150,18 @@ pub fn pending_changes(
     is_privileged: bool,
 ) -> Result<Vec<PendingChange>, InvalidConfig> {
     read_config(path).map_err(|error| unreadable(path, &error))?;
-    let new = load::load(path)?.config;
+    let loaded = load::load(path)?;
+    let new = loaded.config.clone();
+    let needs_restart = merge(running, loaded).needs_restart;
     let seen = running.as_seen_by(is_privileged);
     let new_seen = new.as_seen_by(is_privileged);
-    let pending = |(param, id, needs_restart): (&Param, Option<usize>, bool)| PendingChange {
+    let pending = |(param, id): (&Param, Option<usize>)| PendingChange {
         name: param.name_of(id),
         value: show::shown(&seen, param, id),
         new_value: show::shown(&new_seen, param, id),
-        needs_restart,
+        needs_restart: needs_restart.contains(&param.name_of(id)),
     };
-    Ok(changes(running, &new).into_iter().map(pending).collect())
+    Ok(differing(running, &new).into_iter().map(pending).collect())
 }
 
 /// Returns the parameters in which two configurations differ, with the node number for values per node.
@@ -150,19 +187,6 @@ pub(super) fn differing(one: &Config, other: &Config) -> Vec<(&'static Param, Op
 fn node_value(config: &Config, param: &Param, id: usize) -> Option<super::value::Value> {
     let field = (param.field)(config);
     field.has_own(id).then(|| field.get(Some(id)))
-}
-
-fn apply_change(result: &mut Reloaded, param: &Param, id: Option<usize>, new: &Config, needs_restart: bool) {
-    let name = param.name_of(id);
-    if needs_restart {
-        return result.needs_restart.push(name);
-    }
-    let value = match id {
-        Some(id) => node_value(new, param, id),
-        None => Some((param.field)(new).get(None)),
-    };
-    (param.field_mut)(&mut result.config).set(id, value);
-    result.changed.push(name);
 }
 
 #[cfg(test)]
@@ -213,6 +237,63 @@ mod tests {
         assert_eq!(backends.len(), 3);
         assert_eq!((backends[0].hostname.as_str(), backends[0].port, backends[0].weight), ("z", 5433, 3.0));
         assert_eq!(backends[2].hostname, "c");
+    }
+
+    #[test]
+    fn defaults_follow_the_running_profile() {
+        let with_profile = format!("{RUNNING}profile = recommended\n");
+        for (old, new) in [(RUNNING, with_profile.as_str()), (with_profile.as_str(), RUNNING)] {
+            let result = merge(&parse(old).config, parse(&format!("{new}sr_check_user = ann")));
+            assert_eq!(result.config, parse(&format!("{old}sr_check_user = ann")).config);
+            for name in ["profile", "pool_mode", "default_pool_size", "enable_pool_hba"] {
+                assert!(
+                    result.needs_restart.iter().any(|it| it == name),
+                    "{name}: {:?}",
+                    result.needs_restart
+                );
+            }
+            assert!(
+                result.notes.iter().any(|note| note.text.contains("needs a restart")),
+                "{:?}",
+                result.notes
+            );
+        }
+    }
+
+    #[test]
+    fn line_that_is_left_to_the_new_profile_keeps_its_value() {
+        let running = parse("enable_pool_hba = on\ndefault_pool_size = 10\nlog_connections = on").config;
+        let result = merge(&running, parse("profile = recommended\nauth_query = 'SELECT $1'\nauth_user = a"));
+        assert_eq!(result.changed, ["auth_user", "auth_query", "log_connections"]);
+        assert!(result.config.enable_pool_hba && result.config.default_pool_size == 10);
+        let result =
+            merge(&running, parse("profile = recommended\nauth_query = 'SELECT $1'\nsr_check_user = a"));
+        assert_eq!(result.config.auth_query, "", "it has no user yet");
+    }
+
+    #[test]
+    fn other_instances_are_followed_as_in_the_running_clustering_mode() {
+        let running = parse("profile = recommended").config;
+        let result = merge(&running, parse("profile = recommended\nbackend_clustering_mode = raw"));
+        assert!(result.config.follows_instances);
+    }
+
+    #[test]
+    fn discovered_nodes_stay_while_a_new_work_dir_waits() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("p.conf");
+        let write = |work_dir: &Path| {
+            let discovery = "backend_discovery = patroni\nbackend_discovery_addresses = a";
+            std::fs::write(&path, format!("{RUNNING}{discovery}\nwork_dir = '{}'", work_dir.display()))
+                .unwrap();
+        };
+        write(dir.path());
+        let file = load::load(&path).unwrap().config.work_file(crate::config::WorkFile::DiscoveredNodes);
+        let node = serde_json::from_str(r#"{"id": 0, "name": "n", "host": "found", "port": 1}"#).unwrap();
+        discovered::write_nodes(&file, &[node]).unwrap();
+        let running = load::load(&path).unwrap().config;
+        write(&dir.path().join("other"));
+        assert_eq!(reload(&running, &path).unwrap().config.backend_hostname.get(0), "found");
     }
 
     #[test]
