@@ -23,9 +23,11 @@ use state::shm::{SessionStatus, WaitRow};
 pub const ACTIVITY_SQL: &str = "SELECT a.pid, a.usename, a.datname, a.application_name, host(a.client_addr), a.state, \
     CASE WHEN a.state IS NOT NULL THEN left(a.query, 1000) END, \
     extract(epoch FROM clock_timestamp() - CASE a.state WHEN 'active' THEN a.query_start ELSE a.state_change END), \
-    w.lock, CASE WHEN w.pid IS NOT NULL THEN array_to_string(pg_blocking_pids(a.pid), ' ') END, w.relation \
+    w.lock, CASE WHEN w.pid IS NOT NULL THEN array_to_string(pg_blocking_pids(a.pid), ' ') END, w.relation, w.object \
     FROM pg_stat_activity a LEFT JOIN (SELECT pid, \
     min(concat_ws(' ', mode, 'on', locktype, transactionid::text)) FILTER (WHERE NOT granted) AS lock, \
+    min(concat_ws(' ', locktype, database, relation, page, tuple, virtualxid, transactionid, classid, objid, objsubid)) \
+    FILTER (WHERE NOT granted) AS object, \
     (array_agg(relation ORDER BY granted) FILTER (WHERE relation IS NOT NULL))[1] AS relation \
     FROM pg_locks WHERE NOT granted OR locktype = 'tuple' GROUP BY pid HAVING NOT bool_and(granted)) w \
     ON w.pid = a.pid WHERE a.pid <> pg_backend_pid() AND a.datname IS NOT NULL";
@@ -57,7 +59,9 @@ pub struct ServerProcess {
     pub relation: Option<u32>,
     /// Name of that relation; `None` if its database could not be queried.
     pub relation_name: Option<String>,
-    /// Processes that hold the lock or wait for it in front; 0: a prepared transaction.
+    /// What the lock is for. It begins with the `locktype`, and is the same for all processes in one queue.
+    pub locked_object: Option<String>,
+    /// Processes that it waits for; 0: a prepared transaction. See [`crate::skip_mere_waiters`].
     pub blocked_by: Vec<i32>,
 }
 
@@ -83,11 +87,12 @@ impl ServerProcess {
             }),
             relation: next().and_then(|oid| oid.parse().ok()),
             relation_name: None,
+            locked_object: next(),
         })
     }
 
     /// Returns the lock that the process waits for, with the name of its relation, or else the OID.
-    fn lock_text(&self) -> Option<String> {
+    pub(super) fn lock_text(&self) -> Option<String> {
         let lock = self.lock.clone()?;
         Some(match self.relation_name.clone().or(self.relation.map(|oid| oid.to_string())) {
             Some(table) if lock.contains("transactionid") => format!("{lock}, a row of {table}"),
@@ -154,7 +159,7 @@ report! {
         /// primary, or the end of a switchover; rule: its turn under a rule;
         /// pause: the end of a pause; client: the next statement.
         wait: Option<&'static str> => bctl(10, "Wait").major(),
-        /// Process IDs on `backend_node` that hold the lock.
+        /// Process IDs on `backend_node` that block it, without those that only wait in front of it for the same lock.
         blocked_by: Vec<i32> => bctl(14, "Blocked By").major(),
         /// Why the session keeps a server connection between its transactions; null if it does not.
         pinned_by: Option<String>,
@@ -325,101 +330,6 @@ pub(super) fn wait_reason(status: SessionStatus) -> Option<&'static str> {
     }
 }
 
-report! {
-    /// Server process that waits for a lock or blocks others.
-    #[derive(Debug, Clone, PartialEq)]
-    pub struct LockReport {
-        /// Node number.
-        node: usize => bctl(1, "Node"),
-        /// `name` of this node.
-        node_name: Option<String> => bctl(2, "Host").minor().optional(),
-        /// Process ID on the server; 0: a prepared transaction.
-        backend_pid: i32 => bctl(3, "PID").major(),
-        /// Number of processes in front of it in its chain; 0 for the one that blocks all others.
-        depth: usize,
-        /// Process IDs that block it.
-        blocked_by: Vec<i32> => bctl(4, "Blocked By").major(),
-        /// Lock that it waits for.
-        lock: Option<String> => bctl(11, "Lock").major(),
-        /// Session ID, if the process serves a client of pgbalancer.
-        session: Option<String> => bctl(6, "Session"),
-        /// Client address: of the client of pgbalancer, or else as the server knows it.
-        client: Option<String> => bctl(5, "Client").minor(),
-        /// User name.
-        user: String => bctl(7, "User"),
-        /// Database name.
-        database: String => bctl(8, "Database"),
-        /// Its application_name.
-        application: String,
-        /// State in pg_stat_activity; null if the user of the replication check may not see it.
-        state: Option<String> => bctl(9, "State"),
-        /// Seconds in this state.
-        duration: Option<f64> => bctl(10, "Duration").seconds(),
-        /// Running or last statement; null unless an operator has proved who it is.
-        statement: Option<String> => bctl(12, "Statement").major(),
-    }
-}
-
-/// Returns the blocking chains of all nodes: each process is followed by those that it blocks.
-pub fn locks(
-    context: &Context<'_>,
-    processes: &[ServerProcess],
-    elsewhere: &[SessionSnapshot],
-) -> Vec<LockReport> {
-    let sessions = session_activity(context, &[], elsewhere);
-    let client = |node: NodeId, pid: i32| {
-        let is_its = |server: &SessionServer| (server.node, server.pid) == (node, pid);
-        sessions.iter().find(|found| found.servers.iter().any(is_its))
-    };
-    let mut all: BTreeMap<(NodeId, i32), ServerProcess> = BTreeMap::new();
-    let mut blocked: BTreeMap<(NodeId, i32), Vec<i32>> = BTreeMap::new();
-    for process in processes.iter().filter(|process| !process.blocked_by.is_empty()) {
-        all.insert((process.node, process.pid), process.clone());
-        for pid in &process.blocked_by {
-            blocked.entry((process.node, *pid)).or_default().push(process.pid);
-            let known = processes.iter().find(|other| (other.node, other.pid) == (process.node, *pid));
-            let unknown = || ServerProcess { node: process.node, pid: *pid, ..ServerProcess::default() };
-            all.entry((process.node, *pid)).or_insert_with(|| known.cloned().unwrap_or_else(unknown));
-        }
-    }
-    let names = node_names(context.config);
-    let mut chains = Vec::new();
-    // Processes in a deadlock have no first one: they come last.
-    let (first, others): (Vec<_>, Vec<_>) =
-        all.iter().partition(|(_, process)| process.blocked_by.is_empty());
-    for (place, _) in first.into_iter().chain(others) {
-        let mut open = vec![(*place, 0)];
-        while let Some((place, depth)) = open.pop() {
-            if chains.iter().any(|known: &LockReport| (known.node, known.backend_pid) == place) {
-                continue;
-            }
-            let Some(process) = all.get(&place) else { continue };
-            let session = client(place.0, place.1);
-            let process = process.clone();
-            chains.push(LockReport {
-                node: process.node,
-                node_name: names.get(&process.node).cloned(),
-                backend_pid: process.pid,
-                depth,
-                lock: process.lock_text(),
-                blocked_by: process.blocked_by,
-                session: session.map(|session| session.id.clone()),
-                client: session.map(|session| session.client.clone()).or(process.client),
-                // The server knows only the application_name of the connection.
-                application: session.map_or(process.application, |session| session.application.clone()),
-                statement: if context.may_see_literals(&process.user) { process.statement } else { None },
-                user: process.user,
-                database: process.database,
-                state: process.state,
-                duration: process.duration,
-            });
-            let behind = blocked.get(&place).into_iter().flatten().rev();
-            open.extend(behind.map(|pid| ((place.0, *pid), depth + 1)));
-        }
-    }
-    chains
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -491,27 +401,5 @@ mod tests {
         assert_eq!((found[1].wait, &found[1].statement), (Some("client"), &None));
         assert_eq!((found[2].wait, found[2].statement.as_deref()), (Some("pause"), Some("SELECT waiting")));
         assert_eq!(found[2].state, "active");
-    }
-
-    #[test]
-    fn chains_begin_with_the_process_that_blocks_all_others() {
-        let segment = segment(1);
-        let config = config("");
-        let context = context(&segment, &config);
-        let chains = |processes: &[ServerProcess]| {
-            let found = locks(&context, processes, &[]);
-            found.iter().map(|lock| (lock.node, lock.backend_pid, lock.depth)).collect::<Vec<_>>()
-        };
-        let waiting = [
-            process(0, 3, &[2]),
-            process(0, 2, &[1]),
-            process(0, 4, &[1, 2]),
-            process(0, 1, &[]),
-            process(0, 9, &[]),
-            process(1, 1, &[0]),
-        ];
-        assert_eq!(chains(&waiting), [(0, 1, 0), (0, 2, 1), (0, 3, 2), (0, 4, 2), (1, 0, 0), (1, 1, 1)]);
-        assert_eq!(chains(&[process(0, 1, &[2]), process(0, 2, &[1])]), [(0, 1, 0), (0, 2, 1)]);
-        assert_eq!(chains(&[process(0, 1, &[])]), []);
     }
 }

@@ -29,7 +29,7 @@
 //! | How do I add a field? | the `report!` of the report, here or in `daemon/rest`; `base/report.rs` has an example |
 //! | Is this instance ready for clients? | `admin/overview.rs` |
 //! | Which faults of a server do reports show? | `admin/node_fault.rs` |
-//! | What is reported about statements, errors and locks? | `admin/statements.rs`, `admin/errors.rs`, `admin/activity.rs` |
+//! | What is reported about statements, errors and locks? | `admin/statements.rs`, `admin/errors.rs`, `admin/activity.rs`, `admin/locks.rs` |
 //! | What has pgbalancer saved, and which internal queries has it sent? | `admin/gain.rs` |
 //! | Why has a node its share of the reads, and why are the standbys idle? | `admin/read_shares.rs`, `admin/standby_use.rs` |
 //! | How does an incident become an event? | `admin/incident/mod.rs` |
@@ -56,6 +56,7 @@ pub mod incident;
 mod incidents;
 pub mod ipc;
 mod leases;
+mod locks;
 mod members;
 mod node_fault;
 mod nodes;
@@ -85,8 +86,8 @@ use thiserror::Error;
 
 pub use access::AccessLevel;
 pub use activity::{
-    ACTIVITY_SQL, LockReport, MemberSessions, ServerProcess, SessionReport, SessionServer, SessionSnapshot,
-    locks, running_calls, session_activity, session_snapshots,
+    ACTIVITY_SQL, MemberSessions, ServerProcess, SessionReport, SessionServer, SessionSnapshot,
+    running_calls, session_activity, session_snapshots,
 };
 pub use adaptive::{
     AdaptiveReport, NodeScore, StatementCosts, adaptive_report, adaptive_summary, scores_text,
@@ -98,13 +99,15 @@ pub use gain::{GainReport, gain, own_work};
 pub use health::{HealthReport, health};
 pub use incidents::{IncidentReport, recent_incidents};
 pub use leases::{LeaseDemand, lease_demand, lease_wait};
+pub use locks::{LockReport, locks, skip_mere_waiters};
 pub use members::{Instance, instances, own_member_name};
 pub use node_fault::NodeFault;
 pub use nodes::{
     NodeReport, ROLE_CHECK_WAIT, Role, needs_role_check, node_names, nodes, pg_status_text, status_text,
 };
 pub use operator_command::{
-    Actor, Command, DatabaseChange, MAX_WEIGHT, ReloadReport, StopMode, Weight, audit, check, find_node,
+    Actor, Command, DatabaseChange, MAX_WEIGHT, ReloadReport, StopMode, Weight, audit, check, check_goal,
+    find_node,
 };
 pub use overview::{
     FailoverRefusal, Overview, clients_of_old_program, needs_reserved_connections, overview, primary,
@@ -217,6 +220,9 @@ pub enum AdminError {
     InvalidRule(&'static str),
     #[error("nothing is paused")]
     NotPaused,
+    /// The goal of the command held already. Only for interfaces that send their commands as goals, which report a success.
+    #[error("nothing changed")]
+    Unchanged,
     /// The pause is in effect, but running transactions have not ended in time.
     #[error("paused, but earlier transactions are still running; RESUME ends the pause")]
     Draining,

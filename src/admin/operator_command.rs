@@ -328,6 +328,7 @@ pub fn audit(actor: &Actor, command: &Command, result: &Result<(), AdminError>) 
         Err(warning @ AdminError::NotSaved(_)) => {
             base::log!(Log, "{}: {}: done; {}", actor, command, warning)
         }
+        Err(note @ AdminError::Unchanged) => base::log!(Log, "{}: {}: {}", actor, command, note),
         Err(error) => base::log!(Log, "{}: {}: refused: {}", actor, command, error),
     }
 }
@@ -418,6 +419,25 @@ pub fn check(command: &Command, context: &Context<'_>) -> Result<(), AdminError>
             Err(AdminError::NoCollector)
         }
         Command::SetWatchdog(_) | Command::OnAllMembers(_) => Ok(()),
+    }
+}
+
+/// Like [`check`], for a command that states a goal: it is no error if that goal holds already.
+///
+/// # Errors
+/// The reason why the command is not possible.
+pub fn check_goal(command: &Command, context: &Context<'_>) -> Result<(), AdminError> {
+    let nodes = &context.segment.nodes;
+    match (check(command, context), command) {
+        (Err(AdminError::NotPaused), _) => Ok(()),
+        // A node that has failed is marked as detached, so that it stays out when it returns. That is refused while there is
+        // no primary, because this node may be the only way to get one.
+        (Err(AdminError::NotInUse { node, status: NodeStatus::Down }), Command::Detach { .. })
+            if nodes.get(node).is_detached() || nodes.primary().is_some() =>
+        {
+            Ok(())
+        }
+        (result, _) => result,
     }
 }
 

@@ -195,10 +195,8 @@ fn nodes_are_detached_attached_and_weighted() {
     assert_eq!(fixture.run_successfully("bctl nodes-detach 1"), "Node 1 detached\n");
     wait::until_equal("down".to_owned(), || fixture.status_of(1));
     assert_ne!(reader(), 1);
-    for line in ["bctl nodes attach 1", "bctl nodes-attach 1"] {
-        assert_eq!(fixture.run_successfully(line), "Node 1 attached\n");
-        wait::until_equal(1, reader);
-    }
+    assert_eq!(fixture.run_successfully("bctl nodes-attach 1"), "Node 1 attached\n");
+    wait::until_equal(1, reader);
     fixture.run_successfully("bctl nodes weight 1 0");
     fixture.run_successfully("bctl nodes weight 2 1");
     wait::until_equal(2, reader);

@@ -164,6 +164,42 @@ fn new_client_of_a_blocked_pool_causes_an_incident() {
 }
 
 #[test]
+fn blocked_pool_names_a_migration_that_joins_the_chain_later() {
+    let database = shared().database("lock_chain");
+    shared().prepare(&database, SCHEMA);
+    let balancer =
+        Balancer::start(Conf::of(shared()).set("rest_api_enabled", "on").set("default_pool_size", "1"));
+    let [mut shop, mut next] = [(); 2].map(|()| Client::connect(&balancer.target(&database)));
+    let [mut report, mut migration] = ["report", "migration"].map(|name| {
+        Client::try_connect(&shared().target(0, &database), &[("application_name", name)]).unwrap()
+    });
+    report.run(&["BEGIN", "SELECT count(*) FROM orders"]);
+    shop.run(&["BEGIN", "INSERT INTO scratch DEFAULT VALUES"]);
+    next.simple("INSERT INTO scratch DEFAULT VALUES").send();
+    incident(&balancer, "blocked_pool", "ongoing");
+
+    migration.simple("ALTER TABLE orders ADD paid bool").send();
+    let is_queued = "SELECT count(*) FROM pg_locks WHERE relation = 'orders'::regclass AND NOT granted";
+    wait::until_equal("1".to_owned(), || report.query_value(is_queued));
+    shop.simple("UPDATE orders SET note = 'paid' WHERE id = 1").send();
+    let cause = wait::until("the migration in the cause", 2 * wait::LIMIT, || {
+        let cause = incident(&balancer, "blocked_pool", "ongoing")["cause"].to_string();
+        cause.contains("application migration").then_some(cause)
+    });
+    let parts = [
+        "application report",
+        "application migration",
+        "waiting for AccessExclusiveLock",
+        "their RowExclusiveLock",
+    ];
+    let places = parts.map(|part| cause.find(part));
+    assert!(places[0].is_some() && places.is_sorted(), "{cause}");
+    report.run(&["COMMIT"]);
+    migration.read_until_ready().succeeded();
+    shop.read_until_ready().succeeded();
+}
+
+#[test]
 fn incidents_are_logged_without_the_rest_api() {
     let database = shared().database("incidents");
     shared().prepare(&database, SCHEMA);

@@ -95,6 +95,7 @@ mod renewed_certificates;
 mod reported_settings;
 pub(crate) mod rest;
 pub(crate) mod rest_access;
+mod rest_goals;
 mod rest_hostile;
 mod rest_sessions;
 mod role_locks;

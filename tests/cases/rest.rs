@@ -74,15 +74,15 @@ fn node_is_detached_and_attached_again() {
             .body
             .contains("pgbalancer_backend_up{node_id=\"1\",hostname=\"127.0.0.1\",role=\"standby\"} 0")
     );
-    let refused = post(&balancer, "/api/v1/nodes/1/detach", "{\"gracefully\": true}").error_message(409);
-    assert_eq!(refused, "node 1 is down: attach it first");
+    let again = post(&balancer, "/api/v1/nodes/1/detach", "{\"gracefully\": true}").success_json();
+    assert_eq!(again["message"], "Nothing changed: node 1 is detached already");
     post(&balancer, "/api/v1/nodes/1/attach", "{}").success_json();
     wait::until_equal(1, || balancer.read_node());
     for line in [
         "REST user \"\" from 127.0.0.1(",
         "): detach node 1: done",
         "): attach node 1: done",
-        "): detach node 1 gracefully: refused: node 1 is down",
+        "): detach node 1 gracefully: nothing changed",
     ] {
         assert!(balancer.log_contains(line), "{line}");
     }
@@ -536,12 +536,13 @@ mod hosts {
             .set("failover_command", &format!("'{} %R'", script.1.display()));
         let balancer = Balancer::start(conf);
         assert_eq!(
-            post(&balancer, "/api/v1/nodes/0/promote", "").error_message(409),
-            "node 0 is the primary already"
+            post(&balancer, "/api/v1/nodes/0/promote", "").success_json()["message"],
+            "Nothing changed: node 0 is the primary already"
         );
         let mut stream = events(&balancer, "/api/v1/events");
         let done = post(&balancer, "/api/v1/nodes/1/promote", "").success_json();
         assert_eq!(done["message"], "Node promoted to primary");
+        assert_eq!(post(&balancer, "/api/v1/nodes/1/promote", "").success_json()["unchanged"], true);
         wait::until_equal(json!("primary"), || node(&balancer, 1)["role"].clone());
         let failover = stream.wait("failover");
         assert_eq!((&failover["old"], &failover["new"]), (&json!("0"), &json!("1")), "{failover}");

@@ -95,6 +95,32 @@ fn blocked_session_shows_its_statement_and_blocker() {
 }
 
 #[test]
+fn holder_of_a_row_blocks_all_its_waiters() {
+    let database = shared().database("row_queue");
+    shared().prepare(&database, "CREATE TABLE t (n int); INSERT INTO t VALUES (1)");
+    let balancer = start(|conf| conf);
+    balancer.wait_roles();
+    let mut holder = Client::connect(&balancer.target(&database));
+    let pid: i64 = holder.query_value("SELECT pg_backend_pid() + 0").parse().unwrap();
+    holder.query("BEGIN; UPDATE t SET n = 2").succeeded();
+    let mut waiters = [(); 4].map(|()| Client::connect(&balancer.target(&database)));
+    for waiter in &mut waiters {
+        waiter.simple("UPDATE t SET n = n + 1").send();
+        assert_eq!(waiting(&balancer, waiter, "lock")["blocked_by"], json!([pid]));
+    }
+    let locks = get(&balancer, "/api/v1/locks").success_json();
+    let own = locks["locks"].as_array().unwrap().iter().filter(|lock| lock["database"] == *database);
+    let rows: Vec<Value> = own.map(|lock| json!([lock["depth"], lock["blocks"]])).collect();
+    assert_eq!(json!(rows), json!([[0, 4], [1, 0], [1, 0], [1, 0], [1, 0]]), "{locks}");
+    let shown = bctl(&balancer, &["locks"]).succeeded().out;
+    assert!(shown.contains(&format!("process {pid}, blocks 4 sessions,")), "{shown}");
+    holder.query("COMMIT").succeeded();
+    for waiter in &mut waiters {
+        waiter.read_until_ready().succeeded();
+    }
+}
+
+#[test]
 fn waiting_statement_is_shown_with_its_reason() {
     let balancer = start(|conf| conf);
     balancer.wait_roles();

@@ -57,7 +57,11 @@ fn failed_switchover_changes_nothing_and_is_reported() {
     assert!(scripts.recorded_runs("follow").is_empty(), "the standbys still follow node 0");
     assert!(balancer.log_contains(&format!("WARNING:  {why}; attaching node 0 again")));
     let events = get(&balancer, "/api/v1/events?since=0&follow=0").body;
-    assert!(events.contains("failover_command failed: exit status 127"), "{events}");
+    assert_eq!(
+        events.matches(&format!(r#""new":"failed","reason":"promote node 1: {why}"#)).count(),
+        3,
+        "{events}"
+    );
 }
 
 #[test]

@@ -200,7 +200,7 @@ fn major_upgrade_loses_no_write_if_the_pause_ends_early() {
     upgrade.follow(&["5.", "6."]);
     assert_eq!(upgrade.old.on_primary(DB, "TABLE counter"), orders);
     let switch = upgrade.run("7.");
-    assert!(switch.err.contains("nothing is paused"), "{}{}", switch.out, switch.err);
+    assert!(switch.out.contains("nothing is paused"), "{}{}", switch.out, switch.err);
     upgrade.follow(&["8."]);
     upgrade.wait_for_orders();
     // A session that began on the read-only primary does not stay read-only.

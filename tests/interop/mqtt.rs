@@ -139,6 +139,7 @@ fn every_kind_of_event_matches_the_asyncapi_document() {
     on("events/config_reload", &|event| event["reason"] == "changed: log_statement");
     post(&balancer, "/api/v1/ai-stats/reset", "").success_json();
     on("ai/decisions", &|event| event["new"] == "reset");
+    on("events/command", &|event| event["reason"] == "reset adaptive load balancing");
     post(&balancer, "/api/v1/nodes/2/detach", "").success_json();
     on("nodes/2/events", &|event| event["event"] == "detach");
     post(&balancer, "/api/v1/nodes/2/attach", "").success_json();

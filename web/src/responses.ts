@@ -248,6 +248,7 @@ export interface Responses {
       application: string
       backend_pid: number
       blocked_by: Array<number>
+      blocks: number
       client: string | null
       database: string
       depth: number
@@ -707,6 +708,7 @@ export interface Responses {
   'auth/logout': {
     message: string
     status: string
+    unchanged?: boolean
     warning?: string | null
   }
   'route': {
@@ -732,11 +734,13 @@ export interface Responses {
   'control/pause': {
     message: string
     status: string
+    unchanged?: boolean
     warning?: string | null
   }
   'control/resume': {
     message: string
     status: string
+    unchanged?: boolean
     warning?: string | null
   }
   'control/reload': {
@@ -749,11 +753,13 @@ export interface Responses {
   'control/logrotate': {
     message: string
     status: string
+    unchanged?: boolean
     warning?: string | null
   }
   'control/stop': {
     message: string
     status: string
+    unchanged?: boolean
     warning?: string | null
   }
 }

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::episodes::Episodes;
+use super::lock_chain::{LockChain, client_text};
 use super::{Now, duration_text, plural};
 use crate::{LockReport, SessionReport};
-use state::shm::{EventKind, IncidentNote, Segment, SessionStatus};
+use state::shm::{EventKind, IncidentNote, MAX_EVENT_REASON, Segment, SessionStatus};
 
 /// Wait in milliseconds that counts. Shorter waits are the normal work of a pool.
 const LONG_WAIT: u64 = 1000;
@@ -77,8 +78,19 @@ fn long_waits(segment: &Segment, now: Now) -> BTreeMap<String, (usize, u64)> {
     pools
 }
 
+/// Why a pool is blocked.
+pub struct PoolCause {
+    pub text: String,
+    /// If the sessions wait for a lock: the number of processes that block them while they wait themselves.
+    pub middle_of_chain: Option<usize>,
+}
+
 /// Tells what most of the sessions do that hold the connections of a pool; `None` if no session holds one.
-pub fn explain_blocked_pool(pool: &str, sessions: &[SessionReport], locks: &[LockReport]) -> Option<String> {
+pub fn explain_blocked_pool(
+    pool: &str,
+    sessions: &[SessionReport],
+    locks: &[LockReport],
+) -> Option<PoolCause> {
     let mut holders: Vec<&SessionReport> =
         sessions.iter().filter(|it| !it.servers.is_empty() && it.wait != Some("connection")).collect();
     let is_own = |session: &&SessionReport| pool_name(&session.user, &session.database) == pool;
@@ -91,15 +103,17 @@ pub fn explain_blocked_pool(pool: &str, sessions: &[SessionReport], locks: &[Loc
         groups.entry(occupation(holder)).or_default().push(holder);
     }
     let (occupation, group) = groups.into_iter().max_by_key(|(_, group)| group.len())?;
-    let example = group.first()?;
-    let culprit = find_blocker(example, locks).unwrap_or_else(|| {
-        format!("One of them: {}.", client_text(&example.user, &example.application, Some(&example.client)))
-    });
-    Some(format!(
-        "Sessions {occupation} held {} of {}. {culprit}",
-        group.len(),
-        plural(holders.len(), "connection")
-    ))
+    let held =
+        format!("Sessions {occupation} held {} of {}.", group.len(), plural(holders.len(), "connection"));
+    let chain = LockChain::find(&group, locks);
+    let culprit = match &chain {
+        Some(chain) => chain.describe(MAX_EVENT_REASON.saturating_sub(held.len() + 1)),
+        None => {
+            let SessionReport { user, application, client, .. } = group.first()?;
+            format!("One of them: {}.", client_text(user, application, client))
+        }
+    };
+    Some(PoolCause { text: format!("{held} {culprit}"), middle_of_chain: chain.map(|it| it.middle()) })
 }
 
 /// Returns what a session does, worded to follow "Sessions".
@@ -111,23 +125,4 @@ fn occupation(session: &SessionReport) -> String {
         (.., Some(fingerprint)) => format!("running statement {fingerprint}"),
         (.., None) => "running a statement".to_owned(),
     }
-}
-
-/// Describes the lock that a session waits for, and the process at the head of its chain.
-fn find_blocker(session: &SessionReport, locks: &[LockReport]) -> Option<String> {
-    let is_waiter = |it: &LockReport| it.depth > 0 && it.session.as_ref() == Some(&session.id);
-    // Each chain begins with its head.
-    let mut chain = locks.iter().rev().skip_while(|it| !is_waiter(it));
-    let lock = chain.next()?.lock.as_ref()?;
-    let LockReport { backend_pid, node, user, application, client, state, .. } =
-        chain.find(|it| it.depth == 0)?;
-    let state = state.as_ref().map(|state| format!(", {state}")).unwrap_or_default();
-    let client = client_text(user, application, client.as_deref());
-    Some(format!("Process {backend_pid} on node {node} ({client}{state}) blocked their {lock}."))
-}
-
-fn client_text(user: &str, application: &str, address: Option<&str>) -> String {
-    let parts = [("user", user), ("application", application), ("from", address.unwrap_or_default())];
-    let known = parts.iter().filter(|(_, value)| !value.is_empty());
-    Vec::from_iter(known.map(|(name, value)| format!("{name} {value}"))).join(", ")
 }

@@ -78,6 +78,8 @@ pub enum Request {
     CancelOnOtherNodes(i32),
     /// Execute the command of an operator.
     Operator(Command),
+    /// The same, but answer with [`Answer::Unchanged`] if the state that the command asks for holds already.
+    Goal(Command),
     /// Put a setting of another member in force, unless a later change is known.
     Adopt(Entry),
     /// Answer with [`Answer::Settings`] as soon as there are changes after this revision.
@@ -133,6 +135,8 @@ pub struct SharedCommand {
 pub enum Answer {
     /// Done or started.
     Done,
+    /// The state that a [`Request::Goal`] asks for held already.
+    Unchanged,
     /// Not done, for this reason.
     Refused(String),
     /// In force, but running transactions have not ended yet.

@@ -53,6 +53,19 @@ impl<T> PendingCommands<T> {
         &mut self,
         supervisor: &ToSupervisor,
         actor: Actor,
+        command: Command,
+        requester: T,
+        now: Instant,
+    ) -> Option<(T, AdminError)> {
+        self.send_as(Request::Operator, supervisor, actor, command, requester, now)
+    }
+
+    /// Like `send`, with the kind of request: `Request::Operator` or `Request::Goal`.
+    pub fn send_as(
+        &mut self,
+        request: fn(Command) -> Request,
+        supervisor: &ToSupervisor,
+        actor: Actor,
         mut command: Command,
         requester: T,
         now: Instant,
@@ -60,7 +73,7 @@ impl<T> PendingCommands<T> {
         if let Command::SetRule(rule) = &mut command {
             rule.shorten();
         }
-        let id = match supervisor.ask(&Request::Operator(command.clone())) {
+        let id = match supervisor.ask(&request(command.clone())) {
             Ok(id) => id,
             Err(error) => {
                 let error =
@@ -93,6 +106,7 @@ impl<T> PendingCommands<T> {
             Answer::UnknownSession(id) => Err(AdminError::UnknownSession(id)),
             Answer::NotSignaled(error) => Err(AdminError::Signal(error)),
             Answer::AlreadyPrimary(node) => Err(AdminError::AlreadyPrimary { node }),
+            Answer::Unchanged => Err(AdminError::Unchanged),
             Answer::Draining => Err(AdminError::Draining),
             Answer::NotSaved(why) => Err(AdminError::NotSaved(why)),
         };

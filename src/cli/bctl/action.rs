@@ -7,7 +7,7 @@ use serde_json::{Number, Value, json};
 
 use super::api::{self, Api};
 use super::args::{Mode, Rules};
-use super::client::{self, ResponseTimeout};
+use super::client::{self, ApiResponse, ResponseTimeout};
 use super::confirm::{WithoutTerminal, confirm, needs_confirmation};
 use super::failure::Failure;
 use super::output::Output;
@@ -36,9 +36,18 @@ fn post_action(
     done: &str,
 ) -> Result<(), Failure> {
     let answer = api.post(path, body, ResponseTimeout::Default)?;
-    out.print_result(&answer.text, done);
-    out.print_warning_of(&answer);
+    print_outcome(out, &answer, done);
     Ok(())
+}
+
+/// Prints `done`, unless the server says that nothing has changed.
+fn print_outcome(out: Output, answer: &ApiResponse, done: &str) {
+    if answer.value.get("unchanged") == Some(&Value::Bool(true)) {
+        out.print_result(&answer.text, &escape_control(str_field(&answer.value, "message")));
+    } else {
+        out.print_result(&answer.text, done);
+    }
+    out.print_warning_of(answer);
 }
 
 /// Like `act`, without a timeout and with a progress message.
@@ -59,8 +68,7 @@ fn post_slow_action(
         Some(message) if answer.status == 202 => format!("{done}: {}", escape_control(message)),
         _ => done,
     };
-    out.print_result(&answer.text, &messages);
-    out.print_warning_of(&answer);
+    print_outcome(out, &answer, &messages);
     Ok(())
 }
 

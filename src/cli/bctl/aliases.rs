@@ -3,7 +3,7 @@
 
 use clap::{CommandFactory, FromArgMatches};
 
-use super::args::{AFTER_HELP, CommandLine, VERSION};
+use super::args::{AFTER_HELP, CommandLine, Options, VERSION};
 
 /// Returns the command line definition without hidden commands, for completion and man page.
 pub(super) fn visible_commands() -> clap::Command {
@@ -24,6 +24,18 @@ pub(super) fn parse(words: Vec<String>) -> Result<(CommandLine, bool), clap::Err
     let (words, joined) = apart(words);
     CommandLine::from_arg_matches(&super::help::command().try_get_matches_from(words)?)
         .map(|line| (line, joined))
+}
+
+/// Finds `--json` and `--table` in a command line that cannot be parsed. clap stops at the first mistake, and they may follow it.
+pub(super) fn format_options(words: &[String]) -> Options {
+    let line = CommandLine::command();
+    let has = |long: &str, short: char| {
+        words.iter().take_while(|word| *word != "--").any(|word| {
+            let up_to_short = word.find(short).and_then(|at| word.get(..=at));
+            word == long || up_to_short.is_some_and(|start| ends_in_short(&line, start, short))
+        })
+    };
+    Options { json: has("--json", 'j'), table: has("--table", 't'), ..Options::default() }
 }
 
 /// Splits a joined command, which is the first word that belongs to no option.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde_json::Number;
 
+use super::since::Since;
 use admin::{MAX_WEIGHT, Weight};
 
 /// Version text after the program name.
@@ -164,9 +165,9 @@ pub(super) enum Command {
         /// Print new events as they occur
         #[arg(short, long)]
         follow: bool,
-        /// Start after the event with this number
-        #[arg(long, value_name = "NUMBER")]
-        since: Option<u64>,
+        /// Start this long ago (15m), at this time (14:30, "2027-01-08 14:30"), or after the event with this number
+        #[arg(long, value_name = "WHEN")]
+        since: Option<Since>,
         /// Show readings instead: results of health checks, statistics and process starts
         #[arg(short, long)]
         readings: bool,

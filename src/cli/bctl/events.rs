@@ -11,6 +11,7 @@ use super::lists::EVENTS;
 use super::output::Output;
 use super::report::{format_list, objects};
 use super::settings::Format;
+use super::since::Since;
 use admin::incident::duration_text;
 
 /// Maximum length of a line in the stream.
@@ -20,11 +21,11 @@ const MAX_LINE_LEN: u64 = 1 << 20;
 pub(super) fn list(
     api: &mut Api<'_>,
     out: Output,
-    since: Option<u64>,
+    since: Option<Since>,
     readings: bool,
     shows_steps: bool,
 ) -> Result<(), Failure> {
-    let since = since.map(|number| format!("&since={number}")).unwrap_or_default();
+    let since = since.map(|since| format!("&{}", since.parameter())).unwrap_or_default();
     let readings = if readings { "&readings=1" } else { "" };
     let answer = api.get(&format!("{}{since}{readings}", EVENTS.path))?;
     out.print_report(&answer, |format| {
@@ -71,10 +72,10 @@ fn join_failovers(events: &[Value]) -> Vec<Value> {
 pub(super) fn follow(
     api: &mut Api<'_>,
     out: Output,
-    since: Option<u64>,
+    since: Option<Since>,
     readings: bool,
 ) -> Result<(), Failure> {
-    let since = since.map(|number| format!("since={number}"));
+    let since = since.map(Since::parameter);
     let words: Vec<String> = since.into_iter().chain(readings.then(|| "readings=1".to_owned())).collect();
     let query = if words.is_empty() { String::new() } else { format!("?{}", words.join("&")) };
     let stream = api.stream(&format!("/events{query}"))?;

@@ -32,6 +32,7 @@ mod report;
 mod secret_files;
 mod server;
 mod settings;
+mod since;
 mod table;
 mod token_tls;
 mod tokens;
@@ -55,25 +56,38 @@ use daemon::rest::body::{WatchdogInfo, WatchdogStatus};
 
 /// Runs `bctl`.
 pub(crate) fn main() -> ExitCode {
-    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-    ExitCode::from(match aliases::parse(words) {
+    let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    ExitCode::from(match aliases::parse(words.clone()) {
         Ok((line, joined)) => run(line, joined),
-        Err(error) => {
-            // Standard output may be closed.
-            let _ = error.print();
-            match error.kind() {
-                ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => code::OK,
-                _ => code::USAGE,
-            }
-        }
+        Err(error) => print_parse_result(&error, &aliases::format_options(&words)),
     })
+}
+
+/// Prints the help, the version or the mistake in a command line. Returns the exit code.
+fn print_parse_result(error: &clap::Error, options: &args::Options) -> u8 {
+    let is_mistake = !matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
+    if is_mistake && settings::wants_json(options) {
+        // The first paragraph has the mistake, and the others have the usage.
+        let text = error.to_string();
+        let mistake = text.strip_prefix("error: ").and_then(|rest| rest.split("\n\n").next());
+        let words: Vec<&str> = mistake.unwrap_or("no command given").split_whitespace().collect();
+        output::print_json_error(&Failure::Usage(words.join(" ")));
+    } else {
+        // Standard output may be closed.
+        let _ = error.print();
+    }
+    if is_mistake { code::USAGE } else { code::OK }
 }
 
 fn run(line: args::CommandLine, joined: bool) -> u8 {
     let settings = match settings::read(&line.options) {
         Ok(settings) => settings,
         Err(failure) => {
-            eprintln!("bctl: {}", failure.text());
+            if settings::wants_json(&line.options) {
+                output::print_json_error(&failure);
+            } else {
+                eprintln!("bctl: {}", failure.text());
+            }
             return failure.code();
         }
     };

@@ -59,7 +59,7 @@ impl Output {
     /// Prints an error.
     pub(super) fn print_error(&self, failure: &Failure) {
         if self.format == Format::Json {
-            print(&format!("{}\n", failure.json()));
+            print_json_error(failure);
         } else if !self.quiet {
             eprintln!("bctl: {}", escape_control(&failure.text()));
         }
@@ -106,6 +106,11 @@ impl Output {
         }
         out
     }
+}
+
+/// Prints an error as JSON, on standard output.
+pub(super) fn print_json_error(failure: &Failure) {
+    print(&format!("{}\n", failure.json()));
 }
 
 /// Prints to standard output. Errors are ignored: the reader may have closed it.

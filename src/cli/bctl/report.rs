@@ -79,6 +79,11 @@ fn format_lock(lock: &Value) -> String {
         "0" => format!("{indent}node {node}: a prepared transaction (see pg_prepared_xacts)"),
         pid => format!("{indent}node {node}, process {pid}"),
     };
+    match lock.get("blocks").and_then(Value::as_u64) {
+        None | Some(0) => {}
+        Some(1) => line += ", blocks 1 session",
+        Some(count) => line += &format!(", blocks {count} sessions"),
+    }
     for (before, key, after) in [
         (", user ", "user", ""),
         (", database ", "database", ""),

@@ -67,16 +67,32 @@ struct File {
 
 /// Reads environment and configuration file, and merges them with the options.
 pub(super) fn read(options: &Options) -> Result<Settings, Failure> {
-    let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let home = env("HOME").map(PathBuf::from);
-    let file = match &home {
-        Some(home) => file(&home.join(".config/bctl/config.toml"))?,
-        None => File::default(),
-    };
+    let file = file_in(home.as_deref())?;
     let terminal = io::stdout().is_terminal() && env("TERM").is_none_or(|term| term != "dumb");
     let mut settings = merge_settings(options, &env, file, home).map_err(Failure::Usage)?;
     settings.color = terminal && !options.no_color && env("NO_COLOR").is_none();
     Ok(settings)
+}
+
+/// True if the format is JSON. For errors that keep the other settings from being read.
+pub(super) fn wants_json(options: &Options) -> bool {
+    if options.json || options.table {
+        return options.json;
+    }
+    let of_file = || file_in(env("HOME").as_deref().map(Path::new)).ok()?.format;
+    env("BCTL_FORMAT").or_else(of_file).is_some_and(|word| parse_format(&word) == Ok(Format::Json))
+}
+
+fn env(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn file_in(home: Option<&Path>) -> Result<File, Failure> {
+    match home {
+        Some(home) => file(&home.join(".config/bctl/config.toml")),
+        None => Ok(File::default()),
+    }
 }
 
 /// Reads the configuration file, if it exists. A file that contains a token must be private.

@@ -1,13 +1,14 @@
 //! Queries the servers to find out why a standby lags or a pool is blocked.
 //!
-//! An incident keeps its first cause. Later answers describe the recovery, such as the backlog after a paused replay.
+//! An incident keeps its first cause. Later answers describe the recovery, such as the backlog after a paused replay. The exception
+//! is a chain of locks that has become longer: a migration may join the queue behind a report long after the pool was blocked.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::service::background_tasks::BackgroundTasks;
 use crate::service::server_activity::{self, Activity};
-use admin::incident::{FEEDBACK_ADVICE, explain_blocked_pool};
+use admin::incident::{FEEDBACK_ADVICE, PoolCause, explain_blocked_pool};
 use admin::ipc::child_context::ChildContext;
 use admin::{AccessLevel, Context};
 use auth::pool_passwd;
@@ -26,6 +27,12 @@ enum Cause {
         next_query: Instant,
     },
     Known(String),
+    /// The cause of a blocked pool, which a longer chain of locks replaces.
+    Pool {
+        cause: PoolCause,
+        since: Instant,
+        next_query: Instant,
+    },
     /// A standby without reads is delayed on purpose, which is no incident.
     Intended,
 }
@@ -55,11 +62,26 @@ impl Causes {
                 (Some(unknown @ Cause::Unknown { .. }), Some(answer)) => {
                     find(context, note, answer).unwrap_or(unknown)
                 }
+                (Some(Cause::Pool { cause, since, next_query }), Some(answer)) => {
+                    let middle = |cause: &PoolCause| cause.middle_of_chain.unwrap_or(0);
+                    let longer = explain_pool(context, note, answer).filter(|it| middle(it) > middle(&cause));
+                    Cause::Pool { cause: longer.unwrap_or(cause), since, next_query }
+                }
                 (cause, _) => cause.unwrap_or(Cause::Unknown { since: now, next_query: now }),
             };
             let text = match &mut cause {
                 Cause::Known(text) => Some(text.clone()),
                 Cause::Intended => None,
+                Cause::Pool { cause, since, next_query } => {
+                    if now >= *next_query {
+                        must_query = true;
+                        // A migration with `lock_timeout` is in the queue only for some seconds.
+                        let waits_for_lock = cause.middle_of_chain.is_some();
+                        *next_query =
+                            now + if waits_for_lock { FIRST_RETRY } else { FIRST_RETRY.max(now - *since) };
+                    }
+                    Some(cause.text.clone())
+                }
                 Cause::Unknown { since, next_query } => {
                     if now >= *next_query {
                         must_query = true;
@@ -89,19 +111,25 @@ impl Causes {
     }
 }
 
-fn find(
-    ChildContext { segment, config, .. }: &ChildContext,
-    note: &IncidentNote,
-    answer: &Activity,
-) -> Option<Cause> {
-    let context =
-        Context { segment, config, access: AccessLevel::Operator, session: None, now: clock::unix_seconds() };
+fn admin_context(ChildContext { segment, config, .. }: &ChildContext) -> Context<'_> {
+    Context { segment, config, access: AccessLevel::Operator, session: None, now: clock::unix_seconds() }
+}
+
+fn explain_pool(context: &ChildContext, note: &IncidentNote, answer: &Activity) -> Option<PoolCause> {
+    let context = admin_context(context);
+    let sessions = admin::session_activity(&context, &answer.processes, &[]);
+    let locks = admin::locks(&context, &answer.processes, &[]);
+    explain_blocked_pool(&note.subject, &sessions, &locks)
+}
+
+fn find(context: &ChildContext, note: &IncidentNote, answer: &Activity) -> Option<Cause> {
     if note.kind == EventKind::BlockedPool {
-        let sessions = admin::session_activity(&context, &answer.processes, &[]);
-        let locks = admin::locks(&context, &answer.processes, &[]);
-        return explain_blocked_pool(&note.subject, &sessions, &locks).map(Cause::Known);
+        let cause = explain_pool(context, note, answer)?;
+        let now = Instant::now();
+        return Some(Cause::Pool { cause, since: now, next_query: now + FIRST_RETRY });
     }
-    let standby = admin::replication(&context, &answer.replication)
+    let config = &context.config;
+    let standby = admin::replication(&admin_context(context), &answer.replication)
         .into_iter()
         .find(|it| Some(it.node) == note.node)?;
     let is_intended = standby.cause? == "delayed" && *config.backend_weight.get(standby.node) == 0.0;

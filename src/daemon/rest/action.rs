@@ -24,6 +24,15 @@ pub(crate) struct ActionResult {
     /// Set if the change is in force, but could not be saved for the next start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// Set to true if the state that the action asks for held already.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unchanged: bool,
+}
+
+impl ActionResult {
+    pub(crate) fn success(message: impl Into<String>) -> ActionResult {
+        ActionResult { message: message.into(), status: "success", warning: None, unchanged: false }
+    }
 }
 
 /// Result of a reload.
@@ -379,7 +388,31 @@ pub(crate) fn success_result(command: &Command) -> ActionResult {
         Command::SetWatchdog(false) => "Watchdog stopped successfully".to_owned(),
         Command::OnAllMembers(_) => "Command sent to all watchdog members".to_owned(),
     };
-    ActionResult { message, status: "success", warning: None }
+    ActionResult::success(message)
+}
+
+/// Result of a command whose goal held already.
+pub(crate) fn unchanged_result(command: &Command) -> ActionResult {
+    let state = match command {
+        Command::Attach { node } => format!("node {node} is attached already"),
+        Command::Detach { node, .. } => format!("node {node} is detached already"),
+        Command::Promote { node, .. } | Command::AcceptLoss { node, .. } => {
+            AdminError::AlreadyPrimary { node: *node }.to_string()
+        }
+        Command::SetWeight { node, weight } => {
+            format!("node {node} has the weight {} already", weight.value())
+        }
+        Command::Pause => "new transactions are paused already".to_owned(),
+        Command::Resume => AdminError::NotPaused.to_string(),
+        Command::BlockStatement { fingerprint, .. } => format!("statement {fingerprint} is blocked already"),
+        Command::UnblockStatement { fingerprint } => format!("statement {fingerprint} is not blocked"),
+        Command::SetRule(_) => "this rule exists already".to_owned(),
+        Command::DropRule(name) => format!("there is no rule {name:?}"),
+        Command::SetWatchdog(true) => "the watchdog is started already".to_owned(),
+        Command::SetWatchdog(false) => "the watchdog is stopped already".to_owned(),
+        _ => format!("no need to {command}"),
+    };
+    ActionResult { unchanged: true, ..ActionResult::success(format!("Nothing changed: {state}")) }
 }
 
 /// Result of a command that continues in the background.
@@ -388,7 +421,7 @@ pub(crate) fn accepted_result(command: &Command) -> ActionResult {
         Command::Pause => AdminError::Draining.to_string(),
         _ => "Node recovery initiated".to_owned(),
     };
-    ActionResult { message, status: "accepted", warning: None }
+    ActionResult { status: "accepted", ..ActionResult::success(message) }
 }
 
 #[cfg(test)]

@@ -430,6 +430,12 @@ pub(crate) static ENDPOINTS: &[Endpoint] = &[
                 schema: schema::<u64>,
             },
             QueryParameter {
+                name: "since_time",
+                about: "Without `since`: return events from this time on (unix seconds). A list also has the earlier incidents that \
+                        still last.",
+                schema: schema::<u64>,
+            },
+            QueryParameter {
                 name: "follow",
                 about: "0: return the recorded events as a JSON list.",
                 schema: switch_schema,
@@ -545,7 +551,7 @@ pub(crate) static ENDPOINTS: &[Endpoint] = &[
     }
     .with_placeholder("id", number_schema, &[404, 429, 503])
     .with_body(request_schema::<action::RewindBody>),
-    Endpoint::post("/api/v1/nodes/{id}/attach", "Attaches a node.", action::attach)
+    Endpoint::post("/api/v1/nodes/{id}/attach", "Attaches a node, if its server runs.", action::attach)
         .with_placeholder("id", number_schema, COMMAND_ERRORS),
     Endpoint::post("/api/v1/nodes/{id}/detach", "Detaches a node.", action::detach)
         .with_placeholder("id", number_schema, COMMAND_ERRORS)

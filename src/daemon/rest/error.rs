@@ -84,6 +84,7 @@ impl From<AdminError> for ApiError {
             | AdminError::NoWatchdog
             | AdminError::NotPaused
             | AdminError::InvalidRule(_)
+            | AdminError::Unchanged
             | AdminError::Draining
             | AdminError::NotSaved(_)
             | AdminError::PauseInTransaction

@@ -10,7 +10,7 @@ use super::request::{MatchedEndpoint, RequestHead, parse_number};
 use crate::service::json;
 use admin::IncidentReport;
 use base::report::report;
-use state::shm::{EventKind, EventRow, RecordedEvents, Ring, StatusReason};
+use state::shm::{EventKind, EventRings, EventRow, RecordedEvents, Ring, StatusReason};
 
 /// Kinds of events that belong to a failover while it runs, besides those that are named after it.
 const STEPS: [&str; 6] = ["node_status", "primary", "role", "promotion", "replication", "failback"];
@@ -29,7 +29,7 @@ report! {
         /// Time (unix seconds with three decimals).
         at: f64 => bctl(2, "Time").time(),
         /// Event type: node_status, primary, role, failover_start, failover_refused, failover, failover_end,
-        /// failback, promotion, replication, recovery, rewind, reload, pause, resume, process_crash, start or stop. Incidents:
+        /// failback, promotion, replication, recovery, rewind, reload, pause, resume, command, process_crash, start or stop. Incidents:
         /// process_silent, second_primary, not_listening, blocked_pool, refused_logins, lag, recovery_conflict, node_slow, slow_statement, state_unsaved, only_instance_off, other_instance or migration. Readings:
         /// health_check, statistics, process_start or ai. A stream may also contain missed, which reports lost
         /// events.
@@ -38,7 +38,7 @@ report! {
         node: Option<usize> => bctl(4, "Node"),
         /// Previous value.
         old: String => bctl(5, "Old").minor(),
-        /// New value. For an incident: ongoing, ended or interrupted.
+        /// New value. For an incident: ongoing, ended or interrupted. For a command: done or failed.
         new: String => bctl(6, "New"),
         /// Reason.
         reason: String => bctl(7, "Reason").major(),
@@ -81,6 +81,8 @@ impl From<&EventRow> for Event {
 pub struct EventQuery {
     /// Return events after this number; `None`: new events only.
     pub since: Option<u64>,
+    /// Without `since`: return events from this time on (Unix milliseconds).
+    pub since_millis: Option<u64>,
     /// True if the stream continues with new events.
     pub follows: bool,
     pub ring: Ring,
@@ -108,12 +110,13 @@ fn mark_steps(start: &EventRow, (earlier, rest): (&mut [Event], &mut [Event])) {
         "node_status" => event.node == start.node && start.at - event.at <= CAUSE_SECONDS,
         _ => false,
     };
-    for event in earlier.iter_mut().rev().filter(|event| event.incident.is_none()).take_while(is_cause) {
+    let may_be_step =
+        |event: &&mut Event| event.incident.is_none() && event.kind != EventKind::Command.name();
+    for event in earlier.iter_mut().rev().filter(may_be_step).take_while(is_cause) {
         event.failover = Some(start.id);
     }
     // A failover does not continue after a restart.
-    let mut rest =
-        rest.iter_mut().filter(|event| event.incident.is_none()).take_while(|event| event.kind != "start");
+    let mut rest = rest.iter_mut().filter(may_be_step).take_while(|event| event.kind != "start");
     let end = loop {
         let Some(event) = rest.next() else { return };
         if event.kind.starts_with("failover") || STEPS.contains(&event.kind) {
@@ -152,7 +155,25 @@ impl EventQuery {
         };
         // A reconnecting client sends the last event it has seen, which is newer than `since` in its URL.
         let last = head.last_event.map(|text| parse_number("Last-Event-ID", text.trim())).transpose()?;
-        Ok(EventQuery { since: last.or(matched.query_number("since")?), follows, ring })
+        let since_millis = matched.query_number("since_time")?.map(|seconds| seconds.saturating_mul(1000));
+        Ok(EventQuery { since: last.or(matched.query_number("since")?), since_millis, follows, ring })
+    }
+
+    /// Returns the number of the last event that the client does not want, if it has named a beginning.
+    pub(crate) fn start(&self, events: &EventRings) -> Option<u64> {
+        self.since.or_else(|| Some(events.last_before(self.ring, self.since_millis?)))
+    }
+
+    /// Returns the recorded events that the client wants.
+    pub(crate) fn list(&self, events: &EventRings) -> EventList {
+        let start = self.start(events).unwrap_or(0);
+        let mut recorded = events.list_since(self.ring, start);
+        // An incident that began earlier and still lasts belongs to the time in question.
+        if self.since.is_none() && self.ring == Ring::Events {
+            recorded.rows.extend(events.open_incidents().into_iter().filter(|row| row.number <= start));
+            recorded.rows.sort_by_key(|row| row.number);
+        }
+        EventList::from(&recorded)
     }
 }
 
@@ -183,6 +204,7 @@ pub(crate) fn stream_text(recorded: &RecordedEvents, at: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use state::shm::{IncidentNote, Segment, Sizes};
 
     #[test]
     fn events_are_formatted_for_the_stream() {
@@ -214,6 +236,21 @@ mod tests {
         assert!(text.contains("\n\nevent: reload\nid: 7\n"), "{text}");
         let text = stream_text(&RecordedEvents { rows: Vec::new(), missed: 4, last: 7 }, 5.5);
         assert!(text.starts_with("event: missed\nid: 7\n"), "{text}");
+    }
+
+    #[test]
+    fn list_since_a_time_has_the_incidents_that_still_last() {
+        let events = Segment::create(Sizes::default()).unwrap().events;
+        events.note_incident(&IncidentNote { kind: EventKind::Lag, ..IncidentNote::default() }, 1000);
+        for (number, at_millis) in [(2, 1999), (3, 2000)] {
+            events.store(&EventRow { number, at_millis, ..EventRow::default() });
+        }
+        let listed = |since| {
+            let query = EventQuery { since, since_millis: Some(2000), follows: false, ring: Ring::Events };
+            Vec::from_iter(query.list(&events).events.iter().map(|event| event.id))
+        };
+        assert_eq!(listed(None), [1, 3]);
+        assert_eq!(listed(Some(1)), [2, 3]);
     }
 
     #[test]

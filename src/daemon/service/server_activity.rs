@@ -81,6 +81,7 @@ fn query_activity(login: &Login) -> Result<ServerAnswer, ClientError> {
     let rows = client.rows(ACTIVITY_SQL, rest())?;
     let mut processes: Vec<_> =
         rows.into_iter().filter_map(|row| ServerProcess::from_row(login.node, row)).collect();
+    admin::skip_mere_waiters(&mut processes);
     let replication = match client.rows(REPLICATION_SQL, rest()) {
         Ok(rows) => rows.into_iter().next().and_then(|row| ServerReplication::from_row(login.node, row)),
         // Servers before PostgreSQL 11 lack some of the columns.

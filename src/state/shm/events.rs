@@ -35,12 +35,14 @@ pub struct RecordedEvents {
 /// Events kept in each ring.
 const EVENTS: usize = 1024;
 
-/// Events kept for each kind of incident. They are numbered in `Ring::Events`, but have a buffer of their own, so they
-/// push out no failover.
+/// Events kept for each kind of incident, and for the commands of operators. They are numbered in `Ring::Events`, but have a buffer
+/// of their own, so they push out no failover.
 const INCIDENT_EVENTS: usize = 256;
 
-/// The buffers of the rings, followed by the buffers of the incidents.
-const BUFFERS: usize = Ring::ALL.len() + EventKind::INCIDENTS.len();
+/// The buffers of the rings, followed by the buffers of the incidents, and by that of the commands.
+const BUFFERS: usize = Ring::ALL.len() + EventKind::INCIDENTS.len() + 1;
+
+const COMMAND_BUFFER: usize = BUFFERS - 1;
 
 region! {
     /// The last events. Written by the supervisor.
@@ -53,7 +55,7 @@ region! {
         /// Number of events that each buffer has received.
         counts: &'static [Word; BUFFERS],
         rings: Grid<Row<EventRow>> = [Ring::ALL.len(), EVENTS],
-        incidents: Grid<Row<EventRow>> = [EventKind::INCIDENTS.len(), INCIDENT_EVENTS],
+        incidents: Grid<Row<EventRow>> = [BUFFERS - Ring::ALL.len(), INCIDENT_EVENTS],
     }
 }
 
@@ -69,7 +71,7 @@ impl EventRings {
         (rows, self.counts.with(index, Word::get) as usize)
     }
 
-    /// Number of events in `Ring::Events` that are no incidents.
+    /// Number of events in `Ring::Events` that are no incidents or commands.
     pub fn state_changes(&self) -> u64 {
         self.counts.with(Ring::Events as usize, Word::get)
     }
@@ -116,7 +118,11 @@ impl EventRings {
     /// Stores an event under its number, which becomes the last one of its ring. Only for the supervisor.
     pub fn store(&self, row: &EventRow) {
         let EventRow { kind, number, .. } = *row;
-        let index = kind.incident_index().map_or(kind.ring() as usize, |kind| Ring::ALL.len() + kind);
+        let index = match kind.incident_index() {
+            Some(incident) => Ring::ALL.len() + incident,
+            None if kind == EventKind::Command => COMMAND_BUFFER,
+            None => kind.ring() as usize,
+        };
         let (slots, count) = self.buffer(index);
         slots.with(count % slots.len(), |slot| slot.set(row));
         self.counts.with(index, Word::increment);
@@ -132,6 +138,11 @@ impl EventRings {
     /// Number of the last event of a ring; 0: none yet.
     pub fn last(&self, ring: Ring) -> u64 {
         self.last_numbers.with(ring as usize, Word::get)
+    }
+
+    /// Returns the number of the last kept event of a ring from before this time (Unix milliseconds); 0: there is none.
+    pub fn last_before(&self, ring: Ring, millis: u64) -> u64 {
+        self.since(ring, 0).rows.iter().rfind(|row| row.at_millis < millis).map_or(0, |row| row.number)
     }
 
     /// Counts a failover. Only for the supervisor.
@@ -295,6 +306,10 @@ mod tests {
         let readings = segment.events.since(Ring::Measurements, 0);
         assert_eq!((readings.rows.len(), readings.missed, readings.last), (EVENTS, 1024, 2048));
         assert_eq!((readings.rows[0].values, readings.rows[0].node()), (values, Some(0)));
+        for _ in 0..2 * EVENTS {
+            segment.events.note(EventKind::Command, None, "", "done", "");
+        }
+        assert_eq!(numbers(&segment, 0).0, Some(1));
     }
 
     /// Each kind must have its own number, or it would be shown as another one.

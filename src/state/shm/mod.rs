@@ -109,9 +109,9 @@ pub use renumbering::{AddressHashes, NodeAddresses, Renumbering};
 pub use result_store::{CacheRegion, ResultCounter, ResultStore, ResultsUsage};
 pub use routing_stats::{RULES, RoutingStats};
 pub use rows::{
-    Admission, CancelKey, EventKind, EventNote, EventRow, FailoverReason, HealthRow, MqttRow, NodeRow,
-    NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring, SchemaCacheRow,
-    ServerChange, SessionRow, SessionStatus, TimelineState, WaitRow, WorkerRow, database_id,
+    Admission, CancelKey, EventKind, EventNote, EventRow, FailoverReason, HealthRow, MAX_EVENT_REASON,
+    MqttRow, NodeRow, NodeStatus, PgRole, PgStatus, PoolHead, PoolRow, Probe, QueryHold, RecoveryRow, Ring,
+    SchemaCacheRow, ServerChange, SessionRow, SessionStatus, TimelineState, WaitRow, WorkerRow, database_id,
 };
 pub use rule_nodes::{MAX_RULE_NODES, NodeSet};
 pub use scram_keys::ScramKeyCache;

@@ -499,6 +499,8 @@ code! {
         NotListening = 35,
         /// Reads have moved to the primary, because the writes of another instance are unknown.
         OtherInstance = 36,
+        /// A change by an operator that no other kind reports, or a planned change of the primary that was given up.
+        Command = 37,
     }
 }
 
@@ -518,7 +520,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 37] = [
+    pub const ALL: [EventKind; 38] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -556,6 +558,7 @@ impl EventKind {
         EventKind::StateUnsaved,
         EventKind::NotListening,
         EventKind::OtherInstance,
+        EventKind::Command,
     ];
 
     /// The kinds that have a start and an end, the worst first.
@@ -585,6 +588,7 @@ impl EventKind {
             EventKind::Start => "start",
             EventKind::Pause => "pause",
             EventKind::Resume => "resume",
+            EventKind::Command => "command",
             EventKind::NodeStatus => "node_status",
             EventKind::Primary => "primary",
             EventKind::Failover => "failover",
@@ -649,13 +653,16 @@ row! {
         pub old: FixedStr<24>,
         /// New state.
         pub new: FixedStr<24>,
-        pub reason: FixedStr<384>,
+        pub reason: FixedStr<MAX_EVENT_REASON>,
         #[serde(skip_serializing_if = "IncidentRow::is_empty")]
         pub incident: IncidentRow,
         /// Numbers that belong to the event; [`EventRow::value_names`] has their names.
         pub values: [u64; EVENT_VALUES],
     }
 }
+
+/// Maximum bytes of the reason of an event.
+pub const MAX_EVENT_REASON: usize = 384;
 
 /// Maximum count of numbers in an event.
 pub(crate) const EVENT_VALUES: usize = 6;

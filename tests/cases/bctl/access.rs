@@ -29,7 +29,7 @@ fn connection_failure_and_wrong_usage_have_exit_codes() {
         "-p 70000 status",
         "status --nonsense",
         "-H a/b status",
-        "-t -j status",
+        "events --since soon",
         "stop -m never",
         "completion tcsh",
         "password",
@@ -38,7 +38,19 @@ fn connection_failure_and_wrong_usage_have_exit_codes() {
         let ran = run(command(home.path()).args(line.split_whitespace()));
         assert_eq!((ran.code, ran.out.as_str()), (4, ""), "{line}");
         assert!(!ran.err.is_empty(), "{line}");
+        assert_json_error(command(home.path()).args(line.split_whitespace()).arg("-j"));
     }
+    assert_json_error(command(home.path()).args(["-t", "--json", "status"]));
+    assert_json_error(command(home.path()).args(["-qjp", "0", "status"]));
+    assert_json_error(command(home.path()).env("BCTL_FORMAT", "json").arg("fly"));
+    assert_json_error(command(home.path()).env("BCTL_FORMAT", "json").env("BCTL_PORT", "x").arg("status"));
+}
+
+fn assert_json_error(command: &mut std::process::Command) {
+    let ran = run(command);
+    let error: Value = serde_json::from_str(&ran.out).unwrap_or_default();
+    assert!(error["error"] == "Wrong usage" && error["message"] != "", "{command:?}: {}", ran.out);
+    assert_eq!((ran.code, ran.err.as_str()), (4, ""), "{command:?}");
 }
 
 #[test]

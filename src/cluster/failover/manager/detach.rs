@@ -106,12 +106,12 @@ impl Manager {
     /// Handles an operator's command to detach a node. With `gracefully`, the open transactions of a node that gets writes
     /// may end first. A standby needs no such wait, because its running reads finish after any detach by an operator.
     pub(super) fn detach(&mut self, id: NodeId, gracefully: bool, by: ProcessId) -> Decision {
-        // The node is down already because it has failed. Marking it as detached by the operator ends its rewind
-        // permit, which lets `pgbalancer rejoin` rewind it automatically. So the operator can keep a failed primary
-        // from being rewound when it comes back.
+        // The node is down already because it has failed. Marking it as detached by the operator keeps it from being
+        // attached automatically. It also ends its rewind permit, which lets `pgbalancer rejoin` rewind it. So the operator
+        // can keep a failed primary from being rewound when it comes back.
         let has_failed =
             self.node(id).is_some_and(|node| node.status == NodeStatus::Down && !node.is_detached);
-        if has_failed && self.rules.promotes_by_sql() && self.primary.is_known() {
+        if has_failed && self.primary.is_known() {
             self.nodes.set_status(&mut self.step, id, NodeStatus::Down, StatusReason::Detached);
             self.step.act(Action::WriteStatusFile);
             return Ok(());

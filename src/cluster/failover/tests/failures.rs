@@ -127,6 +127,9 @@ fn second_failure_report_of_a_node_is_ignored() {
         assert!(rig.ask(failed(1, cause)).is_empty());
         assert_eq!(rig.reply(), &Reply::Done);
     }
+    // The first command marks the failed node as detached by an operator.
+    rig.ask(Request::Detach { node: 1, gracefully: false });
+    assert_eq!(rig.reply(), &Reply::Done);
     rig.ask(Request::Detach { node: 1, gracefully: false });
     assert_eq!(
         rig.refusal(),

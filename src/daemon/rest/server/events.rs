@@ -13,7 +13,7 @@ use super::RestServer;
 use super::connection::Origin;
 use super::connection_limit::MAX_STREAMS;
 use super::reply::{self, JSON, ResponseBody};
-use crate::rest::{ApiError, EventList, EventQuery, stream_text};
+use crate::rest::{ApiError, EventQuery, stream_text};
 use crate::service::json;
 use base::sys::clock;
 use state::shm::Ring;
@@ -34,14 +34,14 @@ impl RestServer {
     ) -> Result<Response<ResponseBody>, ApiError> {
         let segment = self.context.borrow().segment;
         if !feed.follows {
-            let list = EventList::from(&segment.events.list_since(feed.ring, feed.since.unwrap_or(0)));
+            let list = feed.list(&segment.events);
             return Ok(reply::uncached(200, JSON, json::text(&list)));
         }
         if is_head {
             return Ok(reply::uncached(200, "text/event-stream", Bytes::new()));
         }
         self.admit_stream(origin)?;
-        let since = feed.since.unwrap_or_else(|| segment.events.last(feed.ring));
+        let since = feed.start(&segment.events).unwrap_or_else(|| segment.events.last(feed.ring));
         // Capacity 1: the next part is built only after the client has taken the previous one.
         let (sender, receiver) = mpsc::channel(1);
         let server = Rc::clone(self);

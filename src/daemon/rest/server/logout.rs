@@ -122,7 +122,7 @@ impl RestServer {
             base::log!(Warning, "could not save a logout in work_dir: {error}");
             format!("could not save the logout: {error}; the token may be valid again after a restart")
         });
-        let result = ActionResult { message: "Logged out".to_owned(), status: "success", warning };
+        let result = ActionResult { warning, ..ActionResult::success("Logged out") };
         Ok(reply::uncached(200, JSON, json::text(&result)))
     }
 }

@@ -36,7 +36,7 @@ impl RestServer {
         let note = EventNote { kind: EventKind::Rewind, node: Some(node), reason, ..EventNote::default() };
         let sent = context.supervisor.send(&Request::NoteEvent(note));
         sent.map_err(|error| ApiError::new(503, format!("could not record the event: {error}")))?;
-        let result = ActionResult { message: "Event recorded".to_owned(), status: "success", warning: None };
+        let result = ActionResult::success("Event recorded");
         Ok(reply::uncached(200, JSON, json::text(&result)))
     }
 }

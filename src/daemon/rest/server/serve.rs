@@ -20,7 +20,7 @@ use super::connection_limit::{ClientWait, MAX_SHORT_BODY};
 use super::login_check::LoginCheck;
 use super::reply::{self, JSON, ResponseBody};
 use crate::doctor;
-use crate::rest::action::ActionResult;
+use crate::rest::action::{ActionResult, unchanged_result};
 use crate::rest::{
     ApiError, Asset, Content, EventQuery, FilesInUse, Handler, Identity, IdentityResult, MatchedEndpoint,
     PendingChanges, ReloadResult, ReportContext, RequestHead, RoutingError, ServerActivity, accepted_result,
@@ -251,6 +251,7 @@ impl RestServer {
             Performed::NotSaved(warning) => {
                 json::text(&ActionResult { warning: Some(warning), ..success_result(&command) })
             }
+            Performed::Unchanged => json::text(&unchanged_result(&command)),
             Performed::Accepted => json::text(&accepted_result(&command)),
             Performed::Reloaded(report) => json::text(&ReloadResult::from(report)),
         };

@@ -11,10 +11,15 @@ use crate::service::check_login;
 use crate::service::server_activity::{ACTIVITY_TIMEOUT, Activity, logins, query_all};
 use admin::MemberSessions;
 use admin::ipc::child_context::ChildContext;
+use auth::pgclient::client::{Client, ClientError, Target};
 use auth::pool_passwd::Secret;
+use base::types::NodeId;
 
 /// How long reports use the same answers. So the number of logins does not depend on the number of requests.
 const ACTIVITY_LIFETIME: Duration = Duration::from_millis(500);
+
+/// Time limit for the login that shows whether a server runs. It is well below the time that `bctl` waits for a response.
+const RUNNING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The last answers of the servers.
 pub(super) type RecentActivity = Option<(Instant, Activity)>;
@@ -42,6 +47,31 @@ impl RestServer {
         let activity = self.query_activity_now().await;
         *recent = Some((Instant::now(), activity.clone()));
         activity
+    }
+
+    /// Tries a login to the server of a node.
+    ///
+    /// # Errors
+    /// The reason why no client could use it. A server that refuses only this login does run.
+    pub(super) async fn check_running(&self, node: NodeId) -> Result<(), String> {
+        let (target, secret) = {
+            let context = self.context.borrow();
+            let backend = context.config.backends().into_iter().find(|backend| backend.id == node);
+            let backend = backend.ok_or("it is not configured")?;
+            // Without a user for the checks, any name gets an answer.
+            let (user, secret) = users(&context, "postgres").into_iter().next().unwrap_or_default();
+            (Target::of(&backend, &user, &context.config.sr_check_database), secret)
+        };
+        let login =
+            spawn_blocking(move || Client::connect(&target, secret.as_ref(), RUNNING_TIMEOUT).map(drop));
+        match login.await.map_err(|error| error.to_string())? {
+            Ok(()) => Ok(()),
+            Err(error) if error.is_server_closed() => {
+                Err(format!("its server accepts no connections: {error}"))
+            }
+            Err(error) if error.is_refusal() || matches!(error, ClientError::Server { .. }) => Ok(()),
+            Err(error) => Err(format!("its server cannot be reached: {error}")),
+        }
     }
 
     /// Returns the sessions of the other members.

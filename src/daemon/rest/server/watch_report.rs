@@ -36,7 +36,7 @@ impl RestServer {
         if let Err(error) = saved.await.unwrap_or_else(|error| Err(error.into())) {
             return Err(ApiError::new(503, format!("could not save the report: {error}")));
         }
-        let result = ActionResult { message: "Report saved".to_owned(), status: "success", warning: None };
+        let result = ActionResult::success("Report saved");
         Ok(reply::uncached(200, JSON, json::text(&result)))
     }
 }

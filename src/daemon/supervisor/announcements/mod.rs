@@ -8,8 +8,10 @@
 //! |---|---|
 //! | `primary.rs` | whether another primary is a failover, and when that begins and ends |
 //! | `nodes.rs` | what is said about a new status, a new address or a refused promotion |
+//! | `commands.rs` | what is said about the commands of operators |
 //! | `incidents.rs` | when an incident without notes ends |
 
+mod commands;
 mod incidents;
 mod nodes;
 mod primary;
@@ -21,6 +23,7 @@ use admin::incident::{SavedEvents, duration_text};
 use base::log::{self, Level, Line};
 use base::sys::clock;
 use base::types::NodeId;
+use commands::PlannedCommand;
 use primary::PrimaryHistory;
 use state::shm::{EventKind, EventRow, IncidentNote, NodeKey, Ring, Segment};
 
@@ -30,6 +33,7 @@ pub(super) struct Announcements {
     /// Number of the last event written to the log.
     last_logged_event: u64,
     primary: PrimaryHistory,
+    planned: Vec<PlannedCommand>,
     /// Nodes whose host name had a new address lately, and when that was noticed.
     moved_nodes: HashMap<NodeKey, Instant>,
     /// An incident for each listen address that did not exist at the start.
@@ -44,6 +48,7 @@ impl Announcements {
             segment,
             last_logged_event: 0,
             primary: PrimaryHistory::default(),
+            planned: Vec::new(),
             moved_nodes: HashMap::new(),
             skipped_addresses,
             next_incident_check: None,

@@ -11,16 +11,18 @@
 //! 2. The failover manager first waits for the open transactions, so [`Commands::reply`] keeps the request (`replies.rs`).
 //! 3. [`Commands::end_wait`] gets the manager's answer. The request then waits for the other members, and last for the disk.
 //!
+//! `goals.rs` tells whether a command changes anything.
 //! `promotion.rs` decides what a command to promote a node means, `sessions.rs` passes commands to the sessions of all programs, and
 //! `reload_answer.rs` keeps the answer to a reload short enough.
 
+mod goals;
 mod promotion;
 mod reload_answer;
 mod replies;
 mod scope;
 mod sessions;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 
 use super::work_dir;
@@ -28,6 +30,7 @@ use admin::ipc::message::{Request, RequestId};
 use replies::DeferredRequest;
 use state::config::Config;
 
+pub(super) use goals::{is_goal_reached, needs_event};
 pub(super) use promotion::{await_roles, await_round, log_promoter, promotion_request};
 pub(super) use reload_answer::reload_answer;
 pub(super) use replies::await_drain;
@@ -40,6 +43,8 @@ pub(super) struct Commands {
     deferred: Vec<DeferredRequest>,
     /// The files that must be written before a running command of an operator is confirmed.
     files_of_commands: HashMap<RequestId, Vec<PathBuf>>,
+    /// The running commands whose goal held already.
+    repetitions: HashSet<RequestId>,
 }
 
 impl Commands {
@@ -48,5 +53,10 @@ impl Commands {
         if let Request::Operator(command) = request {
             self.files_of_commands.insert(id, work_dir::files_of(command, config));
         }
+    }
+
+    /// Notes that the goal of a command holds already, so that its success is answered with `Answer::Unchanged`.
+    pub(super) fn note_repetition(&mut self, id: RequestId) {
+        self.repetitions.insert(id);
     }
 }

@@ -78,7 +78,8 @@ impl Commands {
                     let outcome = Outcome::Deferred(Wait::Saved(files), Some(RESULT_LIMIT));
                     self.reply(id, outcome, None, config, children, settings);
                 } else {
-                    children.answer(id, answer);
+                    let is_unchanged = self.repetitions.remove(&id) && answer == Answer::Done;
+                    children.answer(id, if is_unchanged { Answer::Unchanged } else { answer });
                 }
             }
         }

@@ -92,8 +92,19 @@ impl Supervisor {
             let Some(Incoming { id, request, sender, is_for_client }) = self.children.receive(place) else {
                 return;
             };
+            let (request, is_repeated) = match request {
+                Request::Goal(command) => {
+                    let is_reached =
+                        commands::is_goal_reached(&command, &self.config, &self.segment, &self.settings);
+                    (Request::Operator(command), is_reached)
+                }
+                request => (request, false),
+            };
             if let Some(id) = id {
                 self.commands.note_request(id, &request, &self.config);
+                if is_repeated {
+                    self.commands.note_repetition(id);
+                }
             }
             let scope = if is_for_client {
                 commands::find_scope(request, &self.config, &self.segment, &self.children, &self.upgrade)
@@ -102,6 +113,13 @@ impl Supervisor {
             };
             let (outcome, for_members) = match scope {
                 Scope::Settled(answer) => (Outcome::Answered(answer), None),
+                Scope::ThisMember(Request::Operator(command)) if is_repeated => {
+                    (self.repeat(command, sender), None)
+                }
+                // The other members may have missed the first command.
+                Scope::AllMembers(command) if is_repeated => {
+                    (self.repeat(command.clone(), sender), Some(command))
+                }
                 Scope::ThisMember(request) => (self.handle(request, sender), None),
                 Scope::OtherMembers(command) => (Outcome::Answered(Answer::Done), Some(command)),
                 Scope::AllMembers(command) => (self.execute(command.clone(), sender), Some(command)),
@@ -122,7 +140,7 @@ impl Supervisor {
     pub(super) fn handle(&mut self, request: Request, pid: process::ProcessId) -> Outcome {
         let mut answer = Answer::Done;
         match request {
-            Request::Operator(command) => return self.execute(command, pid),
+            Request::Operator(command) | Request::Goal(command) => return self.execute(command, pid),
             Request::Failover(request) => return self.handle_failover_request(request, pid),
             Request::WatchSettings(revision) => return Outcome::Deferred(Wait::Settings(revision), None),
             // The other members may have other IDs for the nodes.

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::Supervisor;
+use super::on_setting::BY_OPERATOR;
 use crate::supervisor::outcome::{Outcome, Wait};
 use crate::supervisor::upgrade::{Duty, UPGRADE_IN_PROGRESS};
 use crate::supervisor::{commands, failover};
@@ -18,6 +19,30 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 impl Supervisor {
     /// Executes a command on this member.
     pub(super) fn execute(&mut self, command: Command, by: ProcessId) -> Outcome {
+        let news = commands::needs_event(&command, &self.segment).then(|| command.to_string());
+        let outcome = self.dispatch(command, by);
+        if let Some(news) = news
+            && !matches!(outcome, Outcome::Answered(ref answer) if *answer != Answer::Done)
+        {
+            self.announcements.note_command(None, &news);
+        }
+        outcome
+    }
+
+    /// Handles a command whose goal holds already on this member.
+    pub(super) fn repeat(&mut self, command: Command, by: ProcessId) -> Outcome {
+        match command {
+            // A pause still waits for the running transactions. A weight may hold only because the configuration has it, and must
+            // also apply on members with another configuration.
+            Command::Pause | Command::SetWeight { .. } => self.execute(command, by),
+            _ => match commands::failover_request(&command) {
+                Some(request) => commands::await_drain(&request, &self.config),
+                None => Outcome::Answered(Answer::Done),
+            },
+        }
+    }
+
+    fn dispatch(&mut self, command: Command, by: ProcessId) -> Outcome {
         if let Some(request) = commands::failover_request(&command) {
             return match self.handle_failover_request(request.clone(), by) {
                 Outcome::Answered(Answer::Done) => commands::await_drain(&request, &self.config),
@@ -87,7 +112,7 @@ impl Supervisor {
         let answer = match command {
             Command::ChangeDatabase { change: DatabaseChange::Reconnect, .. } => Answer::Done,
             _ => match self.settings.change_of(&command, &self.config) {
-                Ok(change) => self.change_setting(change, "requested by an operator", SystemTime::now()),
+                Ok(change) => self.change_setting(change, BY_OPERATOR, SystemTime::now()),
                 Err(why) => Answer::Refused(why.to_owned()),
             },
         };

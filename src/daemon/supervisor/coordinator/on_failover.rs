@@ -51,6 +51,10 @@ impl Supervisor {
             Request::PromoteBySql(request) => Some(request.node),
             _ => None,
         };
+        let planned = match request {
+            Request::Detach { node, .. } | Request::ForceDetach { node } => Some(("detach", node)),
+            _ => promoted.map(|node| ("promote", node)),
+        };
         let Some(outcome) = self.step_manager(Input::Request { request, by }) else {
             debug_assert!(false, "the manager answers each request");
             return Outcome::Answered(Answer::Refused("the result of the request is unknown".to_owned()));
@@ -59,6 +63,9 @@ impl Supervisor {
             && !matches!(outcome, Outcome::Answered(Answer::Refused(_)))
         {
             self.announcements.note_promotion(node);
+        }
+        if let (Some((verb, node)), Outcome::Deferred(Wait::Manager(ticket), _)) = (planned, &outcome) {
+            self.announcements.note_planned(*ticket, verb, node);
         }
         outcome
     }
@@ -124,7 +131,10 @@ impl Supervisor {
                 Action::CheckNodes => self.children.request_replication_check(),
                 Action::Answer(reply) => outcome = Some(Outcome::Answered(reply.into())),
                 Action::DeferAnswer(ticket) => outcome = Some(Outcome::Deferred(Wait::Manager(ticket), None)),
-                Action::AnswerDeferred(ticket, reply) => self.end_wait(&Wait::Manager(ticket), &reply.into()),
+                Action::AnswerDeferred(ticket, reply) => {
+                    self.announcements.note_planned_end(ticket, &reply);
+                    self.end_wait(&Wait::Manager(ticket), &reply.into());
+                }
             }
         }
 

@@ -9,9 +9,26 @@ use admin::ipc::message::Answer;
 use admin::operator::{Change, Entry, Setting};
 use cluster::failover::Input;
 
+/// Reasons for a change.
+pub(super) const BY_OPERATOR: &str = "requested by an operator";
+const BY_MEMBER: &str = "requested on another member";
+
 impl Supervisor {
-    /// Puts a change in force, and passes it on. Changes nothing if it is not possible here.
+    /// Puts a change in force, passes it on, and records its event. Changes nothing if it is not possible here.
     pub(super) fn change_setting(&mut self, change: Change, reason: &str, now: SystemTime) -> Answer {
+        let news = self.settings.news_of(&change, &self.config);
+        let answer = self.apply_change(change.clone(), reason, now);
+        // The answer does not tell: it is also a refusal if only the old program of an upgrade has missed the change.
+        if let Some((node, news)) = news
+            && self.settings.all().in_force().get(&change.setting) == change.value.as_ref()
+        {
+            let news = if reason == BY_OPERATOR { news } else { format!("{news}: {reason}") };
+            self.announcements.note_command(node, &news);
+        }
+        answer
+    }
+
+    fn apply_change(&mut self, change: Change, reason: &str, now: SystemTime) -> Answer {
         let mut last_generation = self.segment.generation.get();
         let manager = self.failover.manager();
         match self.settings.enforce(&change, reason, &self.config, &self.children, &self.upgrade, manager) {
@@ -34,7 +51,7 @@ impl Supervisor {
     /// Takes a change of another member or program. If the answer is not `Done`, the change stays pending.
     pub(super) fn adopt(&mut self, entry: Entry) -> Answer {
         match self.settings.merge(entry) {
-            Some(change) => self.change_setting(change, "requested on another member", SystemTime::now()),
+            Some(change) => self.change_setting(change, BY_MEMBER, SystemTime::now()),
             None => Answer::Done,
         }
     }
@@ -68,7 +85,10 @@ impl Supervisor {
     pub(super) fn restore_settings(&mut self, inherited: Option<Vec<Entry>>) {
         let (content, entries) = self.settings.begin_restore(&self.config);
         for entry in inherited.unwrap_or(entries) {
-            if let Answer::Refused(why) = self.adopt(entry.clone()) {
+            // These settings have had their events.
+            if let Some(change) = self.settings.merge(entry.clone())
+                && let Answer::Refused(why) = self.apply_change(change, BY_MEMBER, SystemTime::now())
+            {
                 base::log!(Warning, "could not restore the setting {:?}: {why}", entry.0);
             }
         }

@@ -11,10 +11,11 @@
 //!    the node is down at the moment, the effect is [`Effect::Postponed`], and [`Settings::take_pending`] offers the change again.
 //! 3. [`Settings::record`] notes that the change is in force, saves it (`file.rs`), and passes it to the old program of an upgrade.
 //!
-//! `pause.rs` has the rules of a pause, and `reload.rs` adapts the settings to another configuration.
+//! `news.rs` words the events of changes, `pause.rs` has the rules of a pause, and `reload.rs` adapts the settings to another configuration.
 
 mod effects;
 mod file;
+mod news;
 mod pause;
 mod reload;
 
