@@ -77,6 +77,17 @@ groups:
         expr: pgbalancer_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'}
+      # These two rules cover every kind of incident that has no rule of its own.
+      - alert: PgbalancerCriticalIncident
+        expr: pgbalancer_problems{severity="critical",kind!="process_silent"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}{{ $labels.instance }} has an open incident {{ $labels.kind }}: see bctl health'}
+      - alert: PgbalancerIncident
+        expr: pgbalancer_problems{severity="warning",kind!~"state_unsaved|not_listening"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: '{{ with $labels.pgbalancer_cluster }}[{{ . }}] {{ end }}{{ $labels.instance }} has an open incident {{ $labels.kind }}: see bctl health'}
       - alert: PgbalancerStateUnsaved
         expr: pgbalancer_open_incidents{kind="state_unsaved"} > 0
         labels: {severity: warning}

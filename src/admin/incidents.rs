@@ -2,7 +2,8 @@
 
 use base::report::report;
 use base::sys::clock;
-use state::shm::{EventKind, EventRow, Segment};
+use base::types::NodeId;
+use state::shm::{EventKind, EventRow, NodeRow, Segment, Severity};
 
 report! {
     /// A state with a start, an end and a cause.
@@ -12,6 +13,9 @@ report! {
         id: u64,
         /// process_silent, second_primary, not_listening, blocked_pool, refused_logins, lag, recovery_conflict, node_slow, slow_statement, state_unsaved, only_instance_off, other_instance or migration.
         kind: &'static str,
+        /// critical, warning, or info (no problem).
+        #[schemars(with = "String")]
+        severity: Severity,
         /// The pool, node, statement or database concerned.
         subject: String,
         /// What has happened.
@@ -29,9 +33,11 @@ impl IncidentReport {
     /// Returns the incident of an event, if it has one.
     pub fn of(row: &EventRow) -> Option<IncidentReport> {
         let incident = &row.incident;
+        let severity = row.kind.severity()?;
         row.is_incident().then(|| IncidentReport {
             id: incident.id,
             kind: row.kind.name(),
+            severity,
             subject: incident.subject.to_string(),
             summary: incident.summary.to_string(),
             cause: row.reason.to_string(),
@@ -42,10 +48,24 @@ impl IncidentReport {
 }
 
 /// Returns the open incidents, the worst first. A migration is no problem in itself.
-pub(super) fn current_problems(segment: &Segment) -> Vec<IncidentReport> {
+pub fn current_problems(segment: &Segment) -> Vec<IncidentReport> {
     let open = segment.events.open_incidents();
-    let recorded = open.iter().filter(|row| row.kind != EventKind::Migration).filter_map(IncidentReport::of);
+    let recorded = open.iter().filter_map(IncidentReport::of).filter(|it| it.severity > Severity::Info);
     silent_supervisor(segment).into_iter().chain(recorded).collect()
+}
+
+/// Returns the summary of an open incident that makes a standby in use worthless for reads: it is far behind, or far too slow.
+///
+/// The delay thresholds would not do: a paused standby of a quiet cluster stays below them for hours, and a sound one exceeds
+/// them for a moment after each large write.
+pub(super) fn standby_problem(segment: &Segment, id: NodeId, node: &NodeRow) -> Option<String> {
+    if node.is_primary || !node.status.is_used() {
+        return None;
+    }
+    let open = segment.events.open_incidents();
+    let is_about_it =
+        |row: &&EventRow| matches!(row.kind, EventKind::Lag | EventKind::NodeSlow) && row.node() == Some(id);
+    open.iter().find(is_about_it).map(|row| row.incident.summary.to_string())
 }
 
 /// Only the supervisor records events, so each report must look for this incident.
@@ -54,6 +74,7 @@ fn silent_supervisor(segment: &Segment) -> Option<IncidentReport> {
     Some(IncidentReport {
         id: 0,
         kind: EventKind::ProcessSilent.name(),
+        severity: EventKind::ProcessSilent.severity()?,
         subject: "supervisor".to_owned(),
         summary: "no sign of life from the supervisor process".to_owned(),
         cause: "It is stopped or hangs, so no failover runs, and the states of the nodes may be outdated."

@@ -34,6 +34,7 @@
 //! | Why has a node its share of the reads, and why are the standbys idle? | `admin/read_shares.rs`, `admin/standby_use.rs` |
 //! | How does an incident become an event? | `admin/incident/mod.rs` |
 //! | When is lag, a series of refused logins or a blocked pool an incident? | `admin/incident/lag.rs`, `admin/incident/logins.rs`, `admin/incident/pools.rs` |
+//! | What else makes `bctl health` warn? | `admin/faults.rs` |
 //! | What does the incident say about reads that a standby has cancelled? | `admin/incident/conflicts.rs` |
 //! | Which DDL counts as one migration? | `admin/incident/migrations.rs` |
 #![forbid(unsafe_code)]
@@ -48,6 +49,7 @@ mod client_urls;
 mod columns;
 pub mod console;
 mod errors;
+mod faults;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 mod gain;
@@ -65,6 +67,7 @@ mod operator_command;
 mod overview;
 pub mod pgbouncer;
 mod placement;
+mod pool_totals;
 mod processes;
 mod read_shares;
 mod replication;
@@ -95,9 +98,10 @@ pub use adaptive::{
 pub use cache::{CacheReport, cache};
 pub use client_urls::{ClientLogin, ClientUrl, ClientUrls, client_url_forms, client_urls};
 pub use errors::{ErrorList, ErrorReport, errors};
+pub use faults::{Fault, faults};
 pub use gain::{GainReport, gain, own_work};
 pub use health::{HealthReport, health};
-pub use incidents::{IncidentReport, recent_incidents};
+pub use incidents::{IncidentReport, current_problems, recent_incidents};
 pub use leases::{LeaseDemand, lease_demand, lease_wait};
 pub use locks::{LockReport, locks, skip_mere_waiters};
 pub use members::{Instance, instances, own_member_name};
@@ -114,9 +118,10 @@ pub use overview::{
     readiness, service_readiness,
 };
 pub use placement::{NodeBuffers, PlacedGroup, PlacementReport, placement, placement_reason};
+pub use pool_totals::{PoolTotals, pool_totals};
 pub use processes::{
-    ConnectionCounts, PoolReport, PoolTotals, connection_counts, connections_by_process, find_process,
-    pool_totals, pools, process_workers, worker_pids, workers,
+    ConnectionCounts, PoolReport, connection_counts, connection_slots, connections_by_process, find_process,
+    pools, process_workers, worker_pids, workers,
 };
 pub use replication::{REPLICATION_SQL, ReplicationReport, ServerReplication, replication};
 pub use route::{ImagineSession, ImaginedSession, RouteReport, RouteRequest, RouteStep};

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
+use super::incidents::standby_problem;
 use super::{Context, NodeFault, connection_counts, time_text};
 use base::net::{ServerAddress, join_port};
 use base::report::{report, timestamp};
@@ -40,7 +41,10 @@ report! {
         /// a node in use: no_answer, diverged, duplicate, pooler, not_following, disk_stalled and disk_full.
         state: &'static str => bctl(4, "Status").read_as("state|status").column("Status", 8),
         /// Description of the server's fault; empty if none is known.
-        fault: &'static str => bctl(6, "Fault").detail(),
+        fault: &'static str => bctl(6, "Fault").detail().optional(),
+        /// Only for a standby in use that has an open incident `lag` or `node_slow`: the summary of that incident.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        problem: Option<String> => bctl(19, "Problem").major().optional(),
         /// Load balancing weight, relative to the other nodes.
         weight: f64 => bctl(8, "Weight").minor(),
         /// Role in pgbalancer: primary, standby, main or replica; unknown while no node can be asked.
@@ -230,6 +234,7 @@ fn node(context: &Context<'_>, backend: Backend, name: String) -> NodeReport {
             _ => state_text(config, &row),
         },
         fault: fault.map_or("", NodeFault::describe),
+        problem: standby_problem(context.segment, backend.id, &row),
         pgpool_status: if is_rival && row.status.is_used() { NodeStatus::Quarantine } else { row.status },
         pg_status: probe.pg_status,
         reason: row.reason.to_string(),

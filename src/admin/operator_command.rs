@@ -316,6 +316,10 @@ pub struct Actor {
 
 impl fmt::Display for Actor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Local clients of the REST API need no login.
+        if self.user.is_empty() {
+            return write!(f, "{} client from {}", self.interface, self.from);
+        }
         // Escape the name, which comes from the client, so that it cannot add lines to the log.
         write!(f, "{} user \"{}\" from {}", self.interface, self.user.escape_debug(), self.from)
     }

@@ -1,6 +1,6 @@
 //! Summary of the cluster, and the readiness check.
 
-use super::incidents::{IncidentReport, current_problems};
+use super::incidents::{IncidentReport, current_problems, standby_problem};
 use super::nodes::{self, node_names, node_row};
 use super::{Context, NodeFault, lease_wait, process_workers, status_text, workers};
 use base::report::report;
@@ -24,7 +24,7 @@ report! {
         connections: u64 => bctl(4, "Connections"),
         /// Configured nodes.
         nodes: usize => bctl(6, "Nodes"),
-        /// Nodes that are in use and have no known fault.
+        /// Nodes that are in use and have no known fault. A standby with an open incident `lag` or `node_slow` does not count.
         healthy_nodes: usize => bctl(7, "Healthy Nodes"),
         /// Worker processes.
         processes: usize => bctl(11, "Processes"),
@@ -73,7 +73,7 @@ report! {
         /// Time in which that WAL was written; null if unknown.
         loss_seconds: Option<u64>,
         /// Command that promotes it and accepts the loss.
-        command: Option<String> => bctl(2, "To Accept the Loss"),
+        command: Option<String> => bctl(2, "To Accept the Loss").optional(),
     }
 }
 
@@ -96,7 +96,9 @@ pub fn overview(context: &Context<'_>) -> Overview {
     let backends = context.config.backends();
     let is_healthy = |backend: &&Backend| {
         let row = node_row(context, backend);
-        row.status.is_used() && NodeFault::find(segment, backend.id, &row).is_none()
+        row.status.is_used()
+            && NodeFault::find(segment, backend.id, &row).is_none()
+            && standby_problem(segment, backend.id, &row).is_none()
     };
     let primary = match primary(context) {
         Some(id) if !segment.nodes.is_primary_guessed() => Some(id),
@@ -257,6 +259,27 @@ mod tests {
         let some = overview(&now);
         assert_eq!((some.processes, some.idle_workers, some.connections), (2, 1, 2));
         assert_eq!((some.healthy_nodes, some.paused), (0, true));
+    }
+
+    #[test]
+    fn standby_that_is_far_behind_or_far_too_slow_is_not_healthy() {
+        use state::shm::{EventKind, IncidentNote};
+        let config = config("");
+        for (kind, node, healthy) in [
+            (EventKind::Lag, 1, 1),
+            (EventKind::NodeSlow, 1, 1),
+            (EventKind::RecoveryConflict, 1, 2),
+            (EventKind::NodeSlow, 0, 2),
+        ] {
+            let segment = segment(1);
+            let context = context(&segment, &config);
+            let note = IncidentNote { kind, node: Some(node), ..IncidentNote::default() };
+            segment.events.note_incident(&note, 1);
+            assert_eq!(overview(&context).healthy_nodes, healthy, "{kind:?} of node {node}");
+            assert_eq!(nodes::nodes(&context)[node].problem.is_some(), healthy == 1);
+            segment.events.note_incident(&IncidentNote { ended_at_millis: Some(2), ..note }, 2);
+            assert_eq!(overview(&context).healthy_nodes, 2);
+        }
     }
 
     #[test]

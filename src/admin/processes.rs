@@ -1,8 +1,6 @@
 //! Reports on worker processes, their clients and their pooled connections.
 
 use super::{AdminError, Context, time_text};
-use base::report::report;
-use base::sys::clock;
 use base::sys::process::ProcessId;
 use base::types::NodeId;
 use state::config::{MASK, ProcessManagementMode};
@@ -208,48 +206,11 @@ pub fn connections_by_process(context: &Context<'_>) -> Vec<(ProcessId, u64)> {
     workers(context.segment).map(|(worker, row)| (row.pid, open(worker))).collect()
 }
 
-report! {
-    /// Usage of the connection pools.
-    #[derive(Debug, Clone, PartialEq)]
-    pub struct PoolTotals {
-        /// Maximum number of connections to all nodes.
-        total_capacity: u64,
-        /// Connections used by a client.
-        active_connections: u64,
-        /// Idle connections.
-        idle_connections: u64,
-        /// Open connections in percent of the maximum.
-        utilization_percent: f64,
-        /// `num_init_children`.
-        num_init_children: i64,
-        /// `max_pool`.
-        max_pool: i64,
-        /// `sessions_per_child`.
-        sessions_per_child: i64,
-        /// Workers that have used over 80 % of a processor for ten seconds in the last hour.
-        saturated_workers: u64,
-    }
-}
-
-/// Counts the connections to all nodes.
-pub fn pool_totals(context: &Context<'_>) -> PoolTotals {
+/// Returns the number of slots for connections to all nodes. The limits of the pools usually allow far fewer connections.
+pub fn connection_slots(context: &Context<'_>) -> u64 {
     let sizes = context.segment.sizes();
-    let backends = context.config.backends();
-    let places = sizes.workers.saturating_mul(sizes.pools_per_worker).saturating_mul(backends.len());
-    let counts: Vec<_> = backends.iter().map(|backend| connection_counts(context, backend.id)).collect();
-    let open: u64 = counts.iter().map(|it| it.open).sum();
-    let in_use = counts.iter().map(|it| it.in_use).sum();
-    let hour_ago = clock::unix_seconds().saturating_sub(3600);
-    PoolTotals {
-        total_capacity: places as u64,
-        active_connections: in_use,
-        idle_connections: open.saturating_sub(in_use),
-        utilization_percent: open as f64 * 100.0 / places.max(1) as f64,
-        num_init_children: context.config.num_init_children,
-        max_pool: context.config.max_pool,
-        sessions_per_child: context.config.sessions_per_child,
-        saturated_workers: context.segment.workers.saturated_after(hour_ago) as u64,
-    }
+    sizes.workers.saturating_mul(sizes.pools_per_worker).saturating_mul(context.config.backends().len())
+        as u64
 }
 
 /// Returns the PIDs of the workers.

@@ -216,7 +216,7 @@ impl Field {
         Field { is_detail: true, ..self }
     }
 
-    /// Omits the column in `bctl` if no row has the field.
+    /// Omits the column in `bctl` if no row has the field, and the line of a single object if its value is empty.
     pub fn optional(self) -> Field {
         Field { is_optional: true, ..self }
     }

@@ -115,8 +115,13 @@ fn find_incidents_after(delay: Duration) {
     incident(&balancer, "lag", "ongoing");
     let health = bctl(&balancer, "health");
     assert!(health.contains("degraded") && health.contains("behind the primary, ongoing"), "{health}");
-    assert!(health.find("Problems:").unwrap() < health.rfind("Retries").unwrap(), "{health}");
+    assert!(health.find("Problems:").unwrap() < health.rfind("Health Checks:").unwrap(), "{health}");
     assert_eq!(get(&balancer, "/readyz").status, 200);
+    assert_eq!(get(&balancer, "/api/v1/health").success_json()["severity"], "critical");
+    assert!(bctl(&balancer, "nodes").contains("Problem: node 1 up to "));
+    assert!(
+        get(&balancer, "/metrics").body.contains(r#"pgbalancer_problems{kind="lag",severity="warning"} 1"#)
+    );
     let repaired = now();
     blocker.run(&["COMMIT"]);
     cluster.on_node(1, "postgres", "SELECT pg_wal_replay_resume()");

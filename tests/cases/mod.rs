@@ -6,6 +6,7 @@ use crate::harness::balancer::Conf;
 use crate::harness::{Balancer, ConnectTarget, shared};
 
 mod adaptive_balancing;
+mod alarms;
 mod auth;
 mod auth_failures;
 mod auth_outside;

@@ -79,7 +79,7 @@ fn node_is_detached_and_attached_again() {
     post(&balancer, "/api/v1/nodes/1/attach", "{}").success_json();
     wait::until_equal(1, || balancer.read_node());
     for line in [
-        "REST user \"\" from 127.0.0.1(",
+        "REST client from 127.0.0.1(",
         "): detach node 1: done",
         "): attach node 1: done",
         "): detach node 1 gracefully: nothing changed",
@@ -94,7 +94,7 @@ fn node_is_detached_and_attached_again() {
         assert!(page.contains(line), "{page}");
     }
     over_unix(&balancer, "POST", "/api/v1/nodes/1/detach").success_json();
-    balancer.wait_log("REST user \"\" from [local]: detach node 1: done");
+    balancer.wait_log("REST client from [local]: detach node 1: done");
 }
 
 #[test]

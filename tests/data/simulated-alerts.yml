@@ -83,3 +83,19 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="PgbalancerNotListening",alertstate="firing"})
         eval_time: 20m
         exp_samples: [{labels: '{instance="faulty"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'pgbalancer_problems{instance="faulty",kind="lag",severity="warning"}', values: '1x20'}
+      - {series: 'pgbalancer_problems{instance="sound",kind="lag",severity="warning"}', values: '0x17 1x2'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="PgbalancerIncident",alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="faulty"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'pgbalancer_problems{instance="faulty",kind="second_primary",severity="critical"}', values: '1x20'}
+      - {series: 'pgbalancer_problems{instance="sound",kind="second_primary",severity="critical"}', values: '0x20'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="PgbalancerCriticalIncident",alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="faulty"}', value: 1}]

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
 
-use serde_json::Value;
+use serde_json::{Value, json};
+use state::shm::{EventKind, Severity};
 
 use crate::cases::upgrade::UpgradeFixture;
 use crate::harness::balancer::Conf;
@@ -68,6 +69,31 @@ fn promtool_accepts_the_alert_rules() {
 #[test]
 fn simulated_faults_trigger_their_alerts() {
     tools::run(Command::new("promtool").args(["test", "rules"]).arg(source(SIMULATED_FAULTS))).succeeded();
+}
+
+/// Goes by the table of kinds, so that it also covers each new one.
+#[test]
+fn each_lasting_incident_fires_one_alert_of_its_severity() {
+    let mut series = Vec::new();
+    let mut expected = Vec::new();
+    for (kind, severity) in EventKind::INCIDENTS {
+        let kind_label = format!(r#"kind="{}""#, kind.name());
+        let labels = format!(r#"{{{kind_label},severity="{}"}}"#, severity.name());
+        series.push(
+            json!({ "series": format!("pgbalancer_open_incidents{{{kind_label}}}"), "values": "1x10" }),
+        );
+        if severity > Severity::Info {
+            series.push(json!({ "series": format!("pgbalancer_problems{labels}"), "values": "1x10" }));
+            expected.push(json!({ "labels": labels, "value": 1 }));
+        }
+    }
+    let firing = r#"count by (kind, severity) (ALERTS{alertstate="firing"})"#;
+    let check = json!({ "expr": firing, "eval_time": "10m", "exp_samples": expected });
+    let test = json!({ "interval": "1m", "input_series": series, "promql_expr_test": [check] });
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("incidents.yml");
+    process::write(&path, json!({ "rule_files": [rules_path()], "tests": [test] }).to_string());
+    tools::run(Command::new("promtool").args(["test", "rules"]).arg(path)).succeeded();
 }
 
 /// The documentation explains each alert.

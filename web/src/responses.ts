@@ -20,6 +20,7 @@ export interface Responses {
       ended_at: number | null
       id: number
       kind: string
+      severity: string
       started_at: number
       subject: string
       summary: string
@@ -72,6 +73,7 @@ export interface Responses {
       pg_role: string
       pg_status: string
       port: number
+      problem?: string | null
       reason: string
       recorded_timeline: number | null
       replaced: boolean
@@ -103,12 +105,14 @@ export interface Responses {
       load_average: string
       memory_usage: string
     }
+    faults: Array<string>
     health: string
     incidents: Array<{
       cause: string
       ended_at: number | null
       id: number
       kind: string
+      severity: string
       started_at: number
       subject: string
       summary: string
@@ -140,10 +144,12 @@ export interface Responses {
       ended_at: number | null
       id: number
       kind: string
+      severity: string
       started_at: number
       subject: string
       summary: string
     }>
+    severity: string
     stats: {
       active_connections: number
       cache_hit_ratio: number | null
@@ -197,18 +203,21 @@ export interface Responses {
       }>
       queued: number
       user: string
+      utilization_percent: number
       waiting: number
     }>
   }
   'pools/stats': {
     active_connections: number
     idle_connections: number
+    longest_wait_seconds: number
     max_pool: number
     num_init_children: number
     saturated_workers: number
     sessions_per_child: number
     total_capacity: number
     utilization_percent: number
+    waiting_clients: number
   }
   'sessions': {
     member?: string | null
@@ -675,6 +684,7 @@ export interface Responses {
         ended_at: number | null
         id: number
         kind: string
+        severity: string
         started_at: number
         subject: string
         summary: string

@@ -70,5 +70,6 @@ fn describe(
     RefusedClient { host, user, database }: &RefusedClient,
 ) -> String {
     let login = if user.is_empty() { String::new() } else { format!(" as {user}@{database}") };
-    format!("{count} × {}, last from {host}{login}.", reason.describe())
+    let hint = reason.hint().map(|hint| format!(" {hint}")).unwrap_or_default();
+    format!("{count} × {}, last from {host}{login}.{hint}", reason.describe())
 }

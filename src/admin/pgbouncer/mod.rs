@@ -15,7 +15,8 @@ mod usage;
 pub(crate) use connections::find_client;
 pub use connections::has_servers;
 pub use table::{Column, ColumnType, Row};
-pub use usage::{PoolUsageReport, pool_usage};
+pub(crate) use usage::limit_scopes;
+pub use usage::{PoolUsage, PoolUsageReport, pool_usage};
 
 use super::{AccessLevel, Context, is_paused};
 use connections::{client_rows, server_rows, socket_rows};

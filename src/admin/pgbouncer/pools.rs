@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::{Context, is_paused, pool_totals};
+use super::super::{Context, connection_slots, is_paused};
 use super::CONSOLE;
 use super::connections::{clients, servers};
 use super::table::{NULL, Row, row};
@@ -22,6 +22,8 @@ pub(super) struct Pool {
     pub(super) queued_clients: u64,
     /// Longest wait of the others.
     pub(super) max_server_wait: u64,
+    /// Longest wait of those that wait for a connection, and not for a primary or the end of a pause.
+    pub(super) max_connection_wait: u64,
 }
 
 impl Pool {
@@ -68,6 +70,9 @@ pub(super) fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
                 match client.row.status {
                     SessionStatus::AwaitingPermit => pool.queued_clients += 1,
                     _ => pool.max_server_wait = pool.max_server_wait.max(micros),
+                }
+                if client.row.status == SessionStatus::AwaitingConnection {
+                    pool.max_connection_wait = pool.max_connection_wait.max(micros);
                 }
             }
             None if client.row.is_abandoned() => {}
@@ -227,8 +232,7 @@ pub(super) fn list_rows(context: &Context<'_>) -> Vec<Row> {
     let count = |names: BTreeSet<&String>| names.len() as u64;
     let clients = clients(context);
     let logins = clients.iter().filter(|client| !client.is_authenticated()).count() as u64;
-    let totals = pool_totals(context);
-    let used_servers = totals.active_connections + totals.idle_connections;
+    let used_servers: u64 = pools.values().map(Pool::servers).sum();
     let has_console = pools.keys().any(|(database, _)| database == CONSOLE);
     let lists = [
         (
@@ -243,7 +247,7 @@ pub(super) fn list_rows(context: &Context<'_>) -> Vec<Row> {
         ("free_clients", capacity(context).saturating_sub(clients.len() as u64)),
         ("used_clients", clients.len() as u64),
         ("login_clients", logins),
-        ("free_servers", totals.total_capacity.saturating_sub(used_servers)),
+        ("free_servers", connection_slots(context).saturating_sub(used_servers)),
         ("used_servers", used_servers),
         ("dns_names", 0),
         ("dns_zones", 0),

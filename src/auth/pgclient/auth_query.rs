@@ -86,6 +86,8 @@ pub enum LookupFailure {
     Unavailable,
     TooManyConnections,
     Login,
+    /// The server has rejected the password of our own user. Clients are told no more than for `Login`.
+    Password,
     /// The server lacks the database of the client, in which the query should run.
     NoDatabase,
     Query,
@@ -101,7 +103,7 @@ impl LookupFailure {
         match self {
             Self::Unavailable => format!("no server is available for {query}"),
             Self::TooManyConnections => format!("the server has no free connection for {query}"),
-            Self::Login => format!("{user} cannot log in to the server"),
+            Self::Login | Self::Password => format!("{user} cannot log in to the server"),
             Self::NoDatabase => "the database does not exist".to_owned(),
             Self::Query => format!("{query} has failed"),
         }
@@ -118,7 +120,7 @@ impl LookupFailure {
             Self::Unavailable => "57P03",
             Self::TooManyConnections => "53300",
             Self::NoDatabase => "3D000",
-            Self::Login | Self::Query => "08004",
+            Self::Login | Self::Password | Self::Query => "08004",
         }
     }
 
@@ -249,6 +251,7 @@ impl UserQuery {
             ClientError::Server { code, .. } if code == "3D000" && subject.database.is_some() => {
                 LookupFailure::NoDatabase.with(&error)
             }
+            ClientError::Server { code, .. } if code == "28P01" => LookupFailure::Password.with(&error),
             _ => LookupFailure::Login.with(&error),
         })
     }

@@ -110,8 +110,12 @@ pub(super) enum Command {
         /// Show this process
         pid: Option<u32>,
     },
-    /// Show pooled connections to the nodes
-    Pools,
+    /// Show how full the pools are, and their waiting clients
+    Pools {
+        /// List the single connections to the nodes instead
+        #[arg(long)]
+        connections: bool,
+    },
     /// Show statements by node, user and database
     Traffic,
     /// Show what pgbalancer has saved, and why not more
@@ -121,10 +125,13 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<Ai>,
     },
-    /// Show results of the health checks
+    /// Show what is wrong now, and the incidents of the last hour
     Health {
         #[command(subcommand)]
         command: Option<Health>,
+        /// Act as a monitoring plugin: print one line, and exit with 0 (OK), 1 (WARNING), 2 (CRITICAL) or 3 (UNKNOWN)
+        #[arg(long)]
+        check: bool,
     },
     /// Show, cancel or terminate client sessions
     Sessions {
@@ -370,7 +377,7 @@ pub(super) enum Processes {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Health {
-    /// Show all results
+    /// Also show all counters of the health checks
     Stats,
 }
 

@@ -52,6 +52,9 @@ pub(super) const POOLS: List = List {
     fields: body::Pool::bctl_fields,
 };
 
+pub(super) const POOL_USAGE: List =
+    List { path: "/pools/usage", fields: admin::pgbouncer::PoolUsage::bctl_fields, ..POOLS };
+
 pub(super) const SESSIONS: List = List {
     path: "/sessions",
     key: "sessions",
@@ -229,6 +232,7 @@ mod tests {
             NODES,
             PROCESSES,
             POOLS,
+            POOL_USAGE,
             SESSIONS,
             INSTANCES,
             BLOCKED,

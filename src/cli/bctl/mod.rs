@@ -14,6 +14,7 @@ mod events;
 mod failure;
 mod files;
 mod format;
+mod health;
 mod help;
 mod instance;
 mod json;
@@ -27,6 +28,7 @@ mod mqtt;
 mod mqtt;
 mod output;
 mod password;
+mod pools;
 mod progress;
 mod report;
 mod secret_files;
@@ -80,6 +82,9 @@ fn print_parse_result(error: &clap::Error, options: &args::Options) -> u8 {
 }
 
 fn run(line: args::CommandLine, joined: bool) -> u8 {
+    if let Command::Health { check: true, .. } = line.command {
+        return health::run_as_plugin(&line.options);
+    }
     let settings = match settings::read(&line.options) {
         Ok(settings) => settings,
         Err(failure) => {
@@ -124,14 +129,15 @@ fn run_command(command: Command, settings: &Settings, out: Output, joined: bool)
             return Err(command_after_id(&pid.to_string()));
         }
         Command::Processes { command, pid } => processes(command, pid, &mut api()?, out)?,
-        Command::Pools => report::list(&mut api()?, out, &lists::POOLS)?,
+        Command::Pools { connections: true } => report::list(&mut api()?, out, &lists::POOLS)?,
+        Command::Pools { connections: false } => pools::usage(&mut api()?, out)?,
         Command::Gain => report::gain(&mut api()?, out)?,
         Command::Traffic => report::traffic(&mut api()?, out)?,
         Command::Ai { command } => match command {
             Some(Ai::Reset) => simple("/ai-stats/reset", "Adaptive load balancing data reset")?,
             Some(Ai::Stats) | None => report::adaptive(&mut api()?, out)?,
         },
-        Command::Health { .. } => report::health(&mut api()?, out)?,
+        Command::Health { command, .. } => health::report(&mut api()?, out, command.as_ref())?,
         Command::Sessions { command, backend_pid } => sessions(command, backend_pid, &mut api()?, out)?,
         Command::Rules { command } => action::rules(&mut api()?, out, command)?,
         Command::Statements { command } => statements(command, &mut api()?, out)?,

@@ -14,7 +14,7 @@ use super::table;
 use admin::{AdaptiveReport, GainReport, NodeReport, Overview, RouteReport};
 use base::escape::escape_control;
 use base::report::Report;
-use daemon::rest::body::{Health, Mqtt, Process};
+use daemon::rest::body::{Mqtt, Process};
 
 pub(super) fn status(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     let answer = match api.get("/status") {
@@ -184,10 +184,6 @@ pub(super) fn process(api: &mut Api<'_>, out: Output, pid: u32) -> Result<(), Fa
     Ok(())
 }
 
-pub(super) fn health(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
-    print_with_list(api, out, "/health/stats", &Health::bctl_fields(), "", &[lists::HEALTH_CHECKS])
-}
-
 pub(super) fn adaptive(api: &mut Api<'_>, out: Output) -> Result<(), Failure> {
     print_with_list(
         api,
@@ -219,7 +215,7 @@ fn print_with_list(
 ) -> Result<(), Failure> {
     let answer = api.get(path)?;
     out.print_report(&answer, |format| {
-        let mut listed = format_incidents(&answer.value);
+        let mut listed = String::new();
         for list in lists {
             let objects = objects(&answer.value, list.key);
             if !objects.is_empty() {

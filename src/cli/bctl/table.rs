@@ -51,8 +51,20 @@ pub(super) fn of_objects(objects: &[Value], fields: &[Field]) -> String {
 
 /// Formats one object as a table of names and values.
 pub(super) fn of_object(object: &Value, fields: &[Field]) -> String {
-    let rows = fields.iter().filter_map(|field| Some(vec![field.title.to_owned(), field.value_in(object)?]));
+    let rows = lines_of(object, fields).map(|(title, value)| vec![title.to_owned(), value]);
     of_rows(&["Name", "Value"], rows.collect())
+}
+
+/// Returns the titles and values of an object, without the optional fields that are empty.
+fn lines_of(object: &Value, fields: &[Field]) -> impl Iterator<Item = (&'static str, String)> {
+    fields.iter().filter_map(move |field| {
+        let value = field.value_in(object)?;
+        if field.is_optional && matches!(value.as_str(), "" | "-") {
+            None
+        } else {
+            Some((field.title, value))
+        }
+    })
 }
 
 /// Formats rows of text.
@@ -151,7 +163,7 @@ fn wrap(text: &str, room: usize) -> String {
 
 /// Formats an object as indented lines `Title: value`, with a dash for an empty value.
 pub(super) fn block(object: &Value, fields: &[Field], indent: usize) -> String {
-    let lines = fields.iter().filter_map(|field| Some((field.title, field.value_in(object)?)));
+    let lines = lines_of(object, fields);
     let shown = |value: String| if value.is_empty() { "-".to_owned() } else { value };
     lines.map(|(title, value)| format!("{:indent$}{title}: {}\n", "", shown(value))).collect()
 }
@@ -207,6 +219,8 @@ mod tests {
         let fields = [plain("A", "a"), plain("B", "b")];
         assert_eq!(block(&json!({ "a": 1 }), &fields, 2), "  A: 1\n");
         assert_eq!(block(&json!({ "a": "" }), &fields, 0), "A: -\n");
+        let optional = [plain("A", "a").optional(), plain("B", "b").optional()];
+        assert_eq!(block(&json!({ "a": null, "b": 0 }), &optional, 0), "B: 0\n");
         let table = of_object(&json!({ "a": 1 }), &fields);
         assert!(table.contains("│ A    │ 1     │") && !table.contains("│ B"), "{table}");
     }

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use super::cluster_info::{ClusterInfo, NodeInfo};
 use super::payload::{
     ClusterEvent, ClusterList, Connections, Failover, FailoverEvent, HealthCheck, ListedCluster, Missed,
-    NodeEvent, NodeHealth, NodeRole, NodeState, NodeStatusChange, Queries, WithInstance,
+    NodeEvent, NodeHealth, NodeRole, NodeState, NodeStatusChange, OpenIncidents, Queries, WithInstance,
 };
 use super::time::iso;
 use super::topic::{self, Topic};
@@ -14,7 +14,7 @@ use admin::{IncidentReport, status_text};
 use base::sys::clock;
 use state::config::Config;
 use state::config::mqtt_topics::event_name;
-use state::shm::{EventKind, EventRow, Ring};
+use state::shm::{EventKind, EventRow, Ring, Severity};
 
 /// MQTT message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,6 +63,13 @@ pub(crate) fn clusters_message(main: &Config) -> Message {
     let describe = |name: String| ListedCluster { databases: main.databases_of(&name), name };
     let list = ClusterList { clusters: main.listed_clusters().into_iter().map(describe).collect() };
     message(&ClusterInfo::from_config(main), &topic::CLUSTERS, "", &list)
+}
+
+/// Returns the retained list of the open incidents.
+pub(crate) fn incidents_message(config: &Config, incidents: Vec<IncidentReport>) -> Message {
+    let severity = Severity::worst_name(incidents.iter().map(|incident| incident.severity));
+    let list = OpenIncidents { severity, incidents, timestamp: clock::unix_seconds() };
+    message(&ClusterInfo::from_config(config), &topic::INCIDENTS, "", &list)
 }
 
 /// Messages for the topics of one node.

@@ -21,7 +21,8 @@ pub(crate) use backoff::Backoff;
 pub use cluster_info::{ClusterInfo, NodeInfo};
 pub use message::{Message, messages};
 pub(crate) use message::{
-    clusters_message, disconnect_message, last_will, missed_message, online_message, snapshot_messages,
+    clusters_message, disconnect_message, incidents_message, last_will, missed_message, online_message,
+    snapshot_messages,
 };
 pub use outage::Outage;
 pub use queue::{Entry, Queue};

@@ -31,6 +31,17 @@ pub(super) struct ListedCluster {
     pub databases: Vec<String>,
 }
 
+/// The incidents that last. They are current only while the topic `status/{instance}` says online.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct OpenIncidents {
+    /// The worst severity among them: ok (there is none), warning or critical.
+    pub severity: &'static str,
+    /// Open incidents except migrations, the worst first.
+    pub incidents: Vec<IncidentReport>,
+    /// Time (unix seconds).
+    pub timestamp: u64,
+}
+
 /// Current state of a node.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct NodeState {

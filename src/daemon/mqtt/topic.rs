@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::payload::{
     ClusterEvent, ClusterList, Connections, Failover, FailoverEvent, HealthCheck, Missed, NodeEvent,
-    NodeHealth, NodeRole, NodeState, NodeStatusChange, Queries,
+    NodeHealth, NodeRole, NodeState, NodeStatusChange, OpenIncidents, Queries,
 };
 use crate::service::json::schema;
 
@@ -26,6 +26,13 @@ pub const STATUS: Topic = Topic {
     about: "Connection of the instance to the broker: online, or offline (also its last will).",
     retained: true,
     schema: || json!({"type": "string", "enum": ["online", "offline"]}),
+};
+/// The open incidents.
+pub(crate) const INCIDENTS: Topic = Topic {
+    address: "incidents/{instance}",
+    about: "The open incidents of the instance, with their severities.",
+    retained: true,
+    schema: schema::<OpenIncidents>,
 };
 /// Status changes of all nodes.
 pub(crate) const NODES_STATUS: Topic = Topic {
@@ -129,6 +136,7 @@ pub const CLUSTERS: Topic = Topic {
 /// All topics. A topic with a placeholder comes after the fixed topics that it would match, too.
 pub static TOPICS: &[Topic] = &[
     STATUS,
+    INCIDENTS,
     NODES_STATUS,
     NODE_STATUS,
     NODE_ROLE,

@@ -64,11 +64,11 @@ report! {
         /// Quality of service: 0, 1 or 2.
         qos: i64 => bctl(6, "QoS"),
         /// Start of the connection (unix seconds).
-        connected_at: Option<u64> => bctl(7, "Connected Since").time(),
+        connected_at: Option<u64> => bctl(7, "Connected Since").time().optional(),
         /// Number of connections made.
         connections: u64 => bctl(9, "Connections"),
         /// Reason why there is no connection; empty if connected or not tried yet.
-        error: String => bctl(8, "Error"),
+        error: String => bctl(8, "Error").optional(),
         /// Messages accepted by the broker.
         published: u64 => bctl(10, "Published"),
         /// Messages dropped because the queue was full.
@@ -121,8 +121,12 @@ pub(super) struct Nodes {
 report! {
     /// State of the cluster, and health check statistics.
     pub struct Health {
-        /// healthy (all nodes), degraded (some nodes, no primary, or an open incident) or down (no node is healthy, or all workers or the gateway are silent).
+        /// healthy, degraded (there are faults or incidents) or down (no node is healthy, or all workers or the gateway are silent).
         health: &'static str => bctl(1, "Health"),
+        /// The worst severity of the faults and the open incidents: ok, warning or critical.
+        severity: &'static str,
+        /// What is wrong apart from the incidents, the worst first: the reason of `/readyz`, a lost quorum, a pause, and bad nodes.
+        faults: Vec<String>,
         /// Results of the checks.
         checks: Checks => bctl_nested(2, Checks::bctl_fields()),
         /// Current load.
@@ -142,7 +146,7 @@ report! {
         /// Memory of the host: normal, or high if less than 10 % is available.
         memory_usage: &'static str => bctl(2, "Memory Usage"),
         /// Load of the host: low, normal, or high if more processes are waiting than there are processors.
-        load_average: &'static str => bctl(3, "Load Average"),
+        load_average: &'static str,
     }
 
     /// Current load.
@@ -154,7 +158,7 @@ report! {
         /// Statements per second, during the last ten seconds.
         queries_per_second: f64 => bctl(3, "Queries Per Second"),
         /// Hit ratio of the query cache, 0 to 1; null if the cache is off.
-        cache_hit_ratio: Option<f64> => bctl(4, "Cache Hit Ratio").share(),
+        cache_hit_ratio: Option<f64> => bctl(4, "Cache Hit Ratio").share().optional(),
     }
 
     /// Worker process.
@@ -214,7 +218,7 @@ report! {
         /// Time when a client last released the connection (unix seconds).
         client_disconnected_at: Option<u64> => bctl(12, "Client Disconnected").time().detail(),
         /// Always null; pgpool-II reports the idle time of the client here.
-        client_idle: Option<u64> => bctl(13, "Client Idle").seconds().detail(),
+        client_idle: Option<u64> => bctl(13, "Client Idle").seconds().detail().optional(),
         /// Major protocol version.
         major: u32,
         /// Minor protocol version.

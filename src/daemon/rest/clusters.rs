@@ -14,10 +14,11 @@ pub const CLUSTER_HEADER: &str = "pgbalancer-cluster";
 const LABEL: &str = "pgbalancer_cluster";
 
 /// Prefixes of the only metrics of a main file without servers. The others would report a cluster without a primary.
-const MAIN_FILE_METRICS: [&str; 6] = [
+const MAIN_FILE_METRICS: [&str; 7] = [
     "pgbalancer_config_",
     "pgbalancer_events_",
     "pgbalancer_open_incidents",
+    "pgbalancer_problems",
     "pgbalancer_process",
     "pgbalancer_supervisor_",
     "process_",
@@ -42,7 +43,7 @@ report! {
         primary: Option<String> => bctl(3, "Primary"),
         /// Configured nodes; null without an answer.
         nodes: Option<u64> => bctl(5, "Nodes"),
-        /// Nodes that are in use and have no known fault.
+        /// As in `/api/v1/status`.
         healthy_nodes: Option<u64> => bctl(4, "Healthy Nodes"),
         /// Connected clients.
         connections: Option<u64> => bctl(6, "Connections"),

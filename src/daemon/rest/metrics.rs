@@ -143,7 +143,7 @@ fn nodes_in_use(page: &mut Page, data: &MetricsData<'_>) {
 
 fn pools_and_processes(page: &mut Page, data: &MetricsData<'_>) {
     let totals = &data.pools;
-    let capacity = "Maximum number of connections to nodes.";
+    let capacity = "Maximum number of connections to nodes that the limits allow the present pools.";
     page.metric("pool_connections_total", "gauge", capacity, totals.total_capacity);
     page.metric(
         "pool_connections_active",
@@ -155,9 +155,11 @@ fn pools_and_processes(page: &mut Page, data: &MetricsData<'_>) {
     page.metric(
         "pool_utilization_percent",
         "gauge",
-        "Open connections in percent of the maximum.",
+        "Connections in use in percent of their limit, for the fullest pool and node. At 100, further clients wait.",
         totals.utilization_percent,
     );
+    let waiting = "Clients of all pools that wait for a server, without those in the queues of rules.";
+    page.metric("pool_clients_waiting", "gauge", waiting, totals.waiting_clients);
     let hits = "Sessions that got a pooled connection.";
     page.metric("pool_hits_total", "counter", hits, data.sum(|totals| totals.pool_hits));
     let misses = "Sessions that needed a new connection.";
@@ -494,6 +496,7 @@ mod tests {
             "pgbalancer_process_crashes_total{process=\"gateway\"} 0",
             "pgbalancer_events_total{kind=\"process_crash\"} 0",
             "pgbalancer_open_incidents{kind=\"lag\"} 0",
+            "pgbalancer_problems{kind=\"lag\",severity=\"warning\"} 0",
             "pgbalancer_saturated_workers 1",
         ] {
             assert!(page.lines().any(|there| there == line), "{line}\n{page}");

@@ -50,7 +50,7 @@ fn frontends(page: &mut Page, data: &MetricsData<'_>) {
 
 /// Slots for connections to backends, altogether and by worker process.
 fn backends(page: &mut Page, data: &MetricsData<'_>) {
-    let total = data.pools.total_capacity;
+    let total = admin::connection_slots(data.context);
     let used = data.pools.active_connections + data.pools.idle_connections;
     page.metric("backend_total", "gauge", "Slots for connections to backends.", total);
     page.metric("backend_used", "gauge", "Connections to backends.", used);

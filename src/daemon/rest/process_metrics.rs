@@ -9,7 +9,7 @@ use super::prometheus_text::Page;
 use admin::Context;
 use base::sys::process::{self, ProcessId};
 use base::sys::{limits, usage};
-use state::shm::{EventKind, ProcessGroup, ProcessRegion};
+use state::shm::{EventKind, ProcessGroup, ProcessRegion, Severity};
 
 /// Time for which a measurement is used. It reads three files for each process.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -110,9 +110,18 @@ fn events(page: &mut Page, context: &Context<'_>) {
     }
     let open = rings.open_incidents();
     page.family("open_incidents", "gauge", "Incidents that have not ended.");
-    for kind in EventKind::INCIDENTS {
+    for (kind, _) in EventKind::INCIDENTS {
         let count = open.iter().filter(|row| row.kind == kind).count();
         page.sample("open_incidents", &[("kind", kind.name())], count);
+    }
+    // A label for the severity on `open_incidents` would break rules that join it with `events_total`.
+    let problems = admin::current_problems(context.segment);
+    page.family("problems", "gauge", "Open incidents with the severity warning or critical.");
+    for (kind, severity) in EventKind::INCIDENTS {
+        if severity > Severity::Info {
+            let count = problems.iter().filter(|problem| problem.kind == kind.name()).count();
+            page.sample("problems", &[("kind", kind.name()), ("severity", severity.name())], count);
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use base::identity;
 use base::report::timestamp;
 use state::config::mqtt_topics::TopicNames;
 use state::config::{self, ParamDescription};
-use state::shm::{MemberRow, RecoveryRow, WorkerRow};
+use state::shm::{MemberRow, RecoveryRow, Severity, WorkerRow};
 
 type Result<T> = std::result::Result<T, ApiError>;
 
@@ -65,15 +65,22 @@ pub(super) fn start_permit(context: &admin::Context<'_>) -> Permit {
 pub(super) fn health(view: &ReportContext<'_>, _: &MatchedEndpoint) -> Result<Health> {
     let overview = admin::overview(&view.admin);
     let signs = view.admin.segment.heartbeats;
-    let health = match overview.healthy_nodes {
-        0 => "down",
-        _ if signs.are_workers_silent() || signs.is_gateway_silent() => "down",
-        some if some < overview.nodes || overview.primary.is_none() => "degraded",
-        _ if !overview.incidents.is_empty() => "degraded",
-        _ => "healthy",
+    let faults = admin::faults(&view.admin, &overview, view.readiness());
+    let is_down = overview.healthy_nodes == 0 || signs.are_workers_silent() || signs.is_gateway_silent();
+    let mut severities: Vec<Severity> = faults.iter().map(|fault| fault.severity).collect();
+    severities.extend(overview.incidents.iter().map(|incident| incident.severity));
+    let health = if is_down {
+        severities.push(Severity::Critical);
+        "down"
+    } else if severities.is_empty() {
+        "healthy"
+    } else {
+        "degraded"
     };
     Ok(Health {
         health,
+        severity: Severity::worst_name(severities),
+        faults: faults.into_iter().map(|fault| fault.text).collect(),
         checks: Checks {
             backend_connectivity: if overview.healthy_nodes > 0 { "passed" } else { "failed" },
             memory_usage: if view.host.available_memory < 0.1 { "high" } else { "normal" },

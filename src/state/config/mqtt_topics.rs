@@ -5,8 +5,9 @@ use super::check::mqtt_prefix;
 use crate::shm::EventKind;
 
 /// Default addresses of all topics. `daemon::mqtt::topic` describes their messages.
-pub const ADDRESSES: [&str; 15] = [
+pub const ADDRESSES: [&str; 16] = [
     "status/{instance}",
+    "incidents/{instance}",
     "nodes/status",
     "nodes/{id}/status",
     "nodes/{id}/role",

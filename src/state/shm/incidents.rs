@@ -19,6 +19,34 @@ const ONGOING: &str = "ongoing";
 const ENDED: &str = "ended";
 const INTERRUPTED: &str = "interrupted";
 
+/// How urgently an operator must act. The names are those that alert rules of Prometheus commonly use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Worth knowing, but no problem.
+    Info,
+    /// The service works, but worse or less safely than it should.
+    Warning,
+    /// Clients are not served, or commits are at risk.
+    Critical,
+}
+
+impl Severity {
+    /// Name in all management interfaces.
+    pub fn name(self) -> &'static str {
+        match self {
+            Severity::Info => "info",
+            Severity::Warning => "warning",
+            Severity::Critical => "critical",
+        }
+    }
+
+    /// Returns the name of the worst of these severities, or `ok` if there is none.
+    pub fn worst_name(all: impl IntoIterator<Item = Severity>) -> &'static str {
+        all.into_iter().max().map_or("ok", Severity::name)
+    }
+}
+
 row! {
     /// The part of an event that only incidents have. Times are Unix milliseconds.
     #[derive(Serialize, Deserialize)]

@@ -82,7 +82,7 @@ pub use fixed_str::FixedStr;
 pub use former::{Directory, FormerSegment, UpgradeRegion};
 pub use gain::{Cost, GainStats, GainTime, Purpose};
 pub use heartbeats::{Heartbeat, HeartbeatSlot, Heartbeats};
-pub use incidents::{IncidentNote, IncidentRow};
+pub use incidents::{IncidentNote, IncidentRow, Severity};
 pub use lease::{LeaseRegion, PromotionNeed, UpgradeStage, WriteLease};
 pub use long_reads::{LongRead, LongReads};
 pub use member_writes::MemberWrites;

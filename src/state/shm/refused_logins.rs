@@ -18,6 +18,12 @@ pub enum LoginRefusal {
     Limit,
     Unavailable,
     Timeout,
+    /// pgbalancer could not look the user up, because the server rejects the password of `auth_user`.
+    AuthUserPassword,
+    /// The same for `sr_check_user`, which looks up groups and locks of roles.
+    CheckUserPassword,
+    /// The lookup has failed for another reason that lasts.
+    Lookup,
     Other,
 }
 
@@ -44,7 +50,25 @@ impl LoginRefusal {
             LoginRefusal::Limit => "too many connections or attempts",
             LoginRefusal::Unavailable => "no server available",
             LoginRefusal::Timeout => "timeout",
+            // These must not read "wrong password", for which tools such as fail2ban ban the client.
+            LoginRefusal::AuthUserPassword => "the server rejects the password of auth_user",
+            LoginRefusal::CheckUserPassword => "the server rejects the password of sr_check_user",
+            LoginRefusal::Lookup => "pgbalancer could not look up the user",
             LoginRefusal::Other => "other error",
+        }
+    }
+
+    /// Returns what the operator must do, if the fault is not the client's.
+    pub fn hint(self) -> Option<&'static str> {
+        match self {
+            LoginRefusal::AuthUserPassword => {
+                Some("Correct the password of auth_user in pool_passwd, and reload.")
+            }
+            LoginRefusal::CheckUserPassword => Some(
+                "Correct sr_check_password, or the password of sr_check_user in pool_passwd, and reload.",
+            ),
+            LoginRefusal::Lookup => Some("The log has the error, and bctl doctor prints a solution."),
+            _ => None,
         }
     }
 }

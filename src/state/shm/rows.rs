@@ -6,7 +6,7 @@ use super::StatusReason;
 use super::commit_log::ServerStart;
 use super::encoding::{ShmEncode, Source, code, row};
 use super::fixed_str::FixedStr;
-use super::incidents::IncidentRow;
+use super::incidents::{IncidentRow, Severity};
 use super::statement_stats::LATENCY_CLASSES;
 
 /// Maximum length in bytes of a statement that waits, as shown in reports.
@@ -562,24 +562,32 @@ impl EventKind {
     ];
 
     /// The kinds that have a start and an end, the worst first.
-    pub const INCIDENTS: [EventKind; 13] = [
-        EventKind::ProcessSilent,
-        EventKind::SecondPrimary,
-        EventKind::NotListening,
-        EventKind::BlockedPool,
-        EventKind::RefusedLogins,
-        EventKind::Lag,
-        EventKind::RecoveryConflict,
-        EventKind::NodeSlow,
-        EventKind::SlowStatement,
-        EventKind::StateUnsaved,
-        EventKind::OnlyInstanceOff,
-        EventKind::OtherInstance,
-        EventKind::Migration,
+    ///
+    /// Only a kind of this table can be opened as an incident, so none lacks a severity. The alert rules, MQTT and `bctl health`
+    /// go by that severity, and need no change for a new kind.
+    pub const INCIDENTS: [(EventKind, Severity); 13] = [
+        (EventKind::ProcessSilent, Severity::Critical),
+        (EventKind::SecondPrimary, Severity::Critical),
+        (EventKind::BlockedPool, Severity::Critical),
+        (EventKind::NotListening, Severity::Warning),
+        (EventKind::RefusedLogins, Severity::Warning),
+        (EventKind::Lag, Severity::Warning),
+        (EventKind::RecoveryConflict, Severity::Warning),
+        (EventKind::NodeSlow, Severity::Warning),
+        (EventKind::SlowStatement, Severity::Warning),
+        (EventKind::StateUnsaved, Severity::Warning),
+        (EventKind::OnlyInstanceOff, Severity::Warning),
+        (EventKind::OtherInstance, Severity::Warning),
+        (EventKind::Migration, Severity::Info),
     ];
 
     pub(super) fn incident_index(self) -> Option<usize> {
-        EventKind::INCIDENTS.iter().position(|kind| *kind == self)
+        EventKind::INCIDENTS.iter().position(|(kind, _)| *kind == self)
+    }
+
+    /// Returns the severity of an incident; `None` for the other events.
+    pub fn severity(self) -> Option<Severity> {
+        self.incident_index().map(|index| EventKind::INCIDENTS[index].1)
     }
 
     /// Name in all management interfaces.

@@ -116,7 +116,7 @@ fn server_errors_are_printed_with_their_exit_codes() {
     for (line, code, says) in [
         ("status", 3, "Unauthorized: no token"),
         ("nodes", 3, "Forbidden: not from there"),
-        ("pools", 1, "Busy: later"),
+        ("pools --connections", 1, "Busy: later"),
         ("nodes-attach 9", 1, "Not found: there is no node 9"),
         ("watchdog-start", 1, "Conflict: there is none"),
         ("watchdog stop", 1, "Conflict: there is none"),

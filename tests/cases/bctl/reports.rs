@@ -64,7 +64,12 @@ fn reports_are_shown_in_three_formats() {
         ("nodes 1", "GET /nodes/1", "  Reason: health check\n", "│ Last Status Change     │ - "),
         ("processes info 11", "GET /processes/11", "    Database: shop\n", "│ shop     │ ann  │"),
         ("processes 11", "GET /processes/11", "Process 11:\n  PID: 11\n", "│ PID         │ 11 "),
-        ("pools", "GET /pools", "    Client Idle: 3 seconds\n", "│ 11  │ 0    │ 1    │ shop     │ ann  │"),
+        (
+            "pools --connections",
+            "GET /pools",
+            "    Client Idle: 3 seconds\n",
+            "│ 11  │ 0    │ 1    │ shop     │ ann  │",
+        ),
         (
             "traffic",
             "GET /traffic",
@@ -74,7 +79,7 @@ fn reports_are_shown_in_three_formats() {
         (
             "health",
             "GET /health/stats",
-            "Health: degraded\nBackend Connectivity: failed\n",
+            "Health: degraded\nBackend Connectivity: failed\nMemory Usage: normal\nTotal Connections: 9\n",
             "│ 1    │ down   │ 10     │ 8 ",
         ),
         (
@@ -292,4 +297,34 @@ fn control_characters_from_the_server_are_not_printed() {
         assert!(clean(&ran.out) && clean(&ran.err), "{line}: {:?} {:?}", ran.out, ran.err);
     }
     assert!(fixture.run("-t nodes").out.lines().count() == 6);
+}
+
+#[test]
+fn health_check_has_the_exit_codes_of_monitoring_plugins() {
+    let incidents = json!([{ "summary": "pool a|b@c\n blocked" }]);
+    for (status, body, code, line) in [
+        (200, json!({ "severity": "ok", "health": "healthy" }), 0, "OK: healthy"),
+        (200, json!({ "severity": "warning", "faults": ["one", "two"] }), 1, "WARNING: one; two"),
+        (
+            200,
+            json!({ "severity": "critical", "incidents": incidents }),
+            2,
+            "CRITICAL: pool a/b@c\\n blocked",
+        ),
+        (200, json!({ "health": "healthy" }), 3, "UNKNOWN: the server reports no severity"),
+        (401, json!({ "error": "Unauthorized" }), 3, "UNKNOWN: Unauthorized"),
+        (503, json!({ "error": "Busy" }), 3, "UNKNOWN: Busy"),
+    ] {
+        let fixture = FakeServerFixture::new(move |_| (status, body.to_string()));
+        let ran = fixture.run("health --check");
+        assert_eq!((ran.code, ran.out, ran.err), (code, format!("PGBALANCER {line}\n"), String::new()));
+        let told: Value = serde_json::from_str(&fixture.run("-j health --check").out).unwrap();
+        assert_eq!(told["state"].as_str(), line.split(':').next());
+    }
+    let home = tempfile::tempdir().unwrap();
+    for port in [crate::harness::ports::free().to_string(), "no port".to_owned()] {
+        let ran =
+            run(command(home.path()).env("BCTL_PORT", &port).args(["-H", "127.0.0.1", "health", "--check"]));
+        assert!(ran.code == 3 && ran.out.starts_with("PGBALANCER UNKNOWN: "), "{port}: {}", ran.out);
+    }
 }

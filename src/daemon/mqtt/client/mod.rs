@@ -5,6 +5,7 @@
 //! so it is created after the fork and only here. No other process waits for this one.
 
 pub mod connection;
+mod incident_list;
 mod limits;
 mod publisher;
 mod suspects;

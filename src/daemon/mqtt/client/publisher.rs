@@ -6,11 +6,12 @@ use std::time::{Duration, Instant, SystemTime};
 use paho_mqtt::DeliveryToken;
 
 use super::connection::{BrokerConnection, BrokerSettings, DeliveryResult};
+use super::incident_list::QueuedList;
 use super::limits::{Limits, Retain};
 use super::suspects::Suspects;
 use crate::mqtt::{
-    Backoff, ClusterInfo, Entry, Outage, Queue, clusters_message, disconnect_message, last_will, messages,
-    missed_message, online_message, snapshot_messages,
+    Backoff, ClusterInfo, Entry, Outage, Queue, clusters_message, disconnect_message, incidents_message,
+    last_will, messages, missed_message, online_message, snapshot_messages,
 };
 use crate::supervisor::SLOW_CHECK;
 use admin::{AccessLevel, Context};
@@ -67,6 +68,8 @@ pub struct Publisher {
     suspects: Suspects,
     /// The nodes for which the broker may have retained messages.
     known_nodes: BTreeSet<NodeId>,
+    /// `None` until this connection has got a list of the open incidents.
+    incident_list: Option<QueuedList>,
     /// Row in shared memory, as last written.
     row: MqttRow,
     /// Messages dropped by earlier MQTT processes.
@@ -89,6 +92,7 @@ impl Publisher {
             limits: Limits::none(BrokerSettings::configured(&config).qos),
             logged_limits: Vec::new(),
             suspects: Suspects::default(),
+            incident_list: None,
             queue: Queue::new(usize::try_from(config.mqtt_queue_size).unwrap_or(usize::MAX)),
             read: row.seen,
             dropped_before: row.dropped,
@@ -109,6 +113,7 @@ impl Publisher {
         let lost = self.lost();
         self.read_events();
         self.connect(now);
+        self.queue_incidents(now);
         self.process_deliveries();
         self.send(now);
         self.log_losses(lost);
@@ -299,6 +304,7 @@ impl Publisher {
 
         // The broker may have lost its retained messages. Those of queued events are older, so the snapshot follows them.
         self.queue.remove_snapshots();
+        self.incident_list = None;
         self.queue_snapshot("connected to the broker");
         self.queue_clusters();
         let online = Entry {
@@ -333,6 +339,20 @@ impl Publisher {
     fn queue_clusters(&mut self) {
         if self.config.has_gateway() {
             self.queue.push(Entry { message: clusters_message(&self.config), event: None, is_last: false });
+        }
+    }
+
+    /// Queues the open incidents if they have changed. Without a connection they can wait, since only the last list matters.
+    fn queue_incidents(&mut self, now: Instant) {
+        if !matches!(self.state, State::Connected(_)) {
+            return;
+        }
+        let incidents = admin::current_problems(&self.segment);
+        let dropped = self.queue.dropped();
+        if self.incident_list.as_ref().is_none_or(|list| list.is_outdated(&incidents, dropped, now)) {
+            let message = incidents_message(&self.config, incidents.clone());
+            self.queue.push(Entry { message, event: None, is_last: false });
+            self.incident_list = Some(QueuedList { incidents, at: now, dropped });
         }
     }
 

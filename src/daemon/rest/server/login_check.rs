@@ -1,4 +1,4 @@
-//! Finds out whether any client could log in, for `/readyz` and the metric `ready`.
+//! Finds out whether any client could log in, for `/readyz`, `bctl health` and the metric `ready`.
 //!
 //! The check uses pgbalancer's own login, never the results of clients: strangers could fake those, and an instance that is
 //! not ready gets no client that could prove a repair. All instances fail together, so a fault counts only if it excludes

@@ -108,7 +108,8 @@ impl RestServer {
         let claims =
             self.login_of(head).map_err(|_| ApiError::bad_request("the request has no token of a login"))?;
         self.logouts.borrow_mut().add(&claims, SystemTime::now());
-        base::log!(Log, "REST user \"{}\" from {}: logout: done", claims.sub.escape_debug(), origin.text);
+        let actor = admin::Actor { interface: "REST", user: claims.sub.clone(), from: origin.text.clone() };
+        base::log!(Log, "{actor}: logout: done");
 
         // A stalled disk must hold one thread at most. The list is copied after the wait, so that the last write has all tokens.
         let turn = self.file_writer.clone().lock_owned().await;

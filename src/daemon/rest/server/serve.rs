@@ -211,7 +211,7 @@ impl RestServer {
 
     /// Starts the check of logins if the report shows its result. The metrics never wait for a server.
     async fn check_logins(&self, found: &MatchedEndpoint) {
-        let is_probe = found.endpoint.path == "/readyz"
+        let is_probe = matches!(found.endpoint.path, "/readyz" | "/api/v1/health/stats")
             && admin::readiness(&admin_context(&self.context.borrow(), AccessLevel::Viewer)).is_ok();
         if is_probe || matches!(found.endpoint.access, AccessLevel::Metrics) {
             self.login_check.borrow_mut().refresh(&self.context.borrow());

@@ -41,6 +41,11 @@ impl Client {
         self.ending.get_or_insert(Box::new(ending));
     }
 
+    /// Tells the operator more about a refused login than the error for the client does.
+    pub(crate) fn explain_refusal(&mut self, reason: LoginRefusal) {
+        self.refusal = Some(reason);
+    }
+
     /// Lets the session handle its buffered messages although its socket is closed. Their responses are discarded.
     pub(crate) fn finish_input_without_socket(&mut self) {
         self.conn = ConnId::NONE;
@@ -116,7 +121,7 @@ impl Ctx<'_> {
         let [backend::ERROR_RESPONSE, _, _, _, _, body @ ..] = bytes.as_slice() else { return };
         let code = backend::error(body).unwrap_or_default().code;
         let key = self.client.key();
-        let reason = LoginRefusal::of(code);
+        let reason = self.client.refusal.unwrap_or_else(|| LoginRefusal::of(code));
         // A port scan is no login, and a shutdown is no refusal. A limit may apply before the user is known.
         if (key.user.is_empty() && reason != LoginRefusal::Limit)
             || code == sqlstate::ADMIN_SHUTDOWN.as_bytes()

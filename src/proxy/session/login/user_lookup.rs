@@ -21,8 +21,10 @@ use auth::client_login::AuthMethod;
 use auth::pgclient::auth_query::{LookupError, LookupFailure};
 use auth::pgclient::user_record::{LookupKind, Source, Subject, UserRecord};
 use auth::pool_passwd::Secret;
+use base::log::{Level, Line};
 use base::types::NodeId;
 use base::wire::sqlstate;
+use state::shm::LoginRefusal;
 use state::view::ClusterView;
 
 /// Time for which an authenticated client of the console waits for a silent server.
@@ -152,12 +154,29 @@ pub(super) fn subject(ctx: &Ctx<'_>, kind: LookupKind) -> Option<Subject> {
     Some(Subject { database: database.map(str::to_owned), auth_user, ..Subject::new(kind, &key.user) })
 }
 
+/// Returns the reason for the operator if a failure lies in the setup of the lookups.
+fn refusal_of(kind: LookupKind, cause: LookupFailure) -> Option<LoginRefusal> {
+    match (cause, kind) {
+        (LookupFailure::Password, LookupKind::Password) => Some(LoginRefusal::AuthUserPassword),
+        (LookupFailure::Password, LookupKind::Role) => Some(LoginRefusal::CheckUserPassword),
+        (LookupFailure::Login | LookupFailure::Query, _) => Some(LoginRefusal::Lookup),
+        (LookupFailure::Unavailable | LookupFailure::TooManyConnections | LookupFailure::NoDatabase, _) => {
+            None
+        }
+    }
+}
+
 /// Logs a failed lookup, and makes room on a full server.
 fn report_failure(ctx: &mut Ctx<'_>, lookup: &UserLookup, error: &LookupError) {
     let Subject { kind, user, database, .. } = &lookup.subject;
     let place = database.as_ref().map(|name| format!(", database \"{name}\"")).unwrap_or_default();
     let query = if *kind == LookupKind::Password { "auth_query" } else { "query of pg_roles" };
-    base::log!(Log, "{query} for user \"{user}\": {error} (backend {}{place})", lookup.source.node);
+    let text = format!("{query} for user \"{user}\": {error} (backend {}{place})", lookup.source.node);
+    let line = Line::new(Level::Log, text);
+    match refusal_of(*kind, error.cause).and_then(LoginRefusal::hint) {
+        Some(hint) if error.cause == LookupFailure::Password => line.hint(hint).emit(),
+        _ => line.emit(),
+    }
     if error.cause == LookupFailure::TooManyConnections {
         ctx.pool.note_failed_login(lookup.source.node, 0, ctx.shared.now);
         let filter = Limit::Server.idle_filter(lookup.source.node, ctx.client.key());
@@ -232,6 +251,9 @@ impl Login {
         let can_wait = (cause.is_transient() && self.can_wait_for_first_node(ctx))
             || (cause == LookupFailure::TooManyConnections && self.can_wait_for_room(ctx));
         if !can_wait {
+            if let Some(reason) = refusal_of(kind, cause) {
+                ctx.client.explain_refusal(reason);
+            }
             let text =
                 format!("could not look up user \"{}\": {}", ctx.client.key().user, cause.describe(kind));
             ctx.fatal_with(cause.sqlstate(), &text, None, Some("see the log of pgbalancer for details"));
