@@ -50,6 +50,8 @@ report! {
         failover_refusal: Option<FailoverRefusal> => bctl_nested(10, FailoverRefusal::bctl_fields()),
         /// True while writes wait for the promotion of a standby by pgbalancer or its script.
         failover_in_progress: bool,
+        /// True while new transactions wait for a switchover, a promotion, or the graceful detach of a node that gets writes.
+        planned_change_in_progress: bool,
         /// Why writes wait for a lease, or for the end of the leases; null unless they do.
         lease_wait: Option<String> => bctl(15, "Writes Wait").optional(),
         /// Why the server is not checked; null unless it may sleep now.
@@ -131,6 +133,7 @@ pub fn overview(context: &Context<'_>) -> Overview {
             .then_some("The server gets no connections and no checks until the next client"),
         failover_in_progress: segment.pause.hold().0 == QueryHold::Writes
             && (config.failover_by_sql || !config.failover_command.is_empty()),
+        planned_change_in_progress: segment.pause.hold().0 == QueryHold::Transactions,
     }
 }
 
@@ -311,6 +314,9 @@ mod tests {
         assert_eq!(why(), "");
         segment.pause.set_hold(QueryHold::Writes);
         assert!(why().starts_with("there is no primary"));
+        assert!(!overview(&now).planned_change_in_progress);
+        segment.pause.set_hold(QueryHold::Transactions);
+        assert!(overview(&now).planned_change_in_progress);
         segment.pause.set_hold(QueryHold::Nothing);
         for node in 0..2 {
             segment.nodes.set_status(node, NodeStatus::Down, "", NOW);
