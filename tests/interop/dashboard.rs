@@ -5,12 +5,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use crate::cases::rest_access::{SCRAM, with_tokens};
-use crate::harness::balancer::Conf;
+use crate::harness::balancer::{Conf, Program};
+use crate::harness::certs::Authority;
+use crate::harness::members::{leader, members};
+use crate::harness::process::{self, quoted};
 use crate::harness::rest::{get, request};
 use crate::harness::seeds::short_or_full;
 use crate::harness::terminal_start::TerminalStart;
 use crate::harness::tools::{self, run, target_dir};
-use crate::harness::{Balancer, Client, Cluster, pcp, wait};
+use crate::harness::{Balancer, Client, Cluster, pcp, shared, wait};
 
 /// Statements of the load behind the figures in the screenshots.
 const LOAD: &str = "\\set item random(1, 100)
@@ -93,15 +96,19 @@ fn screenshots() -> PathBuf {
 }
 
 /// Runs a list of tests in the browser, and makes the changes that they ask for.
-fn browse(cluster: &Cluster, port: u16, scenario: &str, mut change: impl FnMut(&str)) {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/dashboard.js");
+fn browse(cluster: &Cluster, port: u16, scenario: &str, change: impl FnMut(&str)) {
+    browse_at(cluster, &format!("http://localhost:{port}/"), scenario, change);
+}
+
+fn browse_at(cluster: &Cluster, url: &str, scenario: &str, mut change: impl FnMut(&str)) {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/dashboard/main.js");
     let names: Vec<_> = cluster.nodes.iter().map(|node| format!("{}:{}", node.host, node.port)).collect();
     let mut command = Command::new("node");
     command
         .arg(script)
         .args(scenario.split(' '))
         .env("NODE_PATH", web().join("node_modules"))
-        .env("DASHBOARD_URL", format!("http://localhost:{port}/"))
+        .env("DASHBOARD_URL", url)
         .env("NODE_NAMES", names.join(" "))
         .env("SCREENSHOTS", screenshots());
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -129,6 +136,11 @@ fn link_opens_pages_that_fit_a_single_server() {
     browse(&cluster, started.rest_port, &format!("start {link}"), |_| {});
 }
 
+/// Returns the file of a viewer and an operator.
+fn users() -> String {
+    format!("ann:viewer:{SCRAM}\nbob:operator:{SCRAM}\n")
+}
+
 fn start_shop(adapt: fn(Conf) -> Conf) -> (Cluster, Balancer) {
     let cluster = Cluster::private();
     crate::harness::hardened::allow_rewind(&cluster);
@@ -143,8 +155,7 @@ fn start_shop(adapt: fn(Conf) -> Conf) -> (Cluster, Balancer) {
         .set("rest_api_auth_file", "'users'")
         .set("statement_level_load_balance", "on")
         .set("health_check_period", "1");
-    let users = format!("ann:viewer:{SCRAM}\nbob:operator:{SCRAM}\n");
-    let balancer = Balancer::start_with(adapt(conf), &[pcp::CONF, ("users", &users)]);
+    let balancer = Balancer::start_with(adapt(conf), &[pcp::CONF, ("users", &users())]);
     for secret in ["users", "pcp.conf", "pgbalancer.conf"] {
         run(Command::new("chmod").arg("600").arg(balancer.conf_path().with_file_name(secret))).succeeded();
     }
@@ -152,14 +163,30 @@ fn start_shop(adapt: fn(Conf) -> Conf) -> (Cluster, Balancer) {
     (cluster, balancer)
 }
 
+/// Returns a session whose user, database, application and table have the longest names that PostgreSQL allows.
+/// Its database also has a table that is named like a node.
+fn connect_with_odd_names(cluster: &Cluster, balancer: &Balancer) -> Client {
+    let name = "w".repeat(63);
+    cluster.on_primary("postgres", &format!("CREATE ROLE {name} LOGIN SUPERUSER"));
+    cluster.prepare("postgres", &format!("CREATE DATABASE {name}"));
+    cluster.prepare(&name, &format!("CREATE UNLOGGED TABLE {name} (); CREATE UNLOGGED TABLE \"node 1\" ()"));
+    let target = balancer.target(&name).with_user(&name);
+    let mut client = Client::try_connect(&target, &[("application_name", &name)]).unwrap();
+    assert_eq!(client.query(&format!("SELECT {name} FROM {name} WHERE 0")).error_code(), "42804");
+    client.run(&["BEGIN", &format!("SELECT * FROM {name}")]);
+    client
+}
+
 #[test]
 fn dashboard_answers_questions_and_changes_the_cluster() {
-    let (cluster, mut balancer) = start_shop(|conf| conf);
+    let (cluster, mut balancer) = start_shop(|conf| conf.set("default_pool_size", "10"));
     let _load = start_load(&balancer, LOAD, short_or_full("-c 4 -R 15", "-c 4 -R 100"));
-    let [mut first, mut second] = [(); 2].map(|()| Client::connect(&balancer.target("shop")));
-    first.query("BEGIN").succeeded();
-    first.query("UPDATE stock SET count = 0 WHERE item = 17").succeeded();
-    second.simple("UPDATE stock SET count = count - 1 WHERE item = 17").send();
+    let [mut holder, mut waiters @ ..] = [(); 5].map(|()| Client::connect(&balancer.target("shop")));
+    holder.run(&["BEGIN", "UPDATE stock SET count = 0 WHERE item = 17"]);
+    for waiter in &mut waiters {
+        waiter.simple("UPDATE stock SET count = count - 1 WHERE item = 17").send();
+    }
+    let mut sessions = Vec::new();
 
     browse(&cluster, balancer.rest_port(), "operation", |change| match change {
         "pause the replay" => drop(cluster.on_node(1, "postgres", "SELECT pg_wal_replay_pause()")),
@@ -167,14 +194,18 @@ fn dashboard_answers_questions_and_changes_the_cluster() {
         "change the configuration" => {
             balancer.rewrite(|conf| conf.set("log_connections", "on").set("max_pool", "7"));
         }
+        "use odd names" => sessions.push(connect_with_odd_names(&cluster, &balancer)),
         "kill node 2" => cluster.nodes[2].kill(),
         "promote node 1" => cluster.nodes[1].promote(),
         "freeze the servers" => cluster.nodes[..2].iter().for_each(|node| node.freeze()),
         "resume the servers" => cluster.nodes[..2].iter().for_each(|node| node.resume()),
         other => panic!("{other}"),
     });
-    // The dashboard has terminated the session that blocked this one.
-    second.read_until_ready().succeeded();
+    drop(sessions);
+    // The dashboard has terminated the session that blocked these.
+    for waiter in &mut waiters {
+        waiter.read_until_ready().succeeded();
+    }
     wait::until_true("the blocking session to end", || balancer.log_contains("terminate session"));
 }
 
@@ -192,7 +223,7 @@ fn plant_incident(cluster: &Cluster, balancer: &Balancer) -> ([Load; 2], Client)
 
 #[test]
 fn dashboard_names_what_holds_a_full_pool() {
-    let (cluster, balancer) = start_shop(|conf| {
+    let (cluster, mut balancer) = start_shop(|conf| {
         conf.set("default_pool_size", "2").set("num_init_children", "1").set("load_balance_mode", "off")
     });
     let mut waiter = Client::connect(&balancer.target("shop"));
@@ -215,6 +246,7 @@ fn dashboard_names_what_holds_a_full_pool() {
                 ));
             }
             "end the flood" => return floods.clear(),
+            "stop pgbalancer" => return balancer.stop(),
             "let node 2 follow node 1" => {
                 // pgbalancer knows node 1 under another address.
                 let source = format!(
@@ -255,7 +287,8 @@ mod long {
 
     #[test]
     fn dashboard_shows_findings_own_errors_and_failovers() {
-        let (cluster, mut balancer) = start_shop(|conf| conf.set("failover_by_sql", "on"));
+        let (cluster, mut balancer) =
+            start_shop(|conf| conf.set("failover_by_sql", "on").set("drain_timeout", "120"));
         let mut client = Client::connect(&balancer.target("shop"));
         client.query("SELECT max(item) FROM stock").succeeded();
         browse(&cluster, balancer.rest_port(), "changes", |change| match change {
@@ -263,11 +296,50 @@ mod long {
             "run the statement" => {
                 assert_eq!(client.query("SELECT max(item) FROM stock").error_code(), "57B01")
             }
+            "open a transaction" => client.run(&["BEGIN", "DELETE FROM stock WHERE item = 1"]),
+            "commit" => client.run(&["COMMIT"]),
             "kill node 1" => {
                 cluster.wait_streaming(1, 2);
                 crate::hosts::failover::wait_statuses(&balancer, ["up", "up", "up"]);
                 cluster.nodes[1].kill();
             }
+            other => panic!("{other}"),
+        });
+    }
+
+    #[test]
+    fn dashboard_shows_the_members_of_the_watchdog() {
+        let conf = Conf::of(shared()).set("rest_api_enabled", "on").set("wd_lifecheck_method", "external");
+        let mut all = members(&conf, 3, &[]);
+        all.iter_mut().for_each(Balancer::start_prepared);
+        let mut own = all.remove(leader(&all));
+        browse(shared(), own.rest_port(), "members", |change| match change {
+            "stop another member" => all.pop().unwrap().stop(),
+            "stop pgbalancer" => own.stop(),
+            other => panic!("{other}"),
+        });
+    }
+
+    #[test]
+    fn dashboard_shows_several_clusters_over_tls() {
+        let authority = Authority::new();
+        let pair = authority.sign("server", "localhost", "DNS:localhost");
+        let main = with_tokens(Conf::of(shared()))
+            .with_row(0, "shop", "")
+            .with_row(1, "invoices", "billing")
+            .set("rest_api_enabled", "on")
+            .set("rest_api_auth_file", "'users'")
+            .set("rest_api_ssl", "on")
+            .set("ssl_cert", &quoted(&pair.cert))
+            .set("ssl_key", &quoted(&pair.key));
+        let mut balancer = Balancer::prepare(Program::under_test(), main);
+        process::write(&balancer.dir.path().join("users"), users());
+        balancer.write_cluster("billing", &Conf::of(shared()).without_node(2));
+        balancer.start_prepared();
+        balancer.wait_log("[billing] pgbalancer successfully started");
+        let url = format!("https://localhost:{}/", balancer.rest_port());
+        browse_at(shared(), &url, "clusters", |change| match change {
+            "stop pgbalancer" => balancer.stop(),
             other => panic!("{other}"),
         });
     }

@@ -1,7 +1,7 @@
 // What to change so that a standby can serve a read, or clients can share a connection. doc/read-routing.md and doc/pooling.md have all details.
 import type { Cause, Statement } from './api'
 import { plural } from './format'
-import { allNodes, hasSeveralNodes, withNames } from './names'
+import { allNodes, hasSeveralNodes, sentenceOf } from './names'
 import { REMEDIES } from './responses'
 import { isInUse } from './state'
 
@@ -29,7 +29,7 @@ export interface Advice {
 /** Returns what to change about a routing rule, if that helps with the nodes as they are now. */
 export function routeRemedy(rule: string): string {
   const others = allNodes().filter((node) => !['primary', 'main'].includes(node.role))
-  const unused = others.filter((node) => !isInUse(node)).map((node) => node.name)
+  const unused = others.filter((node) => !isInUse(node) && node.state !== 'unknown').map((node) => node.name)
   // The counts are totals since the start, so the nodes may be back already.
   if (rule === 'only_node') return hasSeveralNodes() && unused.length > 0 ? `Bring ${unused.join(', ')} back into use.` : ''
   if (unused.length === others.length) return ''
@@ -39,7 +39,7 @@ export function routeRemedy(rule: string): string {
 }
 
 export function causeText({ name, text }: Pick<Cause, 'name' | 'text'>): string {
-  return BALANCED.includes(name) ? 'any server can run this read' : withNames(text)
+  return BALANCED.includes(name) ? 'any server can run this read' : sentenceOf(name, text)
 }
 
 /** Adds up equal causes. The most frequent one comes first. */

@@ -45,12 +45,12 @@ export const CLUSTER = new URLSearchParams(location.search).get('cluster')
 const TOKEN = 'pgbalancer-token'
 
 /** Time limit for reports in milliseconds. Actions have none: a switchover may take minutes. */
-const REPORT_TIMEOUT = 10_000
+export const REPORT_TIMEOUT = 10_000
 
-/** Called when the server wants a login. */
-let onUnauthorized = () => {}
+/** Called when the server wants a login. `reason` says why it has refused the token, and is empty if there was none. */
+let onUnauthorized: (reason: string) => void = () => {}
 
-export function setUnauthorizedHandler(handler: () => void) {
+export function setUnauthorizedHandler(handler: typeof onUnauthorized) {
   onUnauthorized = handler
 }
 
@@ -79,11 +79,21 @@ async function send(path: string, init: RequestInit): Promise<unknown> {
   const body = await response.json().catch(() => undefined)
   if (response.ok && body === undefined) throw new RequestError(0, 'the answer of pgbalancer is incomplete')
   if (response.ok) return body
+  const message: string = body?.message ?? `the server answered with status ${response.status}`
   if (response.status === 401 && !isLogin) {
-    setToken(null)
-    onUnauthorized()
+    // Several requests fail with the same token, and the user may have logged in or out meanwhile.
+    const isCurrent = sessionStorage.getItem(TOKEN) === token
+    if (isCurrent && token !== null) {
+      setToken(null)
+      // The rest of the message is advice for scripts.
+      onUnauthorized(message.replace(/; POST .*/, ''))
+    } else if (isCurrent && path !== 'auth/identity') {
+      onUnauthorized('')
+    }
+    // A report may be open to the new login, or to this host without any.
+    if (init.method === undefined && sessionStorage.getItem(TOKEN) !== token) return send(path, init)
   }
-  throw new RequestError(response.status, body?.message ?? `the server answered with status ${response.status}`)
+  throw new RequestError(response.status, message)
 }
 
 export function get<P extends keyof Responses>(path: P, query = ''): Promise<Responses[P]> {

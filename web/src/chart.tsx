@@ -4,6 +4,7 @@ import uPlot from 'uplot'
 import type { Event } from './api'
 import { failuresOf } from './events'
 import { clock, duration, spanOf } from './format'
+import { isEssential, useOutages } from './live'
 import { useTheme } from './theme'
 
 /** Colours of the nodes, by number. They differ in brightness, too. */
@@ -18,6 +19,7 @@ const CURSOR = 'time'
 /** Labels of the time axis. A small chart has room only for its ends. */
 const CLOCK_TIMES: uPlot.Axis = { space: 75, values: (_, times, __, ___, step) => times.map((time) => clock(time).slice(0, step < 60 ? 8 : 5)) }
 const ENDS: uPlot.Axis = { gap: 10, splits: (_, __, min, max) => [min, max], values: (_, [min = 0, max = 0]) => [`${duration(max - min)} ago`, 'now'] }
+const PAST_ENDS: uPlot.Axis = { ...ENDS, values: (_, times) => times.map((time) => clock(time).slice(0, 5)) }
 
 /** Returns the ends of the time axis, at least 10 s apart. uPlot itself would stretch a single sample over 1000 days. */
 function timeRange(chart: uPlot): uPlot.Range.MinMax {
@@ -58,6 +60,7 @@ export function Chart({ title, times, lines, format, isSmall, events = [], onSel
   const height = isSmall ? 110 : 170
   const frame = useRef<HTMLDivElement>(null)
   const plot = useRef<uPlot | undefined>(undefined)
+  const isOutdated = useOutages().some((outage) => isEssential(outage) || outage.report.endsWith('history'))
   const latest = useRef({ events, onSelect })
   latest.current = { events, onSelect }
   const [index, setIndex] = useState<number | null>(null)
@@ -85,7 +88,7 @@ export function Chart({ title, times, lines, format, isSmall, events = [], onSel
           y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] },
         },
         axes: [
-          { ...axis, size: 32, ...(isSmall ? ENDS : CLOCK_TIMES) },
+          { ...axis, size: 32, ...(!isSmall ? CLOCK_TIMES : isOutdated ? PAST_ENDS : ENDS) },
           { ...axis, size: 62, space: 24, values: (_, numbers) => numbers.map(format) },
         ],
         series: [{}, ...ids.map((id) => ({ stroke: color(id), width: 1.75, points: { show: false, size: 5, fill: color(id), filter: isolatedPoints } }))],
@@ -109,10 +112,11 @@ export function Chart({ title, times, lines, format, isSmall, events = [], onSel
       observer.disconnect()
       chart.destroy()
     }
-  }, [theme, ids.join()])
+  }, [theme, ids.join(), isOutdated])
   useEffect(() => plot.current?.setData(data), [times[0], times.at(-1), lines[0]?.values.at(-1), events.length])
 
-  const at = index ?? times.length - 1
+  // The last measurement counts as the present one only while new ones arrive.
+  const at = index ?? (isOutdated ? times.length : times.length - 1)
   const shown = lines.map((one) => ({ ...one, value: one.values[at] ?? null }))
   const text = shown.map(({ label, value }) => `${label} ${value === null ? 'unknown' : format(value)}`).join(', ')
   return (

@@ -10,7 +10,7 @@ export function ClusterList({ page }: { page: string }) {
   const clusters = data?.clusters ?? []
   const first = (clusters.find((it) => it.nodes !== null) ?? clusters[0])?.name
   useEffect(() => {
-    if (CLUSTER === null && first) location.replace(`?cluster=${first}${location.hash}`)
+    if (CLUSTER === null && first) location.replace(`?cluster=${encodeURIComponent(first)}${location.hash}`)
   }, [first])
   if (clusters.length === 0) return null
   const failure = clusters.find((it) => it.name === CLUSTER)?.failure
@@ -18,7 +18,7 @@ export function ClusterList({ page }: { page: string }) {
     <>
       <nav class="clusters" aria-label="Clusters">
         {clusters.map(({ name, state, databases }) => (
-          <a href={`?cluster=${name}#/${page}`} title={`Databases: ${databases.join(', ')}`} aria-current={name === CLUSTER ? 'true' : undefined}>
+          <a href={`?cluster=${encodeURIComponent(name)}#/${page}`} title={`Databases: ${databases.join(', ')}`} aria-current={name === CLUSTER ? 'true' : undefined}>
             <b>{name}</b>
             {error ? <span class="state">unknown</span> : <span class={`state ${TONES[state] ?? 'bad'}`}>{state.replace('_', ' ')}</span>}
           </a>

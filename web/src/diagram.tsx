@@ -1,7 +1,7 @@
 // The cluster as a tree: the primary, and the standbys behind the server that they follow.
 import type { Event, History, Node, Standby } from './api'
 import { duration, lag, number, percent } from './format'
-import { healthOf, isBehind, isInUse, type Load, loadOf, stateOf } from './state'
+import { healthOf, isBehind, isInUse, type Load, loadOf, stateOf, toneOf } from './state'
 
 /** More nodes than this are shown in a smaller form. */
 const MANY_NODES = 5
@@ -47,17 +47,27 @@ export function Diagram({ nodes, standbys, history, events, onSelect }: DiagramP
   )
 }
 
+/** Returns what to write on the line to a standby in place of its delay, and the style of that line. */
+function interruptionOf(node: Node, standby: Standby | undefined): [string, string] | undefined {
+  // A node that pgbalancer does not use or cannot reach may well be streaming.
+  if (node.state === 'detached') return ['detached', 'off']
+  if (!isInUse(node) || node.state === 'no_answer') return ['unknown', toneOf(node.state) === 'bad' ? 'broken' : 'off']
+  if (['diverged', 'not_following'].includes(node.state) || standby?.cause === 'disconnected') return ['not replicating', 'broken']
+  return undefined
+}
+
 /** Line from the server that sends the WAL, with the delay. */
 function Path({ node, standby }: { node: Node; standby: Standby | undefined }) {
-  const isBroken = !isInUse(node) || ['no_answer', 'diverged', 'not_following'].includes(node.state) || standby?.cause === 'disconnected'
+  const interruption = interruptionOf(node, standby)
+  if (interruption) return <span class={`path ${interruption[1]}`}>{interruption[0]}</span>
   const delay = lag(node)
   const isCurrent = !isBehind(node, standby) && (node.replication_lag_bytes ?? 0) < SMALL_DELAY && (node.replication_lag_seconds ?? 0) < 1
-  const text = isBroken ? 'not replicating' : delay === undefined ? 'delay unknown' : isCurrent ? 'up to date' : `${delay} behind`
-  const isGuess = !isBroken && standby?.upstream == null
+  const text = delay === undefined ? 'delay unknown' : isCurrent ? 'up to date' : `${delay} behind`
+  const isGuess = standby?.upstream == null
   // The line shows the replication, which can be healthy although the node answers slowly.
   const [tone] = stateOf({ ...node, isSlow: false }, standby)
   return (
-    <span class={`path ${isBroken ? 'broken' : tone} ${isGuess ? 'guess' : ''}`}>
+    <span class={`path ${tone} ${isGuess ? 'guess' : ''}`}>
       {text} {isGuess && <small>source unknown</small>}
     </span>
   )

@@ -13,7 +13,6 @@ export function ErrorList() {
   return (
     <section aria-labelledby="errors">
       <h2 id="errors">Errors since the start</h2>
-      {error && <p class="banner bad">The errors are unknown: {error}</p>}
       {data && !error && groups.length === 0 && <p class="empty">No client has received an error.</p>}
       {groups.length > 0 && (
         <ul class="card errors">

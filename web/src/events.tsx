@@ -1,7 +1,7 @@
 // List of events, newest first. A change of the primary is one entry with its steps.
 import type { Event } from './api'
 import { duration, isByOperator, reason, sentence, spanOf, statementPageOf, time, titleOf, tone } from './format'
-import { nameOf, withNames } from './names'
+import { nameOf, sentenceOf } from './names'
 
 export interface Entry {
   event: Event
@@ -26,7 +26,7 @@ export function entriesOf(events: Event[]): Entry[] {
 /** Returns colour, sentence and explanation. */
 function describe(entry: Entry): [string, string, string] {
   const { event } = entry
-  if (event.incident) return [event.kind === 'migration' ? 'plain' : 'warn', titleOf(event.incident), withNames(event.reason)]
+  if (event.incident) return [event.kind === 'migration' ? 'plain' : 'warn', titleOf(event.incident), sentenceOf(event.kind, event.reason)]
   if (event.kind !== 'failover_start') return [tone(event), sentence(event), reason(event)]
   const end = endOf(entry)
   const isPlanned = isByOperator(event) || (event.new !== 'none' && entry.steps.some((step) => step.kind === 'promotion'))

@@ -1,6 +1,6 @@
 // Numbers, times and events as text.
 import type { Event, Incident, Node } from './api'
-import { nameOf, withNames } from './names'
+import { nameOf, sentenceOf } from './names'
 
 const CLOCK = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-digit', second: '2-digit', hourCycle: 'h23' })
 const DAY = new Intl.DateTimeFormat(undefined, { weekday: 'short', day: 'numeric', month: 'short' })
@@ -75,11 +75,13 @@ export function reason(event: Event): string {
 }
 
 /** Summary of an incident with a capital letter, unless it begins with the name of a node. */
-export function titleOf({ summary }: Incident): string {
+export function titleOf({ kind, summary }: Incident): string {
   // A fingerprint tells a reader nothing. A link leads to the statement instead.
   const text = summary.replace(/^statement \w+ (.*) (?=\d+ times slower$)/, 'a statement $1 became ')
-  return withNames(text.replace(/^(?!node \d)./, (letter) => letter.toUpperCase()))
+  return sentenceOf(kind, text.replace(/^(?!node \d)./, (letter) => letter.toUpperCase()))
 }
+
+export const causeOf = ({ kind, cause }: Incident) => sentenceOf(kind, cause)
 
 /** Returns the page with the statement of a `slow_statement` incident. */
 export const statementPageOf = ({ subject }: Incident) => `statements?filter=${subject.split(' ')[0]}`
@@ -110,6 +112,8 @@ export function sentence(event: Event): string {
       return `Online recovery of ${nameOf(event.node)}: ${event.new}`
     case 'rewind':
       return `${node} is rebuilt as a standby`
+    case 'command':
+      return event.new === 'failed' ? 'A command has failed' : 'An operator has made a change'
     case 'reload':
       return 'Configuration reloaded'
     case 'pause':

@@ -2,18 +2,23 @@
 import type { GainReport, StandbyUse } from './api'
 import { millis, number, percent, plural } from './format'
 import { usePolled } from './live'
-import { withNames } from './names'
+import { sentenceOf, withNames } from './names'
 import { abridged } from './statements'
 
 export function Gain() {
-  const { data: gain, error } = usePolled('gain', 10)
-  if (!gain) return error ? <p class="hint">The gain is unknown: {error}</p> : null
+  const gain = usePolled('gain', 10).data
+  if (!gain) return null
   return (
     <>
-      <Savings gain={gain} error={error} />
+      <Savings gain={gain} />
       {gain.standbys && <Standbys standbys={gain.standbys} />}
     </>
   )
+}
+
+/** Only an obstacle with an example statement can name a table or function. */
+function explanationOf({ name, fingerprint, explanation }: NonNullable<StandbyUse['obstacle']>): string {
+  return fingerprint === null ? withNames(explanation) : sentenceOf(name, explanation)
 }
 
 /** The standbys' share of the reads, with the largest obstacle and its remedy. */
@@ -21,7 +26,7 @@ function Standbys({ standbys: { summary, obstacle } }: { standbys: StandbyUse })
   return (
     <section class={`card note standbys ${obstacle ? 'notes' : ''}`} aria-label="Use of the standbys">
       <p>
-        <strong>{summary}</strong> {obstacle && withNames(obstacle.explanation)}
+        <strong>{summary}</strong> {obstacle && explanationOf(obstacle)}
         {obstacle && <small>{obstacle.remedy}</small>}
       </p>
       {obstacle?.fingerprint ? <a href={`#/statements?filter=${obstacle.fingerprint}`}>Show a statement</a> : <a href="#/routing">Show the shares</a>}
@@ -29,16 +34,14 @@ function Standbys({ standbys: { summary, obstacle } }: { standbys: StandbyUse })
   )
 }
 
-function Savings({ gain, error }: { gain: GainReport; error?: string }) {
+function Savings({ gain }: { gain: GainReport }) {
   const work = gain.own_work.filter((it) => it.queries + it.logins > 0)
   return (
     <details class="card gain">
       <summary>
         <strong>{gain.summary}</strong>
         <small>
-          {error
-            ? `Outdated: ${error}`
-            : `${plural(gain.server_logins, 'login')} instead of ${number(gain.client_logins)} · up to ${plural(gain.peak_connections, 'connection')} per server for ${plural(gain.peak_clients, 'client')}`}
+          {plural(gain.server_logins, 'login')} instead of {number(gain.client_logins)} · up to {plural(gain.peak_connections, 'connection')} per server for {plural(gain.peak_clients, 'client')}
         </small>
         {gain.warning && <small>{gain.warning}</small>}
         <span class="more">Details</span>

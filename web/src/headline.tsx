@@ -1,8 +1,9 @@
 // Headline of the first page: the worst current problem, then the others. It is green only if every report has arrived, and none shows a problem.
 import { useState } from 'preact/hooks'
 import type { Findings, History, Lock, Member, Node, Pool, Standby, Status, Watchdog } from './api'
-import { duration, number, plural, statementPageOf, sum, time, titleOf } from './format'
-import type { Polled } from './live'
+import { causeOf, duration, number, plural, statementPageOf, sum, time, titleOf } from './format'
+import { type Polled, useIsLost, useOutages } from './live'
+import { isWorking } from './members'
 import { withNames } from './names'
 import { errorsOf, rateOf } from './overview'
 import { waitingText } from './pools'
@@ -19,12 +20,14 @@ const MAX_CLIENTS = 0.8
 /** Incidents of one kind that the headline names. History has all of them. */
 const MAX_INCIDENTS = 2
 
+/** Kinds of incidents that have their own place in `concernsOf`. All others share one, so that none is left out. */
+const RANKED = ['process_silent', 'not_listening', 'blocked_pool', 'refused_logins', 'lag', 'recovery_conflict', 'node_slow', 'slow_statement']
+
 export const isLongWait = (lock: Lock) => lock.depth > 0 && (lock.duration ?? 0) > LONG_LOCK_WAIT
 
 interface HeadlineProps {
   status: Status
   nodes: Node[]
-  isStale: boolean
   history?: History
   replication: Polled<{ standbys: Standby[] }>
   doctor: Polled<Findings>
@@ -44,17 +47,19 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
   const problems = doctor.data?.count ?? 0
   const group = watchdog.data?.status === 'off' ? undefined : watchdog.data
   const answers = members.data?.members.map((member) => member.sessions !== null) ?? []
-  const lacksMember = group?.nodes.some((one) => !['leader', 'standby'].includes(one.status)) || (answers.includes(true) && answers.includes(false))
+  const lacksMember = group?.nodes.some((one) => !isWorking(one)) || (answers.includes(true) && answers.includes(false))
   const when = (holds: boolean, text: string, page?: string): Concern[] => (holds ? [{ text, page }] : [])
   const incidents = (kind: string, page?: string, shown: string[] = []): Concern[] =>
     status.incidents
       .filter((one) => one.kind === kind && !shown.includes(one.subject))
       .slice(0, MAX_INCIDENTS)
-      .map((one) => ({ text: `${titleOf(one)}.`, about: `${withNames(one.cause)} Since ${time(one.started_at)}.`, page: page ?? statementPageOf(one) }))
+      .map((one) => ({ text: `${titleOf(one)}.`, about: `${causeOf(one)} Since ${time(one.started_at)}.`, page: page ?? statementPageOf(one) }))
   const waiting = when(longest >= LONG_POOL_WAIT, `${waitingText(sum(pools, (pool) => pool.waiting))} for a connection, up to ${duration(longest)}.`, 'pools')
   return [
     incidents('process_silent', 'history'),
     incidents('not_listening', 'history'),
+    when(status.lease_wait !== null, `Writes wait: ${withNames(status.lease_wait ?? '')}.`, 'history'),
+    when(status.planned_change_in_progress, 'New transactions wait for a planned change.', 'sessions'),
     when(status.paused, 'New transactions are paused.'),
     when(group !== undefined && !group.quorum, 'The watchdog has no quorum.', 'history'),
     waiting.length > 0 ? waiting : incidents('blocked_pool', 'pools'),
@@ -66,9 +71,7 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
     incidents('recovery_conflict', 'history'),
     incidents('node_slow', 'routing'),
     incidents('slow_statement'),
-    incidents('state_unsaved', 'history'),
-    incidents('only_instance_off', 'history'),
-    incidents('other_instance', 'history'),
+    ...[...new Set(status.incidents.map((one) => one.kind))].filter((kind) => !RANKED.includes(kind)).map((kind) => incidents(kind, 'history')),
     when(queued > 0, `Rules have queued ${plural(queued, 'statement')}.`, 'statements'),
     when(status.connections > status.max_connections * MAX_CLIENTS, 'Most client slots are in use.', 'sessions'),
     when(lacksMember, 'A watchdog member is missing.', 'history'),
@@ -78,13 +81,21 @@ function concernsOf({ status, history, doctor, watchdog, members }: HeadlineProp
 }
 
 export function Headline(props: HeadlineProps) {
-  const { status, nodes, isStale, history, replication, doctor, watchdog, members, locks, pools, onSelect } = props
+  const { status, nodes, history, replication, doctor, watchdog, members, locks, pools, onSelect } = props
   // Only a phone folds the explanation and the further lines.
   const [isUnfolded, setUnfolded] = useState(false)
+  const outages = useOutages()
+  if (useIsLost()) {
+    return (
+      <section class="summary off">
+        <h1 aria-live="polite">The state of the cluster is unknown.</h1>
+      </section>
+    )
+  }
   const cluster = summary(nodes, replication.data?.standbys ?? [])
   const concerns = concernsOf(props, pools.data?.pools ?? [], locks.data?.locks ?? [], cluster)
   const reports = [replication, doctor, watchdog, members, locks, pools]
-  const isKnown = !isStale && history !== undefined && doctor.data?.count !== null && reports.every((one) => one.data && one.error === undefined)
+  const isKnown = outages.length === 0 && history !== undefined && doctor.data?.count !== null && reports.every((one) => one.data)
   const tone = !cluster.hasPrimary || cluster.failures.length > 0 ? 'bad' : concerns.length > 0 ? 'warn' : isKnown ? 'good' : 'off'
   const all = [...cluster.failures, ...concerns]
   const ordered = cluster.hasPrimary ? [...all, { text: cluster.title }] : [{ text: cluster.title, page: 'history' }, ...all]

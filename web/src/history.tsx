@@ -23,7 +23,7 @@ interface HistoryPageProps {
 export function HistoryPage({ nodes, history: lastHour, events }: HistoryPageProps) {
   const [selected, select] = useState<number>()
   const [range, setRange] = useState(HOUR)
-  const { data: history = lastHour, error } = usePolled('history', range > HOUR ? 30 : 5, `?range=${range}`)
+  const { data: history = lastHour } = usePolled('history', range > HOUR ? 30 : 5, `?range=${range}`)
   const enter = (time?: number) => {
     select(time)
     setRange(Math.max(range, rangeFor(time)))
@@ -64,7 +64,6 @@ export function HistoryPage({ nodes, history: lastHour, events }: HistoryPagePro
         {events?.some((event) => event.incident) && <small>Incidents are shaded. A dashed line is a migration.</small>}
         <RangeChoice range={range} onChange={setRange} />
       </div>
-      {error && <p class="banner bad">The charts are not current: {error}</p>}
       {history !== undefined && history.at.length > 0 ? (
         <div class="charts">
           <Chart title="Statements per second" lines={byNode((node) => node.statements)} format={number} {...charts} />

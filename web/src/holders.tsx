@@ -1,5 +1,5 @@
 // What holds the connections for which clients wait. Statistics count a call only at its end, so this asks the sessions.
-import { ActionButton } from './action'
+import { type Action, ActionButton, Subject } from './action'
 import { type ActionResult, get, type Pool, post, type Session } from './api'
 import { duration, plural } from './format'
 import { usePolled } from './live'
@@ -36,13 +36,13 @@ export function Holders({ pools, mayChange }: { pools: Pool[]; mayChange: boolea
   return (
     <section class="card notes" aria-label="Holders">
       <h2>What holds the connections</h2>
-      {sessions.error && <p class="hint">This is the last known state: {sessions.error}.</p>}
       {groups.slice(0, MAX_GROUPS).map(([key, group]) => {
         const first = group[0] as Session
         const { fingerprint } = first
         const text = (fingerprint && statements.find((one) => one.fingerprint === fingerprint)?.text) || first.statement || fingerprint || ''
         const longest = Math.max(...group.map((session) => session.duration ?? 0))
         const isActive = first.state === 'active'
+        const origin = [`${first.user}@${first.database}`, ...new Set(group.map((session) => session.application))].filter(Boolean).join(' · ')
         return (
           <div class="note" key={key}>
             <div class="statement">
@@ -51,12 +51,12 @@ export function Holders({ pools, mayChange }: { pools: Pool[]; mayChange: boolea
               </strong>
               {longest > 0 && `, up to ${duration(longest)}`}
               <code>{abridged(text)}</code>
-              <small>{[`${first.user}@${first.database}`, ...new Set(group.map((session) => session.application))].filter(Boolean).join(' · ')}</small>
+              <small>{origin}</small>
             </div>
             {mayChange && (
               <div class="actions">
                 {isActive && fingerprint && <LimitButton statement={{ fingerprint, text }} rules={rules.data?.rules ?? []} onDone={rules.refresh} />}
-                <EndButton group={group} isActive={isActive} onDone={sessions.refresh} />
+                <EndButton group={group} subject={<Subject origin={origin} statement={abridged(text)} />} isActive={isActive} onDone={sessions.refresh} />
               </div>
             )}
           </div>
@@ -66,8 +66,15 @@ export function Holders({ pools, mayChange }: { pools: Pool[]; mayChange: boolea
   )
 }
 
+interface EndButtonProps {
+  group: Session[]
+  subject: Action['subject']
+  isActive: boolean
+  onDone: () => void
+}
+
 /** Cancels the statements of a group, or terminates its sessions if they are idle. */
-function EndButton({ group, isActive, onDone }: { group: Session[]; isActive: boolean; onDone: () => void }) {
+function EndButton({ group, subject, isActive, onDone }: EndButtonProps) {
   const verb = isActive ? 'Cancel' : 'Terminate'
   const run = async (): Promise<ActionResult> => {
     // While the dialog was open, sessions may have gone on to other statements.
@@ -78,7 +85,7 @@ function EndButton({ group, isActive, onDone }: { group: Session[]; isActive: bo
     return { status: 'success', message: `Sent to ${plural(members.length, 'session')}` }
   }
   const [title, about] = isActive
-    ? ['Cancel these statements?', 'The clients get an error and stay connected. Their transactions fail.']
-    : ['Terminate these sessions?', 'The clients are disconnected, and their open transactions are rolled back.']
-  return <ActionButton label={`${verb} all`} action={{ title, about, button: `${verb} them`, isDangerous: true, run, onDone }} />
+    ? [`Cancel ${plural(group.length, 'statement')}`, 'The clients get an error and stay connected. Their transactions fail.']
+    : [`Terminate ${plural(group.length, 'session')}`, 'The clients are disconnected, and their open transactions are rolled back.']
+  return <ActionButton label={`${verb} all`} action={{ title, subject, about, button: `${verb} them`, isDangerous: true, run, onDone }} />
 }

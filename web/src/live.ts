@@ -1,31 +1,72 @@
 // Data that is requested again and again while the page is visible.
-import { useEffect, useRef, useState } from 'preact/hooks'
-import { type Event, get, type History, RequestError } from './api'
+//
+// When a request fails, the page keeps the older data. Every such outage is recorded here, so that no page needs its own warning:
+// `notices.tsx` tells the time of the last answer, and `style.css` takes the colours away.
+import { useEffect, useLayoutEffect, useRef, useState } from 'preact/hooks'
+import { type Event, get, type History, REPORT_TIMEOUT } from './api'
 import { isListed } from './format'
 import type { Responses } from './responses'
+import { Store, useStore } from './store'
 
-export interface Polled<T> {
-  data?: T
-  /** Reason why the last request failed. `data` is older then. */
+interface Poll {
+  /** Reason why the last request failed. The data is older then. */
   error?: string
   /** Requests the data at once. */
   refresh: () => void
 }
 
-/** Calls `load` every `seconds`, but never while the page is hidden or the last call is running. */
-function useRepeated(load: () => Promise<void>, seconds: number, key: string): () => void {
+export interface Polled<T> extends Poll {
+  data?: T
+}
+
+/** A report that the page shows, but that is not current. */
+export interface Outage {
+  report: string
+  reason: string
+  /** Time of the last answer in milliseconds; undefined if there was none. */
+  answeredAt?: number
+}
+
+const outages = new Store<Outage[]>([])
+
+export const useOutages = () => useStore(outages)
+
+/** True if nothing on any page can be trusted without this report. */
+export const isEssential = ({ report }: Outage) => ['status', 'nodes'].includes(report)
+
+/** True while the state of pgbalancer is unknown. */
+export const useIsLost = () => useOutages().some(isEssential)
+
+/** Time in milliseconds that the server gets to replace data that has grown old in a hidden tab. */
+const GRACE = 1000
+
+/** Calls `load` every `seconds`, but never while the page is hidden or the last call is running. A new `key` calls it at once. */
+function useRepeated(report: string, load: () => Promise<void>, seconds: number, key = ''): Poll {
+  const [outage, setOutage] = useState<Outage>()
+  const answeredAt = useRef<number | undefined>(undefined)
   const refresh = useRef(() => {})
   useEffect(() => {
     let timer = 0
     let isRunning = false
     let isEnded = false
+    const fail = (reason: string) => setOutage({ report, reason, answeredAt: answeredAt.current })
     const run = async () => {
-      clearTimeout(timer)
       if (isRunning || isEnded || document.hidden) return
+      clearTimeout(timer)
       isRunning = true
-      await load().catch(reportError)
+      const age = Date.now() - (answeredAt.current ?? Infinity)
+      if (age > seconds * 1000 + REPORT_TIMEOUT) timer = window.setTimeout(fail, GRACE, 'pgbalancer does not answer')
+      const failure = await load().catch((error: Error) => error)
+      clearTimeout(timer)
       isRunning = false
-      if (!isEnded) timer = window.setTimeout(run, seconds * 1000)
+      if (isEnded) return
+      if (failure) {
+        fail(failure.message)
+      } else {
+        answeredAt.current = Date.now()
+        setOutage(undefined)
+      }
+      timer = window.setTimeout(run, seconds * 1000)
     }
     refresh.current = run
     document.addEventListener('visibilitychange', run)
@@ -35,29 +76,28 @@ function useRepeated(load: () => Promise<void>, seconds: number, key: string): (
       clearTimeout(timer)
       document.removeEventListener('visibilitychange', run)
     }
-  }, [key, seconds])
-  return () => void refresh.current()
-}
-
-function text(error: unknown): string {
-  return error instanceof RequestError ? error.message : String(error)
+  }, [report, key, seconds])
+  useLayoutEffect(() => {
+    if (outage === undefined) return
+    outages.value = [...outages.value, outage]
+    return () => {
+      outages.value = outages.value.filter((other) => other !== outage)
+    }
+  }, [outage])
+  return { error: outage?.reason, refresh: () => void refresh.current() }
 }
 
 /** Returns the report at `path`, which is requested every `seconds`. */
 export function usePolled<P extends keyof Responses>(path: P, seconds: number, query = ''): Polled<Responses[P]> {
-  const [state, setState] = useState<{ data?: Responses[P]; error?: string }>({})
+  const [data, setData] = useState<Responses[P]>()
   const wanted = useRef(query)
   wanted.current = query
   const load = async () => {
-    try {
-      const data = await get(path, query)
-      // The answer for an earlier query may come last.
-      if (wanted.current === query) setState({ data })
-    } catch (error) {
-      setState((last) => ({ ...last, error: text(error) }))
-    }
+    const answer = await get(path, query)
+    // The answer for an earlier query may come last.
+    if (wanted.current === query) setData(answer)
   }
-  return { ...state, refresh: useRepeated(load, seconds, path + query) }
+  return { data, ...useRepeated(path, load, seconds, query) }
 }
 
 /**
@@ -65,8 +105,7 @@ export function usePolled<P extends keyof Responses>(path: P, seconds: number, q
  * After a new one all are requested again, since it may add earlier ones to a failover.
  * `start`: start time of the server, which may number its events anew.
  */
-export function useEvents(start: number | undefined): { events?: Event[]; error?: string } {
-  const [error, setError] = useState<string>()
+export function useEvents(start: number | undefined): Event[] | undefined {
   const [events, setEvents] = useState<{ start?: number; last: number; rows?: Event[] }>({ last: 0 })
   const latest = useRef(events)
   latest.current = events
@@ -78,28 +117,22 @@ export function useEvents(start: number | undefined): { events?: Event[]; error?
     const all = (await after(0)).toReversed()
     setEvents({ start, last: all[0]?.id ?? 0, rows: all.filter(isListed) })
   }
-  useRepeated(async () => setError(await load().then(() => undefined, text)), 2, `${start}`)
-  return { events: events.rows, error }
+  useRepeated('events', load, 2, `${start}`)
+  return events.rows
 }
 
 /** Returns the measurements of the last hour. Only new ones are requested again. */
-export function useHistory(): Polled<History> {
-  const [error, setError] = useState<string>()
+export function useHistory(): History | undefined {
   const [history, setHistory] = useState<History>()
   const known = useRef<History | undefined>(undefined)
-  const refresh = useRepeated(
-    async () => {
-      const since = known.current?.last ?? 0
-      const next = await get('history', `?since=${since}`).catch((failure) => setError(text(failure)))
-      if (next === undefined) return
-      setError(undefined)
-      known.current = known.current && next.last >= since ? joined(known.current, next) : next
-      setHistory(known.current)
-    },
-    2,
-    'history',
-  )
-  return { data: history, error, refresh }
+  const load = async () => {
+    const since = known.current?.last ?? 0
+    const next = await get('history', `?since=${since}`)
+    known.current = known.current && next.last >= since ? joined(known.current, next) : next
+    setHistory(known.current)
+  }
+  useRepeated('history', load, 2)
+  return history
 }
 
 /** Appends new measurements, and drops those older than an hour. */

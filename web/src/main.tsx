@@ -1,19 +1,20 @@
 // Entry point: login, navigation, and the data that all pages share.
 import { render } from 'preact'
 import { useEffect, useState } from 'preact/hooks'
-import { CLUSTER, get, hasToken, type Identity, post, setToken, setUnauthorizedHandler } from './api'
-import { ActionButton, ActionDialog } from './action'
+import { CLUSTER, get, hasToken, type Identity, post, type RequestError, setToken, setUnauthorizedHandler } from './api'
+import { ActionDialogs } from './action'
 import { ClusterPage } from './cluster'
 import { ClusterList } from './clusters'
 import { HistoryPage } from './history'
-import { useEvents, useHistory, usePolled } from './live'
-import { hasLink, LoginForm, redeemLink } from './login'
+import { useEvents, useHistory, useIsLost, useOutages, usePolled } from './live'
+import { hasLink, LoginDialog, LoginPage, redeemLink } from './login'
 import { setNodes } from './names'
+import { Notices } from './notices'
 import { PoolsPage } from './pools'
 import { RoutingPage } from './routing'
 import { SessionsPage } from './sessions'
 import { SettingsPage } from './settings'
-import { withIncidents } from './state'
+import { asUnknown, withIncidents } from './state'
 import { StatementsPage } from './statements'
 import { ThemeButton } from './theme'
 import 'uplot/dist/uPlot.min.css'
@@ -23,8 +24,8 @@ const PAGES = { cluster: 'Cluster', statements: 'Statements', pools: 'Pools', se
 
 type PageName = keyof typeof PAGES
 
-/** Returns the page in the fragment of the URL, and its parameters. */
-function usePage(): [PageName, URLSearchParams] {
+/** Returns the page in the fragment of the URL, if there is such a page, and its parameters. */
+function usePage(): [PageName | undefined, URLSearchParams] {
   const [hash, setHash] = useState(location.hash)
   useEffect(() => {
     const update = () => setHash(location.hash)
@@ -33,57 +34,93 @@ function usePage(): [PageName, URLSearchParams] {
     addEventListener('hashchange', update)
     return () => removeEventListener('hashchange', update)
   }, [])
-  const [name = '', query] = hash.replace(/^#\/?/, '').split('?')
-  return [name in PAGES ? (name as PageName) : 'cluster', new URLSearchParams(query)]
+  const [path, ...query] = hash.replace(/^#\/?/, '').split('?')
+  const name = path || 'cluster'
+  return [Object.hasOwn(PAGES, name) ? (name as PageName) : undefined, new URLSearchParams(query.join('?'))]
 }
 
 function App() {
+  // Null if nothing may be read without a login.
   const [identity, setIdentity] = useState<Identity | null>()
-  const identify = () => get('auth/identity').then(setIdentity, () => setIdentity(null))
-  const [linkRefusal, setLinkRefusal] = useState('')
+  // Why the user is not logged in.
+  const [reason, setReason] = useState('')
+  const identify = () =>
+    get('auth/identity').then(setIdentity, (failure: RequestError) => {
+      if (failure.status !== 401) setReason(`The dashboard cannot start: ${failure.message}.`)
+      setIdentity(null)
+    })
+  const [isAsking, setAsking] = useState(false)
   const followLink = async () => {
-    setLinkRefusal(await redeemLink())
-    if (hasToken()) void identify()
-    else setIdentity(null)
+    const refusal = await redeemLink()
+    setReason(refusal)
+    setAsking(refusal !== '' && !hasToken())
   }
   useEffect(() => {
-    setUnauthorizedHandler(() => setIdentity(null))
+    setUnauthorizedHandler((refusal) => {
+      if (refusal !== '') setReason(`Your login has ended (${refusal}).`)
+      void identify()
+    })
     // A link that is pasted into an open tab loads no page.
     addEventListener('hashchange', () => hasLink() && location.reload())
-    void (hasLink() ? followLink() : identify())
+    void (hasLink() ? followLink().then(identify) : identify())
   }, [])
-  if (identity === undefined) return null
-  if (identity === null) return <LoginForm linkRefusal={linkRefusal} onLogin={identify} />
+  const endQuestion = () => {
+    setReason('')
+    setAsking(false)
+  }
+  const loggedIn = () => {
+    setReason('')
+    return identify().then(() => setAsking(false))
+  }
   const logOut = async () => {
     await post('auth/logout')
     setToken(null)
+    setReason('')
     void identify()
   }
-  return <Dashboard identity={identity} onLogOut={logOut} onLogIn={() => setIdentity(null)} />
+  if (identity === undefined) return null
+  if (identity === null) return <LoginPage reason={reason} onLogin={loggedIn} />
+  return (
+    <>
+      {/* The key drops the data that the previous user was allowed to see. */}
+      <Dashboard key={identity.user} identity={identity} loginNotice={isAsking || hasToken() ? '' : reason} onLogOut={logOut} onLogIn={() => setAsking(true)} onDismiss={endQuestion} />
+      {isAsking && <LoginDialog reason={reason} onLogin={loggedIn} onClose={endQuestion} />}
+      <ActionDialogs />
+    </>
+  )
 }
 
 interface DashboardProps {
   identity: Identity
+  /** Why the user is not logged in; may be empty. */
+  loginNotice: string
   onLogOut: () => Promise<void>
   onLogIn: () => void
+  onDismiss: () => void
 }
 
-function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
+function Dashboard({ identity, loginNotice, onLogOut, onLogIn, onDismiss }: DashboardProps) {
   const [page, query] = usePage()
   const status = usePolled('status', 2)
   const nodes = usePolled('nodes', 2)
-  const { events, error: eventsError } = useEvents(status.data?.started_at)
-  const { data: history, error: historyError } = useHistory()
+  const events = useEvents(status.data?.started_at)
+  const history = useHistory()
+  const isLost = useIsLost()
+  const isOutdated = useOutages().length > 0
   const [logOutError, setLogOutError] = useState('')
   const logOut = () => onLogOut().then(() => setLogOutError(''), (failure: Error) => setLogOutError(failure.message))
-  const error = status.error ?? nodes.error ?? historyError ?? eventsError
   useEffect(() => {
-    document.title = [PAGES[page], CLUSTER, 'pgbalancer'].filter(Boolean).join(' · ')
+    document.title = [page ? PAGES[page] : 'No such page', CLUSTER, 'pgbalancer'].filter(Boolean).join(' · ')
+    scrollTo(0, 0)
   }, [page])
   // Otherwise the event of a failure could stand below a healthy node until the next request.
   useEffect(nodes.refresh, [events?.[0]?.id])
-  const known = nodes.data?.nodes.map((node) => withIncidents(node, status.data?.incidents ?? [])) ?? []
+  const known = nodes.data?.nodes.map((node) => (isLost ? asUnknown(node) : withIncidents(node, status.data?.incidents ?? []))) ?? []
   setNodes(known)
+  const refresh = () => {
+    status.refresh()
+    nodes.refresh()
+  }
   return (
     <>
       <button type="button" class="skip" onClick={() => document.getElementById('main')?.focus()}>
@@ -115,63 +152,47 @@ function Dashboard({ identity, onLogOut, onLogIn }: DashboardProps) {
           )}
         </div>
       </header>
-      <main id="main" tabIndex={-1}>
-        <ClusterList page={page} />
-        {logOutError !== '' && (
-          <p class="banner bad" role="alert">
-            You are still logged in: {logOutError}.
-          </p>
-        )}
-        {error !== undefined && (
-          <p class="banner bad" role="alert">
-            {error}. The page shows the last known state.
-          </p>
-        )}
-        {status.data?.paused && <PauseBanner mayChange={identity.may_change} onDone={status.refresh} />}
-        {status.data?.sleep && <p class="banner">{status.data.sleep}.</p>}
+      <main id="main" tabIndex={-1} class={isLost ? 'outdated lost' : isOutdated ? 'outdated' : undefined}>
+        <Notices status={isLost ? undefined : status.data} mayChange={identity.may_change} onChange={refresh}>
+          {logOutError !== '' && (
+            <p class="banner bad" role="alert">
+              You are still logged in: {logOutError}.
+            </p>
+          )}
+          {loginNotice !== '' && (
+            <div class="banner warn" role="status">
+              <p>{loginNotice} These pages show only what needs no login.</p>
+              <button type="button" onClick={onDismiss}>
+                Dismiss
+              </button>
+            </div>
+          )}
+        </Notices>
+        <ClusterList page={page ?? ''} />
+        {!isLost && status.data?.sleep && <p class="banner">{status.data.sleep}.</p>}
+        {page === undefined && <UnknownPage />}
         {page === 'cluster' && status.data && nodes.data && (
-          <ClusterPage
-            status={status.data}
-            isStale={error !== undefined}
-            nodes={known}
-            history={history}
-            events={events}
-            mayChange={identity.may_change}
-            onChange={() => {
-              status.refresh()
-              nodes.refresh()
-            }}
-          />
+          <ClusterPage status={status.data} nodes={known} history={history} events={events} mayChange={identity.may_change} onChange={refresh} />
         )}
-        {page === 'statements' && <StatementsPage history={history} query={query} mayChange={identity.may_change} />}
+        {page === 'statements' && <StatementsPage key={query.toString()} history={history} query={query} mayChange={identity.may_change} />}
         {page === 'pools' && <PoolsPage nodes={known} />}
-        {page === 'sessions' && <SessionsPage nodes={known} query={query} mayChange={identity.may_change} />}
+        {page === 'sessions' && <SessionsPage key={query.toString()} nodes={known} query={query} mayChange={identity.may_change} />}
         {page === 'routing' && <RoutingPage nodes={known} history={history} events={events} query={query} />}
         {page === 'history' && <HistoryPage nodes={known} history={history} events={events} query={query} />}
         {page === 'settings' && <SettingsPage status={status.data} mayChange={identity.may_change} />}
       </main>
-      <ActionDialog />
     </>
   )
 }
 
-function PauseBanner({ mayChange, onDone }: { mayChange: boolean; onDone: () => void }) {
+function UnknownPage() {
   return (
-    <div class="banner warn">
-      <p>New transactions are paused: clients wait until an operator resumes them.</p>
-      {mayChange && (
-        <ActionButton
-          label="Resume transactions"
-          action={{
-            title: 'Resume transactions?',
-            about: 'Waiting clients continue at once.',
-            button: 'Resume',
-            run: () => post('control/resume'),
-            onDone,
-          }}
-        />
-      )}
-    </div>
+    <section>
+      <h1>There is no such page</h1>
+      <p>
+        The dashboard has nothing at <code>{location.hash}</code>. <a href="#/cluster">Show the cluster</a>
+      </p>
+    </section>
   )
 }
 

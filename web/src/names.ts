@@ -19,7 +19,18 @@ export function nameOf(id: number | string | null): string {
   return known.find((node) => `${node.id}` === `${id}`)?.name ?? `node ${id}`
 }
 
-/** Replaces the numbers of nodes in a sentence of the server with their names. */
+/**
+ * Replaces the numbers of nodes in a sentence of the server with their names, except within double quotes.
+ * A table or an application may be named "node 1", too. So a sentence that may contain such a name without quotes must not get here.
+ */
 export function withNames(text: string): string {
-  return text.replace(/\bnode (\d+)\b/g, (_, id) => nameOf(id))
+  return text.replace(/"[^"]*"|\bnode (\d+)\b/g, (found, id?: string) => (id === undefined ? found : nameOf(id)))
+}
+
+/** Kinds of incidents and routing rules whose sentences name nodes, and nothing that a user has named. */
+const ABOUT_NODES = ['lag', 'node_slow', 'recovery_conflict', 'second_primary', 'node_unusable', 'delay_over', 'delay_unknown', 'lower_delay']
+
+/** Returns a sentence of an incident or routing rule of this kind, with the names of nodes if that is safe. */
+export function sentenceOf(kind: string, text: string): string {
+  return ABOUT_NODES.includes(kind) ? withNames(text) : text
 }

@@ -1,8 +1,8 @@
 // Everything about a node, with the actions for it.
 import type { ComponentChildren } from 'preact'
-import { useEffect, useRef } from 'preact/hooks'
-import { confirmAction } from './action'
+import { type Action, confirmAction } from './action'
 import { type Node, post, type Standby } from './api'
+import { closeDialog, Dialog } from './dialog'
 import { bytes, lag, number, plural, time } from './format'
 import { hasSeveralNodes, nameOf } from './names'
 import { isInUse, stateOf } from './state'
@@ -16,13 +16,11 @@ interface NodeDialogProps {
 }
 
 export function NodeDialog({ node, standby, mayChange, onClose, onChange }: NodeDialogProps) {
-  const dialog = useRef<HTMLDialogElement>(null)
-  useEffect(() => dialog.current?.showModal(), [])
+  const isKnown = node.state !== 'unknown'
   const [tone, state] = stateOf(node, standby)
   const delay = lag(node)
   return (
-    <dialog ref={dialog} onClose={onClose} aria-labelledby="node-title">
-      <h2 id="node-title">{node.name}</h2>
+    <Dialog title={node.name} onClose={onClose}>
       <dl class="facts">
         <Fact name="Address">
           {node.host}:{node.port}
@@ -35,10 +33,10 @@ export function NodeDialog({ node, standby, mayChange, onClose, onChange }: Node
         <Fact name="State">
           <span class={`state ${tone}`}>{state}</span>
           {node.fault !== '' && <small>{node.fault}</small>}
-          {node.reason !== '' && <small>{node.reason}</small>}
+          {node.reason !== '' && node.reason !== node.state && <small>{node.reason}</small>}
           {node.last_status_change !== null && <small>since {time(node.last_status_change)}</small>}
         </Fact>
-        {node.role === 'standby' && (
+        {node.role === 'standby' && isKnown && (
           <Fact name="Replication">
             {delay === undefined ? 'delay unknown' : `${delay} behind`}
             {standby !== undefined && standby.upstream !== null && `, follows ${nameOf(standby.upstream)}`}
@@ -48,15 +46,15 @@ export function NodeDialog({ node, standby, mayChange, onClose, onChange }: Node
           </Fact>
         )}
         {hasSeveralNodes() && <Fact name="Weight">{number(node.weight)}</Fact>}
-        <Fact name="Connections">{plural(node.connections, 'connection')} open</Fact>
+        <Fact name="Connections">{isKnown ? `${plural(node.connections, 'connection')} open` : 'unknown'}</Fact>
       </dl>
       <div class="buttons">
-        {mayChange && <NodeActions node={node} onChange={onChange} onStart={() => dialog.current?.close()} />}
-        <button type="button" onClick={() => dialog.current?.close()}>
+        {mayChange && isKnown && <NodeActions node={node} onChange={onChange} />}
+        <button type="button" onClick={closeDialog} autofocus>
           Close
         </button>
       </div>
-    </dialog>
+    </Dialog>
   )
 }
 
@@ -75,16 +73,10 @@ const GRACEFULLY = (
   </label>
 )
 
-interface NodeActionsProps {
-  node: Node
-  onStart: () => void
-  onChange: () => void
-}
-
-function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
+function NodeActions({ node, onChange }: { node: Node; onChange: () => void }) {
   const path = `nodes/${node.id}`
-  const act = (action: Omit<Parameters<typeof confirmAction>[0], 'onDone'>) => () => {
-    onStart()
+  const act = (action: Omit<Action, 'onDone'>) => (event: Event) => {
+    closeDialog(event)
     confirmAction({ ...action, onDone: onChange })
   }
   const isGraceful = (fields: FormData) => ({ gracefully: fields.has('gracefully') })
@@ -94,7 +86,7 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
         <button
           type="button"
           onClick={act({
-            title: `Attach ${node.name}?`,
+            title: `Attach ${node.name}`,
             about: 'The node gets statements again. Its server must be running.',
             button: 'Attach',
             run: () => post(`${path}/attach`),
@@ -106,7 +98,7 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
           <button
             type="button"
             onClick={act({
-              title: `Recover ${node.name}?`,
+              title: `Recover ${node.name}`,
               about: 'Online recovery replaces the data of the node with a copy of the primary, and attaches it afterwards.',
               button: 'Recover',
               isDangerous: true,
@@ -124,7 +116,7 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
       <button
         type="button"
         onClick={act({
-          title: `Detach ${node.name}?`,
+          title: `Detach ${node.name}`,
           about: !hasSeveralNodes()
             ? 'This is the only server: no statement can run until it is attached again.'
             : node.role === 'primary'
@@ -142,7 +134,7 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
         <button
           type="button"
           onClick={act({
-            title: `Switch over to ${node.name}?`,
+            title: `Switch over to ${node.name}`,
             about: 'The node becomes the primary, and the current primary a standby. New transactions wait meanwhile.',
             button: 'Switch over',
             isDangerous: true,
@@ -157,7 +149,7 @@ function NodeActions({ node, onStart, onChange }: NodeActionsProps) {
         <button
           type="button"
           onClick={act({
-            title: `Weight of ${node.name}`,
+            title: `Change the weight of ${node.name}`,
             about: 'Share of the reads relative to the other nodes, until the next start or a reload that changes it.',
             button: 'Set weight',
             fields: (

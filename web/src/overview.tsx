@@ -82,14 +82,14 @@ export function Problems({ findings }: { findings?: Findings }) {
 const verdictOf = (results: (boolean | null)[]) => (results.includes(false) ? 'not ready' : results.includes(null) ? 'not verified' : 'ready')
 
 /** Shows in one line whether the cluster is ready for a failure, and unfolded what happens for each server. */
-export function Rehearsal({ findings }: { findings?: Findings }) {
+export function Rehearsal({ findings, isCurrent }: { findings?: Findings; isCurrent: boolean }) {
   if (!findings?.rehearsal.length) return null
-  const verdict = verdictOf(findings.rehearsal.map((one) => one.is_ready))
+  const verdict = isCurrent ? verdictOf(findings.rehearsal.map((one) => one.is_ready)) : 'unknown'
   return (
     <section aria-label="Rehearsal">
       <details class="card folded">
         <summary>
-          If a server fails now <span class={`state ${{ ready: 'good', 'not ready': 'warn', 'not verified': 'off' }[verdict]}`}>{verdict}</span>
+          If a server fails now <span class={`state ${{ ready: 'good', 'not ready': 'warn', 'not verified': 'off', unknown: 'off' }[verdict]}`}>{verdict}</span>
         </summary>
         {findings.rehearsal.map(({ node, is_ready, effects, unknown }) => (
           <p>

@@ -1,7 +1,7 @@
 // Shows on which server the data is cached, and how well the caches work.
 import { bytes, percent } from './format'
 import { usePolled } from './live'
-import { nameOf } from './names'
+import { nameOf, withNames } from './names'
 
 const known = (value: number | null, format: (value: number) => string) => (value === null ? 'unknown' : format(value))
 
@@ -54,7 +54,7 @@ export function Placement() {
                 <td>{group.tables}</td>
                 <td>{known(group.bytes, bytes)}</td>
                 <td>{percent(group.share)}</td>
-                <td>{group.home}</td>
+                <td>{withNames(group.home)}</td>
               </tr>
             ))}
           </tbody>

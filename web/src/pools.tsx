@@ -12,14 +12,14 @@ export function waitingText(count: number): string {
 
 export function PoolsPage({ nodes }: { nodes: Node[] }) {
   const { data, error } = usePolled('pools/usage', 2)
-  if (data === undefined) return <p class="empty">{error ?? 'Loading …'}</p>
+  if (data === undefined) return <p class="empty">{error ? 'There is no data yet.' : 'Loading …'}</p>
   const pools = data.pools.toSorted((one, other) => other.waiting - one.waiting || other.clients - one.clients)
   const waiting = sum(pools, (pool) => pool.waiting)
   return (
     <>
-      <h1>{waiting === 0 ? 'No client waits' : waitingText(waiting)} for a connection</h1>
+      <h1>{error ? 'It is unknown whether clients wait' : waiting === 0 ? 'No client waits' : waitingText(waiting)} for a connection</h1>
       {pools.map((pool) => (
-        <PoolCard key={`${pool.user}@${pool.database}`} pool={pool} nodes={nodes} />
+        <PoolCard key={JSON.stringify([pool.user, pool.database])} pool={pool} nodes={nodes} />
       ))}
       <p class="hint">A pool serves one user and database. A pinned session keeps its connection between transactions.</p>
     </>

@@ -30,6 +30,7 @@ export interface Responses {
     mqtt_enabled: boolean
     nodes: number
     paused: boolean
+    planned_change_in_progress: boolean
     primary: number | null
     primary_name: string | null
     processes: number

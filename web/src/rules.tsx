@@ -1,7 +1,7 @@
 // Rules for statements: the form that creates one, and the list.
 import type { JSX } from 'preact'
 import { useState } from 'preact/hooks'
-import { ActionButton } from './action'
+import { ActionButton, Subject } from './action'
 import { type ActionResult, post, type Rule, type Statement } from './api'
 import { number, time } from './format'
 import { allNodes, hasSeveralNodes, withNames } from './names'
@@ -68,12 +68,11 @@ const EFFECTS: Effect[] = [
   { label: 'Reject it with an error', body: () => ({ reject: true }) },
 ]
 
-function RuleFields({ text }: { text: string }) {
+function RuleFields() {
   const [chosen, choose] = useState(0)
   const { amount, Fields } = EFFECTS[chosen] ?? {}
   return (
     <>
-      <code class="quote">{text}</code>
       <div role="radiogroup" aria-label="Effect">
         {EFFECTS.map(({ label, needsStandbys }, at) => (hasSeveralNodes() || !needsStandbys) && (
           <label class="check">
@@ -117,8 +116,8 @@ export function LimitButton({ statement, rules, onDone }: { statement: Pick<Stat
       expires_in_seconds: Number(fields.get('seconds')) || undefined,
     })
   const about = `The rule applies to all users and databases, whatever the values are.${old ? ` It replaces the rule "${old.actions}".` : ''}`
-  const fields = <RuleFields text={statement.text} />
-  return <ActionButton label="Limit" action={{ title: 'Limit this statement', about, button: 'Apply rule', fields, run, onDone }} />
+  const subject = <Subject statement={statement.text || statement.fingerprint} />
+  return <ActionButton label="Limit" action={{ title: 'Limit this statement', subject, about, button: 'Apply rule', fields: <RuleFields />, run, onDone }} />
 }
 
 export function RuleBadge({ rule }: { rule: Rule }) {
@@ -135,13 +134,14 @@ interface RuleListProps {
 
 export function RuleList({ rules, statements, mayChange, onDone }: RuleListProps) {
   if (rules.length === 0) return null
+  const textOf = (rule: Rule) => (rule.fingerprint && statements.find((one) => one.fingerprint === rule.fingerprint)?.text) || rule.name
   return (
     <section class="card notes" aria-label="Rules">
       <h2>Rules</h2>
       {rules.map((rule) => (
         <div class="note" key={rule.name}>
           <div class="statement">
-            <code>{(rule.fingerprint && statements.find((one) => one.fingerprint === rule.fingerprint)?.text) || rule.name}</code>
+            <code>{textOf(rule)}</code>
             <small>
               <RuleBadge rule={rule} /> {number(rule.matched)} matched · {rule.running} running · {rule.waiting} waiting ·{' '}
               {[rule.expires_at && `ends ${time(rule.expires_at)}`, rule.conditions, rule.reason].filter(Boolean).join(' · ')}
@@ -152,7 +152,8 @@ export function RuleList({ rules, statements, mayChange, onDone }: RuleListProps
             <ActionButton
               label="Remove"
               action={{
-                title: 'Remove this rule?',
+                title: `Remove the rule ${rule.name}`,
+                subject: rule.fingerprint && <Subject statement={textOf(rule)} />,
                 about: rule.is_disabled ? 'The version that has set it will not apply it either.' : `"${rule.actions}" no longer applies to ${rule.conditions}.`,
                 button: 'Remove rule',
                 run: () => post('statements/rules/drop', { name: rule.name }),

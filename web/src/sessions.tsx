@@ -1,16 +1,14 @@
 // Client sessions: their statements, and which session blocks another.
 import { useState } from 'preact/hooks'
-import { ActionButton } from './action'
-import { hasToken, type Lock, type Node, post, type Session } from './api'
+import { hasToken, type Node, type Session } from './api'
 import { duration, plural } from './format'
 import { usePolled } from './live'
+import { Blocking } from './locks'
 import { nameOf } from './names'
+import { SessionActions } from './session-actions'
 
 /** Number of rows shown at first. More rows would make the page slow. */
 const FIRST_ROWS = 100
-
-/** Number of blocking sessions on the first page. */
-const MAX_CAUSES = 4
 
 const WAITS: Record<string, string> = {
   lock: 'waits for a lock',
@@ -58,7 +56,7 @@ export function SessionsPage({ query, nodes, mayChange }: SessionsPageProps) {
   const [opened, open] = useState<string>()
   const [isComplete, setComplete] = useState(false)
   const all = sessions.data?.sessions
-  if (all === undefined) return <p class="empty">{sessions.error ?? 'Loading …'}</p>
+  if (all === undefined) return <p class="empty">{sessions.error ? 'There is no data yet.' : 'Loading …'}</p>
   const refresh = () => {
     sessions.refresh()
     locks.refresh()
@@ -79,6 +77,7 @@ export function SessionsPage({ query, nodes, mayChange }: SessionsPageProps) {
       <h1>
         {plural(all.length, 'session')}
         {blocked > 0 && `, ${blocked} blocked`}
+        {sessions.error && ' at the last answer'}
       </h1>
       {sessions.data?.warning && <p role="status">Warning: {sessions.data.warning}</p>}
       {sessions.data?.unreachable && <p role="status">The list lacks the members that do not answer: {sessions.data.unreachable.join(', ')}</p>}
@@ -180,100 +179,9 @@ function SessionRow({ session, group, hosts, mayChange, onChange }: SessionRowPr
       </td>
       {mayChange && (
         <td class="actions">
-          {!group && <SessionActions id={session.id} user={session.user} isActive={session.state === 'active'} onChange={onChange} />}
+          {!group && <SessionActions session={session} onChange={onChange} />}
         </td>
       )}
     </tr>
-  )
-}
-
-interface SessionActionsProps {
-  id: string
-  user: string
-  isActive: boolean
-  onChange: () => void
-}
-
-function SessionActions({ id, user, isActive, onChange }: SessionActionsProps) {
-  return (
-    <>
-      {isActive && (
-        <ActionButton
-          label="Cancel"
-          description={`Cancel the statement of session ${id}`}
-          action={{
-            title: `Cancel the statement of ${user}?`,
-            about: 'The client gets an error and stays connected. Its transaction fails.',
-            button: 'Cancel statement',
-            isDangerous: true,
-            run: () => post(`sessions/${id}/cancel`),
-            onDone: onChange,
-          }}
-        />
-      )}
-      <ActionButton
-        label="Terminate"
-        description={`Terminate session ${id}`}
-        action={{
-          title: `Terminate the session of ${user}?`,
-          about: 'The client is disconnected, and its open transaction is rolled back.',
-          button: 'Terminate',
-          isDangerous: true,
-          run: () => post(`sessions/${id}/terminate`),
-          onDone: onChange,
-        }}
-      />
-    </>
-  )
-}
-
-interface BlockingProps {
-  locks: Lock[]
-  /** Leaves out the sessions that only wait. */
-  onlyCauses?: boolean
-  mayChange: boolean
-  onChange: () => void
-}
-
-/** Sessions that block others, each followed by those that wait for it. */
-export function Blocking({ locks, onlyCauses, mayChange, onChange }: BlockingProps) {
-  if (locks.length === 0) return null
-  const blockedBy = (lock: Lock) => locks.filter((other) => other.blocked_by.includes(lock.backend_pid) && other.node === lock.node)
-  const shown = onlyCauses ? locks.filter((lock) => blockedBy(lock).length > 0).slice(0, MAX_CAUSES) : locks
-  return (
-    <section class="card blocking" aria-labelledby="blocking">
-      <h2 id="blocking">{onlyCauses ? 'What holds the locks' : 'Blocked sessions'}</h2>
-      <ul>
-        {shown.map((lock) => (
-          <li key={`${lock.node}-${lock.backend_pid}`} class={`depth-${Math.min(lock.depth, 5)}`}>
-            <div>
-              <strong>{lock.user === '' ? `Process ${lock.backend_pid}` : `${lock.user}@${lock.database}`}</strong>{' '}
-              <small>{[lock.application, lock.client, nameOf(lock.node), `process ${lock.backend_pid}`].filter(Boolean).join(' · ')}</small>
-              <p>
-                {lock.depth === 0 ? (
-                  <>
-                    blocks {plural(blockedBy(lock).length, 'session')}
-                    {lock.state !== null && `, ${lock.state}`}
-                  </>
-                ) : (
-                  <>
-                    waits for process {lock.blocked_by.join(', ')}
-                    {lock.lock !== null && ` (${lock.lock})`}
-                  </>
-                )}
-                {lock.duration !== null && ` for ${duration(lock.duration)}`}
-              </p>
-              {lock.statement !== null && <code>{lock.statement}</code>}
-              {onlyCauses && <p class="hint">Others wait for {blockedBy(lock)[0]?.lock ?? 'a lock'}</p>}
-            </div>
-            {mayChange && lock.session !== null && (
-              <div class="actions">
-                <SessionActions id={lock.session} user={lock.user} isActive={lock.state === 'active'} onChange={onChange} />
-              </div>
-            )}
-          </li>
-        ))}
-      </ul>
-    </section>
   )
 }

@@ -15,7 +15,7 @@ export function SettingsPage({ status, mayChange }: SettingsPageProps) {
   const pending = usePolled('pending-changes', 10)
   const [filter, setFilter] = useState('')
   const [isComplete, setComplete] = useState(false)
-  if (parameters.data === undefined) return <p class="empty">{parameters.error ?? 'Loading …'}</p>
+  if (parameters.data === undefined) return <p class="empty">{parameters.error ? 'There is no data yet.' : 'Loading …'}</p>
   const all = parameters.data.parameters
   const isWanted = ({ name, value, description }: Parameter) => `${name} ${value} ${description}`.toLowerCase().includes(filter.toLowerCase())
   const shown = all.filter(isComplete || filter !== '' ? isWanted : (parameter) => isChanged(parameter, all))
@@ -36,7 +36,7 @@ export function SettingsPage({ status, mayChange }: SettingsPageProps) {
           <ActionButton
             label="Reload the configuration"
             action={{
-              title: 'Reload the configuration?',
+              title: 'Reload the configuration',
               about: 'Changed values take effect at once, except for those that need a restart. No client is disconnected.',
               button: 'Reload',
               run: () => post('control/reload'),

@@ -13,6 +13,8 @@ const STATES: Record<string, [Tone, string]> = {
   waiting: ['good', 'Up'],
   lagging: ['warn', 'Lagging'],
   detached: ['off', 'Detached'],
+  // The server does not report this state: see `asUnknown`.
+  unknown: ['off', 'Unknown'],
   unused: ['off', 'Unused'],
   down: ['bad', 'Down'],
   quarantine: ['bad', 'Quarantine'],
@@ -40,6 +42,12 @@ export function withIncidents(node: Node, incidents: Incident[]): Node {
   const isLagKnown = node.replication_lag_bytes === 0 || (node.replication_lag_seconds ?? 0) >= LONG_DELAY_SECONDS
   const incidentLag = isLagKnown ? undefined : find('lag')?.summary.match(/up to \d+ \w+/)?.[0]
   return { ...node, incidentLag, isSlow: find('node_slow') !== undefined }
+}
+
+/** Returns a node without the facts that may have changed since the last answer of pgbalancer. */
+export function asUnknown(node: Node): Node {
+  const replication = { replication_lag_bytes: null, replication_lag_seconds: null, replication_sync_state: '' }
+  return { ...node, ...replication, state: 'unknown', status: 'unknown', fault: '', reason: '', last_status_change: null }
 }
 
 export function isBehind(node: Node, standby: Standby | undefined): boolean {

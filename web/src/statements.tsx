@@ -66,13 +66,12 @@ export function StatementsPage({ history, query, mayChange }: { history?: Histor
   const { data, error } = usePolled('statements', 5)
   const polled = usePolled('statements/rules', 2)
   const [filter, setFilter] = useState(query.get('filter') ?? '')
-  if (data === undefined) return <p class="empty">{error ?? 'Loading …'}</p>
+  if (data === undefined) return <p class="empty">{error ? 'There is no data yet.' : 'Loading …'}</p>
   const rows = rowsOf(data.statements, history).filter((row) => matches(row, filter))
   const shared = { rules: polled.data?.rules ?? [], mayChange, onDone: polled.refresh }
   return (
     <>
       <h1>Which statement loads the cluster?</h1>
-      {polled.error && <p class="banner bad">The rules are unknown: {polled.error}</p>}
       <RuleList statements={data.statements} {...shared} />
       <div class="bar">
         <input type="search" placeholder="Text, user, database …" aria-label="Filter statements" value={filter} onInput={(event) => setFilter(event.currentTarget.value)} />
@@ -117,7 +116,6 @@ export function StatementTable({ rows, openedKey, history, rules, mayChange, onD
   if (rows.length === 0) return <p class="empty">No statements.</p>
   return (
     <div class="card list">
-      {slower.error && <p class="hint">The comparison with the past is unknown: {slower.error}</p>}
       <table class="statements">
         <thead>
           <tr>
@@ -200,12 +198,11 @@ function slowdownText({ factor, since, until, ddl_tables: tables }: Slowdown): s
 /** Charts of a statement. At first they reach back to the time `since`. */
 function Past({ row, since }: { row: Row; since?: number }) {
   const [range, setRange] = useState(rangeFor(since))
-  const { data, error } = usePolled('statements/history', 5, `?statement=${encodeURIComponent(row.key)}&range=${range}`)
-  const chart = { times: data?.at ?? [], events: useEvents(undefined).events }
+  const { data } = usePolled('statements/history', 5, `?statement=${encodeURIComponent(row.key)}&range=${range}`)
+  const chart = { times: data?.at ?? [], events: useEvents(undefined) }
   return (
     <>
       <RangeChoice range={range} onChange={setRange} />
-      {error && <p class="banner bad">The charts are not current: {error}</p>}
       {data?.at.length === 0 && <p class="empty">There are no measurements in this range.</p>}
       {data && data.at.length > 0 && (
         <div class="tiles past">

@@ -1,70 +1,5 @@
-// Uses the dashboard in Chromium as its users do, checks what they see, and takes the screenshots of
-// doc/dashboard.md. Each line on standard output asks the test for a change of the cluster; a line on standard
-// input reports that it is done.
-const fs = require('fs');
-const path = require('path');
-const readline = require('readline');
-const { chromium } = require('playwright-core');
-
-const { DASHBOARD_URL: URL, FULL_SIZE, SCREENSHOTS, UPDATE_SCREENSHOTS } = process.env;
-const AXE = fs.readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8');
-const PAGES = ['cluster', 'statements', 'pools', 'sessions', 'routing', 'history', 'settings'];
-const DESKTOP = { width: 1240, height: 860 };
-const PHONE = { width: 390, height: 844 };
-const SCREENS = [['light', DESKTOP], ['dark', PHONE], ['dark', DESKTOP], ['light', PHONE]].slice(0, FULL_SIZE > 0 ? 4 : 2);
-const LIMIT = 60_000;
-
-/** Names of the nodes, by number. */
-const NODE = process.env.NODE_NAMES.split(' ');
-const pattern = (...template) => new RegExp(String.raw(...template));
-
-const replies = readline.createInterface({ input: process.stdin })[Symbol.asyncIterator]();
-
-async function ask(change) {
-  console.log(change);
-  await replies.next();
-}
-
-function check(holds, text) {
-  if (!holds) throw new Error(text);
-}
-
-/** Waits until the page shows a text that matches. */
-const see = (page, text) => page.getByText(text).first().waitFor({ timeout: LIMIT });
-
-const press = (page, name) => page.getByRole('button', { name, exact: true }).first().click();
-
-/** Returns the file for a screenshot. Only the pictures that doc/dashboard.md shows are updated in the documentation. */
-function picturePath(name) {
-  const doc = path.join(__dirname, '../../doc/dashboard');
-  const isUpdate = UPDATE_SCREENSHOTS && fs.readFileSync(`${doc}.md`, 'utf8').includes(`(dashboard/${name}.png)`);
-  return path.join(isUpdate ? doc : SCREENSHOTS, `${name}.png`);
-}
-
-async function shoot(page, name, fullPage = false) {
-  // Neither focus nor pointer mark an element.
-  await page.evaluate(() => document.activeElement.blur());
-  await page.mouse.move(0, 0);
-  await page.screenshot({ path: picturePath(name), fullPage });
-}
-
-async function open(page, name) {
-  await page.goto(`${URL}#/${name}`);
-  await page.locator('h1').waitFor({ timeout: LIMIT });
-}
-
-async function checkAccessibility(page, place) {
-  if (await page.evaluate(() => !window.axe)) await page.evaluate(AXE);
-  const { violations } = await page.evaluate(() => axe.run({ resultTypes: ['violations'] }));
-  const lines = violations.map(({ id, nodes }) => `${place}: ${id}: ${nodes[0].html}`);
-  check(lines.length === 0, lines.join('\n'));
-}
-
-async function logIn(page, user, password) {
-  await page.getByLabel('User name').fill(user);
-  await page.getByLabel('Password').fill(password);
-  await press(page, 'Log in');
-}
+// What operators do with the dashboard: find a problem, understand it, and act.
+const { DESKTOP, LIMIT, NODE, PAGES, PHONE, SCREENS, URL, ask, check, checkAccessibility, checkWidth, confirm, logIn, open, operatorLogsIn, pattern, poll, press, see, shoot } = require('./steps');
 
 async function readOnlyUserSeesNoActions(page) {
   await page.goto(URL);
@@ -112,9 +47,11 @@ async function slowNodeIsNotGreen(page) {
   await page.route('**/api/v1/status', async (route) => {
     await route.fulfill({ json: { ...(await (await route.fetch()).json()), incidents: [incident] } });
   });
+  await poll(page);
   await stateOf(1).and(page.locator('.warn', { hasText: 'Slow' })).waitFor();
   await stateOf(2).and(page.locator('.good')).waitFor();
   await page.unrouteAll({ behavior: 'ignoreErrors' });
+  await poll(page);
   await stateOf(1).and(page.locator('.good')).waitFor();
 }
 
@@ -122,7 +59,10 @@ async function laggingStandbyIsExplained(page) {
   await open(page, 'cluster');
   await see(page, `${NODE[0]} is the primary, and all standbys keep up.`);
   await page.reload();
-  await see(page, '1 session blocked');
+  await see(page, '4 sessions blocked');
+  const causes = page.getByRole('region', { name: 'What holds the locks' });
+  await see(causes, 'blocks 4 sessions');
+  check((await causes.getByRole('button').count()) === 1, 'the first page offers to end sessions that only wait');
   await keyboardOpensAndClosesNode(page);
   await ask('pause the replay');
   await see(page, pattern`${NODE[1]} is .* behind\. Show node Replay is paused on this node\.`);
@@ -138,14 +78,20 @@ async function laggingStandbyIsExplained(page) {
 async function blockingSessionIsTerminated(page) {
   await open(page, 'sessions');
   const blocking = page.getByRole('region', { name: 'Blocked sessions' });
-  await see(blocking, /blocks 1 session, idle in transaction/);
+  await see(blocking, /blocks 4 sessions, idle in transaction/);
   await see(blocking, /waits for process \d+ \(ShareLock on transactionid/);
   await shoot(page, 'sessions');
   await blocking.getByRole('button', { name: /^Terminate/ }).first().click();
-  await press(page.getByRole('dialog'), 'Terminate');
-  await see(page.getByRole('dialog'), /^Session .* terminated\.$/);
-  await press(page, 'Close');
-  await blocking.waitFor({ state: 'detached', timeout: LIMIT });
+  const dialog = page.getByRole('dialog', { name: /^Terminate session \d/ });
+  await see(dialog, /postgres@shop · 127\.0\.0\.1:\d+/);
+  await see(dialog, 'UPDATE stock SET count = 0');
+  await press(dialog, 'Terminate');
+  await see(dialog, /^Session .* terminated\.$/);
+  await page.locator('.blocking').waitFor({ state: 'detached' });
+  await page.keyboard.press('Enter');
+  await dialog.waitFor({ state: 'detached' });
+  // The button that has opened the dialog is gone.
+  await page.locator('main:focus').waitFor();
 }
 
 async function routeIsExplained(page) {
@@ -187,6 +133,7 @@ async function nodeIsDetachedAndAttached(page) {
     await press(page, 'Close');
     const node = page.getByRole('article').filter({ hasText: NODE[2] });
     await see(node, state);
+    if (action === 'Detach') await see(page.locator('.path'), /^detached$/);
   }
 }
 
@@ -219,8 +166,7 @@ async function pagesAreAccessible(page) {
       await page.emulateMedia({ colorScheme });
       await page.setViewportSize(size);
       await checkAccessibility(page, `${name}, ${colorScheme}, ${size.width} pixels`);
-      const width = await page.evaluate(() => document.documentElement.scrollWidth);
-      check(width <= size.width, `${name} is ${width} pixels wide on a screen of ${size.width}`);
+      await checkWidth(page, name);
       if (name === 'cluster' && colorScheme === 'dark' && size === PHONE) await shoot(page, 'phone');
     }
   }
@@ -242,21 +188,10 @@ async function faultsAreNeverShownAsGood(page) {
   await page.route('**/api/v1/status', async (route) => {
     await route.fulfill({ json: { ...(await (await route.fetch()).json()), failover_refusal } });
   });
+  await poll(page);
   await see(page, `${NODE[1]} lacks 9 bytes`);
   await see(page, failover_refusal.command);
   await page.unrouteAll({ behavior: 'ignoreErrors' });
-}
-
-async function confirm(page, button) {
-  await press(page.getByRole('dialog'), button);
-  await page.locator('.result.good').waitFor();
-  await press(page, 'Close');
-}
-
-async function operatorLogsIn(page) {
-  await page.goto(URL);
-  await logIn(page, 'bob', 'pencil');
-  await page.locator('.summary').waitFor();
 }
 
 const firstStatement = (page) => page.locator('.statements tbody tr').first();
@@ -366,11 +301,23 @@ async function ownErrorsAreCounted(page) {
   await open(page, 'cluster');
 }
 
-async function eachChangeOfThePrimaryIsOneEvent(page) {
+async function pendingSwitchoverIsVisible(page) {
+  await ask('open a transaction');
   await press(page, NODE[1]);
   await press(page, 'Switch over');
-  await see(page, `Switch over to ${NODE[1]}?`);
-  await confirm(page, 'Switch over');
+  await press(page.getByRole('dialog', { name: `Switch over to ${NODE[1]}?` }), 'Switch over');
+  await press(page, 'Continue in the background');
+  // The server reports it, so other operators see it, too.
+  const pending = page.locator('.notices').getByText('planned change is pending');
+  await pending.waitFor();
+  await shoot(page, 'switchover');
+  await ask('commit');
+  await see(page.locator('.notices .good'), `Switch over to ${NODE[1]}:`);
+  await pending.waitFor({ state: 'detached' });
+  await press(page, 'Dismiss');
+}
+
+async function eachChangeOfThePrimaryIsOneEvent(page) {
   await open(page, 'history');
   const events = page.locator('.events li');
   await see(events.first(), `Switchover from ${NODE[0]} to ${NODE[1]}`);
@@ -397,8 +344,10 @@ async function holdersOfAFullPoolAreNamedAndEnded(page) {
     const [headline, tile] = await page.locator('.summary, .tiles figure:last-child b').allInnerTexts();
     check(tile === '–' || headline.includes(`${tile} client`), `${tile} waiting clients below "${headline}"`);
     if (incident === 'long statements') await see(firstStatement(page).filter({ hasText: 'pg_sleep' }), /^\d{2,3} %$/);
-    if (incident === 'migration') await see(page.locator('.blocking'), 'ALTER TABLE stock');
-    if (incident === 'migration') await see(page.locator('.blocking'), 'on relation public.stock');
+    if (incident === 'migration') {
+      const facts = ['ALTER TABLE stock', 'on relation public.stock', pattern`run SELECT pg_terminate_backend\(\d+\) on ${NODE[0]}`];
+      for (const fact of facts) await see(page.locator('.blocking'), fact);
+    }
     console.error(`${incident}: named after ${Date.now() - start} ms`);
     await shoot(page, 'holders');
     await press(holders, `${verb} all`);
@@ -415,8 +364,10 @@ async function holdersOfAFullPoolAreNamedAndEnded(page) {
 
 async function incompleteAnswerIsMarkedAndOvercome(page) {
   await page.route('**/api/v1/history*', (route) => route.fulfill({ body: '{"interval":' }));
+  await poll(page);
   await see(page.getByRole('alert'), /incomplete.*last known state/);
   await page.unrouteAll();
+  await poll(page);
   await page.getByRole('alert').waitFor({ state: 'detached' });
 }
 
@@ -425,12 +376,6 @@ async function loadingPageIsNotShownAsEmpty(page) {
   await page.reload();
   await see(page.locator('section').filter({ hasText: 'Latest events' }), 'Loading');
   await page.unrouteAll();
-}
-
-async function cascadeIsDrawn(page) {
-  await ask('let node 2 follow node 1');
-  await see(page.locator('.diagram > li > ul > li > ul'), NODE[2]);
-  await page.locator('.tree').screenshot({ path: picturePath('cascade') });
 }
 
 async function shootOnBothScreens(page, name) {
@@ -475,6 +420,8 @@ async function linkLogsInOnce(page) {
   const second = await page.context().newPage();
   await second.goto(process.argv[3]);
   await see(second, 'the link has been used already');
+  await press(second, 'Cancel');
+  await second.locator('.summary').waitFor();
   await second.close();
 }
 
@@ -495,60 +442,30 @@ async function singleServerGetsNoAdviceAboutStandbys(page) {
   await checkWords();
 }
 
-const SCENARIOS = {
-  start: [linkLogsInOnce, singleServerGetsNoAdviceAboutStandbys],
-  problems: [operatorLogsIn, worstProblemIsNamedAndFoundLater],
-  holders: [operatorLogsIn, holdersOfAFullPoolAreNamedAndEnded, incompleteAnswerIsMarkedAndOvercome, loadingPageIsNotShownAsEmpty, cascadeIsDrawn],
-  operation: [
-    readOnlyUserSeesNoActions,
-    slowNodeIsNotGreen,
-    laggingStandbyIsExplained,
-    blockingSessionIsTerminated,
-    routeIsExplained,
-    configurationIsReloaded,
-    nodeIsDetachedAndAttached,
-    failureIsSeenAndFoundLater,
-    pagesAreAccessible,
-    faultsAreNeverShownAsGood,
-  ],
-  incident: [operatorLogsIn, floodIsExplained, firstStatementIsLimited, statementsAreExplainedAndSorted],
-  application: [operatorLogsIn, firstStatementIsLimited],
-  changes: [operatorLogsIn, greenNeedsAllReports, onlyOperatorsSeeFindings, ruleNamesNodesAndLag, ownErrorsAreCounted, eachChangeOfThePrimaryIsOneEvent],
+module.exports = {
+  readOnlyUserSeesNoActions,
+  slowNodeIsNotGreen,
+  laggingStandbyIsExplained,
+  blockingSessionIsTerminated,
+  routeIsExplained,
+  configurationIsReloaded,
+  nodeIsDetachedAndAttached,
+  failureIsSeenAndFoundLater,
+  pagesAreAccessible,
+  faultsAreNeverShownAsGood,
+  floodIsExplained,
+  firstStatementIsLimited,
+  statementsAreExplainedAndSorted,
+  greenNeedsAllReports,
+  onlyOperatorsSeeFindings,
+  ruleNamesNodesAndLag,
+  ownErrorsAreCounted,
+  pendingSwitchoverIsVisible,
+  eachChangeOfThePrimaryIsOneEvent,
+  holdersOfAFullPoolAreNamedAndEnded,
+  incompleteAnswerIsMarkedAndOvercome,
+  loadingPageIsNotShownAsEmpty,
+  worstProblemIsNamedAndFoundLater,
+  linkLogsInOnce,
+  singleServerGetsNoAdviceAboutStandbys,
 };
-
-async function main() {
-  const directories = process.env.PATH.split(':');
-  const program = directories.map((dir) => path.join(dir, 'chromium')).find((file) => fs.existsSync(file));
-  check(program !== undefined, 'there is no chromium in PATH: run scripts/need interop');
-  const browser = await chromium.launch({ executablePath: program, args: ['--no-sandbox'] });
-  const context = await browser.newContext({ viewport: DESKTOP, colorScheme: 'light', locale: 'en-GB', timezoneId: 'UTC' });
-  const page = await context.newPage();
-  page.setDefaultTimeout(LIMIT);
-  const faults = [];
-  page.on('pageerror', (error) => faults.push(error.message));
-  page.on('request', (request) => request.url().startsWith(URL) || faults.push(`request to ${request.url()}`));
-  // Violations of the Content-Security-Policy are reported on the console, like refused logins.
-  page.on('console', (message) => {
-    if (message.type() === 'error' && !message.text().startsWith('Failed to load resource')) faults.push(message.text());
-  });
-  for (const test of SCENARIOS[process.argv[2]]) {
-    const start = Date.now();
-    try {
-      await test(page);
-    } catch (error) {
-      await shoot(page, `failure-${process.argv[2]}`, true);
-      throw new Error(`${test.name}: ${error.message}`);
-    }
-    console.error(`${test.name}: ${((Date.now() - start) / 1000).toFixed(1)} s`);
-  }
-  await browser.close();
-  check(faults.length === 0, faults.join('\n'));
-}
-
-main().then(
-  () => process.exit(0),
-  (error) => {
-    console.error(error.message);
-    process.exit(1);
-  },
-);
