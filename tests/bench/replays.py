@@ -1,6 +1,10 @@
 """Measures the recorded traffic of real applications: one user, no TLS, no fsync.
 
 Each target has a server of its own, so that all CPU time of that server counts for it. All targets run at the same time.
+If a busy machine prolongs a round, the CPU time that an idle target uses in the additional seconds is subtracted.
+
+The target `floor` shows what preparation can gain at best: a direct client that reuses its connections and names each repeated read.
+The recordings stay in target/applications/recordings; remove a file to record it again. The file of --results gets the time of each statement.
 """
 import collections
 import concurrent.futures

@@ -1,4 +1,4 @@
-"""Measures the loads in which pgbalancer has been slower or larger than other poolers, with the recommended profile.
+"""Measures the loads in which pgbalancer can easily be slower or larger than other poolers, with the recommended profile.
 
 pgbouncer, the program of --earlier and pgbalancer take turns on the same servers. --loads selects by the names in `GROUPS`.
 A load yields its figures, each as a title, a number of decimal places, and the value of each program in each round.

@@ -2,6 +2,11 @@
 
 Each target has its own servers, 1 ms behind the pooler. pgbouncer uses one server, since it does not balance reads.
 
+The last table names each request that needs more round trips or more server CPU than behind pgbouncer. Round trips "in sequence" are those
+of the median request, which waits for them one after the other. Overlapping ones count once, and those in the database `postgres` not at all.
+"Server CPU" is the time of the open sessions of clients; the next column adds health checks, polls of the catalog, replication and ended
+sessions. A second pair of servers has `read_after_write` and `monotonic_reads` off. The difference is the cost of the standby's position.
+
 A program in stack_clients gets the title of its stack as an argument, and STATEMENTS and PORTS in its environment. It keeps a pool for
 each port. For each line "PORT KIND KEY EMAIL" it runs a request, and prints the number of rows that it has read. The kind `reads`
 reads by a number, by a text and by a list; `write` adds an UPDATE after the first read. ORMs write their own SQL.

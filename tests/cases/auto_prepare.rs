@@ -1,4 +1,8 @@
 //! Reads that pgbalancer prepares by itself (`auto_prepare`) get the answers of a direct connection, byte by byte.
+//!
+//! The tests `prepared_sequences_…` run random conditions with `auto_prepare` forced, before and after a change of types, names or settings. A
+//! quarter of them race with cancel requests. As many compare the rows of a random page of skewed data, with ties under limits, offsets,
+//! `DISTINCT ON` and windows. `PREPARED_SEQUENCES` sets their number.
 
 mod execution_paths;
 mod guards;

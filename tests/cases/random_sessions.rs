@@ -4,6 +4,9 @@
 //! responses must be equal message by message. `RANDOM_SESSIONS_SEED=n` runs session n, `RANDOM_SESSIONS=n`
 //! runs n sessions from there on, and `RANDOM_SESSIONS_SHRINK=1` removes steps as long as the comparison
 //! still fails.
+//!
+//! The seed also selects the parameters, such as `balance_writable_transactions`, a pool of 1, 2 or 5 connections that other clients use, too,
+//! and where messages are cut. A third of the seeds has 8 workers and TLS to the servers. Failed transactions are compared, too.
 
 mod comparison;
 mod disturbances;

@@ -1,4 +1,7 @@
 //! `bctl route`, the REST API and `PGPOOL EXPLAIN ROUTE` name the node on which a statement really runs.
+//!
+//! Explanations are also compared with the real nodes under drawn settings, rules and lag: three configurations in the tier `hosts`, and 60 more
+//! in the long tier. `EXPLANATIONS_SEED=n` repeats one.
 
 use std::collections::BTreeSet;
 

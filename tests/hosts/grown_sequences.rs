@@ -4,6 +4,8 @@
 //! changes the definitions in use, and a third one migrates another tenant meanwhile. `GROWN_SEQUENCES_SEED=n`
 //! runs sequence n, and `GROWN_SEQUENCES=n` runs n sequences from there on. `GROWN_SEQUENCES_CONFIGURATION=n`
 //! uses configuration n for all of them. A sequence that differs is shrunk.
+//!
+//! A fifth of the sequences run with `ai_cache_placement = always`, which is configuration 4.
 
 use crate::cases::random_sessions::{Changes, Op, Random, Side, Step, Vocabulary, compare, describe, shrink};
 use crate::harness::balancer::Conf;

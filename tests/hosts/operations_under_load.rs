@@ -1,5 +1,5 @@
 //! Switchovers and kills of the primary, one after the other, under 32 clients that read and write. The variables
-//! SWITCHOVERS and KILLS set their numbers.
+//! SWITCHOVERS and KILLS set their numbers. With `--no-capture`, the test prints how long writes have waited.
 
 use std::thread;
 use std::time::{Duration, Instant};

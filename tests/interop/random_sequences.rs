@@ -7,6 +7,9 @@
 //! `RANDOM_SEQUENCES=n` runs n sequences from there on, each with one configuration.
 //! `RANDOM_SEQUENCES_SERVER` selects a version of PostgreSQL other than 19, or `debian`. A sequence that differs
 //! is shrunk. The standby has other defaults than the primary, such as another time zone, which no sequence may notice.
+//!
+//! One in six sequences begins with 25 equal transactions. One in 1,000 crashes a server, one in 251 promotes the standby, and one in 40 renumbers
+//! the nodes, half of the last two within a snapshot. A difference is printed with its seed, and with the steps that it needs.
 
 mod failures;
 

@@ -1,6 +1,6 @@
 //! Servers of all supported versions but Debian's: logins, reads on the standby, and catalog queries.
 //! `failover_under_load.rs` and `recovery.rs` test crashes and recovery with the oldest and the newest
-//! version.
+//! version, or with those in `PGBALANCER_SERVERS`, such as "14 16 17".
 
 use super::auth_matrix::{AuthFixture, check_server_logins};
 use crate::harness::balancer::Conf;

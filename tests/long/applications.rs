@@ -2,6 +2,8 @@
 //!
 //! A script of `tests/clients/applications` checks its own results, and writes each error of the application to standard
 //! error. Then it prints `idle`, and keeps its sessions until its input ends.
+//!
+//! They are Django, a pool of asyncpg, Procrastinate, graphile-worker, pg-boss, Gitea and sysbench. `scripts/need applications` installs them.
 
 use std::convert::identity;
 use std::io::{BufRead, BufReader};

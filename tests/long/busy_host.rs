@@ -1,4 +1,6 @@
 //! Load that keeps all cores busy, with bursts of logins, reloads, upgrades and failovers. `BUSY_SECONDS` shortens its ten minutes.
+//!
+//! An overloaded host must get no process replaced. `OVERLOAD_SECONDS` shortens the ten minutes of that test.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};

@@ -1,4 +1,6 @@
 //! Random sequences of faults on separate hosts with synchronous replication, and the pauses that clients see.
+//!
+//! `FAULT_SEQUENCES=n` runs n sequences instead of 30, from the seed `FAULT_SEQUENCES_SEED` on.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,6 @@
 //! The cases of `interop::leases` with all systems, and random sequences of partitions.
+//!
+//! `FAULT_SEQUENCES=n` runs n sequences instead of 30, from the seed `FAULT_SEQUENCES_SEED` on.
 
 use std::time::Duration;
 

@@ -1,6 +1,10 @@
 //! Real applications during maintenance, with the files of `init` and directly.
 //!
 //! `tests/clients/applications/maintenance/compare.py` has the steps and the checks. It asks this test to stop and start servers.
+//!
+//! Django, asyncpg and four job queues run during the maintenance of tables, partitions and indexes, migrations, and restarts of each server.
+//! Through pgbalancer they may get no further error, and wait at most 2 s longer; a read-only transaction that cannot be repeated may fail
+//! once in a step. The test needs `scripts/need applications` and an idle machine for two minutes. With `--no-capture`, it prints a table.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;

@@ -1,4 +1,7 @@
 //! One client causes as much work as it can, with harmless texts. Another one of the same worker measures its waits.
+//!
+//! The limit is 100 ms, on a quiet machine. This command shows the waits:
+//! `cargo nextest run --release --test tests --profile all --no-capture noisy_client`.
 
 use std::collections::VecDeque;
 use std::thread;

@@ -1,4 +1,5 @@
-//! One month in ten minutes: two pods of the Helm chart go through the usual changes under a light load.
+//! One month in ten minutes: two pods of the Helm chart go through the usual changes under a light load:
+//! new passwords, tokens and certificates, the loss of a standby, and a rolling update.
 //!
 //! No read may be stale, and no client may get an error, apart from the end of a drained session.
 

@@ -4,6 +4,19 @@
 //! thread and in virtual time, without sockets. All randomness comes from a seed, so a run that fails can be
 //! repeated.
 //!
+//! Servers crash, hang, lose the network or report wrong roles; scripts fail; operators send commands. Clients check each byte that they
+//! receive, some also check that their snapshot stays the same, and the test checks all written rows. It also checks these promises:
+//!
+//! * With a pool limit, no session waits for a node while a connection to it is idle or could be released, and no node serves more
+//!   connections than the limit.
+//! * Connections move between up to 8 workers. With TLS they end when the worker that relays them is killed, and no worker reports the
+//!   node for that. Workers that are drained, as after an upgrade, break no statement.
+//! * No client gets the cancellation that another one has requested.
+//! * Seeds also draw read batches, aliases, read-only endpoints, rules for statements and the query cache. A confirmed insert exists exactly
+//!   once, an alias gets its own connections, a read-only session writes nothing, a blocked statement does not run, and a cached result is
+//!   current. With 500 runs or more, the test fails if none has used one of these features.
+//!
+//! A failed run is printed with its seed, which repeats it exactly until the code or the simulation changes.
 //! `SIMULATION_SEED=7` starts with that seed, `SIMULATION_RUNS=1000` sets the number of runs and
 //! `SIMULATION_TRACE=1` prints their events.
 

@@ -1,5 +1,13 @@
 """Runs the test suites of drivers through pgbalancer, and repeats the failed tests directly and through pgbouncer.
 
+The suites are those of psycopg2, asyncpg, pgx, lib/pq, Rails' PostgreSQL adapter and PDO, which scripts/suites unpacks from Debian's packages
+to target/suites. psycopg 3 is missing, because its package on PyPI has no tests. Each target has new servers:
+
+  direct      PostgreSQL alone
+  pgbouncer   transaction mode with prepared statements; new server connections for each test, except for Rails
+  pgbalancer  the files of `pgbalancer init`, a primary and a standby
+  batches     the same with `debug_batches = on`, which prepares and batches reads without measuring them
+
 The run fails if a test passes directly and through pgbouncer but not through pgbalancer, unless known.txt lists it.
 The output of failed tests and the server logs stay in target/suites/results/SUITE/TARGET.
 """

@@ -313,6 +313,7 @@ mod hosts {
         }
     }
 
+    /// Mixes the commands that pgbalancer answers itself with errors, savepoints and reloads of the server.
     /// `LOCAL_SEQUENCES=n` runs n sequences, from `LOCAL_SEQUENCES_SEED` on.
     #[test]
     fn local_sequences_get_direct_answers() {

@@ -3,6 +3,8 @@
 //! The programs in `tests/clients/lost_transaction` read lines with these fields, separated by tabs: driver, port, number of
 //! the run, and rows. They skip each row that fails, and commit. Then they print `committed` and the rows that the driver has
 //! accepted, or `failed` and the error. At the row `pause`, the Python program prints `paused` and waits for a line.
+//!
+//! The server connection breaks at each step of the import, for the drivers of Python, Node.js and Java, SQLAlchemy and psqlODBC.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};

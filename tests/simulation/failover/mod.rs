@@ -2,6 +2,13 @@
 //!
 //! The real replication check, failover manager and server tasks run against a model of streaming replication, with
 //! timelines, synchronous commits, silent hosts, `rejoin`, and restarts of pgbalancer. Sessions are reduced to their commits.
+//!
+//! Packets are lost in one direction, standbys are promoted by accident, and pgbalancer is killed at any step and restarts with an old or
+//! empty record. In the end, the primary may return from an older snapshot. With synchronous replication no acknowledged commit may be lost,
+//! and without it no more than the limits. A minute after the last fault, writes must work, unless doc/failover.md says that an operator
+//! must decide.
+//!
+//! `SIMULATION_SEED=7` starts with that seed, `SIMULATION_RUNS=1000` sets the number of runs, and `SIMULATION_TRACE=1` prints their events.
 
 mod balancer;
 mod judge;
