@@ -113,6 +113,31 @@ def own_cpu_sentence(sites):
             "To relieve a busy server, run pgbalancer on another host.")
 
 
+def headline_list(results):
+    """The README's summary of the parts sites, pages and peers."""
+    sites, loads, failure = results["sites"]["figures"], results["pages"]["figures"], results["peers"]["figures"]["pgbalancer"]
+
+    def span(name):
+        shares = [site["to_direct"][name] for site in sites.values()]
+        return f"{min(shares) * 100:.0f} to {percent(max(shares))}"
+
+    def gain(load):
+        return load["rates"]["pgbalancer"] / load["rates"]["direct"]
+
+    def case(load):
+        return ("{load}, with {clients} clients: {pgbalancer:,.0f} transactions a second, against {direct:,.0f} on direct connections "
+                "and {pgbouncer:,.0f} behind pgbouncer.").format(**load, **load["rates"])
+
+    own_cpu = own_cpu_sentence(sites).replace("\n", "\n  ")
+    return f"""\
+* **Less work for PostgreSQL.** For {len(sites)} real applications, the server needs {span("pgbalancer")} of the CPU time that it needs with direct
+  connections. Behind pgbouncer it needs {span("pgbouncer")}.
+* **The proxy has a price.** {own_cpu}
+* **Best case:** {case(max(loads, key=gain))}
+* **Worst case:** {case(min(loads, key=gain))}
+* **Failover.** Writes wait {failure["primary killed: writes wait"]} if the primary is killed, and {failure["its host silent: writes wait"]} if its host goes silent."""
+
+
 def migrations_sentence(ratios):
     return ("After DDL, pgbalancer reads the catalog again. In a single round, the migrations of these applications needed\n"
             f"{min(ratios.values()):.1f} to {max(ratios.values()):.1f} times the server CPU of a direct connection.")
@@ -197,7 +222,7 @@ def generated():
     """Returns the text that each file should have."""
     results = json.loads(RESULTS.read_text())
     blocks = {name: write(results[name]["figures"]) if name in results else "No run is published." for name, write in BLOCKS.items()}
-    blocks |= {"own-cpu": own_cpu_sentence(results["sites"]["figures"]), "conditions": conditions_sentence(results)}
+    blocks |= {"own-cpu": own_cpu_sentence(results["sites"]["figures"]), "conditions": conditions_sentence(results), "headline": headline_list(results)}
     marked = re.compile(r"(<!-- figures: (\S+) -->).*?(<!-- end -->)", re.S)
     texts = {page: marked.sub(lambda match: f"{match[1]}\n\n{blocks[match[2]]}\n\n{match[3]}", page.read_text()) for page in PAGES}
     return texts | {CHART: chart(results["sites"]["figures"]), LATENCY_CHART: latency_chart(results["slow-standby"]["figures"])}

@@ -4,7 +4,7 @@ servers:
   - host: postgres-1.postgres
 
 # Secret with the keys username and password. This role logs in to the servers, checks them, and reads the password
-# hashes of the clients' users. doc/install.md has its privileges. A new password needs no restart.
+# hashes of the clients' users. doc/quick-start.md creates it. A new password needs no restart.
 loginSecret: pgbalancer-login
 
 # Refuses clients that log in as the role of loginSecret, before any other access rule, because that role can read all

@@ -45,7 +45,7 @@ impl Manager {
                 self.nodes.set_status(&mut self.step, id, NodeStatus::Waiting, "discovered");
                 self.nodes.write_status_file(&mut self.step);
             } else {
-                // It is unknown whether the new node belongs to the cluster yet, so it must be attached by hand.
+                // It is unknown whether the new node belongs to the cluster yet, so it waits for the failback or an operator.
                 // Transactions from before a removal of the same node may still run there.
                 self.nodes.detach_healthy(&mut self.step, id, "added by a reload");
             }
