@@ -43,7 +43,7 @@ impl Client {
 
     /// Tells the operator more about a refused login than the error for the client does.
     pub(crate) fn explain_refusal(&mut self, reason: LoginRefusal) {
-        self.refusal = Some(reason);
+        self.credentials.refusal = Some(reason);
     }
 
     /// Lets the session handle its buffered messages although its socket is closed. Their responses are discarded.
@@ -121,7 +121,12 @@ impl Ctx<'_> {
         let [backend::ERROR_RESPONSE, _, _, _, _, body @ ..] = bytes.as_slice() else { return };
         let code = backend::error(body).unwrap_or_default().code;
         let key = self.client.key();
-        let reason = self.client.refusal.unwrap_or_else(|| LoginRefusal::of(code));
+        let reason = self
+            .client
+            .credentials
+            .used()
+            .and_then(|it| it.refusal)
+            .unwrap_or_else(|| LoginRefusal::of(code));
         // A port scan is no login, and a shutdown is no refusal. A limit may apply before the user is known.
         if (key.user.is_empty() && reason != LoginRefusal::Limit)
             || code == sqlstate::ADMIN_SHUTDOWN.as_bytes()

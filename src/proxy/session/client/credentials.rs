@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::{Client, Ctx};
 use crate::pool::{CheckoutRequest, Holder, LoginNeed};
 use auth::pool_passwd::Secret;
+use state::shm::LoginRefusal;
 
 #[derive(Default)]
 pub(super) struct Credentials {
@@ -21,6 +22,8 @@ pub(super) struct Credentials {
     pub(super) system_user: Option<Box<str>>,
     /// Time from which the session ends between transactions (Unix seconds).
     expiry: Option<u64>,
+    /// Why the login is refused, if the SQLSTATE of its error does not tell.
+    pub(super) refusal: Option<LoginRefusal>,
 }
 
 share_default!(Credentials);

@@ -38,7 +38,6 @@ use memory::MemoryAccount;
 use parameters::SessionConfig;
 use routing::statement::route_cache::RouteEntry;
 use sql::ParsedQuery;
-use state::shm::LoginRefusal;
 
 pub(super) use activity::{log_internal, logs_messages};
 pub(super) use close::Ending;
@@ -63,8 +62,6 @@ pub struct Client {
     has_met_other_settings: bool,
     /// Set as soon as the session is to end.
     ending: Option<Box<Ending>>,
-    /// Why the login is refused, if the SQLSTATE of its error does not tell.
-    refusal: Option<LoginRefusal>,
     input: Input,
     /// The route cache entry of the text that was looked up last.
     last_route_entry: Option<Rc<RouteEntry>>,
@@ -101,7 +98,6 @@ impl Client {
             has_read_only_port: false,
             has_met_other_settings: false,
             ending: None,
-            refusal: None,
             input: Input::new(now),
             last_route_entry: None,
             message: MessageState::default(),
