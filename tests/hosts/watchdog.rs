@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use crate::harness::balancer::Conf;
 use crate::harness::members::{leader, members};
 use crate::harness::pcp::{self, tool};
-use crate::harness::{Balancer, Client, Cluster, process, shared, wait};
+use crate::harness::{Balancer, Client, Cluster, process, rest, shared, wait};
 
 fn started(conf: &Conf, count: usize) -> Vec<Balancer> {
     let mut all = members(conf, count, &[]);
@@ -53,6 +53,7 @@ fn node_is_detached_by_majority_and_leader_runs_scripts() {
         .set("health_check_period", "1")
         .set("health_check_user", "'postgres'")
         .set("health_check_test", "on")
+        .set("rest_api_enabled", "on")
         .set("failover_command", &format!("'echo %d >>{}'", notes.display()));
     let all = started(&conf, 3);
     let leading = leader(&all);
@@ -79,6 +80,12 @@ fn node_is_detached_by_majority_and_leader_runs_scripts() {
     // A command is answered when the leader has executed it.
     tool(&all[one], "pcp_detach_node 1").succeeded();
     assert_eq!(statuses(&all[one]), ["up", "down", "down"]);
+    // Each member may lead later, so each must learn that an operator keeps the failed node out.
+    rest::post(&all[one], "/api/v1/nodes/2/detach", "").success_json();
+    for member in &all {
+        let reason = || rest::get(member, "/api/v1/nodes").success_json()["nodes"][2]["reason"].clone();
+        wait::until_true("the detach", || reason() == "detached");
+    }
 }
 
 #[test]

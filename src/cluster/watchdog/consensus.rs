@@ -46,6 +46,11 @@ pub(super) struct Consensus {
 }
 
 impl Consensus {
+    /// True if the node is down, and no operator has detached it.
+    fn has_only_failed(&self, node: NodeId) -> bool {
+        self.statuses.get(node) == Some(&NodeStatus::Down) && !self.detached.contains(&node)
+    }
+
     /// Drops all votes when this member becomes leader, so that none is left from an earlier time as leader.
     pub(super) fn begin(&mut self) {
         self.votes.forget();
@@ -303,13 +308,25 @@ impl Watchdog {
         self.consensus.failed.retain(|node, _| statuses.get(*node) != Some(&NodeStatus::Down));
 
         match self.state {
-            MemberState::Leader if changes => {
-                self.broadcast(kind::FAILOVER_BEGINS, &[]);
-                self.broadcast(kind::FAILOVER_ENDS, &[]);
-            }
+            MemberState::Leader if changes => self.announce_node_statuses(),
             MemberState::Standby => self.follow_statuses(false),
             _ => {}
         }
+    }
+
+    /// Stores which nodes an operator has detached. If one of them was down before, no change of a status tells the other members.
+    pub(super) fn update_detached_nodes(&mut self, nodes: Vec<NodeId>) {
+        let is_news = nodes.iter().any(|node| self.consensus.has_only_failed(*node));
+        self.consensus.detached = nodes;
+        if is_news && self.state == MemberState::Leader {
+            self.announce_node_statuses();
+        }
+    }
+
+    /// Makes the other members ask for the node statuses.
+    fn announce_node_statuses(&mut self) {
+        self.broadcast(kind::FAILOVER_BEGINS, &[]);
+        self.broadcast(kind::FAILOVER_ENDS, &[]);
     }
 
     pub(super) fn request_node_statuses(&mut self, leader: usize) {
@@ -362,7 +379,10 @@ impl Watchdog {
         let Some(servers) = &self.consensus.reported else { return };
 
         let Consensus { statuses, primary, .. } = &self.consensus;
-        let news = servers.changes(statuses);
+        let mut news = servers.changes(statuses);
+        let kept_out =
+            servers.detached_node_list.iter().filter(|node| is_new && self.consensus.has_only_failed(**node));
+        news.extend(kept_out.map(|node| (*node, NodeStatus::Down)));
         let becomes = |node: NodeId| news.iter().find(|(id, _)| *id == node).map(|(_, status)| *status);
         let is_used =
             |node: &NodeId| becomes(*node).or(statuses.get(*node).copied()).is_some_and(NodeStatus::is_used);

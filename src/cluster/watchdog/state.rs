@@ -213,7 +213,7 @@ impl Watchdog {
             }
             Input::NodeStatuses(statuses, primary) => self.update_node_statuses(statuses, primary),
             Input::NodeList(nodes) => self.update_node_list(nodes),
-            Input::DetachedNodes(nodes) => self.consensus.detached = nodes,
+            Input::DetachedNodes(nodes) => self.update_detached_nodes(nodes),
             Input::Escalated(escalated) => self.escalated = escalated,
             Input::ClusterCommand(what) => {
                 self.broadcast(kind::COMMAND, &what.data());

@@ -109,10 +109,8 @@ impl Manager {
         // The node is down already because it has failed. Marking it as detached by the operator keeps it from being
         // attached automatically. It also ends its rewind permit, which lets `pgbalancer rejoin` rewind it. So the operator
         // can keep a failed primary from being rewound when it comes back.
-        let has_failed =
-            self.node(id).is_some_and(|node| node.status == NodeStatus::Down && !node.is_detached);
-        if has_failed && self.primary.is_known() {
-            self.nodes.set_status(&mut self.step, id, NodeStatus::Down, StatusReason::Detached);
+        if self.may_return(id) && self.primary.is_known() {
+            self.nodes.keep_out(&mut self.step, id);
             self.step.act(Action::WriteStatusFile);
             return Ok(());
         }
@@ -130,6 +128,13 @@ impl Manager {
             self.detach_for_operator(id, ticket);
         }
         Ok(())
+    }
+
+    /// True if the node is down, but not kept out: no operator has detached it, or an attach waits for the end of a script.
+    pub fn may_return(&self, id: NodeId) -> bool {
+        self.node(id).is_some_and(|node| {
+            node.status == NodeStatus::Down && (!node.is_detached || self.nodes.awaits_attach(id))
+        })
     }
 
     /// Detaches a node like `pcp_detach_node` of pgpool-II, even if no other node takes its place. If we

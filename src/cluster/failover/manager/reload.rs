@@ -97,6 +97,11 @@ impl Manager {
             if self.node(id).is_some_and(|node| node.status != status && status != NodeStatus::Unused) {
                 self.nodes.set_status(&mut self.step, id, status, reason);
                 self.nodes.mark_file_outdated();
+            } else if reason == StatusReason::Detached
+                && self.node(id).is_some_and(|node| node.status == NodeStatus::Down && !node.is_detached)
+            {
+                self.nodes.keep_out(&mut self.step, id);
+                self.nodes.mark_file_outdated();
             }
         }
         if self.primary() != states.primary {

@@ -116,6 +116,14 @@ impl Nodes {
         self.write_status_file(step);
     }
 
+    /// Marks a node that is down as detached by an operator. That overrules every earlier reason to attach it.
+    pub(super) fn keep_out(&mut self, step: &mut Step, id: NodeId) {
+        let key = self.key(id);
+        self.attaches.retain(|it| *it != key);
+        self.update(id, |facts| facts.is_returning = false);
+        self.set_status(step, id, NodeStatus::Down, StatusReason::Detached);
+    }
+
     fn change_status(
         &mut self,
         step: &mut Step,
@@ -236,7 +244,7 @@ impl Nodes {
     pub(super) fn request_attach(&mut self, step: &mut Step, id: NodeId, by: ProcessId) -> Decision {
         self.require(id)?;
         step.log_request("failback", id, by);
-        if !self.attaches.contains(&self.key(id)) {
+        if !self.awaits_attach(id) {
             self.queue_attach(id);
         }
         Ok(())
@@ -244,6 +252,10 @@ impl Nodes {
 
     pub(super) fn queue_attach(&mut self, id: NodeId) {
         self.attaches.push_back(self.key(id));
+    }
+
+    pub(super) fn awaits_attach(&self, id: NodeId) -> bool {
+        self.attaches.contains(&self.key(id))
     }
 
     pub(super) fn has_attaches(&self) -> bool {

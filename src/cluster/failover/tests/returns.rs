@@ -191,3 +191,16 @@ fn externally_managed_node_is_used_when_it_is_discovered() {
     rig.step(Input::Request { request, by: BY });
     assert!(rig.refusal().starts_with("another program manages the servers"));
 }
+
+#[test]
+fn detach_overrules_an_attach_that_waits_for_a_script() {
+    let mut rig = Rig::new(rules());
+    rig.fail(1);
+    for _ in 0..2 {
+        rig.ask(Request::Attach { node: 1 });
+        rig.ask(Request::Detach { node: 1, gracefully: false });
+        assert_eq!(rig.reply(), &Reply::Done);
+    }
+    rig.end_script(0);
+    assert_eq!(rig.statuses(), [Up, Down, Up]);
+}

@@ -207,6 +207,18 @@ fn old_primary_of_a_switchover_returns_as_standby() {
 }
 
 #[test]
+fn old_primary_stays_out_if_it_is_detached_before_its_return() {
+    let mut rig = Rig::new(by_sql());
+    rig.begin_switchover();
+    rig.done();
+    rig.done();
+    rig.ask(Request::Primary { node: Some(2) });
+    rig.ask(Request::Detach { node: 0, gracefully: false });
+    rig.ask(Request::NodeResponding { node: 0, streams: true });
+    assert_eq!(rig.statuses(), [Down, Up, Up]);
+}
+
+#[test]
 fn failed_check_cancels_the_switchover() {
     let mut rig = Rig::new(by_sql());
     rig.ask(SWITCHOVER);

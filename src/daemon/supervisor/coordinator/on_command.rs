@@ -35,6 +35,10 @@ impl Supervisor {
             // A pause still waits for the running transactions. A weight may hold only because the configuration has it, and must
             // also apply on members with another configuration.
             Command::Pause | Command::SetWeight { .. } => self.execute(command, by),
+            // An earlier attach that still waits must not undo this command.
+            Command::Detach { node, .. } if self.failover.manager().may_return(node) => {
+                self.execute(command, by)
+            }
             _ => match commands::failover_request(&command) {
                 Some(request) => commands::await_drain(&request, &self.config),
                 None => Outcome::Answered(Answer::Done),
