@@ -98,7 +98,7 @@ fn write_to(directory: &Path, files: &[(PathBuf, &str)]) -> Result<(), String> {
 }
 
 /// Keeps a file as `NAME.old.N`, with its owner and mode. Earlier copies stay.
-pub(crate) fn keep_copy(path: &Path) -> Result<(), String> {
+fn keep_copy(path: &Path) -> Result<(), String> {
     let mut names = (1..u32::MAX).map(|number| path.with_added_extension(format!("old.{number}")));
     let copy = names.find(|copy| !exists(copy)).unwrap_or_default();
     // Some file systems have no links, and Linux allows none to the files of other users.

@@ -29,7 +29,7 @@ use daemon::doctor::{self, LiveReports, Problem, Unverified};
 use daemon::supervisor::Launch;
 pub(super) use draft::random_password;
 use draft::{Draft, Purpose};
-pub(super) use files::{keep_copy, write_files};
+pub(super) use files::write_files;
 pub(super) use login::DEFAULT_USER;
 use login::Login;
 use promotion::Promoter;

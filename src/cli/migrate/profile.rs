@@ -53,7 +53,7 @@ fn switch(launch: &Launch, mode: Mode) -> Result<(), String> {
     } else if mode == Mode::Preview {
         eprintln!("nothing was written: add --write to make these changes");
     } else {
-        edited_files::write(&switch.files, path)?;
+        edited_files::write(&switch, path)?;
         let path = quote_if_needed(path.display());
         eprintln!("check the logins with: pgbalancer -f {path} -t --connect");
         eprintln!("then restart pgbalancer; a reload does not change the profile");

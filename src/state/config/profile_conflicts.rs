@@ -46,12 +46,16 @@ const RULES: &[Rule] = &[
     },
     Rule {
         name: "connection_cache",
-        applies: |_, config| !config.connection_cache && config.pool_mode != PoolMode::Session,
+        applies: |_, config| {
+            !config.connection_cache
+                && config.pool_mode != PoolMode::Session
+                && !config.backend_clustering_mode.replicates()
+        },
         effect: "turns transaction pooling off",
     },
     Rule {
         name: "connection_life_time",
-        applies: |_, config| config.connection_life_time.is_none(),
+        applies: |written, config| is_sized_for_pgpool(written) && config.connection_life_time.is_none(),
         effect: "keeps idle server connections open, so a pool does not shrink after a peak",
     },
     Rule {

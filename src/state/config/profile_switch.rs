@@ -40,6 +40,8 @@ pub struct ProfileSwitch {
     pub overrides: Vec<Note>,
     /// The new content of each changed file, by its path without symbolic links. Comments may have any encoding.
     pub files: BTreeMap<PathBuf, Vec<u8>>,
+    /// The content of each of these files before the edits, without a byte order mark.
+    pub originals: BTreeMap<PathBuf, Vec<u8>>,
 }
 
 /// A parameter that gets another value. Secrets are masked.
@@ -88,7 +90,8 @@ impl ProfileSwitch {
             added.extend(preserving);
         }
         let after = editor.load()?.config;
-        Ok(ProfileSwitch { before, after, removed, added, overrides, files: editor.files })
+        let Editor { files, originals, .. } = editor;
+        Ok(ProfileSwitch { before, after, removed, added, overrides, files, originals })
     }
 
     /// Returns the parameters whose effective value changes.
@@ -159,8 +162,11 @@ fn find_overrides(loaded: &Loaded) -> Vec<Note> {
 
 /// Returns a line for each parameter of [`PRESERVED`] that the profile has changed.
 fn preserving_lines(before: &Config, after: &Config) -> Vec<String> {
+    // No server checks the clients of a name with a fixed user. With `auth_query`, every role could act as that user.
+    let has_fixed_user = before.database_user.ids().next().is_some();
+    let for_fixed_user = ("auth_query", "only the users in pool_passwd can act as a database_user");
     let mut lines = Vec::new();
-    for (name, reason) in PRESERVED {
+    for (name, reason) in PRESERVED.into_iter().chain(has_fixed_user.then_some(for_fixed_user)) {
         let Some(param) = table::find(name) else { continue };
         let value = (param.field)(before).get(None);
         if value != (param.field)(after).get(None) {
@@ -176,6 +182,7 @@ struct Editor<'a> {
     /// Set for the file of a further cluster.
     main: Option<MainSettings>,
     files: BTreeMap<PathBuf, Vec<u8>>,
+    originals: BTreeMap<PathBuf, Vec<u8>>,
 }
 
 impl<'a> Editor<'a> {
@@ -185,7 +192,7 @@ impl<'a> Editor<'a> {
             let config = load::load(&file)?.config;
             main = Some(MainSettings::new(&config, &cluster, &config.inbox_directory()));
         }
-        Ok(Editor { path, main, files: BTreeMap::new() })
+        Ok(Editor { path, main, files: BTreeMap::new(), originals: BTreeMap::new() })
     }
 
     fn read(&self, path: &Path) -> io::Result<String> {
@@ -204,7 +211,8 @@ impl<'a> Editor<'a> {
     fn content(&mut self, path: &Path) -> Result<&mut Vec<u8>, ConfigError> {
         let real = path.canonicalize().map_err(|error| unreadable(path, &error))?;
         let original = user_file::read(&real).map_err(|error| unreadable(path, &error))?;
-        Ok(self.files.entry(real).or_insert_with(|| original.to_vec()))
+        let original = self.originals.entry(real.clone()).or_insert_with(|| original.to_vec());
+        Ok(self.files.entry(real).or_insert_with(|| original.clone()))
     }
 
     fn comment_out(&mut self, place: &FilePosition) -> Result<(), ConfigError> {
@@ -269,6 +277,18 @@ mod tests {
         }
         assert_eq!(load::load(&main).unwrap().config, switch.after);
         assert!(ProfileSwitch::prepare(&main).unwrap().files.is_empty());
+    }
+
+    #[test]
+    fn no_further_role_can_act_as_a_fixed_user() {
+        let directory = tempfile::tempdir().unwrap();
+        let main = directory.path().join("p.conf");
+        let auth_query = |text: &str| {
+            fs::write(&main, format!("sr_check_user = checker\ndatabase_name0 = shop\n{text}")).unwrap();
+            ProfileSwitch::prepare(&main).unwrap().after.auth_query
+        };
+        assert_ne!(auth_query(""), "");
+        assert_eq!(auth_query("database_user0 = app"), "");
     }
 
     #[test]
