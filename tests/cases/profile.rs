@@ -60,48 +60,6 @@ fn lines_that_work_against_the_profile_get_warnings() {
 }
 
 #[test]
-fn switched_file_serves_clients_with_the_printed_sql() {
-    let cluster = Cluster::without_standbys();
-    let conf = Conf::drop_in(&cluster).unset("num_init_children").set("enable_pool_hba", "on");
-    // The server shares the processors with all other tests.
-    let conf = conf.set("health_check_timeout", "20").set("connect_timeout", "10000");
-    let mut balancer = Balancer::prepare(Program::under_test(), conf.set("include", "'sizes.conf'"));
-    let main = balancer.conf_path();
-    let sizes = main.with_file_name("sizes.conf");
-    process::write(
-        &main.with_file_name("pool_hba.conf"),
-        "host all scram_user all scram-sha-256\nhost all all all trust\n",
-    );
-    process::write(&sizes, "# for the peak\nnum_init_children = 100\n");
-    fs::set_permissions(&sizes, fs::Permissions::from_mode(0o640)).unwrap();
-    let owner = sizes.metadata().unwrap().uid();
-    let original = read(&main);
-
-    let preview = switch(&balancer, &[]).succeeded().out;
-    assert!(preview.contains("before: up to 100, each in a process of its own"), "{preview}");
-    assert!(preview.contains(&format!("{}:2: num_init_children = 100", sizes.display())), "{preview}");
-    assert_eq!(read(&main), original);
-
-    assert_eq!(switch(&balancer, &["--write"]).succeeded().out, preview);
-    assert_eq!(
-        read(&sizes),
-        "# for the peak\n#num_init_children = 100  # removed for profile = recommended\n"
-    );
-    let written = sizes.metadata().unwrap();
-    assert_eq!((written.uid(), written.mode() & 0o777), (owner, 0o640));
-    assert_eq!(read(&main.with_added_extension("old.1")), original);
-    assert!(!tools::run(&mut balancer.command(&["-t"])).succeeded().err.contains("remove this line"));
-
-    cluster.prepare("postgres", &preview[preview.find("BEGIN;").unwrap()..]);
-    balancer.start_again(&[]);
-    let target = balancer.target("postgres").with_user("scram_user");
-    let mut client = wait::until("a login by auth_query", wait::LIMIT, || {
-        Client::with_password(&target, "scram_user_secret").ok()
-    });
-    assert_eq!(client.query_value("PGPOOL SHOW pool_mode"), "transaction");
-}
-
-#[test]
 fn file_that_the_profile_refuses_is_not_changed() {
     let conf = Conf::drop_in(shared()).set("log_statement", "'all'");
     let balancer = Balancer::prepare(Program::under_test(), conf);
@@ -130,4 +88,50 @@ fn root_does_not_edit_its_files_for_the_user_of_the_service() {
     let refused = switch(&balancer, &["--write"]);
     assert!(!refused.ok && refused.err.contains("root does not edit it"), "{}", refused.err);
     assert_eq!((read(&of_root), read(&balancer.conf_path())), ("OtherSetting no\n".to_owned(), original));
+}
+
+mod hosts {
+    use super::*;
+
+    #[test]
+    fn switched_file_serves_clients_with_the_printed_sql() {
+        let cluster = Cluster::without_standbys();
+        let conf = Conf::drop_in(&cluster).unset("num_init_children").set("enable_pool_hba", "on");
+        // The server shares the processors with all other tests.
+        let conf = conf.set("health_check_timeout", "20").set("connect_timeout", "10000");
+        let mut balancer = Balancer::prepare(Program::under_test(), conf.set("include", "'sizes.conf'"));
+        let main = balancer.conf_path();
+        let sizes = main.with_file_name("sizes.conf");
+        process::write(
+            &main.with_file_name("pool_hba.conf"),
+            "host all scram_user all scram-sha-256\nhost all all all trust\n",
+        );
+        process::write(&sizes, "# for the peak\nnum_init_children = 100\n");
+        fs::set_permissions(&sizes, fs::Permissions::from_mode(0o640)).unwrap();
+        let owner = sizes.metadata().unwrap().uid();
+        let original = read(&main);
+
+        let preview = switch(&balancer, &[]).succeeded().out;
+        assert!(preview.contains("before: up to 100, each in a process of its own"), "{preview}");
+        assert!(preview.contains(&format!("{}:2: num_init_children = 100", sizes.display())), "{preview}");
+        assert_eq!(read(&main), original);
+
+        assert_eq!(switch(&balancer, &["--write"]).succeeded().out, preview);
+        assert_eq!(
+            read(&sizes),
+            "# for the peak\n#num_init_children = 100  # removed for profile = recommended\n"
+        );
+        let written = sizes.metadata().unwrap();
+        assert_eq!((written.uid(), written.mode() & 0o777), (owner, 0o640));
+        assert_eq!(read(&main.with_added_extension("old.1")), original);
+        assert!(!tools::run(&mut balancer.command(&["-t"])).succeeded().err.contains("remove this line"));
+
+        cluster.prepare("postgres", &preview[preview.find("BEGIN;").unwrap()..]);
+        balancer.start_again(&[]);
+        let target = balancer.target("postgres").with_user("scram_user");
+        let mut client = wait::until("a login by auth_query", wait::LIMIT, || {
+            Client::with_password(&target, "scram_user_secret").ok()
+        });
+        assert_eq!(client.query_value("PGPOOL SHOW pool_mode"), "transaction");
+    }
 }

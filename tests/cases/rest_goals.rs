@@ -81,24 +81,32 @@ fn changes_through_the_console_leave_events() {
     assert!(!shown("2100-01-01 00:00").contains("command"));
 }
 
-#[test]
-fn stopped_server_is_not_attached() {
-    let cluster = Cluster::private();
-    let balancer =
-        start(Conf::drop_in(&cluster).set("health_check_period", "1").set("health_check_user", "'postgres'"));
-    cluster.nodes[2].stop();
-    let node = || get(&balancer, "/api/v1/nodes/2").success_json();
-    wait::until_equal(json!("down"), || node()["status"].clone());
-    let ran = bctl(&balancer, &["nodes", "attach", "2"]);
-    assert!(
-        !ran.ok && ran.err.contains("could not attach node 2: its server accepts no connections"),
-        "{}",
-        ran.err
-    );
-    assert!(ran.err.contains("Connection refused"), "{}", ran.err);
+mod hosts {
+    use super::*;
 
-    // A failed node can be detached, so that it stays out when it returns.
-    let detach = || bctl(&balancer, &["nodes", "detach", "2"]).succeeded().out;
-    assert_eq!([detach(), detach()], ["Node 2 detached\n", "Nothing changed: node 2 is detached already\n"]);
-    assert_eq!(changes(&balancer), ["node 2 down", "detach node 2"]);
+    #[test]
+    fn stopped_server_is_not_attached() {
+        let cluster = Cluster::private();
+        let balancer = start(
+            Conf::drop_in(&cluster).set("health_check_period", "1").set("health_check_user", "'postgres'"),
+        );
+        cluster.nodes[2].stop();
+        let node = || get(&balancer, "/api/v1/nodes/2").success_json();
+        wait::until_equal(json!("down"), || node()["status"].clone());
+        let ran = bctl(&balancer, &["nodes", "attach", "2"]);
+        assert!(
+            !ran.ok && ran.err.contains("could not attach node 2: its server accepts no connections"),
+            "{}",
+            ran.err
+        );
+        assert!(ran.err.contains("Connection refused"), "{}", ran.err);
+
+        // A failed node can be detached, so that it stays out when it returns.
+        let detach = || bctl(&balancer, &["nodes", "detach", "2"]).succeeded().out;
+        assert_eq!(
+            [detach(), detach()],
+            ["Node 2 detached\n", "Nothing changed: node 2 is detached already\n"]
+        );
+        assert_eq!(changes(&balancer), ["node 2 down", "detach node 2"]);
+    }
 }

@@ -44,7 +44,7 @@ fn responses_to_generated_requests_match_the_document() {
         .arg(format!("Authorization: Bearer {bearer}"));
     let ran = run(&mut command);
     assert!(ran.ok, "{}\n{}", ran.out, ran.err);
-    // Changes to nodes and sessions can be undone; without a change, the response is 409 Conflict.
+    // Changes to nodes and sessions can be undone. A change that is still running gives 409 Conflict.
     let head = format!("Authorization: Bearer {bearer}\r\n");
     let attach = |id| format!("/api/v1/nodes/{id}/attach");
     let undo = (0..cluster.nodes.len()).map(attach).chain(["/api/v1/control/resume".to_owned()]);

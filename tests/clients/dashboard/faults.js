@@ -89,10 +89,12 @@ async function eachPageMarksItsOutdatedReport(page) {
   for (const [name, report] of Object.entries(reports)) {
     const address = `**/api/v1/${report}`;
     await open(page, name);
+    // The former page may have asked for the same report, and its answer does not count.
+    await page.locator(`a[aria-current="page"][href="#/${name}"]`).waitFor({ state: 'attached' });
     await page.getByRole('alert').waitFor({ state: 'detached' });
     // The second request proves that the page has taken in the first answer.
     const requests = setInterval(() => poll(page), 200);
-    await page.waitForResponse(address);
+    await (await page.waitForRequest(address)).response();
     await page.waitForRequest(address);
     await page.route(address, (route) => route.abort());
     await checkOutdated(page);
