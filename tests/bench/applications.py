@@ -81,6 +81,9 @@ class Programs(Targets):
             return command
         self.api_ports[name] = free_port()
         lines = ["profile = recommended", size, f"rest_api_port = {self.api_ports[name]}", "rest_api_trust_local = on"]
+        if self.earlier:
+            # Otherwise two programs on one primary would notice each other, and change to strict reads.
+            lines.append("read_after_write = global")
         return [self.earlier if name == "earlier" else self.program, "-n", "-D", "-f", self.pool_conf(name, port, nodes, lines)]
 
     def start(self, stack, names, load):

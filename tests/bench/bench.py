@@ -29,6 +29,7 @@ import instructions
 import own_work
 import pages
 import peers
+import plain
 import pooling
 import published
 import replays
@@ -47,7 +48,7 @@ from targets import ABOUT, ABOUT_POOLING, ROUTING, Targets
 
 BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample"]
 IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-4") for count in (1000, 10000)]
-WITH_OWN_SERVERS = {**replays.PARTS, **waits.PARTS, **own_work.PARTS, "pages": pages.measure, "clusters": clusters.measure,
+WITH_OWN_SERVERS = {**replays.PARTS, **waits.PARTS, **own_work.PARTS, "pages": pages.measure, "plain": plain.measure, "clusters": clusters.measure,
                     "stacks": stacks.measure, "slow-cases": slow_cases.measure, "slow-standby": slow_standby.measure,
                     "strangers": strangers.measure, "caches": caches.measure, **applications.PARTS}
 PARTS = ["peers", *WITH_OWN_SERVERS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
@@ -71,7 +72,7 @@ def arguments():
     parser.add_argument("--publish", action="store_true", help="measures the figures of README.md and doc/benchmarks.md, and rewrites "
                         f"both; its parts are {','.join(published.PARTS)}")
     parser.add_argument("--only", help="comma-separated targets: " + ",".join(ABOUT | ABOUT_POOLING))
-    parser.add_argument("--loads", default="", help="regular expression that selects loads of applications, sites, migrations, pages, "
+    parser.add_argument("--loads", default="", help="regular expression that selects loads of applications, sites, migrations, pages, plain, "
                         "stacks, caches and workers by their titles, and those of slow-cases by their names: "
                         + ",".join(name for loads in slow_cases.GROUPS.values() for name in loads))
     parser.add_argument("--modes", default=",".join(MODES), help="comma-separated; default: all")
@@ -276,7 +277,7 @@ def main():
     allow_many()
     names = options.only.split(",") if options.only else list(ABOUT | ABOUT_POOLING)
     # These parts have servers of their own, or need only the primary. They use no relays.
-    is_small = options.publish or set(options.parts.split(",")) <= {*replays.PARTS, *waits.PARTS, *own_work.PARTS, "pages", "clusters", "stacks",
+    is_small = options.publish or set(options.parts.split(",")) <= {*replays.PARTS, *waits.PARTS, *own_work.PARTS, "pages", "plain", "clusters", "stacks",
                                                                     "slow-cases", "slow-standby", "strangers", "caches", "workers", "idle"}
     size = {"scale": 1, "standbys": 0} if is_small else {}
     with Servers(options.bin, options.cluster, **size) as servers:
