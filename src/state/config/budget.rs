@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Config, OTHER_DATABASES, PerNode, PoolMode, UserPool, limit_in_list};
+use super::{Config, OTHER_DATABASES, PerNode, PoolMode, UserPool, limits_by_name};
 use crate::shm::{LimitShare, PoolRow, Segment, UsageKey, usage_key};
 use base::types::NodeId;
 
@@ -18,11 +18,11 @@ pub struct Budget {
     pub user_pools: BTreeMap<String, UserPool>,
     pub reserve_timeout: Duration,
     pub user: u64,
-    /// Limits of single users, `name:limit`.
-    pub users: String,
+    /// Limits of single users.
+    pub users: BTreeMap<String, u64>,
     pub database: u64,
-    /// Limits of single databases, `name:limit`.
-    pub databases: String,
+    /// Limits of single databases.
+    pub databases: BTreeMap<String, u64>,
     /// Connections to each node.
     pub nodes: Vec<(NodeId, u64)>,
     /// Connections of a server that stay free for checks, `auth_query`, the logins of new clients, and direct clients.
@@ -88,9 +88,9 @@ impl Budget {
             user_pools,
             reserve_timeout: config.reserve_pool_timeout,
             user: size(config.max_user_connections),
-            users: config.max_user_connections_list.clone(),
+            users: limits_by_name(&config.max_user_connections_list),
             database: size(config.max_db_connections),
-            databases: config.max_db_connections_list.clone(),
+            databases: limits_by_name(&config.max_db_connections_list),
             nodes: config
                 .backends()
                 .iter()
@@ -144,8 +144,8 @@ impl Budget {
         let reserve = if waited >= self.reserve_timeout { sizes.reserve } else { 0 };
         [
             if sizes.max > 0 { sizes.max.saturating_add(reserve) } else { 0 },
-            limit_in_list(&self.users, user).unwrap_or(self.user),
-            limit_in_list(&self.databases, database).unwrap_or(self.database),
+            self.users.get(user).copied().unwrap_or(self.user),
+            self.databases.get(database).copied().unwrap_or(self.database),
             self.nodes.iter().find(|(id, _)| *id == node).map_or(0, |(_, limit)| *limit),
         ]
     }

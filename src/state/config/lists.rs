@@ -1,5 +1,6 @@
 //! Structured lists: redirect preferences, connection limits, object relationships, networks.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -124,6 +125,15 @@ pub fn limit_in_list(text: &str, name: &str) -> Option<u64> {
     limits(text).find(|(known, _)| *known == name).map(|(_, most)| most)
 }
 
+/// Returns the limits of a list of `name:limit` by name, for many lookups. The first item of a name counts.
+pub fn limits_by_name(text: &str) -> BTreeMap<String, u64> {
+    let mut by_name = BTreeMap::new();
+    for (name, most) in limits(text) {
+        by_name.entry(name.to_owned()).or_insert(most);
+    }
+    by_name
+}
+
 /// Checks a list of `name:limit` for the parameter table.
 pub(super) fn check_limits(text: &str) -> Result<String, String> {
     items(text).try_for_each(|item| parse_limit(item).map(drop)).map(|()| text.to_owned())
@@ -219,6 +229,7 @@ mod tests {
             [("ann", Some(5)), ("an", None), ("odd:name", Some(7)), ("bob", Some(0)), ("", None)]
         {
             assert_eq!(limit_in_list(list, name), most, "{name}");
+            assert_eq!(limits_by_name(&format!("{list}, ann:9")).get(name).copied(), most, "{name}");
         }
         for wrong in ["ann", "ann:", ":5", "ann:-1", "ann:x", "ann:5,bob"] {
             let error = check_limits(wrong).unwrap_err();

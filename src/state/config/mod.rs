@@ -67,8 +67,8 @@ pub use field::PerNode;
 pub use kerberos::KerberosLogin;
 pub use lexer::quote;
 pub use lists::{
-    FunctionState, Redirect, RedirectTo, Relationship, is_in_networks, limit_in_list, parse_function_states,
-    parse_redirects, parse_relationships,
+    FunctionState, Redirect, RedirectTo, Relationship, is_in_networks, limit_in_list, limits_by_name,
+    parse_function_states, parse_redirects, parse_relationships,
 };
 pub use load::{Loaded, load, parse_text};
 pub use logging::{log_levels, log_settings};

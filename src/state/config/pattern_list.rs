@@ -1,6 +1,10 @@
 //! Pattern lists as in pgpool-II. POSIX extended regular expressions are matched against the whole text,
 //! ignoring case.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use regex::{RegexSet, RegexSetBuilder};
 
 use super::pattern::regex as pattern_regex;
@@ -9,7 +13,13 @@ use super::pattern::regex as pattern_regex;
 #[derive(Clone, Debug, Default)]
 pub struct PatternList {
     // `None` for the common, empty list, so that nothing is scanned.
-    set: Option<RegexSet>,
+    set: Option<Arc<RegexSet>>,
+}
+
+thread_local! {
+    /// The lists that were compiled, by their items. Each endpoint, each `PGPOOL SET` and some reports derive their settings from the
+    /// configuration anew, and compiling takes about 0.1 ms for each pattern. Unused lists are dropped when another one is compiled.
+    static COMPILED: RefCell<BTreeMap<Vec<String>, Arc<RegexSet>>> = RefCell::default();
 }
 
 /// A pattern that cannot be compiled.
@@ -26,19 +36,20 @@ impl PatternList {
     /// # Errors
     /// An item is not a valid regular expression, or all together are too large.
     pub fn new<S: AsRef<str>>(items: &[S]) -> Result<PatternList, PatternError> {
-        let items: Vec<&str> = items.iter().map(|i| i.as_ref().trim()).filter(|i| !i.is_empty()).collect();
+        let items = items.iter().map(|item| item.as_ref().trim()).filter(|item| !item.is_empty());
+        let items: Vec<String> = items.map(str::to_owned).collect();
         if items.is_empty() {
             return Ok(PatternList::default());
         }
-        for item in &items {
-            compile(&[item]).map_err(|error| PatternError {
-                pattern: (*item).to_owned(),
-                reason: error.to_string().lines().last().unwrap_or_default().trim().to_owned(),
-            })?;
-        }
-        let set = compile(&items)
-            .map_err(|error| PatternError { pattern: items.join(","), reason: error.to_string() })?;
-        Ok(PatternList { set: Some(set) })
+        COMPILED.with_borrow_mut(|compiled| {
+            if let Some(set) = compiled.get(&items) {
+                return Ok(PatternList { set: Some(Arc::clone(set)) });
+            }
+            let set = Arc::new(compile(&items).map_err(|error| find_culprit(&items, &error))?);
+            compiled.retain(|_, set| Arc::strong_count(set) > 1);
+            compiled.insert(items, Arc::clone(&set));
+            Ok(PatternList { set: Some(set) })
+        })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -51,7 +62,19 @@ impl PatternList {
     }
 }
 
-fn compile(items: &[&str]) -> Result<RegexSet, regex::Error> {
+/// Names the item that does not compile, or else all of them, which are then too large together.
+fn find_culprit(items: &[String], of_all: &regex::Error) -> PatternError {
+    let culprit = items.iter().find_map(|item| Some((item, compile(std::slice::from_ref(item)).err()?)));
+    match culprit {
+        Some((item, error)) => PatternError {
+            pattern: item.clone(),
+            reason: error.to_string().lines().last().unwrap_or_default().trim().to_owned(),
+        },
+        None => PatternError { pattern: items.join(","), reason: of_all.to_string() },
+    }
+}
+
+fn compile(items: &[String]) -> Result<RegexSet, regex::Error> {
     RegexSetBuilder::new(items.iter().map(|item| pattern_regex(item)))
         .case_insensitive(true)
         // As in POSIX, a dot matches a line end.
@@ -91,6 +114,16 @@ mod tests {
             let list = PatternList::new(&[pattern]).unwrap();
             assert_eq!(list.matches(text), *expected, "{pattern} on {text}");
         }
+    }
+
+    #[test]
+    fn list_is_compiled_once_and_dropped_when_it_is_unused() {
+        let compiled = |pattern| PatternList::new(&[pattern]).unwrap().set.unwrap();
+        let kept = compiled("a");
+        let unused = Arc::downgrade(&compiled("b"));
+        assert!(Arc::ptr_eq(&unused.upgrade().unwrap(), &compiled("b")));
+        compiled("c");
+        assert!(Arc::ptr_eq(&kept, &compiled("a")) && unused.upgrade().is_none());
     }
 
     #[test]

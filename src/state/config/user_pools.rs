@@ -27,9 +27,18 @@ impl Config {
 
     /// Returns all users with values of their own.
     pub(crate) fn user_pools(&self) -> BTreeMap<String, UserPool> {
-        let sizes = limits(&self.user_pool_size_list).chain(limits(&self.user_reserve_pool_size_list));
-        let users = sizes.map(|(user, _)| user).chain(modes(&self.user_pool_mode_list).map(|(user, _)| user));
-        users.map(|user| (user.to_owned(), self.user_pool(user))).collect()
+        // The first item of a name counts.
+        let mut pools = BTreeMap::<String, UserPool>::new();
+        for (user, mode) in modes(&self.user_pool_mode_list) {
+            pools.entry(user.to_owned()).or_default().mode.get_or_insert(mode);
+        }
+        for (user, size) in limits(&self.user_pool_size_list) {
+            pools.entry(user.to_owned()).or_default().size.get_or_insert(size);
+        }
+        for (user, reserve) in limits(&self.user_reserve_pool_size_list) {
+            pools.entry(user.to_owned()).or_default().reserve.get_or_insert(reserve);
+        }
+        pools
     }
 
     /// Returns the mode from `user_pool_mode_list` for a client of this row in the table of databases.

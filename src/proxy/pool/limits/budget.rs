@@ -288,7 +288,7 @@ pub(in crate::pool) fn apply_lower_limits(table: &mut Connections, wire: &mut dy
 #[cfg(test)]
 mod tests {
     use super::*;
-    use state::config::PoolSizes;
+    use state::config::{PoolSizes, limits_by_name};
 
     #[test]
     fn each_limit_applies_to_its_connections() {
@@ -307,7 +307,13 @@ mod tests {
         };
         assert_eq!(exceeded(&pool, None, seconds(4)), Some(Limit::Pool));
         assert_eq!(exceeded(&pool, None, seconds(5)), None);
-        let lists = Budget { user: 3, users: "x:1,u:4".into(), database: 9, databases: "d:4".into(), ..none };
+        let lists = Budget {
+            user: 3,
+            users: limits_by_name("x:1,u:4"),
+            database: 9,
+            databases: limits_by_name("d:4"),
+            ..none
+        };
         assert_eq!(exceeded(&lists, None, seconds(0)), Some(Limit::DatabaseName));
         let nodes = |limit| Budget { nodes: vec![(0, 1), (1, limit)], ..Budget::default() };
         assert_eq!(exceeded(&nodes(5), None, seconds(0)), Some(Limit::Server));
