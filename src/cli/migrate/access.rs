@@ -34,6 +34,8 @@ enum HbaLine {
 struct Access<'a> {
     ini: &'a Ini,
     cluster: &'a Cluster<'a>,
+    /// The user of the lookups, if a database has any.
+    auth_user: Option<&'a str>,
     /// Users and passwords of `auth_file`. The last line of a user counts.
     users: BTreeMap<String, String>,
 }
@@ -47,7 +49,7 @@ pub(super) fn convert(
     out: &mut Converted,
 ) {
     out.section("Authentication: pool_hba.conf and pool_passwd");
-    let mut access = Access { ini, cluster, users: BTreeMap::new() };
+    let mut access = Access { ini, cluster, auth_user: cluster.auth_user(ini), users: BTreeMap::new() };
     if let Some(file) = access.common("auth_file") {
         let place = beside(path, file);
         match read(&place) {
@@ -89,7 +91,7 @@ impl<'a> Access<'a> {
     }
 
     fn write_lookup(&self, out: &mut Converted) {
-        let Some(user) = self.cluster.auth_user(self.ini) else {
+        let Some(user) = self.auth_user else {
             out.set_text("auth_query", "");
             if out.part != Part::Main {
                 let hint =
@@ -290,7 +292,7 @@ impl<'a> Access<'a> {
     /// Writes a rule for the users that pgbouncer knows. The others must not reach a later rule.
     fn write_rule(&self, rule: &RuleText, out: &mut Converted) {
         // For a name without lookups, `database_auth_user` leaves only the users of pool_passwd.
-        let has_lookup = self.cluster.auth_user(self.ini).is_some();
+        let has_lookup = self.auth_user.is_some();
         let sslmode = self.common("client_tls_sslmode").unwrap_or_default();
         let requires_certificate = sslmode.starts_with("verify");
         let kind = match (rule.kind.as_str(), requires_certificate || sslmode == "require") {

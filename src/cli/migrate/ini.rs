@@ -1,5 +1,6 @@
 //! Parser of pgbouncer.ini and of its connection strings.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -34,7 +35,7 @@ pub(super) type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 /// Settings by section, in the order of the file.
 #[derive(Debug, Default)]
 pub(super) struct Ini {
-    entries: Vec<(String, String, String)>,
+    sections: BTreeMap<String, Vec<(String, String)>>,
     /// Names of the settings that a header has reset, with its place.
     pub(super) resets: Vec<(String, String)>,
 }
@@ -78,10 +79,9 @@ impl Ini {
                     return Err(format!("{}: unknown section {line}", place()));
                 }
                 if section == "pgbouncer" {
-                    let reset = self.entries.extract_if(.., |(of, key, _)| {
-                        of == section && !KEPT_BY_HEADER.contains(&key.as_str())
-                    });
-                    self.resets.extend(reset.map(|(_, key, _)| (key, place())));
+                    let settings = self.sections.entry(section.clone()).or_default();
+                    let reset = settings.extract_if(.., |(key, _)| !KEPT_BY_HEADER.contains(&key.as_str()));
+                    self.resets.extend(reset.map(|(key, _)| (key, place())));
                 }
             } else {
                 let (key, value) =
@@ -95,7 +95,7 @@ impl Ini {
                 let is_word = section == "pgbouncer"
                     && (matches!(key, "auth_type" | "pool_mode") || key.ends_with("_sslmode"));
                 let value = if is_word { value.to_ascii_lowercase() } else { value.to_owned() };
-                self.entries.push((section.clone(), key.replace("\"\"", "\""), value));
+                self.sections.entry(section.clone()).or_default().push((key.replace("\"\"", "\""), value));
             }
         }
         Ok(())
@@ -106,8 +106,7 @@ impl Ini {
         &'a self,
         name: &'a str,
     ) -> impl DoubleEndedIterator<Item = (&'a str, &'a str)> {
-        let entries = self.entries.iter().filter(move |(section, ..)| section == name);
-        entries.map(|(_, key, value)| (key.as_str(), value.as_str()))
+        self.sections.get(name).into_iter().flatten().map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
     /// As [`Self::get`], unless the value is empty.

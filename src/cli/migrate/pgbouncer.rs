@@ -224,12 +224,13 @@ fn servers(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
         out.set_text("backend_flag0", "DISALLOW_TO_FAILOVER");
     }
     out.section("[databases]");
+    let common_auth_user = cluster.auth_user(ini);
     for database in &cluster.databases {
         let row = out.add_database(database.name);
         database_row(ini, row, database, out);
         connect_query(row, database, out);
         let auth_user = database.setting(ini, "auth_user");
-        if auth_user != cluster.auth_user(ini) {
+        if auth_user != common_auth_user {
             out.set_text(&format!("database_auth_user{row}"), auth_user.unwrap_or_default());
         }
     }
