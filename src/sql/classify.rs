@@ -4,7 +4,9 @@
 
 use super::code::{Code, Events, StateChange};
 use super::collect::{TooDeep, collect, is_role_setting, is_temp, qualified_name, relation_name};
-use super::defined_names::{adds_no_code, attaches_code, ddl_code, defined_names, defines_only_functions};
+use super::defined_names::{
+    adds_no_code, attaches_code, changes_only_named, ddl_code, defined_names, defines_only_functions,
+};
 use super::newer_syntax::NULL_SETTING;
 use super::other_databases::{affects_other_databases, has_login_command, may_change_shared_objects};
 use super::statement::{AffectedResults, BeginOptions, Isolation, Kind, Name, Statement, is_false};
@@ -19,6 +21,7 @@ pub(super) fn statement(node: Node<'_>) -> Result<Statement, TooDeep> {
     if found.changes_definitions() {
         found.drops_index = matches!(node, Node::DropStmt(it) if kinds::is_index(it.remove_type) && !kinds::is_cascade(it.behavior));
         found.defines = defined_names(node, &found);
+        found.changes_only_named = found.defines.is_some() && changes_only_named(node);
         found.defines_only_functions = defines_only_functions(node);
         found.adds_no_code = adds_no_code(node);
         found.ddl_code = ddl_code(node);

@@ -49,6 +49,37 @@ pub(super) fn defined_names(node: Node<'_>, statement: &Statement) -> Option<Vec
     Some(names)
 }
 
+/// See [`Statement::changes_only_named`].
+pub(super) fn changes_only_named(node: Node<'_>) -> bool {
+    match node {
+        Node::AlterTableStmt(it) => it.cmds().iter().all(stays_in_table),
+        Node::CreateStmt(it) => it.inh_relations().is_empty() && it.table_elts().iter().all(stays_in_table),
+        Node::RenameStmt(it) => kinds::is_column(it.rename_type),
+        Node::IndexStmt(_) | Node::CreateTrigStmt(_) | Node::CreatePolicyStmt(_) => true,
+        _ => false,
+    }
+}
+
+/// True if a part of CREATE TABLE or ALTER TABLE touches no sequence, and drops nothing that depends on the table.
+fn stays_in_table(node: Node<'_>) -> bool {
+    // DROP COLUMN is missing, because it also drops the sequence of a serial column.
+    let without_sequence =
+        [AT_ColumnDefault, AT_DropConstraint, AT_DropNotNull, AT_SetNotNull, AT_ValidateConstraint];
+    match node {
+        Node::AlterTableCmd(it) if [AT_AddColumn, AT_AddConstraint].contains(&it.subtype) => {
+            stays_in_table(it.def())
+        }
+        Node::AlterTableCmd(it) => without_sequence.contains(&it.subtype) && !kinds::is_cascade(it.behavior),
+        Node::ColumnDef(column) => {
+            let mut type_name = column.type_name().into_iter().flat_map(|it| it.names().iter());
+            !type_name.any(|part| part.sval().is_none_or(|it| it.contains("serial")))
+                && column.constraints().iter().all(stays_in_table)
+        }
+        Node::Constraint(constraint) => !kinds::is_identity(constraint.contype),
+        _ => false,
+    }
+}
+
 /// See [`Statement::defines_only_functions`].
 pub(super) fn defines_only_functions(node: Node<'_>) -> bool {
     match node {

@@ -15,7 +15,7 @@ pub(crate) mod kinds {
     use pg_raw_parse::raw::SQLValueFunctionOp;
     pub(crate) use pg_raw_parse::raw::{A_Expr_Kind, BoolExprType, JoinType};
     pub(crate) use pg_raw_parse::raw::{AlterTableType, DiscardMode, TransactionStmtKind, VariableSetKind};
-    use pg_raw_parse::raw::{DropBehavior, ObjectType, OnCommitAction};
+    use pg_raw_parse::raw::{ConstrType, DropBehavior, ObjectType, OnCommitAction};
 
     /// True if a DROP with this object type drops relations.
     pub(crate) fn is_relation(kind: ObjectType::Type) -> bool {
@@ -27,6 +27,11 @@ pub(crate) mod kinds {
                 | ObjectType::OBJECT_SEQUENCE
                 | ObjectType::OBJECT_FOREIGN_TABLE
         )
+    }
+
+    /// True for `GENERATED … AS IDENTITY`.
+    pub(crate) fn is_identity(kind: ConstrType::Type) -> bool {
+        kind == ConstrType::CONSTR_IDENTITY
     }
 
     /// True for functions and procedures.

@@ -186,6 +186,9 @@ pub struct Statement {
     pub events: Events,
     /// For DDL: the only relations that it may redefine; `None`: it may change any object.
     pub defines: Option<Vec<Name>>,
+    /// DDL that creates, changes or drops no relation or sequence besides those in `written` and `defines`, their partitions and
+    /// children, and the tables that their foreign keys refer to.
+    pub changes_only_named: bool,
     /// DDL that creates, replaces or drops functions or procedures, and nothing else.
     pub defines_only_functions: bool,
     /// DROP INDEX without CASCADE.
@@ -350,6 +353,7 @@ impl Statement {
             mentions: Vec::new(),
             events: Events::NONE,
             defines: None,
+            changes_only_named: false,
             defines_only_functions: false,
             drops_index: false,
             adds_no_code: false,

@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 use auth::pgclient::client::{ClientError, Target};
 use auth::pool_passwd::Secret;
 use base::types::NodeId;
-use routing::catalog::loader::{Connection, Loader};
+use routing::catalog::loader::{ChangedNames, Connection, Loader};
 use routing::catalog::schema_cache::Image;
 use routing::catalog::stateful_code::StatefulCode;
 use routing::catalog::table_changes::NewTables;
 use state::config::Backend;
-use state::shm::NameMask;
 
 /// Time for which a user that a database has refused is tried last.
 const REFUSAL_TIME: Duration = Duration::from_secs(600);
@@ -35,8 +34,8 @@ pub(super) struct Check {
     pub(super) users: Vec<(String, Option<Secret>)>,
     /// DDL is known to have run.
     pub(super) expects_change: bool,
-    /// The marked names, if a partial check is enough.
-    pub(super) changed_names: Option<NameMask>,
+    /// What DDL has changed, if a partial check is enough.
+    pub(super) changed_names: Option<ChangedNames>,
     /// Major versions with loaded built-in objects.
     pub(super) known_versions: Vec<u32>,
 }
@@ -112,7 +111,7 @@ impl Check {
     ) -> Result<Checked, ClientError> {
         let major_version = connection.major_version();
         let needs_builtins = !self.known_versions.contains(&major_version);
-        let partial = match self.changed_names {
+        let partial = match &self.changed_names {
             Some(names) if !needs_builtins => state.loader.check_partially(&mut connection, names)?,
             _ => None,
         };

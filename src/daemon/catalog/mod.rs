@@ -27,6 +27,8 @@ use base::types::NodeId;
 use check::{Check, CheckState, Checked};
 use pooled::PooledCheck;
 use routing::catalog::freshness::{CHECK_INTERVAL, Moment};
+use routing::catalog::loader::ChangedNames;
+use routing::catalog::named_ddl::DdlReports;
 use routing::catalog::request::{CatalogMessage, CheckRequest};
 use routing::catalog::stateful_code::Facts;
 use routing::catalog::store::{MAX_DATABASES, SchemaCacheWriter, TooLarge, find_row, read_schema_cache};
@@ -150,6 +152,7 @@ struct Catalog {
     tasks: BackgroundTasks<Finished>,
     writer: SchemaCacheWriter,
     databases: BTreeMap<String, Database>,
+    ddl_reports: DdlReports,
     /// The usable servers, the best one first.
     servers: Vec<Backend>,
     /// The node with the current catalog: usually the primary.
@@ -179,6 +182,7 @@ impl Service for Catalog {
             match message {
                 CatalogMessage::Check(request) => self.on_request(request),
                 CatalogMessage::Answer(answer) => self.on_pool_answer(answer, now),
+                CatalogMessage::Ddl(report) => self.ddl_reports.add(report),
             }
         }
         while let Some(finished) = self.tasks.next_result() {
@@ -241,6 +245,7 @@ impl Catalog {
             // No writer makes more than one version in a microsecond.
             writer: SchemaCacheWriter::new(context.segment, clock::monotonic_micros()),
             databases: BTreeMap::new(),
+            ddl_reports: DdlReports::default(),
             servers: Vec::new(),
             default_node: None,
             server_changed_at: 0,
@@ -350,6 +355,8 @@ impl Catalog {
                 || names.contains(NameMask::ALL_BUT_EVENT_TRIGGERS)
                 || row.is_from_standby
                 || row.is_for_standbys);
+            let reported = self.ddl_reports.relations(catalog_place(dbname), row.epoch + 1..=start.epoch);
+            let names = reported.map_or(ChangedNames::Marked(names), ChangedNames::Reported);
             let check = Check {
                 dbname: dbname.clone(),
                 servers,

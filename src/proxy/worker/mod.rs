@@ -448,6 +448,7 @@ impl Worker {
             WorkerTask::FindHostName { client, ip } => self.find_host_name(client, ip),
             WorkerTask::RunAuthQuery(lookup) => self.auth_queries.start(&self.sessions.shared, &lookup),
             WorkerTask::CheckCatalog(request) => self.send_to_catalog(&CatalogMessage::Check(*request)),
+            WorkerTask::ReportDdl(report) => self.send_to_catalog(&CatalogMessage::Ddl(*report)),
             WorkerTask::AskMembers => {
                 // If the process of the member channel is missing, the reads stop waiting at the next tick.
                 _ = sys::process::send_signal(

@@ -1,15 +1,14 @@
 //! Chooses the relations that a partial check reads again. Pure.
 //!
-//! The marks of DDL are hashes, so they select a few more relations than it has named.
+//! The marks of DDL are hashes, so they select more relations than it has named, unless it has reported the exact names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::definition::{Definition, RelationRow};
-use super::loader::{FEW_ROWS, Rows};
+use super::loader::{ChangedNames, FEW_ROWS, Rows};
 use super::patch::families;
 use super::schema_cache::{FIRST_USER_OID, Oid};
 use sql::Access;
-use state::shm::NameMask;
 
 /// If more than one in this many relations has changed, comparing all catalogs costs less.
 const MAX_SHARE: usize = 8;
@@ -28,9 +27,13 @@ pub(super) fn relations(all: &[Rows]) -> Vec<Oid> {
 }
 
 impl ChangedRelations {
-    /// Adds the relations with a marked name to those that are known to have changed. In `all`, only `pg_class` must be
+    /// Adds the relations with one of these names to those that are known to have changed. In `all`, only `pg_class` must be
     /// current. `None`: a complete check is needed.
-    pub(super) fn find(all: &[Rows], mut oids: BTreeSet<Oid>, names: NameMask) -> Option<ChangedRelations> {
+    pub(super) fn find(
+        all: &[Rows],
+        mut oids: BTreeSet<Oid>,
+        names: &ChangedNames,
+    ) -> Option<ChangedRelations> {
         let mut schemas = BTreeMap::new();
         let mut relations: Vec<(Oid, &RelationRow)> = Vec::new();
         let mut attached = Vec::new();
@@ -40,8 +43,7 @@ impl ChangedRelations {
                     schemas.insert(*key, name);
                 }
                 Definition::Relation(relation) => {
-                    let name = NameMask::of_relation(schemas.get(&relation.schema)?, &relation.name);
-                    if names.intersects(name) {
+                    if names.contains(schemas.get(&relation.schema)?, &relation.name) {
                         oids.insert(*key);
                     }
                     relations.push((*key, relation));
@@ -70,6 +72,21 @@ impl ChangedRelations {
     /// True if the row is a part of one of the relations.
     pub(super) fn contains(&self, key: Oid, row: &Definition) -> bool {
         row.relation(key).is_some_and(|oid| self.oids.contains(&oid))
+    }
+
+    /// True if code of one of the relations, such as a policy, uses a relation that `all` lacks.
+    pub(super) fn lacks_relation(&self, all: &[Rows]) -> bool {
+        let is_relation =
+            |oid: &Oid| all.iter().any(|rows| matches!(rows.get(oid), Some((_, Definition::Relation(_)))));
+        let is_missing = |(access, oid): &(Access, Oid)| {
+            matches!(access, Access::Read | Access::Write(_)) && *oid >= FIRST_USER_OID && !is_relation(oid)
+        };
+        all.iter().flatten().any(|(key, (_, row))| match row {
+            Definition::Attached { body, .. } => {
+                self.contains(*key, row) && body.objects.iter().any(is_missing)
+            }
+            _ => false,
+        })
     }
 
     /// True if one of the relations or of the changed `functions` uses an object that `all` lacks, for example because it was
@@ -107,12 +124,14 @@ impl ChangedRelations {
 fn dropped_table_selects_the_table_that_it_referred_to() {
     use super::{definition::Attachment, schema_cache::Body};
     use sql::Events;
+    use state::shm::NameMask;
     let table = || (1, Definition::Relation(RelationRow::default()));
     let body = Box::new(Body { objects: [(Access::Write(Events::DELETE), 30)].into(), ..Body::default() });
     let cascade =
         Definition::Attached { relation: 10, kind: Attachment::Expression, events: Events::DELETE, body };
     let schema = Definition::Schema { name: "a".to_owned(), users: Vec::new() };
     let all = [[(0, (1, schema))].into(), [(10, table()), (20, table())].into(), [(40, (1, cascade))].into()];
-    let changed = ChangedRelations::find(&all, [30].into(), NameMask::ANY_DDL).unwrap();
+    let changed =
+        ChangedRelations::find(&all, [30].into(), &ChangedNames::Marked(NameMask::ANY_DDL)).unwrap();
     assert_eq!(changed.oids, [10, 30].into());
 }

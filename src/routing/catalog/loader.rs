@@ -13,6 +13,7 @@
 //!
 //! After DDL for named relations, a *partial check* compares the `xmin` only in `pg_class` and `pg_index`. From the other
 //! catalogs it reads only the rows of the changed relations. After DDL for functions it also compares `pg_proc`.
+//! If the sessions have reported the exact names (`named_ddl`), it compares nothing, and finds the relations by an index.
 //! It finds no other DDL, so it does not replace a regular check.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ use super::changed_relations::{self, ChangedRelations};
 use super::confirmation::{self, Baseline};
 use super::default_paths::{self, DefaultPaths, Defaults};
 use super::definition::Definition;
+use super::named_ddl::RelationNames;
 use super::patch::{self, Changes, KeptSchemaCache};
 use super::schema_cache::{Image, Oid};
 use super::sources::{
@@ -88,6 +90,22 @@ const MALFORMED: ClientError = ClientError::Answer("a query for the catalog");
 
 /// The rows of a catalog by key, each with its version.
 pub(super) type Rows = BTreeMap<Oid, (u128, Definition)>;
+
+/// What is known about the DDL that a partial check follows.
+pub enum ChangedNames {
+    Marked(NameMask),
+    Reported(RelationNames),
+}
+
+impl ChangedNames {
+    /// True if the DDL may have named this relation.
+    pub(super) fn contains(&self, schema: &str, name: &str) -> bool {
+        match self {
+            ChangedNames::Marked(marks) => marks.intersects(NameMask::of_relation(schema, name)),
+            ChangedNames::Reported(names) => names.contains(&(schema.to_owned(), name.to_owned())),
+        }
+    }
+}
 
 /// A connection for checks.
 pub struct Connection {
@@ -302,18 +320,18 @@ impl Connection {
         Ok((scan, defaults))
     }
 
-    /// Reads all rows of these sources and ends the transaction, in one round trip.
-    fn commit_with(&mut self, sources: &[&Source]) -> Result<Vec<Rows>, ClientError> {
+    /// Reads these rows of each source and ends the transaction, in one round trip.
+    fn commit_with(&mut self, sources: &[(&Source, Keys<'_>)]) -> Result<Vec<Rows>, ClientError> {
         let mut statements = Vec::new();
-        for source in sources {
-            let (sql, _) = source.rows_sql(Keys::All, self.major_version());
-            statements.push(self.execution(&sql, None));
+        for (source, keys) in sources {
+            let (sql, argument) = source.rows_sql(*keys, self.major_version());
+            statements.push(self.execution(&sql, argument.as_deref()));
         }
         statements.push("COMMIT".to_owned());
         let limit = if sources.is_empty() { ANSWER_TIMEOUT } else { SCAN_TIMEOUT };
         let mut all: Vec<Vec<_>> = sources.iter().map(|_| Vec::new()).collect();
         self.client.for_each_row(&statements.join("; "), limit, &mut |index, row| {
-            let source = sources.get(index).ok_or(MALFORMED)?;
+            let (source, _) = sources.get(index).ok_or(MALFORMED)?;
             let mut fields = Fields(row.iter());
             let key: Oid = fields.number().ok_or(MALFORMED)?;
             let version: u128 = fields.number().ok_or(MALFORMED)?;
@@ -426,39 +444,70 @@ impl Connection {
         Ok(sums.into_keys().collect())
     }
 
-    /// Updates the rows of the relations and functions that DDL has changed. Returns false if a complete check is needed.
-    fn update_marked(
+    /// Updates the rows of the relations and functions that DDL has changed, and ends the transaction. Returns false if a complete
+    /// check is needed.
+    fn update_partially(
         &mut self,
         all: &mut [Rows],
-        names: NameMask,
+        names: &ChangedNames,
         changes: &mut Changes,
     ) -> Result<bool, ClientError> {
+        let sources: &[Source] = &SOURCES;
+        let is_reported = matches!(names, ChangedNames::Reported(_));
+
+        // First find the changed relations and functions, including new ones.
         let mut functions = BTreeSet::new();
-        for (source, rows) in SOURCES.iter().zip(&mut *all) {
-            if source.partial == Partial::Compare {
-                self.update_by_versions(source, rows, changes)?;
-            } else if source.partial == Partial::Functions && names.intersects(NameMask::OTHER_OBJECTS) {
-                functions.extend(self.update_by_versions(source, rows, changes)?);
+        for (source, rows) in sources.iter().zip(&mut *all) {
+            match (names, source.partial) {
+                (ChangedNames::Reported(names), _) if source.catalog == "pg_class" => {
+                    changes.replace(rows, Vec::new(), self.read(source, Keys::Named(names))?);
+                }
+                (ChangedNames::Marked(_), Partial::Compare(_)) => {
+                    self.update_by_versions(source, rows, changes)?;
+                }
+                (ChangedNames::Marked(marks), Partial::Functions)
+                    if marks.intersects(NameMask::OTHER_OBJECTS) =>
+                {
+                    functions.extend(self.update_by_versions(source, rows, changes)?);
+                }
+                _ => {}
             }
         }
         let Some(mut changed) = ChangedRelations::find(all, changes.relations.clone(), names) else {
+            self.commit_with(&[])?;
             return Ok(false);
         };
+
+        // Then read their parts. With reported names, the rows of partitions in `pg_class` are still the old ones, so they
+        // cannot tell that there is no code.
+        let may_have_code = changed.has_code || is_reported;
         let oids = Vec::from_iter(changed.oids.iter().copied());
-        for (source, rows) in SOURCES.iter().zip(&mut *all) {
-            let (Partial::Read(column) | Partial::ReadCode(column)) = source.partial else { continue };
+        let mut reads = Vec::new();
+        let mut targets = Vec::new();
+        for (source, rows) in sources.iter().zip(&mut *all) {
+            let column = match source.partial {
+                Partial::Read(column) | Partial::ReadCode(column) => column,
+                Partial::Compare(column) if is_reported => column,
+                _ => continue,
+            };
             let stale: Vec<Oid> = rows
                 .iter()
                 .filter(|(key, (_, row))| changed.contains(**key, row))
                 .map(|(key, _)| *key)
                 .collect();
             // A policy stays although row security is off.
-            if changed.has_code || !stale.is_empty() || source.partial == Partial::Read(column) {
-                changes.replace(rows, stale, self.read(source, Keys::Among(column, &oids))?);
+            if may_have_code || !stale.is_empty() || source.partial == Partial::Read(column) {
+                reads.push((source, Keys::Among(column, &oids)));
+                targets.push((rows, stale));
             }
         }
+        for ((rows, stale), fresh) in targets.into_iter().zip(self.commit_with(&reads)?) {
+            changes.replace(rows, stale, fresh);
+        }
         changed.oids.retain(|oid| changes.relations.contains(oid));
-        Ok(!changed.lacks_object(all, &functions))
+        let is_lacking =
+            changed.lacks_object(all, &functions) || (is_reported && changed.lacks_relation(all));
+        Ok(!is_lacking)
     }
 }
 
@@ -552,14 +601,14 @@ impl Loader {
         Ok(has_changed.then(|| self.schema_cache(builtins)))
     }
 
-    /// Returns the schema cache after DDL that has marked only these names; `None` if a complete check is needed.
+    /// Returns the schema cache after DDL that has changed only these names; `None` if a complete check is needed.
     ///
     /// # Errors
     /// A query has failed; the connection cannot be used any more.
     pub fn check_partially(
         &mut self,
         connection: &mut Connection,
-        names: NameMask,
+        names: &ChangedNames,
     ) -> Result<Option<NewSchemaCache>, ClientError> {
         let has_rows = self.has_rows_of(connection);
         let Some(last) = &mut self.last_scan else { return Ok(None) };
@@ -571,9 +620,7 @@ impl Loader {
         }
         connection.note_check(true);
         connection.begin()?;
-        let is_enough = connection.update_marked(&mut self.rows, names, &mut self.changes)?;
-        connection.commit_with(&[])?;
-        if !is_enough {
+        if !connection.update_partially(&mut self.rows, names, &mut self.changes)? {
             return Ok(None);
         }
         for (fingerprint, rows) in last.fingerprints.iter_mut().zip(&self.rows) {
@@ -684,9 +731,9 @@ impl Loader {
         let builtins: &[Source] = &BUILTINS;
         let missing: Vec<usize> =
             (0..all.len()).filter(|&index| self.rows[index].is_empty() && fingerprints[index] != 0).collect();
-        let mut sources: Vec<&Source> = missing.iter().map(|&index| &all[index]).collect();
+        let mut sources: Vec<_> = missing.iter().map(|&index| (&all[index], Keys::All)).collect();
         if needs_builtins {
-            sources.extend(builtins);
+            sources.extend(builtins.iter().map(|source| (source, Keys::All)));
         }
         let mut fresh = connection.commit_with(&sources)?;
         let builtin_rows = fresh.split_off(missing.len());

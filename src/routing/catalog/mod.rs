@@ -19,6 +19,7 @@
 //! | [`loader`] | catalog process | reads the rows of the catalogs that have changed, as [`definition`]s |
 //! | [`assemble`] | catalog process | joins them into the [`schema_cache`] of one database, by OID; `patch` replaces single relations |
 //! | [`confirmation`] | both | finds on a pooled connection that nothing has changed |
+//! | [`named_ddl`] | both | tells a check exactly which relations DDL has changed |
 //! | [`stateful_code`] | catalog process | finds changes after which connections may have unnoticed state |
 //! | [`store`] | all | keeps the schema caches in shared memory |
 //! | [`effects`] | worker | a pure function: statement × [`scope`] × schema cache → [`Effects`] |
@@ -35,7 +36,8 @@
 //! long as no later DDL has marked one of these names.
 //!
 //! If only relations and functions are marked, the check is *partial*: it reads these objects, and raises the epoch of the
-//! schema cache, but not the time of its last check.
+//! schema cache, but not the time of its last check. If the sessions have reported the exact names for all new epochs
+//! ([`named_ddl`]), its cost on the server does not depend on the number of tables.
 //!
 //! A migration sends a *burst* of DDL, in which each step would outdate the result of the last check. During a burst, a
 //! statement with a marked name therefore requests no check if it is known to leave no session state ([`table_code`]). It
@@ -124,6 +126,7 @@ pub mod function_versions;
 pub mod info_query;
 pub(crate) mod known_functions;
 pub mod loader;
+pub mod named_ddl;
 mod node_tree;
 mod patch;
 pub mod request;

@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 
 use super::confirmation::PoolAnswer;
 use super::freshness::Moment;
+use super::named_ddl::DdlReport;
 use auth::pool_passwd::Secret;
 use base::sys::socket;
 
@@ -22,6 +23,7 @@ const MAX_REQUEST: usize = 32 << 10;
 pub enum CatalogMessage {
     Check(CheckRequest),
     Answer(PoolAnswer),
+    Ddl(DdlReport),
 }
 
 /// Asks for a check of one database.

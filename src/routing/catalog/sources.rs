@@ -4,6 +4,7 @@
 //! Their connection has `search_path = pg_catalog`.
 
 use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language, RelationRow};
+use super::named_ddl::RelationNames;
 use super::schema_cache::{Body, FIRST_USER_OID, Oid};
 use super::{known_functions, node_tree};
 use sql::{
@@ -81,8 +82,9 @@ pub(super) enum Partial {
     Skip,
     /// Compares all rows after DDL for a function.
     Functions,
-    /// Compares all rows, since DDL does not name its sequences, and CREATE INDEX usually marks no name.
-    Compare,
+    /// Compares all rows, since DDL does not name its sequences, and CREATE INDEX usually marks no name. If the exact names
+    /// are known, this is like `Read`.
+    Compare(&'static str),
     /// Reads the rows that have a changed relation in this column.
     Read(&'static str),
     /// The same, if one of these relations has code.
@@ -97,6 +99,8 @@ pub(super) enum Keys<'a> {
     These(&'a [Oid]),
     /// The rows with one of these values in a column.
     Among(&'static str, &'a [Oid]),
+    /// The rows of `pg_class` with one of these names, in any schema.
+    Named(&'a RelationNames),
 }
 
 impl Source {
@@ -179,6 +183,11 @@ impl Source {
             Keys::Above(last) => (format!("AND {} > $1", self.key), Some(last.to_string())),
             Keys::These(keys) => among(self.key, keys),
             Keys::Among(column, oids) => among(column, oids),
+            Keys::Named(names) => {
+                let element = |name: &str| format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\""));
+                let list: Vec<String> = names.iter().map(|(_, name)| element(name)).collect();
+                ("AND relname = ANY ($1)".to_owned(), Some(format!("{{{}}}", list.join(","))))
+            }
         };
         (self.sql(&format!(", {columns}"), &filter), argument)
     }
@@ -287,7 +296,7 @@ pub(super) const SOURCES: [Source; 18] = [
     })
     .grouped_by("member"),
     SCHEMAS,
-    RELATIONS.partial(Partial::Compare),
+    RELATIONS.partial(Partial::Compare("oid")),
     TYPES,
     // The families are integers, texts with a deterministic collation, `numeric` and `uuid`. 100 is the default collation.
     Source::new(
@@ -297,8 +306,8 @@ pub(super) const SOURCES: [Source; 18] = [
          string_agg(attnum::text, ' ') FILTER (WHERE attidentity <> ''), \
          string_agg(concat_ws(' ', attnum, CASE WHEN atttypid IN (20, 21, 23) THEN 1 WHEN atttypid IN (25, 1043) \
          AND (attcollation = 100 OR attcollation NOT IN (SELECT oid FROM pg_collation WHERE NOT collisdeterministic)) THEN 2 \
-         WHEN atttypid = 1700 THEN 3 WHEN atttypid = 2950 THEN 4 ELSE 0 END, attnotnull AND attrelid NOT IN \
-         (SELECT conrelid FROM pg_constraint WHERE contype = 'n' AND NOT convalidated), attname), chr(1))",
+         WHEN atttypid = 1700 THEN 3 WHEN atttypid = 2950 THEN 4 ELSE 0 END, attnotnull AND NOT EXISTS \
+         (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'n' AND NOT convalidated), attname), chr(1))",
         columns,
     )
     .grouped_by("attrelid")
@@ -391,7 +400,7 @@ pub(super) const SOURCES: [Source; 18] = [
         },
     )
     .grouped_by("indrelid")
-    .partial(Partial::Compare),
+    .partial(Partial::Compare("indrelid")),
     Source::new(
         "pg_constraint",
         "oid >= 16384 AND contype = 'c'",

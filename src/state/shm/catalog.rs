@@ -118,10 +118,12 @@ impl CatalogRegion {
     }
 
     /// Records that DDL may have changed these names. Must be called after its commit, before its client learns of it.
-    pub fn invalidate(&self, database: &str, names: NameMask) {
+    /// Returns the new epoch.
+    pub fn invalidate(&self, database: &str, names: NameMask) -> u64 {
         let place = catalog_place(database);
-        self.raise_epoch(place, names);
+        let epoch = self.raise_epoch(place, names);
         self.markers.mark(Change::Catalog(place));
+        epoch
     }
 
     /// Has the schema caches of all databases checked before their next use.

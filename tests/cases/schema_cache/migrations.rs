@@ -211,3 +211,49 @@ fn partial_check_finds_all_code_of_a_changed_table() {
         left_state(&mut client, "SELECT later()").starts_with("process_state")
     });
 }
+
+#[test]
+fn ddl_for_named_tables_compares_no_catalog() {
+    let since = shared().primary().log.position();
+    let (database, _balancer, mut client) =
+        start("CREATE FUNCTION f() RETURNS bool LANGUAGE sql AS 'SELECT true'; CREATE TABLE t (ok bool)");
+    wait::until_true("the model", || left_state(&mut client, "TABLE t").is_empty());
+    let add_code = "ALTER TABLE t ALTER ok SET DEFAULT f()";
+    let steps = [add_code, "TABLE t", "BEGIN", "CREATE INDEX ON t (ok)", add_code, "COMMIT", "TABLE t"];
+    let comparison = format!("SELECT indrelid, sum(xmin::text::int8 + {}) FROM pg_index", 1u64 << 40);
+    assert_rarely_sent(&comparison, since, &database, &mut client, &steps);
+
+    // DROP INDEX does not name its table.
+    wait::until_true("a comparison", || {
+        client.run(&["CREATE INDEX i ON t (ok)", add_code, "DROP INDEX i", "TABLE t"]);
+        count_with(&comparison, &shared().primary().log.statements(since, &database)) > 0
+    });
+}
+
+#[test]
+fn ddl_for_named_tables_counts_for_relations_of_other_connections() {
+    let (database, _balancer, mut client) = start(
+        r#"CREATE FUNCTION seeds() RETURNS bool LANGUAGE sql AS 'SELECT setseed(0) IS NULL';
+        CREATE SCHEMA first; CREATE TABLE hidden (ok bool); CREATE TABLE replaced (ok bool);
+        CREATE TABLE "a""b\,'$1}" (ok bool); CREATE TABLE guarded (); ALTER TABLE guarded ENABLE ROW LEVEL SECURITY"#,
+    );
+    client.run(&["SET search_path = first, public"]);
+    let with_default = |table: &str| {
+        (
+            format!("ALTER TABLE {table} ALTER ok SET DEFAULT seeds()"),
+            format!("INSERT INTO {table} DEFAULT VALUES"),
+        )
+    };
+    let policy = "CREATE POLICY p ON guarded USING ((TABLE v))";
+    for (direct, (ddl, sql)) in [
+        ("CREATE TABLE first.hidden (ok bool)", with_default("hidden")),
+        ("ALTER TABLE replaced RENAME TO former; CREATE TABLE replaced (ok bool)", with_default("replaced")),
+        (r#"CREATE TABLE first."a""b\,'$1}" (ok bool)"#, with_default(r#""a""b\,'$1}""#)),
+        ("CREATE VIEW v AS SELECT seeds()", (policy.to_owned(), "TABLE guarded".to_owned())),
+    ] {
+        wait::until_true("the model", || left_state(&mut client, &sql).is_empty());
+        shared().on_primary(&database, direct);
+        client.run(&[&ddl]);
+        assert_ne!(left_state(&mut client, &sql), "", "{ddl}");
+    }
+}

@@ -32,7 +32,7 @@ use crate::session::transaction::{
 use base::types::NodeId;
 use base::wire::backend::TxStatus;
 use base::wire::sqlstate;
-use routing::catalog::{Effects, NameMask};
+use routing::catalog::Effects;
 use routing::route::{ReadAfterWrite, WriteKind};
 use sql::{Code, Kind, ParsedQuery, Statement, StatementEffect};
 use state::config::PoolMode;
@@ -182,7 +182,7 @@ impl Balanced {
             note_setting_names(&mut self.core.state, text);
         }
         if known.effects.changes_definitions || passes_ddl(executed_query, &known.effects, text) {
-            self.core.state.note_ddl(NameMask::ALL);
+            self.core.state.note_unknown_ddl();
         }
 
         // Remember which statement may have left state on the connection, so that an operator can see why the session is pinned

@@ -16,7 +16,7 @@ use base::sys::clock;
 use base::types::NodeId;
 use base::wire::backend::{self, TxStatus};
 use base::wire::{frontend, sqlstate};
-use routing::catalog::{Effects, NameMask};
+use routing::catalog::Effects;
 use sql::Kind;
 use state::shm::{Cause, Purpose, SessionStatus};
 
@@ -391,7 +391,7 @@ impl Replicated {
             }
             // They may run DDL that their words do not show.
             if query.statements.iter().any(|it| matches!(it.kind, Kind::Do | Kind::Call)) {
-                self.core.state.note_ddl(NameMask::ALL);
+                self.core.state.note_unknown_ddl();
             } else if query.statements.iter().any(|it| it.changes_definitions()) {
                 self.table_cache = None;
                 self.core.state.note_own_changes(ctx, query, &Effects::default(), false);

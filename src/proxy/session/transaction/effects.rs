@@ -145,7 +145,7 @@ fn apply(
         }
         // Another database may get this name at once.
         Kind::Ddl if let Some(database) = &statement.exclusive_database => {
-            ctx.shared.segment.catalog.invalidate(database, NameMask::ALL)
+            ctx.shared.segment.catalog.invalidate(database, NameMask::ALL);
         }
         // The other connections have the old library.
         Kind::Ddl if statement.updates_extension => ctx
@@ -199,7 +199,7 @@ fn apply_unknown_text(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, request:
         mark_begin(core, Some(node));
     }
     pin_unparsed(ctx, core, node);
-    core.state.note_ddl(NameMask::ALL);
+    core.state.note_unknown_ddl();
 }
 
 /// Keeps the session on the node of a statement that could not be parsed, until the server has told its state.

@@ -16,6 +16,7 @@ use auth::pgclient::user_record::{Source, Subject, UserRecord};
 use base::net::{Address, ConnId};
 use base::types::{NodeId, PoolSlot, SessionSlot, Ticket};
 use routing::cache::EntryName;
+use routing::catalog::named_ddl::DdlReport;
 use routing::catalog::request::CheckRequest;
 use routing::parser::{Job, Requester};
 use state::shm::Cause;
@@ -41,6 +42,8 @@ pub enum WorkerTask {
     AskMembers,
     /// Ask the catalog process for a check.
     CheckCatalog(Box<CheckRequest>),
+    /// Tell the catalog process which relations a transaction has changed.
+    ReportDdl(Box<DdlReport>),
     /// Check on the servers whether the user of a session is a superuser.
     CheckSuperuser(Arc<SuperuserCheck>),
     /// Find the servers that have stopped.

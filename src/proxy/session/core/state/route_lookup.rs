@@ -20,6 +20,7 @@ use crate::session::halt::WaitFor;
 use crate::session::settings::tracked::PlanSettings;
 use crate::session::worker_state::WorkerTask;
 use routing::catalog::freshness::{Freshness, Moment};
+use routing::catalog::named_ddl::NamedDdl;
 use routing::catalog::request::CheckRequest;
 use routing::catalog::scope::{NameScope, SearchPath, may_hide_builtins};
 use routing::catalog::{Effects, NameMask, table_code};
@@ -34,6 +35,8 @@ pub(super) struct OwnChanges {
     /// Names whose definitions the transaction's DDL may have changed. The schema cache cannot see these changes before the
     /// commit.
     names: NameMask,
+    /// The same names in full, for the catalog process.
+    named_ddl: NamedDdl,
     /// The transaction may have changed the default settings or the privileges that a new login gets.
     changes_logins: bool,
     /// An outstanding request has DDL.
@@ -287,7 +290,13 @@ impl ServerState {
         is_on_write_node: bool,
     ) {
         if query.statements.iter().any(Statement::changes_definitions) {
-            self.note_ddl(self.temp_tables.changed_names(query, &self.name_scope(ctx, query).path));
+            let path = self.name_scope(ctx, query).path;
+            let own = &mut *self.own_changes;
+            own.has_pending_ddl = true;
+            for statement in self.temp_tables.shared_ddl(query) {
+                own.names |= path.changed_by(statement);
+                own.named_ddl.add(statement, &path);
+            }
         }
         // Any DDL may replace the function of a login trigger.
         if query.may_change_logins()
@@ -346,9 +355,10 @@ impl ServerState {
         self.own_changes.changes_logins = true;
     }
 
-    /// Records that the transaction may change the definitions of these names.
-    pub(crate) fn note_ddl(&mut self, names: NameMask) {
-        self.own_changes.names |= names;
+    /// Records that the transaction may change any definition.
+    pub(crate) fn note_unknown_ddl(&mut self) {
+        self.own_changes.names = NameMask::ALL;
+        self.own_changes.named_ddl.add_unknown();
         self.own_changes.has_pending_ddl = true;
     }
 
@@ -374,14 +384,17 @@ impl ServerState {
         let segment = &ctx.shared.segment;
         let dbname = ctx.client.key().dbname();
         if own.names != NameMask::NONE && end != RequestOutcome::InTransaction {
-            segment.catalog.invalidate(dbname, own.names);
+            own.named_ddl.add_epoch(segment.catalog.invalidate(dbname, own.names));
+            if let Some(report) = own.named_ddl.report(catalog_place(dbname)) {
+                ctx.shared.tasks.push(WorkerTask::ReportDdl(Box::new(report)));
+            }
             // Statements that are already buffered must see the DDL, too.
             ctx.client.forget_catalog_wait();
         } else if own.names != NameMask::NONE && own.has_pending_ddl {
             // The DDL is not committed, so the schema cache is still right, and no name is marked. But the prepared statements
             // that the session's connection keeps are affected already. Raising the catalog epoch, a counter of DDL, makes
             // connections drop such statements.
-            segment.catalog.raise_epoch(catalog_place(dbname), NameMask::NONE);
+            own.named_ddl.add_epoch(segment.catalog.raise_epoch(catalog_place(dbname), NameMask::NONE));
         }
         own.has_pending_ddl &= !is_last;
         own.has_pending_path &= !is_last;

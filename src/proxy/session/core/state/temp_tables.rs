@@ -35,13 +35,17 @@ impl TempTables {
 
     /// Returns the names that the DDL of a text may change for other sessions, too.
     pub(super) fn changed_names(&self, query: &ParsedQuery, path: &SearchPath) -> NameMask {
-        let is_private = |it: &Statement| {
+        self.shared_ddl(query).fold(NameMask::NONE, |names, statement| names | path.changed_by(statement))
+    }
+
+    /// Returns the DDL of a text, except that for temporary relations.
+    pub(super) fn shared_ddl<'a>(&'a self, query: &'a ParsedQuery) -> impl Iterator<Item = &'a Statement> {
+        let is_private = move |it: &Statement| {
             !it.creates_temp.is_empty()
                 || (!it.written.is_empty() && it.written.iter().all(|name| self.is_temporary(name)))
         };
         let statements = query.statements.iter().map(Statement::run_statement);
-        let ddl = statements.filter(|it| it.changes_definitions() && !is_private(it));
-        ddl.fold(NameMask::NONE, |names, statement| names | path.changed_by(statement))
+        statements.filter(move |it| it.changes_definitions() && !is_private(it))
     }
 
     /// Returns whether a temporary relation has this name; `None`: unknown.
