@@ -107,6 +107,7 @@
 //! | rows of the catalogs | the same; up to 8 databases | replaced by a check | the next change reads all rows again |
 //! | built-in objects | major version | with the catalog process | statements are unknown code |
 //! | answer that there is no event trigger | database; one worker | after 2 s, or with DDL that may create one | no limit |
+//! | reports of DDL ([`named_ddl`]) | epoch | when displaced | a check compares all relations |
 //! | route cache entry | text, database, role, `search_path`, endpoint | with other effects, or with its text | the older half is dropped |
 
 pub(crate) mod assemble;
@@ -140,6 +141,7 @@ pub mod stateful_code;
 pub mod store;
 pub mod table_changes;
 pub mod table_code;
+pub mod table_sequences;
 #[cfg(test)]
 mod tests;
 mod walk;

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use super::effects::Effects;
 use super::found_state::qualified;
 use super::schema_cache::Oid;
+use super::table_sequences::{OnlySequence, version_sql};
 use sql::SequenceCall;
 
 /// Sequences of a session with a saved value. The oldest one is dropped.
@@ -41,9 +42,9 @@ const SAVE_SQL: &str = "SET LOCAL lock_timeout TO 500; DO $$DECLARE
     OPEN result FOR SELECT answer; END$$; FETCH pgbalancer_sequences";
 
 /// Gives the same answer without a block, so it can be prepared. It has no row unless the table has exactly one sequence.
-/// 1079 is the cast in `nextval('name'::text)`, which records no dependency.
-const SAVE_SINGLE_SQL: &str = "SELECT pg_catalog.concat(pg_catalog.lastval(), ' ', candidate, ':', pg_catalog.currval(candidate), ':', {users})
-    FROM pg_catalog.set_config('lock_timeout', '500', true), (SELECT pg_catalog.min(seqrelid) FROM pg_catalog.pg_sequence
+/// The version at its end is for `table_sequences`. 1079 is the cast in `nextval('name'::text)`, which records no dependency.
+const SAVE_SINGLE_SQL: &str = "SELECT pg_catalog.concat(pg_catalog.lastval(), ' ', candidate, ':', pg_catalog.currval(candidate), ':', {users},
+    ':', {version}) FROM pg_catalog.set_config('lock_timeout', '500', true), (SELECT pg_catalog.min(seqrelid) FROM pg_catalog.pg_sequence
         WHERE seqrelid = ANY (ARRAY({of_tables})) HAVING pg_catalog.count(*) = 1) pgbalancer_sequences (candidate)
     WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_attrdef WHERE adrelid = ANY ('{{tables}}') AND pg_catalog.strpos(adbin, ':funcid 1079 ') <> 0)";
 
@@ -62,17 +63,24 @@ pub struct SequenceCandidates {
     pub has_others: bool,
     /// Only the defaults of one table have run, and the client reads their value. The query fails or has no row if it was not so.
     pub is_single: bool,
+    /// With `is_single`: what an earlier query has found for that table.
+    pub known: Option<OnlySequence>,
 }
 
 impl SequenceCandidates {
     /// Returns the query for the values.
     pub(super) fn sql(&self) -> String {
+        if let Some(known) = &self.known {
+            return known.sql();
+        }
+        let version = version_sql("pg_catalog.array_append('{{tables}}'::pg_catalog.oid[], candidate)");
         let list = |all: &[Oid]| all.iter().map(Oid::to_string).collect::<Vec<_>>().join(",");
         let search = if self.has_others { format!("{SEARCH_SQL} {MAX_SEARCHED})") } else { String::new() };
         let sql = if self.is_single { SAVE_SINGLE_SQL } else { SAVE_SQL };
         qualified(
             &sql.replace("{of_tables}", OF_TABLES_SQL)
                 .replace("{users}", USERS_SQL)
+                .replace("{version}", &version)
                 .replace("{search}", &search),
         )
         .replace("{saved}", &list(&self.saved))

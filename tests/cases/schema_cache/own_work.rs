@@ -292,6 +292,41 @@ fn value_of_a_single_sequence_is_saved_without_a_block() {
 }
 
 #[test]
+fn sequence_of_a_table_is_searched_again_only_after_ddl() {
+    let (database, balancer, mut client) =
+        start("CREATE TABLE t (a serial); CREATE TABLE u (a int); CREATE SEQUENCE other START 100");
+    wait::until_true("the model", || left_state(&mut client, "TABLE t").is_empty());
+    let mut other = Client::connect(&balancer.target(&database));
+    let log = &shared().primary().log;
+    // There is one connection, so the second insert makes the first session save its values. Returns the first session's value.
+    let insert_twice = |client: &mut Client, other: &mut Client| {
+        let [value, _] = [client, other].map(|session| {
+            session.run(&["BEGIN", "INSERT INTO t DEFAULT VALUES"]);
+            let value = session.query_value("SELECT lastval()");
+            session.run(&["COMMIT"]);
+            value
+        });
+        value
+    };
+    wait::until_true("a saved value without a search", || {
+        let since = log.position();
+        let value = insert_twice(&mut client, &mut other);
+        assert_eq!(client.query_value("SELECT currval('t_a_seq')"), value);
+        !log.statements(since, &database).iter().any(|sql| sql.contains("pg_catalog.pg_sequence"))
+    });
+
+    // The saved value must not replace a call that follows a default with the same sequence.
+    client.run(&["ALTER TABLE u ALTER a SET DEFAULT nextval('t_a_seq')"]);
+    insert_twice(&mut client, &mut other);
+    assert_eq!(client.query_value("INSERT INTO u DEFAULT VALUES RETURNING a = currval('t_a_seq')"), "t");
+
+    insert_twice(&mut client, &mut other);
+    shared().on_primary(&database, "ALTER TABLE t ALTER a SET DEFAULT nextval('t_a_seq') + nextval('other')");
+    insert_twice(&mut client, &mut other);
+    assert_eq!(client.query_value("SELECT currval('other')"), "100");
+}
+
+#[test]
 fn check_of_a_login_keeps_the_warm_connection() {
     let conf = one_connection(Conf::of(shared()))
         .set("rest_api_enabled", "on")

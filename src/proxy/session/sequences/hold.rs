@@ -23,6 +23,7 @@ use crate::session::core::servers::Servers;
 use crate::session::worker_state::SHORTEST_TICK;
 use base::types::NodeId;
 use routing::catalog::saved_sequences::{SavedSequences, SequenceCandidates};
+use routing::catalog::table_sequences::OUTDATED;
 use routing::route::InfoQuery;
 use sql::{Kind, Statement};
 use state::shm::SequenceMark;
@@ -158,14 +159,14 @@ impl Sequences {
             return ctx.shared.limit_schedule.check_at(now + SHORTEST_TICK);
         }
         hold.is_saving = true;
-        if let Some(query) = self.query_for_unsaved_values(false) {
+        if let Some(query) = self.query_for_unsaved_values(ctx, false) {
             send_catalog_query(ctx, &mut core.servers, slot, query, false);
         }
     }
 
     /// Returns the internal query that reads the values from the held connection, or `None` if no connection is held.
     /// `is_calling` is true if the client is calling `lastval()` right now.
-    pub(super) fn query_for_unsaved_values(&self, is_calling: bool) -> Option<InfoQuery> {
+    pub(super) fn query_for_unsaved_values(&self, ctx: &Ctx<'_>, is_calling: bool) -> Option<InfoQuery> {
         let hold = self.state.hold.as_ref()?;
         // There is a cheaper query for the single sequence of a single table, but it fails if that sequence has no value, and
         // the server logs the error. So we use it only if a call of the client suggests that the INSERT has taken a value.
@@ -174,12 +175,21 @@ impl Sequences {
             && hold.candidates.tables.len() == 1
             && !self.state.saved.has_other_users()
             && !self.state.has_failed_single;
+        let known = match hold.candidates.tables[..] {
+            [table] if is_single => ctx.shared.table_sequences.get(ctx.client.key().dbname(), table).cloned(),
+            _ => None,
+        };
         let saved = self.state.saved.sequences();
-        Some(InfoQuery::SequenceValues(SequenceCandidates { saved, is_single, ..hold.candidates.clone() }))
+        Some(InfoQuery::SequenceValues(SequenceCandidates {
+            saved,
+            is_single,
+            known,
+            ..hold.candidates.clone()
+        }))
     }
 
     /// Saves the values that the query of `query_for_unsaved_values` has returned, and ends the hold. If the cheaper query for a
-    /// single sequence has returned nothing, the hold continues until the general one has run.
+    /// single sequence has returned no values, the hold continues until another query has run.
     pub(crate) fn on_values(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -187,9 +197,18 @@ impl Sequences {
         queried: &SequenceCandidates,
         result: &[u8],
     ) {
-        if queried.is_single && result.is_empty() {
-            self.state.has_failed_single = true;
-            return self.review_hold(ctx, core);
+        if queried.is_single
+            && let [table] = queried.tables[..]
+        {
+            if result.is_empty() {
+                self.state.has_failed_single = true;
+                return self.review_hold(ctx, core);
+            } else if result == OUTDATED.as_bytes() {
+                ctx.shared.table_sequences.forget(ctx.client.key().dbname(), table);
+                return self.review_hold(ctx, core);
+            } else if queried.known.is_none() {
+                ctx.shared.table_sequences.learn(ctx.client.key().dbname(), table, result);
+            }
         }
         self.check_held_connection(&mut core.servers);
         let Some(hold) = &self.state.hold else { return };

@@ -116,7 +116,7 @@ impl Sequences {
         let needs_both = statement.usage().reads && can_query && !self.state.saved.is_empty();
         if needs_both
             && let Some(calls) = statement.replaceable_calls(core)
-            && let Some(query) = self.query_for_unsaved_values(calls.has_lastval)
+            && let Some(query) = self.query_for_unsaved_values(ctx, calls.has_lastval)
         {
             return Err(query.into());
         }

@@ -39,6 +39,7 @@ use position_queries::PositionQueries;
 use routing::cache::QueryCache;
 use routing::catalog::event_triggers::EventTriggers;
 use routing::catalog::freshness::{Moment, PendingChecks};
+use routing::catalog::table_sequences::TableSequences;
 use routing::route;
 use routing::route::adaptive::{Candidate, Outcome, RunningStatement, StatementClass};
 use routing::route::placement::Placer;
@@ -95,6 +96,7 @@ pub struct WorkerState {
     pub known_answers: KnownAnswers,
     /// By [`RouteEntry::text_key`](routing::statement::route_cache::RouteEntry::text_key): the transactions that have taken sequence values.
     pub sequence_uses: foldhash::HashMap<u64, u8>,
+    pub table_sequences: TableSequences,
     pub event_triggers: EventTriggers,
     pub catalog_checks: PendingChecks,
     /// Sessions that may wait for one of these checks.
@@ -215,6 +217,7 @@ impl WorkerState {
             route_cache: RouteCache::default(),
             placer: Placer::default(),
             sequence_uses: foldhash::HashMap::default(),
+            table_sequences: TableSequences::default(),
             event_triggers: EventTriggers::default(),
             catalog_checks: PendingChecks::default(),
             catalog_waiters: BTreeSet::new(),
