@@ -1,4 +1,5 @@
 """CPU time and memory of processes, from /proc."""
+import contextlib
 import os
 import pathlib
 import time
@@ -12,10 +13,10 @@ def own_cpu(pid):
     return time.clock_gettime(~int(pid) << 3 | 2)
 
 
-def processes():
-    """Returns parent and CPU seconds of every process, including children that it has waited for."""
-    table = {}
-    for path in pathlib.Path("/proc").glob("[0-9]*"):
+def processes(pids=None):
+    """Returns parent and CPU seconds of these or all processes, including children that they have waited for."""
+    table, proc = {}, pathlib.Path("/proc")
+    for path in proc.glob("[0-9]*") if pids is None else (proc / str(pid) for pid in pids):
         try:
             fields = (path / "stat").read_text().rpartition(")")[2].split()
             own = own_cpu(path.name)
@@ -47,6 +48,16 @@ def members(roots, table):
     return found
 
 
+def family(roots):
+    """Returns the same as `members`, but is faster because it reads nothing about other processes."""
+    found = list(roots)
+    for pid in found:
+        with contextlib.suppress(OSError):
+            for path in pathlib.Path(f"/proc/{pid}/task").glob("*/children"):
+                found.extend(map(int, path.read_text().split()))
+    return found
+
+
 def cpu(roots):
     """Returns the CPU seconds of these processes and all their descendants."""
     table = processes()
@@ -67,11 +78,13 @@ def cpu_of(pids):
 
 def memory(roots):
     """Returns the proportional set size of these processes and all their descendants, in KiB."""
-    total = 0
-    for pid in members(roots, processes()):
-        try:
-            lines = pathlib.Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-        except OSError:
-            continue
-        total += sum(int(line.split()[1]) for line in lines if line.startswith("Pss:"))
-    return total
+    return sum(kibibytes(pid, "smaps_rollup", "Pss") for pid in members(roots, processes()))
+
+
+def kibibytes(pid, file, field):
+    """Returns a size from a file of a process in /proc, or 0 if the process has ended."""
+    try:
+        lines = pathlib.Path(f"/proc/{pid}/{file}").read_text().splitlines()
+    except OSError:
+        return 0
+    return sum(int(line.split()[1]) for line in lines if line.startswith(f"{field}:"))

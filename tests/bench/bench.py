@@ -25,6 +25,7 @@ import caches
 import catalog
 import clusters
 import failover
+import growth
 import instructions
 import own_work
 import pages
@@ -50,7 +51,7 @@ BULK_TARGETS = ["direct", "relay", "pgbouncer", "pgpool", "drop-in", "sample"]
 IDLE = [(name, count) for name in (*pooling.POOLERS, "sample-4") for count in (1000, 10000)]
 WITH_OWN_SERVERS = {**replays.PARTS, **waits.PARTS, **own_work.PARTS, "pages": pages.measure, "plain": plain.measure, "clusters": clusters.measure,
                     "stacks": stacks.measure, "slow-cases": slow_cases.measure, "slow-standby": slow_standby.measure,
-                    "strangers": strangers.measure, "caches": caches.measure, **applications.PARTS}
+                    "strangers": strangers.measure, "caches": caches.measure, "growth": growth.measure, **applications.PARTS}
 PARTS = ["peers", *WITH_OWN_SERVERS, "queries", *pooling.PLANS, "bulk", "memory", "instructions", "builds", "routing",
          "failover", "api", "balance", "workers", "catalog", "idle"]
 
@@ -73,7 +74,7 @@ def arguments():
                         f"both; its parts are {','.join(published.PARTS)}")
     parser.add_argument("--only", help="comma-separated targets: " + ",".join(ABOUT | ABOUT_POOLING))
     parser.add_argument("--loads", default="", help="regular expression that selects loads of applications, sites, migrations, pages, plain, "
-                        "stacks, caches and workers by their titles, and those of slow-cases by their names: "
+                        "stacks, caches, growth and workers by their titles, and those of slow-cases by their names: "
                         + ",".join(name for loads in slow_cases.GROUPS.values() for name in loads))
     parser.add_argument("--modes", default=",".join(MODES), help="comma-separated; default: all")
     parser.add_argument("--clients", type=lambda text: list(map(int, text.split(","))),
@@ -278,7 +279,7 @@ def main():
     names = options.only.split(",") if options.only else list(ABOUT | ABOUT_POOLING)
     # These parts have servers of their own, or need only the primary. They use no relays.
     is_small = options.publish or set(options.parts.split(",")) <= {*replays.PARTS, *waits.PARTS, *own_work.PARTS, "pages", "plain", "clusters", "stacks",
-                                                                    "slow-cases", "slow-standby", "strangers", "caches", "workers", "idle"}
+                                                                    "slow-cases", "slow-standby", "strangers", "caches", "growth", "workers", "idle"}
     size = {"scale": 1, "standbys": 0} if is_small else {}
     with Servers(options.bin, options.cluster, **size) as servers:
         targets = Targets(servers, os.path.abspath(options.program), options.earlier)

@@ -44,11 +44,13 @@ ROUTING = ["sample-routed", "sample-unrouted", "drop-in-routed", "drop-in-unrout
 
 
 class Targets:
-    def __init__(self, servers, program, earlier=""):
+    def __init__(self, servers, program, earlier="", directory=None):
         self.servers = servers
         self.program = program
         self.earlier = earlier and os.path.abspath(earlier)
-        self.directory = servers.directory
+        self.directory = directory or servers.directory
+        # Seconds that a target gets to finish its start, after its port has opened.
+        self.settling = 1
         # Additional configuration of pool targets, and of pgbouncer.
         self.more = []
         self.pgbouncer_more = []
@@ -187,8 +189,8 @@ server_tls_sslmode = {self.server_sslmode}
         try:
             until = time.monotonic() + 20
             while not answers(port) and process.poll() is None and time.monotonic() < until:
-                time.sleep(0.1)
-            time.sleep(1)
+                time.sleep(0.02)
+            time.sleep(self.settling)
             yield ([port] if process.poll() is None else []), [process.pid]
         finally:
             process.send_signal(signal.SIGINT)
