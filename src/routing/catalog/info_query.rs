@@ -60,7 +60,8 @@ impl InfoQuery {
     pub fn is_kept(&self) -> bool {
         match self {
             InfoQuery::SessionState(_, requested) => requested.with_only_locks,
-            InfoQuery::SequenceValues(candidates) => candidates.is_single,
+            // Other sessions use the answer of a search (`table_sequences`), so no client may be able to replace that query.
+            InfoQuery::SequenceValues(candidates) => candidates.known.is_some(),
             InfoQuery::FunctionVersions(..) => true,
             _ => false,
         }

@@ -460,7 +460,14 @@ impl Connection {
         for (source, rows) in sources.iter().zip(&mut *all) {
             match (names, source.partial) {
                 (ChangedNames::Reported(names), _) if source.catalog == "pg_class" => {
-                    changes.replace(rows, Vec::new(), self.read(source, Keys::Named(names))?);
+                    let named = self.read(source, Keys::Named(names))?;
+                    let is_parent = |(_, row): &(u128, Definition)| matches!(row, Definition::Relation(it) if it.has_children);
+                    let has_parent = named.values().any(is_parent);
+                    changes.replace(rows, Vec::new(), named);
+                    // DDL for a parent also changes its partitions, of which some may have been attached over another connection.
+                    if has_parent {
+                        self.update_by_versions(source, rows, changes)?;
+                    }
                 }
                 (ChangedNames::Marked(_), Partial::Compare(_)) => {
                     self.update_by_versions(source, rows, changes)?;

@@ -41,7 +41,7 @@ const SAVE_SQL: &str = "SET LOCAL lock_timeout TO 500; DO $$DECLARE
     END LOOP;
     OPEN result FOR SELECT answer; END$$; FETCH pgbalancer_sequences";
 
-/// Gives the same answer without a block, so it can be prepared. It has no row unless the table has exactly one sequence.
+/// Gives the same answer without a block. It has no row unless the table has exactly one sequence.
 /// The version at its end is for `table_sequences`. 1079 is the cast in `nextval('name'::text)`, which records no dependency.
 const SAVE_SINGLE_SQL: &str = "SELECT pg_catalog.concat(pg_catalog.lastval(), ' ', candidate, ':', pg_catalog.currval(candidate), ':', {users},
     ':', {version}) FROM pg_catalog.set_config('lock_timeout', '500', true), (SELECT pg_catalog.min(seqrelid) FROM pg_catalog.pg_sequence

@@ -5,7 +5,7 @@
 //! INSERT. The schema cache cannot answer instead: it does not know which sequence a default uses, and it may lack recent DDL.
 //!
 //! So a worker keeps what that query has found, together with a *version*: the sum of the `xmin` of the rows in `pg_depend` that refer
-//! to the table or to the sequence. Each default and each identity column has such a row, which DDL replaces with it. The next query
+//! to the table or to the sequence. Each default, identity column and `OWNED BY` has such a row, which DDL replaces with it. The next query
 //! computes only the version, and uses the known sequence if it is the same. DDL therefore counts at once, also if it bypasses pgbalancer.
 
 use std::collections::HashMap;
@@ -20,7 +20,8 @@ const MAX_TABLES: usize = 10_000;
 /// The version of the table and the sequence in the array `{objects}`. 1259 is `pg_class`.
 const VERSION_SQL: &str =
     "(SELECT COALESCE(pg_catalog.sum(xmin::pg_catalog.text::pg_catalog.int8), 0)::pg_catalog.int8
-    FROM pg_catalog.pg_depend WHERE refclassid = '1259' AND refobjid = ANY ({objects}))";
+    FROM pg_catalog.pg_depend WHERE refclassid = '1259'
+    AND (refobjid = ANY ({objects}) OR classid = '1259' AND objid = ANY ({objects})))";
 
 /// The answer of [`OnlySequence::sql`] if the version differs.
 pub const OUTDATED: &str = "outdated";

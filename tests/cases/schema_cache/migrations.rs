@@ -225,6 +225,7 @@ fn ddl_for_named_tables_compares_no_catalog() {
 
     // DROP INDEX does not name its table.
     wait::until_true("a comparison", || {
+        let since = shared().primary().log.position();
         client.run(&["CREATE INDEX i ON t (ok)", add_code, "DROP INDEX i", "TABLE t"]);
         count_with(&comparison, &shared().primary().log.statements(since, &database)) > 0
     });
@@ -235,6 +236,8 @@ fn ddl_for_named_tables_counts_for_relations_of_other_connections() {
     let (database, _balancer, mut client) = start(
         r#"CREATE FUNCTION seeds() RETURNS bool LANGUAGE sql AS 'SELECT setseed(0) IS NULL';
         CREATE SCHEMA first; CREATE TABLE hidden (ok bool); CREATE TABLE replaced (ok bool);
+        CREATE TABLE parent (ok bool) PARTITION BY LIST (ok); CREATE TABLE late (ok bool);
+        CREATE TABLE early PARTITION OF parent FOR VALUES IN (true);
         CREATE TABLE "a""b\,'$1}" (ok bool); CREATE TABLE guarded (); ALTER TABLE guarded ENABLE ROW LEVEL SECURITY"#,
     );
     client.run(&["SET search_path = first, public"]);
@@ -249,6 +252,7 @@ fn ddl_for_named_tables_counts_for_relations_of_other_connections() {
         ("CREATE TABLE first.hidden (ok bool)", with_default("hidden")),
         ("ALTER TABLE replaced RENAME TO former; CREATE TABLE replaced (ok bool)", with_default("replaced")),
         (r#"CREATE TABLE first."a""b\,'$1}" (ok bool)"#, with_default(r#""a""b\,'$1}""#)),
+        ("ALTER TABLE parent ATTACH PARTITION late DEFAULT", (with_default("parent").0, with_default("late").1)),
         ("CREATE VIEW v AS SELECT seeds()", (policy.to_owned(), "TABLE guarded".to_owned())),
     ] {
         wait::until_true("the model", || left_state(&mut client, &sql).is_empty());
