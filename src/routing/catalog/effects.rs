@@ -34,6 +34,7 @@ pub struct UsedRelation {
     pub name: Name,
     pub via: Via,
     pub kind: RelationKind,
+    pub columns: u16,
     /// Its key in the commit log.
     pub table: TableId,
     /// True if the relation, or one of its partitions or children, is unlogged.

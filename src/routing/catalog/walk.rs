@@ -516,6 +516,7 @@ impl<'a> Walk<'a> {
                 name,
                 via: origin.via,
                 kind,
+                columns: relation.columns,
                 table,
                 is_unlogged,
                 has_row_security,

@@ -79,6 +79,24 @@ fn first_five_executions_get_a_guarded_plan() {
 }
 
 #[test]
+fn read_of_very_wide_tables_causes_no_error_on_the_server() {
+    let mut pair = Pair::forced();
+    let log = &shared().primary().log;
+    let since = log.position();
+    let client = &mut pair.crowd.clients[0];
+    let columns: String = (0..900).map(|n| format!(", c{n} int")).collect();
+    client.run(&[&format!("CREATE TABLE a (id int{columns})"), "CREATE TABLE b (LIKE a)"]);
+    for _ in 0..20 {
+        client.parse("", "SELECT count(*) FROM a JOIN b USING (id) WHERE id = $1").describe('S', "");
+        let reply = client.bind("", "", &["0"]).execute("", 0).sync().send().read_until_ready();
+        assert_eq!(reply.succeeded().value().unwrap(), "0");
+    }
+    for entry in log.entries(since, &pair.crowd.target.database) {
+        assert!(!entry.text.contains("target lists can have at most"), "{entry:?}");
+    }
+}
+
+#[test]
 fn new_statement_has_the_present_tenant() {
     let mut pair = Pair::forced();
     let client = &mut pair.crowd.clients[0];

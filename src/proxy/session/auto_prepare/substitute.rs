@@ -44,6 +44,9 @@ use state::shm::Unprepared;
 /// Seconds after which a statement is prepared again, in case its plan depends on something that none of our checks covers.
 const MAX_AGE: u64 = 600;
 
+/// The most columns that PostgreSQL allows in a result (`MaxTupleAttributeNumber`).
+const MAX_RESULT_COLUMNS: usize = 1664;
+
 /// With a shorter statement timeout than this, reads are not prepared. The timers of a worker could not give up a slow prepared
 /// form early enough for the original to finish in time.
 const MIN_TIME_LIMIT: Duration = Duration::from_millis(200);
@@ -354,9 +357,13 @@ pub(super) fn begins_now(connection: &ServerConn) -> bool {
 }
 
 /// Returns the text of the guard: a read of all columns of the relations that the statement names. The tables behind a view need
-/// no guard, because PostgreSQL refuses to change the type of a column that a view uses.
+/// no guard, because PostgreSQL refuses to change the type of a column that a view uses. Returns `None` if the server would
+/// refuse the guard.
 fn guard_of(effects: &Effects) -> Option<String> {
     let named = effects.relations.iter().filter(|it| it.via == Via::Text);
+    if named.clone().map(|it| usize::from(it.columns)).sum::<usize>() > MAX_RESULT_COLUMNS {
+        return None;
+    }
     let tables: Vec<_> =
         named.zip(1..).map(|(it, number)| format!("{} t{number}", it.name.quoted())).collect();
     let text = format!("SELECT * FROM {}", tables.join(", "));
