@@ -51,6 +51,7 @@ pub(crate) mod hba_syntax;
 pub(crate) mod health;
 mod hostile;
 pub(crate) mod incidents;
+mod internal_queries;
 mod killed_clients;
 mod large_values;
 mod layers;
