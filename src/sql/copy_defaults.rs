@@ -40,18 +40,13 @@ pub struct CopyAdditions {
 }
 
 impl CopyAdditions {
-    /// Returns the query that asks a server for the values of all expressions; NULL if there are none.
-    pub fn values_query(&self) -> String {
+    /// Returns an expression of type text for each value that one server evaluates.
+    pub fn expressions(&self) -> Vec<String> {
         let each = self.columns.iter().filter_map(|(_, value)| match value {
             AddedValue::Expression(expression) => Some(format!("({expression})::pg_catalog.text")),
             AddedValue::Uuid => None,
         });
-        let each: Vec<String> = each.collect();
-        // An empty list would be a syntax error.
-        format!(
-            "SELECT pg_catalog.concat_ws(pg_catalog.chr(1), {})",
-            [each, vec!["''".to_owned()]].concat().join(", ")
-        )
+        each.collect()
     }
 }
 

@@ -102,7 +102,7 @@ pub use statement::{
 pub use template::Template;
 pub use time_dependent::{has_time_keyword, is_transaction_time_function};
 pub use unparsed::statement_ranges;
-pub use volatile_calls::{NotReplicable, SEPARATOR, VolatileCalls, random_oid, replace_volatile_calls};
+pub use volatile_calls::{NotReplicable, VolatileCalls, random_oid, replace_volatile_calls};
 
 use crate::pg_parse::Refusal;
 pub use crate::pg_parse::{allow_long_texts, can_parse};

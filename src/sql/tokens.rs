@@ -66,8 +66,27 @@ pub(super) fn scan(text: &str) -> (Vec<Mark>, bool) {
     (found, depth == 0)
 }
 
+/// Returns the first closing parenthesis, and reads nothing behind it.
+pub(super) fn first_close(text: &str) -> Option<Mark> {
+    let mut found = Vec::new();
+    let mut at = 0;
+    let mut depth = 0;
+    while !found.last().is_some_and(Mark::is_close) {
+        at = token_end(text, at, &mut depth, &mut found)?;
+    }
+    found.pop()
+}
+
+#[cfg(test)]
+thread_local! {
+    /// Number of calls of [`token_end`].
+    pub(super) static READ_TOKENS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 /// Adds the mark at this position, if there is one, and returns the position of the next token.
 pub(super) fn token_end(text: &str, at: usize, depth: &mut usize, found: &mut Vec<Mark>) -> Option<usize> {
+    #[cfg(test)]
+    READ_TOKENS.set(READ_TOKENS.get() + 1);
     let rest = text.get(at..)?;
     let bytes = rest.as_bytes();
     let byte = *bytes.first()?;

@@ -1,9 +1,10 @@
 //! Finds calls with a different result on each server (time, random values) and replaces them.
 //!
-//! Provides the query that asks one server for all values, and the text with these values. Uses the
+//! Provides the expressions that one server evaluates for all, and the text with their values. Uses the
 //! positions in the parse tree. Called by `session::replicated`, which must write the same data on all
 //! servers.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::ops::Range;
 
@@ -12,12 +13,12 @@ use serde::{Deserialize, Serialize};
 use super::classify::constant;
 use super::collect::qualified_name;
 use super::newer_syntax::with_statements;
-use super::tokens::scan;
+use super::tokens::first_close;
 use crate::pg_parse::{Node, children, kinds, nodes};
 use base::sys::random;
 
-/// Separates the values in the answer; PostgreSQL's texts for these types do not contain it.
-pub const SEPARATOR: char = '\u{1}';
+/// The most parameters that a Bind message can have.
+const MAX_PARAMETERS: usize = u16::MAX as usize;
 
 /// Functions without arguments: name, type of the result, and true if it differs for each row.
 const FUNCTIONS: [(&str, &str, bool); 13] = [
@@ -52,6 +53,8 @@ const SEEDED_UUID: &str = "(pg_catalog.overlay(pg_catalog.overlay(pg_catalog.md5
 pub struct VolatileCalls {
     /// Calls that one server can evaluate for all.
     calls: Vec<Call>,
+    /// For each value, the position in `calls` of the first call that needs it.
+    values: Vec<usize>,
     /// Positions of texts to replace, so that all servers have the same result.
     replaced: Vec<(Range<usize>, Replacement)>,
     /// random() is called for each row.
@@ -75,6 +78,10 @@ enum Replacement {
 struct Call {
     at: Range<usize>,
     kind: Box<str>,
+    /// All calls with this text have the same result within a statement, as `now()` has.
+    is_stable: bool,
+    /// Number of its value, from 0.
+    value: usize,
 }
 
 /// Error: the call has a different result on each server. Holds the name of the function.
@@ -102,6 +109,11 @@ pub(super) fn find_volatile_calls(text: &str) -> Result<VolatileCalls, NotReplic
             found.collect(*statement, text)?;
         }
         found.calls.sort_by_key(|call| call.at.start);
+        found.number_values(text);
+        if found.parameters > 0 && !found.fit_into_parameters(0) {
+            found.use_seed();
+            found.number_values(text);
+        }
         found.replaced.sort_by_key(|(at, _)| at.start);
         Ok(found)
     })
@@ -172,20 +184,20 @@ impl VolatileCalls {
         if from > 0 { Some(out) } else { None }
     }
 
-    /// Returns the texts of the calls that one server evaluates.
+    /// Returns the text of a call for each value that one server evaluates.
     pub fn texts(&self, text: &str) -> Vec<String> {
-        self.calls.iter().filter_map(|call| Some(text.get(call.at.clone())?.to_owned())).collect()
+        self.first_calls().map(|call| call.text(text).to_owned()).collect()
     }
 
-    /// Returns the number of calls that one server evaluates.
+    /// Returns the number of values that one server evaluates.
     pub fn count(&self) -> usize {
-        self.calls.len()
+        self.values.len()
     }
 
-    /// Returns the query that asks a server for the results of all calls, as one value.
-    pub fn values_query(&self, text: &str) -> String {
-        let each = self.calls.iter().map(|call| {
-            let call_text = text.get(call.at.clone()).unwrap_or_default();
+    /// Returns an expression of type text for each of these values.
+    pub fn expressions(&self, text: &str) -> Vec<String> {
+        let expression = |call: &Call| {
+            let call_text = call.text(text);
             match &*call.kind {
                 // Independent of DateStyle and TimeZone.
                 "timestamptz" => format!(
@@ -193,21 +205,51 @@ impl VolatileCalls {
                 ),
                 _ => format!("({call_text})::pg_catalog.text"),
             }
-        });
-        let each: Vec<String> = each.collect();
-        format!("SELECT pg_catalog.concat_ws(pg_catalog.chr(1), {})", each.join(", "))
+        };
+        self.first_calls().map(expression).collect()
     }
 
-    /// Splits the answer to [`Self::values_query`] into the results.
-    pub fn answers<'a>(&self, value: &'a str) -> Option<Vec<&'a str>> {
-        let answers: Vec<&str> = value.split(SEPARATOR).collect();
-        (answers.len() == self.calls.len()).then_some(answers)
+    fn first_calls(&self) -> impl Iterator<Item = &Call> {
+        self.values.iter().filter_map(|at| self.calls.get(*at))
     }
 
-    /// Returns the text with the calls replaced by their results.
-    pub fn with_values(&self, text: &str, answers: &[&str]) -> String {
+    /// True if a Bind message has room for the values, behind the parameters in the text and the `declared` ones.
+    pub fn fit_into_parameters(&self, declared: usize) -> bool {
+        self.is_empty() || self.parameters.max(declared) + self.count() <= MAX_PARAMETERS
+    }
+
+    /// Gives each call its value. Equal stable calls share one, so that `DEFAULT now()` needs a single parameter for any number
+    /// of rows.
+    fn number_values(&mut self, text: &str) {
+        self.values.clear();
+        let mut stable = HashMap::new();
+        for (at, call) in self.calls.iter_mut().enumerate() {
+            let next = self.values.len();
+            call.value = if call.is_stable { *stable.entry(call.text(text)).or_insert(next) } else { next };
+            if call.value == next {
+                self.values.push(at);
+            }
+        }
+    }
+
+    /// Treats the calls like those of an `INSERT ... SELECT`, which need no value for each row. Drivers put as many rows into
+    /// an INSERT as the protocol allows parameters, so there may be no room for a further one in each row.
+    fn use_seed(&mut self) {
+        for call in std::mem::take(&mut self.calls) {
+            match &*call.kind {
+                "uuid" => self.replaced.push((call.at, Replacement::Uuid)),
+                "float8" => self.uses_random = true,
+                "timestamptz" => self.calls.push(Call { is_stable: true, ..call }),
+                // Salts and random bytes must stay unpredictable.
+                _ => self.calls.push(call),
+            }
+        }
+    }
+
+    /// Returns the text with the calls replaced by the results of [`Self::expressions`].
+    pub fn with_values(&self, text: &str, answers: &[Option<&str>]) -> String {
         self.replace(text, |at, kind| {
-            let answer = answers.get(at).copied().unwrap_or_default();
+            let answer = answers.get(at).copied().flatten().unwrap_or_default();
             format!("({}::pg_catalog.{kind})", super::quote_literal(answer))
         })
     }
@@ -224,9 +266,9 @@ impl VolatileCalls {
     fn replace(&self, text: &str, by: impl Fn(usize, &str) -> String) -> String {
         let mut out = String::with_capacity(text.len() + 64 * self.calls.len());
         let mut from = 0;
-        for (at, call) in self.calls.iter().enumerate() {
+        for call in &self.calls {
             out.push_str(text.get(from..call.at.start).unwrap_or_default());
-            out.push_str(&by(at, &call.kind));
+            out.push_str(&by(call.value, &call.kind));
             from = call.at.end;
         }
         out.push_str(text.get(from..).unwrap_or_default());
@@ -277,7 +319,7 @@ impl VolatileCalls {
                 }
                 Node::SQLValueFunction(value) => {
                     if let Some(kind) = kinds::moment(value.op) {
-                        self.call(text, value.location, kind, false)?;
+                        self.calls.push(Call::stable(position(text, value.location, false)?, kind));
                     }
                 }
                 Node::FuncCall(call) => self.function_call(text, call, is_evaluated_once)?,
@@ -317,7 +359,7 @@ impl VolatileCalls {
             if name.starts_with("random") {
                 self.uses_random = true;
             } else if is_evaluated_once && are_constant {
-                self.call(text, call.location, kind, true)?;
+                self.calls.push(Call::volatile(position(text, call.location, true)?, kind));
             }
             return Ok(());
         }
@@ -330,7 +372,8 @@ impl VolatileCalls {
                 self.replaced.push((position(text, call.location, true)?, Replacement::Uuid));
             }
             // One time for all rows is a possible result of clock_timestamp(), too.
-            kind => self.call(text, call.location, kind, true)?,
+            kind if *each_row => self.calls.push(Call::volatile(position(text, call.location, true)?, kind)),
+            kind => self.calls.push(Call::stable(position(text, call.location, true)?, kind)),
         }
         Ok(())
     }
@@ -356,16 +399,19 @@ impl VolatileCalls {
         }
         Ok(())
     }
+}
 
-    fn call(
-        &mut self,
-        text: &str,
-        location: i32,
-        kind: &'static str,
-        is_function: bool,
-    ) -> Result<(), NotReplicable> {
-        self.calls.push(Call { at: position(text, location, is_function)?, kind: kind.into() });
-        Ok(())
+impl Call {
+    fn volatile(at: Range<usize>, kind: &str) -> Call {
+        Call { at, kind: kind.into(), is_stable: false, value: 0 }
+    }
+
+    fn stable(at: Range<usize>, kind: &str) -> Call {
+        Call { is_stable: true, ..Call::volatile(at, kind) }
+    }
+
+    fn text<'a>(&self, text: &'a str) -> &'a str {
+        text.get(self.at.clone()).unwrap_or_default()
     }
 }
 
@@ -385,8 +431,7 @@ fn length(text: &str, is_function: bool) -> Option<usize> {
         return (!is_function).then_some(name);
     };
     if is_function {
-        let (marks, _) = scan(rest);
-        return marks.iter().find(|mark| mark.is_close()).map(|mark| name + mark.end);
+        return first_close(rest).map(|mark| name + mark.end);
     }
     let close = inner.find(')')?;
     let is_precision = inner.get(..close)?.trim().bytes().all(|byte| byte.is_ascii_digit());
@@ -396,11 +441,12 @@ fn length(text: &str, is_function: bool) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tokens::READ_TOKENS;
 
     fn replaced(text: &str) -> String {
         let found = find_volatile_calls(text).unwrap();
         let answers: Vec<String> = (0..found.count()).map(|at| at.to_string()).collect();
-        found.with_values(text, &answers.iter().map(String::as_str).collect::<Vec<_>>())
+        found.with_values(text, &answers.iter().map(|it| Some(it.as_str())).collect::<Vec<_>>())
     }
 
     #[test]
@@ -482,21 +528,38 @@ mod tests {
 
     #[test]
     fn added_parameters_follow_those_of_the_client() {
-        let text = "INSERT INTO t VALUES ($1, now(), $2, now())";
+        let text = "INSERT INTO t VALUES ($1, now(), random()), ($2, now(), random())";
         let found = find_volatile_calls(text).unwrap();
-        let expected = |a, b| {
+        let expected = |now, first, second| {
             format!(
-                "INSERT INTO t VALUES ($1, (${a}::pg_catalog.timestamptz), $2, (${b}::pg_catalog.timestamptz))"
+                "INSERT INTO t VALUES ($1, (${now}::pg_catalog.timestamptz), (${first}::pg_catalog.float8)), \
+                 ($2, (${now}::pg_catalog.timestamptz), (${second}::pg_catalog.float8))"
             )
         };
-        assert_eq!(found.with_parameters(text, 0), expected(3, 4));
-        assert_eq!(found.with_parameters(text, 5), expected(6, 7));
-        assert_eq!(found.answers("a\u{1}b"), Some(vec!["a", "b"]));
-        assert_eq!(found.answers("a"), None);
+        assert_eq!(found.with_parameters(text, 0), expected(3, 4, 5));
+        assert_eq!(found.with_parameters(text, 5), expected(6, 7, 8));
+        assert_eq!(found.texts(text), ["now()", "random()", "random()"]);
+    }
+
+    #[test]
+    fn text_is_not_read_again_for_each_call() {
+        crate::allow_long_texts();
+        let text = format!("INSERT INTO t VALUES {}", ["(now())"; 1000].join(", "));
+        assert_eq!(find_volatile_calls(&text).unwrap().calls.len(), 1000);
+        assert!(READ_TOKENS.get() < text.len(), "{}", READ_TOKENS.get());
+    }
+
+    #[test]
+    fn values_that_exceed_the_parameters_come_from_the_seed() {
+        let row = "now(), clock_timestamp(), random(), gen_random_uuid()";
+        let replace =
+            |last| replace_volatile_calls(&format!("INSERT INTO t VALUES (${last}, {row}), (1, {row})"));
+        let (text, calls) = replace(65_528).unwrap();
+        assert_eq!((text, calls.count(), calls.uses_random()), (None, 7, false));
+        let (text, calls) = replace(65_529).unwrap();
+        assert_eq!(calls.texts(&text.unwrap()), ["now()", "clock_timestamp()"]);
         assert!(
-            found
-                .values_query(text)
-                .starts_with("SELECT pg_catalog.concat_ws(pg_catalog.chr(1), pg_catalog.to_char(now() AT")
+            calls.uses_random() && calls.fit_into_parameters(65_533) && !calls.fit_into_parameters(65_534)
         );
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of `make test-hosts`: private clusters, failover, partitions and load. They need root.
 
+mod bulk_writes;
 mod changed_passwords;
 mod command_user;
 mod connection_loss;

@@ -353,39 +353,6 @@ impl<'a> TextParameters<'a> {
     }
 }
 
-/// Appends a Bind message copied from `body`, with additional parameters in text format.
-///
-/// # Errors
-/// `body` is not the body of a Bind message.
-pub fn put_bind_with_parameters(
-    out: &mut Vec<u8>,
-    body: &[u8],
-    more: &[Option<&[u8]>],
-) -> Result<(), ParseError> {
-    let mut reader = Reader::new("Bind", body);
-    let names = (reader.string()?, reader.string()?);
-    let formats = (0..reader.u16()?).map(|_| reader.u16()).collect::<Result<Vec<u16>, _>>()?;
-    let values = (0..reader.u16()?).map(|_| reader.value()).collect::<Result<Vec<_>, _>>()?;
-    let results = reader.rest();
-    write::frame(out, BIND, |out| {
-        write::string(out, names.0);
-        write::string(out, names.1);
-        // The client may have sent no format (all text) or one format for all of its parameters.
-        write::count(out, values.len() + more.len());
-        for at in 0..values.len() {
-            let format = if formats.len() == 1 { formats.first() } else { formats.get(at) };
-            out.extend_from_slice(&format.copied().unwrap_or(0).to_be_bytes());
-        }
-        for _ in 0..more.len() {
-            out.extend_from_slice(&[0, 0]);
-        }
-        write::count(out, values.len() + more.len());
-        values.iter().chain(more).for_each(|value| write::value(out, *value));
-        out.extend_from_slice(results);
-    });
-    Ok(())
-}
-
 /// Appends an Execute message without row limit.
 pub fn put_execute(out: &mut Vec<u8>, portal: &[u8]) {
     put_execute_with_limit(out, portal, 0);

@@ -5,6 +5,7 @@
 use thiserror::Error;
 
 pub mod backend;
+pub mod bound_values;
 pub mod encoding;
 pub mod error_origin;
 pub mod frame;

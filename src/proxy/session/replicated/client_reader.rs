@@ -7,7 +7,7 @@ use super::flow::{FlowError, ReplicationFlow, TargetNodes};
 use super::statement::ReplicatedStatement;
 use super::{Replicated, RequestEnd, SyncGroup};
 use crate::session::cache::{Lookup, report_hit};
-use crate::session::client::{Ctx, Ending};
+use crate::session::client::{Ctx, Ending, bind_names};
 use crate::session::commands::send_console_result;
 use crate::session::halt::{ErrorReply, Halt, Step, WaitFor};
 use admin::console;
@@ -22,21 +22,27 @@ use sql::{Kind, ParseOutcome, ParsedQuery, Statement, random_oid};
 const MAX_MESSAGE: usize = 256 << 20;
 /// Maximum length of a sync group in bytes.
 const MAX_SYNC_GROUP: usize = MAX_MESSAGE;
+/// Longer Bind messages are moved into the sync group as they arrive, so that the input holds no second copy.
+const MAX_BUFFERED_BIND: usize = 1 << 20;
 
 impl Replicated {
     /// True if the collected messages must be executed before the next one, which may execute `next`: a
     /// transaction begins with its BEGIN, and its end is sent alone.
     fn must_execute_sync_group_first(&self, next: Option<&ReplicatedStatement>) -> bool {
-        let has_transaction_end = |text: &ReplicatedStatement| {
-            text.query.statements.iter().any(|statement| statement.kind.ends_transaction())
-        };
-        let executed = &self.sync_group.executed;
-        let begins = |text: &ReplicatedStatement| {
-            text.query.statements.iter().any(|statement| matches!(statement.kind, Kind::Begin(_)))
-        };
-        !executed.is_empty()
-            && (next.is_some_and(|next| has_transaction_end(next) || begins(next))
-                || executed.iter().any(has_transaction_end))
+        // No message is collected behind the end of a transaction, so that can only be the last statement.
+        let Some(last) = self.sync_group.executed.last() else { return false };
+        last.has_kind(Kind::ends_transaction)
+            || next.is_some_and(|next| next.has_kind(Kind::ends_transaction) || next.begins_transaction())
+    }
+
+    /// Consumes the next part of a long Bind, or of a rejected message, and returns its length.
+    pub(super) fn receive_rest_of_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> usize {
+        let (part, ..) = ctx.client.next_part(rest);
+        if self.sync_group.is_incomplete {
+            self.sync_group.messages.extend_from_slice(part);
+            self.sync_group.is_incomplete = ctx.client.is_streaming();
+        }
+        part.len()
     }
 
     /// Adds the values of added columns to COPY data; `None` if there are none.
@@ -54,7 +60,7 @@ impl Replicated {
         Some(out)
     }
 
-    /// Handles a message of a client in a replicating clustering mode.
+    /// Handles a message of a client in a replicating clustering mode. Of a long Bind, it may consume only the start.
     #[inline(never)]
     pub(super) fn dispatch_message(&mut self, ctx: &mut Ctx<'_>, header: Header, rest: &[u8]) -> Step {
         if header.length > MAX_MESSAGE {
@@ -64,8 +70,15 @@ impl Replicated {
                 format!("a message is longer than {limit} MiB, the most that is replicated"),
             ));
         }
-        let frame = rest.get(..header.length).ok_or(Halt::Incomplete)?;
-        let done = Ok(header.length);
+        let frame = match rest.get(..header.length) {
+            Some(frame) => frame,
+            None if header.kind == frontend::BIND && header.length > MAX_BUFFERED_BIND => {
+                bind_names(header, rest)?;
+                rest
+            }
+            None => return Err(Halt::Incomplete),
+        };
+        let done = Ok(frame.len());
         if !self.unclear_losses.is_empty() {
             return Err(WaitFor::Connection.into());
         }
@@ -99,7 +112,7 @@ impl Replicated {
             }
             frontend::FUNCTION_CALL => self.replicate_function_call(ctx, body, frame),
             frontend::PARSE | frontend::BIND | frontend::DESCRIBE | frontend::EXECUTE | frontend::CLOSE => {
-                self.add_to_sync_group(ctx, header.kind, body, frame)
+                self.add_to_sync_group(ctx, header, body, frame)
             }
             kind => Err(Halt::violation(format!("invalid frontend message type {kind}"))),
         }
@@ -161,8 +174,8 @@ impl Replicated {
             // All nodes must create the large object with the same OID.
             frontend::function_call_with_oid(body, random_oid).unwrap_or_else(|| frame.to_vec())
         };
-        let sync_group = SyncGroup { messages, changes_session_state: true, ..SyncGroup::default() };
-        let result = self.dispatch_replicated_request(ctx, &sync_group, RequestEnd::Query);
+        let mut sync_group = SyncGroup { messages, changes_session_state: true, ..SyncGroup::default() };
+        let result = self.dispatch_replicated_request(ctx, &mut sync_group, RequestEnd::Query);
         self.answer_rejection(ctx, RequestEnd::Query, frame, result)
     }
 
@@ -201,7 +214,7 @@ impl Replicated {
             let mut flow = ReplicationFlow::new(TargetNodes::All, true);
             flow.must_begin = false;
             flow.error = Some(FlowError::ServerError(error));
-            return self.create_replicated_request(ctx, &SyncGroup::default(), end, flow, None);
+            return self.create_replicated_request(ctx, SyncGroup::default(), end, flow, None);
         }
         ctx.group_error(error_reply.sqlstate(), 0);
         match end {
@@ -217,7 +230,8 @@ impl Replicated {
     }
 
     /// Adds a message of the extended protocol to the sync group.
-    fn add_to_sync_group(&mut self, ctx: &mut Ctx<'_>, kind: u8, body: &[u8], frame: &[u8]) -> Step {
+    fn add_to_sync_group(&mut self, ctx: &mut Ctx<'_>, header: Header, body: &[u8], frame: &[u8]) -> Step {
+        let kind = header.kind;
         let needs_snapshot = self.needs_snapshot(ctx, kind, body)?;
         let has_executed = !self.sync_group.executed.is_empty();
         let execute = if kind == frontend::EXECUTE { frontend::execute(body).ok() } else { None };
@@ -235,7 +249,7 @@ impl Replicated {
             let halt = self.take_transaction_snapshot(ctx, false);
             return self.answer_rejection(ctx, RequestEnd::Flush, frame, Err(halt));
         }
-        if self.sync_group.messages.len() + frame.len() > MAX_SYNC_GROUP {
+        if self.sync_group.messages.len() + header.length > MAX_SYNC_GROUP {
             return Err(Halt::close(
                 sqlstate::PROGRAM_LIMIT_EXCEEDED,
                 "a batch is too long to be replicated",
@@ -245,13 +259,11 @@ impl Replicated {
             frontend::PARSE => return self.add_parse_to_sync_group(ctx, &frontend::parse(body)?, frame),
             frontend::BIND => frontend::bind_head(body).map(|head| {
                 let Some(head) = head else { return };
-                if let Some(statement) = self.note_bind(head.portal, head.statement)
+                if let Some(statement) = self.note_bind(ctx, &head, body)
                     && (!statement.volatile_calls.is_empty() || statement.copy.is_some())
                 {
                     let sync_group = &mut self.sync_group;
-                    sync_group
-                        .volatile_binds
-                        .push((sync_group.messages.len(), Rc::unwrap_or_clone(statement)));
+                    sync_group.volatile_binds.push((sync_group.messages.len(), statement));
                 }
             }),
             frontend::DESCRIBE => frontend::describe(body).map(|target| {
@@ -282,6 +294,7 @@ impl Replicated {
             _ => Ok(()),
         }?;
         self.sync_group.messages.extend_from_slice(frame);
+        self.sync_group.is_incomplete = frame.len() < header.length;
         Ok(frame.len())
     }
 
@@ -296,6 +309,14 @@ impl Replicated {
             }
             other => other?,
         };
+        let declared = parse.types_raw.len() / 4;
+        if !statement.volatile_calls.fit_into_parameters(declared) {
+            let text = "cannot replicate the statement: with its values of now() and similar functions, it needs more than \
+                        65535 parameters; send fewer rows at once";
+            let error = ErrorReply::Local(sqlstate::PROGRAM_LIMIT_EXCEEDED.into(), text.to_owned());
+            self.sync_group.error_reply.get_or_insert(error);
+            return done;
+        }
         // Query the catalog now: a query after the Parse would destroy the unnamed statement on the server.
         if self.looks_like_a_read(&statement)
             && let Err(halt @ Halt::Wait(_)) = self.only_reads(ctx, &statement)
@@ -307,7 +328,6 @@ impl Replicated {
         if statement.volatile_calls.is_empty() && !statement.is_rewritten {
             sync_group.messages.extend_from_slice(frame);
         } else {
-            let declared = parse.types_raw.len() / 4;
             let rewritten = statement.volatile_calls.with_parameters(&statement.sql_text(), declared);
             let text = statement.encode(&rewritten);
             frontend::put_parse(&mut sync_group.messages, parse.name, &text, parse.types_raw);
@@ -340,7 +360,7 @@ impl Replicated {
         frontend::put_sync(&mut sync_group.messages);
         // The unnamed statement must exist on the node that executes the next sync group.
         sync_group.changes_session_state |= sync_group.executed.is_empty();
-        let result = self.dispatch_replicated_request(ctx, &sync_group, end);
+        let result = self.dispatch_replicated_request(ctx, &mut sync_group, end);
         if matches!(result, Err(Halt::Wait(_))) {
             sync_group.messages.truncate(length);
             self.sync_group = sync_group;
@@ -363,7 +383,7 @@ impl Replicated {
             request.working_nodes.iter().filter(|run| run.awaits_copy_data).map(|run| run.node).collect();
         let extended = self.extend_copy_rows(kind, frame);
         for node in nodes {
-            self.core.servers.send_to(ctx, node, extended.as_deref().unwrap_or(frame));
+            self.send_to_node(ctx, node, extended.as_deref().unwrap_or(frame));
         }
         true
     }

@@ -1,8 +1,11 @@
 //! Starts a request: selects its nodes and waits until these are connected.
 
+use std::rc::Rc;
+
 use super::classify::{Classification, check_begin_with_snapshot, classify, may_write_unknown_values};
 use super::flow::{ReplicationFlow, TargetNodes};
 use super::statement::ReplicatedStatement;
+use super::value_queries::ValueQueries;
 use super::{Replicated, ReplicatedRequest, RequestEnd, SyncGroup};
 use crate::pool::OutstandingRequest;
 use crate::session::client::Ctx;
@@ -28,14 +31,14 @@ impl Replicated {
         !self.snapshot_isolation.is_enabled && (ctx.config.pgpool_quirks || self.has_single_replica(ctx))
     }
 
-    /// Starts a request.
+    /// Starts a request, which takes the messages out of the sync group. After an error, the sync group is unchanged.
     pub(super) fn dispatch_replicated_request(
         &mut self,
         ctx: &mut Ctx<'_>,
-        sync_group: &SyncGroup,
+        sync_group: &mut SyncGroup,
         end: RequestEnd,
     ) -> Result<(), Halt> {
-        let SyncGroup { executed, changes_session_state, .. } = sync_group;
+        let SyncGroup { executed, changes_session_state, .. } = &*sync_group;
         self.adopt_internal_transaction(executed);
         let status = self.status;
         let is_new = status == TxStatus::Idle && !self.in_internal_transaction;
@@ -92,10 +95,10 @@ impl Replicated {
         flow.rejects_success =
             !self.can_run_unchanged(ctx) && queries.iter().any(|query| may_write_unknown_values(query));
         self.add_snapshot_steps(&mut flow, &queries, read_node, end.is_partial());
-        self.create_replicated_request(ctx, sync_group, end, flow, read_node);
         for it in executed.iter() {
             self.core.state.rules(ctx, &it.query, &it.text).count();
         }
+        self.create_replicated_request(ctx, std::mem::take(sync_group), end, flow, read_node);
         Ok(())
     }
 
@@ -103,7 +106,7 @@ impl Replicated {
     pub(super) fn create_replicated_request(
         &mut self,
         ctx: &mut Ctx<'_>,
-        sync_group: &SyncGroup,
+        sync_group: SyncGroup,
         end: RequestEnd,
         flow: ReplicationFlow,
         read_node: Option<NodeId>,
@@ -119,9 +122,9 @@ impl Replicated {
         self.request = Some(Box::new(ReplicatedRequest {
             started: ctx.shared.now,
             rows: Vec::new(),
-            messages: messages.as_slice().into(),
+            messages: Rc::new(messages),
             end,
-            executed: executed.clone(),
+            executed,
             flow,
             read_node,
             working_nodes: Vec::new(),
@@ -129,9 +132,10 @@ impl Replicated {
             deferred_response: Vec::new(),
             has_forwarded: false,
             is_copying: false,
-            volatile_statements: volatile_binds.clone(),
+            volatile_statements: volatile_binds,
+            value_queries: ValueQueries::default(),
             has_begun_on_main: false,
-            hidden_parameters: hidden_parameters.clone(),
+            hidden_parameters,
             preceding_statements: Vec::new(),
             setval_statement: None,
             seed_statement: None,

@@ -38,18 +38,21 @@ impl Replicated {
     /// Handles the message at the start of `rest`.
     #[inline(never)]
     pub(crate) fn on_message(&mut self, ctx: &mut Ctx<'_>, rest: &[u8]) -> Step {
+        if ctx.client.is_streaming() {
+            return Ok(self.receive_rest_of_message(ctx, rest));
+        }
         if self.core.servers.is_backlogged(ctx) {
             return Err(WaitFor::Output.into());
-        }
-        if ctx.client.is_streaming() {
-            // The rest of a rejected message.
-            return Ok(ctx.client.next_part(rest).0.len());
         }
         // Whole messages are buffered up to a limit of their own.
         if ctx.exceeds_memory_limit(self.portals.memory()) {
             return Err(memory_exceeded(ctx));
         }
-        let used = self.dispatch_message(ctx, frame::header(rest)?.ok_or(Halt::Incomplete)?, rest)?;
+        let header = frame::header(rest)?.ok_or(Halt::Incomplete)?;
+        let used = self.dispatch_message(ctx, header, rest)?;
+        if used < header.length {
+            ctx.client.skip_or_stream(header, rest, None);
+        }
         self.on_consumed(ctx);
         Ok(used)
     }
@@ -100,6 +103,7 @@ impl Replicated {
         if self.is_script_waiting() {
             self.reject_script(ctx, error);
         } else if self.request.is_none()
+            && !ctx.client.is_streaming()
             && let Some((kind, _)) = ctx.client.drop_waiting_message()
         {
             if ctx.client.end_message() {
@@ -193,6 +197,7 @@ impl Handler for Replicated {
     }
 
     fn on_server_lost(&mut self, ctx: &mut Ctx<'_>, lost: LostConnection) {
+        self.drop_unsent(lost.node());
         self.cache.stop_recording();
         self.cache.mark_writes_uncertain(ctx);
         if self.core.servers.remove_lost(ctx, &lost).is_some() {

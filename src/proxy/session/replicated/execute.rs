@@ -104,7 +104,7 @@ impl Replicated {
     }
 
     /// Sends the messages, or first the queries that supply values for them. A snapshot comes before both.
-    fn start_step(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId], next: FlowStep) {
+    pub(super) fn start_step(&mut self, ctx: &mut Ctx<'_>, nodes: &[NodeId], next: FlowStep) {
         if matches!(next, FlowStep::TakeSnapshot(_)) || !self.query_volatile_values(ctx, nodes) {
             self.execute_flow_step(ctx, next);
         }
@@ -280,7 +280,7 @@ impl Replicated {
                 ctx.count_statement(*node, &statement.query, self.chooser.rule());
             }
             self.push_awaited_reply(ctx, *node, AwaitedReply::Client);
-            self.core.servers.send_to(ctx, *node, &messages);
+            self.send_request(ctx, *node, &messages);
             if is_autocommit_read {
                 self.send_internal(ctx, *node, "COMMIT", AwaitedReply::Internal);
             }
@@ -293,7 +293,7 @@ impl Replicated {
         if !missed.is_empty() {
             frontend::put_sync(&mut missed);
             self.push_awaited_reply(ctx, node, AwaitedReply::Internal);
-            self.core.servers.send_to(ctx, node, &missed);
+            self.send_to_node(ctx, node, &missed);
         }
     }
 
@@ -333,7 +333,7 @@ impl Replicated {
         }
         ctx.pool.count_own_queries(Purpose::Other, 1);
         self.push_awaited_reply(ctx, node, reply);
-        self.core.servers.send_to(ctx, node, &out);
+        self.send_to_node(ctx, node, &out);
     }
 
     fn push_awaited_reply(&mut self, ctx: &mut Ctx<'_>, node: NodeId, reply: AwaitedReply) {
@@ -347,6 +347,7 @@ impl Replicated {
                 awaited_replies: VecDeque::from([reply]),
                 response: NodeResponse::default(),
                 awaits_copy_data: false,
+                unsent: None,
             }),
         }
     }

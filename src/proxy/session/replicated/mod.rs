@@ -15,6 +15,7 @@ mod error;
 mod events;
 mod execute;
 mod flow;
+mod output;
 mod prepared;
 mod script;
 mod sequence;
@@ -22,6 +23,7 @@ mod server_reader;
 mod snapshot;
 mod statement;
 mod termination;
+mod value_queries;
 mod volatile_values;
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -41,13 +43,17 @@ use base::wire::backend::TxStatus;
 use compare::NodeResponse;
 use copy_rows::CopyRows;
 use flow::{FlowStep, ReplicationFlow};
+use output::Unsent;
 use prepared::{Named, StatementChanges};
 use script::Script;
 use snapshot::SnapshotIsolation;
 use sql::{Columns, Name};
 use state::view::ClusterView;
+#[cfg(test)]
+pub(super) use statement::INSPECTIONS;
 use statement::ReplicatedStatement;
 use termination::ConnectionLoss;
+use value_queries::ValueQueries;
 
 /// A session in a replicating `backend_clustering_mode`.
 #[derive(Default)]
@@ -97,12 +103,14 @@ struct TableCache {
 #[derive(Default)]
 struct SyncGroup {
     messages: Vec<u8>,
+    /// The last message is a long Bind, whose rest is still arriving.
+    is_incomplete: bool,
     /// Statements that the messages execute.
     executed: Vec<ReplicatedStatement>,
     /// True if the messages change session state, such as prepared statements.
     changes_session_state: bool,
     /// Offsets of Bind messages to which parameters must be added, with their statements.
-    volatile_binds: Vec<(usize, ReplicatedStatement)>,
+    volatile_binds: Vec<(usize, Rc<ReplicatedStatement>)>,
     /// Number of added parameters to hide in the response to each Describe.
     hidden_parameters: VecDeque<usize>,
     /// The sync group cannot be replicated, for this reason.
@@ -158,6 +166,8 @@ struct NodeProgress {
     response: NodeResponse,
     /// The node waits for COPY data.
     awaits_copy_data: bool,
+    /// The rest of a long request.
+    unsent: Option<Unsent>,
 }
 
 /// A request of the client in progress.
@@ -165,7 +175,7 @@ struct ReplicatedRequest {
     started: Instant,
     /// Rows of each completed statement.
     rows: Vec<u64>,
-    messages: Rc<[u8]>,
+    messages: Rc<Vec<u8>>,
     end: RequestEnd,
     executed: Vec<ReplicatedStatement>,
     flow: ReplicationFlow,
@@ -181,7 +191,9 @@ struct ReplicatedRequest {
     /// The client has been asked for COPY data.
     is_copying: bool,
     /// Statements with calls that the main node evaluates for all nodes.
-    volatile_statements: Vec<(usize, ReplicatedStatement)>,
+    volatile_statements: Vec<(usize, Rc<ReplicatedStatement>)>,
+    /// The queries for their values.
+    value_queries: ValueQueries,
     /// An internal transaction was opened on the main node to evaluate them.
     has_begun_on_main: bool,
     hidden_parameters: VecDeque<usize>,
@@ -242,6 +254,7 @@ impl Replicated {
     /// Continues whatever waits, after an event that it may have waited for.
     pub(crate) fn resume(&mut self, ctx: &mut Ctx<'_>) {
         self.check_lost_nodes(ctx);
+        self.send_unsent(ctx);
         self.retry_pending_step(ctx);
         self.continue_script(ctx);
     }

@@ -4,15 +4,17 @@
 //! skipped must leave no trace in the registry. Not all nodes get a request that reads, or that fails on the main node.
 //! The others get its successful changes when they need the statement.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use super::Replicated;
+use super::sequence::bound_sources;
 use super::statement::ReplicatedStatement;
 use crate::session::client::{Charge, Client, Ctx, MAX_STATEMENT_LENGTH};
 use base::types::NodeId;
 use base::wire::backend::NO_PARAMETERS;
 use base::wire::encoding::ClientEncoding;
-use base::wire::frontend;
+use base::wire::frontend::{self, BindHead};
 use sql::{Kind, Statement};
 
 /// Name of the statement and the portal with which a node gets a PREPARE that it has missed.
@@ -25,11 +27,20 @@ pub(super) struct StatementChanges {
     changes: Vec<Vec<Change>>,
     /// Number of those that the server has confirmed.
     confirmed: usize,
-    /// Statements that the request binds or describes, and does not parse before that.
-    needed: Vec<Box<[u8]>>,
+    /// The first use in the request of each name that a node has missed.
+    first_uses: BTreeMap<Box<[u8]>, Use>,
     /// Nodes that have received the request, and have not failed where the main node has not.
     informed_nodes: Vec<NodeId>,
-    missed: Vec<MissedChange>,
+    missed: BTreeMap<NodeId, MissedChanges>,
+}
+
+/// What a request does with the name of a statement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Use {
+    /// It binds or describes the statement.
+    Needs,
+    /// It creates or removes the statement.
+    Changes,
 }
 
 /// The creation or removal of a statement.
@@ -41,25 +52,32 @@ struct Change {
     replaced: Option<Named>,
 }
 
-/// The last change of a name, which a node has not received.
-struct MissedChange {
-    node: NodeId,
-    name: Box<[u8]>,
-    parse: Rc<[u8]>,
+/// The last change of each name that a node has not received.
+#[derive(Default)]
+struct MissedChanges {
+    /// Statements, with the messages that create them.
+    created: BTreeMap<Box<[u8]>, Rc<[u8]>>,
+    removed: BTreeSet<Box<[u8]>>,
 }
 
 impl StatementChanges {
     /// Records a message that needs the statement on its nodes.
     pub(super) fn need(&mut self, name: &[u8]) {
-        let is_missed = self.missed.iter().any(|missed| *missed.name == *name);
-        if is_missed && !self.needed.iter().any(|needed| **needed == *name) && !self.is_changed(name) {
-            self.needed.push(name.into());
-        }
+        self.note_use(name, Use::Needs);
     }
 
-    /// True if the request creates or removes this statement.
-    fn is_changed(&self, name: &[u8]) -> bool {
-        self.changes.iter().flatten().any(|change| *change.name == *name)
+    /// Records the changes by a Parse, a Close or an executed statement.
+    fn push(&mut self, changes: Vec<Change>) {
+        for change in &changes {
+            self.note_use(&change.name, Use::Changes);
+        }
+        self.changes.push(changes);
+    }
+
+    fn note_use(&mut self, name: &[u8], kind: Use) {
+        if self.missed.values().any(|missed| missed.created.contains_key(name)) {
+            self.first_uses.entry(name.into()).or_insert(kind);
+        }
     }
 
     /// Records the Close of a portal. It stays known until the transaction ends, since the server may skip the message.
@@ -80,35 +98,41 @@ impl StatementChanges {
         encoding: ClientEncoding,
     ) -> Vec<u8> {
         self.informed_nodes.push(node);
-        let statements = || executed.iter().flat_map(|one| &one.query.statements);
-        let removes_all =
-            statements().any(|one| matches!(one.kind, Kind::Deallocate(None) | Kind::DiscardAll));
         let mut out = Vec::new();
-        let mut missed = std::mem::take(&mut self.missed);
-        missed.retain(|MissedChange { node: of, name, parse }| {
-            let names_it =
-                |one: &&Statement| one.prepared_name().is_some_and(|it| *encoding.name(it) == **name);
-            let command = statements().find(names_it).map(|one| &one.kind);
-            let is_needed = self.needed.contains(name);
-            let is_due = is_needed
-                || command.is_some()
-                || parse.is_empty()
-                || self.is_changed(name)
-                || (removes_all && !name.is_empty());
-            if *of != node || !is_due {
-                return true;
+        let Some(missed) = self.missed.get_mut(&node) else { return out };
+        for name in std::mem::take(&mut missed.removed) {
+            frontend::put_close(&mut out, frontend::STATEMENT, &name);
+        }
+
+        // Find the names that the request touches, each with the first SQL command that names it.
+        let mut due: BTreeMap<Box<[u8]>, Option<&Kind>> = BTreeMap::new();
+        let mut removes_all = false;
+        for statement in executed.iter().flat_map(|one| &one.query.statements) {
+            removes_all |= matches!(statement.kind, Kind::Deallocate(None) | Kind::DiscardAll);
+            if let Some(name) = statement.prepared_name() {
+                due.entry(encoding.name(name).into()).or_insert(Some(&statement.kind));
             }
-            frontend::put_close(&mut out, frontend::STATEMENT, name);
+        }
+        for name in self.first_uses.keys() {
+            due.entry(name.clone()).or_default();
+        }
+        if removes_all {
+            for name in missed.created.keys().filter(|name| !name.is_empty()) {
+                due.entry(name.clone()).or_default();
+            }
+        }
+
+        for (name, command) in due {
+            let Some(parse) = missed.created.remove(&name) else { continue };
+            frontend::put_close(&mut out, frontend::STATEMENT, &name);
             match command {
-                _ if is_needed || parse.is_empty() => out.extend_from_slice(parse),
+                _ if self.first_uses.get(&name) == Some(&Use::Needs) => out.extend_from_slice(&parse),
                 None | Some(Kind::Prepare { .. }) => {}
                 // The table of the original statement may not exist any more.
-                Some(Kind::Deallocate(_)) => frontend::put_parse(&mut out, name, b"", NO_PARAMETERS),
-                Some(_) => out.extend_from_slice(parse),
+                Some(Kind::Deallocate(_)) => frontend::put_parse(&mut out, &name, b"", NO_PARAMETERS),
+                Some(_) => out.extend_from_slice(&parse),
             }
-            false
-        });
-        self.missed = missed;
+        }
         out
     }
 
@@ -123,12 +147,20 @@ impl StatementChanges {
         let mut changes = std::mem::take(&mut self.changes).into_iter();
         for Change { name, parse, .. } in changes.by_ref().take(std::mem::take(&mut self.confirmed)).flatten()
         {
-            self.missed.retain(|missed| missed.name != name);
+            for missed in self.missed.values_mut() {
+                missed.created.remove(&name);
+                missed.removed.remove(&name);
+            }
             for node in nodes.iter().filter(|node| !self.informed_nodes.contains(node)) {
-                self.missed.push(MissedChange { node: *node, name: name.clone(), parse: Rc::clone(&parse) });
+                let missed = self.missed.entry(*node).or_default();
+                if parse.is_empty() {
+                    missed.removed.insert(name.clone());
+                } else {
+                    missed.created.insert(name.clone(), Rc::clone(&parse));
+                }
             }
         }
-        self.needed.clear();
+        self.first_uses.clear();
         self.informed_nodes.clear();
         changes.flatten().collect()
     }
@@ -143,15 +175,20 @@ impl Replicated {
         statement: ReplicatedStatement,
         message: Rc<[u8]>,
     ) {
-        let prepared = new_named(ctx.client, name, Rc::new(statement));
+        // Some drivers parse the same text for each row of a batch. The statements that they replace are kept until the end of
+        // the request, so a copy for each row would soon exceed `session_memory_limit`.
+        let prepared = match self.statements.get(name) {
+            Some(known) if known.0.is_same_as(&statement) => Rc::clone(known),
+            _ => new_named(ctx.client, name, Rc::new(statement)),
+        };
         let change = self.change(name, Some(prepared), message);
-        self.statement_changes.changes.push(vec![change]);
+        self.statement_changes.push(vec![change]);
     }
 
     /// Records the Close of a statement.
     pub(super) fn note_close(&mut self, name: &[u8]) {
         let change = self.change(name, None, Rc::default());
-        self.statement_changes.changes.push(vec![change]);
+        self.statement_changes.push(vec![change]);
     }
 
     /// Records an Execute message or a simple query, which may run PREPARE, DEALLOCATE or DISCARD ALL.
@@ -176,15 +213,29 @@ impl Replicated {
                 _ => {}
             }
         }
-        self.statement_changes.changes.push(changes);
+        self.statement_changes.push(changes);
     }
 
     /// Records a Bind message, and returns its statement if that is known.
-    pub(super) fn note_bind(&mut self, portal: &[u8], name: &[u8]) -> Option<Rc<ReplicatedStatement>> {
-        self.statement_changes.need(name);
-        let prepared = self.statements.get(name).cloned();
+    pub(super) fn note_bind(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        head: &BindHead<'_>,
+        body: &[u8],
+    ) -> Option<Rc<ReplicatedStatement>> {
+        self.statement_changes.need(head.statement);
+        let mut prepared = self.statements.get(head.statement).cloned();
         let statement = prepared.as_ref().map(|named| Rc::clone(&named.0));
-        self.portals.insert(portal, prepared);
+        // Without the value of its parameter, `nextval($1)` would have to lock and copy all sequences of the database.
+        if let Some(statement) = &statement
+            && let Some(sequences) =
+                bound_sources(&statement.sequences, body, self.core.state.gucs().encoding())
+        {
+            let mut bound = ReplicatedStatement::clone(statement);
+            bound.sequences = sequences;
+            prepared = Some(new_named(ctx.client, head.portal, Rc::new(bound)));
+        }
+        self.portals.insert(head.portal, prepared);
         statement
     }
 

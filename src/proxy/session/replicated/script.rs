@@ -46,10 +46,7 @@ impl Replicated {
     /// Turns the internal transaction into the client's one, as PostgreSQL does at a BEGIN that follows other
     /// statements of the same message.
     pub(super) fn adopt_internal_transaction(&mut self, executed: &[ReplicatedStatement]) {
-        let begins = |one: &Statement| matches!(one.kind, Kind::Begin(_));
-        if self.in_internal_transaction
-            && executed.iter().any(|statement| statement.query.statements.iter().any(begins))
-        {
+        if self.in_internal_transaction && executed.iter().any(ReplicatedStatement::begins_transaction) {
             self.in_internal_transaction = false;
             self.status = TxStatus::InTransaction;
         }
@@ -135,7 +132,7 @@ impl Replicated {
             messages.clear();
             frontend::put_query(&mut messages, &statement.encode(&statement.sql_text()));
         }
-        let sync_group = SyncGroup { messages, executed: vec![statement], ..SyncGroup::default() };
-        self.dispatch_replicated_request(ctx, &sync_group, end)
+        let mut sync_group = SyncGroup { messages, executed: vec![statement], ..SyncGroup::default() };
+        self.dispatch_replicated_request(ctx, &mut sync_group, end)
     }
 }

@@ -3,7 +3,7 @@
 //! kept.
 
 use super::compare::NodeResponse;
-use super::flow::{FlowError, FlowPhase};
+use super::flow::{FlowError, FlowPhase, FlowStep};
 use super::{AwaitedReply, NodeProgress, Replicated};
 use crate::pool::FatalError;
 use crate::session::client::Ctx;
@@ -262,7 +262,7 @@ impl Replicated {
             nodes.push(run.node);
         }
         for node in nodes {
-            self.core.servers.send_to(ctx, node, &end);
+            self.send_to_node(ctx, node, &end);
         }
     }
 
@@ -307,8 +307,14 @@ impl Replicated {
         }
         if was_only_node {
             request.read_node = None;
+            let lacks_values = request.flow.phase == FlowPhase::QueryValues;
             let next = request.flow.on_node_lost(node, &nodes, request.has_forwarded);
-            self.execute_flow_step(ctx, next);
+            if lacks_values && matches!(next, FlowStep::SendMessages(_)) {
+                // The new main node must supply the values, or each node would evaluate the calls itself.
+                self.start_step(ctx, &nodes, next);
+            } else {
+                self.execute_flow_step(ctx, next);
+            }
         } else if was_response_node && request.flow.is_first_node_active() {
             request.flow.error = Some(FlowError::ConnectionLost(node));
             request.is_copying = false;

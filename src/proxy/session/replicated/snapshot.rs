@@ -16,7 +16,7 @@ use crate::session::halt::{ErrorReply, Halt, WaitFor};
 use base::types::NodeId;
 use base::wire::backend::TxStatus;
 use base::wire::frontend;
-use sql::{Kind, ParsedQuery};
+use sql::ParsedQuery;
 use state::shm::LockMode;
 
 /// First statements of an internal transaction and of the client's transaction, on every node.
@@ -72,12 +72,10 @@ impl Replicated {
     }
 
     /// True if the collected messages begin a transaction. They must be sent before the transaction takes its
-    /// snapshot.
+    /// snapshot. No message is collected behind the BEGIN, so it can only be the last one.
     pub(super) fn sync_group_begins_transaction(&self) -> bool {
-        let begins = |statement: &ReplicatedStatement| {
-            statement.query.statements.iter().any(|one| matches!(one.kind, Kind::Begin(_)))
-        };
-        self.snapshot_isolation.is_enabled && self.sync_group.executed.iter().any(begins)
+        self.snapshot_isolation.is_enabled
+            && self.sync_group.executed.last().is_some_and(ReplicatedStatement::begins_transaction)
     }
 
     /// True if the message needs a snapshot that the client's transaction does not have yet. Applies to Parse
@@ -119,7 +117,7 @@ impl Replicated {
         flow.in_client_transaction = true;
         self.create_replicated_request(
             ctx,
-            &SyncGroup::default(),
+            SyncGroup::default(),
             RequestEnd::Internal { is_simple },
             flow,
             None,

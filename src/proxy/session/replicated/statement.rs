@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::rc::Rc;
 
+use super::sequence::{SequenceSource, sequence_sources};
 use super::{Replicated, TableCache};
 use crate::session::client::Ctx;
 use crate::session::halt::{Halt, WaitFor};
@@ -35,6 +36,8 @@ pub(crate) struct ReplicatedStatement {
     encoding: ClientEncoding,
     /// Calls with node-dependent results. They are additional parameters of a prepared statement.
     pub(super) volatile_calls: Rc<VolatileCalls>,
+    /// Where it may take sequence values from.
+    pub(super) sequences: Rc<[SequenceSource]>,
     /// The text differs from that of the client.
     pub(super) is_rewritten: bool,
     /// Columns added to a COPY.
@@ -111,6 +114,7 @@ impl Replicated {
             return Err(Halt::reject(sqlstate::FEATURE_NOT_SUPPORTED, text));
         }
         Ok(ReplicatedStatement {
+            sequences: sequence_sources(&query.statements, new_text.as_bytes()),
             query,
             is_rewritten: new_text != *sql_text,
             text: new_text.as_bytes().into(),
@@ -263,7 +267,36 @@ impl Replicated {
     }
 }
 
+#[cfg(test)]
+thread_local! {
+    /// Number of calls of [`ReplicatedStatement::has_kind`].
+    pub(crate) static INSPECTIONS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 impl ReplicatedStatement {
+    /// True if the text has a statement of such a kind.
+    pub(super) fn has_kind(&self, is_wanted: fn(&Kind) -> bool) -> bool {
+        #[cfg(test)]
+        INSPECTIONS.set(INSPECTIONS.get() + 1);
+        self.query.statements.iter().any(|statement| is_wanted(&statement.kind))
+    }
+
+    pub(super) fn begins_transaction(&self) -> bool {
+        self.has_kind(|kind| matches!(kind, Kind::Begin(_)))
+    }
+
+    /// True if both are the same text of a client, and were rewritten in the same way.
+    pub(super) fn is_same_as(&self, other: &ReplicatedStatement) -> bool {
+        Rc::ptr_eq(&self.query, &other.query)
+            && self.text == other.text
+            && self.encoding == other.encoding
+            && self.volatile_calls == other.volatile_calls
+            && self.copy == other.copy
+            && self.warning == other.warning
+            && self.creates.is_none()
+            && other.creates.is_none()
+    }
+
     /// Returns the text in UTF-8.
     pub(super) fn sql_text(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(&self.text)
@@ -277,6 +310,7 @@ impl ReplicatedStatement {
     /// Returns a statement that the nodes get as it is.
     pub(super) fn plain(query: Rc<ParsedQuery>, text: &[u8]) -> ReplicatedStatement {
         ReplicatedStatement {
+            sequences: sequence_sources(&query.statements, text),
             query,
             text: text.into(),
             encoding: ClientEncoding::default(),

@@ -1,16 +1,21 @@
 //! Lets the main node evaluate values that would differ by node: current time, random values, sequence
 //! values.
 
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
 use super::copy_rows::CopyRows;
 use super::flow::{FlowPhase, TargetNodes};
-use super::sequence::{SequenceSource, lock_table_statement, sequence_sources, sequence_state_query};
+use super::sequence::{SequenceSource, lock_table_statement, sequence_state_query, setval_statement};
 use super::statement::ReplicatedStatement;
+use super::value_queries::ValueQueries;
 use super::{AwaitedReply, Replicated};
 use crate::session::client::Ctx;
 use base::sys::random;
 use base::types::NodeId;
+use base::wire::bound_values::{BoundValues, apply_edits};
 use base::wire::{frame, frontend};
-use sql::{Kind, Name, SEPARATOR};
+use sql::{Kind, Name};
 
 /// Comment that disables the locking and synchronization of sequences for a statement.
 const NO_INSERT_LOCK: &[u8] = b"/*NO INSERT LOCK*/";
@@ -18,62 +23,48 @@ const NO_INSERT_LOCK: &[u8] = b"/*NO INSERT LOCK*/";
 const MAX_WITHOUT_SEQUENCES: usize = 1000;
 
 impl Replicated {
-    /// Inserts the main node's values into the messages; missing values become NULL.
-    pub(super) fn insert_volatile_values(&mut self, values: &[Option<String>]) {
+    /// Inserts the rows of the value queries into the messages; missing values become NULL.
+    pub(super) fn insert_volatile_values(&mut self, rows: &[Option<String>]) {
         let Some(request) = &mut self.request else { return };
-        if request.volatile_statements.is_empty() {
-            return;
-        }
-        let mut out = Vec::new();
-        let mut from = 0;
-        for (number, (at, statement)) in request.volatile_statements.iter().enumerate() {
-            let value = values.get(number).and_then(Option::as_ref);
+        let mut values = std::mem::take(&mut request.value_queries).values(rows).into_iter();
+        let mut edits = Vec::new();
+        for (at, statement) in std::mem::take(&mut request.volatile_statements) {
+            let own: Vec<Option<&str>> =
+                (0..statement.value_count()).map(|_| values.next().flatten()).collect();
             if let Some(copy) = &statement.copy {
-                let answers: Vec<&str> = value.map_or(Vec::new(), |value| value.split(SEPARATOR).collect());
-                request.copy_rows = Some(CopyRows::new(copy, &answers));
-                break;
+                let answers: Vec<&str> = own.into_iter().map(Option::unwrap_or_default).collect();
+                request.copy_rows.get_or_insert_with(|| CopyRows::new(copy, &answers));
+            } else if request.end.is_simple() {
+                let rewritten = statement.volatile_calls.with_values(&statement.sql_text(), &own);
+                let mut query = Vec::new();
+                frontend::put_query(&mut query, &statement.encode(&rewritten));
+                request.messages = Rc::new(query);
+            } else if let Some((_, bind)) = frame::messages(&request.messages[at..]).next()
+                // A malformed message stays as it is, and the server reports the error.
+                && let Ok(bound) = BoundValues::parse(frame::body(bind))
+            {
+                edits.extend(bound.additions(at, &own));
             }
-            let answers = value.and_then(|value| statement.volatile_calls.answers(value));
-            if request.end.is_simple() {
-                let answers = answers.unwrap_or_default();
-                let rewritten = statement.volatile_calls.with_values(&statement.sql_text(), &answers);
-                frontend::put_query(&mut out, &statement.encode(&rewritten));
-                from = request.messages.len();
-                break;
-            }
-            out.extend_from_slice(request.messages.get(from..*at).unwrap_or_default());
-            let rest = request.messages.get(*at..).unwrap_or_default();
-            let length = frame::header(rest).ok().flatten().map_or(rest.len(), |header| header.length);
-            let more: Vec<Option<&[u8]>> = match &answers {
-                Some(answers) => answers.iter().map(|answer| Some(answer.as_bytes())).collect(),
-                None => vec![None; statement.volatile_calls.count()],
-            };
-            let body = rest.get(5..length).unwrap_or_default();
-            if frontend::put_bind_with_parameters(&mut out, body, &more).is_err() {
-                // The server reports the error in the message.
-                out.extend_from_slice(rest.get(..length).unwrap_or_default());
-            }
-            from = at + length;
         }
-        out.extend_from_slice(request.messages.get(from..).unwrap_or_default());
-        request.messages = out.into();
-        request.volatile_statements.clear();
+        apply_edits(Rc::make_mut(&mut request.messages), &edits);
     }
 
-    /// Stores the state of the main node's sequences, to be set on the other nodes.
-    pub(super) fn record_sequence_state(&mut self, values: Vec<Option<String>>) {
-        let Some(request) = &mut self.request else { return };
-        let Some(value) = values.into_iter().next() else { return };
-        if let Some(cache) = self
-            .table_cache
-            .as_mut()
-            .filter(|cache| value.is_none() && cache.without_sequences.len() < MAX_WITHOUT_SEQUENCES)
-        {
-            let statements = request.executed.iter().flat_map(|statement| &statement.query.statements);
-            let tables: Vec<Name> = statements.flat_map(|statement| statement.written.clone()).collect();
-            cache.without_sequences.extend(tables);
+    /// Stores the state of the main node's sequences, to be set on the other nodes. `rows`: those of `sequence_state_query`.
+    pub(super) fn record_sequence_state(&mut self, rows: Vec<Option<String>>) {
+        if rows == [None] {
+            let table = |source: &SequenceSource| match source {
+                SequenceSource::Table(name) => Some(name.clone()),
+                _ => None,
+            };
+            let tables: Vec<Name> = self.sequence_sources().into_iter().filter_map(table).collect();
+            if let Some(cache) = &mut self.table_cache {
+                let room = MAX_WITHOUT_SEQUENCES.saturating_sub(cache.without_sequences.len());
+                cache.without_sequences.extend(tables.into_iter().take(room));
+            }
         }
-        request.setval_statement = value.filter(|text| !text.is_empty());
+        if let Some(request) = &mut self.request {
+            request.setval_statement = setval_statement(&rows);
+        }
     }
 
     /// Prepares messages for `nodes`. Returns true if queries were sent to the main node first.
@@ -93,7 +84,7 @@ impl Replicated {
             let has_values =
                 |one: &&ReplicatedStatement| !one.volatile_calls.is_empty() || one.copy.is_some();
             let calls = request.executed.iter().filter(has_values);
-            request.volatile_statements = calls.map(|statement| (0, statement.clone())).collect();
+            request.volatile_statements = calls.map(|statement| (0, Rc::new(statement.clone()))).collect();
         }
         if request.volatile_statements.is_empty() {
             return false;
@@ -103,14 +94,15 @@ impl Replicated {
         };
         request.flow.phase = FlowPhase::QueryValues;
         request.has_begun_on_main = request.flow.must_begin;
-        let queries: Vec<String> =
-            request.volatile_statements.iter().map(|(_, statement)| statement.values_query()).collect();
+        let expressions =
+            request.volatile_statements.iter().flat_map(|(_, statement)| statement.expressions());
+        request.value_queries = ValueQueries::new(expressions);
+        let queries = request.value_queries.statements();
         if request.has_begun_on_main {
             self.send_internal(ctx, main, "BEGIN", AwaitedReply::Internal);
         }
-        for query in queries {
-            self.send_internal(ctx, main, &query, AwaitedReply::Value);
-        }
+        let queries: Vec<&str> = queries.iter().map(String::as_str).collect();
+        self.send_internal_statements(ctx, main, &queries, AwaitedReply::Value);
         true
     }
 
@@ -123,43 +115,46 @@ impl Replicated {
         if !ctx.config.insert_lock || nodes.len() < 2 || request.executed.iter().any(disables_lock) {
             return lock_statements;
         }
-        let mut found_sources = Vec::new();
-        for executed in self.statements_of_request() {
-            let Some(executed) = executed else {
-                found_sources.push(SequenceSource::Any);
-                continue;
-            };
-            found_sources.extend(sequence_sources(
-                executed.query.statements.iter(),
-                &String::from_utf8_lossy(&executed.text),
-            ));
-            let copies =
-                executed.query.statements.iter().filter(|statement| statement.kind == Kind::CopyFrom);
-            lock_statements.extend(
-                copies
-                    .flat_map(|copy| &copy.written)
-                    .map(|table| (lock_table_statement(table), AwaitedReply::Internal)),
-            );
+        let statements = self.statements_of_request().flatten().flat_map(|it| &it.query.statements);
+        for table in statements.filter(|it| it.kind == Kind::CopyFrom).flat_map(|copy| &copy.written) {
+            lock_statements.push((lock_table_statement(table), AwaitedReply::Internal));
         }
-        let is_known = |name: &Name| {
-            self.table_cache.as_ref().is_some_and(|tables| tables.without_sequences.contains(name))
-        };
-        let has_no_sequence =
-            |source: &SequenceSource| matches!(source, SequenceSource::Table(name) if is_known(name));
-        found_sources.retain(|source| !has_no_sequence(source));
-        if !found_sources.is_empty() {
-            lock_statements.push((sequence_state_query(&found_sources), AwaitedReply::Value));
+        let sources = self.sequence_sources();
+        if !sources.is_empty() {
+            lock_statements.push((sequence_state_query(&sources), AwaitedReply::Value));
         }
         lock_statements
+    }
+
+    /// Returns the sequence sources of the request, except for tables that are known to have no sequence.
+    fn sequence_sources(&self) -> BTreeSet<&SequenceSource> {
+        let mut sources = BTreeSet::new();
+        for statement in self.statements_of_request() {
+            match statement {
+                Some(statement) => sources.extend(statement.sequences.iter()),
+                None => _ = sources.insert(&SequenceSource::Any),
+            }
+        }
+        if let Some(cache) = &self.table_cache {
+            sources.retain(
+                |it| !matches!(it, SequenceSource::Table(name) if cache.without_sequences.contains(name)),
+            );
+        }
+        sources
     }
 }
 
 impl ReplicatedStatement {
-    fn values_query(&self) -> String {
+    /// Returns the expression of each value that the main node evaluates for one execution.
+    fn expressions(&self) -> Vec<String> {
         match &self.copy {
-            Some(copy) => copy.values_query(),
-            None => self.volatile_calls.values_query(&self.sql_text()),
+            Some(copy) => copy.expressions(),
+            None => self.volatile_calls.expressions(&self.sql_text()),
         }
+    }
+
+    fn value_count(&self) -> usize {
+        self.copy.as_ref().map_or(self.volatile_calls.count(), |copy| copy.expressions().len())
     }
 }
 

@@ -30,6 +30,8 @@ pub(super) struct FakeTransport {
     pub(super) closed: Vec<ConnId>,
     pub(super) paused: Vec<ConnId>,
     pub(super) queued_bytes: HashMap<ConnId, usize>,
+    /// Connections whose peer does not read: all that is in `sent` counts as queued.
+    pub(super) blocked: Vec<ConnId>,
     connecting: Vec<(ConnId, Owner)>,
     last_conn_id: u32,
 }
@@ -40,6 +42,9 @@ impl Transport for FakeTransport {
     }
 
     fn queued(&self, id: ConnId) -> usize {
+        if self.blocked.contains(&id) {
+            return self.sent.get(&id).map_or(0, Vec::len);
+        }
         self.queued_bytes.get(&id).copied().unwrap_or(0)
     }
 

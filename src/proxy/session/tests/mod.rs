@@ -16,6 +16,7 @@ mod primary_search;
 mod process_id;
 mod random_messages;
 mod regressions;
+mod replicated_requests;
 mod reported_settings;
 mod sequence_holds;
 mod server_crashes;

@@ -60,7 +60,7 @@ fn bound_process_id_selects_the_node_while_types_are_compared() {
     fixture.node_sends(PRIMARY, &ready);
 
     let mut sync_group = Vec::new();
-    frontend::put_bind_with_parameters(&mut sync_group, b"\0s\0\0\0\0\0\0\0", &[Some(b"70")]).unwrap();
+    frontend::put_bind_raw(&mut sync_group, b"s", b"\0\0\0\x01\0\0\0\x0270\0\0");
     frontend::put_execute(&mut sync_group, b"");
     sync_group.extend_from_slice(SYNC);
     fixture.client_sends(&sync_group);
