@@ -644,6 +644,17 @@ fn execute_runs_the_same_statement_with_the_same_values_on_all_nodes() {
 }
 
 #[test]
+fn unnamed_statement_follows_the_reads_of_a_session_that_has_not_written() {
+    let cluster = independent_servers(2);
+    let balancer = Balancer::start_unready(conf(&cluster).set("statement_level_load_balance", "on"));
+    let mut client = Client::connect(&balancer.target("postgres"));
+    client.parse("", "SELECT 1");
+    for _ in 0..64 {
+        client.bind("", "", &[]).execute("", 0).sync().send().read_until_ready().succeeded();
+    }
+}
+
+#[test]
 fn statements_of_a_failed_request_reach_other_nodes_only_when_they_are_needed() {
     let cluster = independent_servers(2);
     let balancer = Balancer::start_unready(conf(&cluster));

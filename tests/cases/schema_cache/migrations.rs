@@ -252,7 +252,10 @@ fn ddl_for_named_tables_counts_for_relations_of_other_connections() {
         ("CREATE TABLE first.hidden (ok bool)", with_default("hidden")),
         ("ALTER TABLE replaced RENAME TO former; CREATE TABLE replaced (ok bool)", with_default("replaced")),
         (r#"CREATE TABLE first."a""b\,'$1}" (ok bool)"#, with_default(r#""a""b\,'$1}""#)),
-        ("ALTER TABLE parent ATTACH PARTITION late DEFAULT", (with_default("parent").0, with_default("late").1)),
+        (
+            "ALTER TABLE parent ATTACH PARTITION late DEFAULT",
+            (with_default("parent").0, with_default("late").1),
+        ),
         ("CREATE VIEW v AS SELECT seeds()", (policy.to_owned(), "TABLE guarded".to_owned())),
     ] {
         wait::until_true("the model", || left_state(&mut client, &sql).is_empty());

@@ -180,9 +180,9 @@ impl Replicated {
     }
 
     /// Drops the collected messages, which no node will get.
-    fn discard_sync_group(&mut self) {
+    fn discard_sync_group(&mut self, ctx: &Ctx<'_>) {
         self.sync_group = SyncGroup::default();
-        self.end_statement_changes();
+        self.end_statement_changes(ctx);
     }
 
     /// Answers a rejected message with its error.
@@ -206,7 +206,7 @@ impl Replicated {
             return ctx.end_with_error(&error_reply);
         }
         ctx.count_own_error();
-        self.discard_sync_group();
+        self.discard_sync_group(ctx);
         if self.in_internal_transaction {
             // Earlier parts of the sync group have been executed.
             let mut error = Vec::new();
@@ -282,6 +282,8 @@ impl Replicated {
                 };
                 let statement = self.replicated_portal(execute.portal).cloned().unwrap_or_else(unknown);
                 self.note_execution(ctx, &statement);
+                self.sync_group.changes_settings |=
+                    statement.query.statements.iter().any(|it| it.assignments().next().is_some());
                 self.sync_group.executed.push(statement);
             }),
             frontend::CLOSE => frontend::close(body).map(|target| {
@@ -341,7 +343,7 @@ impl Replicated {
     fn execute_replicated_sync_group(&mut self, ctx: &mut Ctx<'_>, frame: &[u8], end: RequestEnd) -> Step {
         let done = Ok(frame.len());
         if std::mem::take(&mut self.is_skipping) {
-            self.discard_sync_group();
+            self.discard_sync_group(ctx);
             ctx.send_ready_for_query(self.status);
             return done;
         }

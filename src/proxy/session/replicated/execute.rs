@@ -381,7 +381,7 @@ impl Replicated {
         let has_ended = self.status == TxStatus::Idle;
         let is_outside_transaction = has_ended && !self.in_internal_transaction;
         if !matches!(end, RequestEnd::Internal { .. }) {
-            self.end_statement_changes();
+            self.end_statement_changes(ctx);
             if is_outside_transaction {
                 self.portals.clear();
             }

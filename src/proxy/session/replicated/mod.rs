@@ -109,6 +109,9 @@ struct SyncGroup {
     executed: Vec<ReplicatedStatement>,
     /// True if the messages change session state, such as prepared statements.
     changes_session_state: bool,
+    /// True if an executed statement changes a setting. With another `search_path` or role, a name may stand for another sequence
+    /// than in the query that runs before the group.
+    changes_settings: bool,
     /// Offsets of Bind messages to which parameters must be added, with their statements.
     volatile_binds: Vec<(usize, Rc<ReplicatedStatement>)>,
     /// Number of added parameters to hide in the response to each Describe.

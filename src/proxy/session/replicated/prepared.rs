@@ -228,6 +228,7 @@ impl Replicated {
         let statement = prepared.as_ref().map(|named| Rc::clone(&named.0));
         // Without the value of its parameter, `nextval($1)` would have to lock and copy all sequences of the database.
         if let Some(statement) = &statement
+            && !self.sync_group.changes_settings
             && let Some(sequences) =
                 bound_sources(&statement.sequences, body, self.core.state.gucs().encoding())
         {
@@ -257,8 +258,13 @@ impl Replicated {
     }
 
     /// Ends the request, and undoes its changes that have received no answer.
-    pub(super) fn end_statement_changes(&mut self) {
-        let unanswered = self.statement_changes.end_request(&self.nodes);
+    pub(super) fn end_statement_changes(&mut self, ctx: &Ctx<'_>) {
+        // A session that has only read has no nodes yet, and its next read may go to any.
+        let unanswered = if self.nodes.is_empty() {
+            self.statement_changes.end_request(&Vec::from_iter(ctx.view.nodes.iter().map(|node| node.id)))
+        } else {
+            self.statement_changes.end_request(&self.nodes)
+        };
         for Change { name, replaced, .. } in unanswered.into_iter().rev() {
             self.change(&name, replaced, Rc::default());
         }

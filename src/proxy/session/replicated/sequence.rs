@@ -31,13 +31,16 @@ pub(super) enum SequenceSource {
 impl SequenceSource {
     /// Returns the source for the text of a `regclass`, which may also be an OID.
     fn named(name: &str) -> SequenceSource {
-        if name.bytes().all(|byte| byte.is_ascii_digit()) || name.contains('\0') {
+        if name.len() > MAX_NAME || name.bytes().all(|byte| byte.is_ascii_digit()) || name.contains('\0') {
             SequenceSource::Any
         } else {
             SequenceSource::Sequence(name.to_owned())
         }
     }
 }
+
+/// Bytes of a database, a schema and a name, even if each consists of doubled quotes.
+const MAX_NAME: usize = 400;
 
 /// Functions that change a sequence.
 const SEQUENCE_FUNCTIONS: [&str; 2] = ["nextval", "setval"];
