@@ -77,6 +77,16 @@ fn header_and_body_sizes_are_limited() {
     let response = until_closed(&mut stream);
     assert!(response.is_empty() || response.starts_with("HTTP/1.1 413"), "{response}");
     let long = format!("X: {}\r\n", "x".repeat(100_000));
+    // The manual states the limit of 32 KiB, which includes the empty line.
+    for (length, status) in [(32 * 1024, "200"), (32 * 1024 + 1, "431"), (40 * 1024, "431")] {
+        let start = "GET /api/v1/status HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nX: ";
+        let head = format!("{start}{}\r\n\r\n", "x".repeat(length - start.len() - 4));
+        let mut stream = open(&balancer);
+        let _ = stream.write_all(head.as_bytes());
+        let response = until_closed(&mut stream);
+        let is_reset = status == "431" && response.is_empty();
+        assert!(is_reset || response.starts_with(&format!("HTTP/1.1 {status}")), "{length}: {response}");
+    }
     let many: String = (0..500).map(|number| format!("X{number}: y\r\n")).collect();
     for lines in [long, many] {
         let mut stream = open(&balancer);

@@ -254,7 +254,9 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin + 'static>(
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
+        // The size of the buffer is no exact limit, because a read may fill its spare capacity.
         .max_buf_size(MAX_HEAD_LENGTH)
+        .max_header_size(MAX_HEAD_LENGTH)
         .max_headers(MAX_HEADERS)
         .serve_connection(TokioIo::new(WriteTimeout::new(socket, http_connection)), service);
     let mut connection = pin!(connection);
