@@ -50,6 +50,7 @@ pub mod pool_passwd;
 mod refreshing_cache;
 pub mod rest_users;
 pub mod scram;
+mod secret_table;
 pub mod server_login;
 pub mod server_password;
 pub mod token;

@@ -1,8 +1,8 @@
 //! pool_passwd: `user:PASSWORD` per line, in any of the formats that pgpool-II's tools write.
 //! Parameters that hold a password accept the same formats.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 use super::md5;
 use super::pool_key::PoolKey;
 use super::scram::{ProvedKeys, Verifier};
+use super::secret_table::SecretTable;
 use base::log;
 use base::sys::file::FileStamp;
 use base::sys::user_file;
@@ -22,6 +23,9 @@ use state::config::Config;
 
 /// Prefix of a plain password with `%XX` for characters that the files cannot contain.
 const ENCODED: &str = "URL-ENCODED$";
+
+/// Number of users from which it pays to search the heap for free pages after a load.
+const MANY_USERS: usize = 1000;
 
 /// Returns a plain password in a form that is valid in pool_passwd and in a quoted parameter.
 pub fn stored_text(password: &str) -> Zeroizing<String> {
@@ -118,9 +122,10 @@ impl fmt::Debug for Secret {
 /// The users of a pool_passwd file, and the key for encrypted passwords.
 #[derive(Debug, Clone, Default)]
 pub struct PoolPasswd {
-    users: HashMap<String, Secret>,
+    users: SecretTable,
     /// Number of users with a SCRAM verifier only.
     verifiers: usize,
+    has_undecrypted: bool,
     key: Option<PoolKey>,
     /// True if the file has a line for a user, even an invalid one.
     has_lines: bool,
@@ -162,6 +167,10 @@ pub fn load(path: Option<&Path>, key_path: &Path) -> (PoolPasswd, Vec<String>) {
         }
         None => Default::default(),
     };
+    if found.users.names().len() >= MANY_USERS {
+        // The parser has used several times as much memory as the table keeps.
+        base::sys::memory::release_freed();
+    }
     found.key = key;
     found.source =
         path.map(|path| Source { path: path.into(), key_path: key_path.into(), stamp, is_unreadable });
@@ -209,12 +218,12 @@ impl PoolPasswd {
 
     /// True if a password could not be decrypted.
     pub fn has_undecrypted(&self) -> bool {
-        self.users.values().any(|secret| matches!(secret, Secret::Aes(_)))
+        self.has_undecrypted
     }
 
     /// Returns the names of all users.
     pub fn users(&self) -> impl Iterator<Item = &str> {
-        self.users.keys().map(String::as_str)
+        self.users.names()
     }
 
     /// True if any user has a SCRAM verifier only, which is slow to check.
@@ -224,7 +233,7 @@ impl PoolPasswd {
 
     /// True if most users have a SCRAM verifier only. Unknown users are then treated the same way.
     pub fn has_mostly_verifiers(&self) -> bool {
-        self.verifiers * 2 > self.users.len()
+        self.verifiers * 2 > self.users.names().len()
     }
 
     /// Returns the secret in a parameter, or if that is empty the user's secret in the file.
@@ -239,16 +248,19 @@ impl PoolPasswd {
     pub fn parse(content: &[u8], file: &str, key: Option<&PoolKey>) -> (Self, Vec<String>) {
         let mut found = Self { key: key.cloned(), ..Self::default() };
         let mut notes = Vec::new();
+        let mut secrets = BTreeMap::new();
         for (number, line) in super::entries(content) {
             found.has_lines = true;
-            if let Err(text) = found.add(line) {
+            if let Err(text) = found.add(line, &mut secrets) {
                 notes.push(format!("{file}:{number}: {text}"));
             }
         }
+        let sorted: Vec<_> = secrets.iter().map(|(user, secret)| (*user, secret)).collect();
+        found.users = SecretTable::new(&sorted);
         (found, notes)
     }
 
-    fn add(&mut self, line: &[u8]) -> Result<(), String> {
+    fn add<'a>(&mut self, line: &'a [u8], secrets: &mut BTreeMap<&'a str, Secret>) -> Result<(), String> {
         let line = std::str::from_utf8(line).map_err(|_| "line is not valid UTF-8, ignored".to_owned())?;
         let (user, rest) = line.split_once(':').ok_or("line has no \":\", ignored")?;
         if user.is_empty() {
@@ -262,14 +274,15 @@ impl PoolPasswd {
             hash.or_else(|| Secret::parse(password)).map(|secret| secret.decrypted(self.key.as_ref()));
         let secret = secret
             .filter(|secret| !secret.is_empty())
-            .ok_or(format!("user \"{user}\" has an empty password, ignored"))?;
+            .ok_or_else(|| format!("user \"{user}\" has an empty password, ignored"))?;
         let is_encrypted = matches!(secret, Secret::Aes(_));
         let is_verifier = matches!(secret, Secret::Scram(_));
-        match self.users.entry(user.to_owned()) {
+        match secrets.entry(user) {
             Entry::Occupied(_) => return Err(format!("duplicate user \"{user}\", the first line counts")),
             Entry::Vacant(entry) => entry.insert(secret),
         };
         self.verifiers += usize::from(is_verifier);
+        self.has_undecrypted |= is_encrypted;
         if is_encrypted {
             let why = match self.key {
                 Some(_) => "it was encrypted with a key other than that of the key file",

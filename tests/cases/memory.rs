@@ -1,8 +1,8 @@
-//! Worker memory does not grow with the number of statements and clients served.
+//! Worker memory does not grow with the number of statements and clients served, nor much with the files for logins.
 
 use crate::harness::balancer::Conf;
-use crate::harness::process::memory_kib;
-use crate::harness::{Balancer, Client, shared};
+use crate::harness::process::{self, data_memory_kib, memory_kib};
+use crate::harness::{Balancer, Client, shared, wait};
 
 /// Tolerated growth, which the allocator causes.
 const SLACK_KIB: u64 = 512;
@@ -69,6 +69,35 @@ fn sessions_release_large_buffers() {
     clients.iter_mut().for_each(exchange);
     let after = size(&balancer);
     assert!(after <= before + 4 * SLACK_KIB, "{before} KiB became {after} KiB");
+}
+
+/// Each worker reads these files again in a reload, so a site with many workers pays many times for each byte.
+#[test]
+fn large_login_files_take_little_memory_after_a_reload() {
+    const LINES: u64 = 4000;
+    let memory_with = |count: u64| {
+        let rules: String = (0..count).map(|it| format!("host db_{it} user_{it} 10.0.0.0/8 md5\n")).collect();
+        let rules = rules + "local all all trust\nhost all all all trust\n";
+        let users: String = (0..count).map(|it| format!("user_{it}:md5{it:032}\n")).collect();
+        let conf = Conf::of(shared()).set("num_init_children", "1").set("enable_pool_hba", "on");
+        let files =
+            [("pool_hba.conf", "include rules.conf"), ("rules.conf", &rules), ("pool_passwd", &users)];
+        let balancer = Balancer::start_with(conf.set("pool_passwd", "'pool_passwd'"), &files);
+        let target = balancer.target("postgres");
+        let mut client = Client::connect(&target);
+        process::write(
+            &balancer.conf_path().with_file_name("rules.conf"),
+            format!("host all all all reject\n{rules}"),
+        );
+        balancer.reload();
+        wait::until_true("the new rules", || Client::try_connect(&target, &[]).is_err());
+        client.run(&["SELECT 1"]);
+        data_memory_kib(balancer.worker_of(&client))
+    };
+    let small = memory_with(1);
+    let large = memory_with(LINES);
+    // The worker has the rules of the supervisor and the changed ones, at 250 bytes each, and 70 bytes for each user.
+    assert!(large <= small + LINES, "{small} KiB became {large} KiB");
 }
 
 mod long {

@@ -20,14 +20,14 @@ pub(super) enum Address {
     /// Any address in a network of this host.
     SameNet,
     /// A host name, or all hosts of a domain if it begins with a dot.
-    Name(String),
+    Name(Box<str>),
     V4 {
         network: u32,
         mask: u32,
     },
     V6 {
-        network: u128,
-        mask: u128,
+        network: Ipv6Addr,
+        mask: Ipv6Addr,
     },
 }
 
@@ -60,11 +60,11 @@ impl Address {
         match self {
             Self::SameHost => true,
             Self::All | Self::SameNet => false,
-            Self::Name(name) => name == "localhost",
+            Self::Name(name) => &**name == "localhost",
             Self::V4 { network, mask } => {
                 Ipv4Addr::from_bits(*network).is_loopback() && mask.leading_ones() >= 8
             }
-            Self::V6 { network, mask } => Ipv6Addr::from_bits(*network).is_loopback() && *mask == u128::MAX,
+            Self::V6 { network, mask } => network.is_loopback() && mask.to_bits() == u128::MAX,
         }
     }
 
@@ -86,7 +86,8 @@ impl Address {
     }
 
     fn v6(address: Ipv6Addr, mask: u128) -> Self {
-        Self::V6 { network: address.to_bits() & mask, mask }
+        let mask = Ipv6Addr::from_bits(mask);
+        Self::V6 { network: address & mask, mask }
     }
 
     /// True if `peer`, the client's address, matches.
@@ -97,7 +98,7 @@ impl Address {
         Some(match (self, peer) {
             (Self::All, _) => true,
             (Self::V4 { network, mask }, IpAddr::V4(peer)) => peer.to_bits() & mask == *network,
-            (Self::V6 { network, mask }, IpAddr::V6(peer)) => peer.to_bits() & mask == *network,
+            (Self::V6 { network, mask }, IpAddr::V6(peer)) => peer & mask == *network,
             (Self::V4 { .. } | Self::V6 { .. }, _) => false,
             (Self::SameHost, _) => (client.interfaces)().iter().any(|own| own.address.to_canonical() == peer),
             (Self::SameNet, _) => (client.interfaces)().iter().any(|own| own.network_contains(peer)),

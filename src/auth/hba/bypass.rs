@@ -13,6 +13,7 @@
 //!
 //! A password rule for only some of the clients is an intended exception, if it comes first or is `local`.
 
+use std::net::Ipv6Addr;
 use std::ptr;
 
 use super::address::Address;
@@ -62,13 +63,13 @@ impl Pair<'_> {
         for connection in self.common_connections() {
             for database in &databases {
                 clients.extend(users.iter().map(|user| Rule {
-                    file: String::new(),
+                    file: "".into(),
                     line: 0,
                     method: Method::Reject,
                     needs_known_user: false,
                     connection: connection.clone(),
-                    databases: vec![database.clone()],
-                    users: vec![user.clone()],
+                    databases: [database.clone()].into(),
+                    users: [user.clone()].into(),
                 }));
             }
         }
@@ -77,7 +78,10 @@ impl Pair<'_> {
 
     fn common_connections(&self) -> Vec<Connection> {
         let Connection::Host { address: strict, .. } = &self.strict.connection else { return Vec::new() };
-        let families = [Address::V4 { network: 0, mask: 0 }, Address::V6 { network: 0, mask: 0 }];
+        let families = [
+            Address::V4 { network: 0, mask: 0 },
+            Address::V6 { network: Ipv6Addr::UNSPECIFIED, mask: Ipv6Addr::UNSPECIFIED },
+        ];
         let strict = if *strict == Address::All { &families } else { std::slice::from_ref(strict) };
         match &self.weak.connection {
             Connection::Local if strict.iter().any(|it| families.contains(it)) => vec![Connection::Local],

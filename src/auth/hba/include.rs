@@ -22,9 +22,15 @@ pub(super) struct Line {
     pub(super) fields: Result<Vec<Field>, String>,
 }
 
-/// Returns the lines of a file and of the files that it includes, in order.
-pub(super) fn lines(text: &str, read: Include<'_>, list: ListFiles<'_>) -> Vec<Line> {
-    Reader { read, list, too_deep: None }.lines(text, None, 0)
+/// Takes the next line, and the function with which it can read further files.
+type Visit<'a> = &'a mut dyn FnMut(Line, Include<'_>);
+
+/// Visits the lines of a file and of the files that it includes, in order.
+///
+/// The tokens of a line are several times as large as its rule. If all lines were split first, the rules would be scattered over
+/// that memory, and the process could never return it.
+pub(super) fn visit_lines(text: &str, read: Include<'_>, list: ListFiles<'_>, visit: Visit<'_>) {
+    Reader { read, list, too_deep: None }.visit_lines(text, None, 0, visit);
 }
 
 /// The [`ListFiles`] for a text that is in no directory.
@@ -45,24 +51,22 @@ struct Reader<'a, 'b> {
 }
 
 impl Reader<'_, '_> {
-    fn lines(&mut self, text: &str, file: Option<&str>, depth: u32) -> Vec<Line> {
-        let mut found = Vec::new();
+    fn visit_lines(&mut self, text: &str, file: Option<&str>, depth: u32, visit: Visit<'_>) {
         let outer = file.unwrap_or_default();
         for token::Line { number, fields } in token::lines(text) {
-            let line = |fields| Line { file: file.map(str::to_owned), number, fields };
-            let resolved = fields.and_then(|fields| {
+            let own_fields = fields.and_then(|fields| {
                 let fields = fields.into_iter().map(|field| self.expand(field, outer, depth));
                 let fields = fields.collect::<Result<Vec<_>, _>>()?;
-                Ok(self.follow_directive(&fields, outer, depth)?.unwrap_or_else(|| vec![line(Ok(fields))]))
+                let is_directive = self.follow_directive(&fields, outer, depth, visit)?;
+                Ok(if is_directive { None } else { Some(fields) })
             });
             if self.too_deep.is_some() && depth > 0 {
                 break;
             }
-            found.extend(
-                self.too_deep.take().map_or(resolved, Err).unwrap_or_else(|why| vec![line(Err(why))]),
-            );
+            if let Some(fields) = self.too_deep.take().map_or(own_fields, Err).transpose() {
+                visit(Line { file: file.map(str::to_owned), number, fields }, self.read);
+            }
         }
-        found
     }
 
     /// Replaces each `@FILE` by all names in that file.
@@ -74,48 +78,51 @@ impl Reader<'_, '_> {
                 names.push(token);
                 continue;
             };
-            for line in self.open(&beside(outer, name), false, depth)? {
+            let mut lines = Vec::new();
+            self.open(&beside(outer, name), false, depth, &mut |line, _| lines.push(line))?;
+            for line in lines {
                 names.extend(line.fields?.into_iter().flatten());
             }
         }
         Ok(names)
     }
 
-    /// Returns the included lines; `None` if the fields are no directive.
+    /// Visits the included lines. Returns false if the fields are no directive.
     fn follow_directive(
         &mut self,
         fields: &[Field],
         outer: &str,
         depth: u32,
-    ) -> Result<Option<Vec<Line>>, String> {
-        let [directive, name] = fields else { return Ok(None) };
-        let [directive] = &directive[..] else { return Ok(None) };
-        let [name] = &name[..] else { return Ok(None) };
+        visit: Visit<'_>,
+    ) -> Result<bool, String> {
+        let [directive, name] = fields else { return Ok(false) };
+        let [directive] = &directive[..] else { return Ok(false) };
+        let [name] = &name[..] else { return Ok(false) };
         let path = beside(outer, &name.text);
-        Ok(Some(match directive.text.as_str() {
-            "include" => self.open(&path, false, depth)?,
-            "include_if_exists" => self.open(&path, true, depth)?,
+        match directive.text.as_str() {
+            "include" => self.open(&path, false, depth, visit)?,
+            "include_if_exists" => self.open(&path, true, depth, visit)?,
             "include_dir" if name.text.trim().is_empty() => return Err("empty directory name".to_owned()),
-            "include_dir" => self.open_directory(&path, depth)?,
-            _ => return Ok(None),
-        }))
+            "include_dir" => self.open_directory(&path, depth, visit)?,
+            _ => return Ok(false),
+        }
+        Ok(true)
     }
 
-    fn open_directory(&mut self, path: &str, depth: u32) -> Result<Vec<Line>, String> {
+    fn open_directory(&mut self, path: &str, depth: u32, visit: Visit<'_>) -> Result<(), String> {
         let mut names =
             (self.list)(path).map_err(|error| format!("could not open directory \"{path}\": {error}"))?;
         names.retain(|name| {
             !name.starts_with('.') && Path::new(name).extension().is_some_and(|it| it == "conf")
         });
         names.sort();
-        let mut lines = Vec::new();
         for name in names {
-            lines.extend(self.open(&Path::new(path).join(name).to_string_lossy(), false, depth)?);
+            self.open(&Path::new(path).join(name).to_string_lossy(), false, depth, visit)?;
         }
-        Ok(lines)
+        Ok(())
     }
 
-    fn open(&mut self, path: &str, may_be_missing: bool, depth: u32) -> Result<Vec<Line>, String> {
+    fn open(&mut self, path: &str, may_be_missing: bool, depth: u32, visit: Visit<'_>) -> Result<(), String> {
         if depth >= MAX_DEPTH || self.too_deep.is_some() {
             return Err(self
                 .too_deep
@@ -123,9 +130,10 @@ impl Reader<'_, '_> {
                 .clone());
         }
         match (self.read)(path) {
-            Ok(text) => Ok(self.lines(&text, Some(path), depth + 1)),
-            Err(error) if may_be_missing && error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(format!("could not open file \"{path}\": {error}")),
+            Ok(text) => self.visit_lines(&text, Some(path), depth + 1, visit),
+            Err(error) if may_be_missing && error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(format!("could not open file \"{path}\": {error}")),
         }
+        Ok(())
     }
 }

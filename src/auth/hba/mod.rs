@@ -91,18 +91,21 @@ pub struct HbaError {
 }
 
 /// One rule (a logical line of the file).
+///
+/// Sites have files of 10,000 lines, and each worker parses a changed file itself. So a rule has no spare capacity, and its rare
+/// parts are behind pointers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     /// Path of pool_hba.conf or of an included file.
-    file: String,
+    file: Arc<str>,
     /// Number of its first line, for the log.
     pub line: u32,
     pub method: Method,
     /// The rule rejects users that neither pool_passwd nor `auth_query` has.
     pub needs_known_user: bool,
     connection: rule::Connection,
-    databases: Vec<rule::Database>,
-    users: Vec<rule::User>,
+    databases: Box<[rule::Database]>,
+    users: Box<[rule::User]>,
 }
 
 impl Rule {
@@ -122,10 +125,10 @@ impl Rule {
     }
 }
 
-/// The rules of a file, in order.
+/// The rules of a file, in order. Clones share them, so a forked process uses the pages of the supervisor.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hba {
-    rules: Vec<Rule>,
+    rules: Arc<Vec<Rule>>,
 }
 
 /// Reads the file and the files that it includes.
@@ -143,7 +146,7 @@ pub fn load(path: &Path) -> Result<Hba, String> {
     };
     let mut hba = parse_with_directories(&text, &path.to_string_lossy(), &mut include, &list)
         .map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
-    for rule in &mut hba.rules {
+    for rule in Arc::make_mut(&mut hba.rules) {
         if let Method::OAuth(options) = &mut rule.method
             && let Some(options) = Arc::get_mut(options)
         {
@@ -176,17 +179,33 @@ fn parse_with_directories(
 ) -> Result<Hba, Vec<HbaError>> {
     let mut rules = Vec::new();
     let mut errors = Vec::new();
-    for include::Line { file, number: line, fields } in include::lines(text, include, list) {
-        let file = file.map_or_else(|| main_file.to_owned(), |file| include::beside(main_file, &file));
-        match fields.and_then(|fields| rule::parse(&file, line, &fields, include)) {
-            Ok(rule) => rules.push(rule),
-            Err(text) => errors.push(HbaError { file, line, text }),
-        }
-    }
-    if errors.is_empty() { Ok(Hba { rules }) } else { Err(errors) }
+    let mut path: Arc<str> = main_file.into();
+    include::visit_lines(
+        text,
+        include,
+        list,
+        &mut |include::Line { file, number: line, fields }, include| {
+            let file = file.map_or_else(|| main_file.to_owned(), |file| include::beside(main_file, &file));
+            if *path != *file {
+                path = file.as_str().into();
+            }
+            match fields.and_then(|fields| rule::parse(Arc::clone(&path), line, &fields, include)) {
+                Ok(rule) => rules.push(rule),
+                Err(text) => errors.push(HbaError { file, line, text }),
+            }
+        },
+    );
+    rules.shrink_to_fit();
+    if errors.is_empty() { Ok(Hba { rules: Arc::new(rules) }) } else { Err(errors) }
 }
 
 impl Hba {
+    /// Returns these rules if the reloaded ones are equal, and otherwise the reloaded ones. So the workers keep sharing the rules
+    /// that they have inherited until the file changes.
+    pub fn after_reload(&self, reloaded: Hba) -> Hba {
+        if reloaded == *self { self.clone() } else { reloaded }
+    }
+
     /// Returns the rules in the order of the file.
     pub fn rules(&self) -> &[Rule] {
         &self.rules
@@ -194,7 +213,7 @@ impl Hba {
 
     /// Returns the first rule that may admit this user, or any user, from another host.
     pub fn find_remote_access(&self, user: Option<&str>, uses_tls: bool) -> Option<&Rule> {
-        for rule in &self.rules {
+        for rule in self.rules() {
             let rule::Connection::Host { tls, address } = &rule.connection else { continue };
             let covers_user = rule.users.iter().any(|listed| match user {
                 Some(user) => listed.includes(user, None) == Some(true),
@@ -267,6 +286,18 @@ mod tests {
             let names: String =
                 read(text).unwrap().usable_methods(has_tls).iter().map(|it| it.name()).collect();
             assert_eq!(names, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn reload_keeps_the_shared_rules_until_they_change() {
+        let text = "host shop ann all ldap ldapserver=a ldapbasedn=b ldapbinddn=c ldapbindpasswd=d";
+        let text = if cfg!(feature = "ldap") { text } else { "host shop ann all md5" };
+        let inherited = read(text).unwrap();
+        assert!(Arc::ptr_eq(&inherited.after_reload(read(text).unwrap()).rules, &inherited.rules));
+        for changed in [text.replace("ann", "bob"), format!("\n{text}"), text.replace("=d", "=e")] {
+            let kept = inherited.after_reload(read(&changed).unwrap());
+            assert_eq!(Arc::ptr_eq(&kept.rules, &inherited.rules), changed == text, "{changed}");
         }
     }
 

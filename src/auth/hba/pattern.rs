@@ -16,7 +16,7 @@ const CLASSES: [&str; 13] = [
 
 /// A compiled expression.
 #[derive(Debug, Clone)]
-pub(super) struct Pattern(Regex);
+pub(super) struct Pattern(Box<Regex>);
 
 impl PartialEq for Pattern {
     fn eq(&self, other: &Pattern) -> bool {
@@ -35,7 +35,10 @@ impl Pattern {
                 .build()
                 .map_err(|error| error.to_string().lines().last().unwrap_or_default().replace("error: ", ""))
         });
-        compiled.map(Pattern).map_err(|why| format!("invalid regular expression \"{text}\": {why}"))
+        compiled
+            .map(Box::new)
+            .map(Pattern)
+            .map_err(|why| format!("invalid regular expression \"{text}\": {why}"))
     }
 
     pub(super) fn is_match(&self, name: &str) -> bool {

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use super::address::Address;
 use super::pattern::Pattern;
@@ -26,17 +27,17 @@ pub(super) enum Database {
     SameRole,
     /// Physical replication; as in pgpool-II, also a database with this name.
     Replication,
-    Name(String),
+    Name(Box<str>),
     Pattern(Pattern),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum User {
     All,
-    Name(String),
+    Name(Box<str>),
     Pattern(Pattern),
     /// This role and its direct and indirect members.
-    Group(String),
+    Group(Box<str>),
 }
 
 pub(super) type Include<'a> = &'a mut dyn FnMut(&str) -> io::Result<String>;
@@ -61,7 +62,12 @@ impl<'a> Fields<'a> {
 }
 
 /// Parses the fields of one line.
-pub(super) fn parse(file: &str, line: u32, fields: &[Field], include: Include<'_>) -> Result<Rule, String> {
+pub(super) fn parse(
+    file: Arc<str>,
+    line: u32,
+    fields: &[Field],
+    include: Include<'_>,
+) -> Result<Rule, String> {
     let mut fields = Fields { rest: fields.iter() };
     let kind = fields.one("connection type")?;
     let tls = match kind.text.as_str() {
@@ -70,8 +76,8 @@ pub(super) fn parse(file: &str, line: u32, fields: &[Field], include: Include<'_
         "hostnossl" => Some(false),
         other => return Err(format!("invalid connection type \"{other}\"")),
     };
-    let databases = fields.list("database")?.iter().map(database).collect::<Result<_, _>>()?;
-    let users = fields.list("user")?.iter().map(user).collect::<Result<_, _>>()?;
+    let databases = parse_names(fields.list("database")?, database)?;
+    let users = parse_names(fields.list("user")?, user)?;
     let connection = match kind.text.as_str() {
         "local" => Connection::Local,
         "hostgssenc" => address(&mut fields).map(|_| Connection::GssEncrypted)?,
@@ -89,7 +95,16 @@ pub(super) fn parse(file: &str, line: u32, fields: &[Field], include: Include<'_
     if connection == Connection::Local && matches!(method, method::Method::Gss(_)) {
         return Err("gssapi authentication is not supported on local sockets".to_owned());
     }
-    Ok(Rule { file: file.to_owned(), line, method, needs_known_user, connection, databases, users })
+    Ok(Rule { file, line, method, needs_known_user, connection, databases, users })
+}
+
+/// Parses the names of a field. `collect` would allocate room for four, and leave a hole in the heap for each rule.
+fn parse_names<T>(field: &Field, parse: fn(&Token) -> Result<T, String>) -> Result<Box<[T]>, String> {
+    let mut names = Vec::with_capacity(field.len());
+    for token in field {
+        names.push(parse(token)?);
+    }
+    Ok(names.into())
 }
 
 fn database(token: &Token) -> Result<Database, String> {
@@ -100,7 +115,7 @@ fn database(token: &Token) -> Result<Database, String> {
         _ if token.is_keyword("replication") => Ok(Database::Replication),
         name => match name.strip_prefix('/') {
             Some(pattern) => Pattern::new(pattern).map(Database::Pattern),
-            None => Ok(Database::Name(name.to_owned())),
+            None => Ok(Database::Name(name.into())),
         },
     }
 }
@@ -110,9 +125,9 @@ pub(super) fn user(token: &Token) -> Result<User, String> {
     match token.text.split_at_checked(1) {
         _ if token.is_keyword("all") => Ok(User::All),
         Some(("+", "")) if !token.quoted => Err("missing role name after \"+\"".to_owned()),
-        Some(("+", group)) if !token.quoted => Ok(User::Group(group.to_owned())),
+        Some(("+", group)) if !token.quoted => Ok(User::Group(group.into())),
         Some(("/", pattern)) => Pattern::new(pattern).map(User::Pattern),
-        _ => Ok(User::Name(token.text.clone())),
+        _ => Ok(User::Name(token.text.as_str().into())),
     }
 }
 
@@ -129,9 +144,9 @@ impl User {
     pub(super) fn includes(&self, user: &str, groups: Option<&[String]>) -> Option<bool> {
         Some(match self {
             User::All => true,
-            User::Name(name) => name == user,
+            User::Name(name) => **name == *user,
             User::Pattern(pattern) => pattern.is_match(user),
-            User::Group(group) => groups?.contains(group),
+            User::Group(group) => groups?.iter().any(|own| **own == **group),
         })
     }
 }
@@ -154,7 +169,7 @@ impl Database {
             Database::All => true,
             Database::SameUser => client.user == client.database,
             Database::SameRole => client.groups?.iter().any(|group| group == client.database),
-            Database::Name(name) => name == client.database,
+            Database::Name(name) => **name == *client.database,
             Database::Pattern(pattern) => pattern.is_match(client.database),
         })
     }
@@ -194,7 +209,7 @@ fn address(fields: &mut Fields<'_>) -> Result<Address, String> {
         if text.contains(':') || !text.contains(|c: char| c.is_ascii_alphabetic()) {
             return Err(format!("invalid IP address \"{text}\""));
         }
-        return Ok(Address::Name(text.to_owned()));
+        return Ok(Address::Name(text.into()));
     };
     let mask = fields.one("IP mask")?.text.as_str();
     let mask = parse_ip(mask).ok_or_else(|| format!("invalid IP mask \"{mask}\""))?;

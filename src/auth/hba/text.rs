@@ -30,27 +30,28 @@ pub fn quote_value(value: &str) -> String {
 
 /// Returns the number of each line with its rule or error. `include` is that of [`super::parse`].
 pub fn split_rules(text: &str, include: Include<'_>) -> Vec<(u32, Result<RuleText, String>)> {
-    let lines = include::lines(text, include, &include::no_directories).into_iter();
-    lines
-        .map(|line| match line.file {
-            Some(file) => (
-                line.number,
-                Err(format!("the line is in the included file \"{file}\", and cannot be converted")),
-            ),
-            None => (line.number, line.fields.and_then(|fields| split(&fields, include))),
-        })
-        .collect()
+    let mut rules = Vec::new();
+    include::visit_lines(text, include, &include::no_directories, &mut |line, include| {
+        let rule = match line.file {
+            Some(file) => {
+                Err(format!("the line is in the included file \"{file}\", and cannot be converted"))
+            }
+            None => line.fields.and_then(|fields| split(&fields, include)),
+        };
+        rules.push((line.number, rule));
+    });
+    rules
 }
 
 fn split(fields: &[Field], include: Include<'_>) -> Result<RuleText, String> {
     const NO_NAME: &str = "groups and regular expressions cannot be converted: list the names";
-    let rule = rule::parse("", 0, fields, include)?;
+    let rule = rule::parse("".into(), 0, fields, include)?;
     if rule.databases.iter().any(|database| matches!(database, Database::SameRole | Database::Pattern(_))) {
         return Err(NO_NAME.to_owned());
     }
     let users = rule.users.into_iter().map(|user| match user {
         User::All => Ok(None),
-        User::Name(name) => Ok(Some(name)),
+        User::Name(name) => Ok(Some(name.into_string())),
         User::Pattern(_) | User::Group(_) => Err(NO_NAME),
     });
     let users = users.collect::<Result<Vec<_>, _>>()?.into_iter();

@@ -38,10 +38,10 @@ pub(super) struct Line {
 }
 
 /// Splits a file into logical lines, without empty ones.
-pub(super) fn lines(text: &str) -> Vec<Line> {
-    let mut found = Vec::new();
+pub(super) fn lines(text: &str) -> impl Iterator<Item = Line> {
     let mut numbered = (1..).zip(text.lines()).peekable();
-    while let Some((number, first)) = numbered.next() {
+    let all = std::iter::from_fn(move || {
+        let (number, first) = numbered.next()?;
         let mut whole = String::new();
         let mut last = first;
         let mut is_quoted = false;
@@ -58,12 +58,9 @@ pub(super) fn lines(text: &str) -> Vec<Line> {
         }
         whole.push_str(last);
         let fields = if hides_next_line { Err(CONTINUED_COMMENT.to_owned()) } else { fields(&whole) };
-        if fields.as_ref().is_ok_and(Vec::is_empty) {
-            continue;
-        }
-        found.push(Line { number, fields });
-    }
-    found
+        Some(Line { number, fields })
+    });
+    all.filter(|line| !line.fields.as_ref().is_ok_and(Vec::is_empty))
 }
 
 /// True if the text has a `#` outside quotes. `is_quoted` carries an open quote from one physical line to the next.
@@ -147,7 +144,7 @@ mod tests {
             ("# a \\\n# b \\\n\nc", vec![(4, Some(1))]),
             ("\"a\\\n#\" \\\nb", vec![(1, Some(2))]),
         ] {
-            let found = lines(text).into_iter().map(|it| (it.number, it.fields.ok().map(|it| it.len())));
+            let found = lines(text).map(|it| (it.number, it.fields.ok().map(|it| it.len())));
             assert_eq!(found.collect::<Vec<_>>(), expected, "{text}");
         }
     }
@@ -155,8 +152,7 @@ mod tests {
     #[test]
     fn backslash_joins_lines() {
         let found = lines("a \\\nb\n\nc\\");
-        let numbers: Vec<_> =
-            found.iter().map(|line| (line.number, line.fields.as_ref().unwrap().len())).collect();
+        let numbers: Vec<_> = found.map(|line| (line.number, line.fields.as_ref().unwrap().len())).collect();
         assert_eq!(numbers, [(1, 2), (4, 1)]);
     }
 }

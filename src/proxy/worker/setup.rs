@@ -130,7 +130,10 @@ impl Worker {
         // The thread of the old one sends its queue and ends.
         shared.tracer = tracer(context);
         match read_hba(context) {
-            Ok(rules) => shared.auth.hba = rules,
+            Ok(rules) => {
+                let inherited = context.access_config.rules.clone().unwrap_or_default();
+                shared.auth.hba = rules.map(|rules| inherited.after_reload(rules));
+            }
             Err(e) => base::log!(Debug1, "the old rules of pool_hba.conf stay in force: {}", e),
         }
         let settings = pool::Settings::from_config(&context.config);
@@ -138,6 +141,8 @@ impl Worker {
         self.sessions.pool.roles.configure(&context.config);
         self.sessions.pool.passwords.set_file(Rc::clone(&self.sessions.shared.auth.passwords));
         self.sessions.on_reload(&mut self.net);
+        // The rules and passwords that were replaced may be large.
+        sys::memory::release_freed();
     }
 
     /// Reads the TLS files if the supervisor has newer ones.
