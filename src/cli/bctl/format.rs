@@ -27,7 +27,9 @@ pub(super) trait ValueIn {
 impl ValueIn for Field {
     fn value_in(&self, object: &Value) -> Option<String> {
         let find = |path: &str| path.split('.').try_fold(object, |value, key| value.get(key));
-        Some(format_value(self.key.split('|').find_map(find)?, self.unit))
+        // Most keys are plain names, and a long list has many cells.
+        let value = object.get(&self.key).or_else(|| self.key.split('|').find_map(find))?;
+        Some(format_value(value, self.unit))
     }
 }
 

@@ -26,7 +26,8 @@ impl Output {
     pub(super) fn print_report(&self, answer: &ApiResponse, text: impl FnOnce(Format) -> String) {
         match self.format {
             Format::Json => self.print_json(&answer.text),
-            format => print(&self.colorize(&text(format))),
+            format if self.color => print(&self.colorize(&text(format))),
+            format => print(&text(format)),
         }
         if answer.is_partial {
             self.print_hint("this is only the cluster main: see bctl clusters, and add --cluster NAME");

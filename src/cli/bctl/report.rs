@@ -104,7 +104,7 @@ fn format_lock(lock: &Value) -> String {
 
 fn list_from(api: &mut Api<'_>, out: Output, list: &List, path: &str) -> Result<(), Failure> {
     let answer = api.get(path)?;
-    out.print_report(&answer, |format| format_list(&objects(&answer.value, list.key), list, format));
+    out.print_report(&answer, |format| format_list(list_in(&answer.value, list.key), list, format));
     if let Some(warning) = plain("", "warning").value_in(&answer.value) {
         out.print_hint(&warning);
     }
@@ -117,7 +117,7 @@ fn list_from(api: &mut Api<'_>, out: Output, list: &List, path: &str) -> Result<
 /// Prints the length of a list.
 pub(super) fn count(api: &mut Api<'_>, out: Output, list: &List) -> Result<(), Failure> {
     let answer = api.get(list.path)?;
-    let count = objects(&answer.value, list.key).len();
+    let count = list_in(&answer.value, list.key).len();
     match out.format {
         Format::Json => out.print_json(&json!({ "count": count }).to_string()),
         _ => print(&format!("{count}\n")),
@@ -363,8 +363,13 @@ fn format_parameter(parameter: &Value) -> String {
 
 /// Returns the objects of a list.
 pub(super) fn objects(answer: &Value, key: &str) -> Vec<Value> {
+    list_in(answer, key).to_vec()
+}
+
+/// As [`objects`], without a copy.
+fn list_in<'a>(answer: &'a Value, key: &str) -> &'a [Value] {
     let list = key.split('.').try_fold(answer, |value, key| value.get(key));
-    list.and_then(Value::as_array).cloned().unwrap_or_default()
+    list.and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 /// Formats a list as a table, or as blocks with the ID of the object, or numbered from 1.
@@ -372,8 +377,7 @@ pub(super) fn format_list(objects: &[Value], list: &List, format: Format) -> Str
     let total = objects.len();
     let fields = (list.fields)();
     if format == Format::Table {
-        let table = table::of_objects(objects, &fields);
-        return format!("{table}Total {}: {total}\n", list.plural);
+        return table::of_objects(objects, &fields) + &format!("Total {}: {total}\n", list.plural);
     }
     let mut text = format!("{}\n  Total {}: {total}\n", list.heading, title_case(list.plural));
     let id = fields.first().filter(|field| field.title == "ID" || field.key == "id");

@@ -10,6 +10,7 @@ use std::os::fd::AsFd;
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width};
 use comfy_table::{ContentLineStyle, LineStyle, TableStyle};
 use serde_json::Value;
+use unicode_width::UnicodeWidthStr;
 
 use super::format::{Field, ValueIn, plain};
 use base::report::Importance;
@@ -42,11 +43,48 @@ pub(super) fn of_objects(objects: &[Value], fields: &[Field]) -> String {
     let rows = objects.iter().map(|object| {
         fields.iter().map(|field| field.value_in(object).unwrap_or_else(|| "-".to_owned())).collect()
     });
-    let mut table = new_table(&fields, rows.collect());
+    let rows: Vec<Vec<String>> = rows.collect();
+    let room = terminal_width();
+    if let Some(text) = draw_unwrapped(&fields, &rows, room) {
+        return text;
+    }
+    let mut table = new_table(&fields, rows);
     for row in table.row_iter_mut() {
         row.max_height(MAX_LINES);
     }
-    render(table, &fields, terminal_width())
+    render(table, &fields, room)
+}
+
+/// Returns what [`render`] returns for cells of one line; `None` if the table is wider than the terminal.
+///
+/// comfy-table copies each cell several times, which takes half a second for 15,000 sessions.
+fn draw_unwrapped(fields: &[Field], rows: &[Vec<String>], room: Option<usize>) -> Option<String> {
+    let titles: Vec<String> = fields.iter().map(|field| field.column_title.to_owned()).collect();
+    // Cells have no control characters, so each ASCII character takes one column.
+    let width_of = |cell: &str| if cell.is_ascii() { cell.len() } else { cell.width() };
+    let mut widths: Vec<usize> = fields.iter().map(|field| usize::from(field.width).max(1)).collect();
+    for row in rows.iter().chain([&titles]) {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = width_of(cell).max(*width);
+        }
+    }
+    let whole = total_width(widths.iter().map(|width| u16::try_from(*width).unwrap_or(u16::MAX)));
+    if room.is_some_and(|room| room < whole) {
+        return None;
+    }
+    let dashes: Vec<String> = widths.iter().map(|width| "─".repeat(width + usize::from(PADDING))).collect();
+    let blanks = " ".repeat(whole.max(widths.iter().sum()));
+    let put_row = |row: &[String], text: &mut String| {
+        for (width, cell) in widths.iter().zip(row) {
+            text.extend(["│ ", cell, blanks.get(..=width - width_of(cell)).unwrap_or_default()]);
+        }
+        text.push_str("│\n");
+    };
+    let mut text = format!("┌{}┐\n", dashes.join("┬"));
+    put_row(&titles, &mut text);
+    text += &format!("├{}┤\n", dashes.join("┼"));
+    rows.iter().for_each(|row| put_row(row, &mut text));
+    Some(text + &format!("└{}┘\n", dashes.join("┴")))
 }
 
 /// Formats one object as a table of names and values.
@@ -192,6 +230,19 @@ mod tests {
         assert!(wide.starts_with("┌────┬────────┐\n"), "{wide}");
         let none = of_objects(&[], &fields);
         assert_eq!(none.lines().count(), 4, "{none}");
+    }
+
+    #[test]
+    fn unwrapped_table_equals_that_of_the_library() {
+        let fields = [plain("ID", ""), plain("Host", "").column("Host", 6), plain("", "")];
+        let rows = [["1", "日本語のホスト", ""], ["e\u{301}", " a b ", ""], ["👩‍💻 x", "", ""]];
+        let rows: Vec<Vec<String>> = rows.iter().map(|row| row.map(str::to_owned).into()).collect();
+        for rows in [&rows[..], &rows[1..], &[]] {
+            let expected = render(new_table(&fields, rows.to_vec()), &fields, None);
+            let width = expected.lines().next().unwrap().chars().count();
+            assert_eq!(draw_unwrapped(&fields, rows, Some(width)), Some(expected));
+            assert_eq!(draw_unwrapped(&fields, rows, Some(width - 1)), None);
+        }
     }
 
     #[test]
