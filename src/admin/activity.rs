@@ -176,10 +176,10 @@ impl From<SessionInfo> for SessionReport {
             pin_reason: session.pin_reason(),
             id: session.id.to_string(),
             pid: session.pid,
-            user: session.user.to_string(),
+            user: session.user.as_str().to_owned(),
             system_user: (!session.system_user.is_empty()).then(|| session.system_user.to_string()),
-            database: session.database.to_string(),
-            application: session.application.to_string(),
+            database: session.database.as_str().to_owned(),
+            application: session.application.as_str().to_owned(),
             client: session.client,
             state: if session.is_abandoned { "abandoned" } else { session.state },
             connected_at: session.connected_at,
@@ -211,34 +211,61 @@ pub struct MemberSessions {
 }
 
 /// Returns the sessions of this instance.
-pub fn session_snapshots(context: &Context<'_>) -> Vec<SessionSnapshot> {
-    let member = own_member_name(context.segment, context.config);
-    let mut sessions = Vec::new();
-    for (index, worker) in workers(context.segment) {
+pub fn session_snapshots(context: &Context<'_>) -> impl Iterator<Item = SessionSnapshot> {
+    let segment = context.segment;
+    let member = own_member_name(segment, context.config);
+    workers(segment).flat_map(move |(index, worker)| {
         let mut servers: BTreeMap<u32, Vec<SessionServer>> = BTreeMap::new();
         for (node, row) in pools_in_use(context, index) {
             let server = SessionServer { node, pid: row.backend_pid };
             servers.entry(row.session_plus_1 - 1).or_default().push(server);
         }
-        for (slot, row) in sessions_of(context.segment, index) {
+        let member = member.clone();
+        sessions_of(segment, index).map(move |(slot, row)| {
             let waiting = row.status.is_waiting().then(|| {
-                let wait = context.segment.sessions.wait(index, slot as usize);
+                let wait = segment.sessions.wait(index, slot as usize);
                 (
                     wait.statement.to_string(),
                     base::sys::clock::unix_millis().saturating_sub(wait.since_millis),
                 )
             });
-            sessions.push(SessionSnapshot {
+            SessionSnapshot {
                 member: member.clone(),
                 session: report_of(worker.pid, slot, &row),
                 servers: servers.remove(&slot).unwrap_or_default(),
                 status: row.status,
                 waiting,
-                fingerprint: context.segment.sessions.fingerprint(index, slot as usize),
-            });
+                fingerprint: segment.sessions.fingerprint(index, slot as usize),
+            }
+        })
+    })
+}
+
+/// Returns the sessions, here and `elsewhere`, that use the wanted server processes, by node and process ID.
+pub(super) fn sessions_of_processes(
+    context: &Context<'_>,
+    elsewhere: &[SessionSnapshot],
+    is_wanted: impl Fn((NodeId, i32)) -> bool,
+) -> HashMap<(NodeId, i32), SessionInfo> {
+    let mut found = HashMap::new();
+    for (index, worker) in workers(context.segment) {
+        for (node, pool) in pools_in_use(context, index) {
+            if !is_wanted((node, pool.backend_pid)) {
+                continue;
+            }
+            let slot = pool.session_plus_1 - 1;
+            let row = context.segment.sessions.get(index, slot as usize);
+            if row.status != SessionStatus::WaitForConnection {
+                found.entry((node, pool.backend_pid)).or_insert_with(|| report_of(worker.pid, slot, &row));
+            }
         }
     }
-    sessions
+    for snapshot in elsewhere {
+        for process in snapshot.servers.iter().map(|it| (it.node, it.pid)).filter(|it| is_wanted(*it)) {
+            found.entry(process).or_insert_with(|| snapshot.session.clone());
+        }
+    }
+    found
 }
 
 /// Returns the number of calls that run on the servers now, by fingerprint, user and database.
@@ -263,51 +290,53 @@ pub fn session_activity(
     context: &Context<'_>,
     processes: &[ServerProcess],
     elsewhere: &[SessionSnapshot],
-) -> Vec<SessionReport> {
+) -> impl Iterator<Item = SessionReport> {
     let known: HashMap<(NodeId, i32), &ServerProcess> =
         processes.iter().map(|process| ((process.node, process.pid), process)).collect();
-    let process = |server: &SessionServer| known.get(&(server.node, server.pid)).copied();
     let names = node_names(context.config);
-    let combine = |SessionSnapshot { member, mut session, mut servers, status, waiting, fingerprint }| {
-        // The channel carries only the status.
-        session.state = state_text(status);
-        servers.sort_by_key(|server| process(server).map_or(3, rank));
-        let mut activity = SessionReport {
-            member,
-            wait: wait_reason(status),
-            backend_pid: servers.first().map(|server| server.pid),
-            backend_node_name: servers.first().and_then(|server| names.get(&server.node).cloned()),
-            backend_node: servers.first().map(|server| server.node),
-            servers,
-            ..SessionReport::from(session)
-        };
-        let max_bytes = if waiting.is_some() { WaitRow::STATEMENT } else { MAX_TRACKED_STATEMENT };
-        if let Some((statement, millis)) = waiting {
-            activity.duration = Some(millis as f64 / 1000.0);
-            activity.statement = Some(statement);
-        } else if let Some(process) = activity.servers.first().and_then(process) {
-            activity.duration = process.duration;
-            activity.statement = if status == SessionStatus::Idle { None } else { process.statement.clone() };
-            if process.lock.is_some() {
-                activity.wait = Some("lock");
-                activity.blocked_by = process.blocked_by.clone();
+    let combine =
+        move |SessionSnapshot { member, mut session, mut servers, status, waiting, fingerprint }| {
+            let process = |server: &SessionServer| known.get(&(server.node, server.pid)).copied();
+            // The channel carries only the status.
+            session.state = state_text(status);
+            servers.sort_by_key(|server| process(server).map_or(3, rank));
+            let mut activity = SessionReport {
+                member,
+                wait: wait_reason(status),
+                backend_pid: servers.first().map(|server| server.pid),
+                backend_node_name: servers.first().and_then(|server| names.get(&server.node).cloned()),
+                backend_node: servers.first().map(|server| server.node),
+                servers,
+                ..SessionReport::from(session)
+            };
+            let max_bytes = if waiting.is_some() { WaitRow::STATEMENT } else { MAX_TRACKED_STATEMENT };
+            if let Some((statement, millis)) = waiting {
+                activity.duration = Some(millis as f64 / 1000.0);
+                activity.statement = Some(statement);
+            } else if let Some(process) = activity.servers.first().and_then(process) {
+                activity.duration = process.duration;
+                activity.statement =
+                    if status == SessionStatus::Idle { None } else { process.statement.clone() };
+                if process.lock.is_some() {
+                    activity.wait = Some("lock");
+                    activity.blocked_by = process.blocked_by.clone();
+                }
             }
-        }
-        // A text is cut at the border of a character, so it may end a little before the limit.
-        activity.is_statement_shortened = activity.statement.as_deref().is_some_and(|text| {
-            text.chars().count() >= MAX_REPORTED_STATEMENT || text.len() + char::MAX_LEN_UTF8 > max_bytes
-        });
-        let complete = activity.statement.as_deref().filter(|_| !activity.is_statement_shortened);
-        // Servers shorten long texts, and hide those of other users from a role without pg_monitor.
-        let is_busy = matches!(status, SessionStatus::ExecuteCommand | SessionStatus::IdleInTransaction);
-        let sent = (is_busy && fingerprint != 0).then_some(StatementFingerprint(fingerprint));
-        activity.fingerprint = complete.map(StatementFingerprint::of).or(sent).map(|it| it.to_string());
-        if !context.may_see_literals(&activity.user) {
-            activity.statement = None;
-        }
-        activity
-    };
-    session_snapshots(context).into_iter().chain(elsewhere.iter().cloned()).map(combine).collect()
+            // A text is cut at the border of a character, so it may end a little before the limit.
+            activity.is_statement_shortened = activity.statement.as_deref().is_some_and(|text| {
+                text.chars().count() >= MAX_REPORTED_STATEMENT || text.len() + char::MAX_LEN_UTF8 > max_bytes
+            });
+            let complete = activity.statement.as_deref().filter(|_| !activity.is_statement_shortened);
+            // Servers shorten long texts, and hide those of other users from a role without pg_monitor.
+            let is_busy = matches!(status, SessionStatus::ExecuteCommand | SessionStatus::IdleInTransaction);
+            let sent = (is_busy && fingerprint != 0).then_some(StatementFingerprint(fingerprint));
+            activity.fingerprint = complete.map(StatementFingerprint::of).or(sent).map(|it| it.to_string());
+            if !context.may_see_literals(&activity.user) {
+                activity.statement = None;
+            }
+            activity
+        };
+    session_snapshots(context).chain(elsewhere.iter().cloned()).map(combine)
 }
 
 /// Order of the servers of a session.
@@ -388,7 +417,8 @@ mod tests {
             let row = PoolRow { backend_pid: pid, session_plus_1: slot, ..PoolRow::default() };
             segment.connections.set(0, pool, node, &row);
         }
-        let found = session_activity(&context, &[process(1, 71, &[72]), process(0, 72, &[])], &[]);
+        let found: Vec<_> =
+            session_activity(&context, &[process(1, 71, &[72]), process(0, 72, &[])], &[]).collect();
         assert_eq!(
             found[0].servers,
             [SessionServer { node: 1, pid: 71 }, SessionServer { node: 0, pid: 70 }]

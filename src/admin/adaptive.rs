@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::read_shares::{Balancing, millis, percent};
-use super::{AccessLevel, Context, PlacementReport, StatementFingerprint, placement, statements};
+use super::{AccessLevel, Context, PlacementReport, StatementFingerprint, placement, tracked_statements};
 use base::report::report;
 use base::types::NodeId;
 use routing::route::adaptive::{AdaptiveSettings, ClassCosts, NodeReport, Score};
@@ -81,12 +81,13 @@ pub fn adaptive_summary(context: &Context<'_>) -> AdaptiveReport {
 }
 
 fn statement_costs(context: &Context<'_>, balancing: &Balancing, is_placing: bool) -> Vec<StatementCosts> {
-    let known = if balancing.busiest.is_empty() { Vec::new() } else { statements(context) };
+    let known = if balancing.busiest.is_empty() { Vec::new() } else { tracked_statements(context) };
     let row = |class: &ClassCosts| {
         let fingerprint = StatementFingerprint(class.key).to_string();
-        let statement = known.iter().find(|it| it.fingerprint.as_ref() == Some(&fingerprint));
+        let statement =
+            known.iter().find(|it| it.label.fingerprint != 0 && it.label.fingerprint == class.key);
         // A statement that is not in the visible statistics may be that of another user.
-        statement.map_or(context.has_access(AccessLevel::Viewer), |it| it.is_read).then_some(())?;
+        statement.map_or(context.has_access(AccessLevel::Viewer), |it| it.label.is_read).then_some(())?;
         let costs =
             || balancing.view.nodes.iter().filter_map(|node| Some((node.id, class.nodes.get(node.id)?)));
         let texts = costs().map(|(node, cost)| {
@@ -105,7 +106,7 @@ fn statement_costs(context: &Context<'_>, balancing: &Balancing, is_placing: boo
         });
         Some(StatementCosts {
             fingerprint,
-            text: statement.map(|it| it.text.clone()).unwrap_or_default(),
+            text: statement.map(|it| it.text(context)).unwrap_or_default(),
             nodes: nodes.collect(),
             costs: texts.collect::<Vec<_>>().join(", "),
         })

@@ -18,10 +18,11 @@ use serde::{Deserialize, Serialize};
 use strum::IntoEnumIterator;
 
 use super::standby_use::{StandbyUse, standby_use};
-use super::{Context, StatementReport, statements};
+use super::statements::{millis, most_frequent, unprepared_counts};
+use super::{Context, StatementFingerprint, TrackedStatement, tracked_statements};
 use routing::statement::preparation::LONG_READ;
 use state::config::Config;
-use state::shm::{GainTime, Purpose, Segment, SessionCount, Unprepared};
+use state::shm::{GainTime, Purpose, Segment, SessionCount, StatementCount, StatementTotals, Unprepared};
 
 /// Number of reads that the report names.
 const CANDIDATES: usize = 3;
@@ -108,7 +109,7 @@ pub struct GainCandidate {
 /// Returns the gain of all workers. The request must be allowed to see the counters of all statements.
 pub fn gain(context: &Context<'_>) -> GainReport {
     let segment = context.segment;
-    let statements = statements(context);
+    let statements = tracked_statements(context);
     let totals = (0..segment.sizes().workers).flat_map(|worker| segment.traffic.session_totals(worker));
     let (client_logins, statement_micros) = totals.fold((0_u64, 0_u64), |(logins, micros), it| {
         (logins + it.now.get(SessionCount::Logins), micros + it.now.statement_micros())
@@ -119,7 +120,7 @@ pub fn gain(context: &Context<'_>) -> GainReport {
     let saved_logins = client_logins.saturating_sub(server_logins);
     let saved_round_trips = segment.gain.saved_round_trips();
     let time = |kind| segment.gain.micros(kind) as f64 / 1e3;
-    let plans: u64 = statements.iter().map(|it| it.prepared).sum();
+    let plans: u64 = statements.iter().map(|it| it.count(StatementCount::Prepared)).sum();
     let is_tracked = segment.sizes().statements > 0;
     let (peak_clients, peak_connections) = segment.connection_peaks();
     GainReport {
@@ -143,7 +144,7 @@ pub fn gain(context: &Context<'_>) -> GainReport {
         peak_clients,
         peak_connections,
         standbys: standby_use(context, &statements),
-        candidates: candidates(statements, statement_micros as f64 / 1e3, context.config),
+        candidates: candidates(context, &statements, statement_micros as f64 / 1e3),
     }
 }
 
@@ -201,41 +202,70 @@ fn summary(plans: Option<u64>, logins: u64, round_trips: u64) -> String {
     format!("Saved {}, {rest}.", counted(count, "plan"))
 }
 
+/// A short read that is often not prepared, for a reason that users can remove.
+struct UnpreparedRead<'a> {
+    statement: &'a TrackedStatement,
+    reason: Unprepared,
+    /// Calls that were not prepared for this reason.
+    calls: u64,
+    median_ms: f64,
+    mean_ms: f64,
+}
+
 /// Returns the reads that could gain most, in the order of their shares.
-fn candidates(mut statements: Vec<StatementReport>, server_ms: f64, config: &Config) -> Vec<GainCandidate> {
+fn candidates(context: &Context<'_>, statements: &[TrackedStatement], server_ms: f64) -> Vec<GainCandidate> {
     // No read gets faster than the fastest one, so `SELECT 1` gains nothing. Medians ignore the waits for locks.
-    let fastest =
-        statements.iter().filter(|it| it.is_read).filter_map(|it| it.p50_ms).fold(f64::MAX, f64::min);
-    let potential = |it: &StatementReport| {
-        it.not_prepared
-            .as_ref()
-            .zip(it.p50_ms)
-            .map_or(0.0, |(cause, median)| cause.calls as f64 * (median - fastest))
-    };
-    statements.sort_by(|a, b| potential(b).total_cmp(&potential(a)));
+    let mut fastest = f64::MAX;
+    let mut reads = Vec::new();
+    for statement in statements.iter().filter(|it| it.label.is_read) {
+        if let Some(totals) = statement.totals()
+            && let Some(median_ms) = totals.percentile(0.5).map(millis)
+        {
+            fastest = fastest.min(median_ms);
+            reads.extend(UnpreparedRead::new(statement, &totals, median_ms, context.config));
+        }
+    }
+    let potential = |it: &UnpreparedRead<'_>| it.calls as f64 * (it.median_ms - fastest);
+    reads.sort_by(|a, b| potential(b).total_cmp(&potential(a)));
     let mut best: Vec<_> =
-        statements.into_iter().filter_map(|it| candidate(it, server_ms, config)).take(CANDIDATES).collect();
+        reads.iter().filter_map(|it| it.candidate(context, server_ms)).take(CANDIDATES).collect();
     best.sort_by(|a, b| b.share.total_cmp(&a.share));
     best
 }
 
-fn candidate(statement: StatementReport, server_ms: f64, config: &Config) -> Option<GainCandidate> {
-    let is_short = statement.p50_ms? < f64::from(LONG_READ) * 1e3;
-    // A reason that applies to less than a tenth of the calls is an exception, and its remedy would mislead.
-    let cause =
-        statement.not_prepared.filter(|it| is_short && it.calls >= MIN_CALLS.max(statement.calls / 10))?;
-    let (explanation, remedy) = advice(Unprepared::iter().find(|it| it.to_string() == cause.name)?, config)?;
-    Some(GainCandidate {
-        fingerprint: statement.fingerprint?,
-        database: statement.database,
-        user: statement.user,
-        text: statement.text,
-        calls: cause.calls,
-        share: statement.mean_ms? * cause.calls as f64 / server_ms.max(f64::MIN_POSITIVE),
-        obstacle: cause.name,
-        explanation: explanation.to_owned(),
-        remedy: remedy.to_owned(),
-    })
+impl<'a> UnpreparedRead<'a> {
+    fn new(
+        statement: &'a TrackedStatement,
+        totals: &StatementTotals,
+        median_ms: f64,
+        config: &Config,
+    ) -> Option<Self> {
+        let (reason, calls) = most_frequent(unprepared_counts(totals))?;
+        let is_short = median_ms < f64::from(LONG_READ) * 1e3;
+        // A reason that applies to less than a tenth of the calls is an exception, and its remedy would mislead.
+        let is_frequent = calls >= MIN_CALLS.max(totals.get(StatementCount::Calls) / 10);
+        if !is_short || !is_frequent || statement.label.fingerprint == 0 || advice(reason, config).is_none() {
+            return None;
+        }
+        let mean_ms = millis(totals.get(StatementCount::Micros) as f64 / totals.timed_calls() as f64);
+        Some(UnpreparedRead { statement, reason, calls, median_ms, mean_ms })
+    }
+
+    fn candidate(&self, context: &Context<'_>, server_ms: f64) -> Option<GainCandidate> {
+        let (explanation, remedy) = advice(self.reason, context.config)?;
+        let label = &self.statement.label;
+        Some(GainCandidate {
+            fingerprint: StatementFingerprint(label.fingerprint).to_string(),
+            database: label.database.to_string(),
+            user: label.user.to_string(),
+            text: self.statement.text(context),
+            calls: self.calls,
+            share: self.mean_ms * self.calls as f64 / server_ms.max(f64::MIN_POSITIVE),
+            obstacle: self.reason.to_string(),
+            explanation: explanation.to_owned(),
+            remedy: remedy.to_owned(),
+        })
+    }
 }
 
 /// Explains to users why a read is not prepared, and what they can do about it. `None` if a change would gain nothing.

@@ -135,7 +135,8 @@ pub use statement_rules::{
     statement_rules,
 };
 pub use statements::{
-    MainCause, NodeCalls, StatementKey, StatementReport, statement_texts, statement_times, statements,
+    MainCause, NodeCalls, StatementKey, StatementReport, TrackedStatement, statement_texts, statement_times,
+    statements, tracked_statements,
 };
 pub use traffic::{Latency, NodeLatency, TrafficReport, TrafficRow, traffic};
 pub use waiting::{WaitReport, waiting_clients};
@@ -146,7 +147,7 @@ use base::report::{Report, show_table, time_text};
 use base::types::NodeId;
 use cluster::recovery::RecoveryError;
 use state::config::{self, Config, Show, ShowRow};
-use state::shm::{NodeStatus, Segment};
+use state::shm::{NodeStatus, Segment, SessionStatus};
 
 /// A report to show.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -170,6 +171,23 @@ pub enum Request {
     ShowPlacement,
     /// A parameter, a group of parameters, or `all`.
     ConfigShow(String),
+}
+
+impl Request {
+    /// Returns the columns of a report whose work grows with the number of sessions, connections or statements; `None` for the
+    /// other reports. Such a report may take too long for an event loop.
+    pub fn columns_of_long_report(&self) -> Option<Vec<String>> {
+        let Reply::Table { columns, .. } = match self {
+            Request::ShowProcesses => table(columns::PROCESSES, Vec::new()),
+            Request::ShowPools => table(columns::POOLS, Vec::new()),
+            Request::ShowStatements => own_table(None::<StatementReport>),
+            Request::ShowAdaptiveStatements => own_table(None::<StatementCosts>),
+            Request::ShowSessions => own_table(None::<SessionReport>),
+            Request::ShowTraffic => own_table(None::<TrafficRow>),
+            _ => return None,
+        };
+        Some(columns)
+    }
 }
 
 /// Result of a request.
@@ -272,6 +290,12 @@ impl Context<'_> {
     fn visible_config(&self) -> Cow<'_, Config> {
         self.config.as_seen_by(self.is_privileged())
     }
+
+    /// Returns the status that a report shows for the session in a slot. The session that has requested the report is running a
+    /// statement, although no server has one of it.
+    fn shown_status(&self, slot: (usize, usize), status: SessionStatus) -> SessionStatus {
+        if self.session.is_some_and(|own| own.slot == slot) { SessionStatus::ExecuteCommand } else { status }
+    }
 }
 
 /// Properties of the requesting session that reports show.
@@ -305,7 +329,7 @@ pub fn handle(request: Request, context: &Context<'_>) -> Result<Reply, AdminErr
         Request::ShowPools => {
             table(columns::POOLS, pools(context).map(|pool| pool.values(context)).collect())
         }
-        Request::ShowStatements => own_table(statements(context)),
+        Request::ShowStatements => own_table(statements(context, usize::MAX)),
         Request::ShowSessions => own_table(sessions(context).map(SessionReport::from)),
         Request::ShowTraffic => own_table(traffic(context).traffic),
         Request::ShowRules => own_table(statement_rules(context)),
@@ -532,6 +556,19 @@ mod tests {
         let context = context(&segment, &config);
         let rows = show(Request::ShowProcesses, &context, &["username", "status"]);
         assert_eq!(rows, ["ann|Idle", "bob|Idle in transaction"]);
+    }
+
+    #[test]
+    fn long_reports_know_their_columns() {
+        use Request::*;
+        let segment = segment(1);
+        let config = config("");
+        for request in
+            [ShowProcesses, ShowPools, ShowStatements, ShowAdaptiveStatements, ShowSessions, ShowTraffic]
+        {
+            let Reply::Table { columns, .. } = handle(request.clone(), &context(&segment, &config)).unwrap();
+            assert_eq!(request.columns_of_long_report(), Some(columns));
+        }
     }
 
     #[test]

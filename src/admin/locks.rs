@@ -1,10 +1,10 @@
 //! Which server process blocks which.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::activity::session_activity;
+use super::activity::sessions_of_processes;
 use super::nodes::node_names;
-use super::{Context, ServerProcess, SessionServer, SessionSnapshot};
+use super::{Context, ServerProcess, SessionSnapshot};
 use base::report::report;
 use base::types::NodeId;
 
@@ -91,35 +91,34 @@ pub fn locks(
     processes: &[ServerProcess],
     elsewhere: &[SessionSnapshot],
 ) -> Vec<LockReport> {
-    let sessions = session_activity(context, &[], elsewhere);
-    let client = |node: NodeId, pid: i32| {
-        let is_its = |server: &SessionServer| (server.node, server.pid) == (node, pid);
-        sessions.iter().find(|found| found.servers.iter().any(is_its))
-    };
+    let known: HashMap<(NodeId, i32), &ServerProcess> =
+        processes.iter().map(|it| ((it.node, it.pid), it)).collect();
     let mut all: BTreeMap<(NodeId, i32), ServerProcess> = BTreeMap::new();
     let mut blocked: BTreeMap<(NodeId, i32), Vec<i32>> = BTreeMap::new();
     for process in processes.iter().filter(|process| !process.blocked_by.is_empty()) {
         all.insert((process.node, process.pid), process.clone());
         for pid in &process.blocked_by {
             blocked.entry((process.node, *pid)).or_default().push(process.pid);
-            let known = processes.iter().find(|other| (other.node, other.pid) == (process.node, *pid));
+            let known = known.get(&(process.node, *pid)).copied();
             let unknown = || ServerProcess { node: process.node, pid: *pid, ..ServerProcess::default() };
             all.entry((process.node, *pid)).or_insert_with(|| known.cloned().unwrap_or_else(unknown));
         }
     }
     let names = node_names(context.config);
+    let sessions = sessions_of_processes(context, elsewhere, |place| all.contains_key(&place));
     let mut chains = Vec::new();
+    let mut listed = HashSet::new();
     // Processes in a deadlock have no first one: they come last.
     let (first, others): (Vec<_>, Vec<_>) =
         all.iter().partition(|(_, process)| process.blocked_by.is_empty());
     for (place, _) in first.into_iter().chain(others) {
         let mut open = vec![(*place, 0)];
         while let Some((place, depth)) = open.pop() {
-            if chains.iter().any(|known: &LockReport| (known.node, known.backend_pid) == place) {
+            if !listed.insert(place) {
                 continue;
             }
             let Some(process) = all.get(&place) else { continue };
-            let session = client(place.0, place.1);
+            let session = sessions.get(&place);
             let process = process.clone();
             chains.push(LockReport {
                 node: process.node,
@@ -129,10 +128,10 @@ pub fn locks(
                 lock: process.lock_text(),
                 blocked_by: process.blocked_by,
                 blocks: count_waiters(place, &blocked),
-                session: session.map(|session| session.id.clone()),
+                session: session.map(|session| session.id.to_string()),
                 client: session.map(|session| session.client.clone()).or(process.client),
                 // The server knows only the application_name of the connection.
-                application: session.map_or(process.application, |session| session.application.clone()),
+                application: session.map_or(process.application, |session| session.application.to_string()),
                 statement: if context.may_see_literals(&process.user) { process.statement } else { None },
                 user: process.user,
                 database: process.database,

@@ -1,5 +1,7 @@
 //! Reports on worker processes, their clients and their pooled connections.
 
+use std::collections::HashMap;
+
 use super::{AdminError, Context, time_text};
 use base::sys::process::ProcessId;
 use base::types::NodeId;
@@ -11,14 +13,21 @@ pub(super) fn processes(context: &Context<'_>) -> Vec<Vec<String>> {
     let segment = context.segment;
     let mut rows = Vec::new();
     for (index, worker) in workers(segment) {
-        let sessions: Vec<_> = sessions_of(segment, index).collect();
+        let sessions: Vec<_> = shown_sessions_of(context, index).collect();
         if sessions.is_empty() {
             rows.push(process(context, &worker, &SessionRow::default(), &PoolRow::default()));
         }
         let used_pools = pools_in_use(context, index);
+        // The first connection of a session counts.
+        let pools: HashMap<u32, &PoolRow> =
+            used_pools.iter().rev().map(|(_, pool)| (pool.session_plus_1 - 1, pool)).collect();
         for (slot, session) in &sessions {
-            let pool = used_pools.iter().find(|(_, pool)| pool.session_plus_1 == slot + 1);
-            rows.push(process(context, &worker, session, pool.map_or(&PoolRow::default(), |(_, pool)| pool)));
+            rows.push(process(
+                context,
+                &worker,
+                session,
+                pools.get(slot).copied().unwrap_or(&PoolRow::default()),
+            ));
         }
     }
     rows
@@ -97,7 +106,9 @@ fn pools_of(context: &Context<'_>, index: usize, worker: WorkerRow) -> Vec<PoolR
             if has_one_session || row.backend_pid != 0 {
                 // pgpool-II shows the state of the process in all its rows.
                 let shown = if has_one_session { session.or_else(client_slot) } else { session };
-                let status = shown.map(|slot| segment.sessions.status(index, slot)).unwrap_or_default();
+                let status = shown
+                    .map(|slot| context.shown_status((index, slot), segment.sessions.status(index, slot)))
+                    .unwrap_or_default();
                 let session_slot = session.map(|slot| (index, slot));
                 reports.push(PoolReport { worker, pool_id, node, row, status, session_slot });
             }
@@ -232,6 +243,17 @@ pub(super) fn sessions_of(segment: &Segment, worker: usize) -> impl Iterator<Ite
         .filter(move |slot| segment.sessions.status(worker, *slot) != SessionStatus::WaitForConnection)
         .map(move |slot| (slot as u32, segment.sessions.get(worker, slot)))
         .filter(|(_, row)| row.status != SessionStatus::WaitForConnection)
+}
+
+/// As [`sessions_of`], with the status that a report shows for each client.
+pub(super) fn shown_sessions_of(
+    context: &Context<'_>,
+    worker: usize,
+) -> impl Iterator<Item = (u32, SessionRow)> {
+    sessions_of(context.segment, worker).map(move |(slot, mut row)| {
+        row.status = context.shown_status((worker, slot as usize), row.status);
+        (slot, row)
+    })
 }
 
 /// Returns the connections of a worker that sessions use, with their nodes.

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::processes::{sessions_of, workers};
+use super::processes::{sessions_of, shown_sessions_of, workers};
 use super::{AdminError, Context};
 use base::net::join_port;
 use base::sys::process::ProcessId;
@@ -74,18 +74,29 @@ pub struct SessionInfo {
 
 /// Returns the clients of all workers that the request may see.
 pub fn sessions(context: &Context<'_>) -> impl Iterator<Item = SessionInfo> {
-    sessions_in(context.segment).filter(|session| context.may_see(session.user.as_str()))
+    workers(context.segment).flat_map(move |(index, worker)| {
+        let visible = shown_sessions_of(context, index).filter(|(_, row)| context.may_see(row.user.as_str()));
+        visible.map(move |(slot, row)| report_of(worker.pid, slot, &row))
+    })
 }
 
 /// Returns the clients that keep a server connection between their transactions.
 pub fn pinned_sessions(segment: &Segment) -> impl Iterator<Item = SessionInfo> {
-    sessions_in(segment).filter(|session| session.pin_cause != PinCause::None)
+    matching_sessions(segment, |row| row.pin_cause != PinCause::None)
 }
 
 /// Returns the clients of all workers.
 pub fn sessions_in(segment: &Segment) -> impl Iterator<Item = SessionInfo> {
+    matching_sessions(segment, |_| true)
+}
+
+fn matching_sessions(
+    segment: &Segment,
+    is_match: fn(&SessionRow) -> bool,
+) -> impl Iterator<Item = SessionInfo> {
     let of_worker = move |(index, worker): (usize, WorkerRow)| {
-        sessions_of(segment, index).map(move |(slot, row)| report_of(worker.pid, slot, &row))
+        let matching = sessions_of(segment, index).filter(move |(_, row)| is_match(row));
+        matching.map(move |(slot, row)| report_of(worker.pid, slot, &row))
     };
     workers(segment).flat_map(of_worker)
 }

@@ -9,10 +9,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::read_shares::{Balancing, MIN_READS, ShareReason, percent};
-use super::{Context, StatementReport};
+use super::statements::{most_frequent, rule_counts};
+use super::{Context, StatementReport, TrackedStatement};
 use routing::route::{self, Reason, SessionRule};
 use state::config::ClusteringMode;
-use state::shm::ReadCounts;
+use state::shm::{ReadCounts, StatementCount};
 
 /// Smallest part of the reads for which an obstacle is worth a change.
 const MIN_OBSTACLE: f64 = 0.1;
@@ -76,7 +77,7 @@ pub(super) fn forcing_rules(reads: &ReadCounts) -> Vec<ForcingRule> {
 }
 
 /// Returns `None` if there are no standbys or no reads, or if no primary is known.
-pub(super) fn standby_use(context: &Context<'_>, statements: &[StatementReport]) -> Option<StandbyUse> {
+pub(super) fn standby_use(context: &Context<'_>, statements: &[TrackedStatement]) -> Option<StandbyUse> {
     let balancing = Balancing::read(context);
     let reads = balancing.reads.total();
     let has_standbys = context.config.backend_clustering_mode == ClusteringMode::StreamingReplication
@@ -93,7 +94,8 @@ pub(super) fn standby_use(context: &Context<'_>, statements: &[StatementReport])
     // Reads that no change can move, such as those of system catalogs, are named only if there is no other obstacle.
     let obstacle = rules
         .iter()
-        .map(|rule| obstacle_of_rule(rule, reads, statements))
+        .filter(|rule| rule.reads as f64 / reads as f64 >= MIN_OBSTACLE)
+        .map(|rule| obstacle_of_rule(rule, reads, find_example(context, rule, statements).as_ref()))
         .chain(obstacle_of_nodes(&balancing, share, forced))
         .filter(|(_, obstacle)| reads >= MIN_READS && obstacle.share >= MIN_OBSTACLE)
         .max_by(|(a_is_removable, a), (b_is_removable, b)| {
@@ -105,21 +107,39 @@ pub(super) fn standby_use(context: &Context<'_>, statements: &[StatementReport])
     Some(StandbyUse { summary, reads, share, obstacle })
 }
 
+/// Returns the read that the rule has met most often, among those whose main rule it is.
+fn find_example(
+    context: &Context<'_>,
+    rule: &ForcingRule,
+    statements: &[TrackedStatement],
+) -> Option<StatementReport> {
+    let reads = statements.iter().filter(|it| it.label.is_read);
+    let mut met: Vec<_> = reads.map(|it| (it.count(StatementCount::Rule(rule.number)), it)).collect();
+    met.retain(|(calls, _)| *calls > 0);
+    met.sort_by_key(|(calls, _)| *calls);
+    let has_main_rule = |statement: &TrackedStatement| {
+        let main = statement.totals().and_then(|totals| most_frequent(rule_counts(&totals)));
+        main.is_some_and(|(main, _)| main.number == rule.number)
+    };
+    met.iter().rfind(|(_, it)| has_main_rule(it))?.1.report(context)
+}
+
 /// Returns whether a change can remove the obstacle, and the obstacle.
-fn obstacle_of_rule(rule: &ForcingRule, reads: u64, statements: &[StatementReport]) -> (bool, Obstacle) {
-    let causes = statements.iter().filter(|it| it.is_read).filter_map(|it| Some((it, it.route.as_ref()?)));
-    let example = causes.filter(|(_, cause)| cause.name == rule.name).max_by_key(|(_, cause)| cause.calls);
+fn obstacle_of_rule(rule: &ForcingRule, reads: u64, example: Option<&StatementReport>) -> (bool, Obstacle) {
     let share = rule.reads as f64 / reads as f64;
     let cause = route::describe_rule(rule.number);
     // Only the statistics of a statement have the name of its table or function.
-    let named = example.filter(|(_, it)| it.text != cause).map(|(_, it)| format!("for example, {}", it.text));
+    let named = example
+        .and_then(|it| it.route.as_ref())
+        .filter(|it| it.text != cause)
+        .map(|it| format!("for example, {}", it.text));
     let remedy = route::remedy(rule.name);
     let obstacle = Obstacle {
         name: rule.name.to_owned(),
         share,
         explanation: explanation(share, &named.unwrap_or(cause)),
         remedy: remedy.unwrap_or("No setting moves these reads. PGPOOL EXPLAIN ROUTE tells more.").to_owned(),
-        fingerprint: example.and_then(|(statement, _)| statement.fingerprint.clone()),
+        fingerprint: example.and_then(|statement| statement.fingerprint.clone()),
     };
     (remedy.is_some(), obstacle)
 }

@@ -1,6 +1,10 @@
 //! Report on statements by fingerprint, database and user.
+//!
+//! A row in shared memory has over 3 kB of counters and texts, and most readers want a sum or the first few statements. So
+//! [`tracked_statements`] reads only the labels and the times, and a reader asks for more where it needs that.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
+use std::sync::LazyLock;
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -12,8 +16,8 @@ use base::report::report;
 use base::types::NodeId;
 use routing::route;
 use state::shm::{
-    FixedStr, PinCause, StatementCount, StatementDetails, StatementLabel, StatementTotals, Unbatched,
-    Unprepared,
+    FixedStr, PinCause, StatementCount, StatementDetails, StatementLabel, StatementSlot, StatementTotals,
+    Unbatched, Unprepared,
 };
 
 /// Fingerprint, user and database of a statement.
@@ -98,43 +102,61 @@ pub struct MainCause {
 }
 
 /// The rows of all workers for one statement.
-#[derive(Default)]
-struct Sum {
-    label: StatementLabel,
-    text: String,
-    totals: StatementTotals,
-    details: Vec<StatementDetails>,
+pub struct TrackedStatement {
+    pub label: StatementLabel,
+    /// Time on servers when the rows were found.
+    micros: u64,
+    slots: Vec<StatementSlot>,
 }
 
 /// Returns the statements that the request may see, those with the most time first.
-pub fn statements(context: &Context<'_>) -> Vec<StatementReport> {
+pub fn tracked_statements(context: &Context<'_>) -> Vec<TrackedStatement> {
     let segment = context.segment;
-    let mut sums: BTreeMap<(u64, String, String), Sum> = BTreeMap::new();
-    for slot in (0..segment.sizes().workers).flat_map(|worker| segment.statements.slots(worker)) {
-        let row = slot.read_unchanged(|| {
-            let label = slot.label();
-            let is_visible = match label.fingerprint {
-                0 => context.has_access(AccessLevel::Viewer) && !label.user.is_empty(),
-                _ => context.may_see(label.user.as_str()),
-            };
-            is_visible.then(|| {
-                let key = (label.fingerprint, label.user.to_string(), label.database.to_string());
-                let needs_text = !sums.contains_key(&key) && context.has_rights_of(label.user.as_str());
-                let text = if needs_text { slot.text().to_string() } else { String::new() };
-                (key, Sum { label, text, ..Sum::default() }, slot.totals(), slot.details())
-            })
-        });
-        let Some((key, empty, totals, details)) = row.flatten() else { continue };
-        let sum = sums.entry(key).or_insert(empty);
-        sum.totals.add(&totals);
-        // The details quote names from the text.
-        let shows_details = sum.label.fingerprint != 0 && context.has_rights_of(sum.label.user.as_str());
-        if shows_details && !sum.details.contains(&details) {
-            sum.details.push(details);
+    let slots: Vec<_> =
+        (0..segment.sizes().workers).flat_map(|worker| segment.statements.slots(worker)).collect();
+    let mut rows = Vec::with_capacity(slots.len());
+    for slot in slots {
+        let read = || (slot.label(), slot.get(StatementCount::Micros));
+        let Some((label, micros)) = slot.read_unchanged(read) else { continue };
+        let is_shown = match label.fingerprint {
+            0 => {
+                context.has_access(AccessLevel::Viewer)
+                    && !label.user.is_empty()
+                    && slot.get(StatementCount::Calls) > 0
+            }
+            _ => context.may_see(label.user.as_str()),
+        };
+        if is_shown {
+            rows.push((label, micros, slot));
         }
     }
-    let reports = sums.into_values().map(|sum| sum.into_report(segment.sizes().nodes));
-    let mut reports: Vec<_> = reports.filter(|it| it.calls > 0 || it.fingerprint.is_some()).collect();
+    // The rows are large, so references are sorted. The rows of one statement become neighbours.
+    let mut sorted: Vec<_> = rows.iter().collect();
+    sorted.sort_by(|(a, ..), (b, ..)| compare_labels(a, b));
+    let same_statements = sorted.chunk_by(|(a, ..), (b, ..)| compare_labels(a, b).is_eq());
+    let mut groups: Vec<_> = same_statements
+        .map(|rows| (rows.iter().fold(0_u64, |sum, row| sum.wrapping_add(row.1)), rows))
+        .collect();
+    groups.sort_by_key(|(micros, _)| std::cmp::Reverse(*micros));
+    let statements = groups.into_iter().map(|(micros, rows)| TrackedStatement {
+        label: rows.first().map(|row| row.0).unwrap_or_default(),
+        micros,
+        slots: rows.iter().map(|row| row.2).collect(),
+    });
+    statements.collect()
+}
+
+fn compare_labels(a: &StatementLabel, b: &StatementLabel) -> std::cmp::Ordering {
+    let by_names = || (a.user.as_str(), a.database.as_str()).cmp(&(b.user.as_str(), b.database.as_str()));
+    a.fingerprint.cmp(&b.fingerprint).then_with(by_names)
+}
+
+/// Returns the reports on the first `limit` of [`tracked_statements`].
+pub fn statements(context: &Context<'_>, limit: usize) -> Vec<StatementReport> {
+    let tracked = tracked_statements(context);
+    let mut reports = Vec::with_capacity(limit.min(tracked.len()));
+    reports.extend(tracked.iter().filter_map(|it| it.report(context)).take(limit));
+    // The times may have grown since the rows were found.
     reports.sort_by(|a, b| b.total_ms.total_cmp(&a.total_ms));
     reports
 }
@@ -180,34 +202,77 @@ pub fn statement_texts(
     texts
 }
 
-impl Sum {
-    fn into_report(self, nodes: usize) -> StatementReport {
-        let Sum { label, text, totals, details } = self;
-        let millis = |micros: f64| micros.round() / 1e3;
+impl TrackedStatement {
+    pub fn key(&self) -> StatementKey {
+        (self.label.fingerprint, self.label.user, self.label.database)
+    }
+
+    /// Returns the time on servers.
+    pub fn total_ms(&self) -> f64 {
+        millis(self.micros as f64)
+    }
+
+    /// Reads the rows that still belong to the statement. A worker may have given one to another statement since it was found.
+    fn read<T>(&self, read: impl Fn(&StatementSlot) -> T) -> impl Iterator<Item = T> {
+        self.slots.iter().filter_map(move |slot| {
+            let (label, value) = slot.read_unchanged(|| (slot.label(), read(slot)))?;
+            ((label.fingerprint, label.user, label.database) == self.key()).then_some(value)
+        })
+    }
+
+    /// Returns one counter.
+    pub(super) fn count(&self, count: StatementCount) -> u64 {
+        self.read(|slot| slot.get(count)).fold(0, u64::wrapping_add)
+    }
+
+    /// Returns all counters; `None` if the statement has lost its rows.
+    pub(super) fn totals(&self) -> Option<StatementTotals> {
+        self.read(StatementSlot::totals).reduce(|mut sum, totals| {
+            sum.add(&totals);
+            sum
+        })
+    }
+
+    /// Returns the text, or an empty one if the request may not see it.
+    pub(super) fn text(&self, context: &Context<'_>) -> String {
+        if !context.has_rights_of(self.label.user.as_str()) {
+            return String::new();
+        }
+        self.read(|slot| slot.text().as_str().to_owned()).next().unwrap_or_default()
+    }
+
+    /// Builds the whole report; `None` if the statement has lost its rows.
+    pub fn report(&self, context: &Context<'_>) -> Option<StatementReport> {
+        let label = &self.label;
+        let totals = self.totals()?;
+        // The details quote names from the text.
+        let shows_details = label.fingerprint != 0 && context.has_rights_of(label.user.as_str());
+        let details: Vec<StatementDetails> =
+            if shows_details { self.read(StatementSlot::details).collect() } else { Vec::new() };
         let micros = totals.get(StatementCount::Micros) as f64;
         let timed = totals.timed_calls();
-        let rules = route::numbered_rules().map(|rule| (rule, totals.get(StatementCount::Rule(rule.0))));
-        let (primary_calls, route) = main_cause(rules, |(rule, name)| {
-            let detail =
-                details.iter().find(|it| it.rule as usize == rule).map_or("", |it| it.of_rule.as_str());
-            // The fast path records no detail, and viewers get none.
-            let text = if detail.is_empty() { route::describe_rule(rule) } else { detail.to_owned() };
-            (name.to_owned(), detail, text)
-        });
+        let (primary_calls, route) =
+            main_cause(rule_counts(&totals), |&RuleName { number: rule, name, ref text }| {
+                let detail =
+                    details.iter().find(|it| it.rule as usize == rule).map_or("", |it| it.of_rule.as_str());
+                // The fast path records no detail, and viewers get none.
+                let text = if detail.is_empty() { text.clone() } else { detail.to_owned() };
+                (name.to_owned(), detail, text)
+            });
         let causes = PinCause::iter().map(|pin| (pin, totals.get(StatementCount::Pin(pin))));
         let (pins, pin) = main_cause(causes, |pin| {
             let detail = details.iter().find(|it| it.pin == pin).map_or("", |it| it.of_pin.as_str());
             (<&str>::from(pin).to_owned(), detail, pin.explain(detail).unwrap_or_default())
         });
         let unbatched = Unbatched::iter().map(|it| (it, totals.get(StatementCount::Unbatched(it))));
-        let unprepared = Unprepared::iter().map(|it| (it, totals.get(StatementCount::Unprepared(it))));
-        let nodes = (0..nodes).map(|node| NodeCalls { node, calls: totals.get(StatementCount::Node(node)) });
-        StatementReport {
+        let nodes = (0..context.segment.sizes().nodes)
+            .map(|node| NodeCalls { node, calls: totals.get(StatementCount::Node(node)) });
+        Some(StatementReport {
             fingerprint: (label.fingerprint != 0)
                 .then(|| StatementFingerprint(label.fingerprint).to_string()),
-            database: label.database.to_string(),
-            user: label.user.to_string(),
-            text,
+            database: label.database.as_str().to_owned(),
+            user: label.user.as_str().to_owned(),
+            text: self.text(context),
             is_read: label.is_read,
             calls: totals.get(StatementCount::Calls),
             errors: totals.get(StatementCount::Errors),
@@ -227,9 +292,44 @@ impl Sum {
             pins,
             pin,
             obstacle: main_cause(unbatched, with_message).1,
-            not_prepared: if label.is_read { main_cause(unprepared, with_message).1 } else { None },
-        }
+            not_prepared: if label.is_read {
+                main_cause(unprepared_counts(&totals), with_message).1
+            } else {
+                None
+            },
+        })
     }
+}
+
+/// Converts microseconds to the milliseconds of a report.
+pub(super) fn millis(micros: f64) -> f64 {
+    micros.round() / 1e3
+}
+
+/// A routing rule, as reports name it.
+pub(super) struct RuleName {
+    pub(super) number: usize,
+    name: &'static str,
+    text: String,
+}
+
+/// Returns the calls that each rule has sent to the primary.
+pub(super) fn rule_counts(totals: &StatementTotals) -> impl Iterator<Item = (&'static RuleName, u64)> {
+    static RULES: LazyLock<Vec<RuleName>> = LazyLock::new(|| {
+        let rules = route::numbered_rules();
+        rules.map(|(number, name)| RuleName { number, name, text: route::describe_rule(number) }).collect()
+    });
+    RULES.iter().map(|rule| (rule, totals.get(StatementCount::Rule(rule.number))))
+}
+
+/// Returns the calls that were not prepared, by reason.
+pub(super) fn unprepared_counts(totals: &StatementTotals) -> impl Iterator<Item = (Unprepared, u64)> {
+    Unprepared::iter().map(|it| (it, totals.get(StatementCount::Unprepared(it))))
+}
+
+/// Returns the cause with the most calls; `None` if none has any.
+pub(super) fn most_frequent<T>(counts: impl Iterator<Item = (T, u64)>) -> Option<(T, u64)> {
+    counts.filter(|(_, calls)| *calls > 0).max_by_key(|(_, calls)| *calls)
 }
 
 /// Returns the calls of all causes, and the most frequent cause. `describe` returns its name, detail and text.
@@ -237,9 +337,8 @@ fn main_cause<'a, T>(
     counts: impl Iterator<Item = (T, u64)>,
     describe: impl FnOnce(T) -> (String, &'a str, String),
 ) -> (u64, Option<MainCause>) {
-    let counts: Vec<_> = counts.filter(|(_, calls)| *calls > 0).collect();
-    let total = counts.iter().map(|(_, calls)| calls).sum();
-    let main = counts.into_iter().max_by_key(|(_, calls)| *calls).map(|(cause, calls)| {
+    let mut total = 0;
+    let main = most_frequent(counts.inspect(|(_, calls)| total += calls)).map(|(cause, calls)| {
         let (name, detail, text) = describe(cause);
         MainCause { name, detail: detail.to_owned(), text, calls }
     });
@@ -264,4 +363,48 @@ fn shares_text(nodes: &Value) -> String {
 fn cause_text(cause: &Value) -> String {
     let [name, detail] = ["name", "detail"].map(|key| cause[key].as_str().unwrap_or_default());
     if detail.is_empty() { name.to_owned() } else { format!("{name} ({detail})") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{config, context};
+    use state::shm::{Segment, Sizes};
+
+    /// Gives a row to a statement with one call.
+    fn track(segment: &Segment, (worker, row): (usize, usize), fingerprint: u64, user: &str, micros: u64) {
+        let slot = segment.statements.slot(worker, row).unwrap();
+        slot.assign(&StatementLabel { fingerprint, user: user.into(), ..Default::default() }, "SELECT ?");
+        slot.add(StatementCount::Calls, 1);
+        slot.add(StatementCount::Micros, micros);
+    }
+
+    fn segment() -> Segment {
+        Segment::create(Sizes { workers: 2, statements: 3, ..Sizes::default() }).unwrap()
+    }
+
+    #[test]
+    fn limit_applies_to_the_sums_of_all_workers() {
+        let segment = segment();
+        let config = config("");
+        track(&segment, (0, 0), 1, "ann", 3000);
+        track(&segment, (0, 1), 2, "ann", 2000);
+        track(&segment, (1, 0), 2, "bob", 1000);
+        track(&segment, (1, 1), 2, "ann", 2000);
+        let all = statements(&context(&segment, &config), usize::MAX);
+        let shown: Vec<_> = all.iter().map(|it| (it.user.as_str(), it.calls, it.total_ms)).collect();
+        assert_eq!(shown, [("ann", 2, 4.0), ("ann", 1, 3.0), ("bob", 1, 1.0)]);
+        assert_eq!(statements(&context(&segment, &config), 1), all[..1]);
+    }
+
+    #[test]
+    fn row_that_another_statement_has_taken_is_not_read() {
+        let segment = segment();
+        let config = config("");
+        let context = context(&segment, &config);
+        track(&segment, (0, 0), 1, "ann", 1000);
+        let found = tracked_statements(&context);
+        track(&segment, (0, 0), 1, "bob", 1000);
+        assert_eq!((found[0].report(&context), found[0].text(&context)), (None, String::new()));
+    }
 }

@@ -20,6 +20,7 @@
 //! | When has a user or a database too many clients? | `proxy/session/client/connection_limits.rs` |
 //! | How does a cancel request reach its server? | `proxy/worker/cancel.rs`, `proxy/session/table/cancel_requests.rs` |
 //! | When does a statement or an idle client time out? | `proxy/session/limits/deadline.rs`, `proxy/session/client/idle_timeout.rs` |
+//! | Why does a long report of a console delay no other client? | `proxy/session/report_job.rs`, `proxy/worker/report_thread.rs` |
 //! | What happens when memory or descriptors run short? | `proxy/worker/memory.rs`, `proxy/session/table/memory.rs`, `proxy/worker/descriptors.rs` |
 //!
 //! # Statements

@@ -4,19 +4,30 @@ The program holds a thousand server connections, so that all reports about them 
 connection open and measures from the first byte sent to the last byte received. For comparison it sends
 requests to a baseline server that returns the same number of bytes and does nothing else: its delays are
 caused by the machine.
+
+    api.py POSTGRESQL_BIN PROGRAM...
+
+As a script, it measures a large site instead: the CPU time of each report with 15,000 sessions and 6,800 statements, and the
+memory of 32 workers with 10,000 lines of pool_hba.conf or pool_passwd. For a console report, the time is that of the worker's
+event loop, for which its other clients wait. bctl must be beside each program.
 """
 import contextlib
+import os
 import pathlib
+import signal
 import socket
 import statistics
+import struct
 import subprocess
 import sys
 import threading
 import time
 
-from accounts import members, processes
+from accounts import members, memory, own_cpu, processes
+from idle import allow_many, message, until_ready
 from loads import Run, wait_for
-from servers import free_port
+from servers import Servers, free_port
+from targets import Targets
 
 TARGET = "sample-4"
 # Idle sessions. Each has a connection to the primary for its startup, and two thirds have another one for
@@ -31,6 +42,13 @@ PACE = 200
 # Requests to the baseline server: a short response, and one as long as the longest of the API.
 BYTES = ["/500", "/270000"]
 
+# The large site.
+WORKERS, SESSIONS, STATEMENTS, LINES = 4, 15_000, 6_800, 10_000
+LARGE_PATHS = ["/metrics", "/api/v1/gain", "/api/v1/statements?limit=10", "/api/v1/locks", "/api/v1/statements", "/api/v1/sessions",
+               "/api/v1/health/stats", "/api/pool-stats"]
+CONSOLE_REPORTS = [("bench", "SHOW POOL_STATEMENTS"), ("bench", "SHOW POOL_SESSIONS"), ("bench", "SHOW POOL_PROCESSES"),
+                   ("pgbouncer", "SHOW SOCKETS"), ("pgbouncer", "SHOW POOLS")]
+
 
 class Client:
     """A connection to the API; sends one request at a time."""
@@ -38,7 +56,7 @@ class Client:
     def __init__(self, port):
         self.socket = socket.create_connection(("127.0.0.1", port), 30)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.buffer = bytearray(1 << 20)
+        self.buffer = bytearray(16 << 20)
 
     def get(self, path):
         """Returns the response time in milliseconds and the size of the response."""
@@ -165,3 +183,104 @@ def measure(options, servers, targets):
             return found
     finally:
         targets.more = []
+
+
+def log_in(port, database):
+    start = f"user\0postgres\0database\0{database}\0\0".encode()
+    client = socket.create_connection(("127.0.0.1", port))
+    client.sendall(struct.pack("!II", len(start) + 8, 196608) + start)
+    until_ready(client)
+    return client
+
+
+def query(client, text):
+    """Returns the whole response to a simple query."""
+    client.sendall(message(b"Q", text.encode() + b"\0"))
+    response = bytearray()
+    while not response.endswith(message(b"Z", b"I")):
+        response += client.recv(1 << 20) or sys.exit(f"closed during {text}")
+    return response
+
+
+@contextlib.contextmanager
+def large_site(targets):
+    """Yields the port for clients, that of the API, and the first process."""
+    api = free_port()
+    targets.more = ["rest_api_enabled = on", f"rest_api_port = {api}", "rest_api_listen_addresses = '127.0.0.1'",
+                    f"sessions_per_child = {SESSIONS // WORKERS + 5}", "max_tracked_statements = 2500",
+                    "default_pool_size = 5", "pgbouncer_admin_users = 'postgres'"]
+    with targets.running(TARGET, SESSIONS) as ([port], roots), contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(log_in(port, "bench")) for _ in range(SESSIONS)]
+        for number in range(STATEMENTS):
+            # A statement that runs only once may lose its row.
+            for _ in range(3):
+                query(clients[number * SESSIONS // STATEMENTS],
+                      f"SELECT bid AS column_{number}, bbalance, filler FROM pgbench_branches WHERE bid = 1")
+        yield port, api, roots
+
+
+def median_cpu(clock, work):
+    """Returns the median of the milliseconds by which `work` advances a clock of CPU seconds."""
+    def once():
+        before = clock()
+        work()
+        return (clock() - before) * 1e3
+    return statistics.median(once() for _ in range(9))
+
+
+def report_costs(targets):
+    """Returns the milliseconds of CPU time of each report."""
+    with large_site(targets) as (port, api, roots):
+        client, pid = Client(api), rest_process(roots)
+        found = {path: median_cpu(lambda: own_cpu(pid), lambda path=path: client.get(path)) for path in LARGE_PATHS}
+        others = [pathlib.Path(f"/proc/{it}/task/{it}/schedstat") for it in members(roots, processes()) if it != pid]
+
+        def event_loops():
+            # The kernel updates this counter when a thread goes to sleep.
+            time.sleep(0.02)
+            return sum(int(path.read_text().split()[0]) for path in others) / 1e9
+
+        for database, text in CONSOLE_REPORTS:
+            with log_in(port, database) as console:
+                found[text] = median_cpu(event_loops, lambda console=console, text=text: query(console, text))
+        command = [str(pathlib.Path(targets.program).with_name("bctl")), "-H", "127.0.0.1", "-p", str(api), "-t", "sessions"]
+        found["bctl -t sessions"] = median_cpu(lambda: os.times().children_user + os.times().children_system,
+                                               lambda: subprocess.run(command, check=True, stdout=subprocess.DEVNULL))
+        return found
+
+
+def file_costs(targets):
+    """Returns the megabytes of all processes with each large file: at the start, after a reload, and after two changes."""
+    verifier = targets.servers.value("SELECT rolpassword FROM pg_authid WHERE rolname = 'bencher'")
+    lines = {"pool_hba.conf": "host database_{0} user_{0} 10.1.2.0/24 scram-sha-256\n", "pool_passwd": f"user_{{0}}:{verifier}\n"}
+    found = {}
+    targets.more = ["num_init_children = 32", "sessions_per_child = 10"]
+    for name, line in lines.items():
+        path = targets.directory / name
+        usual = path.read_text()
+        path.write_text(usual + "".join(line.format(number) for number in range(LINES)))
+        with targets.running(TARGET, 1) as (_, roots):
+            for number, step in enumerate(["start", "reload", "changed", "changed again"]):
+                if step.startswith("changed"):
+                    path.write_text(path.read_text() + line.format(LINES + number))
+                if step != "start":
+                    os.kill(roots[0], signal.SIGHUP)
+                time.sleep(5)
+                found[f"{name}, {step}"] = memory(roots) * 1024 / 1e6
+        path.write_text(usual)
+    return found
+
+
+def main():
+    allow_many()
+    binaries, *programs = sys.argv[1:]
+    script = str(pathlib.Path(__file__).resolve().parents[2] / "scripts" / "cluster")
+    with Servers(binaries, script, scale=1, standbys=1) as servers:
+        for unit, costs in (("ms", report_costs), ("MB", file_costs)):
+            found = [costs(Targets(servers, os.path.abspath(program))) for program in programs]
+            for name in found[0]:
+                print(f"{name:32}", *(f"{one[name]:8.1f} {unit}" for one in found), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -456,3 +456,24 @@ mod hosts {
         client.query("DELETE FROM t").succeeded();
     }
 }
+
+/// A report on thousands of sessions takes longer than the other clients of a worker may wait.
+#[test]
+fn long_reports_take_turns_in_one_thread_of_the_worker() {
+    let balancer = start(|conf| conf.set("num_init_children", "1").set("sessions_per_child", "10"));
+    let mut clients: Vec<Client> = (0..3).map(|_| Client::connect(&balancer.target("postgres"))).collect();
+    let mut monitor = console(&balancer, "stats");
+    monitor.parse("", "SHOW CLIENTS").bind("", "", &[]).execute("", 3).execute("", 3).sync().send();
+    for client in &mut clients {
+        client.simple("SHOW POOL_SESSIONS").simple("SELECT 7").simple("SHOW POOL_PROCESSES").send();
+    }
+    assert_eq!(monitor.read_until_ready().kinds(), "12DDDsDCZ");
+    for client in &mut clients {
+        assert!(client.read_until_ready().column("status").contains(&"active".to_owned()));
+        assert_eq!(client.read_until_ready().value().as_deref(), Some("7"));
+        assert_eq!(client.read_until_ready().rows().len(), 4);
+    }
+    let threads = std::fs::read_dir(format!("/proc/{}/task", balancer.worker_of(&monitor))).unwrap();
+    let names = threads.flatten().filter_map(|it| std::fs::read_to_string(it.path().join("comm")).ok());
+    assert_eq!(names.filter(|name| name == "reports\n").count(), 1);
+}

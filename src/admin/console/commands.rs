@@ -3,6 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::result::ConsoleResult;
+use super::rows::EncodedRows;
 use super::tokens::{is_end, single_identifier, split_identifier, split_quoted, split_word};
 use crate::{AdminError, Command, Request, SessionId, StatementFingerprint, Weight};
 use base::types::NodeId;
@@ -320,11 +321,14 @@ pub fn help_columns() -> Vec<String> {
 
 /// Returns the rows of `SHOW pool_help`.
 pub fn help() -> ConsoleResult {
+    ConsoleResult::Table { columns: help_columns(), rows: EncodedRows::of_texts(help_rows()) }
+}
+
+fn help_rows() -> Vec<Vec<String>> {
     let reports = REPORTS.iter().map(|(name, _, about)| (*name, *about)).chain([HELP]);
     let reports = reports.map(|(name, about)| (format!("SHOW {}", name.to_ascii_uppercase()), about));
     let commands = COMMANDS.iter().map(|(_, syntax, _, about)| ((*syntax).to_owned(), *about));
-    let rows = reports.chain(commands).map(|(command, about)| vec![command, about.to_owned()]).collect();
-    ConsoleResult::Table { columns: help_columns(), rows }
+    reports.chain(commands).map(|(command, about)| vec![command, about.to_owned()]).collect()
 }
 
 /// Parses `name TO value` or `name = value`. DEFAULT selects the value of the configuration.
@@ -370,8 +374,8 @@ mod tests {
     /// Each command in the help is recognised if its placeholders are filled in.
     #[test]
     fn commands_in_the_help_are_recognised() {
-        let ConsoleResult::Table { rows, columns } = help() else { panic!("no table") };
-        assert!(rows.len() == REPORTS.len() + 1 + COMMANDS.len() && columns == help_columns());
+        let rows = help_rows();
+        assert_eq!(rows.len(), REPORTS.len() + 1 + COMMANDS.len());
         for row in rows {
             let text = row[0].replace("'session'", "'1-2-3'").replace("statement", "SELECT 1");
             let text = text.replace("node weight", "1 2").replace("name", "port");

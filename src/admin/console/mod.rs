@@ -7,11 +7,13 @@
 mod commands;
 mod pgbouncer;
 mod result;
+mod rows;
 mod tokens;
 
 pub use commands::{ConsoleCommand, help, help_columns, parse_console_command};
 pub use pgbouncer::{
     FixedSetting, Operation, PgbouncerCommand, parse_pgbouncer_command, put_help, put_restart_needed,
-    put_set_ignored, put_typed_columns, put_typed_row,
+    put_set_ignored, put_typed_columns, typed_rows,
 };
-pub use result::{ConsoleResult, encode, explain_columns, put_columns, put_row};
+pub use result::{ConsoleResult, encode, explain_columns, put_columns};
+pub use rows::EncodedRows;

@@ -1,6 +1,9 @@
 //! Commands of the console database `pgbouncer`, with the syntax, answers and errors of pgbouncer, and results
 //! as messages of both query protocols.
 
+use std::borrow::Cow;
+
+use super::rows::EncodedRows;
 use super::tokens::{is_end, split_quoted, split_word};
 use crate::pgbouncer::{
     CONSOLE, Column, ColumnType, REPORTS, Report, Row, {find_client, has_servers},
@@ -305,16 +308,21 @@ fn format_of(formats: &[i16], at: usize) -> i16 {
     }
 }
 
+/// Encodes rows in the result formats of Bind.
+pub fn typed_rows(columns: &[Column], formats: &[i16], rows: Vec<Row>) -> EncodedRows {
+    EncodedRows::new(rows, |row, out| put_typed_row(columns, formats, &row, out))
+}
+
 /// Appends a DataRow.
-pub fn put_typed_row(columns: &[Column], formats: &[i16], row: &Row, out: &mut Vec<u8>) {
-    let encode = |(at, (column, value)): (usize, (&Column, &Option<String>))| {
+fn put_typed_row(columns: &[Column], formats: &[i16], row: &Row, out: &mut Vec<u8>) {
+    let values = columns.iter().zip(row).enumerate().map(|(at, (column, value))| {
         let value = value.as_ref()?;
         Some(match format_of(formats, at) {
-            0 => value.clone().into_bytes(),
-            _ => to_binary(column.kind, value),
+            0 => Cow::Borrowed(value.as_bytes()),
+            _ => Cow::Owned(to_binary(column.kind, value)),
         })
-    };
-    let values: Vec<Option<Vec<u8>>> = columns.iter().zip(row).enumerate().map(encode).collect();
+    });
+    let values: Vec<_> = values.collect();
     backend::put_data_row(out, &values.iter().map(Option::as_deref).collect::<Vec<_>>());
 }
 

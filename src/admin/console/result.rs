@@ -1,5 +1,6 @@
 //! Console results as messages of the PostgreSQL protocol.
 
+use super::rows::EncodedRows;
 use crate::{AdminError, Reply};
 use base::wire::backend::{self, Column, Notice};
 use state::config::SetError;
@@ -11,7 +12,7 @@ const TEXT_OID: u32 = 25;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConsoleResult {
     /// Column names, and rows of the same length.
-    Table { columns: Vec<String>, rows: Vec<Vec<String>> },
+    Table { columns: Vec<String>, rows: EncodedRows },
     /// Command tag.
     CommandComplete(&'static str),
     /// An error.
@@ -47,7 +48,9 @@ pub fn explain_columns() -> Vec<String> {
 impl From<Result<Reply, AdminError>> for ConsoleResult {
     fn from(result: Result<Reply, AdminError>) -> ConsoleResult {
         match result {
-            Ok(Reply::Table { columns, rows }) => ConsoleResult::Table { columns, rows },
+            Ok(Reply::Table { columns, rows }) => {
+                ConsoleResult::Table { columns, rows: EncodedRows::of_texts(rows) }
+            }
             Err(error) => ConsoleResult::Error { message: error.to_string(), detail: None },
         }
     }
@@ -83,10 +86,9 @@ pub fn encode(answer: &ConsoleResult, out: &mut Vec<u8>) {
     match answer {
         ConsoleResult::Table { columns, rows } => {
             put_columns(columns, &[], out);
-            for row in rows {
-                put_row(row, out);
-            }
-            backend::put_command_complete(out, &format!("SELECT {}", rows.len()));
+            let (count, messages) = rows.remaining();
+            out.extend_from_slice(messages);
+            backend::put_command_complete(out, &format!("SELECT {count}"));
         }
         ConsoleResult::CommandComplete(tag) => backend::put_command_complete(out, tag),
         ConsoleResult::Error { message, detail } => put_error(message, detail.as_deref(), out),
@@ -103,12 +105,6 @@ pub fn put_columns(columns: &[String], formats: &[i16], out: &mut Vec<u8>) {
     let column = |(at, name)| Column { name, type_oid: TEXT_OID, type_len: -1, format: format(at) };
     let columns: Vec<Column<'_>> = columns.iter().map(String::as_str).enumerate().map(column).collect();
     backend::put_row_description(out, &columns);
-}
-
-/// Appends a DataRow. Text and binary format of type `text` are the same.
-pub fn put_row(row: &[String], out: &mut Vec<u8>) {
-    let values: Vec<Option<&[u8]>> = row.iter().map(|value| Some(value.as_bytes())).collect();
-    backend::put_data_row(out, &values);
 }
 
 /// Appends an error with SQLSTATE XX000 (internal_error), as pgpool-II does.

@@ -1,6 +1,6 @@
 //! Client and server connections: `SHOW CLIENTS`, `SHOW SERVERS` and `SHOW SOCKETS`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use super::super::Context;
 use super::super::processes::{sessions_of, workers};
@@ -50,27 +50,25 @@ fn client_number(session: u64) -> u64 {
 }
 
 /// Returns all clients.
-pub(super) fn clients(context: &Context<'_>) -> Vec<Client> {
+pub(super) fn clients(context: &Context<'_>) -> impl Iterator<Item = Client> {
     let segment = context.segment;
     let now = clock::unix_millis();
-    let mut clients = Vec::new();
-    for (worker, process) in workers(segment) {
-        for (place, row) in sessions_of(segment, worker) {
+    workers(segment).flat_map(move |(worker, process)| {
+        sessions_of(segment, worker).map(move |(place, row)| {
             let since = row.status.is_waiting().then(|| segment.sessions.wait(worker, place as usize));
-            clients.push(Client {
+            Client {
                 id: SessionId { pid: process.pid, place, number: row.number },
                 slot: (worker, place),
                 row,
                 wait_micros: since.map(|wait| now.saturating_sub(wait.since_millis) * 1000),
-            });
-        }
-    }
-    clients
+            }
+        })
+    })
 }
 
 /// Finds the session with this number in `SHOW CLIENTS`.
 pub(crate) fn find_client(context: &Context<'_>, number: u64) -> Option<SessionId> {
-    clients(context).into_iter().find(|client| client.number() == number).map(|client| client.id)
+    clients(context).find(|client| client.number() == number).map(|client| client.id)
 }
 
 /// True if there are server connections to this database.
@@ -103,12 +101,23 @@ pub(super) fn servers(context: &Context<'_>) -> Vec<ListedConnection> {
 /// Rows of `SHOW CLIENTS`.
 pub(super) fn client_rows(context: &Context<'_>) -> Vec<Row> {
     let links = links(&servers(context));
-    let clients = clients(context);
-    clients
-        .iter()
-        .filter(|client| client.is_authenticated())
-        .map(|one| client_row(context, one, &links))
-        .collect()
+    clients(context).filter(Client::is_authenticated).map(|one| client_row(context, &one, &links)).collect()
+}
+
+/// Counts the rows of `SHOW CLIENTS` by their database, user, application and state.
+pub fn client_counts(context: &Context<'_>) -> BTreeMap<[String; 4], u64> {
+    let links = links(&servers(context));
+    let mut counts: HashMap<_, u64> = HashMap::new();
+    for client in clients(context).filter(Client::is_authenticated) {
+        let row = &client.row;
+        *counts
+            .entry((row.database, row.user, row.application, client_state(&client, &links)))
+            .or_default() += 1;
+    }
+    let counts = counts.into_iter().map(|((database, user, application, state), count)| {
+        ([database.as_str(), user.as_str(), application.as_str(), state].map(str::to_owned), count)
+    });
+    counts.collect()
 }
 
 /// Rows of `SHOW SERVERS`.
@@ -120,7 +129,7 @@ pub(super) fn server_rows(context: &Context<'_>) -> Vec<Row> {
 /// Rows of `SHOW SOCKETS`; `only_active`: only connections with a running statement.
 pub(super) fn socket_rows(context: &Context<'_>, only_active: bool) -> Vec<Row> {
     let servers = servers(context);
-    let clients = clients(context);
+    let clients: Vec<Client> = clients(context).collect();
     let links = links(&servers);
     let is_shown = |client: &&Client| !only_active || client.row.status == SessionStatus::ExecuteCommand;
     let mut rows: Vec<Row> =
@@ -142,7 +151,7 @@ pub(super) fn socket_rows(context: &Context<'_>, only_active: bool) -> Vec<Row> 
     rows
 }
 
-fn clients_by_slot(clients: Vec<Client>) -> HashMap<SessionSlot, Client> {
+fn clients_by_slot(clients: impl IntoIterator<Item = Client>) -> HashMap<SessionSlot, Client> {
     clients.into_iter().map(|client| (client.slot, client)).collect()
 }
 
@@ -165,15 +174,18 @@ fn time_text(unix_seconds: u64) -> Option<String> {
     (unix_seconds > 0).then(|| clock::local_format("%Y-%m-%d %H:%M:%S %Z", unix_seconds))
 }
 
-fn client_row(context: &Context<'_>, client: &Client, links: &HashMap<SessionSlot, String>) -> Row {
-    let row = &client.row;
-    let state = match row.status {
+fn client_state(client: &Client, links: &HashMap<SessionSlot, String>) -> &'static str {
+    match client.row.status {
         SessionStatus::Connecting => "login",
-        _ if row.is_abandoned() => "abandoned",
+        _ if client.row.is_abandoned() => "abandoned",
         status if status.is_waiting() => "waiting",
         SessionStatus::Idle if !links.contains_key(&client.slot) => "idle",
         _ => "active",
-    };
+    }
+}
+
+fn client_row(context: &Context<'_>, client: &Client, links: &HashMap<SessionSlot, String>) -> Row {
+    let row = &client.row;
     let wait = client.wait_micros.unwrap_or_default();
     let is_local = row.client_port == 0;
     let port = context.config.port.unsigned_abs();
@@ -182,7 +194,7 @@ fn client_row(context: &Context<'_>, client: &Client, links: &HashMap<SessionSlo
         row.user,
         row.database,
         "none",
-        state,
+        client_state(client, links),
         if is_local { "unix".to_owned() } else { row.client_host.to_string() },
         if is_local { port } else { u64::from(row.client_port) },
         if is_local { "unix" } else { "" },

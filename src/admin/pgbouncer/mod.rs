@@ -13,7 +13,7 @@ mod table;
 mod usage;
 
 pub(crate) use connections::find_client;
-pub use connections::has_servers;
+pub use connections::{client_counts, has_servers};
 pub use table::{Column, ColumnType, Row};
 pub(crate) use usage::limit_scopes;
 pub use usage::{PoolUsage, PoolUsageReport, pool_usage};

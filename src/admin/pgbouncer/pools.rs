@@ -1,6 +1,6 @@
 //! Clients and server connections by database and user: `SHOW POOLS`, `DATABASES`, `USERS` and `LISTS`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::super::{Context, connection_slots, is_paused};
 use super::CONSOLE;
@@ -41,6 +41,9 @@ impl Pool {
         self.active_servers += other.active_servers;
         self.idle_servers += other.idle_servers;
         self.max_wait = self.max_wait.max(other.max_wait);
+        self.queued_clients += other.queued_clients;
+        self.max_server_wait = self.max_server_wait.max(other.max_server_wait);
+        self.max_connection_wait = self.max_connection_wait.max(other.max_connection_wait);
     }
 }
 
@@ -60,9 +63,10 @@ pub(super) fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
             pools.entry(of_client(totals.database.as_str(), totals.user.as_str())).or_default();
         }
     }
-    for client in clients(context).into_iter().filter(|client| client.is_authenticated()) {
-        let pool =
-            pools.entry(of_client(client.row.database.as_str(), client.row.user.as_str())).or_default();
+    // Many clients have the same names, and their pool is looked up only once.
+    let mut by_names: HashMap<_, Pool> = HashMap::new();
+    for client in clients(context).filter(|client| client.is_authenticated()) {
+        let pool = by_names.entry((client.row.database, client.row.user)).or_default();
         match client.wait_micros {
             Some(micros) => {
                 pool.waiting_clients += 1;
@@ -78,6 +82,9 @@ pub(super) fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
             None if client.row.is_abandoned() => {}
             None => pool.active_clients += 1,
         }
+    }
+    for ((database, user), pool) in &by_names {
+        pools.entry(of_client(database.as_str(), user.as_str())).or_default().add(pool);
     }
     for server in servers(context) {
         let pool = pools.entry((server.row.database.to_string(), server.row.user.to_string())).or_default();
@@ -230,8 +237,9 @@ pub(super) fn user_rows(context: &Context<'_>) -> Vec<Row> {
 pub(super) fn list_rows(context: &Context<'_>) -> Vec<Row> {
     let pools = pools(context);
     let count = |names: BTreeSet<&String>| names.len() as u64;
-    let clients = clients(context);
-    let logins = clients.iter().filter(|client| !client.is_authenticated()).count() as u64;
+    let (used_clients, logins) = clients(context).fold((0_u64, 0_u64), |(all, logins), client| {
+        (all + 1, logins + u64::from(!client.is_authenticated()))
+    });
     let used_servers: u64 = pools.values().map(Pool::servers).sum();
     let has_console = pools.keys().any(|(database, _)| database == CONSOLE);
     let lists = [
@@ -242,10 +250,10 @@ pub(super) fn list_rows(context: &Context<'_>) -> Vec<Row> {
         ),
         ("users", count(pools.keys().map(|(_, user)| user).collect())),
         ("peers", 0),
-        ("pools", pool_rows(context).len() as u64),
+        ("pools", 1 + pools.keys().filter(|(database, _)| database != CONSOLE).count() as u64),
         ("peer_pools", 0),
-        ("free_clients", capacity(context).saturating_sub(clients.len() as u64)),
-        ("used_clients", clients.len() as u64),
+        ("free_clients", capacity(context).saturating_sub(used_clients)),
+        ("used_clients", used_clients),
         ("login_clients", logins),
         ("free_servers", connection_slots(context).saturating_sub(used_servers)),
         ("used_servers", used_servers),

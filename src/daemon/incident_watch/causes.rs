@@ -117,7 +117,7 @@ fn admin_context(ChildContext { segment, config, .. }: &ChildContext) -> Context
 
 fn explain_pool(context: &ChildContext, note: &IncidentNote, answer: &Activity) -> Option<PoolCause> {
     let context = admin_context(context);
-    let sessions = admin::session_activity(&context, &answer.processes, &[]);
+    let sessions: Vec<_> = admin::session_activity(&context, &answer.processes, &[]).collect();
     let locks = admin::locks(&context, &answer.processes, &[]);
     explain_blocked_pool(&note.subject, &sessions, &locks)
 }

@@ -6,6 +6,7 @@ use serde::Serialize;
 use super::ReportContext;
 use super::error::ApiError;
 use super::request::MatchedEndpoint;
+use crate::service::json::LazyList;
 use admin::{LockReport, ReplicationReport, ServerProcess, ServerReplication, SessionReport};
 
 /// Data of the servers.
@@ -17,9 +18,9 @@ pub struct ServerActivity {
 
 /// All client sessions.
 #[derive(Serialize, JsonSchema)]
-pub(super) struct Sessions {
+pub(super) struct Sessions<List = Vec<SessionReport>> {
     /// List of sessions.
-    pub sessions: Vec<SessionReport>,
+    pub sessions: List,
     /// Member that has answered this request; only with a member channel.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member: Option<String>,
@@ -49,16 +50,15 @@ pub(super) fn sessions(
     view: &ReportContext<'_>,
     matched: &MatchedEndpoint,
     activity: &ServerActivity,
-) -> Result<Sessions, ApiError> {
+) -> Result<Sessions<impl Serialize>, ApiError> {
     let wanted = matched.query_number("backend_pid")?.map(i32::try_from).transpose();
     let wanted = wanted.map_err(|_| ApiError::bad_request("backend_pid is not a process ID"))?;
-    let is_wanted =
-        |found: &SessionReport| wanted.is_none_or(|pid| found.servers.iter().any(|server| server.pid == pid));
-    let all = admin::session_activity(&view.admin, &activity.processes, &activity.elsewhere.sessions)
-        .into_iter()
-        .filter(is_wanted);
+    let is_wanted = move |found: &SessionReport| {
+        wanted.is_none_or(|pid| found.servers.iter().any(|server| server.pid == pid))
+    };
+    let all = admin::session_activity(&view.admin, &activity.processes, &activity.elsewhere.sessions);
     Ok(Sessions {
-        sessions: all.collect(),
+        sessions: LazyList::new(all.filter(is_wanted)),
         member: admin::own_member_name(view.admin.segment, view.admin.config),
         unreachable: activity.elsewhere.unreachable.clone(),
         warning: view.admin.segment.upgrade.unreadable(),

@@ -2,11 +2,9 @@
 //!
 //! Like the exporter, this turns columns of the admin console's reports into metrics.
 
-use std::collections::BTreeMap;
-
 use super::metrics::MetricsData;
 use super::prometheus_text::Page;
-use admin::pgbouncer::{REPORTS, Row, version};
+use admin::pgbouncer::{REPORTS, Row, client_counts, version};
 
 /// Metrics made from a report with one row per database or pool.
 struct Group {
@@ -165,16 +163,12 @@ fn description(column: &str, report: &str) -> String {
 
 fn clients(page: &mut Page, data: &MetricsData<'_>) {
     const LABELS: [&str; 4] = ["database", "user", "application_name", "state"];
-    let table = Table::read("clients", data);
-    let mut counts: BTreeMap<[&str; 4], u64> = BTreeMap::new();
-    for row in &table.rows {
-        *counts.entry(LABELS.map(|label| table.value(row, label))).or_default() += 1;
-    }
+    let counts = client_counts(data.context);
     if !counts.is_empty() {
         page.family("client_connections", "gauge", "Clients by database, user, application and state.");
     }
     for (values, count) in &counts {
-        let labels: Vec<(&str, &str)> = LABELS.into_iter().zip(values.iter().copied()).collect();
+        let labels: Vec<(&str, &str)> = LABELS.into_iter().zip(values.iter().map(String::as_str)).collect();
         page.sample("client_connections", &labels, count);
     }
 }

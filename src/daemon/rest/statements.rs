@@ -1,6 +1,6 @@
 //! Statistics by statement, as a report and as metrics.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 
 use schemars::JsonSchema;
@@ -10,7 +10,7 @@ use super::ReportContext;
 use super::error::ApiError;
 use super::prometheus_text::Page;
 use super::request::MatchedEndpoint;
-use admin::{Context, StatementReport};
+use admin::{Context, StatementKey, StatementReport};
 use base::sys::clock;
 
 /// Number of statements with metrics.
@@ -32,32 +32,37 @@ pub(super) fn statements(
     matched: &MatchedEndpoint,
 ) -> Result<Statements, ApiError> {
     let limit = matched.query_number("limit")?.and_then(|limit| usize::try_from(limit).ok());
-    let mut statements = admin::statements(&view.admin);
-    statements.truncate(limit.unwrap_or(usize::MAX));
+    let statements = admin::statements(&view.admin, limit.unwrap_or(usize::MAX));
     Ok(Statements { statements, own_errors: view.admin.segment.failures.own_errors() })
 }
 
 /// Earlier total times, so that a new expensive statement gets metrics at once.
 #[derive(Default)]
 pub(super) struct EarlierTimes {
-    older: BTreeMap<[String; 3], f64>,
-    newer: BTreeMap<[String; 3], f64>,
+    older: HashMap<StatementKey, f64>,
+    newer: HashMap<StatementKey, f64>,
     copied_at: Option<SystemTime>,
 }
 
 impl EarlierTimes {
-    /// Returns the statements with the most time since the older copy.
-    fn select(&mut self, mut all: Vec<StatementReport>, now: SystemTime) -> Vec<StatementReport> {
-        let key = |it: &StatementReport| labels(it).map(|(_, value)| value.to_owned());
-        all.retain(|it| it.fingerprint.is_some());
+    /// Returns the statements with the most time since the older copy. `total_ms` returns the key and the time of a statement.
+    fn select<'a, T>(
+        &mut self,
+        all: &'a [T],
+        total_ms: impl Fn(&T) -> (StatementKey, f64),
+        now: SystemTime,
+    ) -> Vec<&'a T> {
         if self.copied_at.is_none_or(|at| clock::distance(at, now) >= COPY_INTERVAL) {
-            self.older =
-                std::mem::replace(&mut self.newer, all.iter().map(|it| (key(it), it.total_ms)).collect());
+            self.older = std::mem::replace(&mut self.newer, all.iter().map(&total_ms).collect());
             self.copied_at = Some(now);
         }
-        all.sort_by_cached_key(|it| (self.older.get(&key(it)).unwrap_or(&0.0) - it.total_ms) as i64);
-        all.truncate(WITH_METRICS);
-        all
+        let mut selected: Vec<&T> = all.iter().collect();
+        selected.sort_by_cached_key(|it| {
+            let (key, total) = total_ms(it);
+            (self.older.get(&key).unwrap_or(&0.0) - total) as i64
+        });
+        selected.truncate(WITH_METRICS);
+        selected
     }
 }
 
@@ -68,7 +73,11 @@ fn labels(statement: &StatementReport) -> [(&str, &str); 3] {
 
 /// Appends the metrics of the statements with the most recent time.
 pub(super) fn statement_metrics(page: &mut Page, context: &Context<'_>, earlier: &mut EarlierTimes) {
-    let statements = earlier.select(admin::statements(context), clock::from_unix_seconds(context.now));
+    let mut all = admin::tracked_statements(context);
+    all.retain(|it| it.label.fingerprint != 0);
+    let selected =
+        earlier.select(&all, |it| (it.key(), it.total_ms()), clock::from_unix_seconds(context.now));
+    let statements: Vec<StatementReport> = selected.into_iter().filter_map(|it| it.report(context)).collect();
     let mut metric = |name: &str, about: &str, value: fn(&StatementReport) -> f64| {
         page.family(name, "counter", about);
         statements.iter().for_each(|it| page.sample(name, &labels(it), value(it)));
@@ -91,15 +100,11 @@ mod tests {
 
     #[test]
     fn new_expensive_statement_gets_metrics() {
-        let row = |number: u32, total_ms| StatementReport {
-            fingerprint: Some(number.to_string()),
-            total_ms,
-            ..Default::default()
-        };
+        let row = |number: u64, total_ms| ((number, "ann".into(), "db".into()), total_ms);
         let mut earlier = EarlierTimes::default();
-        let mut all = (0..50).map(|it| row(it, 1e9)).collect::<Vec<_>>();
-        assert_eq!(earlier.select(all.clone(), SystemTime::UNIX_EPOCH).len(), WITH_METRICS);
+        let mut all: Vec<(StatementKey, f64)> = (0..50).map(|it| row(it, 1e9)).collect();
+        assert_eq!(earlier.select(&all, |it| *it, SystemTime::UNIX_EPOCH).len(), WITH_METRICS);
         all.push(row(50, 9.0));
-        assert_eq!(earlier.select(all, SystemTime::UNIX_EPOCH + COPY_INTERVAL)[0], row(50, 9.0));
+        assert_eq!(*earlier.select(&all, |it| *it, SystemTime::UNIX_EPOCH + COPY_INTERVAL)[0], row(50, 9.0));
     }
 }

@@ -1,15 +1,32 @@
 //! JSON of the REST API and of MQTT, and its schemas. Doc comments of the types become the descriptions.
 
+use std::cell::Cell;
+
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema};
-use serde::Serialize;
+use serde::ser::{Error, Serialize, Serializer};
 use serde_json::Value;
 
 /// Returns the value as JSON text.
 pub(crate) fn text(value: &impl Serialize) -> String {
     // Structs of strings, numbers and lists cannot fail.
     serde_json::to_string(value).unwrap_or_default()
+}
+
+/// A list whose items are built while it is written, so that they are never in memory together. It can be written once.
+pub(crate) struct LazyList<I>(Cell<Option<I>>);
+
+impl<I> LazyList<I> {
+    pub(crate) fn new(items: I) -> LazyList<I> {
+        LazyList(Cell::new(Some(items)))
+    }
+}
+
+impl<I: Iterator<Item: Serialize>> Serialize for LazyList<I> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.take().ok_or_else(|| S::Error::custom("the list was written before"))?)
+    }
 }
 
 /// Returns the schema of a response or an MQTT payload. All its fields are always present.

@@ -2,17 +2,16 @@
 //!
 //! pgbouncer supports only simple queries there. The extended protocol works as well, for drivers that need it.
 
-use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use crate::pool::NameMap;
 use crate::session::client::{Ctx, Ending, MAX_SHORT_MESSAGE, Stage, memory_exceeded, memory_limit};
-use crate::session::commands::{Caller, CommandProgress, Commands, take_command_progress};
+use crate::session::commands::{Caller, CommandProgress, Commands, take_command_progress, take_report};
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::worker_state::{ADMIN_PLACES, STATS_PLACES, WorkerTask};
 use admin::AdminError;
-use admin::console::{self, Operation, PgbouncerCommand};
+use admin::console::{self, EncodedRows, Operation, PgbouncerCommand};
 use admin::ipc::cluster_request::{ClusterRequest, ConsoleAnswer, ConsoleRequest, ConsoleRound};
 use admin::pgbouncer::{self, Column, Report, Row};
 use base::sys::random;
@@ -43,12 +42,12 @@ struct ConsolePortal {
     /// Result formats from Bind.
     formats: Vec<i16>,
     /// Rows left for the next Execute; `None` before the first one.
-    remaining_rows: Option<VecDeque<Row>>,
+    remaining_rows: Option<EncodedRows>,
 }
 
 /// Result of a command.
 enum Answer {
-    Rows(&'static [Column], VecDeque<Row>),
+    Rows(&'static [Column], EncodedRows),
     /// Command tag, and what precedes it.
     Done(&'static str, fn(&mut Vec<u8>)),
     Error(String),
@@ -63,7 +62,7 @@ impl Console {
     /// Estimates the bytes that `Client::memory` does not count.
     pub(super) fn memory(&self) -> usize {
         let rows = self.portals.names().filter_map(|name| self.portals.get(name)?.remaining_rows.as_ref());
-        self.kept_messages() + rows.flatten().map(|row| 2 * size_of_val(row.as_slice())).sum::<usize>()
+        self.kept_messages() + rows.map(EncodedRows::memory).sum::<usize>()
     }
 
     /// Handles a message in the console.
@@ -109,15 +108,13 @@ impl Console {
 
     /// Answers a simple query.
     fn run_console_query(&mut self, ctx: &mut Ctx<'_>, text: &[u8]) -> Result<(), Halt> {
-        let answer = self.run_pgbouncer_command(ctx, &console::parse_pgbouncer_command(text))?;
+        let answer = self.run_pgbouncer_command(ctx, &console::parse_pgbouncer_command(text), Vec::new())?;
         ctx.log_statement(text);
         let mut out = Vec::new();
         match answer {
             Answer::Rows(columns, rows) => {
                 console::put_typed_columns(columns, &[], &mut out);
-                for row in rows.iter() {
-                    console::put_typed_row(columns, &[], row, &mut out);
-                }
+                out.extend_from_slice(rows.remaining().1);
                 backend::put_command_complete(&mut out, "SHOW");
             }
             Answer::Done(tag, put_notice) => {
@@ -146,18 +143,16 @@ impl Console {
             return Ok(());
         };
         let command = Rc::clone(&portal.command);
+        let formats = portal.formats.clone();
         let rows = portal.remaining_rows.take();
         let answer = match (command.columns(), rows) {
             (Some(columns), Some(rows)) => Answer::Rows(columns, rows),
-            _ => self.run_pgbouncer_command(ctx, &command)?,
+            _ => self.run_pgbouncer_command(ctx, &command, formats)?,
         };
         match answer {
-            Answer::Rows(columns, mut rows) => {
+            Answer::Rows(_, mut rows) => {
                 let Some(portal) = self.portals.get_mut(name) else { return Ok(()) };
-                let limit = usize::try_from(max_rows).ok().filter(|most| *most > 0).unwrap_or(rows.len());
-                for row in rows.drain(..limit.min(rows.len())) {
-                    console::put_typed_row(columns, &portal.formats, &row, &mut out);
-                }
+                rows.fetch(max_rows, &mut out);
                 if rows.is_empty() {
                     backend::put_command_complete(&mut out, "SHOW");
                 } else {
@@ -175,19 +170,21 @@ impl Console {
         Ok(())
     }
 
-    /// Runs a command.
+    /// Runs a command. `formats` are the result formats of its portal.
     fn run_pgbouncer_command(
         &mut self,
         ctx: &mut Ctx<'_>,
         command: &PgbouncerCommand,
+        formats: Vec<i16>,
     ) -> Result<Answer, Halt> {
         Ok(match command {
             PgbouncerCommand::Show(report) if !caller(ctx).admin_context(ctx).has_access(report.access) => {
                 Answer::Error("admin access needed".to_owned())
             }
-            PgbouncerCommand::Show(report) => Answer::Rows(report.columns, self.report(ctx, report)?.into()),
+            PgbouncerCommand::Show(report) => self.report(ctx, report, formats)?,
             PgbouncerCommand::ShowSetting(setting) => {
-                Answer::Rows(command.columns().unwrap_or_default(), [setting.row()].into())
+                let columns = command.columns().unwrap_or_default();
+                Answer::Rows(columns, console::typed_rows(columns, &formats, vec![setting.row()]))
             }
             PgbouncerCommand::Help => Answer::Done("SHOW", console::put_help),
             PgbouncerCommand::SetSetting => Answer::Done("SET", console::put_set_ignored),
@@ -233,23 +230,34 @@ impl Console {
     }
 
     /// Returns the rows of a report, with those of the further clusters.
-    fn report(&mut self, ctx: &mut Ctx<'_>, report: &Report) -> Result<Vec<Row>, Halt> {
+    fn report(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        report: &'static Report,
+        formats: Vec<i16>,
+    ) -> Result<Answer, Halt> {
+        match take_report(ctx)? {
+            Some(Ok(rows)) => return Ok(Answer::Rows(report.columns, rows)),
+            Some(Err(error)) => return Ok(Answer::Error(error.to_string())),
+            None => {}
+        }
         let request =
             ConsoleRequest::Show { report: report.name.to_owned(), is_admin: is_console_admin(ctx) };
-        let answers = self.ask_clusters(ctx, request, |_| report.covers_all_clusters())?;
+        self.ask_clusters(ctx, request, |_| report.covers_all_clusters())?;
         super::commands::warn_of_unreadable_program(ctx);
-        let own = (report.rows)(&caller(ctx).admin_context(ctx));
-        if answers.is_empty() {
-            return Ok(own);
+        // The rows of the clusters may be many, so the thread also frees them.
+        let round = self.round.take();
+        for (cluster, answer) in answers(round.as_deref()) {
+            warn_of_cluster(ctx, cluster, answer);
         }
-        let mut clusters = vec![(MAIN_CLUSTER, own)];
-        for (cluster, answer) in &answers {
-            match answer {
-                ConsoleAnswer::Rows(rows) => clusters.push((cluster, rows.clone())),
-                other => warn_of_cluster(ctx, cluster, other),
-            }
-        }
-        Ok(report.merge(&ctx.config, clusters))
+        let wait = caller(ctx).start_report(ctx, move |context| {
+            Ok(console::typed_rows(
+                report.columns,
+                &formats,
+                rows_of_service(context, report, round.as_deref()),
+            ))
+        });
+        Err(wait.into())
     }
 
     /// Runs an operation here and in the further clusters.
@@ -270,7 +278,7 @@ impl Console {
             from: ctx.client.client_address(),
         };
         // A name may have been paused in a cluster that it has left since.
-        let answers = self.ask_clusters(ctx, request, |cluster| {
+        self.ask_clusters(ctx, request, |cluster| {
             operation.is_release() || operation.concerns(cluster, &config)
         })?;
         let mut result = match self.own_answer.take() {
@@ -278,31 +286,30 @@ impl Console {
             None => self.run_operation(ctx, operation)?,
         };
         if matches!(operation, Operation::KillClient(_))
-            && answers.iter().any(|(_, answer)| *answer == ConsoleAnswer::Done)
+            && answers(self.round.as_deref()).any(|(_, answer)| *answer == ConsoleAnswer::Done)
         {
             return Ok(Answer::Done(operation.tag(), |_| ()));
         }
-        for (cluster, answer) in answers {
+        for (cluster, answer) in answers(self.round.as_deref()) {
             match answer {
-                ConsoleAnswer::Failed(reason) if operation.concerns(&cluster, &config) => {
+                ConsoleAnswer::Failed(reason) if operation.concerns(cluster, &config) => {
                     result = Answer::Error(format!("cluster \"{cluster}\": {reason}"))
                 }
-                other => warn_of_cluster(ctx, &cluster, &other),
+                other => warn_of_cluster(ctx, cluster, other),
             }
         }
         Ok(result)
     }
 
-    /// Sends a request to some of the further clusters once, and waits for their answers.
+    /// Sends a request to some of the further clusters once, and waits until `round` has their answers.
     fn ask_clusters(
         &mut self,
         ctx: &mut Ctx<'_>,
         request: ConsoleRequest,
         is_asked: impl Fn(&str) -> bool,
-    ) -> Result<Vec<(String, ConsoleAnswer)>, WaitFor> {
+    ) -> Result<(), WaitFor> {
         if let Some(round) = &self.round {
-            let answers = round.answers.get().ok_or(WaitFor::Supervisor)?;
-            return Ok(round.clusters.iter().cloned().zip(answers.clone()).collect());
+            return round.answers.get().map(drop).ok_or(WaitFor::Supervisor);
         }
         let clusters: Vec<String> = ctx
             .config
@@ -312,7 +319,7 @@ impl Console {
             .map(str::to_owned)
             .collect();
         if clusters.is_empty() || !ctx.config.has_gateway() {
-            return Ok(Vec::new());
+            return Ok(());
         }
         let round = Arc::new(ConsoleRound {
             request: ClusterRequest::Console(request),
@@ -408,6 +415,28 @@ impl Console {
         put_error(message, out);
         self.skip_to_sync = true;
     }
+}
+
+/// Returns the name and the answer of each further cluster that was asked.
+fn answers(round: Option<&ConsoleRound>) -> impl Iterator<Item = (&str, &ConsoleAnswer)> {
+    round.into_iter().flat_map(|round| {
+        round.clusters.iter().map(String::as_str).zip(round.answers.get().into_iter().flatten())
+    })
+}
+
+/// Builds the rows of a report, and joins them with those that further clusters have sent.
+fn rows_of_service(context: &admin::Context<'_>, report: &Report, round: Option<&ConsoleRound>) -> Vec<Row> {
+    let own = (report.rows)(context);
+    if round.is_none() {
+        return own;
+    }
+    let mut clusters = vec![(MAIN_CLUSTER, own)];
+    for (cluster, answer) in answers(round) {
+        if let ConsoleAnswer::Rows(rows) = answer {
+            clusters.push((cluster, rows.clone()));
+        }
+    }
+    report.merge(context.config, clusters)
 }
 
 /// Tells the client if a command has not reached a cluster.

@@ -75,6 +75,8 @@ pub(crate) enum WaitFor {
     Memcached,
     /// The result of an operator command.
     Supervisor,
+    /// The thread that builds long reports.
+    Report,
     /// A server's answer whether the user is a superuser.
     SuperuserCheck,
     /// The test for stopped servers, their detach, or a round of the replication check.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::session::on_demand::OnDemand;
+use crate::session::report_job::PendingReport;
 use admin::AdminError;
 use auth::pgclient::superuser::SuperuserCheck;
 use base::types::NodeId;
@@ -64,6 +65,7 @@ pub(crate) struct RareWaits {
     pub(super) missing_answer: Option<u64>,
     pub(super) fetch: Option<Fetch>,
     pub(super) command: Option<PendingCommand>,
+    pub(super) report: Option<PendingReport>,
     pub(super) signal: Option<PendingSignal>,
     pub(super) superuser_check: Option<Arc<SuperuserCheck>>,
     /// End of the wait for a round of the replication check.

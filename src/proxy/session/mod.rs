@@ -16,6 +16,8 @@ mod on_demand;
 
 mod halt;
 
+mod report_job;
+
 mod message_state;
 
 mod worker_state;
@@ -96,6 +98,7 @@ pub(crate) use client::log_cancel_request;
 pub use client::{Client, Ctx};
 pub use handler::SessionEvent;
 pub use imagined::imagine_session;
+pub use report_job::ReportJob;
 pub use table::SessionTable;
 pub use worker_state::{CancelTarget, UserLookup, WorkerState, WorkerTask};
 

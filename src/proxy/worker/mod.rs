@@ -16,6 +16,7 @@ mod lifecycle;
 mod lookup_thread;
 mod memcached;
 mod memory;
+mod report_thread;
 mod resumption;
 mod saturation;
 mod setup;
@@ -87,6 +88,7 @@ struct Worker {
     external_auth: ExternalLookups,
     parsers: ParserPool,
     resumptions: Resumptions,
+    reports: report_thread::ReportThread,
     /// Storage of the query cache.
     memcached: Option<Memcached>,
     /// Delayed authentication errors.
@@ -484,6 +486,9 @@ impl Worker {
                 );
             }
             WorkerTask::Resume { client, session } => self.resumptions.callback(client, session)(),
+            WorkerTask::BuildReport { client, session, job } => {
+                self.reports.submit(job, self.resumptions.callback(client, session));
+            }
             WorkerTask::AskClusters { client, session, round } => self.ask_clusters(client, session, &round),
             WorkerTask::Wake(worker) => {
                 // Fails if the worker has exited, which does not matter.

@@ -1,4 +1,4 @@
-//! Resumes sessions in a later turn of the event loop: after a job of a parser process, or after their time slice.
+//! Resumes sessions in a later turn of the event loop: after a job of a parser process or a thread, or after their time slice.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, Sender, channel};

@@ -90,6 +90,7 @@ impl Worker {
             external_auth: ExternalLookups::new(waker.clone()),
             parsers: ParserPool::new(context.segment, Some(context.index)),
             resumptions: Resumptions::new(waker.clone()),
+            reports: Default::default(),
             memcached: Memcached::new(&context.config, waker),
             started_at: now,
             member_search_start: now.into(),

@@ -132,12 +132,17 @@ pub(super) fn read<T: ShmEncode>(cell: &[AtomicU64]) -> Option<T> {
 pub(super) fn read_compact<T: ShmEncode>([cell, rest]: [&[AtomicU64]; 2]) -> Option<T> {
     read_over::<T, COMPACT_WORDS>(cell, |words, copy| {
         let Some(([low, high], words)) = words.split_first_chunk() else { return };
-        let [low, high] = [low, high].map(|half| u128::from(half.load(Ordering::Relaxed)));
-        let bits = high << u64::BITS | low;
         let mut slots = words.iter().chain(rest);
-        for (at, to) in copy.iter_mut().enumerate() {
-            let slot = if bits >> at & 1 == 1 { slots.next() } else { None };
-            *to = slot.map_or(0, |from| from.load(Ordering::Relaxed));
+        copy.fill(0);
+        // Reports read each session, and most words are zero. So this visits only the bits that are set.
+        for (half, copy) in [low, high].into_iter().zip(copy.chunks_mut(u64::BITS as usize)) {
+            let mut bits = half.load(Ordering::Relaxed);
+            while let Some(to) = copy.get_mut(bits.trailing_zeros() as usize)
+                && let Some(from) = slots.next()
+            {
+                *to = from.load(Ordering::Relaxed);
+                bits &= bits - 1;
+            }
         }
     })
 }

@@ -224,8 +224,9 @@ impl StatementTotals {
     /// Estimates the duration in microseconds that this share of the calls has not exceeded.
     pub fn percentile(&self, share: f64) -> Option<f64> {
         let mut rank = self.timed_calls() as f64 * share;
-        for (class, count) in self.classes().iter().map(|count| *count as f64).enumerate() {
-            if count > 0.0 && rank <= count {
+        for (class, count) in self.classes().iter().enumerate().filter(|(_, count)| **count > 0) {
+            let count = *count as f64;
+            if rank <= count {
                 return Some(
                     class_start(class) + (class_start(class + 1) - class_start(class)) * rank / count,
                 );

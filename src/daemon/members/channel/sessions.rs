@@ -35,7 +35,7 @@ impl SessionList {
         SessionList {
             nodes: config.shared_node_names(),
             address_hashes: config.address_hashes(),
-            sessions: admin::session_snapshots(&context),
+            sessions: admin::session_snapshots(&context).collect(),
         }
     }
 

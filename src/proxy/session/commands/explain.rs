@@ -47,5 +47,8 @@ pub(super) fn explain_route(
         report.assumed.join("; "),
         report.placed_on.map_or_else(String::new, number),
     ];
-    Ok(ConsoleResult::Table { columns: console::explain_columns(), rows: vec![row] })
+    Ok(ConsoleResult::Table {
+        columns: console::explain_columns(),
+        rows: console::EncodedRows::of_texts(vec![row]),
+    })
 }

@@ -140,7 +140,7 @@ pub(crate) fn bind_command(
 }
 
 /// Handles a Describe of a prepared statement or a portal that carries a command. `formats` are the result formats of the portal.
-/// A report, such as `SHOW POOL_NODES`, has no effects, so we simply run it to learn its columns.
+/// A short report, such as `SHOW POOL_NODES`, has no effects, so we simply run it to learn its columns.
 pub(crate) fn describe_command(
     ctx: &mut Ctx<'_>,
     core: &mut Core,
@@ -152,6 +152,9 @@ pub(crate) fn describe_command(
 ) -> Step {
     core.drain_all(ctx)?;
     let columns = match command {
+        ConsoleCommand::Report(request) if let Some(columns) = request.columns_of_long_report() => {
+            Some(columns)
+        }
         ConsoleCommand::Report(request) => {
             match Caller::of_session(&core.state, chooser).report(ctx, request.clone()) {
                 Ok(admin::Reply::Table { columns, .. }) => Some(columns),

@@ -3,6 +3,7 @@
 mod explain;
 mod messages;
 mod process_id;
+mod reports;
 mod stopped_nodes;
 mod superuser;
 mod supervisor;
@@ -17,15 +18,15 @@ use crate::session::on_demand::OnDemand;
 use crate::session::worker_state::WorkerTask;
 use admin::AccessLevel;
 use admin::Request::{ShowPools, ShowProcesses, ShowSessions};
-use admin::console::{self, ConsoleCommand, ConsoleResult};
+use admin::console::{self, ConsoleCommand, ConsoleResult, EncodedRows};
 use base::sys::clock;
 use base::types::NodeId;
 use base::wire::backend::{self, TxStatus};
 use base::wire::sqlstate;
-use state::shm::SessionStatus;
 
 pub(super) use messages::{bind_command, describe_command, parse_command};
 pub(super) use process_id::{ResultChange, SessionSignal, adapt_process_call, missing_signal_result};
+pub(super) use reports::take_report;
 pub(super) use supervisor::{CommandProgress, on_command_done, take_command_progress};
 
 /// State of the console in a session.
@@ -77,6 +78,15 @@ impl Commands {
         chooser: &mut NodeChooser,
         command: &ConsoleCommand,
     ) -> Result<ConsoleResult, Halt> {
+        if let ConsoleCommand::Report(request) = command
+            && let Some(result) = take_report(ctx)?
+        {
+            let columns = request.columns_of_long_report().unwrap_or_default();
+            return Ok(match result {
+                Ok(rows) => ConsoleResult::Table { columns, rows },
+                Err(error) => ConsoleResult::Error { message: error.to_string(), detail: None },
+            });
+        }
         let mut caller = Caller::of_session(&core.state, chooser);
         self.confirm_rights(ctx, &mut caller, command)?;
         if matches!(command, ConsoleCommand::Report(admin::Request::ShowNodes)) {
@@ -87,6 +97,14 @@ impl Commands {
             warn_of_unreadable_program(ctx);
         }
         Ok(match command {
+            ConsoleCommand::Report(request) if request.columns_of_long_report().is_some() => {
+                let request = request.clone();
+                let wait = caller.start_report(ctx, move |context| {
+                    let admin::Reply::Table { rows, .. } = admin::handle(request, context)?;
+                    Ok(EncodedRows::of_texts(rows))
+                });
+                return Err(wait.into());
+            }
             ConsoleCommand::Report(request) => caller.report(ctx, request.clone()).into(),
             ConsoleCommand::Command(command) => self.run_supervisor_command(ctx, caller, command)?,
             ConsoleCommand::Invalid(message) => {
@@ -127,15 +145,7 @@ impl Caller {
         ctx: &Ctx<'_>,
         request: admin::Request,
     ) -> Result<admin::Reply, admin::AdminError> {
-        // The report includes this session and its current status.
-        let segment = ctx.shared.segment;
-        let worker = ctx.shared.worker;
-        let slot = ctx.client.slot().index();
-        let before = segment.sessions.status(worker, slot);
-        segment.sessions.set_status(worker, slot, SessionStatus::ExecuteCommand);
-        let reply = admin::handle(request, &self.admin_context(ctx));
-        segment.sessions.set_status(worker, slot, before);
-        reply
+        admin::handle(request, &self.admin_context(ctx))
     }
 
     pub(crate) fn admin_context<'a>(&self, ctx: &'a Ctx<'_>) -> admin::Context<'a> {

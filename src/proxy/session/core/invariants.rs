@@ -108,6 +108,7 @@ impl Core {
             WaitFor::Parser => !rare.parser_jobs.is_empty(),
             WaitFor::Memcached => rare.fetch.is_some(),
             WaitFor::Supervisor => rare.command.is_some(),
+            WaitFor::Report => rare.report.is_some(),
             WaitFor::SuperuserCheck => rare.superuser_check.is_some(),
             // The network layer or the worker will end these waits, and their state cannot be checked from here.
             WaitFor::Output | WaitFor::Turn | WaitFor::Members | WaitFor::Listener => true,

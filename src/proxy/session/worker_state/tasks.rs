@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use crate::pool::ServerConn;
+use crate::session::report_job::ReportJob;
 use admin::ipc::cluster_request::ConsoleRound;
 use admin::ipc::idle_filter::IdleFilter;
 use admin::{Actor, Command};
@@ -72,6 +73,8 @@ pub enum WorkerTask {
     Parse { client: SessionSlot, session: u64, requester: Requester, job: Arc<Job> },
     /// Resume the session with this number in this slot after the events of the others.
     Resume { client: SessionSlot, session: u64 },
+    /// Build a report in a thread, and then resume the session with this number in this slot.
+    BuildReport { client: SessionSlot, session: u64, job: ReportJob },
     /// Pass a command of the console to further clusters, and then resume its session.
     AskClusters { client: SessionSlot, session: u64, round: Arc<ConsoleRound> },
     /// Store a result in memcached.

@@ -5,12 +5,11 @@
 //! dropped.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::session::client::{Charge, Client};
 use crate::session::prepared::statement::Prepared;
-use admin::console::{self, ConsoleCommand};
+use admin::console::{ConsoleCommand, EncodedRows};
 use base::types::NodeId;
 use base::wire::{backend, frontend};
 use routing::route::WriteKind;
@@ -52,7 +51,7 @@ pub(crate) struct ConsolePortal {
     /// Result formats from Bind.
     pub(super) formats: Vec<i16>,
     /// Rows left for the next Execute; `None` before the first one.
-    remaining_rows: Option<VecDeque<Vec<String>>>,
+    remaining_rows: Option<EncodedRows>,
     charges: Vec<Charge>,
 }
 
@@ -148,21 +147,16 @@ impl ConsolePortal {
     }
 
     /// Keeps the rows that the command has returned, because the client may fetch them with several Execute messages.
-    pub(crate) fn keep_rows(&mut self, client: &mut Client, rows: Vec<Vec<String>>) {
-        self.charges
-            .push(client.charge(rows.iter().flatten().map(|value| size_of::<String>() + value.len()).sum()));
-        self.remaining_rows = Some(rows.into());
+    pub(crate) fn keep_rows(&mut self, client: &mut Client, rows: EncodedRows) {
+        self.charges.push(client.charge(rows.memory()));
+        self.remaining_rows = Some(rows);
     }
 
     /// Appends up to `max_rows` of the remaining rows, or all of them if it is not positive. CommandComplete follows
     /// after the last row, and PortalSuspended otherwise.
     pub(crate) fn put_rows(&mut self, max_rows: i32, out: &mut Vec<u8>) {
         let Some(rows) = &mut self.remaining_rows else { return };
-        let count =
-            usize::try_from(max_rows).ok().filter(|most| *most > 0).unwrap_or(rows.len()).min(rows.len());
-        for row in rows.drain(..count) {
-            console::put_row(&row, out);
-        }
+        let count = rows.fetch(max_rows, out);
         if rows.is_empty() {
             backend::put_command_complete(out, &format!("SELECT {count}"));
         } else {
