@@ -60,6 +60,26 @@ fn two_hundred_listeners_need_one_connection() {
     wait::until_equal(0, listener);
 }
 
+#[test]
+fn flood_reaches_all_listeners_in_order() {
+    let database = shared().database("flooded_listeners");
+    let balancer = Balancer::start(sharing(30));
+    let mut listeners = clients(&balancer.target(&database), 20);
+    for client in &mut listeners {
+        client.query("LISTEN c0; LISTEN c1").succeeded();
+    }
+    // This is several turns of work, and more than the worker reads ahead.
+    let padding = "x".repeat(2000);
+    let flood =
+        format!("SELECT count(pg_notify('c' || n % 2, n || '{padding}')) FROM generate_series(1, 1000) n");
+    Client::connect(&balancer.target(&database)).query(&flood).succeeded();
+    for client in &mut listeners {
+        for number in 1..=1000 {
+            assert_eq!(next_notification(client), format!("c{}:{number}{padding}", number % 2));
+        }
+    }
+}
+
 /// Statements of one session; lines that begin with `>` run in another session.
 const SCRIPTS: &[&str] = &[
     "LISTEN a; NOTIFY a, 'self'; >NOTIFY a, 'other'; NOTIFY b; UNLISTEN a; NOTIFY a; >NOTIFY a",

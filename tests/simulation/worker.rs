@@ -239,6 +239,11 @@ impl Worker {
             self.sessions.wake_catalog_waiters(sockets);
             tasks.extend(self.sessions.process_pending(sockets));
         }
+        while let Some(at) = tasks.iter().position(|task| matches!(task, WorkerTask::ResumeNotifications)) {
+            tasks.remove(at);
+            self.sessions.resume_notifications(sockets);
+            tasks.extend(self.sessions.process_pending(sockets));
+        }
         while self.sessions.serve_moves(sockets) {
             tasks.extend(self.sessions.process_pending(sockets));
         }

@@ -115,7 +115,7 @@ impl CatalogChanges {
 impl ServerConn {
     /// Records a shared statement. Above the limits, those that were used least recently are closed.
     pub(crate) fn add_shared(&mut self, id: u64, plan_bytes: usize) {
-        self.statements_to_close.retain(|name| **name != shared_name(id));
+        self.statements_to_close.remove(shared_name(id).as_slice());
         self.shared_statements.put(id, plan_bytes);
         let mut total = 0;
         let fitting = self.shared_statements.iter().take_while(|(_, bytes)| {
@@ -128,7 +128,7 @@ impl ServerConn {
     /// Schedules one shared statement to be closed.
     pub(crate) fn remove_shared(&mut self, id: u64) {
         if self.shared_statements.pop(&id).is_some() {
-            self.statements_to_close.push(shared_name(id).into());
+            self.statements_to_close.insert(shared_name(id).into());
         }
     }
 
@@ -168,7 +168,7 @@ impl ServerConn {
         while self.shared_statements.len() > kept
             && let Some((id, _)) = self.shared_statements.pop_lru()
         {
-            self.statements_to_close.push(shared_name(id).into());
+            self.statements_to_close.insert(shared_name(id).into());
         }
     }
 

@@ -62,6 +62,7 @@ mod on_server;
 mod opening;
 mod outbox;
 mod outstanding;
+mod outstanding_queue;
 mod parameters;
 mod passwords;
 mod plan_origins;
@@ -75,6 +76,7 @@ mod settings_change;
 #[cfg(test)]
 mod tests;
 mod upkeep;
+pub(crate) mod visits;
 mod waiting;
 
 use std::rc::Rc;
@@ -96,8 +98,9 @@ pub use logins::{LoginNeed, RoleDefaults};
 pub use name_map::NameMap;
 pub use opening::Connectors;
 pub use outbox::{Outcome, Report};
-pub(crate) use outstanding::CopyStart;
-pub use outstanding::{CopyCheck, CopyUse, Outstanding, OutstandingRequest, Reply};
+pub use outstanding::{CopyCheck, CopyUse, OutstandingRequest, Reply};
+pub(crate) use outstanding::{CopyStart, REJECTED_ID};
+pub use outstanding_queue::Outstanding;
 pub use parameters::ServerParameters;
 pub use passwords::PasswordFetcher;
 pub use plan_origins::PlanUse;

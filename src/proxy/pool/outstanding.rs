@@ -1,5 +1,6 @@
 //! The queue of the messages that a server connection has not answered yet. pgbalancer sends messages of its own among those of the
-//! client, so the queue must tell for each reply whether the client gets it. Only this file changes the queue.
+//! client, so the queue must tell for each reply whether the client gets it. Only this file changes the queue, which
+//! `outstanding_queue.rs` stores.
 //!
 //! A client's prepared statement is prepared again on each connection that needs it, which makes a *copy*. A *sync group* is the
 //! extended-protocol messages of a client up to Sync. After an error, the server skips the rest of that group.
@@ -21,10 +22,14 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use super::outstanding_queue::{Mark, hash_name};
 use super::{InternalQuery, Leftover, ServerConn};
 use base::net::Transport;
 use base::wire::backend::{self, TxStatus};
 use base::wire::{frontend, write};
+
+/// Stands for the ID of a statement that the server will reject, or of an empty one that only occupies a name.
+pub(crate) const REJECTED_ID: u64 = 0;
 
 /// Name of the statement and the portal of `put_hidden_execution`.
 const HIDDEN_NAME: &[u8] = b"pgbalancer_prepare";
@@ -166,47 +171,6 @@ impl OutstandingRequest {
     }
 }
 
-/// The unanswered messages of a connection, in the order of sending.
-#[derive(Debug, Default)]
-pub struct Outstanding(VecDeque<OutstandingRequest>);
-
-impl Outstanding {
-    #[inline]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Returns the message that the next reply belongs to.
-    #[inline]
-    pub fn front(&self) -> Option<&OutstandingRequest> {
-        self.0.front()
-    }
-
-    pub fn back(&self) -> Option<&OutstandingRequest> {
-        self.0.back()
-    }
-
-    pub fn contains(&self, request: &OutstandingRequest) -> bool {
-        self.0.contains(request)
-    }
-
-    #[inline]
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &OutstandingRequest> {
-        self.0.iter()
-    }
-
-    /// True if the next reply belongs to a speculative execution, and is therefore held back from the client.
-    #[inline]
-    pub(crate) fn is_holding(&self) -> bool {
-        matches!(self.front(), Some(OutstandingRequest::Speculation))
-    }
-
-    /// Returns its memory in bytes.
-    pub fn memory(&self) -> usize {
-        self.0.capacity() * size_of::<OutstandingRequest>()
-    }
-}
-
 /// Sending.
 impl ServerConn {
     /// Sends messages of the client. `entries` are the queue entries for those messages whose replies must be tracked.
@@ -218,7 +182,7 @@ impl ServerConn {
         entries: impl IntoIterator<Item = OutstandingRequest>,
     ) {
         for entry in entries {
-            self.outstanding.0.push_back(entry);
+            self.outstanding.push_back(entry);
         }
         wire.send(self.conn, messages);
     }
@@ -228,28 +192,30 @@ impl ServerConn {
     /// That is right only for a speculative execution: the outstanding messages are then those of the client, and the server has
     /// not received them.
     pub(crate) fn put_ahead(&mut self, put: impl FnOnce(&mut ServerConn)) {
-        let unsent = self.outstanding.0.len();
+        let unsent = self.outstanding.take();
         put(self);
-        self.outstanding.0.rotate_left(unsent);
+        for entry in unsent {
+            self.outstanding.push_back(entry);
+        }
     }
 
     /// Records a request of a session that sends its statements to several nodes (a replicated session), or that uses the
     /// replication protocol. These sessions match the replies themselves.
     pub(crate) fn expect_ready(&mut self) {
-        self.outstanding.0.push_back(OutstandingRequest::Query);
+        self.outstanding.push_back(OutstandingRequest::Query);
     }
 
     /// Hides the results of the next statements of the running request, which pgbalancer has added.
     pub(crate) fn expect_follow_ups(&mut self, count: usize) {
         for _ in 0..count {
-            self.outstanding.0.push_front(OutstandingRequest::FollowUp);
+            self.outstanding.push_follow_up();
         }
     }
 
     /// Appends an internal query to `out`. A simple query drops the unnamed statement.
     pub fn put_query(&mut self, out: &mut Vec<u8>, text: &[u8], purpose: InternalQuery) {
         frontend::put_query(out, text);
-        self.outstanding.0.push_back(OutstandingRequest::Internal(purpose));
+        self.outstanding.push_back(OutstandingRequest::Internal(purpose));
         self.statements.remove(b"");
     }
 
@@ -260,13 +226,13 @@ impl ServerConn {
             // The number of argument formats, the number of arguments, and the format of the result.
             out.extend_from_slice(&[0; 6]);
         });
-        self.outstanding.0.push_back(OutstandingRequest::Internal(InternalQuery::CatalogQuery));
+        self.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::CatalogQuery));
     }
 
     /// Appends a Sync whose ReadyForQuery the client does not get. The hidden messages before it then count as one internal query.
     pub(crate) fn put_hidden_sync(&mut self, out: &mut Vec<u8>, purpose: InternalQuery) {
         frontend::put_sync(out);
-        self.outstanding.0.push_back(OutstandingRequest::Internal(purpose));
+        self.outstanding.push_back(OutstandingRequest::Internal(purpose));
     }
 
     /// Appends an internal BEGIN to `out`, without a Sync. It replaces the unnamed statement.
@@ -279,7 +245,7 @@ impl ServerConn {
         frontend::put_parse(out, b"", text, &[]);
         frontend::put_bind(out, b"", b"");
         frontend::put_execute(out, b"");
-        self.outstanding.0.push_back(request);
+        self.outstanding.push_back(request);
         self.statements.remove(b"");
     }
 
@@ -293,14 +259,14 @@ impl ServerConn {
         types: &[u8],
     ) {
         frontend::put_parse(out, name, text, types);
-        self.outstanding.0.push_back(OutstandingRequest::Parse { name: name.into(), id, reply: Reply::Hide });
+        self.outstanding.push_back(OutstandingRequest::Parse { name: name.into(), id, reply: Reply::Hide });
     }
 
     /// Appends the Close of a statement.
     pub(crate) fn put_hidden_close(&mut self, out: &mut Vec<u8>, name: Box<[u8]>) {
         frontend::put_close(out, frontend::STATEMENT, &name);
         let statement = Some((name, 0));
-        self.outstanding.0.push_back(OutstandingRequest::Close {
+        self.outstanding.push_back(OutstandingRequest::Close {
             statement,
             existed: false,
             reply: Reply::Hide,
@@ -310,7 +276,7 @@ impl ServerConn {
     /// Appends the Close of a portal.
     pub(crate) fn put_hidden_portal_close(&mut self, out: &mut Vec<u8>, name: &[u8]) {
         frontend::put_close(out, frontend::PORTAL, name);
-        self.outstanding.0.push_back(OutstandingRequest::Close {
+        self.outstanding.push_back(OutstandingRequest::Close {
             statement: None,
             existed: false,
             reply: Reply::Hide,
@@ -321,7 +287,7 @@ impl ServerConn {
     pub(crate) fn put_hidden_describe(&mut self, out: &mut Vec<u8>, name: &[u8], id: u64) {
         frontend::put_describe(out, frontend::STATEMENT, name);
         let statement = Some((name.into(), id));
-        self.outstanding.0.push_back(OutstandingRequest::Describe { statement, reply: Reply::Hide });
+        self.outstanding.push_back(OutstandingRequest::Describe { statement, reply: Reply::Hide });
     }
 
     /// Appends the Describe of a new copy, and a Flush if a Bind waits for it.
@@ -330,7 +296,7 @@ impl ServerConn {
         if check.usage == CopyUse::Waits {
             frontend::put_flush(out);
         }
-        self.outstanding.0.push_back(OutstandingRequest::CopyCheck(Box::new(check)));
+        self.outstanding.push_back(OutstandingRequest::CopyCheck(Box::new(check)));
     }
 
     /// Appends a statement without result rows within a sync group. It leaves the unnamed statement in place.
@@ -348,7 +314,7 @@ impl ServerConn {
         frontend::put_bind(out, HIDDEN_NAME, HIDDEN_NAME);
         frontend::put_execute(out, HIDDEN_NAME);
         let (name, id) = prepares.unwrap_or_default();
-        self.outstanding.0.push_back(OutstandingRequest::Prepare { name: name.into(), id });
+        self.outstanding.push_back(OutstandingRequest::Prepare { name: name.into(), id });
         self.put_hidden_portal_close(out, HIDDEN_NAME);
         self.put_hidden_close(out, HIDDEN_NAME.into());
     }
@@ -366,7 +332,7 @@ impl ServerConn {
         self.put_hidden_parse(out, HIDDEN_NAME, 0, text, types);
         frontend::put_bind_raw(out, HIDDEN_NAME, parameters);
         frontend::put_execute(out, b"");
-        self.outstanding.0.push_back(OutstandingRequest::Prepare { name: Box::default(), id: 0 });
+        self.outstanding.push_back(OutstandingRequest::Prepare { name: Box::default(), id: 0 });
         self.put_hidden_close(out, HIDDEN_NAME.into());
     }
 
@@ -374,18 +340,20 @@ impl ServerConn {
     /// error, the client gets an ErrorResponse with the body `error`.
     pub(crate) fn put_rejection(&mut self, out: &mut Vec<u8>, error: Rc<[u8]>) {
         frontend::put_describe(out, frontend::STATEMENT, MISSING_NAME);
-        self.outstanding.0.push_back(OutstandingRequest::Rejection(error));
+        self.outstanding.push_back(OutstandingRequest::Rejection(error));
     }
 
     /// Hides the rest of the response to the client's only request, and appends a request that fails in its place. Called when a
     /// `CopyCheck` has found changed types, but the client's Bind and Execute have already been sent.
     pub(crate) fn put_late_rejection(&mut self, out: &mut Vec<u8>, error: Rc<[u8]>) {
-        let sync = self.outstanding.0.pop_back();
+        let sync = self.outstanding.pop_front();
         debug_assert!(self.outstanding.is_empty(), "only the Sync follows a check");
-        self.outstanding.0.push_back(OutstandingRequest::Internal(InternalQuery::FailTransaction));
+        self.outstanding.push_back(OutstandingRequest::Internal(InternalQuery::FailTransaction));
         self.put_rejection(out, error);
         frontend::put_sync(out);
-        self.outstanding.0.extend(sync);
+        if let Some(sync) = sync {
+            self.outstanding.push_back(sync);
+        }
     }
 
     /// Closes a statement with changed types, so that the server rejects the client's next message, which refers
@@ -393,7 +361,7 @@ impl ServerConn {
     pub(crate) fn put_changed_types(&mut self, out: &mut Vec<u8>, name: &[u8]) {
         self.statements.remove(name);
         self.put_hidden_close(out, name.into());
-        self.outstanding.0.push_back(OutstandingRequest::ChangedTypes(name.into()));
+        self.outstanding.push_back(OutstandingRequest::ChangedTypes(name.into()));
     }
 }
 
@@ -412,7 +380,7 @@ impl ServerConn {
             _ => false,
         };
         if is_hidden && kind == backend::COMMAND_COMPLETE {
-            self.outstanding.0.pop_front();
+            self.outstanding.pop_front();
         }
         is_hidden
     }
@@ -420,37 +388,36 @@ impl ServerConn {
     /// Handles a ParseComplete.
     pub(crate) fn on_parse_complete(&mut self) -> Reply {
         self.remove_ignored_copy_ends();
-        let queue = &mut self.outstanding.0;
-        if matches!(queue.front(), Some(OutstandingRequest::ChangedTypes(_))) && queue.len() > 1 {
-            // If the client's statement is an SQL EXECUTE, its Parse succeeds, and the expected error comes only afterwards.
-            queue.swap(0, 1);
-        }
-        let parse = queue.pop_front_if(|first| matches!(first, OutstandingRequest::Parse { .. }));
+        let queue = &mut self.outstanding;
+        // If the client's statement is an SQL EXECUTE, its Parse succeeds, and the expected error comes only afterwards.
+        let at = usize::from(matches!(queue.front(), Some(OutstandingRequest::ChangedTypes(_))));
+        let is_parse = matches!(queue.get(at), Some(OutstandingRequest::Parse { .. }));
+        let parse = if is_parse { queue.remove(at) } else { None };
         parse.map_or(Reply::Forward, |parse| parse.reply())
     }
 
     /// Handles a CloseComplete; returns the Close.
     pub(crate) fn on_close_complete(&mut self) -> Option<OutstandingRequest> {
         self.remove_ignored_copy_ends();
-        self.outstanding.0.pop_front_if(|first| matches!(first, OutstandingRequest::Close { .. }))
+        self.outstanding.pop_front_if(|first| matches!(first, OutstandingRequest::Close { .. }))
     }
 
     /// Handles a RowDescription or NoData; returns the Describe, if it has an entry.
     pub(crate) fn on_columns(&mut self) -> Option<OutstandingRequest> {
-        self.outstanding.0.pop_front_if(|first| {
+        self.outstanding.pop_front_if(|first| {
             matches!(first, OutstandingRequest::Describe { .. } | OutstandingRequest::CopyCheck(_))
         })
     }
 
     /// Handles the last reply to a speculative execution.
     pub(crate) fn on_speculation_complete(&mut self) {
-        let ended = self.outstanding.0.pop_front();
+        let ended = self.outstanding.pop_front();
         debug_assert_eq!(ended, Some(OutstandingRequest::Speculation));
     }
 
     /// Handles a CopyInResponse. Also returns the number of Syncs that the server ignores, since they precede the end of the data.
     pub(crate) fn on_copy_in(&mut self) -> (CopyStart, usize) {
-        let queue = &mut self.outstanding.0;
+        let queue = &mut self.outstanding;
         let mut ignored_syncs = 0;
         while queue
             .pop_front_if(|first| *first == OutstandingRequest::Sync { reply: Reply::Forward })
@@ -490,7 +457,7 @@ impl ServerConn {
     ) -> (Option<OutstandingRequest>, Vec<OutstandingRequest>) {
         self.tx = status;
         let skipped = self.take_skipped();
-        let ended = self.outstanding.0.pop_front();
+        let ended = self.outstanding.pop_front();
         self.remove_ignored_copy_ends();
         (ended, skipped)
     }
@@ -498,26 +465,24 @@ impl ServerConn {
     /// Handles a response that answers all outstanding messages without an error.
     #[inline(always)]
     pub(crate) fn on_all_answered(&mut self, status: TxStatus) {
-        self.outstanding.0.clear();
+        self.outstanding.clear();
         self.tx = status;
     }
 
     /// Handles the loss of the connection; returns the messages that get no reply.
     pub(crate) fn on_lost(&mut self) -> VecDeque<OutstandingRequest> {
-        std::mem::take(&mut self.outstanding.0)
+        self.outstanding.take()
     }
 
     /// Drops CopyDone and CopyFail entries that the server has ignored.
     pub(crate) fn remove_ignored_copy_ends(&mut self) {
-        while self.outstanding.0.pop_front_if(|first| matches!(first, OutstandingRequest::CopyEnd)).is_some()
-        {
-        }
+        while self.outstanding.pop_front_if(|first| matches!(first, OutstandingRequest::CopyEnd)).is_some() {}
     }
 
     /// Removes the entries before the next Query or Sync, because the server skips those messages after an error.
     fn take_skipped(&mut self) -> Vec<OutstandingRequest> {
         let mut skipped = Vec::new();
-        while let Some(request) = self.outstanding.0.pop_front_if(|first| !first.ends_with_ready()) {
+        while let Some(request) = self.outstanding.pop_front_if(|first| !first.ends_with_ready()) {
             skipped.push(request);
         }
         skipped
@@ -534,12 +499,10 @@ impl ServerConn {
 
         match self.outstanding.front()? {
             Query | Sync { .. } => None,
-            _ => {
-                match self.outstanding.iter().find(|it| it.ends_with_ready() || it.reply() != Reply::Hide)? {
-                    Internal(purpose) => Some(*purpose),
-                    _ => None,
-                }
-            }
+            _ => match self.outstanding.first_after_hidden()? {
+                Internal(purpose) => Some(*purpose),
+                _ => None,
+            },
         }
     }
 
@@ -557,16 +520,45 @@ impl ServerConn {
 
     /// True if the next Bind must wait for the types of a statement.
     pub(crate) fn is_checking_types(&self) -> bool {
-        self.outstanding.iter().any(|request| match request {
-            OutstandingRequest::Describe { reply, .. } => *reply == Reply::Hide,
-            OutstandingRequest::CopyCheck(check) => check.usage == CopyUse::Waits,
-            _ => false,
-        })
+        self.outstanding.has(Mark::TypeCheck)
+    }
+
+    /// True if no statement may be sent before the end of an outstanding internal query.
+    #[inline]
+    pub(crate) fn must_await_internal_query(&self) -> bool {
+        // In a failed transaction, DISCARD PLANS follows the client's ROLLBACK TO. If that fails, a retry would fail again.
+        self.outstanding.has(Mark::AwaitedQuery)
+            || (self.tx != TxStatus::Failed && self.outstanding.has(Mark::DiscardPlans))
+    }
+
+    /// True if the open sync group has a Parse with a duplicate name. The server will reject it, and skip everything up to
+    /// the Sync.
+    pub(crate) fn will_skip_sync_group(&self) -> bool {
+        self.outstanding.has_in_open_group(Mark::RejectedParse)
+    }
+
+    /// True if the server may skip the copy of this statement, and still run the next message.
+    ///
+    /// A Parse in the open sync group does not count: if the server skips it, it also skips the next message.
+    pub(crate) fn may_skip_copy(&self, name: &[u8]) -> bool {
+        let name = hash_name(name);
+        self.outstanding.has_in_closed_group(Mark::HiddenParse(name))
+            || self.outstanding.has(Mark::HiddenPrepare(name))
+    }
+
+    /// Removes and returns the names in `statements_to_close` that may be closed now.
+    ///
+    /// A name stays while the client's own Close of it is unanswered. If the server skips that Close after an error, the name
+    /// still means the client's earlier statement, and our Close would remove that statement instead of its replacement.
+    pub(crate) fn take_due_closes(&mut self) -> Vec<Box<[u8]>> {
+        let ServerConn { statements_to_close, statements, outstanding, .. } = self;
+        statements_to_close.retain(|name| !statements.contains(name));
+        statements_to_close.extract_if(.., |name| !outstanding.has(Mark::Close(hash_name(name)))).collect()
     }
 
     /// True if the last request may still need `put_late_rejection`, so that nothing may follow it yet.
     pub(crate) fn may_reject_last_request(&self) -> bool {
-        let before_sync = self.outstanding.iter().nth_back(1);
+        let before_sync = self.outstanding.len().checked_sub(2).and_then(|at| self.outstanding.get(at));
         matches!(before_sync, Some(OutstandingRequest::CopyCheck(check)) if check.usage == CopyUse::Follows)
     }
 

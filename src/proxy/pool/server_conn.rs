@@ -4,6 +4,7 @@
 //! pool*: the connections of all sessions with the same settings and the same *key* (user, database and startup options). Other
 //! workers see the connection through its *row* in shared memory.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -16,7 +17,7 @@ use super::class::Class;
 use super::logins::{Alternatives, Fit};
 use super::moves::Arrival;
 use super::opening::{FailedAttempt, Login};
-use super::outstanding::Outstanding;
+use super::outstanding_queue::Outstanding;
 use super::passwords::PasswordTrial;
 use super::plan_origins::PlanOrigins;
 use super::{DefinedSettings, Holder, Key, LoginNeed, NameMap, ServerParameters, SharedPool};
@@ -120,7 +121,7 @@ pub struct ServerConn {
     pub stream: ResponseReader,
     pub outstanding: Outstanding,
     /// Statements that exist on the server but no longer in the session; closed before the next use.
-    pub statements_to_close: Vec<Box<[u8]>>,
+    pub statements_to_close: BTreeSet<Box<[u8]>>,
     /// Name → id of the session's statement that is prepared under it.
     pub statements: NameMap<u64>,
     /// Ids of the prepared statements that all sessions share, with the bytes of their plans. Their names derive
@@ -323,7 +324,7 @@ impl ServerConn {
             has_outdated_statements: false,
             stream: ResponseReader::default(),
             outstanding: Outstanding::default(),
-            statements_to_close: Vec::new(),
+            statements_to_close: BTreeSet::new(),
             statements: NameMap::default(),
             shared_statements: lru::LruCache::unbounded_with_hasher(Default::default()),
             shared_pool: None,

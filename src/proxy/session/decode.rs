@@ -145,7 +145,7 @@ impl<'a> Decoded<'a> {
             Protocol::Parsed(_, parse) | Protocol::Described { parse, .. }
                 if !is_shared_name(parse.name) && console::parse_console_command(parse.text).is_none() =>
             {
-                ctx.parse(parse.text, state.settings().encoding_of_next_text(requests))?
+                ctx.parse(parse.text, state.settings().encoding_of_next_text(requests)?)?
             }
             _ => return Ok(None),
         };

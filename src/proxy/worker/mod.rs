@@ -489,6 +489,7 @@ impl Worker {
             WorkerTask::BuildReport { client, session, job } => {
                 self.reports.submit(job, self.resumptions.callback(client, session));
             }
+            WorkerTask::ResumeNotifications => self.resumptions.wake(),
             WorkerTask::AskClusters { client, session, round } => self.ask_clusters(client, session, &round),
             WorkerTask::Wake(worker) => {
                 // Fails if the worker has exited, which does not matter.

@@ -1,4 +1,5 @@
 //! Resumes sessions in a later turn of the event loop: after a job of a parser process or a thread, or after their time slice.
+//! The delivery of many notifications continues in the same way.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -21,6 +22,11 @@ impl Resumptions {
         Resumptions { waker, sender, receiver }
     }
 
+    /// Has `resume_sessions` called in the next turn.
+    pub(super) fn wake(&self) {
+        self.waker.wake();
+    }
+
     /// Returns a function with which any thread can resume the session.
     pub(super) fn callback(&self, slot: SessionSlot, number: u64) -> impl FnOnce() + Send + use<> {
         let sender = self.sender.clone();
@@ -34,8 +40,9 @@ impl Resumptions {
 }
 
 impl Worker {
-    /// Resumes each of the sessions once.
+    /// Resumes each of the sessions once, and the delivery of notifications.
     pub(super) fn resume_sessions(&mut self) {
+        self.sessions.resume_notifications(&mut self.net);
         for (slot, number) in self.resumptions.receiver.try_iter().collect::<BTreeSet<_>>() {
             if self.sessions.has_session(slot, number) {
                 self.with_session(slot, |session, ctx| session.on_event(ctx, SessionEvent::Resumed));

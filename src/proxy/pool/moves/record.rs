@@ -136,7 +136,7 @@ impl Record {
         for (id, bytes) in self.shared_statements {
             connection.shared_statements.put(id, bytes);
         }
-        connection.statements_to_close = self.statements_to_close;
+        connection.statements_to_close = self.statements_to_close.into_iter().collect();
         connection.application_name = self.application_name;
         connection.sequence_users = self.sequence_users;
         connection.plan_origins = self.plan_origins;

@@ -179,9 +179,13 @@ impl Balanced {
         }
     }
 
-    /// Handles an event, such as a notification, of the shared server connection that runs LISTEN on behalf of this session.
-    pub(crate) fn on_listener_event(&mut self, ctx: &mut Ctx<'_>, event: &ListenerEvent) {
-        self.channels.on_event(ctx, &self.core, &mut self.cache, event);
+    /// Handles events, such as notifications, of the shared server connection that runs LISTEN on behalf of this session.
+    pub(crate) fn on_listener_events<'a>(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        events: impl Iterator<Item = &'a ListenerEvent>,
+    ) {
+        self.channels.on_events(ctx, &self.core, &mut self.cache, events);
     }
 
     /// Sends the notifications that have waited for the end of a transaction or for a slow client, if they may be sent now.

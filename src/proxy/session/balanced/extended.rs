@@ -77,7 +77,7 @@ impl Balanced {
         let query = if is_long {
             Rc::new(ParsedQuery::too_long(parse.text))
         } else {
-            ctx.parse(parse.text, self.core.state.settings().encoding_of_next_text(&self.core.requests))?
+            ctx.parse(parse.text, self.core.state.settings().encoding_of_next_text(&self.core.requests)?)?
         };
         self.begin_repetition(ctx, &query, parse.text, rest)?;
         let (node, write) = self.route_in_sync_group(ctx, &query, parse.text)?;
@@ -312,6 +312,14 @@ impl Balanced {
                 prepared.text(),
                 true,
             )?;
+        }
+        // Which statement an SQL EXECUTE runs depends on whether an outstanding PREPARE succeeds.
+        if self.core.requests.must_wait_for_effects()
+            && let Some(prepared) =
+                self.core.state.prepared().portals().get(portal).and_then(Portal::prepared)
+            && prepared.query().statements.iter().any(|it| it.run_statement().prepared_name().is_some())
+        {
+            return Err(WaitFor::Responses.into());
         }
         let node = self.node_for_portal(ctx, portal)?;
         restore_cached_portal(ctx, &mut self.core, node, portal);

@@ -597,10 +597,11 @@ fn take_plain_response<'a>(
     };
 
     let mut rows = Some(0);
+    // The queue is searched last, or each part of a long response would search it again.
     let is_plain = backend.stream.is_between_messages()
         && backend.results.shutdown_notice.is_none()
-        && backend.outstanding.iter().skip(usize::from(has_begun)).all(is_from_client)
-        && is_plain_answer(bytes, status, &mut rows);
+        && is_plain_answer(bytes, status, &mut rows)
+        && backend.outstanding.iter().skip(usize::from(has_begun)).all(is_from_client);
     if !is_plain {
         return None;
     }

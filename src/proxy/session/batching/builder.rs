@@ -157,7 +157,7 @@ impl BatchBuilder {
         member.read.give_up(Some(connection), None);
         let closes = frame::messages(&self.out).take_while(|(header, _)| header.kind == frontend::CLOSE);
         for target in closes.filter_map(|(_, message)| frontend::close(frame::body(message)).ok()) {
-            connection.statements_to_close.push(target.name.into());
+            connection.statements_to_close.insert(target.name.into());
         }
         if let Some(measurement) = member.measurement {
             discard_measurement(ctx.shared, measurement);

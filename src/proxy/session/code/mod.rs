@@ -260,10 +260,10 @@ fn on_found_objects(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, found: &Fo
     }
     let is_tracked_channel = |name: &Vec<u8>| {
         let name = core.state.gucs().encoding().decode(name).unwrap_or_default();
-        core.state.listens_on(&name) || core.state.shared_channels().iter().any(|shared| **shared == *name)
+        core.state.listens_on(&name) || core.state.shared_channels().contains(&*name)
     };
     let is_tracked_statement = |name: &Vec<u8>| {
-        backend.statements.contains(name) || backend.statements_to_close.iter().any(|old| **old == **name)
+        backend.statements.contains(name) || backend.statements_to_close.contains(name.as_slice())
     };
     // A shared connection is queried again when the tracked state ends.
     let is_pinned =

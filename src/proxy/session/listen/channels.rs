@@ -34,9 +34,12 @@ use state::config::NotificationLossPolicy;
 const MAX_QUEUED: usize = 16 << 20;
 /// Queued notifications are sent in parts of about this size, so that we can stop when the client reads too slowly.
 const MAX_PART: usize = 16 * 1024;
+/// Number of notifications for which an empty queue keeps its memory.
+const MAX_IDLE_QUEUE: usize = 4;
 /// Longest channel name in PostgreSQL. The server truncates longer ones, and where it cuts depends on its encoding.
 const MAX_NAME: usize = 63;
-/// Maximum number of shared channels of a session, since each LISTEN searches them. With more, it keeps its own connection.
+/// Maximum number of shared channels of a session, since each LISTEN and UNLISTEN goes through them. With more, it keeps its own
+/// connection.
 const MAX_SHARED_CHANNELS: usize = 1000;
 /// Maximum number of statements of a query that are searched for channels to share. The search is repeated after each wait.
 const MAX_SEARCHED_STATEMENTS: usize = 100;
@@ -201,14 +204,28 @@ impl Channels {
         false
     }
 
-    /// Handles an event of the listening connection.
-    pub(crate) fn on_event(
+    /// Handles events of the listening connection, oldest first. Consecutive notifications go to the client together.
+    pub(crate) fn on_events<'a>(
         &mut self,
         ctx: &mut Ctx<'_>,
         core: &Core,
         cache: &mut ResultCache,
-        event: &ListenerEvent,
+        events: impl Iterator<Item = &'a ListenerEvent>,
     ) {
+        for event in events {
+            // Any other event may end the session, which must not lose the notifications before it.
+            if !matches!(event, ListenerEvent::Notification(..)) {
+                self.deliver_notifications(ctx, core);
+            }
+            if ctx.client.is_closed() {
+                return;
+            }
+            self.on_event(ctx, core, cache, event);
+        }
+        self.deliver_notifications(ctx, core);
+    }
+
+    fn on_event(&mut self, ctx: &mut Ctx<'_>, core: &Core, cache: &mut ResultCache, event: &ListenerEvent) {
         let state = &core.state;
         match event {
             ListenerEvent::Notification(notification, listener) => {
@@ -223,7 +240,6 @@ impl Channels {
             ListenerEvent::Lost => {
                 if state.shared_channels().iter().any(|channel| state.listens_on(channel)) {
                     self.listening.loss = Some("The connection to the server was lost.");
-                    self.deliver_notifications(ctx, core);
                 }
             }
             ListenerEvent::Refused(reason) => {
@@ -243,7 +259,7 @@ impl Channels {
     /// Queues a notification for the client. `listener` is the process ID of the listening connection.
     fn on_notification(
         &mut self,
-        ctx: &mut Ctx<'_>,
+        ctx: &Ctx<'_>,
         core: &Core,
         notification: &Rc<Notification>,
         listener: i32,
@@ -268,7 +284,6 @@ impl Channels {
             sender => sender,
         };
         self.listening.push(Queued { notification: Rc::clone(notification), sender });
-        self.deliver_notifications(ctx, core);
     }
 
     /// Sends the queued notifications if the client is between transactions, which is when PostgreSQL would send them. Otherwise
@@ -312,6 +327,7 @@ impl Channels {
                 }
             }
             if out.is_empty() {
+                listening.queue.shrink_to(MAX_IDLE_QUEUE);
                 return;
             }
             ctx.note_notification();
@@ -447,7 +463,7 @@ pub(crate) fn is_on_shared_channel(state: &ServerState, body: &[u8]) -> bool {
 fn may_share_channel(ctx: &Ctx<'_>, state: &ServerState, channel: &str) -> bool {
     let shared = state.shared_channels();
     ctx.config.shares_connections()
-        && (shared.len() < MAX_SHARED_CHANNELS || shared.iter().any(|known| **known == *channel))
+        && (shared.len() < MAX_SHARED_CHANNELS || shared.contains(channel))
         && ctx.client.key().is_poolable(true)
         && !ctx.client.has_own_config()
         && (channel.is_ascii() || (state.gucs().encoding().is_utf8() && channel.len() < MAX_NAME))
@@ -521,11 +537,10 @@ fn put_loss(state: &ServerState, reason: &str, policy: NotificationLossPolicy, o
         hint: None,
     };
     backend::put_notice(out, &notice);
-    let reported = match policy {
-        NotificationLossPolicy::Notify => state.shared_channels(),
-        NotificationLossPolicy::Warn | NotificationLossPolicy::Disconnect => &[],
-    };
-    for channel in reported.iter().filter(|channel| state.listens_on(channel)) {
+    if policy != NotificationLossPolicy::Notify {
+        return;
+    }
+    for channel in state.shared_channels().iter().filter(|channel| state.listens_on(channel)) {
         backend::put_notification(out, 0, &state.gucs().encoding().name(channel), b"");
     }
 }

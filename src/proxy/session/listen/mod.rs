@@ -21,7 +21,8 @@
 //! | [`connections::Listeners`] | the worker | opens, replaces and closes the listening connections, and tells which sessions must get which event |
 //! | [`Channels`] | a session | subscribes to channels, and queues notifications until its client may get them |
 //!
-//! `SessionTable` only carries the events from the one to the other (`proxy/session/table/listeners.rs`).
+//! `SessionTable` only carries the events from the one to the other (`proxy/session/table/listeners.rs`). It spreads a flood of
+//! them over several turns of the event loop (`proxy/session/listen/connections/backlog.rs`).
 
 mod channels;
 pub(super) mod connections;

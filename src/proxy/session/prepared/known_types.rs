@@ -20,7 +20,7 @@ use std::rc::Rc;
 use foldhash::quality::FixedState;
 
 use super::StatementCopies;
-use super::messages::{put_prepare, will_skip_sync_group};
+use super::messages::put_prepare;
 use super::statement::{KnownTypes, NO_COLUMNS, PrepareSource, Prepared, REJECTED_ID};
 use crate::pool::{CopyCheck, CopyUse, InternalQuery, OutstandingRequest, Reply, is_shared_name};
 use crate::session::client::Ctx;
@@ -99,7 +99,7 @@ impl StatementCopies {
             backend.put_changed_types(&mut out, name);
         } else if backend.is_checking_types() {
             return Err(WaitFor::InternalQuery.into());
-        } else if backend.statements.get(name) != Some(&prepared.id()) && !will_skip_sync_group(backend) {
+        } else if backend.statements.get(name) != Some(&prepared.id()) && !backend.will_skip_sync_group() {
             put_prepare(backend, name, prepared, prepared.id(), settings.as_ref(), &mut out);
             ctx.client.count_server_parse(name);
             is_sent = true;
@@ -208,7 +208,7 @@ impl StatementCopies {
         // that `prepare_separately` is preparing.
         let is_internal = reply == Reply::Hide;
         let has_id = |prepared: &&Rc<Prepared>| prepared.id() == id;
-        let closing = || if is_internal { None } else { core.state.prepared().closing().iter().find(has_id) };
+        let closing = || if is_internal { None } else { core.state.prepared().closing(&name).filter(has_id) };
         let Some(prepared) = core
             .state
             .prepared()
@@ -280,7 +280,7 @@ impl StatementCopies {
             return;
         }
         backend.forget_statement(&check.name, check.id);
-        backend.statements_to_close.push(check.name);
+        backend.statements_to_close.insert(check.name);
         match check.usage {
             CopyUse::Waits => self.descriptions.changed = Some((check.original_id, node)),
             CopyUse::Follows => servers.send_own(ctx, node, |backend, out| {
@@ -397,7 +397,7 @@ pub(super) fn query_parameter_types(ctx: &mut Ctx<'_>, core: &Core, node: NodeId
             .filter(has_parameters)
             .is_some_and(|it| has_fixed_types(it));
     let backend = core.servers.connection(ctx.pool, node);
-    if !is_needed || will_skip_sync_group(backend) {
+    if !is_needed || backend.will_skip_sync_group() {
         return;
     }
     let mut out = Vec::new();

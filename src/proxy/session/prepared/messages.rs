@@ -99,7 +99,7 @@ pub(super) fn can_describe_empty(
 /// True if the node lacks the statement, and will not skip the message that refers to it.
 fn must_prepare(ctx: &mut Ctx<'_>, servers: &Servers, node: NodeId, prepared: &Prepared) -> bool {
     servers.backend(ctx.pool, node).is_some_and(|backend| {
-        backend.statements.get(prepared.name()) != Some(&prepared.id()) && !will_skip_sync_group(backend)
+        backend.statements.get(prepared.name()) != Some(&prepared.id()) && !backend.will_skip_sync_group()
     })
 }
 
@@ -160,23 +160,11 @@ pub(super) fn reject_parsed_parameter_count(
 /// Appends a Close if the connection has an older statement of this name. The unnamed statement needs none, because the
 /// next Parse replaces it.
 fn put_close(backend: &mut ServerConn, name: &[u8], out: &mut Vec<u8>) {
-    let stale = backend.statements_to_close.iter().position(|stale| **stale == *name);
-    if let Some(at) = stale {
-        backend.statements_to_close.swap_remove(at);
-    }
+    let is_stale = backend.statements_to_close.remove(name);
     let has = backend.statements.remove(name).is_some();
-    if !name.is_empty() && (has || stale.is_some()) {
+    if !name.is_empty() && (has || is_stale) {
         backend.put_hidden_close(out, name.into());
     }
-}
-
-/// True if the open sync group has a Parse with a duplicate name. The server will reject it, and skip everything up to
-/// the Sync.
-pub(super) fn will_skip_sync_group(backend: &ServerConn) -> bool {
-    let is_rejected = |request: &OutstandingRequest| {
-        matches!(request, OutstandingRequest::Parse { id: REJECTED_ID, reply: Reply::Forward, .. })
-    };
-    backend.outstanding.iter().rev().take_while(|request| !request.ends_with_ready()).any(is_rejected)
 }
 
 /// Appends the messages that make a copy under `name`, by repeating the original Parse or PREPARE. They contain no
@@ -219,25 +207,9 @@ fn put_source(backend: &mut ServerConn, name: &[u8], prepared: &Prepared, id: u6
 
 /// True if pgbalancer has sent a copy of this statement to the node in an unanswered request, which may still fail before the
 /// server reaches the copy. The caller must then wait, because it is unknown whether the node will have the statement.
-///
-/// A Parse in the open sync group does not count: if the server skips it, it also skips the client's next message.
 pub(super) fn is_prepare_outstanding(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, name: &[u8]) -> bool {
-    let mut is_group_closed = false;
-    let is_internal_prepare = |request: &OutstandingRequest| {
-        is_group_closed |= request.ends_with_ready();
-        match request {
-            OutstandingRequest::Parse { name: requested, reply: Reply::Hide, .. } => {
-                is_group_closed && **requested == *name
-            }
-            OutstandingRequest::Prepare { name: requested, .. } => **requested == *name,
-            _ => false,
-        }
-    };
     core.requests.outstanding() > 0
-        && core
-            .servers
-            .backend(ctx.pool, node)
-            .is_some_and(|backend| backend.outstanding.iter().rev().any(is_internal_prepare))
+        && core.servers.backend(ctx.pool, node).is_some_and(|backend| backend.may_skip_copy(name))
 }
 
 /// Returns the entry for a client's Parse of the unnamed statement in the connection's queue of unanswered messages.

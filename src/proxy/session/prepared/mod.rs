@@ -200,7 +200,7 @@ pub(crate) fn forget_statement(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId,
 /// Called when `node` has confirmed the client's Close of a statement. Only now is it certain that the statement is
 /// gone, so the other connections are told to close their copies.
 pub(crate) fn on_statement_closed(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId, name: &[u8], id: u64) {
-    core.state.prepared_mut().confirm_close(id);
+    core.state.prepared_mut().confirm_close(name, id);
     // The same sync group may have prepared a new statement under this name, whose copies must stay. A statement's ID changes
     // when its types become known, and a copy may be recorded under either ID.
     let successor = core.state.prepared().statements().get(name);
@@ -210,7 +210,7 @@ pub(crate) fn on_statement_closed(ctx: &mut Ctx<'_>, core: &mut Core, node: Node
         let Some(backend) = ctx.pool.get(link.pool_slot()) else { continue };
         if backend.statements.get(name).is_some_and(is_closed) {
             backend.statements.remove(name);
-            backend.statements_to_close.push(name.into());
+            backend.statements_to_close.insert(name.into());
         }
     }
 }

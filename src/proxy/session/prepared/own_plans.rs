@@ -188,6 +188,6 @@ pub(crate) fn close_after_use(ctx: &mut Ctx<'_>, core: &Core, node: NodeId, prep
         && backend.statements.remove(prepared.name()).is_some()
         && !prepared.name().is_empty()
     {
-        backend.statements_to_close.push(prepared.name().into());
+        backend.statements_to_close.insert(prepared.name().into());
     }
 }

@@ -19,7 +19,7 @@
 //! each connection.
 
 use super::StatementCopies;
-use super::messages::{put_prepare, will_skip_sync_group};
+use super::messages::put_prepare;
 use super::own_plans::{PlanScope, scope_of_bind};
 use super::statement::{KnownTypes, Prepared};
 use super::view::lists_prepared_statements;
@@ -203,7 +203,7 @@ impl StatementCopies {
         let copy = find_copy(core, backend, prepared, values);
         let id = match copy.shared_id {
             Some(id) if may_share && copy.exists => return Ok(Some(id)),
-            Some(id) if may_share && !backend.is_checking_types() && !will_skip_sync_group(backend) => id,
+            Some(id) if may_share && !backend.is_checking_types() && !backend.will_skip_sync_group() => id,
             _ => return self.ensure_prepared(ctx, core, node, prepared).map(|()| None),
         };
         // The connection lacks the shared copy. It is made now, but rows may come from it only after its columns are

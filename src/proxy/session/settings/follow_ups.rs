@@ -117,7 +117,7 @@ pub(crate) fn restore_settings_in_sync_group(
         core.servers.send_own(ctx, node, |backend, out| {
             frontend::put_close(out, frontend::PORTAL, NAME);
             frontend::put_named_execution(out, NAME, NAME, sql.as_bytes());
-            backend.statements_to_close.push(NAME.into());
+            backend.statements_to_close.insert(NAME.into());
         });
     }
 }
@@ -169,7 +169,8 @@ pub(crate) fn with_original_position(
 /// default, which is about to be replaced. The client is then told its startup value instead, unless that was the last value
 /// reported to it, and the result is true: the caller must drop the message.
 pub(crate) fn reports_startup_setting(ctx: &mut Ctx<'_>, core: &mut Core, body: &[u8]) -> bool {
-    let is_discarded = core.requests.statements_with_effects(1).any(|it| it.kind == Kind::DiscardAll);
+    let is_discarded =
+        core.requests.first_statement_with_effect().is_some_and(|it| it.kind == Kind::DiscardAll);
     if !is_discarded {
         return false;
     }

@@ -3,18 +3,32 @@
 
 use super::SessionTable;
 use crate::pool::{Failure, ListenerId};
-use crate::session::listen::connections::Delivery;
-use base::net::Transport;
+use crate::session::listen::connections::{Delivery, ListenerEvent};
+use crate::session::worker_state::WorkerTask;
+use base::net::{ConnId, Transport};
+use base::types::SessionSlot;
+
+/// Number of sessions for which the events of one read from a socket may go ahead of the backlog.
+const MAX_OVERTAKING: usize = 256;
 
 impl SessionTable {
     pub(super) fn on_listener_failed(&mut self, wire: &mut dyn Transport, id: ListenerId, failure: &Failure) {
         let deliveries = self.shared.listeners.on_open_failed(id, failure);
-        self.deliver_listener_events(wire, deliveries);
+        self.queue_listener_events(wire, id, deliveries);
     }
 
-    pub(super) fn on_listener_data(&mut self, wire: &mut dyn Transport, id: ListenerId, bytes: &[u8]) {
+    pub(super) fn on_listener_data(
+        &mut self,
+        wire: &mut dyn Transport,
+        id: ListenerId,
+        socket: ConnId,
+        bytes: &[u8],
+    ) {
         let (deliveries, error) = self.shared.listeners.on_data(id, bytes);
-        self.deliver_listener_events(wire, deliveries);
+        self.queue_listener_events(wire, id, deliveries);
+        if self.listener_backlog.pause_if_long(id, socket) {
+            wire.pause(socket);
+        }
         if let Some(error) = error {
             self.replace_listener(wire, id, &error);
         }
@@ -22,7 +36,7 @@ impl SessionTable {
 
     pub(super) fn on_listener_closed(&mut self, wire: &mut dyn Transport, id: ListenerId, reason: &str) {
         if let Some(delivery) = self.shared.listeners.on_closed(id, reason, self.shared.now) {
-            self.deliver_listener_events(wire, [delivery]);
+            self.queue_listener_events(wire, id, vec![delivery]);
             self.open_listeners(wire);
         }
     }
@@ -51,7 +65,7 @@ impl SessionTable {
         let shared = &mut self.shared;
         let timeout = shared.common.config.failover_wait_timeout;
         let delivery = shared.listeners.sessions_without_connection(&shared.cluster, shared.now, timeout);
-        self.deliver_listener_events(wire, [delivery]);
+        self.deliver_at_once(wire, &delivery);
     }
 
     fn replace_unusable_listeners(&mut self, wire: &mut dyn Transport) {
@@ -68,23 +82,78 @@ impl SessionTable {
 
     fn open_listeners(&mut self, wire: &mut dyn Transport) {
         let delivery = self.shared.listeners.sessions_to_open(&self.shared.cluster, self.shared.now);
-        self.deliver_listener_events(wire, [delivery]);
+        self.deliver_at_once(wire, &delivery);
         self.shared.listeners.send(&self.pool, wire);
     }
 
-    fn deliver_listener_events(
-        &mut self,
-        wire: &mut dyn Transport,
-        deliveries: impl IntoIterator<Item = Delivery>,
-    ) {
-        for (event, sessions) in deliveries {
-            for slot in sessions {
-                self.run_step(wire, slot, |session, ctx| {
-                    if let Some(session) = session.balanced() {
-                        session.on_listener_event(ctx, &event);
-                    }
-                });
+    /// Adds the events of a connection to the backlog, and delivers as much of that as the turn allows.
+    fn queue_listener_events(&mut self, wire: &mut dyn Transport, id: ListenerId, deliveries: Vec<Delivery>) {
+        let mut allowance = MAX_OVERTAKING;
+        for delivery in deliveries {
+            // A session whose channels have no backlog must not wait for the notifications of other sessions.
+            let (event, sessions) = &delivery;
+            let may_overtake = match event {
+                ListenerEvent::Subscribed => true,
+                ListenerEvent::Notification(..) | ListenerEvent::Synced if sessions.len() <= allowance => {
+                    allowance -= sessions.len();
+                    !sessions.iter().any(|slot| self.awaits_notification(id, *slot))
+                }
+                _ => false,
+            };
+            if may_overtake {
+                self.deliver_at_once(wire, &delivery);
+            } else {
+                self.listener_backlog.push(id, delivery, self.newest_session);
             }
+        }
+        // Otherwise the worker has been asked for the next turn already.
+        if !self.listener_backlog.is_turn_over() {
+            self.deliver_backlog(wire);
+        }
+    }
+
+    /// True if the backlog may have a notification for the session.
+    fn awaits_notification(&self, id: ListenerId, slot: SessionSlot) -> bool {
+        let occupant = self.slots.get(slot.index()).and_then(Option::as_ref);
+        occupant.and_then(|it| it.session.handler()).is_some_and(|session| {
+            let channels = session.core().state.shared_channels();
+            self.listener_backlog.has_notification(id, channels.iter().map(|name| &**name))
+        })
+    }
+
+    /// Continues with the events that an earlier turn has left, after `WorkerTask::ResumeNotifications`.
+    pub fn resume_notifications(&mut self, wire: &mut dyn Transport) {
+        if self.listener_backlog.is_turn_over() {
+            self.listener_backlog.begin_turn();
+            self.deliver_backlog(wire);
+        }
+    }
+
+    fn deliver_backlog(&mut self, wire: &mut dyn Transport) {
+        while let Some(step) = self.listener_backlog.next_step() {
+            self.run_step(wire, step.slot(), |session, ctx| {
+                if let Some(session) = session.balanced() {
+                    let events = step.events_for(ctx.client.number());
+                    session.on_listener_events(ctx, events);
+                }
+            });
+        }
+        for socket in self.listener_backlog.take_resumable() {
+            wire.resume(socket);
+        }
+        if self.listener_backlog.is_turn_over() {
+            self.shared.tasks.push(WorkerTask::ResumeNotifications);
+        }
+    }
+
+    /// Delivers an event that need not wait for any other one.
+    fn deliver_at_once(&mut self, wire: &mut dyn Transport, (event, sessions): &Delivery) {
+        for slot in sessions.iter() {
+            self.run_step(wire, *slot, |session, ctx| {
+                if let Some(session) = session.balanced() {
+                    session.on_listener_events(ctx, std::iter::once(event));
+                }
+            });
         }
     }
 }

@@ -28,6 +28,7 @@ use crate::session::client::{Client, Ctx};
 use crate::session::core::servers::{LostConnection, Servers};
 use crate::session::halt::WaitFor;
 use crate::session::handler::{Handler, SessionEvent};
+use crate::session::listen::connections::Backlog;
 use crate::session::worker_state::{WorkerState, WorkerTask};
 use base::log;
 use base::net::{ConnId, Owner, Transport};
@@ -52,6 +53,9 @@ pub struct SessionTable {
     free_slots: Vec<SessionSlot>,
     read_batches: ReadBatches,
     cancel_requests: Vec<CancelRequest>,
+    listener_backlog: Backlog,
+    /// The highest number that a session has had.
+    newest_session: u64,
     /// The last known `default_transaction_isolation` of the primary.
     server_isolation: Option<Isolation>,
     pub pool: Pool,
@@ -81,6 +85,8 @@ impl SessionTable {
             shared,
             read_batches: ReadBatches::default(),
             cancel_requests: Vec::new(),
+            listener_backlog: Backlog::default(),
+            newest_session: 0,
             server_isolation: None,
             ended_slots: Vec::new(),
         }
@@ -118,6 +124,7 @@ impl SessionTable {
 
     /// Adds a session in the slot reserved for it.
     pub fn add(&mut self, client: Client, session: Session) {
+        self.newest_session = self.newest_session.max(client.number());
         let index = client.slot().index();
         if index >= self.slots.len() {
             self.slots.resize_with(index + 1, || None);
@@ -519,7 +526,7 @@ impl SessionTable {
             Owner::Backend(slot) => match self.backend(id, slot) {
                 Some(ServerConn { phase: Phase::CheckedOut, holder: Some(holder), .. }) => match *holder {
                     Holder::Session(session) => (session, Some(slot)),
-                    Holder::Listener(id) => return self.on_listener_data(wire, id, bytes),
+                    Holder::Listener(listener) => return self.on_listener_data(wire, listener, id, bytes),
                     Holder::CatalogCheck => {
                         return self.pool.on_catalog_check_data(wire, slot, bytes, self.shared.now);
                     }

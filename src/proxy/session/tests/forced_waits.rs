@@ -18,13 +18,13 @@ use base::types::PoolSlot;
 use base::wire::{frame, frontend};
 use state::shm::{SessionCount, StatementCount, Unprepared};
 
-const SHARED: &str = "sessions_per_child = 2\npool_mode = transaction\nread_batch_size = 1\n";
+pub(super) const SHARED: &str = "sessions_per_child = 2\npool_mode = transaction\nread_batch_size = 1\n";
 const ONE_NODE: &str = "load_balance_mode = off";
 const PREPARED: &str = "auto_prepare = on\ndebug_batches = on";
 
 /// A session with a fake server behind each connection.
-struct Run {
-    fixture: SessionFixture,
+pub(super) struct Run {
+    pub(super) fixture: SessionFixture,
     servers: HashMap<ConnId, FakeServer>,
     /// Bytes that each node has received.
     to_nodes: [Vec<u8>; 2],
@@ -33,7 +33,7 @@ struct Run {
 
 impl Run {
     /// Sends the packets. Each one gets its responses before the next one is sent.
-    fn new(conf: &str, waits: Option<ForcedWaits>, packets: &[Vec<u8>]) -> Run {
+    pub(super) fn new(conf: &str, waits: Option<ForcedWaits>, packets: &[Vec<u8>]) -> Run {
         let mut fixture = SessionFixture::without_login(conf);
         fixture.pool.connections.settings.transaction_pooling =
             fixture.shared.common.config.shares_connections();

@@ -10,6 +10,7 @@ mod fast_path;
 mod fixture;
 mod forced_waits;
 mod known_types;
+mod long_pipelines;
 mod memcached_fetch;
 mod pause;
 mod primary_search;

@@ -216,7 +216,7 @@ fn pin_unparsed(ctx: &Ctx<'_>, core: &mut Core, node: NodeId) {
 /// Records a successful LISTEN on the session's own connection to `node`.
 pub(crate) fn note_listen(core: &mut Core, node: NodeId, kind: &Kind) {
     if let Kind::Listen(channel) = kind
-        && core.state.shared_channels().contains(channel)
+        && core.state.shared_channels().contains(&**channel)
         && let Some(link) = core.servers.attached_server(node)
     {
         link.note_listen();

@@ -75,6 +75,8 @@ pub enum WorkerTask {
     Resume { client: SessionSlot, session: u64 },
     /// Build a report in a thread, and then resume the session with this number in this slot.
     BuildReport { client: SessionSlot, session: u64, job: ReportJob },
+    /// Call `SessionTable::resume_notifications` after the events of the other sessions.
+    ResumeNotifications,
     /// Pass a command of the console to further clusters, and then resume its session.
     AskClusters { client: SessionSlot, session: u64, round: Arc<ConsoleRound> },
     /// Store a result in memcached.

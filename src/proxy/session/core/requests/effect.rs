@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use super::Requests;
-use crate::pool::PHYSICAL_REPLICATION;
+use crate::pool::{PHYSICAL_REPLICATION, visits};
 use crate::session::client::{Charge, Ctx};
 use crate::session::prepared::statement::may_change_literals;
 use crate::session::worker_state::WorkerTask;
@@ -122,10 +122,10 @@ impl Requests {
     ) {
         let Some(request) = self.queue.back_mut() else { return };
         self.effect_count += 1;
-        if let Some(effect) = request.effects.last_mut() {
+        if let Some(effect) = request.effects.list.last_mut() {
             effect.is_last = false;
         }
-        request.effects.push(PendingEffect {
+        request.effects.list.push(PendingEffect {
             query: Rc::clone(query),
             text: text.into(),
             has_replaced_executes,
@@ -142,21 +142,21 @@ impl Requests {
 
     /// Records the process that the last statement signals.
     pub(crate) fn note_signaled_process(&mut self, pid: i32) {
-        if let Some(effect) = self.queue.back_mut().and_then(|request| request.effects.last_mut()) {
+        if let Some(effect) = self.queue.back_mut().and_then(|request| request.effects.list.last_mut()) {
             effect.signaled_pid = Some(pid);
         }
     }
 
     /// Records that pgbalancer has added statements to the last text; see `PendingEffect`.
     pub(crate) fn note_follow_ups(&mut self) {
-        if let Some(effect) = self.queue.back_mut().and_then(|request| request.effects.last_mut()) {
+        if let Some(effect) = self.queue.back_mut().and_then(|request| request.effects.list.last_mut()) {
             effect.has_follow_ups = true;
         }
     }
 
     /// Returns the statement that is being answered, if it has an effect.
     pub(crate) fn running_statement(&self) -> Option<(&PendingEffect, &Statement)> {
-        let effects = &self.queue.front()?.effects;
+        let effects = &self.queue.front()?.effects.list;
         let done = self.completed_statements();
         let effect =
             effects.get(effects.partition_point(|it| it.preceding_statements <= done).checked_sub(1)?)?;
@@ -186,15 +186,15 @@ impl Requests {
         self.effect_count > 0
     }
 
-    /// Returns the effects of the running statements, oldest first.
-    pub(crate) fn effects(&self) -> impl Iterator<Item = &PendingEffect> {
-        self.queue.iter().flat_map(|request| &request.effects).take(self.effect_count as usize)
+    /// Returns the effects of the running statements, oldest first. Code that runs for each message of a pipeline must not go
+    /// through them; it needs the summary in `outlook.rs`.
+    pub(super) fn effects(&self) -> impl Iterator<Item = &PendingEffect> {
+        visits::counted(self.effects_by_request().flat_map(|effects| &effects.list))
     }
 
-    /// Returns the statements with effects among the first `count` statements of the oldest request.
-    pub(crate) fn statements_with_effects(&self, count: usize) -> impl Iterator<Item = &Statement> {
-        let effects = self.queue.front().into_iter().flat_map(|request| &request.effects);
-        effects.flat_map(move |effect| effect.statements_among_first(count))
+    /// Returns the first statement of the oldest request, if it has an effect.
+    pub(crate) fn first_statement_with_effect(&self) -> Option<&Statement> {
+        self.queue.front()?.effects.list.first()?.statements_among_first(1).next()
     }
 
     /// True if outstanding requests may change where the next statement goes.

@@ -5,6 +5,7 @@
 //! queue are on one node. If their answers will not come, `abandon` removes them.
 
 mod effect;
+mod outlook;
 mod replay_buffer;
 mod timing;
 mod writes;
@@ -15,11 +16,12 @@ use std::rc::Rc;
 
 use thin_vec::ThinVec;
 
-use crate::pool::OutstandingRequest;
+use crate::pool::{OutstandingRequest, visits};
 use crate::session::client::Ctx;
 use crate::session::worker_state::WorkerState;
 use base::types::NodeId;
 use base::wire::backend;
+use outlook::RequestEffects;
 use replay_buffer::{ReplayBuffer, ReplayEntry};
 use routing::route::{RouteConfig, WriteKind};
 use sql::{Kind, ParsedQuery, Statement, StatementEffect};
@@ -27,6 +29,7 @@ use state::shm::TableId;
 use timing::{RunningStatements, Timing};
 
 pub(crate) use effect::PendingEffect;
+pub(crate) use outlook::{Encodings, resets_application_name};
 pub(crate) use timing::StatementKind;
 pub(crate) use writes::WriteSet;
 
@@ -38,6 +41,8 @@ pub(crate) struct Requests {
     first_number: u64,
     /// Number of effects in the queue.
     effect_count: u32,
+    /// Length of the queue up to the last request that may write; 0 if there is none.
+    last_write: u32,
     /// The last request lacks its end.
     is_open: bool,
     /// pgbalancer has sent an error itself: client messages are dropped until Sync.
@@ -61,8 +66,7 @@ pub(crate) struct Requests {
 struct Request {
     /// The request ends with a simple query or a function call.
     is_simple: bool,
-    may_write: bool,
-    /// One of its statements is not a proven read. Unlike `may_write`, this does not depend on the rules of routing.
+    /// One of its statements is not a proven read. Unlike `last_write`, this does not depend on the rules of routing.
     is_unproven: bool,
     /// What it may have done if its answer is lost. Unlike its text, this includes the writes of functions.
     outcome: StatementEffect,
@@ -76,7 +80,7 @@ struct Request {
     /// pgbalancer has ended it to release its connection. The client has all its responses.
     is_released: bool,
     statement_count: usize,
-    effects: ThinVec<PendingEffect>,
+    effects: RequestEffects,
     /// Writes that were sent before it was known whether a transaction is open.
     writes: Option<Box<WriteSet>>,
     running: RunningStatements,
@@ -125,6 +129,12 @@ impl Requests {
         self.queue.capacity() * size_of::<Request>() + self.replay.memory()
     }
 
+    /// Returns all requests, oldest first. Code that runs for each message of a pipeline must not go through them.
+    #[inline]
+    fn all(&self) -> impl DoubleEndedIterator<Item = &Request> {
+        visits::counted(self.queue.iter())
+    }
+
     /// Begins a request. Statements belong to it until `close`.
     #[inline(always)]
     pub(crate) fn begin(&mut self, source: Source) {
@@ -170,10 +180,13 @@ impl Requests {
             self.sync_group_node = Some(node);
             return;
         };
-        for effect in next.effects.iter_mut() {
+        if self.last_write > 1 {
+            self.last_write -= 1;
+        }
+        for effect in next.effects.list.iter_mut() {
             effect.preceding_statements += first.statement_count;
         }
-        first.effects.append(&mut next.effects);
+        first.effects.list.append(&mut next.effects.list);
         first.statement_count += next.statement_count;
         first.is_simple = next.is_simple;
         first.is_unproven |= next.is_unproven;
@@ -327,9 +340,11 @@ impl Requests {
     /// Adds a statement to the open request.
     #[inline(always)]
     pub(crate) fn add_statement(&mut self, query: &Rc<ParsedQuery>, write: WriteKind) {
+        if write >= WriteKind::NamedTables {
+            self.last_write = self.queue.len() as u32;
+        }
         let Some(request) = self.queue.back_mut() else { return };
         request.statement_count += query.statements.len().max(1);
-        request.may_write |= write >= WriteKind::NamedTables;
         request.has_open_write = match query.statements.last().map(|it| &it.kind) {
             Some(kind) if kind.ends_transaction() => false,
             Some(
@@ -364,7 +379,7 @@ impl Requests {
 
     /// True if a request may write data.
     pub(crate) fn has_unanswered_write(&self) -> bool {
-        self.queue.iter().any(|request| request.may_write)
+        self.last_write > 0
     }
 
     /// Records that the open request has a statement that is not a proven read.
@@ -376,22 +391,23 @@ impl Requests {
 
     /// True if a cancel request can lose no write and no commit, whichever statement it hits.
     pub(crate) fn has_only_proven_reads(&self) -> bool {
-        self.queue.iter().all(|request| !request.is_unproven)
+        self.all().all(|request| !request.is_unproven)
     }
 
     /// Records that the response has revealed a write.
     pub(crate) fn note_revealed_write(&mut self) {
-        if let Some(request) = self.queue.front_mut() {
-            request.may_write = true;
+        if !self.queue.is_empty() {
+            self.last_write = self.last_write.max(1);
         }
     }
 
     /// Records that pgbalancer cancels all requests, and not the client.
     pub(crate) fn note_own_cancel(&mut self, routes: &RouteConfig) {
-        let may_write = !routes.knows_writes();
+        if !routes.knows_writes() {
+            self.last_write = self.queue.len() as u32;
+        }
         for request in &mut self.queue {
             request.is_cancelled = true;
-            request.may_write |= may_write;
         }
     }
 
@@ -533,6 +549,7 @@ impl Requests {
             request.running.discard(shared, lost);
         }
         self.effect_count = 0;
+        self.last_write = 0;
         self.is_open = false;
         self.sync_group_node = None;
         self.copy_in = None;
@@ -559,7 +576,9 @@ impl Requests {
         let number = self.first_number;
         let response = std::mem::take(&mut self.response);
         self.first_number += 1;
+        let effects = effects.list;
         self.effect_count -= effects.len() as u32;
+        self.last_write = self.last_write.saturating_sub(1);
         self.copy_in = None;
         if is_own_sync {
             self.skip_to_sync |= response.has_failed;

@@ -25,8 +25,8 @@ const MAX_IDLE_REQUESTS: usize = 4;
 /// The place of a request in the buffer.
 #[derive(Default)]
 pub(super) struct ReplayEntry {
-    /// Offset of its first message in the buffer.
-    offset: usize,
+    /// Position of its first message; see `ReplayBuffer::dropped`.
+    position: u32,
     /// All its messages are buffered, and the client has received nothing but metadata.
     is_replayable: bool,
     /// The request is being replayed.
@@ -42,6 +42,9 @@ pub(super) struct ReplayEntry {
 #[derive(Default)]
 pub(super) struct ReplayBuffer {
     messages: Vec<u8>,
+    /// Position of the first byte of `messages`. Positions wrap around, and stay valid when `compact` drops earlier bytes, so
+    /// that it need not change each request of a pipeline.
+    dropped: u32,
     /// Metadata messages of the current response that were forwarded.
     forwarded_metadata: u32,
     /// Metadata messages of the replayed response that the client has already.
@@ -71,7 +74,7 @@ impl Requests {
             self.compact();
         }
         ReplayEntry {
-            offset: self.replay.messages.len(),
+            position: self.replay.dropped.wrapping_add(self.replay.messages.len() as u32),
             is_replayable: source != Source::Final,
             is_replay: self.is_replaying() && !self.replay.is_replay_spared,
             to_standby: matches!(source, Source::Standby | Source::DemandedStandby),
@@ -120,7 +123,7 @@ impl Requests {
 
     /// True if load balancing has sent all requests to a standby.
     pub(crate) fn is_all_balanced(&self) -> bool {
-        self.queue.iter().all(|request| request.replay.is_balanced)
+        self.all().all(|request| request.replay.is_balanced)
     }
 
     /// Sends the messages of the next `abandon` to the primary.
@@ -136,7 +139,7 @@ impl Requests {
 
     /// True if a replay would bind this portal again.
     pub(crate) fn binds_portal(&self, name: &[u8]) -> bool {
-        let start = self.queue.front().map_or(usize::MAX, |request| request.replay.offset);
+        let start = self.queue.front().map_or(usize::MAX, |request| self.replay.offset_of(&request.replay));
         frame::messages(self.replay.messages.get(start..).unwrap_or_default()).any(|(header, message)| {
             header.kind == frontend::BIND
                 && matches!(frontend::bind_head(frame::body(message)), Ok(Some(head)) if head.portal == name)
@@ -145,18 +148,19 @@ impl Requests {
 
     /// Drops the messages of answered requests.
     fn compact(&mut self) {
-        let answered = self.queue.front().map_or(self.replay.messages.len(), |request| request.replay.offset);
+        let answered = self
+            .queue
+            .front()
+            .map_or(self.replay.messages.len(), |request| self.replay.offset_of(&request.replay));
         self.replay.messages.drain(..answered);
-        for request in &mut self.queue {
-            request.replay.offset -= answered;
-        }
+        self.replay.dropped = self.replay.dropped.wrapping_add(answered as u32);
     }
 
     /// Excludes the request that is being sent from replay.
     pub(crate) fn exclude_last_request(&mut self) {
         if let Some(request) = self.queue.back_mut() {
             request.replay.is_replayable = false;
-            self.replay.messages.truncate(request.replay.offset);
+            self.replay.messages.truncate(self.replay.offset_of(&request.replay));
         }
     }
 
@@ -266,7 +270,7 @@ impl Requests {
 
     /// Returns what each request does to data and transactions.
     pub(crate) fn outcomes(&self) -> impl Iterator<Item = StatementEffect> {
-        self.queue.iter().map(|request| request.outcome)
+        self.all().map(|request| request.outcome)
     }
 
     /// True if there are requests, all of them only read, and the client has received nothing but metadata for them.
@@ -274,7 +278,7 @@ impl Requests {
         let may_replay = |entry: &ReplayEntry| {
             entry.is_replayable && !entry.is_replay && entry.effect <= StatementEffect::Reads
         };
-        !self.queue.is_empty() && !self.query_failed() && self.queue.iter().all(|it| may_replay(&it.replay))
+        !self.queue.is_empty() && !self.query_failed() && self.all().all(|it| may_replay(&it.replay))
     }
 
     /// Returns the messages of all requests if they are to be replayed, and otherwise none.
@@ -282,12 +286,11 @@ impl Requests {
         let is_spared = std::mem::take(&mut self.replay.spares_next_replay);
         let mut messages = Vec::new();
         if is_replayed && let Some(first) = self.queue.front() {
-            messages = self.replay.messages.split_off(first.replay.offset);
+            messages = self.replay.messages.split_off(self.replay.offset_of(&first.replay));
             self.replay.duplicate_metadata += self.replay.forwarded_metadata;
-            self.replay.must_confirm_read |= self
-                .queue
-                .iter()
-                .any(|it| !it.replay.to_standby && it.replay.effect != StatementEffect::Nothing);
+            let has_run_on_primary =
+                self.all().any(|it| !it.replay.to_standby && it.replay.effect != StatementEffect::Nothing);
+            self.replay.must_confirm_read |= has_run_on_primary;
         } else {
             self.replay.duplicate_metadata = 0;
         }
@@ -305,7 +308,10 @@ impl Requests {
 
     /// True if the first request may use a portal of an earlier one: it starts with no Query, Parse or Bind.
     fn starts_with_portal(&self) -> bool {
-        let kind = self.queue.front().and_then(|request| self.replay.messages.get(request.replay.offset));
+        let kind = self
+            .queue
+            .front()
+            .and_then(|request| self.replay.messages.get(self.replay.offset_of(&request.replay)));
         !matches!(kind.copied(), None | Some(frontend::QUERY | frontend::PARSE | frontend::BIND))
     }
 
@@ -335,6 +341,11 @@ impl Requests {
 }
 
 impl ReplayBuffer {
+    /// Returns where a request begins in `messages`.
+    fn offset_of(&self, entry: &ReplayEntry) -> usize {
+        entry.position.wrapping_sub(self.dropped) as usize
+    }
+
     pub(super) fn memory(&self) -> usize {
         self.messages.capacity()
     }

@@ -128,7 +128,7 @@ impl StatementKind {
 impl Requests {
     /// Returns since when the first unfinished statement has been running.
     pub(crate) fn running_since(&self) -> Option<Instant> {
-        let sent = self.queue.iter().find_map(|request| request.running.first.as_ref())?.sent;
+        let sent = self.all().find_map(|request| request.running.first.as_ref())?.sent;
         Some(self.timing.last_end.map_or(sent, |end| end.max(sent)))
     }
 
@@ -325,8 +325,9 @@ impl Requests {
 
     /// Counts the time since the last statement of the open transaction.
     pub(crate) fn count_idle_in_transaction(&self, ctx: &Ctx<'_>) {
+        // The search begins at the end, where the previous statement of a pipeline is.
         if let Some(end) = self.timing.last_end
-            && self.running_since().is_none()
+            && self.all().rev().all(|request| request.running.first.is_none())
         {
             let idle = clock::micros(ctx.shared.now.saturating_duration_since(end));
             ctx.client.count(SessionCount::IdleInTransactionMicros, idle);

@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::Servers;
 use super::link::AttachedServer;
-use crate::pool::{
-    Checkout, CheckoutRequest, Failure, InternalQuery, Leftover, OutstandingRequest, Reply, ServerConn,
-};
+use crate::pool::{Checkout, CheckoutRequest, Failure, InternalQuery, OutstandingRequest, Reply, ServerConn};
 use crate::session::client::{Ctx, Ending, log_internal};
 use crate::session::core::Core;
 use crate::session::core::state::ServerState;
@@ -18,7 +16,6 @@ use crate::session::halt::{ErrorReply, Halt, WaitFor};
 use crate::session::settings::tracked::{Delivery, put_settings};
 use crate::session::worker_state::WorkerTask;
 use base::types::{NodeId, PoolSlot};
-use base::wire::backend::TxStatus;
 use base::wire::sqlstate;
 use sql::quote_ident;
 use state::config::FailoverSessionPolicy;
@@ -59,7 +56,7 @@ impl Servers {
             // A link outlives a failed login until the pool reports the failure.
             let Some(backend) = ctx.pool.get(link.pool_slot) else { continue };
             if backend.statements.remove(name).is_some() {
-                backend.statements_to_close.push(name.into());
+                backend.statements_to_close.insert(name.into());
             }
         }
     }
@@ -192,7 +189,7 @@ impl Core {
         };
 
         // An internal query of an earlier call is still running.
-        if !backend.outstanding.is_empty() && must_await(backend) {
+        if !backend.outstanding.is_empty() && backend.must_await_internal_query() {
             return Attach::Wait(WaitFor::InternalQuery);
         }
         if self.state.transaction().is_some_and(|tx| tx.failed_on() == Some(node)) {
@@ -286,7 +283,7 @@ impl Core {
         if link.opening {
             return Attach::Wait(WaitFor::Connection);
         }
-        if must_await(ctx.pool.held(link.pool_slot)) {
+        if ctx.pool.held(link.pool_slot).must_await_internal_query() {
             Attach::Wait(WaitFor::InternalQuery)
         } else {
             Attach::Ready(link.pool_slot)
@@ -427,17 +424,6 @@ fn is_demoted_primary(ctx: &Ctx<'_>, link: &AttachedServer) -> bool {
         && !ctx.config.sr_check_user.is_empty()
 }
 
-/// True if no statement may be sent before the end of an outstanding internal query.
-fn must_await(backend: &ServerConn) -> bool {
-    use InternalQuery::{ApplicationName, CatalogQuery, Discard, Prepare, Settings};
-    backend.outstanding.iter().any(|request| match request {
-        OutstandingRequest::Internal(Settings | ApplicationName | CatalogQuery | Prepare) => true,
-        // In a failed transaction, it begins with the client's ROLLBACK TO. If that fails, a retry would fail again.
-        OutstandingRequest::Internal(Discard(Leftover::Plans)) => backend.tx != TxStatus::Failed,
-        _ => false,
-    })
-}
-
 /// True unless an error of this message lets the server skip a Close behind it. A failed prelude ends the connection.
 fn may_precede_closes(request: &OutstandingRequest) -> bool {
     request.ends_with_ready()
@@ -448,22 +434,8 @@ fn may_precede_closes(request: &OutstandingRequest) -> bool {
 }
 
 /// Closes the statements that the session does not have any more.
-///
-/// A name stays in the list while the client's own Close of it is unanswered. If the server skips that Close after an error, the name
-/// still means the client's earlier statement, and our Close would remove that statement instead of its replacement.
 pub(crate) fn put_closes(backend: &mut ServerConn, out: &mut Vec<u8>) {
-    let ServerConn { statements_to_close, statements, outstanding, .. } = backend;
-    let is_closed_by_client = |name: &[u8]| {
-        outstanding.iter().any(|request| match request {
-            OutstandingRequest::Close { statement: Some((closed, _)), existed, .. } => {
-                *existed && **closed == *name
-            }
-            _ => false,
-        })
-    };
-    statements_to_close.retain(|name| !statements.contains(name));
-    let due: Vec<_> = statements_to_close.extract_if(.., |name| !is_closed_by_client(name)).collect();
-    for name in due.into_iter().rev() {
+    for name in backend.take_due_closes() {
         backend.put_hidden_close(out, name);
     }
 }

@@ -10,12 +10,14 @@ mod pinned;
 mod prepared;
 mod route_lookup;
 mod settings;
+mod shared_channels;
 mod statement_rules;
 mod temp_tables;
 mod transaction;
 mod transaction_reads;
 mod writes;
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use thin_vec::ThinVec;
@@ -324,20 +326,18 @@ impl ServerState {
     }
 
     /// Returns the channels on which a shared connection listens for the session, or will after its transaction.
-    pub(crate) fn shared_channels(&self) -> &[Box<str>] {
-        self.pinned.used().map(|pinned| pinned.shared_channels.as_slice()).unwrap_or_default()
+    pub(crate) fn shared_channels(&self) -> &BTreeSet<Box<str>> {
+        self.pinned.shared_channels.names()
     }
 
     /// True if a shared connection listens for the session.
     pub(crate) fn has_shared_channels(&self) -> bool {
-        !self.shared_channels().is_empty()
+        self.pinned.used().is_some_and(|pinned| !pinned.shared_channels.names().is_empty())
     }
 
     /// Removes the shared channels on which the session does not listen after a transaction, and returns them.
     pub(crate) fn take_unused_shared_channels(&mut self) -> Vec<Box<str>> {
-        let Some(pinned) = self.pinned.used_mut() else { return Vec::new() };
-        let objects = &pinned.objects;
-        pinned.shared_channels.extract_if(.., |channel| !objects.has_channel(channel)).collect()
+        self.pinned.used_mut().map(PinnedState::take_unused_shared_channels).unwrap_or_default()
     }
 
     /// Records what the client has received at its login.

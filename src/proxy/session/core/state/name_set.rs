@@ -6,6 +6,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
 use std::sync::LazyLock;
 
+use crate::pool::visits;
+
 const NAMES_PER_NODE: usize = 8;
 
 /// Random, so that clients cannot choose names with the same path.
@@ -47,7 +49,13 @@ impl NameSet {
         nodes.flat_map(|node| &node.names)
     }
 
+    /// True if one set is a copy of the other, and neither has changed since.
+    pub(super) fn is_copy_of(&self, other: &NameSet) -> bool {
+        self.root.as_ref().map(Rc::as_ptr) == other.root.as_ref().map(Rc::as_ptr)
+    }
+
     pub(super) fn contains(&self, name: &str) -> bool {
+        visits::count();
         let Some(mut node) = self.root.as_ref() else { return false };
         let mut path = HASHER.hash_one(name);
         while !node.has(name) {

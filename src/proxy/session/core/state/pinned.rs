@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use super::lock_proof::LockProof;
 use super::name_set::NameSet;
+use super::shared_channels::SharedChannels;
 use base::types::NodeId;
 use sql::{Advisory, Kind, SettingGroups, StateChange, Statement, is_path_setting};
 use state::shm::PinCause;
@@ -96,7 +97,7 @@ pub(crate) struct PinnedState {
     /// The server has reported state while the tracked state pinned the session. It may outlast that.
     has_masked_state: bool,
     /// Channels on which a shared connection listens for the session, which do not pin it.
-    pub(super) shared_channels: Vec<Box<str>>,
+    pub(super) shared_channels: SharedChannels,
 }
 
 share_default!(PinnedState);
@@ -177,11 +178,12 @@ impl PinnedState {
 
     /// Records whether a shared connection listens on the channel.
     pub(crate) fn set_shared(&mut self, channel: &str, is_shared: bool) {
-        if is_shared {
-            add(&mut self.shared_channels, channel);
-        } else {
-            self.shared_channels.retain(|known| **known != *channel);
-        }
+        self.shared_channels.set(channel, is_shared);
+    }
+
+    /// Removes the shared channels on which the session does not listen, and returns them.
+    pub(super) fn take_unused_shared_channels(&mut self) -> Vec<Box<str>> {
+        self.shared_channels.take_unless_among(&self.objects.channels)
     }
 
     /// Returns the cause if statements have taken advisory locks.
@@ -347,21 +349,14 @@ impl PinnedObjects {
     }
 
     /// Returns the kind of the objects, if there are any besides these channels.
-    pub(super) fn kind(&self, shared_channels: &[Box<str>]) -> Option<PinCause> {
-        if shared_channels.iter().filter(|channel| self.has_channel(channel)).count() < self.channels.count()
-        {
+    pub(super) fn kind(&self, shared_channels: &SharedChannels) -> Option<PinCause> {
+        if shared_channels.count_among(&self.channels) < self.channels.count() {
             Some(PinCause::Listen)
         } else if self.cursors.count() > 0 {
             Some(PinCause::Cursor)
         } else {
             None
         }
-    }
-}
-
-fn add(names: &mut Vec<Box<str>>, name: &str) {
-    if !names.iter().any(|known| **known == *name) {
-        names.push(name.into());
     }
 }
 
@@ -375,7 +370,7 @@ mod tests {
         for text in texts.iter() {
             pinned.note(parse_query(text).single().unwrap());
         }
-        pinned.objects.kind(&[]).or(pinned.locks())
+        pinned.objects.kind(&pinned.shared_channels).or(pinned.locks())
     }
 
     #[test]

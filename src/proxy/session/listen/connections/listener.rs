@@ -28,7 +28,8 @@ pub(crate) struct Notification {
 /// Query on the connection that is not answered yet.
 #[derive(Debug)]
 enum Request {
-    Listen(Box<str>),
+    /// The LISTEN for this channel, and its number.
+    Listen(Box<str>, u64),
     /// Nothing waits for the response.
     Ignored,
     /// An empty query for the session in this slot. Its response follows all notifications that were committed before it.
@@ -40,7 +41,7 @@ enum Request {
 pub(super) enum Event {
     Notification {
         notification: Rc<Notification>,
-        sessions: Vec<SessionSlot>,
+        sessions: Rc<Vec<SessionSlot>>,
     },
     /// The server has confirmed the LISTEN for these sessions.
     Listening(Vec<SessionSlot>),
@@ -55,9 +56,12 @@ pub(super) enum Event {
 /// Sessions that listen on a channel.
 #[derive(Debug, Default)]
 struct Channel {
-    sessions: Vec<SessionSlot>,
+    /// Sorted. The notifications that are not delivered yet share this list, and keep it as it was at their arrival.
+    sessions: Rc<Vec<SessionSlot>>,
     /// The server has confirmed the LISTEN on the current connection.
     is_active: bool,
+    /// Number of the last LISTEN that was sent for it.
+    last_listen: u64,
 }
 
 /// State of the connection.
@@ -78,6 +82,8 @@ pub(super) struct Listener {
     pub(super) connection: Connection,
     channels: HashMap<Box<str>, Channel>,
     requests: VecDeque<Request>,
+    /// Number of the last LISTEN.
+    last_listen: u64,
     reader: ResponseReader,
     /// Bytes to send.
     pub(super) out: Vec<u8>,
@@ -86,6 +92,10 @@ pub(super) struct Listener {
 }
 
 impl Notification {
+    pub(crate) fn new(sender: i32, channel: &str, payload: &[u8]) -> Notification {
+        Notification { sender, channel: channel.into(), payload: payload.into() }
+    }
+
     pub(crate) fn payload(&self) -> &[u8] {
         &self.payload
     }
@@ -113,6 +123,7 @@ impl Listener {
             connection: Connection::Closed,
             channels: HashMap::new(),
             requests: VecDeque::new(),
+            last_listen: 0,
             reader: ResponseReader::default(),
             out: Vec::new(),
             was_lost: false,
@@ -127,12 +138,12 @@ impl Listener {
     /// Adds a session to a channel; returns whether the server listens on it already.
     pub(super) fn subscribe(&mut self, name: &str, session: SessionSlot) -> bool {
         if let Some(channel) = self.channels.get_mut(name) {
-            if !channel.sessions.contains(&session) {
-                channel.sessions.push(session);
+            if let Err(at) = channel.sessions.binary_search(&session) {
+                Rc::make_mut(&mut channel.sessions).insert(at, session);
             }
             return channel.is_active;
         }
-        self.channels.insert(name.into(), Channel { sessions: vec![session], is_active: false });
+        self.channels.insert(name.into(), Channel { sessions: Rc::new(vec![session]), ..Channel::default() });
         if matches!(self.connection, Connection::Open { .. }) {
             self.put_listen(name);
         }
@@ -142,7 +153,9 @@ impl Listener {
     /// Removes a session from a channel, and queues an UNLISTEN if it was the last one.
     pub(super) fn unsubscribe(&mut self, name: &str, session: SessionSlot) {
         let Some(channel) = self.channels.get_mut(name) else { return };
-        channel.sessions.retain(|known| *known != session);
+        if let Ok(at) = channel.sessions.binary_search(&session) {
+            Rc::make_mut(&mut channel.sessions).remove(at);
+        }
         if channel.sessions.is_empty() {
             self.channels.remove(name);
             if matches!(self.connection, Connection::Open { .. }) {
@@ -154,7 +167,7 @@ impl Listener {
 
     /// Removes a session from all channels.
     pub(super) fn remove_session(&mut self, session: SessionSlot) {
-        let is_member = |channel: &Channel| channel.sessions.contains(&session);
+        let is_member = |channel: &Channel| channel.sessions.binary_search(&session).is_ok();
         let names: Vec<Box<str>> = self
             .channels
             .iter()
@@ -231,14 +244,17 @@ impl Listener {
         self.out.clear();
         let syncing = |request| match request {
             Request::Sync(session) => Some(session),
-            Request::Listen(_) | Request::Ignored => None,
+            Request::Listen(..) | Request::Ignored => None,
         };
         std::mem::take(&mut self.requests).into_iter().filter_map(syncing).collect()
     }
 
     fn put_listen(&mut self, name: &str) {
         frontend::put_query(&mut self.out, format!("LISTEN {}", quote_ident(name)).as_bytes());
-        self.requests.push_back(Request::Listen(name.into()));
+        self.last_listen += 1;
+        self.channels.get_mut(name).expect("only channels with sessions are listened on").last_listen =
+            self.last_listen;
+        self.requests.push_back(Request::Listen(name.into(), self.last_listen));
     }
 
     /// Handles bytes from the server. `Event::Failed` is always the last event.
@@ -282,8 +298,8 @@ impl Listener {
     fn on_notification(&self, body: &[u8]) -> Option<Event> {
         let (sender, channel, payload) = backend::notification(body).ok()?;
         let channel = std::str::from_utf8(channel).ok()?;
-        let sessions = self.channels.get(channel)?.sessions.clone();
-        let notification = Notification { sender, channel: channel.into(), payload: payload.into() };
+        let sessions = Rc::clone(&self.channels.get(channel)?.sessions);
+        let notification = Notification::new(sender, channel, payload);
         Some(Event::Notification { notification: Rc::new(notification), sessions })
     }
 
@@ -292,19 +308,12 @@ impl Listener {
         match self.requests.pop_front()? {
             Request::Ignored => None,
             Request::Sync(session) => Some(Event::Synced(session)),
-            Request::Listen(name) => {
+            Request::Listen(name, number) => {
                 // If an UNLISTEN and another LISTEN follow, the server will stop listening for a moment, so the channel counts as
                 // active only after the last LISTEN.
-                let is_repeated = self
-                    .requests
-                    .iter()
-                    .any(|later| matches!(later, Request::Listen(other) if *other == name));
-                if is_repeated {
-                    return None;
-                }
-                let channel = self.channels.get_mut(&name)?;
+                let channel = self.channels.get_mut(&name).filter(|channel| channel.last_listen == number)?;
                 channel.is_active = true;
-                Some(Event::Listening(channel.sessions.clone()))
+                Some(Event::Listening(channel.sessions.to_vec()))
             }
         }
     }
@@ -363,7 +372,7 @@ mod tests {
         assert_eq!(answer(&mut listener, 1), [], "the session has ended");
         let events = listener.on_data(&notify("a\"b"));
         assert!(
-            matches!(&events[..], [Event::Notification { sessions, .. }] if *sessions == [3].map(SessionSlot))
+            matches!(&events[..], [Event::Notification { sessions, .. }] if **sessions == [3].map(SessionSlot))
         );
         listener.unsubscribe("a\"b", SessionSlot(3));
         assert_eq!(sent(&mut listener), ["UNLISTEN \"a\"\"b\""]);

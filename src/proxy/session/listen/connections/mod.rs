@@ -7,6 +7,7 @@
 //!
 //! Nothing here runs a session. A method whose event concerns sessions returns a [`Delivery`] for the caller to pass on.
 
+mod backlog;
 mod listener;
 
 use std::rc::Rc;
@@ -21,6 +22,7 @@ use listener::{Connection, Event, Listener};
 use state::shm::Purpose;
 use state::view::ClusterView;
 
+pub(crate) use backlog::Backlog;
 pub(crate) use listener::Notification;
 
 /// Minimum time between two tries to open a connection.
@@ -70,7 +72,7 @@ pub(crate) enum ListenerEvent {
 }
 
 /// An event, and the sessions that must get it.
-pub(crate) type Delivery = (ListenerEvent, Vec<SessionSlot>);
+pub(crate) type Delivery = (ListenerEvent, Rc<Vec<SessionSlot>>);
 
 /// Result of `Listeners::subscribe`.
 #[derive(Debug, PartialEq, Eq)]
@@ -180,10 +182,10 @@ impl Listeners {
             && entry.listener.was_lost
             && let Some(session) = entry.session_for_login()
         {
-            deliveries.push((ListenerEvent::Refused(failure.text.clone()), vec![session]));
+            deliveries.push((ListenerEvent::Refused(failure.text.clone()), vec![session].into()));
         }
         entry.on_open_failed(&failure.text);
-        deliveries.push((ListenerEvent::Subscribed, entry.listener.sessions()));
+        deliveries.push((ListenerEvent::Subscribed, entry.listener.sessions().into()));
         deliveries
     }
 
@@ -199,11 +201,11 @@ impl Listeners {
                 Event::Notification { notification, sessions } => {
                     (ListenerEvent::Notification(notification, pid), sessions)
                 }
-                Event::Listening(sessions) => (ListenerEvent::Subscribed, sessions),
-                Event::Synced(session) => (ListenerEvent::Synced, vec![session]),
+                Event::Listening(sessions) => (ListenerEvent::Subscribed, sessions.into()),
+                Event::Synced(session) => (ListenerEvent::Synced, vec![session].into()),
                 Event::Recovered(sessions) => {
                     entry.lost_at = None;
-                    (ListenerEvent::Lost, sessions)
+                    (ListenerEvent::Lost, sessions.into())
                 }
                 Event::Failed(error) => return (deliveries, Some(error)),
             });
@@ -229,7 +231,7 @@ impl Listeners {
         if entry.listener.was_lost {
             entry.lost_at.get_or_insert(now);
         }
-        Some((ListenerEvent::Synced, unanswered))
+        Some((ListenerEvent::Synced, unanswered.into()))
     }
 
     /// Lets closed connections be opened without the usual pause, because the cluster has changed and may have a new primary.
@@ -246,7 +248,7 @@ impl Listeners {
             entry.may_open(now) && !view.is_database_paused(&entry.listener.database)
         };
         let sessions = self.entries.iter().filter(is_due).filter_map(ListenerEntry::session_for_login);
-        (ListenerEvent::Open, sessions.collect())
+        (ListenerEvent::Open, Rc::new(sessions.collect()))
     }
 
     /// Returns the connections that must be closed because of the state of the cluster, each with the reason for the log.
@@ -299,7 +301,7 @@ impl Listeners {
                 sessions.extend(entry.listener.sessions());
             }
         }
-        (ListenerEvent::Unavailable, sessions)
+        (ListenerEvent::Unavailable, sessions.into())
     }
 
     /// Removes a session that has ended, and closes its connection if it was the last one.

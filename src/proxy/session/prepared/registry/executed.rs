@@ -55,15 +55,12 @@ impl PreparedStatements {
     /// Returns the prepared statement of this name. A PREPARE that has been sent but not answered takes precedence, because it
     /// will have run before the EXECUTE.
     fn find_prepared(&self, requests: &Requests, encoding: ClientEncoding, name: &str) -> Option<Executed> {
-        let outstanding = requests.effects().filter_map(|effect| {
-            let statement = prepared_in(&effect.query().statements, name)?.clone();
-            let query = Rc::new(ParsedQuery::new(effect.query().parse, vec![statement]));
-            Some(Executed { query, text: Rc::clone(effect.text()) })
-        });
-        outstanding.last().or_else(|| {
-            let prepared = self.statements.get(&encoding.name(name))?;
-            Some(Executed { query: Rc::clone(prepared.query()), text: Rc::clone(prepared.text()) })
-        })
+        if let Some((effect, statement)) = requests.unanswered_prepare(name) {
+            let query = Rc::new(ParsedQuery::new(effect.query().parse, vec![statement.clone()]));
+            return Some(Executed { query, text: Rc::clone(effect.text()) });
+        }
+        let prepared = self.statements.get(&encoding.name(name))?;
+        Some(Executed { query: Rc::clone(prepared.query()), text: Rc::clone(prepared.text()) })
     }
 
     /// Returns the query with each EXECUTE replaced by the statement that it runs, to which the function calls in its
@@ -130,14 +127,6 @@ fn is_transaction_command(kind: &Kind) -> bool {
 
 fn is_chain(kind: &Kind) -> bool {
     matches!(kind, Kind::Commit { chain: true } | Kind::Rollback { chain: true })
-}
-
-/// Returns the statement that the last PREPARE of this name in `statements` prepares.
-fn prepared_in<'a>(statements: &'a [Statement], name: &str) -> Option<&'a Statement> {
-    statements.iter().rev().find_map(|statement| match &statement.kind {
-        Kind::Prepare { name: it, inner } if **it == *name => Some(&**inner),
-        _ => None,
-    })
 }
 
 /// Returns the functions that the arguments of an EXECUTE call, such as `f` in `EXECUTE s(f())`.

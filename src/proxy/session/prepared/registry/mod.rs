@@ -12,6 +12,7 @@ mod database_rights;
 mod executed;
 mod portal;
 
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use super::statement::{LiteralSettings, PrepareSource, Prepared, REJECTED_ID};
@@ -40,8 +41,9 @@ pub(crate) struct PreparedStatements {
 
     /// The number of statements that the session has created.
     last_statement: u64,
-    /// Statements whose Close has been sent but not answered. They come back if the server skips the Close.
-    closing: Vec<Rc<Prepared>>,
+    /// Statements whose Close has been sent but not answered, by name and oldest first. They come back if the server skips
+    /// the Close.
+    closing: BTreeMap<Box<[u8]>, VecDeque<Rc<Prepared>>>,
     failed_prepares: Vec<FailedPrepare>,
     /// True once the session has had a statement that cannot be copied to another connection.
     has_uncopyable_statement: bool,
@@ -69,8 +71,10 @@ impl PreparedStatements {
         &self.portals
     }
 
-    pub(crate) fn closing(&self) -> &[Rc<Prepared>] {
-        &self.closing
+    /// Returns the oldest statement of this name whose Close is unanswered. The server answers in order, so a reply can only be
+    /// about that one.
+    pub(crate) fn closing(&self, name: &[u8]) -> Option<&Rc<Prepared>> {
+        self.closing.get(name)?.front()
     }
 
     /// Returns the unnamed statement if it has this text, and pgbalancer has answered its Describe from an earlier answer that no
@@ -120,23 +124,35 @@ impl PreparedStatements {
     }
 
     /// Forgets a statement for good, because the server has confirmed its Close.
-    pub(crate) fn confirm_close(&mut self, id: u64) {
-        if let Some(at) = self.closing.iter().position(|closing| closing.had_id(id)) {
-            self.closing.remove(at);
-        }
+    pub(crate) fn confirm_close(&mut self, name: &[u8], id: u64) {
+        self.take_closing(name, |all| all.pop_front_if(|oldest| oldest.had_id(id)));
     }
 
     /// Returns the statement whose Close the server has skipped. Skipped messages are undone last to first, so it is
-    /// the last one with this ID.
-    fn take_not_closed(&mut self, id: u64) -> Option<Rc<Prepared>> {
-        let at = self.closing.iter().rposition(|closing| closing.had_id(id))?;
-        Some(self.closing.remove(at))
+    /// the last one with this name.
+    fn take_not_closed(&mut self, name: &[u8], id: u64) -> Option<Rc<Prepared>> {
+        self.take_closing(name, |all| all.pop_back_if(|newest| newest.had_id(id)))
+    }
+
+    fn take_closing(
+        &mut self,
+        name: &[u8],
+        take: impl FnOnce(&mut VecDeque<Rc<Prepared>>) -> Option<Rc<Prepared>>,
+    ) -> Option<Rc<Prepared>> {
+        let all = self.closing.get_mut(name)?;
+        let taken = take(all);
+        if all.is_empty() {
+            self.closing.remove(name);
+        }
+        taken
     }
 
     /// Replaces the statement with this ID by a newer version of it, for example one with known types. That includes a statement
     /// that is being closed, because the server may skip the Close.
     pub(crate) fn replace(&mut self, id: u64, new: &Rc<Prepared>) {
-        for closing in self.closing.iter_mut().filter(|closing| closing.id() == id) {
+        if let Some(closing) = self.closing.get_mut(new.name()).and_then(VecDeque::front_mut)
+            && closing.id() == id
+        {
             *closing = Rc::clone(new);
         }
         if self.statements.get(new.name()).is_some_and(|prepared| prepared.id() == id) {
@@ -147,7 +163,7 @@ impl PreparedStatements {
     /// True if an outstanding sync group closes a statement of this name. If that sync group fails, the name keeps its
     /// statement, whatever was parsed after the Close.
     pub(crate) fn is_closing(&self, requests: &Requests, name: &[u8]) -> bool {
-        requests.outstanding() > 0 && self.closing.iter().any(|closing| *closing.name() == *name)
+        requests.outstanding() > 0 && self.closing.contains_key(name)
     }
 
     /// Returns the console command of a statement or portal, or `None` if it is none. The list has the result formats from the
@@ -169,23 +185,22 @@ impl PreparedStatements {
         mut backend: Option<&mut ServerConn>,
         skipped: impl IntoIterator<Item = OutstandingRequest, IntoIter: DoubleEndedIterator>,
     ) {
-        // A later sync group may have parsed the unnamed statement again. With the same text it has the same ID, and
-        // would be removed by mistake.
-        let is_unnamed_replaced =
-            backend.iter().flat_map(|backend| backend.outstanding.iter()).any(|request| match request {
-                OutstandingRequest::Parse { name, reply: Reply::Forward, .. } => name.is_empty(),
-                _ => false,
-            });
+        let mut is_unnamed_replaced = None;
         for request in skipped.into_iter().rev() {
             match request {
-                OutstandingRequest::Parse { name, .. } if name.is_empty() && is_unnamed_replaced => {}
+                // A later sync group may have parsed the unnamed statement again. With the same text it has the same ID, and
+                // would be removed by mistake. The search ends at that Parse, so a pipeline of errors searches each entry once.
+                OutstandingRequest::Parse { name, .. }
+                    if name.is_empty()
+                        && *is_unnamed_replaced
+                            .get_or_insert_with(|| backend.as_deref().is_some_and(has_unnamed_parse)) => {}
                 OutstandingRequest::Parse { name, id, reply } => {
                     if let Some(backend) = backend.as_deref_mut()
                         && backend.forget_statement(&name, id)
                         && id == REJECTED_ID
                     {
                         // This was an empty statement that only occupied the name, which is not needed any more.
-                        backend.statements_to_close.push(name.clone());
+                        backend.statements_to_close.insert(name.clone());
                     }
                     if reply == Reply::Forward
                         && self.statements.get(&name).is_some_and(|prepared| prepared.had_id(id))
@@ -199,7 +214,7 @@ impl PreparedStatements {
                     if let Some(backend) = backend.as_deref_mut()
                         && backend.forget_statement(&check.name, check.id)
                     {
-                        backend.statements_to_close.push(check.name);
+                        backend.statements_to_close.insert(check.name);
                     }
                 }
                 OutstandingRequest::Prepare { name, id } => {
@@ -208,7 +223,7 @@ impl PreparedStatements {
                     }
                 }
                 OutstandingRequest::Close { statement: Some((name, id)), existed: is_there, reply } => {
-                    let closed = if reply == Reply::Hide { None } else { self.take_not_closed(id) };
+                    let closed = if reply == Reply::Hide { None } else { self.take_not_closed(&name, id) };
                     match backend.as_deref_mut() {
                         Some(backend) if is_there => {
                             backend
@@ -216,7 +231,9 @@ impl PreparedStatements {
                                 .insert(&name, closed.as_ref().map_or(id, |closed| closed.id()));
                         }
                         // The server may still have it: close it before the name is used there again.
-                        Some(backend) => backend.statements_to_close.push(name.clone()),
+                        Some(backend) => {
+                            backend.statements_to_close.insert(name.clone());
+                        }
                         None => {}
                     }
                     if let Some(closed) = closed {
@@ -312,9 +329,9 @@ impl PreparedStatements {
     /// Takes a statement out of the registry, and keeps it aside until the server has confirmed or skipped its Close.
     /// Returns its ID, or 0 if there is no such statement.
     pub(crate) fn begin_close(&mut self, name: &[u8]) -> u64 {
-        let prepared = self.statements.remove(name);
-        let id = prepared.as_ref().map_or(0, |prepared| prepared.id());
-        self.closing.extend(prepared);
+        let Some(prepared) = self.statements.remove(name) else { return 0 };
+        let id = prepared.id();
+        self.closing.entry(name.into()).or_default().push_back(prepared);
         id
     }
 
@@ -325,4 +342,11 @@ impl PreparedStatements {
             |prepared| !matches!(prepared.source(), PrepareSource::OnlyOnNode(only) if *only == node),
         );
     }
+}
+
+/// True if a client's Parse of the unnamed statement is unanswered.
+fn has_unnamed_parse(backend: &ServerConn) -> bool {
+    backend.outstanding.iter().any(
+        |request| matches!(request, OutstandingRequest::Parse { name, reply: Reply::Forward, .. } if name.is_empty()),
+    )
 }

@@ -34,8 +34,7 @@ pub(crate) use literal_settings::{
     LiteralSettings, may_change_literals, may_change_setting, may_have_literals,
 };
 
-/// Stands for the ID of a statement that the server will reject, or of an empty one that only occupies a name.
-pub(crate) const REJECTED_ID: u64 = 0;
+pub(crate) use crate::pool::REJECTED_ID;
 /// Hash of the columns of a statement that returns no rows.
 pub(crate) const NO_COLUMNS: u64 = 0;
 

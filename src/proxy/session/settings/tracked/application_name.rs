@@ -9,10 +9,10 @@ use std::fmt::Write;
 use super::{SavedSettings, SessionSettings};
 use crate::pool::{InternalQuery, ServerConn};
 use crate::session::client::Ctx;
-use crate::session::core::requests::Requests;
+use crate::session::core::requests::{Requests, resets_application_name};
 use base::types::PoolSlot;
 use base::wire::backend::{self, TxStatus};
-use sql::{Kind, SetConfig, Statement, quote_literal};
+use sql::{Kind, Statement, quote_literal};
 
 const NAME: &str = "application_name";
 /// Maximum length of the name in bytes. The server shortens a longer name, with a notice.
@@ -80,8 +80,7 @@ impl SessionSettings {
             return false;
         }
         server.reset_application_name();
-        let statements = requests.statements_with_effects(usize::MAX);
-        let is_reset = statements.filter_map(resets_name).last();
+        let is_reset = requests.last_application_name_reset();
         !server.has_application_name(own) && is_reset.unwrap_or_else(|| !self.gucs.has_value(NAME, None))
     }
 
@@ -103,21 +102,9 @@ pub(crate) fn restored_application_name<'a>(
     server: impl FnOnce() -> Option<&'a ServerConn>,
 ) -> Option<String> {
     let own = own.unwrap_or_default();
-    let is_needed =
-        resets_name(statement)? && server()?.login.application_name.as_deref().unwrap_or_default() != own;
+    let is_needed = resets_application_name(statement)?
+        && server()?.login.application_name.as_deref().unwrap_or_default() != own;
     is_needed.then(|| set_sql(own, matches!(statement.kind, Kind::Set { local: true, .. })))
-}
-
-/// Returns `Some(true)` if a statement resets the name, `Some(false)` if it gives it a value, and `None` if it does
-/// neither.
-fn resets_name(statement: &Statement) -> Option<bool> {
-    let is_name = |config: &SetConfig| matches!(config, SetConfig::Known { name, .. } if &**name == NAME);
-    match &statement.kind {
-        Kind::Set { name, value, .. } if &**name == NAME => Some(value.is_none()),
-        Kind::Reset { name } if &**name == NAME => Some(true),
-        Kind::ResetAll | Kind::DiscardAll => Some(true),
-        _ => statement.set_config.iter().any(is_name).then_some(false),
-    }
 }
 
 /// Returns a SET of `application_name` that is valid in every encoding. Non-ASCII bytes are escaped as in PostgreSQL 16.

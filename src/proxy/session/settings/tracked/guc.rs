@@ -19,6 +19,7 @@ use std::rc::Rc;
 use thin_vec::ThinVec;
 
 use crate::pool::{DISCARD_SQL, Setting};
+use crate::session::core::requests::Encodings;
 use base::sys::random::secret_hash;
 use base::wire::encoding::ClientEncoding;
 use routing::catalog::scope::{LoginDefaults, SearchPath, SessionPath};
@@ -296,30 +297,8 @@ impl GucTracker {
         }
     }
 
-    /// Returns `client_encoding` as it will be after these statements, which have been sent but not answered. The result is
-    /// an unknown encoding if only the server can tell, for example after a RESET.
-    pub(super) fn encoding_after<'a>(
-        &self,
-        statements: impl IntoIterator<Item = &'a Statement>,
-    ) -> ClientEncoding {
-        let mut encoding = self.encoding;
-        let mut at_begin = self.encoding_at_begin.unwrap_or(encoding);
-        for statement in statements {
-            match &statement.kind {
-                Kind::Set { name, value: Some(value), .. } if &**name == "client_encoding" => {
-                    encoding = ClientEncoding::named(value.to_ascii_uppercase().as_bytes());
-                }
-                Kind::Set { name, .. } | Kind::Reset { name } if &**name == "client_encoding" => {
-                    encoding = ClientEncoding::named(b"");
-                }
-                Kind::ResetAll | Kind::DiscardAll => encoding = ClientEncoding::named(b""),
-                Kind::RollbackTo(_) if encoding != at_begin => encoding = ClientEncoding::named(b""),
-                Kind::Rollback { .. } => encoding = at_begin,
-                Kind::Begin(_) | Kind::Commit { .. } => at_begin = encoding,
-                _ => {}
-            }
-        }
-        encoding
+    pub(super) fn encodings(&self) -> Encodings {
+        Encodings::new(self.encoding, self.encoding_at_begin.unwrap_or(self.encoding))
     }
 
     /// Returns the highest number that any entry has had. A connection with this number is up to date.

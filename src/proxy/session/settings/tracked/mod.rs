@@ -15,8 +15,9 @@ use std::rc::Rc;
 
 use crate::pool::ServerParameters;
 use crate::session::core::requests::Requests;
+use crate::session::halt::WaitFor;
 use crate::session::on_demand::OnDemand;
-use crate::session::prepared::statement::{LiteralSettings, may_change_setting};
+use crate::session::prepared::statement::LiteralSettings;
 use base::wire::encoding::ClientEncoding;
 use reported::ReportedSettings;
 use routing::catalog::scope::SessionPath;
@@ -75,15 +76,21 @@ impl SessionSettings {
     /// True if a statement that has been sent but not answered may change the result of `literal_settings`. The server
     /// reports the new values only at the next Sync.
     pub(crate) fn may_literals_change(&self, requests: &Requests) -> bool {
-        let in_transaction = self.gucs.is_in_transaction() && self.gucs.newest() > self.gucs.at_begin();
-        let mut statements = requests.effects().flat_map(|effect| &effect.query().statements);
-        statements.any(|statement| may_change_setting(statement, in_transaction))
+        requests
+            .may_change_literals(self.gucs.is_in_transaction() && self.gucs.newest() > self.gucs.at_begin())
     }
 
     /// Returns the encoding of the next text that the client sends. Earlier statements that are not answered yet may have
     /// changed `client_encoding`, which the server has then not reported yet.
-    pub(crate) fn encoding_of_next_text(&self, requests: &Requests) -> ClientEncoding {
-        self.gucs.encoding_after(requests.effects().flat_map(|effect| &effect.query().statements))
+    ///
+    /// Only the statements of the open sync group can be foreseen. An earlier request may fail and be rolled back without the
+    /// server skipping this text, so the text waits for its result.
+    #[inline]
+    pub(crate) fn encoding_of_next_text(&self, requests: &Requests) -> Result<ClientEncoding, WaitFor> {
+        if requests.has_effects() && requests.outstanding() > 0 {
+            return Err(WaitFor::Responses);
+        }
+        Ok(requests.encoding_after(self.gucs.encodings()))
     }
 
     /// True if a backslash in a string is an ordinary character.
