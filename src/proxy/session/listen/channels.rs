@@ -238,7 +238,7 @@ impl Channels {
             }
             ListenerEvent::Synced => self.on_synced(ctx, state, cache),
             ListenerEvent::Lost => {
-                if state.shared_channels().iter().any(|channel| state.listens_on(channel)) {
+                if is_listening(state) {
                     self.listening.loss = Some("The connection to the server was lost.");
                 }
             }
@@ -424,6 +424,11 @@ impl Channels {
             ctx.shared.listeners.remove_session(ctx.pool, ctx.wire, ctx.client.slot());
         }
     }
+}
+
+/// True if a LISTEN of the session on a shared channel has committed.
+pub(crate) fn is_listening(state: &ServerState) -> bool {
+    state.shared_channels().iter().any(|channel| state.listens_on(channel))
 }
 
 /// Subscribes to a channel, and opens the listening connection if necessary. Returns false if the LISTEN must wait for it.

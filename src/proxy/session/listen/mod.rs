@@ -24,7 +24,7 @@
 //! `SessionTable` only carries the events from the one to the other (`proxy/session/table/listeners.rs`). It spreads a flood of
 //! them over several turns of the event loop (`proxy/session/listen/connections/backlog.rs`).
 
-mod channels;
+pub(super) mod channels;
 pub(super) mod connections;
 
 pub(super) use channels::{Channels, calls_listening_channels, is_on_shared_channel};

@@ -1,8 +1,13 @@
 //! Carries the events of the listening connections to their sessions. `proxy/session/listen/mod.rs` explains the feature, and
 //! `Listeners` makes all decisions.
 
+use std::rc::Rc;
+
 use super::SessionTable;
 use crate::pool::{Failure, ListenerId};
+use crate::session::core::state::ServerState;
+use crate::session::halt::WaitFor;
+use crate::session::listen::channels::is_listening;
 use crate::session::listen::connections::{Delivery, ListenerEvent};
 use crate::session::worker_state::WorkerTask;
 use base::net::{ConnId, Transport};
@@ -55,7 +60,7 @@ impl SessionTable {
         if self.shared.listeners.is_empty() {
             return;
         }
-        for id in self.shared.listeners.find_hung(self.shared.now) {
+        for id in self.shared.listeners.find_hung(self.shared.now, |id| self.listener_backlog.is_paused(id)) {
             self.replace_listener(wire, id, "the server does not respond");
         }
         self.replace_unusable_listeners(wire);
@@ -89,11 +94,20 @@ impl SessionTable {
     /// Adds the events of a connection to the backlog, and delivers as much of that as the turn allows.
     fn queue_listener_events(&mut self, wire: &mut dyn Transport, id: ListenerId, deliveries: Vec<Delivery>) {
         let mut allowance = MAX_OVERTAKING;
-        for delivery in deliveries {
+        // After a reconnect, one read confirms hundreds of channels. One step for each session is enough.
+        let mut subscribed = Vec::new();
+        for mut delivery in deliveries {
+            if let (ListenerEvent::Lost, sessions) = &mut delivery {
+                // A session whose LISTEN commits before this event leaves the backlog has lost nothing.
+                Rc::make_mut(sessions).retain(|slot| self.state_of(*slot).is_some_and(is_listening));
+            }
             // A session whose channels have no backlog must not wait for the notifications of other sessions.
             let (event, sessions) = &delivery;
             let may_overtake = match event {
-                ListenerEvent::Subscribed => true,
+                ListenerEvent::Subscribed => {
+                    subscribed.extend(sessions.iter().filter(|slot| self.awaits_listener(**slot)));
+                    continue;
+                }
                 ListenerEvent::Notification(..) | ListenerEvent::Synced if sessions.len() <= allowance => {
                     allowance -= sessions.len();
                     !sessions.iter().any(|slot| self.awaits_notification(id, *slot))
@@ -106,6 +120,9 @@ impl SessionTable {
                 self.listener_backlog.push(id, delivery, self.newest_session);
             }
         }
+        subscribed.sort_unstable();
+        subscribed.dedup();
+        self.deliver_at_once(wire, &(ListenerEvent::Subscribed, Rc::new(subscribed)));
         // Otherwise the worker has been asked for the next turn already.
         if !self.listener_backlog.is_turn_over() {
             self.deliver_backlog(wire);
@@ -114,11 +131,17 @@ impl SessionTable {
 
     /// True if the backlog may have a notification for the session.
     fn awaits_notification(&self, id: ListenerId, slot: SessionSlot) -> bool {
-        let occupant = self.slots.get(slot.index()).and_then(Option::as_ref);
-        occupant.and_then(|it| it.session.handler()).is_some_and(|session| {
-            let channels = session.core().state.shared_channels();
-            self.listener_backlog.has_notification(id, channels.iter().map(|name| &**name))
+        self.state_of(slot).is_some_and(|state| {
+            self.listener_backlog.has_notification(id, state.shared_channels().iter().map(|name| &**name))
         })
+    }
+
+    fn awaits_listener(&self, slot: SessionSlot) -> bool {
+        self.client(slot).is_some_and(|client| client.wait() == Some(WaitFor::Listener))
+    }
+
+    fn state_of(&self, slot: SessionSlot) -> Option<&ServerState> {
+        Some(&self.slots.get(slot.index())?.as_ref()?.session.handler()?.core().state)
     }
 
     /// Continues with the events that an earlier turn has left, after `WorkerTask::ResumeNotifications`.

@@ -115,6 +115,10 @@ impl Backlog {
         true
     }
 
+    pub(crate) fn is_paused(&self, listener: ListenerId) -> bool {
+        self.queues.iter().any(|queue| queue.listener == listener && queue.paused.is_some())
+    }
+
     pub(crate) fn take_resumable(&mut self) -> Vec<ConnId> {
         std::mem::take(&mut self.resumable)
     }

@@ -268,11 +268,16 @@ impl Listeners {
         self.entries.iter().filter_map(|entry| Some((entry.id, reason(&entry.listener)?))).collect()
     }
 
-    /// Returns the connections whose server has not answered for too long. Called once a second.
-    pub(crate) fn find_hung(&mut self, now: Instant) -> Vec<ListenerId> {
+    /// Returns the connections whose server has not answered for too long. Called once a second. A connection from which the
+    /// worker does not read (`is_paused`) cannot answer.
+    pub(crate) fn find_hung(
+        &mut self,
+        now: Instant,
+        is_paused: impl Fn(ListenerId) -> bool,
+    ) -> Vec<ListenerId> {
         let mut hung = Vec::new();
         for entry in &mut self.entries {
-            if !entry.listener.is_busy() {
+            if !entry.listener.is_busy() || is_paused(entry.id) {
                 entry.busy_since = None;
             } else if now.saturating_duration_since(*entry.busy_since.get_or_insert(now)) > RESPONSE_TIMEOUT {
                 hung.push(entry.id);
@@ -414,9 +419,10 @@ mod tests {
         for _ in 0..3 {
             assert!(listeners.request_sync(&login, SessionSlot(1)));
             listeners.on_data(id, &answer);
-            assert_eq!(listeners.find_hung(now), []);
+            assert_eq!(listeners.find_hung(now, |_| false), []);
             now += RESPONSE_TIMEOUT + Duration::from_secs(1);
         }
-        assert_eq!(listeners.find_hung(now), [id]);
+        assert_eq!(listeners.find_hung(now, |_| false), [id]);
+        assert_eq!(listeners.find_hung(now, |_| true), []);
     }
 }
