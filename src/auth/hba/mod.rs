@@ -203,7 +203,9 @@ impl Hba {
     /// Returns these rules if the reloaded ones are equal, and otherwise the reloaded ones. So the workers keep sharing the rules
     /// that they have inherited until the file changes.
     pub fn after_reload(&self, reloaded: Hba) -> Hba {
-        if reloaded == *self { self.clone() } else { reloaded }
+        // The client of an OAuth provider keeps the authorities that it has read, and a reload must renew them.
+        let has_oauth = self.rules.iter().any(|rule| matches!(rule.method, Method::OAuth(_)));
+        if !has_oauth && reloaded == *self { self.clone() } else { reloaded }
     }
 
     /// Returns the rules in the order of the file.

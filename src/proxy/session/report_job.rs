@@ -4,6 +4,7 @@
 //! the result when it is handled again. If the message is cancelled or the client leaves before the thread begins, the job is skipped.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use admin::console::EncodedRows;
@@ -30,7 +31,11 @@ impl ReportJob {
         let place = Arc::downgrade(&pending.0);
         let work = move || {
             if let Some(place) = place.upgrade() {
-                let result = build(&Context { segment: &segment, config: &config, access, session, now });
+                let context = Context { segment: &segment, config: &config, access, session, now };
+                // After a panic, this session and those behind it in the queue still need their answers.
+                let result = catch_unwind(AssertUnwindSafe(|| build(&context))).unwrap_or_else(|_| {
+                    Err(AdminError::NoReply("internal error of pgbalancer, see its log".to_owned()))
+                });
                 *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
             }
         };
@@ -65,7 +70,15 @@ fn report_is_built_only_while_a_message_waits_for_it() {
     assert_eq!(pending.take(), None);
     job.run();
     assert_eq!(pending.take(), Some(Err(AdminError::NoCache)));
-    let (job, pending) = ReportJob::new(&context(&segment, &config), |_| panic!("nobody waits"));
+    let (job, pending) = ReportJob::new(&context(&segment, &config), |_| panic!("a fault"));
+    job.run();
+    assert!(matches!(pending.take(), Some(Err(AdminError::NoReply(_)))));
+    let (has_run, runs) = std::sync::mpsc::channel();
+    let (job, pending) = ReportJob::new(&context(&segment, &config), move |_| {
+        has_run.send(()).unwrap();
+        Err(AdminError::NoCache)
+    });
     drop(pending);
     job.run();
+    assert!(runs.recv().is_err());
 }
