@@ -6,7 +6,7 @@ use super::super::{Context, connection_slots, is_paused};
 use super::CONSOLE;
 use super::connections::{clients, servers};
 use super::table::{NULL, Row, row};
-use state::config::{Budget, OTHER_DATABASES, limit_in_list};
+use state::config::{Budget, OTHER_DATABASES, limits_by_name};
 use state::shm::{OTHERS, SessionStatus};
 
 /// Connections of a user to a database.
@@ -171,17 +171,19 @@ pub(super) fn database_rows(context: &Context<'_>) -> Vec<Row> {
     let host = backends.iter().map(|backend| backend.hostname.as_str()).collect::<Vec<_>>().join(",");
     let port = backends.first().map_or(0, |backend| u64::from(backend.port));
     let console = databases.remove(CONSOLE).unwrap_or_default();
+    let server_limits = limits_by_name(&config.max_db_connections_list);
+    let client_limits = limits_by_name(&config.max_db_client_connections_list);
     let budget = Budget::from_config(config);
     let row = |name: &str, pool: &Pool| {
         let is_console = name == CONSOLE;
-        let listed = limit_in_list(&config.max_db_connections_list, name);
+        let listed = server_limits.get(name).copied();
         let hold = context.segment.database_holds.all().find(|hold| hold.database.as_str() == name);
         let number = if is_console { None } else { config.find_database(name) };
         let target = config.database_target(number, name);
         let sizes = budget.database_sizes(name);
         let mode = number.and_then(|number| config.database_pool_mode.own(number)).map(|mode| mode.word());
         let reserve = if is_console { 0 } else { sizes.reserve };
-        let clients = limit_in_list(&config.max_db_client_connections_list, name);
+        let clients = client_limits.get(name).copied();
         row![
             name,
             (!is_console).then_some(host.as_str()),
@@ -213,10 +215,13 @@ pub(super) fn user_rows(context: &Context<'_>) -> Vec<Row> {
         users.entry(user).or_default().add(&pool);
     }
     let config = context.config;
+    let server_limits = limits_by_name(&config.max_user_connections_list);
+    let client_limits = limits_by_name(&config.max_user_client_connections_list);
+    let user_pools = config.user_pools();
     let row = |(name, pool): (&String, &Pool)| {
-        let listed = limit_in_list(&config.max_user_connections_list, name);
-        let clients = limit_in_list(&config.max_user_client_connections_list, name);
-        let own = config.user_pool(name);
+        let listed = server_limits.get(name).copied();
+        let clients = client_limits.get(name).copied();
+        let own = user_pools.get(name).copied().unwrap_or_default();
         // For a size that is not set, pgbouncer sends an empty string, which pgbouncer_fdw cannot convert to an integer.
         let [size, reserve] = [own.size, own.reserve].map(|it| it.map(|size| size.to_string()));
         row![

@@ -3,6 +3,7 @@
 //! An incident keeps its first cause. Later answers describe the recovery, such as the backlog after a paused replay. The exception
 //! is a chain of locks that has become longer: a migration may join the queue behind a report long after the pool was blocked.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -37,6 +38,12 @@ enum Cause {
     Intended,
 }
 
+/// The answer of the servers, and the reports that all blocked pools share.
+struct Answer {
+    activity: Activity,
+    reports: OnceCell<(Vec<admin::SessionReport>, Vec<admin::LockReport>)>,
+}
+
 /// The causes of the open incidents, by kind and subject.
 pub(super) struct Causes {
     causes: BTreeMap<(&'static str, String), Cause>,
@@ -54,6 +61,7 @@ impl Causes {
         let now = Instant::now();
         let answer = self.query.next_result();
         self.is_querying &= answer.is_none();
+        let answer = answer.map(|activity| Answer { activity, reports: OnceCell::new() });
         let mut former = std::mem::take(&mut self.causes);
         let mut must_query = false;
         notes.retain_mut(|note| {
@@ -115,21 +123,23 @@ fn admin_context(ChildContext { segment, config, .. }: &ChildContext) -> Context
     Context { segment, config, access: AccessLevel::Operator, session: None, now: clock::unix_seconds() }
 }
 
-fn explain_pool(context: &ChildContext, note: &IncidentNote, answer: &Activity) -> Option<PoolCause> {
-    let context = admin_context(context);
-    let sessions: Vec<_> = admin::session_activity(&context, &answer.processes, &[]).collect();
-    let locks = admin::locks(&context, &answer.processes, &[]);
-    explain_blocked_pool(&note.subject, &sessions, &locks)
+fn explain_pool(context: &ChildContext, note: &IncidentNote, answer: &Answer) -> Option<PoolCause> {
+    let (sessions, locks) = answer.reports.get_or_init(|| {
+        let context = admin_context(context);
+        let processes = &answer.activity.processes;
+        (admin::session_activity(&context, processes, &[]).collect(), admin::locks(&context, processes, &[]))
+    });
+    explain_blocked_pool(&note.subject, sessions, locks)
 }
 
-fn find(context: &ChildContext, note: &IncidentNote, answer: &Activity) -> Option<Cause> {
+fn find(context: &ChildContext, note: &IncidentNote, answer: &Answer) -> Option<Cause> {
     if note.kind == EventKind::BlockedPool {
         let cause = explain_pool(context, note, answer)?;
         let now = Instant::now();
         return Some(Cause::Pool { cause, since: now, next_query: now + FIRST_RETRY });
     }
     let config = &context.config;
-    let standby = admin::replication(&admin_context(context), &answer.replication)
+    let standby = admin::replication(&admin_context(context), &answer.activity.replication)
         .into_iter()
         .find(|it| Some(it.node) == note.node)?;
     let is_intended = standby.cause? == "delayed" && *config.backend_weight.get(standby.node) == 0.0;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::lists::{limit_in_list, limits, modes};
+use super::lists::{limits, modes};
 use super::{Config, PoolMode};
 
 /// The values that a user has of its own.
@@ -16,17 +16,8 @@ pub struct UserPool {
 }
 
 impl Config {
-    /// Returns the values of a server user.
-    pub fn user_pool(&self, user: &str) -> UserPool {
-        UserPool {
-            mode: self.user_pool_mode(None, user),
-            size: limit_in_list(&self.user_pool_size_list, user),
-            reserve: limit_in_list(&self.user_reserve_pool_size_list, user),
-        }
-    }
-
     /// Returns all users with values of their own.
-    pub(crate) fn user_pools(&self) -> BTreeMap<String, UserPool> {
+    pub fn user_pools(&self) -> BTreeMap<String, UserPool> {
         // The first item of a name counts.
         let mut pools = BTreeMap::<String, UserPool>::new();
         for (user, mode) in modes(&self.user_pool_mode_list) {
