@@ -237,6 +237,7 @@ fn ddl_for_named_tables_counts_for_relations_of_other_connections() {
         r#"CREATE FUNCTION seeds() RETURNS bool LANGUAGE sql AS 'SELECT setseed(0) IS NULL';
         CREATE SCHEMA first; CREATE TABLE hidden (ok bool); CREATE TABLE replaced (ok bool);
         CREATE TABLE parent (ok bool) PARTITION BY LIST (ok); CREATE TABLE late (ok bool);
+        CREATE FUNCTION fires() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM setseed(0); RETURN NEW; END';
         CREATE TABLE early PARTITION OF parent FOR VALUES IN (true);
         CREATE TABLE "a""b\,'$1}" (ok bool); CREATE TABLE guarded (); ALTER TABLE guarded ENABLE ROW LEVEL SECURITY"#,
     );
@@ -247,20 +248,19 @@ fn ddl_for_named_tables_counts_for_relations_of_other_connections() {
             format!("INSERT INTO {table} DEFAULT VALUES"),
         )
     };
+    let trigger = "CREATE TRIGGER t AFTER INSERT ON parent FOR EACH ROW EXECUTE FUNCTION fires()";
     let policy = "CREATE POLICY p ON guarded USING ((TABLE v))";
     for (direct, (ddl, sql)) in [
         ("CREATE TABLE first.hidden (ok bool)", with_default("hidden")),
         ("ALTER TABLE replaced RENAME TO former; CREATE TABLE replaced (ok bool)", with_default("replaced")),
         (r#"CREATE TABLE first."a""b\,'$1}" (ok bool)"#, with_default(r#""a""b\,'$1}""#)),
-        (
-            "ALTER TABLE parent ATTACH PARTITION late DEFAULT",
-            (with_default("parent").0, with_default("late").1),
-        ),
+        ("ALTER TABLE parent ATTACH PARTITION late DEFAULT", (trigger.to_owned(), with_default("late").1)),
         ("CREATE VIEW v AS SELECT seeds()", (policy.to_owned(), "TABLE guarded".to_owned())),
     ] {
         wait::until_true("the model", || left_state(&mut client, &sql).is_empty());
         shared().on_primary(&database, direct);
-        client.run(&[&ddl]);
+        // Only a statement with a named table waits for the check, and the cache does not know the new partition before that.
+        client.run(&[&ddl, "TABLE parent"]);
         assert_ne!(left_state(&mut client, &sql), "", "{ddl}");
     }
 }
