@@ -6,13 +6,15 @@ The targets take short turns, because the speed of a shared machine drifts more 
 import argparse
 import contextlib
 import dataclasses
+import os
 import statistics
+import unittest.mock
 
 import peers
 import pooling
 from applications import Programs, SuspendedClients, print_head, print_row, selected
 from pages import SETTINGS, SHOP, create_database, in_turns
-from servers import Servers
+from servers import SECRET, Servers
 from targets import Targets
 
 PEERS = ("pgbouncer", "odyssey")
@@ -76,7 +78,8 @@ def measure(options: argparse.Namespace, targets: Targets) -> dict:
     """Prints the table; returns the rounds of each row."""
     names = [*PEERS, *(["earlier"] if options.earlier else []), "pgbalancer"]
     results = {}
-    with Servers(options.bin, options.cluster, 5, 0, SETTINGS) as servers:
+    with (Servers(options.bin, options.cluster, 5, 0, SETTINGS) as servers,
+          unittest.mock.patch.dict(os.environ, PGPASSWORD=SECRET)):
         create_database(servers, "shop", "schema.sql")
         programs = Poolers(options, servers, targets)
         programs.pool_size = peers.POOL_SIZE
