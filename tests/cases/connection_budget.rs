@@ -38,9 +38,8 @@ fn send_all(clients: &mut [Client], sql: &str) {
 
 /// Runs pgbench, and returns the highest number of open connections to the database meanwhile.
 fn most_connections(balancer: &Balancer, database: &str, arguments: &[&str]) -> usize {
-    // A process without a state has no name yet, and may belong to the catalog.
     let sql = format!(
-        "SELECT string_agg(client_port::text, ' ') FROM {POOL_ACTIVITY} WHERE datname = '{database}' AND state IS NOT NULL"
+        "SELECT string_agg(client_port::text, ' ') FROM {POOL_ACTIVITY} WHERE datname = '{database}'"
     );
     // On a busy host, the server process of a closed connection can outlast the next logins. Its socket has no inode.
     let is_open = |port: &&u16| {

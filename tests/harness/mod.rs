@@ -55,6 +55,6 @@ pub(crate) use balancer::Balancer;
 pub(crate) use client::Client;
 pub(crate) use cluster::{Cluster, ConnectTarget, shared, shared_with_tls};
 
-/// The rows of `pg_stat_activity` apart from those of the catalog process, which count for no pool.
-pub(crate) const POOL_ACTIVITY: &str =
-    "(SELECT * FROM pg_stat_activity WHERE application_name <> 'pgbalancer catalog') activity";
+/// The rows of `pg_stat_activity` apart from those of the catalog process, which count for no pool. A process without a state
+/// has no name yet, and may belong to the catalog.
+pub(crate) const POOL_ACTIVITY: &str = "(SELECT * FROM pg_stat_activity WHERE application_name <> 'pgbalancer catalog' AND state IS NOT NULL) activity";
