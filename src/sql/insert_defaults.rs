@@ -34,10 +34,8 @@ impl Columns {
             let (name, default) = text.split_once(SEPARATORS[1])?;
             let is_volatile = |default: &&str| {
                 let insert = format!("INSERT INTO t VALUES ({default})");
-                // A default that is too long to be checked here is written out, and checked with the statement.
-                find_volatile_calls(&insert).map_or(!super::can_parse(insert.as_bytes()), |calls| {
-                    !calls.is_empty() || calls.uses_random()
-                })
+                // A default that cannot be checked here, for example because it is too long, is written out and checked with the statement.
+                !find_volatile_calls(&insert).is_ok_and(|calls| calls.is_empty() && !calls.uses_random())
             };
             let default = Some(default).filter(is_volatile).map(str::to_owned);
             Some(Column { name: name.to_owned(), default })

@@ -309,6 +309,7 @@ impl VolatileCalls {
         text: &str,
     ) -> Result<(), NotReplicable> {
         let before = (self.calls.len(), self.replaced.len(), self.uses_random);
+        let mut per_node = None;
         while let Some(node) = todo.pop() {
             match node {
                 Node::InsertStmt(_) | Node::UpdateStmt(_) | Node::DeleteStmt(_) | Node::MergeStmt(_) => {
@@ -322,7 +323,9 @@ impl VolatileCalls {
                         self.calls.push(Call::stable(position(text, value.location, false)?, kind));
                     }
                 }
-                Node::FuncCall(call) => self.function_call(text, call, is_evaluated_once)?,
+                Node::FuncCall(call) => {
+                    per_node = self.function_call(text, call, is_evaluated_once)?.or(per_node)
+                }
                 _ => {}
             }
             children(node, |child| match child {
@@ -339,32 +342,38 @@ impl VolatileCalls {
             self.replaced.truncate(before.1);
             self.uses_random = before.2;
         }
-        Ok(())
+        per_node.filter(|_| writes).map_or(Ok(()), Err)
     }
 
+    /// Records a call. Returns the error for a statement that writes, if each server would have to evaluate the call by itself.
     fn function_call(
         &mut self,
         text: &str,
         call: &nodes::FuncCall,
         is_evaluated_once: bool,
-    ) -> Result<(), NotReplicable> {
+    ) -> Result<Option<NotReplicable>, NotReplicable> {
         let name = qualified_name(call.funcname()).map(|name| name.name).unwrap_or_default();
         if LARGE_OBJECT_FUNCTIONS.contains(&&*name) {
-            return self.large_object_call(text, call, &name);
+            return self.large_object_call(text, call, &name).map(|()| None);
         }
         if !call.args().is_empty() {
             let known = FUNCTIONS_WITH_ARGUMENTS.iter().find(|(known, _)| *known == &*name);
-            let Some((_, kind)) = known else { return Ok(()) };
-            let are_constant = call.args().iter().all(|argument| matches!(argument, Node::A_Const(_)));
+            let Some((_, kind)) = known else { return Ok(None) };
+            let are_constant = call.args().iter().all(|argument| constant(argument).is_some());
             if name.starts_with("random") {
                 self.uses_random = true;
             } else if is_evaluated_once && are_constant {
                 self.calls.push(Call::volatile(position(text, call.location, true)?, kind));
+            } else {
+                // Salts and random bytes can neither come from a seed, nor be the same for several rows.
+                return Ok(Some(NotReplicable(format!(
+                    "{name} outside of INSERT ... VALUES, or with a computed argument,"
+                ))));
             }
-            return Ok(());
+            return Ok(None);
         }
         let Some((_, kind, each_row)) = FUNCTIONS.iter().find(|(known, ..)| *known == &*name) else {
-            return Ok(());
+            return Ok(None);
         };
         match *kind {
             "float8" if *each_row && !is_evaluated_once => self.uses_random = true,
@@ -375,7 +384,7 @@ impl VolatileCalls {
             kind if *each_row => self.calls.push(Call::volatile(position(text, call.location, true)?, kind)),
             kind => self.calls.push(Call::stable(position(text, call.location, true)?, kind)),
         }
-        Ok(())
+        Ok(None)
     }
 
     fn large_object_call(
@@ -524,6 +533,20 @@ mod tests {
         }
         let error = find_volatile_calls("not now() SQL").err().unwrap().0;
         assert!(error.contains("cannot be parsed as a whole"), "{error}");
+    }
+
+    #[test]
+    fn salts_and_random_bytes_are_evaluated_once_or_refused() {
+        let count = |text| find_volatile_calls(text).ok().map(|calls| calls.count());
+        assert_eq!(count("INSERT INTO t VALUES (gen_salt('bf'::text))"), Some(1));
+        assert_eq!(count("SELECT gen_random_bytes(8) FROM t"), Some(0));
+        for text in [
+            "UPDATE t SET a = gen_random_bytes(8)",
+            "INSERT INTO t SELECT gen_salt('bf') FROM s",
+            "INSERT INTO t VALUES (gen_random_bytes($1))",
+        ] {
+            assert_eq!(count(text), None, "{text}");
+        }
     }
 
     #[test]

@@ -107,6 +107,23 @@ fn rows_with_defaults_are_inserted_in_bulk() {
 }
 
 #[test]
+fn nodes_stay_equal_with_salts_and_with_names_in_other_encodings() {
+    let cluster = servers();
+    let (_balancer, mut client) = start(&cluster, "native_replication");
+    client.run(&[
+        "CREATE EXTENSION pgcrypto",
+        r#"CREATE TABLE t ("é" serial, salt text DEFAULT gen_salt('bf'), token bytea DEFAULT gen_random_bytes(8))"#,
+        "SET client_encoding = 'LATIN1'",
+    ]);
+    advance_sequences_of_main_node(&cluster);
+    client.run(&["INSERT INTO t DEFAULT VALUES"]);
+    for sql in ["UPDATE t SET token = gen_random_bytes(8)", "INSERT INTO t SELECT 7"] {
+        assert_eq!(client.query(sql).error_code(), "0A000", "{sql}");
+    }
+    assert_equal_rows(&cluster, "t", 1);
+}
+
+#[test]
 fn statement_gets_the_sequences_that_it_needs_among_many() {
     // A result has at most 1,664 columns.
     const SEQUENCES: usize = 1700;

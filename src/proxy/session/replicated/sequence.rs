@@ -101,10 +101,11 @@ pub(super) fn bound_sources(
 }
 
 /// Builds the query for the main node. It has a row with the state of each sequence, which is empty if the user may not change
-/// the sequence. If there is no sequence, the only row is NULL.
+/// the sequence. If there is no sequence, the only row is NULL. Names are hexadecimal, because the answer has the client's encoding.
 pub(super) fn sequence_state_query(sources: &BTreeSet<&SequenceSource>) -> String {
     format!(
-        "SELECT CASE WHEN may THEN pg_catalog.format('(%L, %L, %L)', name, coalesce(last, start), last IS NOT NULL) \
+        "SELECT CASE WHEN may THEN pg_catalog.format('(%L, %L, %L)', pg_catalog.encode(pg_catalog.convert_to(name, \
+         pg_catalog.getdatabaseencoding()), 'hex'), coalesce(last, start), last IS NOT NULL) \
          WHEN NOT may THEN '' END FROM (SELECT) one LEFT JOIN \
          (SELECT name, start, may, CASE WHEN may THEN pg_catalog.pg_sequence_last_value(id) END AS last \
          FROM (SELECT id, id::pg_catalog.regclass::pg_catalog.text AS name, start, \
@@ -124,7 +125,8 @@ pub(super) fn setval_statement(rows: &[Option<String>]) -> Option<String> {
         return None;
     }
     Some(format!(
-        "SELECT pg_catalog.count(pg_catalog.setval(name::pg_catalog.regclass, last::pg_catalog.int8, \
+        "SELECT pg_catalog.count(pg_catalog.setval(pg_catalog.convert_from(pg_catalog.decode(name, 'hex'), \
+         pg_catalog.getdatabaseencoding())::pg_catalog.regclass, last::pg_catalog.int8, \
          is_called::pg_catalog.bool)) FROM (VALUES {}) states (name, last, is_called)",
         states.join(", ")
     ))
