@@ -17,6 +17,7 @@ use crate::session::core::servers::LostConnection;
 use crate::session::halt::Halt;
 use crate::session::node_choice::apply_rule;
 use base::wire::sqlstate;
+use routing::catalog::store::find_row;
 use routing::route;
 use sql::{Kind, ParsedQuery};
 
@@ -69,10 +70,16 @@ impl Failover {
         let (query, text) =
             prepared.as_ref().map_or((query, text), |known| (&**known.query(), &**known.text()));
         let entry = core.state.await_route_entry(ctx, query);
-        if ctx.view.default_node().is_none() && !entry.as_ref().is_ok_and(|entry| !entry.effects.lacks_facts)
-        {
-            // Without facts from the catalog the statement would count as a write. The next primary can supply
-            // these facts.
+        // Without facts from the catalog the statement would count as a write. The next primary can supply these facts. The check
+        // may also have failed because its server has just died, and is not detached yet. So if the database has a schema cache,
+        // which shows that checks can succeed, we wait for a later one.
+        let must_wait = match &entry {
+            Ok(entry) if !entry.effects.lacks_facts => false,
+            _ if ctx.view.default_node().is_none() => true,
+            Ok(_) => find_row(&ctx.shared.segment, ctx.client.key().dbname()).version != 0,
+            Err(_) => false,
+        };
+        if must_wait {
             return Err(core.wait_for_any_node(ctx));
         }
         entry?;

@@ -85,6 +85,20 @@ fn function_call_is_replayed_only_if_it_is_read_only() {
 }
 
 #[test]
+fn replay_waits_for_a_later_check_if_one_brings_no_facts() {
+    let mut fixture = session_reading_on(PRIMARY, "simple");
+    call_function(&mut fixture, "simple");
+    let first = fixture.sent_to(PRIMARY);
+    let other = fail_over(&mut fixture, PRIMARY);
+    fixture.wait(3);
+    fixture.step(|_, ctx| ctx.client.on_catalog_checked());
+    assert_eq!(fixture.client_got(), NO_MESSAGES);
+    fixture.set_catalog(&catalog().functions("f", 's', ""));
+    fixture.wait(1);
+    assert_eq!((fixture.sent_to(other), fixture.client_got()), (first, vec![]));
+}
+
+#[test]
 fn timeout_of_possible_write_reports_unknown_result() {
     for form in ["simple", "extended"] {
         let mut fixture = session_reading_with(PRIMARY, form, "failover_wait_timeout = 5");
