@@ -123,7 +123,10 @@ fn connections_move_at_the_connection_limit_of_a_role() {
 #[test]
 fn sessions_pass_on_the_connections_of_a_full_session_pool() {
     for has_tls in [false, true] {
-        let setup = Setup::start(has_tls, &[("pool_mode", "session"), ("default_pool_size", "2")]);
+        let mut setup = Setup::start(has_tls, &[("pool_mode", "session"), ("default_pool_size", "2")]);
+        // A worker logs in for each client that arrives before it knows what the server reports to this user.
+        setup.clients().into_iter().for_each(Client::terminate);
+        setup.since = setup.cluster.primary().log.position();
         let visit = || {
             let mut client = setup.client();
             client.run(&["SET work_mem = '7MB'", "SELECT pg_sleep(0.005)"]);
@@ -134,9 +137,8 @@ fn sessions_pass_on_the_connections_of_a_full_session_pool() {
                 scope.spawn(|| (0..8).for_each(|_| visit()));
             }
         });
-        // A worker logs in if it does not know yet what the server reports to this user, and no connection is idle.
         let logins = setup.logins();
-        assert!(logins <= 2 * WORKERS, "{logins} logins for {} sessions", 8 * WORKERS);
+        assert!(logins <= 2, "{logins} logins for {} sessions", 8 * WORKERS);
     }
 }
 

@@ -226,18 +226,14 @@ impl LoneClient {
         self.written = self.client.query_value("UPDATE t SET n = n + 1 RETURNING n");
     }
 
-    /// Checks that a read sees the last write, and returns the text of that read.
-    fn read(&mut self) -> String {
-        self.reads += 1;
-        let read = format!("SELECT n FROM t WHERE n > -{}", self.reads);
-        assert_eq!(self.client.query_value(&read), self.written);
-        read
-    }
-
+    /// Checks that a read sees the last write, and returns true if it has run on the standby.
     fn reads_on_standby(&mut self) -> bool {
-        let since = self.fixture.log_positions();
-        let read = self.read();
-        self.fixture.nodes_that_ran(&read, &since) == STANDBY
+        self.reads += 1;
+        let read = format!("SELECT current_setting('port') || ' ' || n FROM t WHERE n > -{}", self.reads);
+        let row = self.client.query_value(&read);
+        let (port, n) = row.split_once(' ').unwrap();
+        assert_eq!(n, self.written);
+        self.fixture.cluster.node_of_port(port) == 1
     }
 
     /// Returns how many position queries the client has waited for.
@@ -281,11 +277,11 @@ fn busy_session_returns_to_the_standby_also_in_a_full_pool() {
     for pool_size in ["5", "1"] {
         let mut lone = LoneClient::start("busy", "global", pool_size);
         for _ in 0..2 {
-            wait::until_true("a read on the standby in a series without pauses", || {
+            // The session may leave the standby again, if a check of the schema cache is late.
+            wait::until_true("a return to the standby in a series without pauses", || {
                 lone.write();
-                let since = lone.fixture.log_positions();
-                let last = (0..300).map(|_| lone.read()).reduce(|_, read| read).unwrap();
-                lone.fixture.nodes_that_ran(&last, &since) == STANDBY
+                let mut reads = (0..300).map(|_| lone.reads_on_standby());
+                reads.any(|is_on_standby| !is_on_standby) && reads.any(|is_on_standby| is_on_standby)
             });
         }
     }

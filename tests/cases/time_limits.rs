@@ -106,22 +106,20 @@ fn transaction_timeout_ends_running_and_idle_ones() {
         start(|conf| conf.set("transaction_timeout_list", &format!("'database:{database}:300ms'")));
     let target = balancer.target(&database);
     for is_simple in [true, false] {
-        for before in [&[][..], &["BEGIN"]] {
+        for statements in [&[SLEEP][..], &["BEGIN", SLEEP], &["BEGIN", "SELECT pg_advisory_xact_lock(1)"]] {
             let mut client = Client::connect(&target);
-            client.run(before);
-            if is_simple {
-                client.simple(SLEEP)
-            } else {
-                client.parse("", SLEEP).bind("", "", &[]).execute("", 0).sync()
+            // All are sent at once. On a busy machine, the limit can end before an answer has arrived.
+            for sql in statements {
+                if is_simple {
+                    client.simple(sql);
+                } else {
+                    client.parse("", sql).bind("", "", &[]).execute("", 0).sync();
+                }
             }
-            .send();
+            client.send();
             client.assert_ends("25P04");
+            wait::until_equal("0".to_owned(), || active(&target, 0));
         }
-        let mut client = Client::connect(&target);
-        run(&mut client, is_simple, "BEGIN").succeeded();
-        run(&mut client, is_simple, "SELECT pg_advisory_xact_lock(1)").succeeded();
-        wait::until_equal("0".to_owned(), || active(&target, 0));
-        client.assert_ends("25P04");
         let mut client = Client::connect(&target);
         // Short statements do not extend it.
         run(&mut client, is_simple, "BEGIN").succeeded();
