@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use super::field::Field;
 use super::value::{Value, find_word};
-use super::{PoolMode, pattern};
+use super::{PoolMode, pattern_list};
 use base::types::NodeId;
 
 /// An item of a redirect preference list: `pattern:node(weight)`.
@@ -171,7 +171,7 @@ fn parse_redirect(item: &str) -> Result<Redirect, String> {
             RedirectTo::Node(number.parse().map_err(|_| wrong("the node is a number, primary or standby"))?)
         }
     };
-    pattern::check(name.trim())?;
+    pattern_list::check(&[name])?;
     Ok(Redirect { pattern: name.trim().to_owned(), to, weight })
 }
 

@@ -313,7 +313,7 @@ pub(super) const fn list(default: &'static str, separator: char) -> Spec {
 
 /// List of regular expressions.
 pub(super) const fn patterns(separator: char) -> Spec {
-    spec(Kind::List { default: "", separator, check: super::pattern::check })
+    spec(Kind::List { default: "", separator, check: super::pattern_list::check })
 }
 
 pub(super) const fn words(default: &'static str, words: &'static [Word]) -> Spec {

@@ -1,21 +1,9 @@
 //! Regular expressions of lists such as `write_function_list`. As in pgpool-II they have POSIX extended
 //! syntax and are matched against the whole text, ignoring case.
 
-use regex::RegexBuilder;
-
 /// Translates an item of a list for the `regex` crate.
 pub(super) fn regex(pattern: &str) -> String {
     translate(&anchored(&without_idle_repetitions(pattern)))
-}
-
-/// Checks a pattern for the parameter table.
-pub(super) fn check(pattern: &str) -> Result<(), String> {
-    let regex = RegexBuilder::new(&regex(pattern)).case_insensitive(true).build();
-    regex.map(drop).map_err(|error| {
-        let text = error.to_string();
-        let reason = text.lines().last().unwrap_or_default().trim_start_matches("error: ");
-        format!("\"{pattern}\" is not a valid regular expression: {reason}")
-    })
 }
 
 /// Drops a `*` that has nothing to repeat, as in `count(*)`. The C library ignores it as well.
@@ -95,9 +83,10 @@ fn class(rest: &mut std::iter::Peekable<std::str::Chars<'_>>, out: &mut String) 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::pattern_list::check;
 
     #[test]
-    fn patterns_are_translated_or_rejected() {
+    fn patterns_are_translated() {
         for (pattern, written) in [
             ("nextval", "^nextval$"),
             ("^get_.*", "^get_.*$"),
@@ -106,10 +95,7 @@ mod tests {
             ("[[:alpha:]&]+", "^[[:alpha:]\\&]+$"),
         ] {
             assert_eq!(regex(pattern), written);
-            assert_eq!(check(pattern), Ok(()));
+            assert_eq!(check(&[pattern]), Ok(()));
         }
-        assert!(
-            check("a(").is_err_and(|text| text.starts_with("\"a(\" is not a valid regular expression: "))
-        );
     }
 }

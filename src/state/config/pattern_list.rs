@@ -9,22 +9,22 @@ use regex::{RegexSet, RegexSetBuilder};
 
 use super::pattern::regex as pattern_regex;
 
-/// Patterns compiled into one set, so that one pass over a text tries them all.
+/// Patterns compiled into one set, so that one pass over a text tries them all. A very long list needs several sets.
 #[derive(Clone, Debug, Default)]
 pub struct PatternList {
     // `None` for the common, empty list, so that nothing is scanned.
-    set: Option<Arc<RegexSet>>,
+    sets: Option<Arc<[RegexSet]>>,
 }
 
 thread_local! {
-    /// The lists that were compiled, by their items. Each endpoint, each `PGPOOL SET` and some reports derive their settings from the
-    /// configuration anew, and compiling takes about 0.1 ms for each pattern. Unused lists are dropped when another one is compiled.
-    static COMPILED: RefCell<BTreeMap<Vec<String>, Arc<RegexSet>>> = RefCell::default();
+    /// The lists that were compiled, by their items. Each reload, each endpoint, each `PGPOOL SET` and some reports read the patterns
+    /// anew, and compiling takes about 0.1 ms for each. Unused lists are dropped when another one is compiled.
+    static COMPILED: RefCell<BTreeMap<Vec<String>, Arc<[RegexSet]>>> = RefCell::default();
 }
 
 /// A pattern that cannot be compiled.
 #[derive(Debug, thiserror::Error)]
-#[error("invalid pattern \"{pattern}\": {reason}")]
+#[error("\"{pattern}\" is not a valid regular expression: {reason}")]
 pub struct PatternError {
     pattern: String,
     reason: String,
@@ -34,7 +34,7 @@ impl PatternList {
     /// Compiles the items of a list; empty items are skipped.
     ///
     /// # Errors
-    /// An item is not a valid regular expression, or all together are too large.
+    /// An item is not a valid regular expression.
     pub fn new<S: AsRef<str>>(items: &[S]) -> Result<PatternList, PatternError> {
         let items = items.iter().map(|item| item.as_ref().trim()).filter(|item| !item.is_empty());
         let items: Vec<String> = items.map(str::to_owned).collect();
@@ -42,44 +42,51 @@ impl PatternList {
             return Ok(PatternList::default());
         }
         COMPILED.with_borrow_mut(|compiled| {
-            if let Some(set) = compiled.get(&items) {
-                return Ok(PatternList { set: Some(Arc::clone(set)) });
+            if let Some(sets) = compiled.get(&items) {
+                return Ok(PatternList { sets: Some(Arc::clone(sets)) });
             }
-            let set = Arc::new(compile(&items).map_err(|error| find_culprit(&items, &error))?);
-            compiled.retain(|_, set| Arc::strong_count(set) > 1);
-            compiled.insert(items, Arc::clone(&set));
-            Ok(PatternList { set: Some(set) })
+            let sets = Arc::from(compile(&items)?);
+            compiled.retain(|_, sets| Arc::strong_count(sets) > 1);
+            compiled.insert(items, Arc::clone(&sets));
+            Ok(PatternList { sets: Some(sets) })
         })
     }
 
     pub fn is_empty(&self) -> bool {
-        self.set.is_none()
+        self.sets.is_none()
     }
 
     /// True if a pattern matches the whole of `text`.
     pub fn matches(&self, text: &str) -> bool {
-        self.set.as_ref().is_some_and(|set| set.is_match(text))
+        self.sets.as_ref().is_some_and(|sets| sets.iter().any(|set| set.is_match(text)))
     }
 }
 
-/// Names the item that does not compile, or else all of them, which are then too large together.
-fn find_culprit(items: &[String], of_all: &regex::Error) -> PatternError {
-    let culprit = items.iter().find_map(|item| Some((item, compile(std::slice::from_ref(item)).err()?)));
-    match culprit {
-        Some((item, error)) => PatternError {
-            pattern: item.clone(),
-            reason: error.to_string().lines().last().unwrap_or_default().trim().to_owned(),
-        },
-        None => PatternError { pattern: items.join(","), reason: of_all.to_string() },
-    }
-}
-
-fn compile(items: &[String]) -> Result<RegexSet, regex::Error> {
-    RegexSetBuilder::new(items.iter().map(|item| pattern_regex(item)))
+/// Compiles the items into one set. If that fails, compiles each half, which either names the invalid item or fits the library's
+/// limit for the size of a set.
+fn compile(items: &[String]) -> Result<Vec<RegexSet>, PatternError> {
+    let set = RegexSetBuilder::new(items.iter().map(|item| pattern_regex(item)))
         .case_insensitive(true)
         // As in POSIX, a dot matches a line end.
         .dot_matches_new_line(true)
-        .build()
+        .build();
+    match (set, items) {
+        (Ok(set), _) => Ok(vec![set]),
+        (Err(error), [pattern]) => {
+            let text = error.to_string();
+            let reason = text.lines().last().unwrap_or_default().trim_start_matches("error: ");
+            Err(PatternError { pattern: pattern.clone(), reason: reason.to_owned() })
+        }
+        (Err(_), _) => {
+            let (first, second) = items.split_at(items.len() / 2);
+            Ok([compile(first)?, compile(second)?].concat())
+        }
+    }
+}
+
+/// Checks a list for the parameter table.
+pub(super) fn check<S: AsRef<str>>(items: &[S]) -> Result<(), String> {
+    PatternList::new(items).map(drop).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -118,7 +125,7 @@ mod tests {
 
     #[test]
     fn list_is_compiled_once_and_dropped_when_it_is_unused() {
-        let compiled = |pattern| PatternList::new(&[pattern]).unwrap().set.unwrap();
+        let compiled = |pattern| PatternList::new(&[pattern]).unwrap().sets.unwrap();
         let kept = compiled("a");
         let unused = Arc::downgrade(&compiled("b"));
         assert!(Arc::ptr_eq(&unused.upgrade().unwrap(), &compiled("b")));
@@ -133,6 +140,14 @@ mod tests {
         let none = PatternList::new::<&str>(&[]).unwrap();
         assert!(none.is_empty() && !none.matches(""));
         let error = PatternList::new(&["good", "b(ad"]).unwrap_err();
-        assert!(error.to_string().starts_with("invalid pattern \"b(ad\": "), "{error}");
+        assert_eq!(error.to_string(), "\"b(ad\" is not a valid regular expression: unclosed group");
+    }
+
+    #[test]
+    fn list_above_the_size_of_one_set_keeps_all_its_items() {
+        let list = PatternList::new(&["a.{7000}", "b.{7000}", "c"]).unwrap();
+        assert!(list.sets.as_ref().unwrap().len() > 1);
+        assert!(list.matches("c") && !list.matches("a"));
+        assert!(list.matches(&"a".repeat(7001)) && list.matches(&"b".repeat(7001)));
     }
 }

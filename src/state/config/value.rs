@@ -69,8 +69,8 @@ pub enum Kind {
         /// Written as in a file.
         default: &'static str,
         separator: char,
-        /// Checks an item.
-        check: fn(&str) -> Result<(), String>,
+        /// Checks the items.
+        check: fn(&[String]) -> Result<(), String>,
     },
     /// An enum.
     Words {
@@ -138,7 +138,7 @@ impl Kind {
             Kind::Text { check, .. } => check(text).map(Value::Text),
             Kind::List { separator, check, .. } => {
                 let items = split(text, *separator);
-                items.iter().try_for_each(|item| check(item))?;
+                check(&items)?;
                 Ok(Value::List(items))
             }
             Kind::Words { words, .. } => find_word(text, words).map(Value::Word),
