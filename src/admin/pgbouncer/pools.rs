@@ -1,6 +1,8 @@
 //! Clients and server connections by database and user: `SHOW POOLS`, `DATABASES`, `USERS` and `LISTS`.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
+
+use foldhash::HashMap;
 
 use super::super::{Context, connection_slots, is_paused};
 use super::CONSOLE;
@@ -64,7 +66,7 @@ pub(super) fn pools(context: &Context<'_>) -> BTreeMap<(String, String), Pool> {
         }
     }
     // Many clients have the same names, and their pool is looked up only once.
-    let mut by_names: HashMap<_, Pool> = HashMap::new();
+    let mut by_names: HashMap<_, Pool> = HashMap::default();
     for client in clients(context).filter(|client| client.is_authenticated()) {
         let pool = by_names.entry((client.row.database, client.row.user)).or_default();
         match client.wait_micros {

@@ -1,8 +1,8 @@
 //! Statistics by statement, as a report and as metrics.
 
-use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 
+use foldhash::HashMap;
 use schemars::JsonSchema;
 use serde::Serialize;
 

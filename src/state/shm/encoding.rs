@@ -47,6 +47,19 @@ impl<'a> Source<'a> {
     pub(super) fn next(&mut self) -> u64 {
         self.0.next().copied().unwrap_or(0)
     }
+
+    /// Takes the words that hold `N` bytes.
+    #[inline]
+    pub(super) fn bytes<const N: usize>(&mut self) -> [u8; N] {
+        let mut bytes = [0; N];
+        // With a length that is known, the compiler copies all words at once.
+        let Some((words, rest)) = self.0.as_slice().split_at_checked(N.div_ceil(8)) else { return bytes };
+        self.0 = rest.iter();
+        for (chunk, word) in bytes.chunks_mut(8).zip(words) {
+            chunk.iter_mut().zip(word.to_le_bytes()).for_each(|(to, from)| *to = from);
+        }
+        bytes
+    }
 }
 
 impl<T: WordValue> ShmEncode for T {
@@ -142,6 +155,7 @@ macro_rules! row {
                 $($crate::shm::encoding::ShmEncode::put(&self.$field, out);)*
             }
 
+            #[inline]
             fn take(from: &mut $crate::shm::encoding::Source<'_>) -> Self {
                 $(let $field = $crate::shm::encoding::ShmEncode::take(from);)*
                 $name { $($field,)* }

@@ -85,17 +85,10 @@ impl<const N: usize> ShmEncode for FixedStr<N> {
         }
     }
 
+    #[inline]
     fn take(from: &mut Source<'_>) -> Self {
         let length = usize::try_from(from.next()).unwrap_or(N).min(N);
-        let mut bytes = [0; N];
-        let (words, rest) = bytes.as_chunks_mut::<8>();
-        for word in words {
-            *word = from.next().to_le_bytes();
-        }
-        if !rest.is_empty() {
-            rest.iter_mut().zip(from.next().to_le_bytes()).for_each(|(to, from)| *to = from);
-        }
-        FixedStr { length, bytes }
+        FixedStr { length, bytes: from.bytes() }
     }
 }
 

@@ -962,8 +962,7 @@ impl ShmEncode for CancelKey {
 
     fn take(from: &mut Source<'_>) -> Self {
         let length = usize::try_from(from.next()).unwrap_or(0);
-        let mut bytes = [0; 32];
-        bytes.as_chunks_mut::<8>().0.iter_mut().for_each(|chunk| *chunk = from.next().to_le_bytes());
+        let bytes = from.bytes();
         CancelKey { length: if length <= bytes.len() { length } else { 0 }, bytes }
     }
 }
