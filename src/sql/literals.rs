@@ -333,8 +333,9 @@ impl<'a> Tokens<'a> {
 
     #[inline(always)]
     fn is_any(&self, at: usize, tokens: &[&str]) -> bool {
-        let found = self.get(at);
-        tokens.iter().any(|token| found.eq_ignore_ascii_case(token))
+        let Some(place) = self.places.get(at) else { return tokens.contains(&"") };
+        // The lengths of the constants are known here, and rule out nearly all of them.
+        tokens.iter().any(|token| token.len() == place.len() && self.get(at).eq_ignore_ascii_case(token))
     }
 
     fn expect(&self, at: usize, token: &str) -> Option<usize> {

@@ -168,12 +168,13 @@ impl FoundState {
 
 /// Returns SQL in one line, with operators that do not depend on `search_path`.
 pub(super) fn qualified(sql: &str) -> String {
-    let lines = sql.lines().map(str::trim);
-    let qualify = |word: &str| match word {
-        "=" | "<>" | "~" => format!("OPERATOR(pg_catalog.{word})"),
-        _ => word.to_owned(),
+    let qualify = |word| match word {
+        "=" => "OPERATOR(pg_catalog.=)",
+        "<>" => "OPERATOR(pg_catalog.<>)",
+        "~" => "OPERATOR(pg_catalog.~)",
+        _ => word,
     };
-    lines.flat_map(|line| line.split(' ')).map(qualify).collect::<Vec<_>>().join(" ")
+    sql.lines().flat_map(|line| line.trim().split(' ')).map(qualify).collect::<Vec<_>>().join(" ")
 }
 
 /// Decodes the result of `encode(…, 'hex')`.

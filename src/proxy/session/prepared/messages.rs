@@ -93,7 +93,8 @@ pub(super) fn can_describe_empty(
     node: NodeId,
     prepared: &Prepared,
 ) -> bool {
-    prepared.parameters_without_result().is_some() && must_prepare(ctx, servers, node, prepared)
+    // The second test reads the whole text.
+    must_prepare(ctx, servers, node, prepared) && prepared.parameters_without_result().is_some()
 }
 
 /// True if the node lacks the statement, and will not skip the message that refers to it.
