@@ -440,6 +440,8 @@ mod long {
         tools::run(Command::new("cp").arg("-a").arg(tools::installed("postgres/17")).arg(&programs))
             .succeeded();
         day.new_bin = programs.join("bin");
+        // 15.20 gives each column this option, which the earlier release 17.10 cannot restore.
+        day.on_node(0, "UPDATE pg_attribute SET attoptions = NULL WHERE attoptions[1] LIKE 'pg_attver=%'");
         let mut day = upgrade(day);
         for id in 0..2 {
             let setup = day.recipe.path("rejoin.json");
