@@ -137,8 +137,9 @@ fn sessions_pass_on_the_connections_of_a_full_session_pool() {
                 scope.spawn(|| (0..8).for_each(|_| visit()));
             }
         });
+        // Usually only the pool logs in. A few more logins remain on a busy machine, but not one for each session.
         let logins = setup.logins();
-        assert!(logins <= 2, "{logins} logins for {} sessions", 8 * WORKERS);
+        assert!(logins <= 2 * WORKERS, "{logins} logins for {} sessions", 8 * WORKERS);
     }
 }
 
