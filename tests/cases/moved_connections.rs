@@ -137,7 +137,7 @@ fn sessions_pass_on_the_connections_of_a_full_session_pool() {
                 scope.spawn(|| (0..8).for_each(|_| visit()));
             }
         });
-        // Usually only the pool logs in. A few more logins remain on a busy machine, but not one for each session.
+        // Only the pool should log in. The bound leaves room for workers that have not learned of the user yet.
         let logins = setup.logins();
         assert!(logins <= 2 * WORKERS, "{logins} logins for {} sessions", 8 * WORKERS);
     }

@@ -223,24 +223,47 @@ fn connection_is_reused_only_for_the_same_user() {
     assert!(matches!(fixture.checkout(2), Checkout::Ready(lent) if lent == slot));
 }
 
-#[test]
-fn connection_that_has_moved_away_no_longer_counts_for_its_worker() {
+/// Returns the pools of two workers that share their memory with a third.
+fn two_workers() -> [PoolFixture; 2] {
     use state::shm::{Segment, Sizes};
     let sizes = Sizes { workers: 3, nodes: 1, pools_per_worker: 2, ..Sizes::default() };
     let segment = Segment::create(sizes).unwrap();
-    let [mut sender, observer] = [0, 1].map(|worker| {
+    [0, 1].map(|worker| {
         let mut fixture = PoolFixture::new("127.0.0.1");
         fixture.pool.connections.shm.attach(segment, worker);
         fixture.pool.connections.shm.enable_mail();
         fixture
-    });
+    })
+}
+
+#[test]
+fn connection_that_is_being_opened_makes_no_other_surplus() {
+    let [mut holder, mut other] = two_workers();
+    holder.open(1);
+    let slot = other.start_opening(2);
+    other.pool.connections.publish();
+    let table = &mut holder.pool.connections;
+    table.settings.budget.other_sizes.max = 1;
+    assert!(!limits::is_above_budget(table, 0, &holder.key));
+    other.log_in(slot);
+    other.pool.held(slot).pid = 8;
+    other.pool.connections.publish();
+    assert!(limits::is_above_budget(table, 0, &holder.key));
+}
+
+#[test]
+fn connection_counts_on_its_way_but_not_after_it_has_moved_away() {
+    let [mut sender, observer] = two_workers();
     let slot = sender.open_idle(1);
     let table = &mut sender.pool.connections;
     table.publish();
     let connection = table.depart(slot, 2, sender.now).unwrap();
-    assert!(observer.pool.connections.has_connection_for(0, connection.class));
+    let finds = |table: &connections::Connections| {
+        [table.has_connection_for(0, connection.class), table.is_connected_to(0, &connection.key)]
+    };
+    assert_eq!([finds(table), finds(&observer.pool.connections)], [[true; 2]; 2]);
     table.end_departure(0, connection.row.index, 2);
-    assert!(!observer.pool.connections.has_connection_for(0, connection.class));
+    assert_eq!([finds(table), finds(&observer.pool.connections)], [[false; 2]; 2]);
 }
 
 #[test]

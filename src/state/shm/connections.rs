@@ -145,6 +145,16 @@ impl ConnectionRegion {
         rows
     }
 
+    /// Returns the rows of [`ConnectionRegion::distinct_rows`] whose login is complete.
+    ///
+    /// A worker writes a row before it checks the limits, and takes it back if they are exceeded. So only these rows show that a
+    /// connection is surplus.
+    pub fn open_rows(&self, node: NodeId) -> Vec<PoolRow> {
+        let mut rows = self.distinct_rows(node);
+        rows.retain(|row| row.backend_pid != 0);
+        rows
+    }
+
     /// Clears the row of a connection for which another worker has written one.
     pub fn clear_moved(&self, worker: usize, pool: usize, node: NodeId) {
         self.moves.increment();

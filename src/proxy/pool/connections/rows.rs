@@ -146,10 +146,20 @@ impl Connections {
     /// workers may be a second old.
     pub(in crate::pool) fn has_connection_for(&self, node: NodeId, class: Class) -> bool {
         self.iter().any(|it| it.node == node && it.is_for_all_sessions() && class.may_use(it.class))
-            || self.shm.for_moves().is_some_and(|(segment, own)| {
-                let mut others = (0..segment.sizes().workers).filter(|worker| *worker != own);
-                others.any(|worker| usable_rows(&segment, worker, node, class).next().is_some())
-            })
+            || self.count_usable_elsewhere(node, class) > 0
+    }
+
+    /// Counts the open connections that a request of this class can use, and that are in another worker or on their way there.
+    fn count_usable_elsewhere(&self, node: NodeId, class: Class) -> usize {
+        let Some((segment, own)) = self.shm.for_moves() else { return 0 };
+        // Two workers may each publish that they give up a connection, and then count. With the fence, at least one of them
+        // sees the change of the other.
+        fence(Ordering::SeqCst);
+        let count = |worker| {
+            let rows = usable_rows(&segment, worker, node, class);
+            rows.filter(|row| worker != own || self.is_departing(node, *row)).count()
+        };
+        (0..segment.sizes().workers).map(count).sum()
     }
 
     /// Counts the open connections that a session with this key (user, database and login settings) could get by waiting, in this
@@ -163,18 +173,7 @@ impl Connections {
                 && *it.key == *key
                 && (has_proof || !it.login.requires_proof)
         };
-        let mut count = self.iter().filter(is_usable).count();
-        if let Some((segment, own)) = self.shm.for_moves() {
-            let class = Class::new(key, has_proof);
-            // Two workers may each publish that they give up a connection, and then count. With the fence, at least one of them
-            // sees the change of the other.
-            fence(Ordering::SeqCst);
-            for worker in 0..segment.sizes().workers {
-                let rows = usable_rows(&segment, worker, node, class);
-                count += rows.filter(|row| worker != own || self.is_departing(node, *row)).count();
-            }
-        }
-        count
+        self.iter().filter(is_usable).count() + self.count_usable_elsewhere(node, Class::new(key, has_proof))
     }
 
     /// True if any worker has an open connection to the key's database on this node. PostgreSQL does not drop a database that has
@@ -182,12 +181,10 @@ impl Connections {
     pub fn is_connected_to(&self, node: NodeId, key: &Key) -> bool {
         let mut is_connected =
             self.iter().any(|it| it.node == node && !it.is_opening() && it.key.dbname() == key.dbname());
-        if let Some((segment, own)) = self.shm.get()
-            && !is_connected
-        {
+        if !is_connected && let Some(segment) = self.shm.segment() {
             let id = key.database_id();
-            segment.connections.for_each(node, |worker, row| {
-                is_connected |= worker != own && row.backend_pid != 0 && row.database_id == id;
+            segment.connections.for_each(node, |_, row| {
+                is_connected |= row.backend_pid != 0 && row.database_id == id;
             });
         }
         is_connected

@@ -74,6 +74,15 @@ impl Usage {
 
     /// Counts the connections of all workers to the node, by their rows in shared memory.
     fn count(segment: &Segment, budget: &Budget, node: NodeId, key: &Key) -> Usage {
+        Usage::of_rows(&segment.connections.distinct_rows(node), segment, budget, node, key)
+    }
+
+    /// Like `count`, without the connections that are being opened.
+    fn count_open(segment: &Segment, budget: &Budget, node: NodeId, key: &Key) -> Usage {
+        Usage::of_rows(&segment.connections.open_rows(node), segment, budget, node, key)
+    }
+
+    fn of_rows(rows: &[PoolRow], segment: &Segment, budget: &Budget, node: NodeId, key: &Key) -> Usage {
         let wanted = PoolRow {
             user: key.user.as_str().into(),
             database: key.database.as_str().into(),
@@ -81,7 +90,7 @@ impl Usage {
         };
         let mut usage = Usage::default();
         let mut abandoned = 0;
-        for row in segment.connections.distinct_rows(node) {
+        for row in rows {
             let user = row.user == wanted.user;
             let database = row.database == wanted.database;
             usage.node += 1;
@@ -240,15 +249,15 @@ pub(super) fn is_needed_for_minimum(table: &mut Connections, node: NodeId, key: 
         return false;
     }
     table.publish();
-    Usage::count(&segment, &table.settings.budget, node, key).pool <= min_size
+    Usage::count_open(&segment, &table.settings.budget, node, key).pool <= min_size
 }
 
-/// True if the existing connections with this key exceed the budget, which happens after a limit has been lowered.
+/// True if the open connections with this key exceed the budget, which happens after a limit has been lowered.
 pub(in crate::pool) fn is_above_budget(table: &mut Connections, node: NodeId, key: &Key) -> bool {
     let Some(segment) = table.shm.segment() else { return false };
     table.publish();
     let budget = &table.settings.budget;
-    Usage::count(&segment, budget, node, key).exceeded(budget, node, key, None, Duration::MAX).is_some()
+    Usage::count_open(&segment, budget, node, key).exceeded(budget, node, key, None, Duration::MAX).is_some()
 }
 
 /// Closes the idle connections that exceed the budget. If that is not enough, connections in use are closed at their release.

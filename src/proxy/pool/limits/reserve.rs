@@ -142,7 +142,7 @@ impl Limits {
             table.publish();
             // `false` sorts first, so a connection in use is only touched if the idle ones were not enough.
             slots.sort_by_key(|slot| table.peek(*slot).map(|it| (!it.is_idle(), it.usage.idle_since)));
-            let mut rows = segment.connections.distinct_rows(node);
+            let mut rows = segment.connections.open_rows(node);
             for slot in slots {
                 let Some(connection) = table.peek(slot).filter(|it| self.is_surplus(table, &rows, it, now))
                 else {
@@ -151,7 +151,7 @@ impl Limits {
                 if connection.is_idle() {
                     table.close(wire, slot);
                     table.publish();
-                    rows = segment.connections.distinct_rows(node);
+                    rows = segment.connections.open_rows(node);
                     continue;
                 }
                 // A connection in use is closed at its release. It still counts until then, so marking more than one at a time
@@ -164,7 +164,7 @@ impl Limits {
         }
     }
 
-    /// True if the connection occupies a reserve, and its pool can do without it. `rows` are all connections to its node.
+    /// True if the connection occupies a reserve, and its pool can do without it. `rows` are all open connections to its node.
     fn is_surplus(
         &self,
         table: &Connections,
