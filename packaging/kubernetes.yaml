@@ -7,7 +7,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.4.0"
+    app.kubernetes.io/version: "1.5.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   maxUnavailable: 1
@@ -25,7 +25,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.4.0"
+    app.kubernetes.io/version: "1.5.0"
     app.kubernetes.io/managed-by: Helm
 ---
 # Source: pgbalancer/templates/configmap.yaml
@@ -36,7 +36,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.4.0"
+    app.kubernetes.io/version: "1.5.0"
     app.kubernetes.io/managed-by: Helm
 data:
   pool_hba.conf: |
@@ -53,7 +53,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.4.0"
+    app.kubernetes.io/version: "1.5.0"
     app.kubernetes.io/managed-by: Helm
 rules:
   - apiGroups: [coordination.k8s.io]
@@ -69,7 +69,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.4.0"
+    app.kubernetes.io/version: "1.5.0"
     app.kubernetes.io/managed-by: Helm
 roleRef:
   apiGroup: rbac.authorization.k8s.io
@@ -88,7 +88,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.4.0"
+    app.kubernetes.io/version: "1.5.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   type: ClusterIP
@@ -108,7 +108,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.4.0"
+    app.kubernetes.io/version: "1.5.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   type: ClusterIP
@@ -133,7 +133,7 @@ metadata:
   labels:
     app.kubernetes.io/name: pgbalancer
     app.kubernetes.io/instance: pgbalancer
-    app.kubernetes.io/version: "1.4.0"
+    app.kubernetes.io/version: "1.5.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   replicas: 2
@@ -160,7 +160,7 @@ spec:
       terminationGracePeriodSeconds: 40
       containers:
         - name: pgbalancer
-          image: "pgbalancer:1.4.0"
+          image: "pgbalancer:1.5.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -2,5 +2,5 @@ apiVersion: v2
 name: pgbalancer
 description: Load balancer and connection pooler for PostgreSQL
 type: application
-version: 1.4.0
-appVersion: 1.4.0
+version: 1.5.0
+appVersion: 1.5.0
