@@ -39,7 +39,10 @@ fn read(cluster: &Cluster, client: &mut Client, way: usize) -> (Option<usize>, u
 fn read_during_writes(cluster: &Cluster, conf: Conf) -> (usize, usize) {
     let balancer = Balancer::start(conf.with_weighted_reads());
     let target = balancer.target("postgres");
-    wait::until_true("a read on a standby", || read(cluster, &mut Client::connect(&target), 0).0 != Some(0));
+    // A standby gets reads once it has all that was committed before the start. A session that begins on the primary stays there.
+    for standby in [1, 2] {
+        wait::until_equal(Some(standby), || read(cluster, &mut Client::connect(&target), 0).0);
+    }
     let is_over = AtomicBool::new(false);
     let sessions: Vec<Vec<_>> = std::thread::scope(|scope| {
         scope.spawn(|| {
