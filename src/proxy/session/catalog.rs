@@ -140,7 +140,7 @@ pub(crate) fn send_catalog_query(
         let end = format!("ROLLBACK TO {SAVEPOINT}; RELEASE {SAVEPOINT}");
         ctx.run_internal_query(slot, &end, InternalQuery::Savepoint);
     }
-    servers.begin_catalog_query((info_query, state));
+    servers.begin_catalog_query(slot, (info_query, state));
 }
 
 /// True if the node runs a transaction of the session.

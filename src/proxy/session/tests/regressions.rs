@@ -4,6 +4,7 @@ use super::fixture::{PRIMARY, STANDBY, SessionFixture, complete, error, query};
 use super::{FLUSH, NO_MESSAGES, SYNC, bind, extended_response, parse, parse_bind_execute};
 use base::net::HIGH_WATER;
 use base::wire::backend::{BEGIN_RESPONSE, TxStatus, put_parse_complete, put_ready};
+use routing::catalog::info_query::{InfoQuery, info_query_sql};
 
 #[test]
 fn mutually_recursive_execute_is_resolved_once() {
@@ -14,6 +15,20 @@ fn mutually_recursive_execute_is_resolved_once() {
     bind(&mut out, "a");
     fixture.client_sends(&[&out, FLUSH].concat());
     assert_eq!(fixture.sent_to(PRIMARY), ["P", "P", "B", "H"]);
+}
+
+#[test]
+fn position_query_is_repeated_if_its_connection_is_exchanged() {
+    let mut fixture = SessionFixture::new("read_after_write = session");
+    fixture.run_query("INSERT INTO t VALUES (1)", PRIMARY, "INSERT 0 1", TxStatus::Idle);
+    let position_query = [format!("Q {}", info_query_sql(&InfoQuery::InsertLsn))];
+    fixture.client_sends(&query("SELECT 1"));
+    assert_eq!(fixture.sent_to(PRIMARY), position_query);
+    fixture.step(|session, ctx| {
+        session.with_core(|core| core.exchange_connection(ctx, PRIMARY));
+        ctx.client.wake();
+    });
+    assert_eq!(fixture.sent_to(PRIMARY), position_query);
 }
 
 #[test]

@@ -10,14 +10,15 @@ use base::wire::{backend, sqlstate};
 use state::shm::Purpose;
 
 impl Servers {
-    /// Records the catalog query that the session waits for.
-    pub(crate) fn begin_catalog_query(&mut self, query: CatalogQuery) {
-        self.catalog_query = Some(Box::new(query));
+    /// Records the catalog query that runs on the session's connection in this pool slot.
+    pub(crate) fn begin_catalog_query(&mut self, slot: PoolSlot, query: CatalogQuery) {
+        let link = self.links.iter_mut().find(|link| link.pool_slot == slot);
+        link.expect("the connection is attached").catalog_query = Some(Box::new(query));
     }
 
     /// Ends the wait for the catalog query, and returns it.
     pub(crate) fn end_catalog_query(&mut self) -> Option<CatalogQuery> {
-        self.catalog_query.take().map(|query| *query)
+        self.links.iter_mut().find_map(|link| link.catalog_query.take()).map(|query| *query)
     }
 }
 

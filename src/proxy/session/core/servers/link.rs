@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use super::CatalogQuery;
 use crate::pool::{InternalQuery, ServerConn};
 use crate::session::client::Ctx;
 use crate::session::core::state::{ServerState, Transaction};
@@ -43,6 +44,8 @@ pub(crate) struct AttachedServer {
     /// The connection has run more than another one could repeat for the session (`settings/custom_names.rs`).
     pub(super) has_run_strict: bool,
     pub(super) cleanup: Cleanup,
+    /// The catalog query that runs here. It ends with the link, so the session never awaits an answer that cannot come.
+    pub(super) catalog_query: Option<Box<CatalogQuery>>,
 }
 
 /// What must happen to a server connection before another session may use it.

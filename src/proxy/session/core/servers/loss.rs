@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::Servers;
 use super::link::AttachedServer;
 use super::transaction_pooling::can_reset;
-use crate::pool::{FatalError, InternalQuery, OutstandingRequest, Pool, ServerConn};
+use crate::pool::{FatalError, OutstandingRequest, Pool, ServerConn};
 use crate::session::client::{Ctx, Ending};
 use crate::session::core::Core;
 use crate::session::worker_state::WorkerTask;
@@ -181,9 +181,6 @@ impl Servers {
         let node = lost.node;
         let link = self.links.extract_if(.., |link| link.node == node).next()?;
         self.shutting_down_node.take_if(|doomed| *doomed == node);
-        if lost.outstanding.contains(&OutstandingRequest::Internal(InternalQuery::CatalogQuery)) {
-            self.catalog_query = None;
-        }
         base::log!(Log, "{}", lost.message());
         report_shutdown(ctx, node, lost);
         if lost.is_server_down() {

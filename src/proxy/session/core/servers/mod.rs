@@ -51,7 +51,6 @@ pub(crate) struct Servers {
     shown_pin: PinCause,
     /// The next statement calls `pg_listening_channels()`.
     must_list_channels: bool,
-    catalog_query: Option<Box<CatalogQuery>>,
     shared_pooling: SharedPooling,
 }
 
@@ -68,7 +67,7 @@ impl Servers {
     }
 
     pub(crate) fn catalog_query(&self) -> Option<&CatalogQuery> {
-        self.catalog_query.as_deref()
+        self.links.iter().find_map(|link| link.catalog_query.as_deref())
     }
 
     pub(crate) fn links(&self) -> &[AttachedServer] {

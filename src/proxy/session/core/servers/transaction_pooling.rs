@@ -107,6 +107,7 @@ impl Core {
             is_held: false,
             has_run_strict: false,
             cleanup: Cleanup::default(),
+            catalog_query: None,
         };
         if let Some(connection) = ctx.pool.get(pool_slot) {
             connection.define_settings(ctx.client.defined_settings());
