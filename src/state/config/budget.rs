@@ -167,7 +167,7 @@ impl Budget {
         let mut counts = BTreeMap::<_, u32>::new();
         let mut abandoned = BTreeMap::<UsageKey, u64>::new();
         for (node, name) in &self.node_names {
-            segment.connections.for_each(*node, |_, row| {
+            for row in &segment.connections.distinct_rows(*node) {
                 total += 1;
                 let limits = self.limits(*node, row.user.as_str(), row.database.as_str(), Duration::MAX);
                 let keys @ [pool_key, ..] = usage_keys(name, row);
@@ -189,8 +189,26 @@ impl Budget {
                         *counts.entry(!key).or_default() += 1;
                     }
                 }
-            });
+            }
         }
         (total, counts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shm::Sizes;
+
+    #[test]
+    fn moving_connection_counts_once_for_other_members() {
+        let sizes = Sizes { workers: 2, pools_per_worker: 1, nodes: 1, ..Sizes::default() };
+        let segment = Segment::create(sizes).unwrap();
+        let row = PoolRow { user: "ann".into(), backend_pid: 70, ..PoolRow::default() };
+        (0..2).for_each(|worker| segment.connections.set(worker, 0, 0, &row));
+        let budget = Budget { user: 1, node_names: vec![(0, "db".into())], ..Budget::default() };
+
+        let [_, user_key, ..] = usage_keys("db", &row);
+        assert_eq!(budget.count_for_members(&segment), (1, BTreeMap::from([(user_key, 1)])));
     }
 }
