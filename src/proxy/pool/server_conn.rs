@@ -272,7 +272,7 @@ pub struct Usage {
     /// Other workers do not ask for this connection unless a connection limit is reached (`moves/own_connections.rs`).
     pub(super) is_kept: bool,
     /// The custom settings of the strict request for which it was opened (`defined_settings.rs`).
-    pub reserved_bits: Option<u16>,
+    pub(super) reserved_bits: Option<u16>,
 }
 
 /// Error with which a server closed a connection.

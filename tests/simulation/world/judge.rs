@@ -7,7 +7,7 @@ use state::shm::{NodeStatus, QueryHold, RuleCount};
 use super::super::client::{LossError, Stage};
 use super::super::event::Event;
 use super::super::scenario::{FaultKind, WAIT_TIMEOUT};
-use super::super::schedule::{MILLISECOND, Micros, SECOND};
+use super::super::schedule::{MILLISECOND, SECOND};
 use super::super::worker::Worker;
 use super::{MAX_CLIENT_WAIT, World};
 
@@ -101,15 +101,18 @@ impl World {
                 let mut waiting =
                     self.workers.iter().filter(|it| has_limit && it.awaits(server.node)).peekable();
                 let is_awaited = worker.awaits(server.node) || waiting.peek().is_some();
-                if !is_kept && is_awaited && self.suits_waiting_clients(server) {
+                if !is_kept
+                    && is_awaited
+                    && self.suits_waiting_clients(server)
+                    && !self.is_spared(worker, server)
+                {
                     // With `pool_concurrency`, sessions take turns on fewer connections than are idle.
                     let all =
                         worker.sessions.pool.slots().map(|(_, it)| it).filter(|it| it.node == server.node);
                     let counted = all.filter(|it| holder.is_none() || it.pid == server.pid);
                     // That is no reason to wait in a worker without any connection.
                     let must_move = holder.is_none() && waiting.any(|it| !it.is_connected_to(server.node));
-                    let tolerated =
-                        if must_move { SECOND } else { 3 * SECOND } + self.time_of_reservation(server);
+                    let tolerated = if must_move { SECOND } else { 3 * SECOND };
                     let checkouts = counted.map(|it| it.usage.checkout_count).sum();
                     let key = (server.node, server.pid, checkouts, tolerated);
                     self.wasted_since.insert(key, earlier.get(&key).copied().unwrap_or(now));
@@ -123,14 +126,10 @@ impl World {
         }
     }
 
-    /// Returns how long a pool keeps this connection for its custom settings, while sessions with other ones share the rest.
-    fn time_of_reservation(&self, server: &ServerConn) -> Micros {
-        let mut all = self.workers.iter().flat_map(|worker| worker.sessions.pool.slots());
-        let has_other_settings = all.any(|(_, it)| {
-            it.node == server.node
-                && it.usage.reserved_bits.zip(server.usage.reserved_bits).is_some_and(|(one, own)| one != own)
-        });
-        if has_other_settings { 5 * SECOND } else { 0 }
+    /// True if the worker keeps this connection for its custom settings, while sessions with other ones share the rest.
+    fn is_spared(&self, worker: &Worker, server: &ServerConn) -> bool {
+        let mut all = self.workers.iter().flat_map(|it| it.sessions.pool.slots());
+        all.any(|(_, other)| worker.sessions.pool.spares(server, other, self.instant()))
     }
 
     /// True if the connection belongs to the endpoint of all waiting clients. Each endpoint has its own pools.
