@@ -137,9 +137,8 @@ fn sessions_pass_on_the_connections_of_a_full_session_pool() {
                 scope.spawn(|| (0..8).for_each(|_| visit()));
             }
         });
-        // Only the pool should log in. The bound leaves room for workers that have not learned of the user yet.
         let logins = setup.logins();
-        assert!(logins <= 2 * WORKERS, "{logins} logins for {} sessions", 8 * WORKERS);
+        assert!(logins <= WORKERS / 2, "{logins} logins for {} sessions", 8 * WORKERS);
     }
 }
 
