@@ -15,6 +15,9 @@ import psycopg2
 
 CLUSTER = pathlib.Path(__file__).resolve().parents[2] / "scripts/cluster"
 HOST, USER, PASSWORD = "127.0.0.1", "postgres", "secret"
+# PASSWORD with only 64 iterations. Tests of asyncpg allow 100 ms for a login, and on a slow machine, the driver itself needs
+# 80 ms for the usual 4,096.
+VERIFIER = "SCRAM-SHA-256$64:c2FsdHNhbHQ=$lF568MlE7/iKcIkos8HVhZlxsCXdgdQUxngFlkBrAvU=:XSbyaRkrxjKLEXlcXWsw6GX6NJkn6sYcnaYbDMSRVmU="
 
 
 def free_port():
@@ -64,7 +67,7 @@ class Direct(contextlib.ExitStack):
         subprocess.run([CLUSTER, "up", self.directory, str(self.standbys)], check=True,
                        env={**os.environ, "PORTS": str(self.port), "PGPORT": str(self.port), "PGHOST": HOST, "PGPASSWORD": PASSWORD})
         self.nodes = [int(port) for port in (self.directory / "nodes").read_text().split()[1::2]]
-        execute(self.port, "postgres", f"ALTER ROLE {USER} PASSWORD '{PASSWORD}'",
+        execute(self.port, "postgres", f"ALTER ROLE {USER} PASSWORD '{VERIFIER}'",
                 *(f"CREATE DATABASE {name}" for name in databases if name != "postgres"))
         execute(self.port, databases[0], *setup)
         for node, port in enumerate(self.nodes):
