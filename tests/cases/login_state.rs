@@ -104,6 +104,12 @@ mod hosts {
             Client::try_connect(&balancer.target(&database), &[("post_auth_delay", "2")]).unwrap();
         client.simple(read).send();
         wait::until_true("the delay of the login", || {
+            // If the catalog takes too long to load, the primary answers, and no login to the standby has begun.
+            if client.has_unread_data() {
+                let answer = client.read_until_ready().succeeded().value();
+                assert_eq!(answer, Some(format!("new {}", cluster.nodes[0].port)));
+                client.simple(read).send();
+            }
             let pid = standby.query_value(&login).parse().unwrap();
             pid > 0 && process::is_sleeping(pid)
         });

@@ -481,7 +481,9 @@ mod hosts {
         let cluster = Cluster::private();
         cluster.on_node(1, "postgres", "ALTER SYSTEM SET max_standby_streaming_delay = 0");
         cluster.on_node(1, "postgres", "SELECT pg_reload_conf()");
-        let mut crowd = Crowd::on(&cluster, "read_batch_conflict", 6, |conf| conf.weights([0, 1, 0]));
+        let mut crowd = Crowd::on(&cluster, "read_batch_conflict", 6, |conf| {
+            Crowd::always_batched(conf).weights([0, 1, 0])
+        });
         crowd.hold = "SELECT 1";
         let database = crowd.target.database.clone();
         cluster.prepare(&database, "CREATE TABLE u AS SELECT 1 AS one");

@@ -22,9 +22,14 @@ impl Crowd {
         Crowd::with(topic, count, |conf| conf)
     }
 
-    /// As `new`, but the waiting reads form batches however busy the machine is. They run as their original texts.
+    /// As `new`, with [`Crowd::always_batched`].
     pub(crate) fn batching(topic: &str, count: usize) -> Crowd {
-        Crowd::with(topic, count, |conf| conf.set("debug_batches", "on").set("auto_prepare", "off"))
+        Crowd::with(topic, count, Crowd::always_batched)
+    }
+
+    /// Lets the waiting reads form batches however busy the machine is. They run as their original texts.
+    pub(crate) fn always_batched(conf: Conf) -> Conf {
+        conf.set("debug_batches", "on").set("auto_prepare", "off")
     }
 
     pub(crate) fn with(topic: &str, count: usize, change: impl FnOnce(Conf) -> Conf) -> Crowd {
