@@ -353,7 +353,7 @@ fn batched_are_logged_like_others() {
 #[test]
 fn named_reads_are_batched_with_the_guarantees_of_the_profile() {
     let mut crowd = Crowd::with("read_batch_profile", 6, |conf| {
-        let conf = conf.set("debug_batches", "on").set("auto_prepare", "off");
+        let conf = Crowd::always_batched(conf);
         conf.set("read_after_write", "global").set("monotonic_reads", "on")
     });
     for (number, client) in crowd.clients.iter_mut().enumerate() {
