@@ -628,8 +628,7 @@ impl Check {
             let last = segment.nodes.get(id).probe;
             return (last.connections, last.connection_limit);
         };
-        let mut own = 0;
-        segment.connections.for_each(id, |_, row| own += u64::from(row.backend_pid != 0));
+        let own = segment.connections.open_rows(id).len() as u64;
         (Some(count.available(own)), count.limit)
     }
 
