@@ -9,6 +9,7 @@ import time
 
 from accounts import members, memory, processes
 from applications import print_head, print_row
+from figures import POOLERS
 from replays import ELAPSED, POOLER, SERVER, Target, counting, median
 from servers import Servers
 from sites import USER
@@ -187,7 +188,7 @@ def measure(options, targets):
                     players[-1].pgbouncer_more += ["auth_type = scram-sha-256", "auth_user = postgres", "auth_dbname = postgres"]
             for kind in kinds:
                 figures = measure_load(kind, players, options.rounds)
-                results[f"{kind.name}, {count}"] = {"load": kind.title, "servers": count, **figures}
+                results[f"{kind.name}, {count}"] = {"load": kind.title, "servers": count, **{name: figures[name] for name in POOLERS}}
                 for name, own in figures.items():
                     print_row(kind.title, count, name, *(f"{value:.2f}" for value in own.values()))
     return results
