@@ -94,7 +94,8 @@ def measure_load(programs, load):
     options, servers, crowds = programs.options, programs.servers, {}
     wanted = options.only.split(",") if options.only else OTHERS
     names = [name for name in load.others if name in wanted and (name != "earlier" or options.earlier)] + ["pgbalancer"]
-    script = pooling.Load(["-f", str(SHOP / f"{load.script}.sql")], user=USER, warm_up=min(options.seconds, 1 + load.clients / 40))
+    # With many clients, the rate of pgbalancer is lower in the first seconds, in which it learns the statements.
+    script = pooling.Load(["-f", str(SHOP / f"{load.script}.sql")], user=USER, warm_up=1 + load.clients / 15)
     turns = options.seconds * SHORT_TURNS if "earlier" in names else 1
     with contextlib.ExitStack() as stack:
         # Suspended transactions keep their locks, so each target needs a database of its own.
