@@ -158,7 +158,8 @@ def measure_load(kind, targets, rounds):
                     time.sleep(kind.pause)
             for target, old in zip(targets, before):
                 cells[target.name][-1] += [*(new - old for new, old in zip(counters(target), old)), memory(target.roots)]
-        # The median of the rounds leaves out a rare cost, such as the scan of a large catalog. So it must not be subtracted either.
+        # The median of the rounds leaves out a rare cost, such as the scan of a large catalog. So it must not be subtracted either,
+        # and the quietest of these periods counts.
         for _ in range(3):
             with counting(targets, idle):
                 time.sleep(2)
@@ -167,7 +168,7 @@ def measure_load(kind, targets, rounds):
         del rows[0]
         server, pooler, elapsed, logins, wake_ups, size = (median(cells, name, column) for column in range(len(rows[0])))
         if kind is not Idle:
-            server, pooler = (used - median(idle, name, column) * elapsed / median(idle, name, ELAPSED)
+            server, pooler = (used - elapsed * min(row[column] / row[ELAPSED] for row in idle[name])
                               for used, column in ((server, SERVER), (pooler, POOLER)))
         figures[name] = {"server_ms": server * 1000 / kind.steps, "own_ms": pooler * 1000 / kind.steps, "logins": logins,
                          "wake_ups": wake_ups / elapsed, "megabytes": size / 1024}
