@@ -95,10 +95,11 @@ impl Conf {
         self.set("load_balance_algorithm", "weighted_random")
     }
 
-    /// Lets the weights alone decide where reads run: a session keeps its node, also if that lacks recent writes.
+    /// Lets the weights alone decide where reads run: a session keeps its node, however far that is behind.
     pub(crate) fn with_fixed_read_node(self) -> Conf {
         self.set("read_after_write", "off")
             .set("monotonic_reads", "off")
+            .set("delay_threshold_by_time", "0")
             .set("statement_level_load_balance", "off")
     }
 

@@ -45,7 +45,7 @@ fn standby_without_the_primary_gets_no_reads() {
         balancer.wait_log("WARNING:  node 2 does not follow the primary, node 1: it gets no reads");
         balancer.wait_log("DETAIL:  Node 2 does not stream from any server.");
         wait::until_equal("not following".to_owned(), || column(&balancer, "replication_state")[2].clone());
-        assert_eq!(column(&balancer, "replication_delay")[1..], ["0.000000 second", ""]);
+        assert_eq!(column(&balancer, "replication_delay")[1..], ["0", ""]);
 
         repoint(&cluster, 2, &cluster.nodes[1]);
         balancer.wait_log("node 2 follows the primary, node 1, again");
