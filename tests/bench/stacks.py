@@ -113,7 +113,7 @@ def command(language, installed):
     jars = ":".join(f"{own}/java/usr/share/java/{name}.jar" for name in ("HikariCP", "postgresql", "slf4j-api", "slf4j-nop"))
     return {
         "python": [own / "venv/bin/python", CLIENTS / "client.py"],
-        "node": ["env", f"NODE_PATH={own}/node/node_modules", installed / "applications/nodejs/bin/node", CLIENTS / "client.js"],
+        "node": ["env", f"NODE_PATH={own}/node/node_modules", "node", CLIENTS / "client.js"],
         "go": [own / "pgx"],
         # The optimising compiler would take a core during the rounds.
         "java": ["java", "-XX:TieredStopAtLevel=1", "-cp", jars, CLIENTS / "Client.java"],

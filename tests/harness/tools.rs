@@ -117,12 +117,9 @@ pub(crate) fn java(source: &str) -> Command {
 /// Returns a command for a script of tests/clients/applications, which is ended after five minutes.
 pub(crate) fn application(server: &ConnectTarget, script: &str) -> Command {
     let root = installed("applications");
-    let interpreter = if script.ends_with(".py") { "venv/bin/python" } else { "nodejs/bin/node" };
+    let interpreter = if script.ends_with(".py") { root.join("venv/bin/python") } else { "node".into() };
     let mut command = Command::new("timeout");
-    command
-        .args(["--verbose", "5m"])
-        .arg(root.join(interpreter))
-        .arg(script_path("applications").join(script));
+    command.args(["--verbose", "5m"]).arg(interpreter).arg(script_path("applications").join(script));
     command.env("NODE_PATH", root.join("node/node_modules"));
     with_environment(command, server)
 }

@@ -32,5 +32,7 @@ runs:
         path: |
           ${{ env.CARGO_HOME }}/registry
           ${{ env.CARGO_HOME }}/bin/cargo-nextest
+          ${{ env.CARGO_HOME }}/bin/cargo-deny
+          ${{ env.CARGO_HOME }}/bin/mdbook
           target/debug/build
           target/postgres

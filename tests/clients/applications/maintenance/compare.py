@@ -93,11 +93,11 @@ class Side:
             for database in self.databases:
                 session.execute(f"CREATE DATABASE {database}")
         self.sql(SCHEMA)
-        python, node = sys.executable, ARGUMENTS.installed / "nodejs/bin/node"
+        python = sys.executable
         for name, database, *command in (
             ("shop", self.shop, python, "shop.py"),
             *((queue, self.jobs, python, "queues.py", queue) for queue in QUEUES[:2]),
-            *((queue, self.jobs, node, "queues.js", queue) for queue in QUEUES[2:]),
+            *((queue, self.jobs, "node", "queues.js", queue) for queue in QUEUES[2:]),
         ):
             process = self.spawn(database, command, stdout=subprocess.PIPE, start_new_session=True)
             cleanup.callback(os.killpg, process.pid, signal.SIGKILL)
