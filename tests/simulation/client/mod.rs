@@ -4,6 +4,8 @@ mod belief;
 mod check;
 mod script;
 
+use std::collections::BTreeSet;
+
 use base::wire::{PROTOCOL_3_0, frontend};
 
 use super::features::{Endpoint, Rules};
@@ -160,6 +162,11 @@ impl Client {
     /// True if it has no open transaction.
     pub(super) fn is_idle(&self) -> bool {
         self.model.status() == base::wire::backend::TxStatus::Idle
+    }
+
+    /// Returns the custom settings that its session has had.
+    pub(super) fn custom_names(&self) -> &BTreeSet<String> {
+        &self.model.server.custom_names
     }
 
     /// Returns the messages of the next step.

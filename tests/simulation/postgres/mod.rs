@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use base::types::NodeId;
 
+use super::schedule::Micros;
 pub(super) use process::{Process, SharedState};
 pub(super) use storage::Storage;
 pub(super) use transaction::ServerSession;
@@ -64,9 +65,9 @@ impl Node {
     }
 
     /// Starts a server process for a new connection.
-    pub(super) fn accept(&mut self, connection: usize) {
+    pub(super) fn accept(&mut self, connection: usize, now: Micros) {
         self.next_pid += 1;
-        self.processes.insert(connection, Process::new(self.next_pid));
+        self.processes.insert(connection, Process::new(self.next_pid, now));
     }
 
     /// Ends all processes; uncommitted changes are lost.

@@ -1,6 +1,6 @@
 //! Server process of the simulated PostgreSQL: the server's side of the protocol.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use base::wire::backend::{self, Column, Notice, TxStatus};
 use base::wire::{frame, frontend, write};
@@ -57,7 +57,8 @@ struct Portal {
 
 /// A server process.
 pub(in crate::simulation) struct Process {
-    pid: i32,
+    pub(in crate::simulation) pid: i32,
+    pub(in crate::simulation) started_at: Micros,
     has_begun: bool,
     backend: ServerSession,
     portals: BTreeMap<String, Portal>,
@@ -81,9 +82,10 @@ pub(in crate::simulation) struct Process {
 }
 
 impl Process {
-    pub(super) fn new(pid: i32) -> Process {
+    pub(super) fn new(pid: i32, started_at: Micros) -> Process {
         Process {
             pid,
+            started_at,
             has_begun: false,
             backend: ServerSession::new(),
             portals: BTreeMap::new(),
@@ -118,6 +120,11 @@ impl Process {
     /// True if it serves a read-only endpoint.
     pub(in crate::simulation) fn is_read_only(&self) -> bool {
         self.backend.is_read_only_by_default
+    }
+
+    /// Returns the custom settings that exist in it.
+    pub(in crate::simulation) fn custom_names(&self) -> &BTreeSet<String> {
+        &self.backend.custom_names
     }
 
     /// Ends the process with a FATAL error.

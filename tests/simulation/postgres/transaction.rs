@@ -46,6 +46,8 @@ pub(in crate::simulation) struct ServerSession {
     /// Values of the settings after COMMIT, and after ROLLBACK.
     settings_after_commit: Settings,
     settings_after_rollback: Settings,
+    /// The custom settings that any SET or RESET has named. PostgreSQL keeps such a name for the life of the process.
+    pub(in crate::simulation) custom_names: BTreeSet<String>,
     pub(in crate::simulation) prepared: BTreeMap<String, Statement>,
     temp: BTreeMap<String, u64>,
     listens: bool,
@@ -70,6 +72,7 @@ impl ServerSession {
             settings: Settings::new(),
             settings_after_commit: Settings::new(),
             settings_after_rollback: Settings::new(),
+            custom_names: BTreeSet::new(),
             prepared: BTreeMap::new(),
             temp: BTreeMap::new(),
             listens: false,
@@ -193,6 +196,11 @@ impl ServerSession {
         if statement.is_read() {
             self.may_read(storage)?;
         }
+        if let Set { name, .. } | SetLocal { name, .. } | Reset(name) = statement
+            && name.contains('.')
+        {
+            self.custom_names.insert(name.clone());
+        }
         let execution = self.describe_execution(shared.number());
         let row = |at: u64, value: &str| vec![execution.clone(), at.to_string(), value.to_owned()];
         let mut rows = Vec::new();
@@ -295,6 +303,7 @@ impl ServerSession {
             DiscardAll => {
                 *self = ServerSession {
                     run_time: self.run_time,
+                    custom_names: std::mem::take(&mut self.custom_names),
                     is_read_only_by_default: self.is_read_only_by_default,
                     ..ServerSession::new()
                 }

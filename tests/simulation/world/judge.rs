@@ -4,15 +4,18 @@ use base::types::NodeId;
 use proxy::pool::ServerConn;
 use state::shm::{NodeStatus, QueryHold, RuleCount};
 
-use super::super::client::{LossError, Stage};
+use super::super::client::{Client, LossError, Stage};
 use super::super::event::Event;
 use super::super::scenario::{FaultKind, WAIT_TIMEOUT};
-use super::super::schedule::{MILLISECOND, SECOND};
+use super::super::schedule::{MILLISECOND, Micros, SECOND};
 use super::super::worker::Worker;
 use super::{MAX_CLIENT_WAIT, World};
 
 /// Error of a session that its worker ends between two transactions.
 const DRAINED: &str = "terminating connection between transactions because pgbalancer is shutting down";
+
+/// Age up to which a connection need not be replaced for sessions with other custom settings.
+const SPARED_AGE: Micros = 5 * SECOND;
 
 impl World {
     fn count_loss_error(&mut self, client: usize, complaint: &LossError) {
@@ -101,10 +104,7 @@ impl World {
                 let mut waiting =
                     self.workers.iter().filter(|it| has_limit && it.awaits(server.node)).peekable();
                 let is_awaited = worker.awaits(server.node) || waiting.peek().is_some();
-                if !is_kept
-                    && is_awaited
-                    && self.suits_waiting_clients(server)
-                    && !self.is_spared(worker, server)
+                if !is_kept && is_awaited && self.suits_waiting_clients(server) && !self.may_be_spared(server)
                 {
                     // With `pool_concurrency`, sessions take turns on fewer connections than are idle.
                     let all =
@@ -126,10 +126,21 @@ impl World {
         }
     }
 
-    /// True if the worker keeps this connection for its custom settings, while sessions with other ones share the rest.
-    fn is_spared(&self, worker: &Worker, server: &ServerConn) -> bool {
-        let mut all = self.workers.iter().flat_map(|it| it.sessions.pool.slots());
-        all.any(|(_, other)| worker.sessions.pool.spares(server, other, self.instant()))
+    /// True if the pool may keep this connection although a client waits: the connection is new, it has other custom settings
+    /// than that client, and the client can take turns on another one.
+    ///
+    /// The facts come from the modelled servers and clients. If they came from the pool, it could excuse its own faults.
+    fn may_be_spared(&self, server: &ServerConn) -> bool {
+        let processes = self.cluster.nodes[server.node].processes.values();
+        let Some(own) = processes.clone().find(|it| it.pid == server.pid) else { return false };
+        let has_another = |client: &Client| {
+            processes
+                .clone()
+                .any(|it| it.pid != own.pid && it.custom_names().is_subset(client.custom_names()))
+        };
+        let mut waiting = self.clients.iter().filter(|client| client.waits_since.is_some());
+        self.now() < own.started_at + SPARED_AGE
+            && waiting.any(|client| client.custom_names() != own.custom_names() && has_another(client))
     }
 
     /// True if the connection belongs to the endpoint of all waiting clients. Each endpoint has its own pools.

@@ -17,7 +17,8 @@ impl World {
         }
         self.network.establish(connection);
         if self.cluster.nodes[node].is_up {
-            self.cluster.nodes[node].accept(connection);
+            let now = self.now();
+            self.cluster.nodes[node].accept(connection, now);
             self.network.schedule.after(self.scenario.latency, Event::Connected(connection));
         } else {
             self.network.close(connection, End::Peer, "connection refused");
