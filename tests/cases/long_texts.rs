@@ -9,7 +9,7 @@ use crate::harness::balancer::{Conf, Program};
 use crate::harness::{Balancer, Client, crashes, process, rest, shared, wait};
 
 fn one_worker(conf: Conf) -> Conf {
-    reads_on_node_1(conf).set("num_init_children", "1").set("parser_timeout", "100000")
+    reads_on_node_1(conf).set("num_init_children", "1")
 }
 
 /// Returns a read of 5 kB that tells whether it runs on a standby.

@@ -97,8 +97,7 @@ mod hosts {
     fn switched_file_serves_clients_with_the_printed_sql() {
         let cluster = Cluster::without_standbys();
         let conf = Conf::drop_in(&cluster).unset("num_init_children").set("enable_pool_hba", "on");
-        // The server shares the processors with all other tests.
-        let conf = conf.set("health_check_timeout", "20").set("connect_timeout", "10000");
+        let conf = conf.with_generous_limits();
         let mut balancer = Balancer::prepare(Program::under_test(), conf.set("include", "'sizes.conf'"));
         let main = balancer.conf_path();
         let sizes = main.with_file_name("sizes.conf");

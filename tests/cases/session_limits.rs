@@ -64,7 +64,7 @@ fn long_bind_for_the_console_is_not_buffered() {
 
 #[test]
 fn thousands_of_settings_take_little_time_and_stay_set() {
-    let fixture = Fixture::new("many_settings", |conf| reads_on_node_1(conf).set("parser_timeout", "100000"));
+    let fixture = Fixture::new("many_settings", reads_on_node_1);
     for names in [1, 4000] {
         let mut client = fixture.client();
         let worker = fixture.balancer.worker_of(&client);

@@ -23,6 +23,20 @@ host all md5_user,scram_user,password_user all md5
 host all,replication all all trust
 ";
 
+/// Time limits that no test should reach unless it is about them. The program is not optimised, and it shares the processors with
+/// the servers of all other tests, so it can be late by seconds. A test of such a limit sets its own value, or `with_real_limits`.
+const GENEROUS_LIMITS: [(&str, &str); 5] = [
+    // These two stay below `wait::LIMIT`, so that a test can wait until the program has given up on a silent server.
+    ("health_check_timeout", "20s"),
+    ("connect_timeout", "20s"),
+    // A test may pause a standby for as long as it needs.
+    ("delay_threshold_by_time", "10min"),
+    // A text that is parsed too slowly counts as a write.
+    ("parser_timeout", "100s"),
+    // The notice would be a message that a direct connection does not get.
+    ("query_wait_notify", "10min"),
+];
+
 /// Lines of a configuration file. Setting a name again replaces its value.
 #[derive(Clone, Default)]
 pub(crate) struct Conf {
@@ -32,7 +46,7 @@ pub(crate) struct Conf {
 }
 
 impl Conf {
-    /// Creates the configuration that users are advised to run, with all nodes of a cluster and a small pool.
+    /// Creates the configuration that users are advised to run, with all nodes of a cluster, a small pool and generous time limits.
     /// pgpool-II has no such settings, so it gets those of `drop_in`.
     pub(crate) fn of(cluster: &Cluster) -> Conf {
         if matches!(Program::under_test(), Program::Pgpool(_)) {
@@ -50,9 +64,17 @@ impl Conf {
             // The API needs credentials, which only its own tests provide.
             .set("rest_api_enabled", "off")
             .set("rest_api_trust_local", "on")
-            // The servers share the processors with all other tests.
-            .set("health_check_timeout", "20")
-            .set("connect_timeout", "10000")
+            .with_generous_limits()
+    }
+
+    /// Sets the `GENEROUS_LIMITS`.
+    pub(crate) fn with_generous_limits(self) -> Conf {
+        GENEROUS_LIMITS.iter().fold(self, |conf, (name, value)| conf.set(name, value))
+    }
+
+    /// Leaves the limits for lag, logins and checks at the defaults that users get.
+    pub(crate) fn with_real_limits(self) -> Conf {
+        GENEROUS_LIMITS.iter().fold(self, |conf, (name, _)| conf.unset(name))
     }
 
     /// Lets standbys serve the reads of transactions that may write, as pgpool-II does.

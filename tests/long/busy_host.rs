@@ -65,9 +65,7 @@ fn run_load(trial: &Trial, primary: usize) {
 
 #[test]
 fn busy_servers_stay_in_use_and_the_memory_levels_off() {
-    let trial = Trial::hardened(None, |conf| {
-        crate::harness::rejoin::admit_servers(conf).unset("health_check_timeout").unset("connect_timeout")
-    });
+    let trial = Trial::hardened(None, |conf| crate::harness::rejoin::admit_servers(conf).with_real_limits());
     rejoin::prepare(&trial.site.cluster);
     let (running, workload) = (Running(&trial), trial.start_workload());
     let detached = || trial.balancer.log().matches("Starting degeneration").count();
