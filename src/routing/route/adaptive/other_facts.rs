@@ -1,27 +1,25 @@
 //! Saves what load balancing has learned outside the model: whether reads are placed, and which reads are long.
 //!
-//! Release 1.4.0 refuses a saved state with a new kind of line. So each of these facts has the form of a class with the weight 0,
-//! which means nothing to the model of any version.
-//!
-//! | Line | Fact |
-//! |---|---|
-//! | `class 706c6163656d6e74 all 0 0` | reads are being placed; the number spells "placemnt" |
-//! | `class <fingerprint> all <milliseconds> 0` | a long read that can be repeated on another node |
-//! | `class <fingerprint> 0 <milliseconds> 0` | any other long read |
+//! | Line | Fact | As release 1.5.0 has stored it |
+//! |---|---|---|
+//! | `placement active` | reads are being placed | `class 706c6163656d6e74 all 0 0` |
+//! | `long_read <fingerprint> <milliseconds> repeatable` | a long read that can be repeated on another node | `class <fingerprint> all <milliseconds> 0` |
+//! | `long_read <fingerprint> <milliseconds> unrepeatable` | any other long read | `class <fingerprint> 0 <milliseconds> 0` |
 
 use std::time::Duration;
 
 use state::shm::{LongRead, PlacementState, Segment};
 
-const PLACEMENT_LINE: &str = "class 706c6163656d6e74 all 0 0";
+const PLACEMENT_LINE: &str = "placement active";
+const PLACEMENT_LINE_OF_1_5: &str = "class 706c6163656d6e74 all 0 0";
 
 /// Returns the lines to append to the text of `Model::export`.
 pub fn export_other_facts(segment: &Segment) -> String {
     let placement =
         (segment.placement.state() == PlacementState::Active).then(|| format!("{PLACEMENT_LINE}\n"));
     let long_reads = segment.long_reads.all().map(|(fingerprint, read)| {
-        let kind = if read.is_repeatable { "all" } else { "0" };
-        format!("class {fingerprint:016x} {kind} {} 0\n", read.duration.as_millis())
+        let kind = if read.is_repeatable { "repeatable" } else { "unrepeatable" };
+        format!("long_read {fingerprint:016x} {} {kind}\n", read.duration.as_millis())
     });
     placement.into_iter().chain(long_reads).collect()
 }
@@ -30,7 +28,7 @@ pub fn export_other_facts(segment: &Segment) -> String {
 /// and the first execution of each report could run on the primary.
 pub fn import_other_facts(segment: &Segment, text: &str) {
     for line in text.lines() {
-        if line == PLACEMENT_LINE {
+        if line == PLACEMENT_LINE || line == PLACEMENT_LINE_OF_1_5 {
             segment.placement.set_state(PlacementState::Active);
         } else if let Some((fingerprint, read)) = parse_long_read(line) {
             segment.long_reads.note(fingerprint, read);
@@ -39,12 +37,14 @@ pub fn import_other_facts(segment: &Segment, text: &str) {
 }
 
 fn parse_long_read(line: &str) -> Option<(u64, LongRead)> {
-    let ["class", fingerprint, kind, millis, "0"] = line.split(' ').collect::<Vec<_>>()[..] else {
-        return None;
+    let (fingerprint, millis, is_repeatable) = match line.split(' ').collect::<Vec<_>>()[..] {
+        ["long_read", fingerprint, millis, kind] => (fingerprint, millis, kind == "repeatable"),
+        // In a file of release 1.5.0, the same form without a duration names a server (`servers.rs`).
+        ["class", fingerprint, kind, millis, "0"] if millis != "0" => (fingerprint, millis, kind == "all"),
+        _ => return None,
     };
-    // The lines of `servers.rs` have the same form, but no duration.
-    let duration = Duration::from_millis(millis.parse().ok().filter(|millis| *millis > 0)?);
-    Some((u64::from_str_radix(fingerprint, 16).ok()?, LongRead { duration, is_repeatable: kind == "all" }))
+    let duration = Duration::from_millis(millis.parse().ok()?);
+    Some((u64::from_str_radix(fingerprint, 16).ok()?, LongRead { duration, is_repeatable }))
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 //! The model knows nodes only by their numbers. A reload can give a number another address, and so can an edit of the file while
 //! pgbalancer is stopped. In both cases the node is forgotten, and the other nodes keep what was learned.
 //!
-//! So the saved state must name its servers. Release 1.4.0 refuses a state with a new kind of line. Each server therefore has
-//! a line of the form `class <hash of its address> <node> 0 0`, which any version reads as a class without measurements.
+//! So the saved state has a line `server <node> <host>:<port>` for each node. Release 1.5.0 has stored the same fact as
+//! `class <hash of the address> <node> 0 0`.
 
 use std::sync::atomic::Ordering;
 
@@ -19,7 +19,11 @@ pub fn server_lines(addresses: &NodeAddresses) -> String {
 }
 
 fn server_line(node: NodeId, ServerAddress { host, port }: &ServerAddress) -> String {
-    // FNV-1a, because later releases must compute the same hash. The key of a class is never 0.
+    format!("server {node} {host}:{port}")
+}
+
+fn server_line_of_1_5(node: NodeId, ServerAddress { host, port }: &ServerAddress) -> String {
+    // The hash is FNV-1a.
     let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     let hash = format!("{host}:{port}").bytes().fold(0xcbf2_9ce4_8422_2325, add);
     format!("class {:016x} {node} 0 0", hash.max(1))
@@ -29,8 +33,9 @@ impl Model<'_> {
     /// Forgets each node unless the saved state `text` names its present address. Call it after [`Model::import`].
     pub fn forget_other_servers(&self, text: &str, addresses: &NodeAddresses) {
         for node in 0..self.nodes {
-            let own_line = addresses.get(&node).map(|address| server_line(node, address));
-            if !own_line.is_some_and(|own| text.lines().any(|line| line == own)) {
+            let own_lines =
+                addresses.get(&node).map(|it| [server_line(node, it), server_line_of_1_5(node, it)]);
+            if !own_lines.is_some_and(|own| text.lines().any(|line| own.iter().any(|it| it == line))) {
                 self.forget_node(node);
             }
         }

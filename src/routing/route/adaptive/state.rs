@@ -3,7 +3,7 @@
 //! Each line has fields separated by blanks: `pgbalancer-ai 1 <nodes>`, `typical <mean>`, `node <number>
 //! <name> <mean>`, `class <key> <node or all> <mean>`, `group <number> <node or all> <mean>`; a mean is its
 //! value and its weight. Running statements, errors and counters are not saved, because they mean nothing
-//! after a restart. Release 1.4.0 refuses a text with any other kind of line; `servers.rs` and `other_facts.rs` show a way around that.
+//! after a restart. `servers.rs` and `other_facts.rs` add further kinds of lines.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use super::settings::AdaptiveSettings;
 use base::types::NodeId;
 
 const HEAD: &str = "pgbalancer-ai 1";
-/// The first words of the lines that this version knows. Other lines come from a newer version, and are skipped.
+/// The first words of the lines with measurements. The model skips all other lines, so a newer version may add kinds.
 const KINDS: [&str; 4] = ["typical", "node", "class", "group"];
 /// Maximum size of the text in bytes.
 pub const MAX_STATE: usize = 4 << 20;
@@ -132,7 +132,7 @@ impl<'a> Model<'a> {
             |(_, line): &(usize, &str)| KINDS.iter().any(|kind| line.split(' ').next() == Some(kind));
         let items = (2..).zip(lines).filter(is_known).map(item).collect::<Result<Vec<_>, _>>()?;
         self.reset();
-        // A line without weight is no measurement, and must not take the slot of one.
+        // Release 1.5.0 has stored servers and other facts as classes without weight. They must not take the slot of a measurement.
         for (item, mean) in items.into_iter().filter(|(_, mean)| mean.weight > 0.0) {
             let store = |word: Option<&AtomicU64>| {
                 if let Some(word) = word {
