@@ -1,9 +1,10 @@
 //! The supervisor and its children: signals, replacement, pid file, commands.
 
+use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use nix::sys::signal::{Signal, kill};
@@ -209,13 +210,14 @@ fn stale_pid_file_sends_no_signal_to_another_process() {
     let mut unrelated = process::as_server_user(Path::new("/bin/cat")).stdin(Stdio::piped()).spawn().unwrap();
     let mut balancer = start();
     balancer.stop();
+    let mut pgpool = start_process_named_pgpool(&balancer);
     let path = balancer.dir.path().join("pgbalancer.pid");
     let now = SystemTime::now();
     for (content, written) in [
         // A copy of the directory of another service.
         (std::fs::read_to_string(other.dir.path().join("pgbalancer.pid")).unwrap(), now),
-        // Files of pgpool-II or 1.4.0, whose number a later pgbalancer or another program has got.
-        (format!("{}\0", other.pid()), now - Duration::from_secs(3600)),
+        // Files of pgpool-II, whose number a later pgpool-II or another program has got.
+        (format!("{}\0", pgpool.id()), now - Duration::from_secs(3600)),
         (format!("{}\0", unrelated.id()), now),
     ] {
         process::write(&path, &content);
@@ -232,8 +234,34 @@ fn stale_pid_file_sends_no_signal_to_another_process() {
     let content = format!("{}\0", unrelated.id());
     let mut restarted = Balancer::start_with(Conf::drop_in(shared()), &[("pgbalancer.pid", &content)]);
     assert!(restarted.is_running() && other.is_running());
-    drop(unrelated.stdin.take());
-    assert!(unrelated.wait().unwrap().success());
+    for bystander in [&mut unrelated, &mut pgpool] {
+        drop(bystander.stdin.take());
+        assert!(bystander.wait().unwrap().success());
+    }
+}
+
+#[test]
+#[cfg_attr(target_os = "macos", ignore = "a symbolic link does not rename a process there")]
+fn pid_file_of_a_running_pgpool_is_recognised() {
+    let mut balancer = start();
+    balancer.stop();
+    let mut pgpool = start_process_named_pgpool(&balancer);
+    process::write(&balancer.dir.path().join("pgbalancer.pid"), format!("{}\0", pgpool.id()));
+    let ran = run(&balancer, &["reload"]);
+    assert!(ran.ok, "{}", ran.err);
+    pgpool.wait().unwrap();
+}
+
+/// Starts a process that has the name of pgpool-II, and runs until its input is closed.
+fn start_process_named_pgpool(balancer: &Balancer) -> Child {
+    let program = balancer.dir.path().join("pgpool");
+    std::os::unix::fs::symlink("/bin/sh", &program).unwrap();
+    let mut command = process::as_server_user(&program);
+    command.args(["-c", "echo; read line; exit 0"]);
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    // Only its output proves that the process has got its name.
+    child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+    child
 }
 
 #[test]

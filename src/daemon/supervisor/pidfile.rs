@@ -3,9 +3,9 @@
 //! A crash leaves the file behind, and any other process may get that number later. So the supervisor locks the file for as
 //! long as it runs, and the kernel tells a command which process holds the lock.
 //!
-//! pgpool-II and pgbalancer 1.4.0 take no lock. They write a decimal number and a NUL byte, with mode 0600. We add a second NUL
-//! byte, which means "valid only while locked", and which these programs and init scripts ignore. For a file without that mark,
-//! the process must have the name of one of these programs, and must have been running when the file was written.
+//! pgpool-II takes no lock. It writes a decimal number and a NUL byte, with mode 0600. We add a second NUL byte, which means
+//! "valid only while locked", and which pgpool-II and init scripts ignore. For a file without that mark, the process must have
+//! the name of pgpool-II, and must have been running when the file was written.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -20,9 +20,6 @@ use base::sys::{file_lock, other_process};
 
 /// Follows the number in a file that its process has locked.
 const LOCK_MARK: &str = "\0\0";
-
-/// Beginnings of the names of programs that write no [`LOCK_MARK`].
-const PROGRAMS: [&str; 2] = ["pgbalancer", "pgpool"];
 
 /// Some file systems round the time of a file down by this much.
 const TIME_TOLERANCE: Duration = Duration::from_secs(2);
@@ -89,7 +86,7 @@ impl PidFile {
         let is_running = if text.ends_with(LOCK_MARK) {
             file_lock::holder(&file) == Some(pid)
         } else {
-            is_writer_without_lock(pid, &file)
+            is_written_by_pgpool(pid, &file)
         };
         if is_running { PidFileState::Running(pid) } else { PidFileState::Stale(pid) }
     }
@@ -145,18 +142,15 @@ fn publish(draft: &Draft, pid: ProcessId) -> io::Result<()> {
     draft.publish(format!("{pid}{LOCK_MARK}").as_bytes())
 }
 
-/// True if the process is a pgpool-II or an older pgbalancer that has written this file. A process that got the id after the
-/// writer's end is younger than the file.
-fn is_writer_without_lock(pid: ProcessId, file: &File) -> bool {
+/// True if the process is a pgpool-II that has written this file. A process that got the id after the writer's end is
+/// younger than the file.
+fn is_written_by_pgpool(pid: ProcessId, file: &File) -> bool {
     let written = file.metadata().and_then(|about| about.modified());
     let (Some((name, started)), Ok(written)) = (other_process::name_and_start(pid), written) else {
         return false;
     };
     // In a container the supervisor gets the same process id at each start.
-    pid != own_id()
-        && is_alive(pid)
-        && PROGRAMS.iter().any(|program| name.starts_with(program))
-        && started <= written + TIME_TOLERANCE
+    pid != own_id() && is_alive(pid) && name.starts_with("pgpool") && started <= written + TIME_TOLERANCE
 }
 
 #[cfg(test)]
