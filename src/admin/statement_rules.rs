@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use super::rule_effects::why_no_effect;
 use super::{AccessLevel, AdminError, Context};
 use base::report::report;
-use base::stored::is_unset;
 use base::types::NodeId;
 use state::shm::{
     AddressHashes, DisabledRule, FixedStr, MAX_RULE_NODES, MAX_RULE_REASON, NodeSet, RuleCount, StatementRule,
@@ -101,16 +100,15 @@ pub struct RuleDefinition {
     /// Numbers of the nodes for reads.
     #[arg(long, value_name = "ID,...", value_delimiter = ',')]
     #[schemars(length(max = MAX_RULE_NODES))]
-    #[serde(deserialize_with = "node_numbers", skip_serializing_if = "is_unset")]
+    #[serde(deserialize_with = "node_numbers")]
     pub nodes: Vec<NodeId>,
     /// Let reads miss the writes of this many seconds, even their own.
     #[arg(long, value_name = "N")]
     #[schemars(range(max = u32::MAX))]
-    #[serde(deserialize_with = "whole_number", skip_serializing_if = "is_unset")]
+    #[serde(deserialize_with = "whole_number")]
     pub max_lag_seconds: Option<NonZeroU32>,
     /// If no standby can serve a read, wait and then fail instead of using the primary.
     #[arg(long)]
-    #[serde(skip_serializing_if = "is_unset")]
     pub no_primary: bool,
     /// Cancel a statement after this time.
     #[arg(long, value_name = "N")]

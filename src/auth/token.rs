@@ -41,7 +41,8 @@ pub struct Claims {
     pub role: Role,
     /// State of the account at the login; see [`Tokens::stamp`].
     pub account: String,
-    /// Random ID, by which a logout tells this token from others of the same second. Empty in a token of version 1.4.0.
+    /// Random ID, by which a logout tells this token from others of the same second. The tokens that `bctl` 1.4.0 has
+    /// stored lack it.
     #[serde(default)]
     pub jti: String,
     /// Time of issue (Unix seconds).

@@ -1,13 +1,14 @@
 //! The one policy for everything that another version of pgbalancer reads: state files, the records in etcd and Kubernetes,
 //! and the messages between programs, members and gateways. `doc/upgrading.md` lists these formats.
 //!
-//! The reader may be any later version. It may also be an earlier one, during a rolling upgrade or after an operator has gone
-//! back. This module knows no format; it has the rules, and the functions with which each reader follows them.
+//! What a release has stored must open in every later version. Messages need to be understood only by the neighbouring releases,
+//! which run beside each other during an upgrade. The previous release also reads our files after an operator has gone back.
+//! This module knows no format; it has the rules, and the functions with which each reader follows them.
 //!
 //! # Reading
 //!
 //! 1. **A newer version is refused.** Any content may begin with a JSON object that has the field `format_version`. Without it,
-//!    the version is 1, which is that of release 1.4.0. [`from_json`] refuses a version above [`VERSION`], and [`check_file`]
+//!    the version is 1. [`from_json`] refuses a version above [`VERSION`], and [`check_file`]
 //!    keeps writers from replacing such a file. The service does not start with it, unless it has only statistics.
 //! 2. **A missing field has a default.** If safety depends on the field, the default means "unknown": a record of the primary
 //!    without its list of replaced servers proves nothing. If no value is careful enough, as for the term of the members, the
@@ -20,12 +21,9 @@
 //! # Changing a format
 //!
 //! * Never rename a field or a variant, and never change its meaning. That includes the fingerprints of statements.
-//! * Add a field only if the earlier versions may ignore it. Unless its struct has [`UnknownFields`], they also drop it. Release
-//!   1.4.0 always drops it.
+//! * Add a field only if the previous release may ignore it. Unless its struct has [`UnknownFields`], that release also drops it.
 //! * Any other change raises [`VERSION`], and writes that number into the changed format only. Keep reading the earlier version.
-//! * Release 1.4.0 knows none of these rules, and must still read what we write. It ignores `format_version`, so a new version must
-//!   also be unreadable for it. It ignores unknown conditions of a rule, so such a rule needs a new kind of setting. It refuses any
-//!   new field in `rejoin.json`. The gateway's message has no field names, so additions go into a JSON object behind it.
+//! * The gateway's message has no field names, so additions go into a JSON object behind it.
 //!
 //! `tests/data/stored` has samples that the releases have written, and tests compare each of their values with what we read and
 //! write. Three formats have versions of their own: `ai_state_file`, the regions of shared memory (`state/shm/former.rs`), and

@@ -10,7 +10,6 @@ use serde_json::Value;
 
 use super::api::Api;
 use super::client::{Client, ResponseTimeout};
-use super::failure::Failure;
 use super::server::ApiAddress;
 use super::settings::{self, Settings, Tls};
 use super::{args, lists};
@@ -66,11 +65,9 @@ impl Instance {
 
     /// Returns the clusters of the instance; none if it has only one.
     pub(crate) fn list_clusters(&self) -> Result<Vec<Value>, String> {
-        match Api::new(&self.0).and_then(|mut api| api.get(lists::CLUSTERS.path)) {
-            Ok(answer) => Ok(answer.value["clusters"].as_array().cloned().unwrap_or_default()),
-            Err(Failure::Refused(404, _)) => Ok(Vec::new()),
-            Err(failure) => Err(failure.text()),
-        }
+        let answer = Api::new(&self.0).and_then(|mut api| api.get(lists::CLUSTERS.path));
+        let answer = answer.map_err(|failure| failure.text())?;
+        Ok(answer.value["clusters"].as_array().cloned().unwrap_or_default())
     }
 
     /// Returns the reports with these paths below `/api/v1`.

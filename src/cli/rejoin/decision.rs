@@ -60,17 +60,13 @@ pub struct Node {
     /// The server is known not to follow the primary, or is a primary whose role is in doubt.
     pub(super) diverged: bool,
     /// With its present data, the server can be neither the primary nor a standby.
-    #[serde(default)]
     needs_rebuild: bool,
     /// This server or the primary has returned with older data, as after the restore of a backup.
-    #[serde(default)]
     parted_by_restore: bool,
-    #[serde(default)]
     pub(super) state: NodeState,
     /// The timeline for which the node has a rewind permit, if it has one.
     pub(super) rewind_timeline: Option<u32>,
     /// The node was the primary of `rewind_timeline`.
-    #[serde(default)]
     pub(super) rewind_as_primary: bool,
     /// The timeline of the last primary that pgbalancer has recorded. The rewind permit is outdated unless this is the
     /// current primary's timeline.

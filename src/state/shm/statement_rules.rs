@@ -29,9 +29,6 @@ pub const REPEATED_READS_RULE: u64 = 1;
 
 row! {
     /// A rule for the statements that meet all its conditions. Zero and empty fields are not set.
-    ///
-    /// Release 1.4.0 keeps the text of a rule, but ignores `nodes`, `servers`, `max_lag_seconds` and `excludes_primary`. That is
-    /// safe, because they are no conditions: the reads keep their guarantees, and still prefer a standby by `uses_standby`.
     #[derive(Serialize, Deserialize)]
     #[serde(default)]
     pub struct StatementRule {

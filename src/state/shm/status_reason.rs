@@ -1,6 +1,6 @@
 //! Why a node has its status, for example why it is down.
 //!
-//! Code decides on the variants. Shared memory, events and messages between programs have the words instead, and earlier versions
+//! Code decides on the variants. Shared memory, events and messages between programs have the words instead, and other versions
 //! decide on those. So the words are a stored format, and only this file knows them.
 
 use std::fmt::{self, Display, Formatter};
