@@ -22,7 +22,9 @@ use state::shm::StatementRule;
 use crate::harness::balancer::{Conf, Program};
 use crate::harness::{Balancer, Client, process, rest, shared, tools, wait};
 
-const RELEASES: [&str; 6] = ["1.0.0", "1.1.0-4013c6bc", "1.1.0-5099407c", "1.2.0", "1.3.0", "1.4.0"];
+const RELEASES: [&str; 7] = ["1.0.0", "1.1.0-4013c6bc", "1.1.0-5099407c", "1.2.0", "1.3.0", "1.4.0", "1.5.0"];
+/// The position of the previous release. Only its messages must be understood.
+const PREVIOUS: usize = RELEASES.len() - 1;
 const BLOCKED: &str = "SELECT * FROM orders WHERE id = 8";
 const NEWER: &str = "{\"format_version\":2}\n";
 
@@ -56,10 +58,10 @@ fn assert_keeps(sample: &Value, written: &Value, place: &str) {
     }
 }
 
-/// Release 1.4.0 must read what we write, so its samples must come out without any change.
+/// The previous release must read what we write, so its samples must come out without any change.
 fn assert_rewrites(release: &str, name: &str, content: &[u8], rewrite: Rewrite) {
     let sample: Value = serde_json::from_slice(content).unwrap();
-    if release == "1.4.0" {
+    if release == RELEASES[PREVIOUS] {
         assert_eq!(rewrite(content), sample, "{name}");
     }
     assert_keeps(&sample, &rewrite(content), &format!("{release}/{name}"));
@@ -75,14 +77,14 @@ fn samples_keep_each_value() {
         ("pgbalancer_settings", 1, rewrite!(Entry)),
         ("pgbalancer_events.9999", 2, rewrite!(SavedEvents)),
         ("pgbalancer_watch.0", 4, rewrite!(ReceivedReport)),
-        ("messages/cluster_requests.jsonl", 5, rewrite!(ClusterRequest)),
-        ("messages/cluster_settings.json", 5, rewrite!(MainSettings)),
-        ("messages/console_answers.jsonl", 5, rewrite!(ConsoleAnswer)),
-        ("messages/inboxes.json", 5, rewrite!(Inboxes)),
-        ("messages/member_calls.jsonl", 5, rewrite!(Call)),
-        ("messages/member_changes.json", 5, rewrite!(Changes)),
-        ("messages/member_sessions.json", 5, rewrite!(SessionList)),
-        ("messages/member_status.json", 5, rewrite!(Status)),
+        ("messages/cluster_requests.jsonl", PREVIOUS, rewrite!(ClusterRequest)),
+        ("messages/cluster_settings.json", PREVIOUS, rewrite!(MainSettings)),
+        ("messages/console_answers.jsonl", PREVIOUS, rewrite!(ConsoleAnswer)),
+        ("messages/inboxes.json", PREVIOUS, rewrite!(Inboxes)),
+        ("messages/member_calls.jsonl", PREVIOUS, rewrite!(Call)),
+        ("messages/member_changes.json", PREVIOUS, rewrite!(Changes)),
+        ("messages/member_sessions.json", PREVIOUS, rewrite!(SessionList)),
+        ("messages/member_status.json", PREVIOUS, rewrite!(Status)),
     ];
     for (name, first, rewrite) in formats {
         for release in &RELEASES[first..] {
@@ -114,7 +116,7 @@ fn record_of_each_release_keeps_each_value() {
         let from_brace = &content[content.find('{').unwrap()..];
         let stored: Value =
             serde_json::Deserializer::from_str(from_brace).into_iter().next().unwrap().unwrap();
-        if release == "1.4.0" {
+        if release == RELEASES[PREVIOUS] {
             written["trust"] = "Current".into();
             assert_eq!(written, stored);
         }

@@ -261,8 +261,8 @@ fn only_the_service_can_state_facts_about_a_connection() {
 }
 
 #[test]
-fn arrival_of_1_4_0_keeps_each_value_and_allows_additions() {
-    let sample = include_bytes!("../../../tests/data/stored/1.4.0/messages/gateway.bin");
+fn arrival_of_1_5_0_keeps_each_value_and_allows_additions() {
+    let sample = include_bytes!("../../../tests/data/stored/1.5.0/messages/gateway.bin");
     let service = Inboxes::new(PathBuf::new(), "a");
     let receive = |additions: &str| {
         let connection = OwnedFd::from(UnixDatagram::unbound().unwrap());

@@ -102,10 +102,14 @@ mod tests {
     }
 
     #[test]
-    fn file_of_1_4_0_keeps_each_value() {
-        let sample = include_str!("../../../tests/data/stored/1.4.0/tokens.json");
-        let content: TokenFile = base::stored::from_json(sample.as_bytes()).unwrap();
-        assert_eq!(serde_json::to_string_pretty(&content).unwrap(), sample);
+    fn file_of_each_release_keeps_each_value() {
+        for sample in [
+            include_str!("../../../tests/data/stored/1.4.0/tokens.json"),
+            include_str!("../../../tests/data/stored/1.5.0/tokens.json"),
+        ] {
+            let content: TokenFile = base::stored::from_json(sample.as_bytes()).unwrap();
+            assert_eq!(serde_json::to_string_pretty(&content).unwrap(), sample);
+        }
     }
 
     #[test]

@@ -237,6 +237,7 @@ fn binding_of_each_release_keeps_each_value() {
     for sample in [
         include_str!("../../../tests/data/stored/1.3.0/binding.json"),
         include_str!("../../../tests/data/stored/1.4.0/binding.json"),
+        include_str!("../../../tests/data/stored/1.5.0/binding.json"),
     ] {
         let binding: Binding = stored::from_json(sample.as_bytes()).unwrap();
         assert_eq!(serde_json::to_string(&binding).unwrap(), sample);

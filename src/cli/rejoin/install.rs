@@ -32,8 +32,7 @@ const NO_ANSWER: &str = "could not ask pgbalancer, which must be running";
 
 /// What a server needs to find and to follow the primary. Options of the command override it.
 ///
-/// Release 1.4.0 refuses a file with any other field, so unknown ones are not written back. Without a token, only an instance
-/// with HTTPS or on this host is believed.
+/// Without a token, only an instance with HTTPS or on this host is believed.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Setup {
@@ -381,10 +380,10 @@ fn drop_ins_differ_only_in_directory_and_parent_unit() {
 mod tests {
     use super::*;
 
-    const SAMPLE: &str = include_str!("../../../tests/data/stored/1.4.0/rejoin.json");
+    const SAMPLE: &str = include_str!("../../../tests/data/stored/1.5.0/rejoin.json");
 
     #[test]
-    fn setup_of_other_versions_is_written_as_1_4_0_needs_it() {
+    fn setup_of_each_release_keeps_each_value() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path().join("data");
         let save_root = default_save_root(&data);
@@ -397,6 +396,8 @@ mod tests {
         assert!(path.exists() && !data.join(Setup::FILE).exists());
         for text in [
             include_str!("../../../tests/data/stored/1.3.0/rejoin.json"),
+            include_str!("../../../tests/data/stored/1.4.0/rejoin.json"),
+            SAMPLE,
             &SAMPLE.replace('{', r#"{"added": [1],"#),
             &format!("{}{SAMPLE}", user_file::BYTE_ORDER_MARK),
         ] {

@@ -78,8 +78,12 @@ fn find_addresses(options: &Options, server: &LocalServer) -> BTreeSet<Address> 
 }
 
 #[test]
-fn servers_of_1_4_0_keep_each_value() {
-    let sample = include_str!("../../../tests/data/stored/1.4.0/servers");
-    let lines = sample.lines().map(|line| format!("{}\n", line.parse::<Address>().unwrap()));
-    assert_eq!(lines.collect::<String>(), sample);
+fn servers_of_each_release_keep_each_value() {
+    for sample in [
+        include_str!("../../../tests/data/stored/1.4.0/servers"),
+        include_str!("../../../tests/data/stored/1.5.0/servers"),
+    ] {
+        let lines = sample.lines().map(|line| format!("{}\n", line.parse::<Address>().unwrap()));
+        assert_eq!(lines.collect::<String>(), sample);
+    }
 }

@@ -389,8 +389,8 @@ mod tests {
     use admin::fixtures::{NOW, config, context, segment};
 
     #[test]
-    fn history_of_1_4_0_keeps_each_value() {
-        let handover = include_str!("../../../tests/data/stored/1.4.0/messages/handover.json");
+    fn history_of_1_5_0_keeps_each_value() {
+        let handover = include_str!("../../../tests/data/stored/1.5.0/messages/handover.json");
         let handover: serde_json::Value = serde_json::from_str(handover).unwrap();
         let lines = handover["history"].as_str().unwrap();
         let history = History::default();

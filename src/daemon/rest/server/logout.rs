@@ -134,6 +134,13 @@ mod tests {
     use auth::token::Role;
 
     #[test]
+    fn list_of_1_5_0_keeps_each_value() {
+        let sample = include_str!("../../../../tests/data/stored/1.5.0/pgbalancer_logouts.9998");
+        let logouts: Logouts = stored::from_json(sample.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string(&logouts).unwrap(), sample.trim_end());
+    }
+
+    #[test]
     fn full_list_revives_no_token() {
         let claims = |iat| Claims {
             sub: String::new(),

@@ -97,8 +97,8 @@ fn take_file(variable: &str) -> io::Result<Option<Vec<u8>>> {
 }
 
 #[test]
-fn state_of_1_4_0_keeps_each_value() {
-    let sample = include_bytes!("../../../../tests/data/stored/1.4.0/messages/handover.json");
+fn state_of_1_5_0_keeps_each_value() {
+    let sample = include_bytes!("../../../../tests/data/stored/1.5.0/messages/handover.json");
     let read: Handover = base::stored::from_json(sample).unwrap();
     assert_eq!(serde_json::json!(read), serde_json::from_slice::<serde_json::Value>(sample).unwrap());
 }

@@ -48,8 +48,8 @@ pub(super) fn send_message(link: &OwnedFd, message: &UpgradeMessage) -> io::Resu
 }
 
 #[test]
-fn messages_of_1_4_0_keep_each_value() {
-    for line in include_str!("../../../../tests/data/stored/1.4.0/messages/upgrade.jsonl").lines() {
+fn messages_of_1_5_0_keep_each_value() {
+    for line in include_str!("../../../../tests/data/stored/1.5.0/messages/upgrade.jsonl").lines() {
         let message: UpgradeMessage = base::stored::from_json(line.as_bytes()).unwrap();
         assert_eq!(serde_json::to_string(&message).unwrap(), line);
     }

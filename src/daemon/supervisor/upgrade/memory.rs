@@ -68,8 +68,8 @@ impl SharedMemory {
 }
 
 #[test]
-fn description_of_1_4_0_keeps_each_value() {
-    let sample = include_bytes!("../../../../tests/data/stored/1.4.0/messages/memory.json");
+fn description_of_1_5_0_keeps_each_value() {
+    let sample = include_bytes!("../../../../tests/data/stored/1.5.0/messages/memory.json");
     let read: Vec<Description> = base::stored::from_json(sample).unwrap();
     assert_eq!(serde_json::json!(read), serde_json::from_slice::<serde_json::Value>(sample).unwrap());
 }

@@ -92,8 +92,12 @@ pub(super) fn updates(
 }
 
 #[test]
-fn addresses_of_1_4_0_keep_each_value() {
-    let sample = include_bytes!("../../../../tests/data/stored/1.4.0/pgbalancer_status.json");
-    let read: StatusAddresses = base::stored::from_json(sample).unwrap();
-    assert_eq!(serde_json::json!(read), serde_json::from_slice::<serde_json::Value>(sample).unwrap());
+fn addresses_of_each_release_keep_each_value() {
+    for sample in [
+        include_bytes!("../../../../tests/data/stored/1.4.0/pgbalancer_status.json").as_slice(),
+        include_bytes!("../../../../tests/data/stored/1.5.0/pgbalancer_status.json"),
+    ] {
+        let read: StatusAddresses = base::stored::from_json(sample).unwrap();
+        assert_eq!(serde_json::json!(read), serde_json::from_slice::<serde_json::Value>(sample).unwrap());
+    }
 }

@@ -6,6 +6,8 @@ use proptest::prelude::*;
 
 use super::decaying_mean::{Mean, add_sample};
 use super::*;
+use ::state::shm::{Segment, Sizes};
+use base::net::ServerAddress;
 
 const SECOND: u64 = 1_000_000;
 const CLASS: StatementClass = StatementClass { key: 77, size: 0 };
@@ -244,13 +246,43 @@ fn state_file_of_each_release_keeps_each_value() {
         let (name_and_mean, weight) = line.rsplit_once(' ').unwrap();
         format!("{name_and_mean} {}", (weight.parse::<f32>().unwrap() * 16.0).round())
     };
-    let measurements =
-        |text: &str| text.lines().skip(1).map(measurement).collect::<std::collections::BTreeSet<_>>();
+    // Lines without weight have other facts, which the next test compares.
+    let measurements = |text: &str| {
+        let lines = text.lines().skip(1).filter(|line| !line.ends_with(" 0"));
+        lines.map(measurement).collect::<std::collections::BTreeSet<_>>()
+    };
     let samples = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/stored");
     for release in std::fs::read_dir(samples).unwrap().map(|it| it.unwrap().path()).filter(|it| it.is_dir()) {
         let sample = std::fs::read_to_string(release.join("ai_state")).unwrap();
         assert_eq!(model.import(&settings, &format!("{sample}added 1 1\n"), SECOND), Ok(()), "{release:?}");
         assert_eq!(measurements(&model.export(&settings, SECOND)), measurements(&sample));
+    }
+}
+
+#[test]
+fn facts_of_1_5_0_keep_each_value_and_their_servers() {
+    let sample = include_str!("../../../../tests/data/stored/1.5.0/ai_state");
+    let facts = "server 0 127.0.0.1:5432\nserver 1 127.0.0.1:5433\nserver 2 127.0.0.1:5434\nplacement active\n\
+                 long_read a41ad95f00000562 3373 repeatable\nlong_read 81a33d7900000a42 3400 unrepeatable\n";
+    let settings = AdaptiveSettings::default();
+    // Loads a state for the servers on these ports. Returns the measurements and the other lines that would be saved.
+    let load = |text: &str, ports: [u16; 3]| {
+        let addresses = (0..).zip(ports.map(|port| ServerAddress::new("127.0.0.1", port))).collect();
+        let segment = Segment::create(Sizes::default()).unwrap();
+        let words = words(1, 11);
+        let model = Model::new(&words, 1, 11).unwrap();
+        model.import(&settings, text, SECOND).unwrap();
+        model.forget_other_servers(text, &addresses);
+        import_other_facts(&segment, text);
+        (model.export(&settings, SECOND), server_lines(&addresses) + &export_other_facts(&segment))
+    };
+    let measured = |text: &str| [0, 1, 2].map(|node| text.contains(&format!("\nnode {node} ")));
+    let converted = load(sample, [5432, 5433, 5434]).0 + facts;
+    for text in [sample, &converted] {
+        let (measurements, other_lines) = load(text, [5432, 5433, 5434]);
+        assert_eq!((measured(&measurements), &*other_lines), ([true; 3], facts));
+        assert_eq!(measured(&load(text, [5432, 543, 5434]).0), [true, false, true], "a replaced server");
+        assert_eq!(measured(&load(text, [5433, 5432, 5434]).0), [false, false, true], "swapped servers");
     }
 }
 
