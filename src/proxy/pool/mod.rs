@@ -257,11 +257,6 @@ impl Pool {
         self.waiting.is_awaited(&self.connections.shm, node)
     }
 
-    /// True if this worker does not close its connection yet for the sessions of the `other` one, which have other custom settings.
-    pub fn spares(&self, connection: &ServerConn, other: &ServerConn, now: Instant) -> bool {
-        connection.node == other.node && limits::is_spared(&self.connections, connection, other.class, now)
-    }
-
     /// Returns the secret with which a session logs in to servers that have no `backend_password_command`.
     pub(crate) fn secret_for<'a>(&'a self, user: &str, request: CheckoutRequest<'a>) -> Option<&'a Secret> {
         self.passwords.secret_for(user, request)
