@@ -205,8 +205,7 @@ struct LoneClient {
 }
 
 impl LoneClient {
-    /// The replication check cannot log in, so all positions come from the connections of the client.
-    fn start(topic: &str, mode: &str, pool_size: &str) -> LoneClient {
+    fn start(topic: &str, mode: &str, pool_size: &str, check_user: &str) -> LoneClient {
         let fixture = Fixture::new(&format!("{topic}_{mode}_{pool_size}"), |conf| {
             conf.weights([1, 10_000, 0])
                 .with_weighted_reads()
@@ -215,7 +214,7 @@ impl LoneClient {
                 .set("default_pool_size", pool_size)
                 .set("auto_prepare", "off")
                 .set("backend_flag0", "'ALWAYS_PRIMARY'")
-                .set("sr_check_user", "'nobody'")
+                .set("sr_check_user", check_user)
                 .set("delay_threshold_by_time", "0")
                 .set("num_init_children", "1")
         });
@@ -258,7 +257,8 @@ impl LoneClient {
 #[test]
 fn reads_reach_the_standby_without_waiting_for_positions() {
     for mode in ["global", "session"] {
-        let mut lone = LoneClient::start("refresh", mode, "5");
+        // The replication check cannot log in, so all positions come from the connections of the client.
+        let mut lone = LoneClient::start("refresh", mode, "5", "nobody");
         lone.succeeds_without_waiting("a return to the standby", |lone| {
             lone.write();
             wait::until_true("a read on the standby", || lone.reads_on_standby());
@@ -275,13 +275,14 @@ fn reads_reach_the_standby_without_waiting_for_positions() {
 #[test]
 fn busy_session_returns_to_the_standby_also_in_a_full_pool() {
     for pool_size in ["5", "1"] {
-        let mut lone = LoneClient::start("busy", "global", pool_size);
+        // The positions of the replication check cannot bring the session back, because it has read again before they arrive.
+        // But the check must work: after each failed one, pgbalancer forgets what the standby has replayed, and the session leaves.
+        let mut lone = LoneClient::start("busy", "global", pool_size, "postgres");
         for _ in 0..2 {
-            // The session may leave the standby again, if a check of the schema cache is late.
-            wait::until_true("a return to the standby in a series without pauses", || {
+            wait::until_true("a lasting return to the standby in a series without pauses", || {
                 lone.write();
-                let mut reads = (0..300).map(|_| lone.reads_on_standby());
-                reads.any(|is_on_standby| !is_on_standby) && reads.any(|is_on_standby| is_on_standby)
+                let reads: Vec<bool> = (0..300).map(|_| lone.reads_on_standby()).collect();
+                !reads[0] && reads[299] && reads.is_sorted()
             });
         }
     }
