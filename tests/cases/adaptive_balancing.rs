@@ -111,15 +111,16 @@ fn reads_of_a_slow_node_are_measured_and_shown() {
         if algorithm != "adaptive" {
             continue;
         }
-        // PGPOOL EXPLAIN ROUTE and the REST API both show how nodes are scored.
-        let explained = client.query("PGPOOL EXPLAIN ROUTE SELECT slow()");
+        // PGPOOL EXPLAIN ROUTE and the REST API both show how nodes are scored. They are asked about another read, because
+        // slow() counts as a long read once it has taken 250 ms, and then has only one candidate.
+        let explained = client.query("PGPOOL EXPLAIN ROUTE SELECT alike()");
         let scores = explained.column("scores")[0].clone();
         assert!(scores.contains("node 1: score ") && scores.contains("node 2: score "), "{scores}");
         let stats = get(&fixture.balancer, "/api/ai-stats").success_json();
         assert_eq!((&stats["enabled"], &stats["algorithm"]), (&true.into(), &"adaptive".into()));
         assert!(stats["ai_routed_queries"].as_u64().unwrap() >= (on[0] + on[1]) as u64, "{stats}");
         assert_eq!(stats["backends"].as_array().unwrap().len(), 3, "{stats}");
-        let route = post(&fixture.balancer, "/api/v1/route", "{\"sql\":\"SELECT slow()\"}").success_json();
+        let route = post(&fixture.balancer, "/api/v1/route", "{\"sql\":\"SELECT alike()\"}").success_json();
         assert!(route["scores"][0]["expected_ms"].as_f64().unwrap() > 0.0, "{route}");
     }
 }
