@@ -19,7 +19,8 @@ const SCHEMA: &str =
     INSERT INTO orders SELECT generate_series(0, 99); CREATE TABLE scratch (id serial PRIMARY KEY)";
 
 fn start(cluster: &Cluster) -> Balancer {
-    let conf = Conf::of(cluster).set("rest_api_enabled", "on").set("auth_failure_delay", "0");
+    let conf =
+        Conf::of(cluster).with_real_lag_limit().set("rest_api_enabled", "on").set("auth_failure_delay", "0");
     let balancer = Balancer::start(conf.set("default_pool_size", "2"));
     balancer.wait_roles();
     balancer

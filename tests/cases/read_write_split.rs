@@ -484,10 +484,19 @@ mod hosts {
 
     #[test]
     fn standby_with_replication_delay_gets_no_reads() {
-        let cluster = Cluster::private();
+        check_reads_leave_a_paused_standby(|conf| conf.set("delay_threshold", "100000"));
+    }
+
+    #[test]
+    fn default_limits_take_the_reads_from_a_paused_standby() {
+        check_reads_leave_a_paused_standby(Conf::with_real_limits);
+    }
+
+    fn check_reads_leave_a_paused_standby(with_limit: fn(Conf) -> Conf) {
+        let cluster = Cluster::private_with_standbys(None, 1);
         cluster.prepare("postgres", "CREATE TABLE t (n int)");
-        let conf = reads_on_node_1(Conf::of(&cluster)).set("delay_threshold", "100000");
-        let balancer = Balancer::start(conf);
+        let conf = Conf::of(&cluster).with_fixed_read_node().set("backend_weight0", "0");
+        let balancer = Balancer::start(with_limit(conf));
         let target = balancer.target("postgres");
         let mut client = Client::connect(&target);
         let mut reads_on = |what: &str, expected: usize| {

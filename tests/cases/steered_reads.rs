@@ -165,7 +165,10 @@ mod hosts {
     #[test]
     fn rule_accepts_its_lag_and_no_more() {
         let cluster = lagging_cluster();
-        let conf = Conf::of(&cluster).set("sr_check_period", "1").set("failover_wait_timeout", "1");
+        let conf = Conf::of(&cluster)
+            .with_real_lag_limit()
+            .set("sr_check_period", "1")
+            .set("failover_wait_timeout", "1");
         let balancer = Balancer::start(conf.set("rest_api_enabled", "on"));
         balancer.wait_roles();
         let target = balancer.target("postgres");

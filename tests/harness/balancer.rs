@@ -77,6 +77,11 @@ impl Conf {
         GENEROUS_LIMITS.iter().fold(self, |conf, (name, _)| conf.unset(name))
     }
 
+    /// Leaves only the limit for lag at its default, for a test in which a paused standby must count as lagging.
+    pub(crate) fn with_real_lag_limit(self) -> Conf {
+        self.unset("delay_threshold_by_time")
+    }
+
     /// Lets standbys serve the reads of transactions that may write, as pgpool-II does.
     pub(crate) fn with_balanced_transactions(self) -> Conf {
         self.set("balance_writable_transactions", "on")

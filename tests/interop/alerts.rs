@@ -326,7 +326,7 @@ mod long {
 
     /// Starts an instance that has this kind of process.
     fn start(kind: &str, cluster: &Cluster, authority: &Authority) -> Balancer {
-        let conf = Conf::of(cluster).set("num_init_children", "1");
+        let conf = Conf::of(cluster).with_real_lag_limit().set("num_init_children", "1");
         let conf = match kind {
             "gateway" => Conf::default().with_row(0, "shop", "missing"),
             "logger" => conf.set("logging_collector", "on").set("log_directory", "'logs'"),

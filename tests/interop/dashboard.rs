@@ -150,7 +150,7 @@ fn start_shop(adapt: fn(Conf) -> Conf) -> (Cluster, Balancer) {
         "CREATE TABLE stock (item int PRIMARY KEY, count int);
          INSERT INTO stock SELECT item, 100 FROM generate_series(1, 100) item",
     );
-    let conf = with_tokens(Conf::of(&cluster))
+    let conf = with_tokens(Conf::of(&cluster).with_real_lag_limit())
         .set("rest_api_enabled", "on")
         .set("rest_api_auth_file", "'users'")
         .set("statement_level_load_balance", "on")
