@@ -1,5 +1,5 @@
 # Short names for scripts/. Each script installs the packages that it needs (scripts/need).
-.PHONY: build release dist dist-check install packages packages-check demo demo-check demo-versions test test-hosts test-interop test-long bench book check clean
+.PHONY: build release dist dist-check install packages packages-check demo demo-check demo-versions test test-gate test-hosts test-interop test-long bench book check clean
 
 build:
 	scripts/build
@@ -34,6 +34,9 @@ demo-versions:
 
 test:
 	scripts/test
+
+test-gate:
+	scripts/test --gate
 
 test-hosts:
 	scripts/test --hosts

@@ -12,15 +12,13 @@ permissions:
 jobs:
   debian:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 60
     container:
       image: rust:1.100-bookworm
       # The scripts create network namespaces and containers, and keep the files of servers in memory.
       options: --privileged --init --tmpfs /dev/shm:rw,exec,size=12g,mode=1777 --tmpfs /run
     steps:
       - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0
       - uses: ./.github/actions/prepare
         with:
           cache: debian
@@ -28,9 +26,6 @@ jobs:
       # The container runs as another user than the owner of the checkout.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: bash .ci/run
-        env:
-          # Only zeros for a new tag, so a release gets all checks.
-          BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
 
   # Not part of .ci/run, because a new advisory must not fail an unrelated change there.
   advisories:

@@ -11,6 +11,9 @@ jobs:
   test:
     uses: ./.github/workflows/ci.yml
 
+  nightly:
+    uses: ./.github/workflows/nightly.yml
+
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
@@ -59,7 +62,7 @@ jobs:
       - run: PROGRAM=/usr/sbin/pgbalancer scripts/demo --check
 
   publish:
-    needs: [test, install]
+    needs: [test, nightly, install]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
