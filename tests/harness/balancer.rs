@@ -25,16 +25,18 @@ host all,replication all all trust
 
 /// Time limits that no test should reach unless it is about them. The program is not optimised, and it shares the processors with
 /// the servers of all other tests, so it can be late by seconds. A test of such a limit sets its own value, or `with_real_limits`.
+///
+/// The values have no units, which pgpool-II would refuse.
 const GENEROUS_LIMITS: [(&str, &str); 5] = [
     // These two stay below `wait::LIMIT`, so that a test can wait until the program has given up on a silent server.
-    ("health_check_timeout", "20s"),
-    ("connect_timeout", "20s"),
+    ("health_check_timeout", "20"),
+    ("connect_timeout", "20000"),
     // A test may pause a standby for as long as it needs.
-    ("delay_threshold_by_time", "10min"),
+    ("delay_threshold_by_time", "600000"),
     // A text that is parsed too slowly counts as a write.
-    ("parser_timeout", "100s"),
+    ("parser_timeout", "100000"),
     // The notice would be a message that a direct connection does not get.
-    ("query_wait_notify", "10min"),
+    ("query_wait_notify", "600"),
 ];
 
 /// Lines of a configuration file. Setting a name again replaces its value.
