@@ -426,11 +426,14 @@ fn slow_start_pauses_for_a_queue_and_for_errors() {
     }
 }
 
-#[test]
-fn slow_node_is_explored_only_rarely() {
+fn with_rates(learning_rate: f64, exploration_rate: f64) -> AdaptiveSettings {
+    AdaptiveSettings::new(Algorithm::Adaptive, learning_rate, exploration_rate, [0.4, 0.3, 0.3])
+}
+
+/// Returns how many reads a slow node gets in 100 s, of 1,000 a second.
+fn reads_of_a_slow_node(settings: AdaptiveSettings) -> u64 {
     let words = words(1, 3);
     let model = Model::new(&words, 1, 3).unwrap();
-    let settings = AdaptiveSettings::default();
     let mut now = teach(&model, &settings, CLASS, &[2000, 200_000, 2000], 200, SECOND);
     let mut random = bits(9);
     let mut looks = 0;
@@ -446,9 +449,21 @@ fn slow_node_is_explored_only_rarely() {
         sent += u64::from(choice.node == 1);
         assert!(!choice.explored || choice.node == 1, "the other nodes have recent measurements");
     }
-    // In 100 s at most one exploration each half second, with a probability of 5 %.
-    assert!((20..=200).contains(&sent), "{sent}");
     assert_eq!(model.report(&settings, now).exploration_queries, looks);
+    sent
+}
+
+#[test]
+fn slow_node_is_explored_only_rarely() {
+    // At most one exploration each half second, with a probability of 5 %.
+    let sent = reads_of_a_slow_node(AdaptiveSettings::default());
+    assert!((20..=200).contains(&sent), "{sent}");
+}
+
+#[test]
+fn exploration_rate_sets_the_time_between_explorations() {
+    let [rare, frequent] = [0.01, 0.5].map(|rate| reads_of_a_slow_node(with_rates(0.01, rate)));
+    assert!((1..=50).contains(&rare) && (150..=200).contains(&frequent), "{rare} and {frequent}");
 }
 
 #[test]
@@ -570,6 +585,21 @@ fn single_error_fades_without_statements() {
     model.end(&settings, 0, ticket, 10, Outcome::Error, SECOND);
     let share = |now| model.scores(&settings, &candidates(&[1.0; 2]), CLASS, now)[1].share;
     assert!(share(SECOND) < 0.01 && share(60 * SECOND) > 0.4, "{}", share(60 * SECOND));
+}
+
+#[test]
+fn learning_rate_sets_how_long_an_error_is_remembered() {
+    // The time constants are 1 s and 100 s.
+    for (learning_rate, time_constant) in [(0.1, SECOND), (0.001, 100 * SECOND)] {
+        let words = words(1, 2);
+        let model = Model::new(&words, 1, 2).unwrap();
+        let settings = with_rates(learning_rate, 0.1);
+        let ticket = model.begin(&settings, 0, 1, CLASS, ChoiceReason::Chosen, SECOND);
+        model.end(&settings, 0, ticket, 10, Outcome::Error, SECOND);
+        let health = |after| model.scores(&settings, &candidates(&[1.0; 2]), CLASS, SECOND + after)[1].health;
+        let [early, late] = [time_constant / 2, 3 * time_constant].map(health);
+        assert!(early < 0.9 && late > 0.97, "{early} and {late} at the rate {learning_rate}");
+    }
 }
 
 #[test]
