@@ -1,5 +1,7 @@
 //! A transaction at REPEATABLE READ or above has one snapshot, although several nodes serve the session.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+
 use super::fixture::{Fixture, reads_on_node_1};
 use crate::harness::message::Reply;
 use crate::harness::{Client, server_version};
@@ -99,23 +101,20 @@ fn snapshot_of_a_read_only_transaction_stays_on_its_standby() {
             assert_eq!(fixture.cluster.node_of_port(&port), 1, "{begin:?}: a cursor");
             assert_eq!(run(&mut client, is_extended, "DELETE FROM t").error_code(), "25006");
             client.query("ROLLBACK").succeeded();
-            // The standby rejects it, and the primary does not have the snapshot.
-            for _ in 0..2 {
-                for sql in begin.iter().chain([&PORT]) {
-                    run(&mut client, is_extended, sql).succeeded();
-                }
-                let reply = run(&mut client, is_extended, "SELECT pg_current_xact_id() FROM t");
-                assert_eq!(reply.error_code(), "25006", "{begin:?}");
-                client.query("ROLLBACK").succeeded();
-            }
         }
     });
+}
+
+/// Returns a read that differs for each case, because transactions that need the primary are recognized by their first read.
+fn first_read(case: impl Hash) -> String {
+    let name = BuildHasherDefault::<DefaultHasher>::default().hash_one(case);
+    format!("SELECT FROM t AS t{name} WHERE t{name}.n = 0")
 }
 
 /// Returns the rows that a read counts after another session has inserted one since the snapshot, or its SQLSTATE.
 fn count_in_snapshot(fixture: &Fixture, client: &mut Client, is_extended: bool, steps: [&str; 2]) -> String {
     fixture.cluster.prepare(&fixture.database, "TRUNCATE t");
-    for sql in [READ_ONLY_BEGINS[0][0], COUNT] {
+    for sql in [READ_ONLY_BEGINS[0][0], &first_read((is_extended, steps))] {
         run(client, is_extended, sql).succeeded();
     }
     fixture.cluster.prepare(&fixture.database, "INSERT INTO t VALUES (1)");
@@ -147,6 +146,25 @@ fn read_only_transaction_never_reads_a_second_snapshot() {
             let mut client = fixture.client();
             let attempts = [(); 2].map(|()| count_in_snapshot(fixture, &mut client, is_extended, steps));
             assert_eq!(attempts, ["40001", "0"], "{steps:?}");
+        }
+    });
+}
+
+#[test]
+fn statement_that_a_standby_refuses_succeeds_in_a_retry() {
+    in_each_mode("snapshot_refused", |fixture, is_extended| {
+        fixture.cluster.prepare(&fixture.database, "CREATE UNLOGGED TABLE IF NOT EXISTS scratch ()");
+        let mut direct = Client::connect(&fixture.cluster.target(0, &fixture.database));
+        for sql in [
+            "SELECT count(*) FROM scratch",
+            "SELECT count(*), pg_current_xact_id() FROM t",
+            "SELECT count(*), pg_current_wal_lsn() FROM t",
+            "SELECT count(*), pg_backend_pid() FROM t",
+        ] {
+            let expected = count_in_snapshot(fixture, &mut direct, is_extended, [COUNT, sql]);
+            // A pool of the application may repeat the transaction on another connection.
+            let attempt = |()| count_in_snapshot(fixture, &mut fixture.client(), is_extended, [COUNT, sql]);
+            assert_eq!([(); 2].map(attempt), ["40001", &expected], "{sql}");
         }
     });
 }
@@ -225,7 +243,7 @@ fn snapshot_is_exported_only_on_the_primary() {
         ] {
             let mut client = fixture.client();
             let mut attempt = || {
-                for sql in ["ROLLBACK", begin, COUNT] {
+                for sql in ["ROLLBACK", begin, &first_read((is_extended, export))] {
                     run(&mut client, is_extended, sql).succeeded();
                 }
                 run(&mut client, is_extended, export)

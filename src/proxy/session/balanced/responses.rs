@@ -20,7 +20,9 @@ use crate::session::commands::{ResultChange, adapt_process_call, missing_signal_
 use crate::session::core::Core;
 use crate::session::core::servers::{begin_copy_in, end_internal_query, on_internal_message};
 use crate::session::core::state::ServerState;
-use crate::session::failover::{is_recovery_conflict, on_recovery_conflict, repeat_for_missing_file};
+use crate::session::failover::{
+    is_recovery_conflict, on_recovery_conflict, repeat_for_missing_file, replace_refusal,
+};
 use crate::session::listen::is_on_shared_channel;
 use crate::session::prepared::{CHANGED_TYPES, forget_description, on_statement_closed};
 use crate::session::settings::{
@@ -437,9 +439,10 @@ impl Balanced {
         }
 
         // The error is final, and the client gets it.
+        let refusal = replace_refusal(ctx, &mut self.core, node, &fields);
         self.core.requests.fail_statement(ctx, node, fields.code);
         forget_description(ctx, &self.core);
-        match own_error {
+        match refusal.or(own_error) {
             Some(body) => ResponseAction::ReplaceError(body),
             None if has_changed_types => ResponseAction::ReportChangedTypes,
             None => ResponseAction::Forward,

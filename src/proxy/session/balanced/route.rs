@@ -16,7 +16,7 @@ use crate::pool::{DefinedSettings, InternalQuery, OutstandingRequest};
 use crate::session::client::Ctx;
 use crate::session::core::servers::{Attach, wait_to_begin};
 use crate::session::core::state::starts_with_transaction_end;
-use crate::session::failover::await_primary_after_demotion;
+use crate::session::failover::{await_primary_after_demotion, reject_second_snapshot};
 use crate::session::halt::{Halt, WaitFor};
 use crate::session::node_choice::{Messages, Placement, ResolvedRoute, cached_route, is_strict_read};
 use crate::session::prepared::check_statement_name;
@@ -248,7 +248,7 @@ impl Balanced {
         if self.core.state.transaction().is_some() && would_leave_snapshot(ctx, &self.core, query, route.node)
         {
             self.core.drain_all(ctx)?;
-            return Err(self.core.state.reject_second_snapshot());
+            return Err(reject_second_snapshot(ctx, &mut self.core));
         }
         // Responses of different nodes could reach the client out of order, so a pipeline uses one node at a time.
         if !self.core.requests.is_all_answered() {

@@ -7,6 +7,7 @@ mod demoted_node;
 mod primary_search;
 mod read_only_error;
 mod recovery_conflict;
+mod refused_snapshot;
 mod replay;
 mod suspect_node;
 mod termination;
@@ -22,6 +23,7 @@ pub(super) use demoted_node::await_primary_after_demotion;
 pub(super) use recovery_conflict::{
     is_recovery_conflict, on_recovery_conflict, repeat_for_missing_file, without_cancelled_rows,
 };
+pub(super) use refused_snapshot::{reject_second_snapshot, replace_refusal};
 pub(super) use suspect_node::prepare_to_leave;
 pub(super) use termination::TerminationCheck;
 pub(super) use unusable_connections::{

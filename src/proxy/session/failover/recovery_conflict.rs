@@ -24,7 +24,7 @@ const SERIALIZATION_FAILURE: &[u8] = sqlstate::SERIALIZATION_FAILURE.as_bytes();
 /// A standby reports this if the read and the replay wait for each other, over a lock or a buffer pin.
 const DEADLOCK_DETECTED: &[u8] = sqlstate::DEADLOCK_DETECTED.as_bytes();
 /// Function of the server that reports the RAISE of PL/pgSQL.
-const RAISE_ROUTINE: &[u8] = b"exec_stmt_raise";
+pub(super) const RAISE_ROUTINE: &[u8] = b"exec_stmt_raise";
 
 /// True if a standby reports a conflict with recovery. Messages are translated and routines differ between versions, but a
 /// standby has no other cause for these codes.
@@ -113,7 +113,7 @@ pub(crate) fn repeat_for_missing_file(
     is_repeated
 }
 
-fn is_standby(ctx: &Ctx<'_>, node: NodeId) -> bool {
+pub(super) fn is_standby(ctx: &Ctx<'_>, node: NodeId) -> bool {
     ctx.routes.mode == Mode::StreamingReplication
         && ctx.shared.cluster.primary.is_some_and(|primary| primary != node)
 }

@@ -26,6 +26,9 @@ pub(crate) enum MarkedRead {
     Statement(u64),
     /// A read with this fingerprint that takes the snapshot of a transaction.
     FirstOfSnapshot(u64),
+    /// The same for a transaction that cannot succeed on a standby (`proxy/session/failover/refused_snapshot.rs`). Its mark also
+    /// holds if the primary has the weight 0.
+    FirstOfRefused(u64),
     /// A long read with this fingerprint. Its mark does not send it to the primary, but only ends its waits for standbys.
     Steered(u64),
 }
@@ -102,6 +105,11 @@ impl NodeChooser {
     /// later conflict can mark that read.
     #[inline(always)]
     pub(super) fn node_after_conflict(&self, ctx: &Ctx<'_>, core: &Core, fingerprint: u64) -> Option<NodeId> {
+        let conflicts = &ctx.shared.segment.recovery_conflicts;
+        let is_marked = |read: MarkedRead| {
+            conflicts.has_marks(|| ctx.shared.micros())
+                && conflicts.is_marked(read.key(ctx), ctx.shared.micros())
+        };
         let mut read = MarkedRead::Statement(fingerprint);
         if core.state.keeps_snapshot() {
             // An earlier statement has chosen the node of the snapshot.
@@ -111,12 +119,12 @@ impl NodeChooser {
             if let Some(tx) = core.state.transaction() {
                 tx.note_first_read(fingerprint);
                 read = MarkedRead::FirstOfSnapshot(fingerprint);
+                if is_marked(MarkedRead::FirstOfRefused(fingerprint)) && !self.is_standby_demanded() {
+                    return ctx.view.primary;
+                }
             }
         }
-        let conflicts = &ctx.shared.segment.recovery_conflicts;
-        let avoids_standbys = core.requests.is_repeating_on_primary()
-            || (conflicts.has_marks(|| ctx.shared.micros())
-                && conflicts.is_marked(read.key(ctx), ctx.shared.micros()));
+        let avoids_standbys = core.requests.is_repeating_on_primary() || is_marked(read);
         if avoids_standbys && !self.is_standby_demanded() { self.primary_for_reads(ctx, core) } else { None }
     }
 }

@@ -9,9 +9,7 @@
 
 use super::ServerState;
 use super::transaction::Transaction;
-use crate::session::halt::Halt;
 use base::types::NodeId;
-use base::wire::sqlstate;
 use routing::route::{OnWrite, Reason, RouteConfig};
 use sql::{Isolation, Kind, ParsedQuery, Statement};
 
@@ -79,12 +77,9 @@ impl ServerState {
             && self.keeps_snapshot()
     }
 
-    /// Returns the error for such a query. Later transactions take their snapshot on the write node, so a retry succeeds.
-    pub(crate) fn reject_second_snapshot(&mut self) -> Halt {
+    /// Lets the later transactions of the session take their snapshots on the write node.
+    pub(crate) fn avoid_standby_snapshots(&mut self) {
         self.avoids_standby_snapshots = true;
-        let text = "could not serialize access: the snapshot of the transaction is on a standby, and this statement cannot \
-                    use it; retry the transaction";
-        Halt::reject(sqlstate::SERIALIZATION_FAILURE, text)
     }
 
     /// True if the write node could end the transaction as idle while it reads on a standby.
