@@ -251,3 +251,24 @@ fn operator_chooses_standbys_for_an_application() {
     command("nodes weight 0 0").succeeded();
     assert_eq!(nodes("job"), [1, 1]);
 }
+
+#[test]
+fn refused_wal_functions_abort_no_transaction() {
+    let (_balancer, target) = start("writable_refused", |conf| {
+        conf.weights([0, 1, 0])
+            .set("pool_mode", "session")
+            .set("default_pool_size", "2")
+            .with_balanced_transactions()
+    });
+    let rights = "REVOKE ALL ON FUNCTION pg_current_wal_insert_lsn() FROM PUBLIC; GRANT ALL ON t TO bob";
+    shared().prepare(&target.database, rights);
+    let [mut client, mut writer] = [(); 2].map(|()| Client::connect(&target.with_user("bob")));
+    for is_simple in [true, false].repeat(3) {
+        for sql in ["BEGIN", READ] {
+            run(&mut client, is_simple, sql).succeeded();
+        }
+        let written = writer.query_value("UPDATE t SET v = v + 1 WHERE n = 1 RETURNING v");
+        assert_eq!(run(&mut client, is_simple, READ).succeeded().value(), Some(written));
+        assert_eq!(client.query("COMMIT").tags(), ["COMMIT"]);
+    }
+}

@@ -44,7 +44,7 @@ fn depends_on_session_state(info_query: &InfoQuery) -> bool {
     )
 }
 
-/// True if the query reads tables, and so locks them until the end of the transaction.
+/// True if the query reads tables.
 fn reads_tables(info_query: &InfoQuery) -> bool {
     match info_query {
         InfoQuery::Temporary
@@ -124,8 +124,9 @@ pub(crate) fn send_catalog_query(
         InfoQuery::InsertLsn => ctx.shared.segment.commit_log.next_commit_number(),
         _ => ctx.catalog_epoch(),
     };
-    // A savepoint releases the locks on catalog tables, which the client's transaction would keep until its end.
-    let has_savepoint = reads_tables(&info_query) && in_transaction;
+    // Any query can fail, for example if the server refuses its functions, and that must not abort the client's transaction. The
+    // savepoint also releases the locks on catalog tables, which the transaction would keep until its end.
+    let has_savepoint = in_transaction && ctx.pool.held(slot).tx != TxStatus::Failed;
     if info_query.is_kept() {
         if has_savepoint {
             ctx.run_internal_query(slot, &format!("SAVEPOINT {SAVEPOINT}"), InternalQuery::Savepoint);
