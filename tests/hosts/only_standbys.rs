@@ -8,6 +8,9 @@ use crate::harness::{Balancer, Client, Cluster, wait};
 
 const WRITE: &str = "INSERT INTO t VALUES (1)";
 const COUNT: &str = "SELECT count(*) FROM t";
+const NAP: &str =
+    "CREATE FUNCTION nap() RETURNS void STABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(60); END'";
+const NAPPING: &str = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
 
 /// The limit for waits is longer than any deadline of a test.
 fn conf_of(nodes: &[&Node]) -> Conf {
@@ -63,6 +66,49 @@ fn wait_for_round(cluster: &Cluster, balancer: &Balancer) {
         cluster.on_primary("postgres", "SELECT pg_logical_emit_message(true, '', '')");
         wait::until_true("a round", || delay() != before);
     }
+}
+
+/// Waits until the replication check has ended a round in which this standby had no WAL receiver.
+fn wait_for_two_checks(cluster: &Cluster, node: usize) {
+    let value = |sql| cluster.on_node(node, "postgres", sql);
+    wait::until_equal("0".to_owned(), || value("SELECT count(*) FROM pg_stat_wal_receiver"));
+    for _ in 0..2 {
+        let since = value("SELECT now() + interval '0.5 s'");
+        let sql = format!(
+            "SELECT bool_or(state_change > '{since}') FROM pg_stat_activity WHERE application_name LIKE 'pgbalancer check %'"
+        );
+        wait::until_equal("t".to_owned(), || cluster.on_node(node, "postgres", &sql));
+    }
+}
+
+#[test]
+fn replica_that_is_down_at_the_start_stops_no_reads() {
+    let cluster = cluster_with_table(2);
+    cluster.nodes[1].stop();
+    let replicas = [&cluster.nodes[1], &cluster.nodes[2]];
+    for conf in [conf_of(&replicas), Conf::drop_in_with(&replicas)] {
+        let balancer = Balancer::start_unready(conf);
+        let mut client = connect(&balancer);
+        client.run(&["BEGIN", COUNT, "COMMIT", COUNT]);
+        assert_eq!(client.query(WRITE).error_code(), "25006");
+    }
+}
+
+#[test]
+fn lost_read_is_not_reported_as_a_possible_commit() {
+    let cluster = cluster_with_table(0);
+    cluster.prepare("postgres", NAP);
+    let balancer = Balancer::start(conf_of(&[&cluster.nodes[0]]).set("failover_wait_timeout", "1"));
+    let statements = ["SELECT nap()", "SELECT pg_sleep(60), random()", "SELECT pg_sleep(60), lo_create(0)"];
+    let mut clients = statements.map(|sql| {
+        let mut client = connect(&balancer);
+        client.simple(sql).send();
+        client
+    });
+    wait::until_equal("3".to_owned(), || cluster.on_primary("postgres", NAPPING));
+    cluster.nodes[0].kill();
+    let is_uncertain = |client: &mut Client| client.read_until('E').error_code() == "08007";
+    assert_eq!(clients.each_mut().map(is_uncertain), [false, false, true]);
 }
 
 #[test]
@@ -133,10 +179,7 @@ fn promotion_is_reported_without_a_replication_check() {
 #[test]
 fn replicas_share_the_sessions_and_none_reads_older_data() {
     let cluster = cluster_with_table(2);
-    cluster.prepare(
-        "postgres",
-        "CREATE FUNCTION nap() RETURNS void STABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(60); END'",
-    );
+    cluster.prepare("postgres", NAP);
     cluster.catch_up();
     let conf = conf_of(&[&cluster.nodes[1], &cluster.nodes[2]]).set("delay_threshold_by_time", "0");
     let balancer = Balancer::start_unready(conf);
@@ -160,11 +203,10 @@ fn replicas_share_the_sessions_and_none_reads_older_data() {
     let mut busy = session_on_each_standby(&cluster, &balancer).remove(&2).unwrap();
     wait_for_round(&cluster, &balancer);
     busy.simple("SELECT nap()").send();
-    let napping = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
-    wait::until_equal("1".to_owned(), || cluster.on_node(2, "postgres", napping));
+    wait::until_equal("1".to_owned(), || cluster.on_node(2, "postgres", NAPPING));
     cluster.nodes[2].stop();
     let last = busy.read_until('E').error().unwrap();
-    assert!(last.code.starts_with("08") && last.message.contains("has just read"), "{last:?}");
+    assert!(last.code == "08006" && last.message.contains("has just read"), "{last:?}");
     client.simple(COUNT).send();
     balancer.wait_log("failed to connect to PostgreSQL server");
     assert_eq!(connect(&balancer).query_value(COUNT), "0");

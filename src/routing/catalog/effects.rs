@@ -301,6 +301,21 @@ impl Effects {
             .find(|call| matches!(call.volatility, Volatility::StableUserDefined | Volatility::Volatile))
     }
 
+    /// True if a SELECT is known to leave nothing that could be committed, although it may call a function such as `random()`.
+    pub fn only_computes(&self) -> bool {
+        let is_harmless = |call: &Call| match (&*call.name.name, call.volatility) {
+            ("nextval", _) => false,
+            (name, Volatility::VolatileBuiltin) => {
+                name == "pg_sleep" || known_functions::VALUE_GENERATORS.contains(&name)
+            }
+            (_, volatility) => !volatility.may_write(),
+        };
+        !self.lacks_facts
+            && !self.writes_any
+            && self.writing_function.is_none()
+            && self.calls.iter().all(is_harmless)
+    }
+
     /// True if it uses a relation of `pg_catalog` or `information_schema`.
     pub(crate) fn reads_catalog(&self) -> bool {
         self.relations.iter().any(|it| it.kind == RelationKind::Catalog)

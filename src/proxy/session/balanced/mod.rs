@@ -301,7 +301,7 @@ impl Balanced {
         if let ErrorReply::Fatal { code, message, .. } = &mut error {
             // A replay has found no server. Its first run was on the lost primary and may have written there, so the client must
             // get 08007 (outcome unknown) instead of a code that would invite a retry.
-            if self.core.requests.must_confirm_read() && !ctx.client.is_read_only() {
+            if self.failover.is_outcome_unknown(&self.core.requests) {
                 *code = sqlstate::TRANSACTION_RESOLUTION_UNKNOWN.into();
                 message.push_str("; whether it took effect before is not known");
             }

@@ -96,6 +96,7 @@ impl Failover {
         was_primary: bool,
     ) {
         let node = lost.node();
+        let may_have_committed = may_have_committed_statements(ctx, core, was_primary);
         if core.requests.is_released() && !core.requests.query_failed() {
             // The client has all its responses, and its sync group continues on another connection anyway.
             core.requests.abandon(ctx.shared, Some(node), false);
@@ -107,9 +108,8 @@ impl Failover {
                 core.servers.avoid_node(ctx, node);
             }
             ctx.client.restart_streaming(node);
-            self.replay_messages(ctx, core, lost, messages);
+            self.replay_messages(ctx, core, lost, messages, may_have_committed && !ctx.client.is_read_only());
         } else {
-            let may_have_committed = may_have_committed_statements(ctx, core, was_primary);
             end_session(ctx, core, lost, may_have_committed);
         }
     }
@@ -155,21 +155,19 @@ fn may_have_committed_statements(ctx: &mut Ctx<'_>, core: &Core, was_primary: bo
     let commits_itself = |query: &ParsedQuery| {
         query.statements.iter().any(|it| matches!(it.kind, Kind::Call | Kind::Do | Kind::Ddl))
     };
-    if has_write
-        || requests.outcomes().any(|it| it == StatementEffect::Commits)
-        || last.is_some_and(commits_itself)
-    {
+    if requests.outcomes().any(|it| it == StatementEffect::Commits) || last.is_some_and(commits_itself) {
         return true;
     }
 
-    // With some configurations, routing does not detect every write in a function. A SELECT on the primary then counts as a
-    // possible write, unless the catalog shows that it only reads.
+    // Routing counts each volatile function as a write, even `random()`, and with some configurations it does not detect every
+    // write in a function. So if only one text was running, the catalog decides.
     let may_hide_writes = was_primary && !ctx.routes.knows_writes() && complete > 0;
     let only_reads = |query: &ParsedQuery| {
-        let entry = core.state.route_entry(ctx, query);
-        !entry.effects.writes_any && entry.effects.writing_function.is_none()
+        query.effect <= StatementEffect::Reads
+            && requests.statement_count() == query.statements.len()
+            && core.state.route_entry(ctx, query).effects.only_computes()
     };
-    may_hide_writes && !(requests.outcomes().count() == 1 && last.is_some_and(only_reads))
+    (has_write || may_hide_writes) && !last.is_some_and(only_reads)
 }
 
 fn describe(cause: PinCause) -> &'static str {

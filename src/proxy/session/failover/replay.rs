@@ -25,6 +25,8 @@ use sql::{Kind, ParsedQuery};
 pub(crate) struct Replay {
     /// Error for the client, if the replay turns out to be impossible.
     message: String,
+    /// The first run is not known to have only read.
+    may_have_committed: bool,
 }
 
 impl Failover {
@@ -35,12 +37,19 @@ impl Failover {
         core: &mut Core,
         lost: &LostConnection,
         messages: Vec<u8>,
+        may_have_committed: bool,
     ) {
         let node = lost.node();
         base::log!(Debug1, "replaying the requests of backend {}", node);
 
-        self.replay = Some(Box::new(Replay { message: lost.message() }));
+        let may_have_committed = may_have_committed || self.is_outcome_unknown(&core.requests);
+        self.replay = Some(Box::new(Replay { message: lost.message(), may_have_committed }));
         requeue_messages(ctx, core, messages);
+    }
+
+    /// True if the messages that are being replayed may have committed a write on the lost node.
+    pub(crate) fn is_outcome_unknown(&self, requests: &Requests) -> bool {
+        requests.must_confirm_read() && self.replay.as_ref().is_some_and(|replay| replay.may_have_committed)
     }
 
     /// Checks that a replayed statement may run again.
@@ -87,7 +96,8 @@ impl Failover {
             Ok(())
         } else {
             let message = self.replay.as_ref().map_or("", |replay| &replay.message);
-            Err(Halt::fatal(sqlstate::TRANSACTION_RESOLUTION_UNKNOWN, message))
+            // The code becomes 08007 if `is_outcome_unknown`.
+            Err(Halt::fatal(sqlstate::CONNECTION_FAILURE, message))
         }
     }
 

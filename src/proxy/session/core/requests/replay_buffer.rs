@@ -273,6 +273,11 @@ impl Requests {
         self.all().map(|request| request.outcome)
     }
 
+    /// Returns the number of statements in all requests.
+    pub(crate) fn statement_count(&self) -> usize {
+        self.all().map(|request| request.statement_count).sum()
+    }
+
     /// True if there are requests, all of them only read, and the client has received nothing but metadata for them.
     pub(crate) fn is_all_replayable(&self) -> bool {
         let may_replay = |entry: &ReplayEntry| {
