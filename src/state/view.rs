@@ -105,13 +105,17 @@ impl ClusterView {
             .collect();
         let usable = |id: &NodeId| nodes.iter().any(|node| node.id == *id && node.usable);
         // The supervisor's search for a primary holds back everything that has no other node. It must not stop the reads on the
-        // only node. Among several nodes, the search may succeed.
+        // only node. Among several nodes, the search may succeed, unless none of them has been the primary.
         let (requested_hold, _) = segment.pause.hold();
         let has_only_standbys = primary.is_none()
             && segment.nodes.has_only_standbys()
             && config.may_have_only_standbys()
-            && (requested_hold != QueryHold::Writes || nodes.len() == 1);
-        let main = nodes.iter().find(|node| node.usable).map(|node| node.id);
+            && (requested_hold != QueryHold::Writes
+                || nodes.len() == 1
+                || segment.commit_log.primary_changes() == 0);
+        // A node that has been down since the start stays usable for minutes, in case it is the primary.
+        let is_missing = |id| has_only_standbys && segment.nodes.get(id).probe.pg_role != PgRole::Standby;
+        let main = nodes.iter().map(|node| node.id).filter(usable).min_by_key(|id| is_missing(*id));
         let primary = primary.filter(usable);
         // The lease of `read_after_write = members` is for any node, so it outlasts the primary.
         let has_lease_for_any = || !config.needs_write_lease() && segment.lease.get().is_valid();

@@ -124,11 +124,17 @@ fn demoted_server_serves_reads_and_writes_wait_for_its_promotion() {
     balancer.wait_log("is no longer the primary");
     wait_for_role(&balancer, "on");
     assert_eq!(writer.query_value(COUNT), "2");
+    // psycopg sends each read in a transaction.
+    in_transaction.run(&["BEGIN", COUNT, "COMMIT"]);
     let mut reader = connect(&balancer);
-    reader.run(&["BEGIN", COUNT, "COMMIT"]);
     assert_eq!(reader.query_value("SELECT pg_is_in_recovery()"), "t");
     assert_eq!(reader.query_value("SHOW transaction_read_only"), "on");
 
+    // Without a source, the server may be in the middle of a failover.
+    cluster.on_node(0, "postgres", "ALTER SYSTEM SET primary_conninfo = ''");
+    cluster.on_node(0, "postgres", "SELECT pg_reload_conf()");
+    wait_for_two_checks(&cluster, 0);
+    connect(&balancer).run(&["BEGIN", COUNT, "COMMIT"]);
     writer.simple(WRITE).send();
     in_transaction.simple("BEGIN").simple(COUNT).simple(WRITE).simple("COMMIT").send();
     reader.run(&[COUNT]);

@@ -1,8 +1,9 @@
 //! Recognizes an instance that has only standbys, because the primary is none of its nodes. Its sessions then use these standbys
 //! instead of waiting for a primary. There are two such cases:
 //!
-//! * **There has been no primary since the start, and each node has answered as a standby,** as with `host=replica1,replica2`.
-//!   A node that has never answered might be the primary. The finding lasts until there is a primary, also if a node fails.
+//! * **There has been no primary since the start, and the nodes answer as standbys,** as with `host=replica1,replica2`. A node
+//!   that is down might be the primary, unless a standby streams from a server that is none of the nodes. The finding lasts until
+//!   there is a primary, also if a node fails.
 //! * **The only node has become a standby,** as at a switchover with a pooler on each host. Its address might lead to another
 //!   server by now, which lags. So that server must first replay the last known position of the primary, and all that it had
 //!   received at its first answer. It then has the commits that a failover to it would keep.
@@ -13,9 +14,10 @@
 //! against it.
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
-use super::{Answer, CheckedNode, Findings};
+use super::primary::streams_from;
+use super::{Answer, CheckedNode, Findings, Reply};
 use base::sys::clock;
 use base::types::NodeId;
 use state::position::Lsn;
@@ -27,9 +29,9 @@ const KEPT: usize = 600;
 /// What is known of the primary before a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PrimaryHistory {
-    /// There has been none since the start, and nothing waits for one.
+    /// There has been none since the start, and none of the nodes is expected to be one.
     NeverSeen,
-    /// There was one, or writes wait for one.
+    /// There was one.
     Missing,
     Present(NodeId),
 }
@@ -40,6 +42,8 @@ pub struct OnlyStandbys {
     is_found: bool,
     /// Position of the primary at its last answer.
     primary_position: Lsn,
+    /// The clock of the primary at that answer.
+    primary_time: Option<SystemTime>,
     /// The server of the only node, and the position that it must replay before it serves reads.
     goal: Option<(Option<ServerStart>, Lsn)>,
     /// Positions of the most advanced standby that another one lacks, each with the time when it was first seen.
@@ -61,21 +65,21 @@ impl OnlyStandbys {
         findings: &mut Findings,
         now: Instant,
     ) -> bool {
-        if let PrimaryHistory::Present(id) = history
-            && findings.new_primary != Some(None)
-        {
+        let current = if let PrimaryHistory::Present(id) = history { Some(id) } else { None };
+        if let Some(id) = findings.new_primary.unwrap_or(current) {
             let answer = nodes.iter().find(|node| node.id() == id).and_then(CheckedNode::answer);
-            let primary_position = answer.and_then(|answer| answer.lsn).unwrap_or(self.primary_position);
-            *self = OnlyStandbys { primary_position, ..OnlyStandbys::default() };
-            return false;
-        }
-        // The sessions stay on their standbys until the supervisor has announced the new primary.
-        if findings.new_primary.flatten().is_some() {
+            *self = OnlyStandbys {
+                // The sessions stay on their standbys until the supervisor has announced a new primary.
+                is_found: self.is_found && current.is_none(),
+                primary_position: answer.and_then(|answer| answer.lsn).unwrap_or(self.primary_position),
+                primary_time: answer.and_then(|answer| answer.server_time).or(self.primary_time),
+                ..OnlyStandbys::default()
+            };
             return self.is_found;
         }
 
         self.is_found = match nodes {
-            _ if history == PrimaryHistory::NeverSeen => self.is_found || nodes.iter().all(is_standby),
+            _ if history == PrimaryHistory::NeverSeen => self.is_found || lacks_primary(nodes),
             [only] => {
                 only.answer().map_or(self.is_found, |answer| answer.in_recovery && self.has_caught_up(answer))
             }
@@ -83,12 +87,23 @@ impl OnlyStandbys {
         };
         if self.is_found {
             self.measure_delays(nodes, findings, now);
+            if let ([only], [(_, probe)]) = (nodes, &mut *findings.probes) {
+                probe.has_rejoined = self.has_rejoined(only);
+            }
             for node in nodes.iter().filter(|node| node.status == NodeStatus::Down && is_standby(node)) {
                 findings.responding_nodes.retain(|(id, _)| *id != node.id());
                 findings.responding_nodes.push((node.id(), node.is_receiving() || nodes.len() == 1));
             }
         }
         self.is_found
+    }
+
+    /// True if the former primary has restarted as a streaming standby. A server that is older than the primary's last answer is
+    /// another one, to which the address has moved.
+    fn has_rejoined(&self, node: &CheckedNode) -> bool {
+        let started_at = node.answer().and_then(|answer| answer.server);
+        let is_restarted = |(start, seen)| start / 1_000_000 >= clock::to_unix_seconds(seen);
+        node.is_receiving() && started_at.zip(self.primary_time).is_some_and(is_restarted)
     }
 
     /// True if the server of the only node has replayed what the former primary has left it.
@@ -126,6 +141,14 @@ impl OnlyStandbys {
         }
         nodes.iter().filter_map(|node| Some((node.id(), node.answer()?.lsn?))).collect()
     }
+}
+
+/// True if the answers show that the primary is none of the nodes. A node that is only slow, or refuses the check, may be the primary.
+fn lacks_primary(nodes: &[CheckedNode]) -> bool {
+    let has_other_source =
+        |node: &CheckedNode| node.is_receiving() && !nodes.iter().any(|sender| streams_from(node, sender));
+    let is_fed = nodes.iter().any(has_other_source);
+    nodes.iter().all(|node| is_standby(node) || (is_fed && matches!(node.reply, Reply::Failed(_))))
 }
 
 fn is_standby(node: &CheckedNode) -> bool {
@@ -170,13 +193,15 @@ mod tests {
     }
 
     #[test]
-    fn several_nodes_must_all_have_answered_and_never_had_a_primary() {
+    fn node_that_is_down_may_be_the_source_of_an_idle_standby() {
         let both = [Some(standby(5, 5)), Some(standby(7, 7))];
         let one = [None, Some(standby(7, 7))];
         let mut state = OnlyStandbys::default();
-        assert!(!round(&mut state, NeverSeen, &one));
+        let idle = [None, Some(Answer { is_receiving: Some(false), ..standby(7, 7) })];
+        assert!(round(&mut OnlyStandbys::default(), NeverSeen, &one));
+        assert!(!round(&mut state, NeverSeen, &idle));
         assert!(round(&mut state, NeverSeen, &both));
-        assert!(round(&mut state, NeverSeen, &one));
+        assert!(round(&mut state, NeverSeen, &idle));
         assert!(!round(&mut state, Present(0), &[Some(Answer::default()), None]));
         assert!(!round(&mut state, Missing, &both));
     }

@@ -536,8 +536,11 @@ impl Check {
             self.only_standbys = OnlyStandbys::default();
             return false;
         }
-        let is_missing =
-            segment.commit_log.primary_changes() > 0 || segment.pause.hold().0 == QueryHold::Writes;
+        // The record also knows the primary from before the start.
+        let recorded = self.tracker.record().primary_node(nodes);
+        let is_missing = segment.commit_log.primary_changes() > 0
+            || recorded
+                .is_some_and(|node| node.answer().is_none() || segment.pause.hold().0 == QueryHold::Writes);
         let history = match primary {
             Some(id) => PrimaryHistory::Present(id),
             None if is_missing => PrimaryHistory::Missing,

@@ -400,7 +400,9 @@ row! {
         pub is_pooler: bool,
         /// The node counts as the primary only because no node can be asked.
         pub is_guessed_primary: bool,
-        /// Another instance of pgbalancer checks the server.
+        /// The only node was the primary, and the same server now streams as a standby.
+        pub has_rejoined: bool,
+        /// Another instance of pgbalancer checks the server with the same role.
         pub has_other_instance: bool,
         /// `default_transaction_isolation` of the server; empty if it is unknown.
         pub default_isolation: FixedStr<24>,
