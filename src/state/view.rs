@@ -3,7 +3,7 @@
 //! Routing depends only on this snapshot and never reads shared memory, so that decisions are reproducible.
 
 use crate::config::{Config, ReadAfterWrite};
-use crate::shm::{DatabaseHold, FixedStr, NodeStatus, PgRole, PgStatus, QueryHold, Segment};
+use crate::shm::{DatabaseHold, FixedStr, NodeStatus, PgRole, QueryHold, Segment};
 use base::types::NodeId;
 
 /// Maximum number of retries if the state changes while it is copied.
@@ -132,7 +132,9 @@ impl ClusterView {
         let held_databases = segment.database_holds.all().collect();
         let suspects = find_suspects(segment, &nodes);
         ClusterView {
-            mode_for_instances: find_mode_for_instances(segment, primary.filter(|id| !suspects.contains(id))),
+            mode_for_instances: primary
+                .filter(|id| !suspects.contains(id))
+                .and_then(|_| find_mode_for_instances(segment)),
             primary,
             home: None,
             main,
@@ -227,13 +229,11 @@ impl ClusterView {
 
 /// Returns the mode in which reads see the writes through other instances, if there are any.
 ///
-/// Both modes need the primary's WAL position. Nobody has asked for them, so they must not stop reads that `global` would serve,
-/// and apply only while the primary answers.
-fn find_mode_for_instances(segment: &Segment, primary: Option<NodeId>) -> Option<ReadAfterWrite> {
-    let probe = segment.nodes.get(primary?).probe;
-    if probe.pg_status == PgStatus::Down || probe.has_timed_out {
-        None
-    } else if segment.nodes.has_unlisted_instance() {
+/// Both modes need the primary's WAL position. Nobody has asked for them, so they give way while the primary is detached or its host
+/// accepts no connection, and for a read that fails to reach it (`Ctx::note_missed_primary`). A failed replication check is no such
+/// reason, because the other instances may still write.
+fn find_mode_for_instances(segment: &Segment) -> Option<ReadAfterWrite> {
+    if segment.nodes.has_unlisted_instance() {
         Some(ReadAfterWrite::Strict)
     } else {
         segment.peers.has_channel().then_some(ReadAfterWrite::Members)

@@ -9,7 +9,7 @@ use crate::cases::read_after_write::delayed;
 use crate::harness::balancer::Conf;
 use crate::harness::members::members;
 use crate::harness::network::Site;
-use crate::harness::{Balancer, Client, Cluster, tools, wait};
+use crate::harness::{Balancer, Client, Cluster, process, tools, wait};
 use crate::interop::member_writes::Probe;
 
 /// Reads prefer node 1. With `monotonic_reads`, a read on the primary would keep the later ones from the paused standby.
@@ -54,6 +54,27 @@ fn reads_see_the_writes_of_an_unrelated_instance() {
     incident(&balancer, "other_instance", "ended");
     assert_eq!(probe.client.query_value(READ), written);
     probe.wait_for_balanced_reads(&mut reader(&balancer));
+}
+
+#[test]
+fn failed_check_does_not_hide_an_instance_of_another_role() {
+    let cluster = delayed(["0", "0"]);
+    cluster.prepare("postgres", "CREATE ROLE checker LOGIN");
+    let other = Balancer::start(conf(&cluster));
+    let balancer = Balancer::start(conf(&cluster).set("sr_check_user", "'checker'"));
+    let (mut probe, mut writer) = (Probe::new(&cluster, &balancer), reader(&other));
+    probe.assert_sees_write(&mut writer, 0);
+
+    probe.pause_standby();
+    let check = "SELECT pid FROM pg_stat_activity WHERE usename = 'checker' AND application_name LIKE 'pgbalancer check %'";
+    let check = cluster.on_primary("postgres", check).parse().unwrap();
+    process::stop(check);
+    wait::until_true("a check without an answer", || {
+        probe.client.query("SHOW POOL_NODES").column("pg_status")[0] != "up"
+    });
+    let (written, read) = (writer.query_value(WRITE), probe.client.query_value(READ));
+    process::resume(check);
+    assert_eq!(read, written);
 }
 
 #[test]

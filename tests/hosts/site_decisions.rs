@@ -229,6 +229,32 @@ fn standby_gets_reads_after_a_failover_without_pg_monitor() {
     );
 }
 
+mod interop {
+    use super::*;
+
+    /// The listener accepts the connection of the WAL receiver, and never answers.
+    #[test]
+    fn standby_that_only_tries_to_connect_gets_no_reads() {
+        let cluster = Cluster::private_with_standbys(Some(19), 1);
+        cluster.prepare("postgres", "CREATE TABLE t (n int); CREATE ROLE checker LOGIN");
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        set(
+            &cluster,
+            1,
+            &format!("primary_conninfo = 'host=127.0.0.1 port={}'", silent.local_addr().unwrap().port()),
+        );
+        wait::until_equal("connecting".to_owned(), || {
+            cluster.on_node(1, "postgres", "SELECT max(status) FROM pg_stat_wal_receiver")
+        });
+        cluster.on_primary("postgres", "INSERT INTO t VALUES (1)");
+        let balancer = start(conf(&cluster).set("sr_check_user", "'checker'").set("backend_weight0", "0"));
+        wait::until_equal(0, || node_of(READ, &balancer, &cluster));
+        repoint(&cluster, 1, 0);
+        drop(silent);
+        wait::until_equal(1, || node_of(READ, &balancer, &cluster));
+    }
+}
+
 mod long {
     use super::*;
     use crate::harness::members::{leader, members};

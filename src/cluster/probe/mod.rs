@@ -9,6 +9,7 @@ mod failures;
 mod following;
 #[cfg(test)]
 mod following_tests;
+mod hidden_receivers;
 mod hidden_timelines;
 mod interval;
 mod only_standbys;
@@ -49,6 +50,7 @@ pub use delay::{Delays, external_delay_messages, parse_delays, seconds_text};
 use drills::Drills;
 use failures::DeadStandbys;
 use following::Following;
+pub use hidden_receivers::HiddenReceivers;
 use hidden_timelines::HiddenTimelines;
 pub use interval::CheckInterval;
 pub use only_standbys::{OnlyStandbys, PrimaryHistory};
@@ -116,8 +118,10 @@ pub struct Answer {
     pub waits_for_disk: bool,
     /// The startup process of a standby is busy with something other than waiting for WAL.
     pub is_startup_busy: bool,
-    /// Number of other instances whose replication checks are connected.
-    pub other_instances: usize,
+    /// Number of other instances whose replication checks are connected, with any role; `None` if that is unknown.
+    pub other_instances: Option<usize>,
+    /// One of them has the role of this check. Only such an instance may hold back a failover, because any client can take its name.
+    pub has_other_instance_of_role: bool,
     /// What the startup process of a standby waits for.
     pub startup_wait: StartupWait,
     /// The standby has a `recovery_min_apply_delay`.

@@ -20,7 +20,7 @@ const REPLAYED: &str = "SELECT pg_catalog.pg_last_wal_replay_lsn(), pg_catalog.p
 const REPLICAS: &str = "SELECT application_name, state, sync_state, \
     (pg_catalog.date_part('epoch', replay_lag) * 1000000)::pg_catalog.int8, client_addr, flush_lsn \
     FROM pg_catalog.pg_stat_replication";
-/// Without privileges all columns are null, but the row shows that the standby is connected to a server.
+/// Without privileges all columns are null. Before [`CONNECTING_VERSION`], the row still shows that the standby is connected.
 const RECEIVER: &str = "SELECT status, received_tli, sender_host, sender_port, last_msg_receipt_time FROM pg_catalog.pg_stat_wal_receiver";
 const OLD_RECEIVER: &str = "SELECT status, received_tli FROM pg_catalog.pg_stat_wal_receiver";
 /// Timeline in the control file of a standby. It may be outdated until the next restartpoint.
@@ -38,7 +38,6 @@ const CONTROL: &str = "SELECT system_identifier, pg_catalog.floor(pg_catalog.dat
 
 /// Settings and processes of a server, as [`SETUP_COLUMNS`] aggregates over `pg_stat_activity`.
 /// Privileges are checked first, so that the server logs no errors.
-/// Only the own user counts as another instance: otherwise any client could prevent failovers.
 const SETUP: &str = "CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE') \
         THEN pg_catalog.current_setting('primary_conninfo', true) END, \
     pg_catalog.current_setting('cluster_name'), \
@@ -47,11 +46,14 @@ const SETUP: &str = "CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'U
     bool_or(wait_event_type = 'IO' AND wait_event ~* '^(wal|datafile).*(write|sync|extend)'), \
     pg_catalog.has_function_privilege('pg_catalog.pg_ls_waldir()', 'EXECUTE'), \
     pg_catalog.current_setting('synchronous_commit') IN ('off', 'local'), \
-    bool_or(backend_type = 'startup' AND coalesce(wait_event, '') !~* '^recovery(wal|retrieve)|^restorecommand'), \
-    count(DISTINCT application_name) FILTER (WHERE application_name LIKE 'pgbalancer check %' AND usename = session_user \
-        AND application_name <> pg_catalog.current_setting('application_name') \
-        AND coalesce(state_change > pg_catalog.now() - interval '1 min', true))";
-const SETUP_COLUMNS: usize = 9;
+    bool_or(backend_type = 'startup' AND coalesce(wait_event, '') !~* '^recovery(wal|retrieve)|^restorecommand')";
+/// With the two columns about other instances.
+const SETUP_COLUMNS: usize = 10;
+
+/// A condition on a row of `pg_stat_activity`: it is the replication check of another instance.
+const IS_OTHER_CHECK: &str = "application_name LIKE 'pgbalancer check %' \
+    AND application_name <> pg_catalog.current_setting('application_name') \
+    AND coalesce(state_change > pg_catalog.now() - interval '1 min', true)";
 
 /// A condition on a row of `pg_stat_activity`: the startup process waits for a session.
 pub(crate) const IS_BLOCKED_SQL: &str = "backend_type = 'startup' \
@@ -77,6 +79,8 @@ const CONNECTION_COLUMNS: usize = 2;
 const MIN_VERSION: u32 = 10;
 /// First version in which pg_stat_wal_receiver has the sender's host and port.
 const MIN_SENDER_VERSION: u32 = 11;
+/// First version in which that view also has a row while the receiver tries to connect.
+const CONNECTING_VERSION: u32 = 19;
 
 /// Runs all queries within `limit`, except that for [`Answer::history`].
 ///
@@ -125,7 +129,8 @@ pub fn query_node_again(
         column(&control, 2).and_then(|time| time.parse().ok()).map(clock::from_unix_seconds);
     // One statement, because each reading of this view is expensive.
     let processes = format!(
-        "SELECT {CONNECTIONS}, {SETUP}, {PROCESSES_SQL}, bool_or({IS_BLOCKED_SQL}), \
+        "SELECT {CONNECTIONS}, {SETUP}, count(DISTINCT application_name) FILTER (WHERE {IS_OTHER_CHECK}), \
+         bool_or({IS_OTHER_CHECK} AND usename = session_user), {PROCESSES_SQL}, bool_or({IS_BLOCKED_SQL}), \
          max(wait_event) FILTER (WHERE backend_type = 'startup'), current_setting('recovery_min_apply_delay', true), \
          current_setting('wal_receiver_timeout'), pg_conf_load_time() FROM pg_stat_activity"
     );
@@ -146,7 +151,8 @@ pub fn query_node_again(
                 Some("t") => allowed_rows(NEWEST_WAL_FILE)?.and_then(|rows| parse_timeline(single(&rows)?)),
                 _ => allowed_rows(STORED_TIMELINE)?.and_then(|rows| single(&rows)?.parse().ok()),
             };
-            answer.timeline = if answer.is_receiving == Some(true) { answer.stored_timeline } else { None };
+            answer.timeline =
+                answer.stored_timeline.filter(|_| answer.is_receiving.unwrap_or(answer.has_receiver));
             answer.may_have_later_timeline = answer.timeline.is_some() && column(&setup, 5) != Some("t");
         }
         return Ok(Answer { refusals: refused, ..answer });
@@ -263,7 +269,8 @@ fn add_setup(answer: &mut Answer, rows: &[Row]) {
     answer.waits_for_disk = !answer.in_recovery && text(4) == Some("t");
     answer.commits_locally = text(6) == Some("t");
     answer.is_startup_busy = text(7) == Some("t");
-    answer.other_instances = text(8).and_then(|count| count.parse().ok()).unwrap_or(0);
+    answer.other_instances = text(8).and_then(|count| count.parse().ok());
+    answer.has_other_instance_of_role = text(9) == Some("t");
 }
 
 /// Replaces the error of a refused query by `None`.
@@ -299,10 +306,13 @@ fn lsn(rows: &[Row]) -> Option<Lsn> {
 fn add_receiver(answer: &mut Answer, rows: &[Row]) {
     let row = rows.first().map(Vec::as_slice).unwrap_or_default();
     let text = |column: usize| row.get(column).and_then(Option::as_deref);
-    let is_streaming = !row.is_empty() && text(0).is_none_or(|status| status == "streaming");
-    answer.is_receiving = Some(is_streaming);
+    answer.is_receiving = match text(0) {
+        Some(status) => Some(status == "streaming"),
+        None if row.is_empty() => Some(false),
+        None => (answer.version < Some(CONNECTING_VERSION)).then_some(true),
+    };
     answer.has_receiver |= !row.is_empty();
-    if is_streaming {
+    if answer.is_receiving == Some(true) {
         answer.timeline = text(1).and_then(|timeline| timeline.parse().ok());
         answer.last_message = text(4).map(str::to_owned);
         answer.upstream = text(2)

@@ -45,7 +45,7 @@ pub(super) fn probe(
         timeline: node.timeline().unwrap_or(0),
         system_id: node.answer().and_then(|answer| answer.system_id).unwrap_or(0),
         server: node.answer().and_then(|answer| answer.server),
-        has_other_instance: node.answer().is_some_and(|answer| answer.other_instances > 0),
+        has_other_instance: node.answer().is_some_and(|answer| answer.has_other_instance_of_role),
         lacks_standbys: node.answer().is_some_and(lacks_standbys),
         default_isolation: node.answer().map_or("", |answer| &answer.defaults.isolation).into(),
         root: followed_primary

@@ -35,15 +35,14 @@ impl OtherInstances {
         primary: Option<NodeId>,
         now: Instant,
     ) {
-        let Some(answer) = nodes.iter().find(|node| Some(node.id()) == primary).and_then(CheckedNode::answer)
-        else {
-            // Other instances need time to reach the next primary.
+        let answer = nodes.iter().find(|node| Some(node.id()) == primary).and_then(CheckedNode::answer);
+        let Some(others) = answer.and_then(|answer| answer.other_instances) else {
+            // A failed check shows no absence, and other instances need time to reach the next primary.
             self.absent_since = None;
             return;
         };
         let listed = if segment.peers.has_channel() { admin::instances(segment, config) } else { Vec::new() };
-        let is_present = config.follows_instances
-            && answer.other_instances > listed.iter().filter(|it| !it.is_own).count();
+        let is_present = config.follows_instances && others > listed.iter().filter(|it| !it.is_own).count();
         if is_present == segment.nodes.has_unlisted_instance() {
             self.absent_since = None;
             return;

@@ -30,8 +30,8 @@ use base::sys::clock::{self, Monotonic};
 use base::types::NodeId;
 use cluster::failover::{self, ServerLogin};
 use cluster::probe::{
-    Answer, CheckInterval, CheckedNode, CommitPositions, Findings, OnlyStandbys, PrimaryHistory, Reply,
-    Round, Rules, Tracker, external_delay_messages,
+    Answer, CheckInterval, CheckedNode, CommitPositions, Findings, HiddenReceivers, OnlyStandbys,
+    PrimaryHistory, Reply, Round, Rules, Tracker, external_delay_messages,
 };
 use cluster::promotion::{Policy, Record};
 use state::config::{
@@ -75,6 +75,7 @@ struct Check {
     sessions: u64,
     positions: CommitPositions,
     only_standbys: OnlyStandbys,
+    hidden_receivers: HiddenReceivers,
     /// With the number of changes of the primary at that time.
     primary_run: Option<(u64, PrimaryRun)>,
     /// True if a round must start at once.
@@ -208,6 +209,7 @@ impl Check {
             sessions: 0,
             positions: CommitPositions::default(),
             only_standbys: OnlyStandbys::new(context.segment.nodes.has_only_standbys()),
+            hidden_receivers: HiddenReceivers::default(),
             primary_run: None,
             is_round_requested: false,
             has_retried_slow_node: false,
@@ -249,6 +251,7 @@ impl Check {
             self.tracker = Tracker::with_record(self.tracker.record().clone());
             self.find_unseen_nodes();
             self.node_queries.forget_servers();
+            self.hidden_receivers = HiddenReceivers::default();
             self.primary_run = None;
             service::wake_workers(&segment);
         }
@@ -443,6 +446,7 @@ impl Check {
         self.has_retried_slow_node &= nodes.iter().any(|node| matches!(node.reply, Reply::TimedOut));
         let round = self.round.take();
         let current = self.context.segment.nodes.primary();
+        self.hidden_receivers.reveal(&mut nodes, current);
         let rules = self.rules();
         let is_detached = |id: &NodeId| self.context.segment.nodes.get(*id).is_detached();
         self.tracker.detached = nodes.iter().map(CheckedNode::id).filter(is_detached).collect();
