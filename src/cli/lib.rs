@@ -139,7 +139,7 @@ fn run_action(mut arguments: Arguments, name: &OsStr, help: fn() -> String) -> u
             init::run(&arguments.init, &init::with_own_files(&launch(&arguments, name), path))
         }
         Action::Serve => {
-            init::serve::run(&arguments.init, &launch(&arguments, name), arguments.container.clone())
+            init::serve::run(&arguments.init, &launch(&arguments, name), arguments.container.as_deref())
         }
         Action::Test => control::test(&launch(&arguments, name)),
         Action::Stop(mode) => control::stop(&config_path(&arguments), mode),

@@ -17,6 +17,7 @@
 //! | When does a node count as failed? | `cluster/health/mod.rs`, `cluster/health/outcome.rs` |
 //! | Which server is the primary? | `cluster/probe/primary.rs`, `cluster/promotion/mod.rs` |
 //! | Why does a replaced primary get no writes when it returns? | `cluster/promotion/mod.rs`, `cluster/promotion/proof.rs` |
+//! | How does a start from URLs remember a failover? | `cluster/promotion/lasting.rs` |
 //! | How far does a standby lag, and does it follow the primary? | `cluster/probe/delay.rs`, `cluster/probe/following.rs` |
 //! | How do nodes come from Patroni, etcd, DNS or Aurora? | `cluster/discovery/mod.rs` |
 //!

@@ -376,9 +376,9 @@ mod hosts {
         let primary = format!("primary_conninfo = 'host=127.0.0.1 port={}", cluster.primary().port);
         expect(examine(good(), ""), "[2] the standby does not follow the primary, node 0", &primary);
 
-        // There are two primaries.
+        // There are two primaries, and no record shows which one is right.
         cluster.nodes[2].promote();
-        expect(examine(good(), ""), "[2] the server is a second primary", "rebuild it as a standby");
+        expect(examine(good(), ""), "[2] a server was promoted while", "compare the data of both servers");
 
         // There is none.
         let standbys = Conf::drop_in_with(&[&cluster.nodes[1]]);

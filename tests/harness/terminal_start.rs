@@ -29,6 +29,7 @@ impl TerminalStart {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pgbalancer"));
         command.arg(format!("postgres://scram_user:scram_user_secret@{host}:{}/{database}", server.port));
         command.arg(format!("--port={port}")).arg(format!("--set=rest_api_port={rest_port}"));
+        command.env("XDG_STATE_HOME", dir.path().join("state"));
         command.env("TMPDIR", dir.path()).stdin(device()).stdout(device()).stderr(device());
         adapt(&mut command, dir.path());
         let (child, screen) = (command.spawn().unwrap(), Arc::<Mutex<String>>::default());

@@ -15,6 +15,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::cases::bctl_doctor::run_with;
+use crate::harness::balancer::Program;
 use crate::harness::certs::Authority;
 use crate::harness::replay::Replay;
 use crate::harness::tools::{self, CommandOutput};
@@ -46,10 +47,10 @@ struct Home {
 impl Home {
     fn new() -> Home {
         let dir = process::server_dir("url");
-        Home {
-            program: process::accessible_copy(Path::new(env!("CARGO_BIN_EXE_pgbalancer")), dir.path()),
-            dir,
-        }
+        let Program::Pgbalancer(program) = Program::under_test() else {
+            panic!("this test needs pgbalancer")
+        };
+        Home { program: process::accessible_copy(&program, dir.path()), dir }
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -58,6 +59,7 @@ impl Home {
             .args(arguments)
             .env("HOME", self.dir.path())
             .env("TMPDIR", self.dir.path())
+            .env_remove("XDG_STATE_HOME")
             .stdin(Stdio::null());
         command
     }
@@ -410,6 +412,151 @@ fn clients_of_an_unattended_start_wait_for_the_primary() {
     for pooler in [&with_standby, &without_any] {
         wait::until_equal("ready".to_owned(), || pooler.readiness());
     }
+}
+
+impl Home {
+    fn serve(&self, cluster: &Cluster, nodes: &[usize], options: &[&str]) -> Pooler {
+        let mut command = self.command(options);
+        command.arg("--set=failover_wait_timeout=1").args(nodes.iter().map(|node| url_of(cluster, *node)));
+        self.start(&mut command)
+    }
+
+    /// Runs a command of `bctl` as the log has printed it.
+    fn bctl(&self, command: &str) -> CommandOutput {
+        let link = self.dir.path().join("bctl");
+        if !link.exists() {
+            std::os::unix::fs::symlink(&self.program, &link).unwrap();
+        }
+        let mut bctl = process::as_server_user(&link);
+        tools::run(bctl.args(command.split(' ').skip(1)).env("HOME", self.dir.path()).stdin(Stdio::null()))
+    }
+}
+
+impl Pooler {
+    /// Returns the port of the server that has committed the row, if any.
+    fn insert(&self, row: u32) -> Option<u16> {
+        let sql = format!("WITH added AS (INSERT INTO t VALUES ({row})) SELECT inet_server_port()");
+        self.psql(USER, "scram_user_secret", &sql).out.trim().parse().ok()
+    }
+
+    fn wait_for_insert(&self, row: u32) -> u16 {
+        wait::until("a commit", wait::LIMIT, || self.insert(row))
+    }
+
+    fn wait_log(&self, text: &str) {
+        wait::until_true(text, || self.log().contains(text));
+    }
+}
+
+/// Returns a primary and its standby, with the table `t`.
+fn pair_with_table() -> Cluster {
+    let cluster = managed_cluster(1);
+    cluster.on_primary("shop", "CREATE TABLE t (n int); GRANT ALL ON t TO PUBLIC");
+    cluster.catch_up();
+    cluster
+}
+
+/// Lets node 1 replace node 0 while pgbalancer runs, commits row 1, and stops everything.
+fn fail_over_and_stop(cluster: &Cluster, pooler: Pooler) {
+    cluster.nodes[0].stop();
+    cluster.nodes[1].promote();
+    assert_eq!(pooler.wait_for_insert(1), cluster.nodes[1].port);
+    drop(pooler);
+    cluster.nodes[1].stop();
+}
+
+#[test]
+fn restart_does_not_return_to_the_replaced_primary() {
+    let (cluster, home) = (pair_with_table(), Home::new());
+    let [old, new] = [0, 1].map(|node| &cluster.nodes[node]);
+    fail_over_and_stop(&cluster, home.serve(&cluster, &[0, 1], &[]));
+
+    // No server tells its system identifier at this start.
+    let pooler = home.serve(&cluster, &[1, 0], &[]);
+    old.start();
+    wait::until_true("a verdict", || {
+        ["has replaced", "primary node is"].iter().any(|it| pooler.log().contains(it))
+    });
+    assert_eq!(pooler.insert(2), None);
+    new.start();
+    assert_eq!(pooler.wait_for_insert(3), new.port);
+    assert_eq!(cluster.on_node(0, "shop", "SELECT count(*) FROM t"), "0");
+    pooler.wait_log(&format!("--primary '127.0.0.1:{}'", new.port));
+    drop(pooler);
+
+    let pooler = home.serve(&cluster, &[0, 1], &[]);
+    assert_eq!(pooler.insert(4), Some(new.port));
+    assert_eq!(pooler.sql("SELECT sum(n) FROM t"), "8");
+    drop(pooler);
+
+    // A restored copy has the same system identifier and the earlier timeline, but another address.
+    let copy = url_of(&cluster, 0).replace("127.0.0.1", "localhost");
+    assert_eq!(home.start(&mut home.command(&[&copy])).insert(5), Some(old.port));
+}
+
+#[test]
+fn printed_command_ends_the_refusal_in_a_container() {
+    let (cluster, home) = (pair_with_table(), Home::new());
+    let volume = process::server_dir("volume");
+    let container = format!("--container={}", volume.path().display());
+    let start = || home.serve(&cluster, &[0, 1], &[&container, "--listen=127.0.0.1"]);
+    fail_over_and_stop(&cluster, start());
+    cluster.nodes[0].start();
+    let pooler = start();
+    assert_eq!(pooler.insert(2), None);
+    assert!(!home.dir.path().join(".local").exists());
+    let log = pooler.log();
+    let command = log.split_once("instead, run: ").unwrap().1.lines().next().unwrap();
+    home.bctl(&format!("{command} --yes")).succeeded();
+    assert_eq!(pooler.wait_for_insert(3), cluster.nodes[0].port);
+    drop(pooler);
+
+    // The choice outlasts a restart, although the other server has the later timeline.
+    assert_eq!(start().insert(4), Some(cluster.nodes[0].port));
+    cluster.nodes[0].stop();
+    cluster.nodes[1].start();
+    assert_eq!(start().insert(5), None);
+}
+
+#[test]
+fn two_primaries_without_a_record_get_no_advice_to_rewind() {
+    const BOTH: &str = "both run as primaries, and no record shows which one is right";
+    let (cluster, home) = (pair_with_table(), Home::new());
+    // No record can be written below a file.
+    fs::write(home.dir.path().join(".local"), "").unwrap();
+    fail_over_and_stop(&cluster, home.serve(&cluster, &[0, 1], &[]));
+    cluster.nodes[0].start();
+    let pooler = home.serve(&cluster, &[0, 1], &[]);
+    assert_eq!(pooler.insert(2), Some(cluster.nodes[0].port));
+    cluster.nodes[1].start();
+    wait::until_true("a report", || [BOTH, "rejoin"].iter().any(|it| pooler.log().contains(it)));
+    let report = home.bctl(&format!("bctl doctor -p {}", pooler.rest_port));
+    for text in [pooler.log(), report.out] {
+        assert!(text.contains("only on node 0") && text.contains("only on node 1"), "{text}");
+        assert!(!text.contains("pgbalancer rejoin"), "{text}");
+    }
+    assert!(pooler.log().contains("could not keep the record of the primary"));
+    let refused = tools::run(home.command(&[]).args([0, 1].map(|node| url_of(&cluster, node))));
+    assert!(!refused.ok && refused.err.contains(BOTH), "{}", refused.err);
+
+    // The steps of the hint.
+    cluster.nodes[0].stop();
+    let choice = format!("bctl nodes promote 1 --accept-loss --yes -p {}", pooler.rest_port);
+    wait::until_true("the choice", || home.bctl(&choice).ok);
+    assert_eq!(pooler.wait_for_insert(3), cluster.nodes[1].port);
+}
+
+#[test]
+fn instance_of_a_promoted_copy_does_not_bar_the_primary() {
+    let (cluster, home) = (pair_with_table(), Home::new());
+    let [primary, copy] = [0, 1].map(|node| Some(cluster.nodes[node].port));
+    let twins = [(); 2].map(|()| home.serve(&cluster, &[0, 1], &[]));
+    assert_eq!(twins.each_ref().map(|pooler| pooler.insert(1)), [primary; 2]);
+    drop(twins);
+    cluster.nodes[1].promote();
+    let of_copy = home.serve(&cluster, &[1], &[]);
+    assert_eq!(of_copy.insert(2), copy);
+    assert_eq!(home.serve(&cluster, &[0], &[]).insert(3), primary);
 }
 
 #[test]

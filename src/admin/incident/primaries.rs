@@ -33,8 +33,9 @@ impl SecondPrimaryDetector {
                 subject: node.to_string(),
                 summary: format!("node {node} was promoted, but the writes stay on node {primary}"),
                 cause: format!(
-                    "Node {primary} still runs as the primary. After a drill, rebuild node {node}. To move the writes there, \
-                     and lose the later commits of node {primary}, run \"pcp_promote_node -n {node}\"."
+                    "Node {primary} still runs as the primary. Each may have commits that the other one lacks, so run \
+                     \"bctl doctor\". To move the writes to node {node}, and lose the later commits of node {primary}, run \
+                     \"pcp_promote_node -n {node}\"."
                 ),
                 ..IncidentNote::default()
             })

@@ -222,7 +222,8 @@ fn prepare(options: &Options, launch: &Launch) -> Result<(Draft, Option<Superuse
     let mut superuser = None;
     if let Some(name) = &options.superuser {
         let mut own = Login::new(Some(name), &connection)?;
-        let superuser = superuser.insert(Superuser::new(servers::open_all(&named, &mut own)?.swap_remove(0)));
+        let superuser =
+            superuser.insert(Superuser::new(servers::open_all(&named, &mut own, None)?.swap_remove(0)));
         login.password = Some(roles::create_check_role(superuser, &login.user, path)?.password);
         login.database = own.database;
     }

@@ -1,4 +1,5 @@
-//! `pgbalancer URL`: serves at once, with the files of `init` in a temporary directory.
+//! `pgbalancer URL`: serves at once, with the files of `init` in a temporary directory. Only the record of the primary
+//! outlasts that directory (`cluster/promotion/lasting.rs`).
 
 use std::fs::{self, File};
 use std::io;
@@ -17,6 +18,7 @@ use super::{Options, files, servers, with_own_files};
 use base::sys::process::{is_alive, own_id};
 use base::sys::{terminal, threads};
 use base::types::exit;
+use cluster::promotion::LastingRecords;
 use daemon::supervisor::{self, Launch, PidFile};
 
 const DIRECTORY_PREFIX: &str = "pgbalancer-url.";
@@ -25,9 +27,9 @@ const CONFIG_FILE: &str = "pgbalancer.conf";
 /// Time in which the resolver gives up on three silent name servers, with its default settings.
 const LOOKUP_TIME: Duration = Duration::from_secs(30);
 
-/// Runs in the foreground until shutdown. `parent`: the place for the temporary directory, if not the usual one.
-pub(crate) fn run(options: &Options, launch: &Launch, parent: Option<PathBuf>) -> u8 {
-    match prepare(options, launch, &parent.unwrap_or_else(usual_parent)) {
+/// Runs in the foreground until shutdown. `container`: the directory for the files of a container.
+pub(crate) fn run(options: &Options, launch: &Launch, container: Option<&Path>) -> u8 {
+    match prepare(options, launch, container) {
         Ok((launch, _directory)) => {
             // A name lookup that has timed out still runs in its thread, and the supervisor forks.
             threads::wait_for_others(LOOKUP_TIME);
@@ -40,22 +42,41 @@ pub(crate) fn run(options: &Options, launch: &Launch, parent: Option<PathBuf>) -
     }
 }
 
-fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch, Directory), String> {
+fn prepare(
+    options: &Options,
+    launch: &Launch,
+    container: Option<&Path>,
+) -> Result<(Launch, Directory), String> {
     let connection = options.connection()?;
     let mut login = Login::new(options.user.as_deref(), &connection)?;
+    // A `work_dir` that the user has chosen keeps the record itself.
+    let has_work_dir = options.settings.iter().any(|it| it.starts_with("work_dir="));
+    let records = record_directory(container).filter(|_| !has_work_dir).map(LastingRecords::new);
+    if records.is_none() && !has_work_dir && connection.addresses.len() > 1 {
+        eprintln!(
+            "WARNING: this user has no home directory, so a restart forgets which primary was replaced\n\
+             HINT: Name a writable directory in XDG_STATE_HOME."
+        );
+    }
     // Without a person to read an error, an exit would turn the fault of one server into an outage.
     let ends_with_terminal = terminal::is_attached();
     let (mut found, absent) = if ends_with_terminal {
-        (servers::open_all(&connection.addresses, &mut login)?, Vec::new())
+        (servers::open_all(&connection.addresses, &mut login, records.as_ref())?, Vec::new())
     } else {
-        servers::open_available(&connection.addresses, &mut login)?
+        servers::open_available(&connection.addresses, &mut login, records.as_ref())?
     };
-    let directory = Directory::create(parent).map_err(|error| {
+    let parent = container.map_or_else(usual_parent, Path::to_owned);
+    let directory = Directory::create(&parent).map_err(|error| {
         format!(
             "could not create a directory in {}: {error}\nName a writable one in TMPDIR.",
             parent.display()
         )
     })?;
+    if let Some(records) = &records {
+        records
+            .announce(&directory.path)
+            .map_err(|error| format!("could not write to {}: {error}", directory.path.display()))?;
+    }
     servers::prepare_binding(&mut found, &login);
     let launch = with_own_files(launch, directory.path.join(CONFIG_FILE));
     let draft = Draft::new(
@@ -91,6 +112,19 @@ fn prepare(options: &Options, launch: &Launch, parent: &Path) -> Result<(Launch,
         },
         directory,
     ))
+}
+
+/// Returns the place for the record of the primary, by the XDG Base Directory Specification.
+fn record_directory(container: Option<&Path>) -> Option<PathBuf> {
+    if let Some(state) = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|it| it.is_absolute()) {
+        return Some(state.join("pgbalancer"));
+    }
+    if let Some(container) = container {
+        return std::path::absolute(container.join("records")).ok();
+    }
+    // `sudo` may pass on the home directory of another user, who could not use a `.local` that root has created.
+    let home = fs::canonicalize(std::env::home_dir()?).ok().filter(|home| is_own_directory(home))?;
+    Some(home.join(".local/state/pgbalancer"))
 }
 
 /// Prefers the user's runtime directory to /tmp, because it is in memory.

@@ -13,7 +13,9 @@ use auth::pgclient::same_server::{POOLER, is_same_server, shares_processes};
 use base::sys::host::is_own_address;
 use base::tls::HostNames;
 use base::types::NodeId;
+use cluster::promotion::LastingRecords;
 use state::config::{BackendSslmode, Config};
+use state::position::parse_timeline;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,6 +45,8 @@ pub(super) struct FoundServer {
     /// The same for all servers of a cluster.
     system_id: String,
     pub(super) in_recovery: bool,
+    /// True for a primary whose replacement an earlier start from URLs has recorded.
+    is_replaced: bool,
     /// True for a standby with `hot_standby_feedback = off`.
     pub(super) lacks_feedback: bool,
     /// Port on which the server listens, which may differ from the port in the address (containers).
@@ -70,12 +74,16 @@ pub(super) struct Absent {
 }
 
 /// Logs in to the servers that the user has named, in any order. Returns the primary first.
-pub(super) fn open_all(named: &[Address], login: &mut Login) -> Result<Vec<FoundServer>, String> {
+pub(super) fn open_all(
+    named: &[Address],
+    login: &mut Login,
+    records: Option<&LastingRecords>,
+) -> Result<Vec<FoundServer>, String> {
     let mut found = Vec::new();
     for address in named {
         add(&mut found, FoundServer::open(address, login).map_err(|error| login.describe(address, &error))?)?;
     }
-    sort_cluster(&mut found)?;
+    sort_cluster(&mut found, records)?;
     match found.first_mut() {
         None => {
             Err("the primary is missing: pgbalancer init URL, or pgbalancer init --primary HOST".to_owned())
@@ -92,6 +100,7 @@ pub(super) fn open_all(named: &[Address], login: &mut Login) -> Result<Vec<Found
 pub(super) fn open_available(
     named: &[Address],
     login: &mut Login,
+    records: Option<&LastingRecords>,
 ) -> Result<(Vec<FoundServer>, Vec<Absent>), String> {
     let mut found = Vec::new();
     let mut failures = Vec::<(usize, &Address, ClientError)>::new();
@@ -109,8 +118,7 @@ pub(super) fn open_available(
         return Err(login.describe(address, error));
     }
     // The primary becomes node 0. The others keep their order, whether they answer or not: `--set` names them by numbers.
-    let before_primary = found.iter().position(|server| !server.in_recovery);
-    sort_cluster(&mut found)?;
+    let before_primary = sort_cluster(&mut found, records)?;
     let modes: Vec<_> = found.iter().map(|server| server.sslmode).collect();
     let absent = failures.into_iter().enumerate().map(|(earlier, (place, address, error))| Absent {
         id: place + usize::from(before_primary.is_some_and(|standbys| place - earlier <= standbys)),
@@ -129,22 +137,41 @@ pub(super) fn numbered<'a>(
     (0..).filter(|id| absent.iter().all(|it| it.id != *id)).zip(found)
 }
 
-/// Puts the primary first, and checks that all other servers are standbys of the same cluster.
-fn sort_cluster(found: &mut [FoundServer]) -> Result<(), String> {
-    found.sort_by_key(|server| server.in_recovery);
-    let [first, others @ ..] = found else { return Ok(()) };
-    match others.iter().find(|server| !server.in_recovery || server.system_id != first.system_id) {
-        Some(other) => Err(format!(
-            "{} is not a standby of {}\nName one primary, and only its standbys.",
-            other.address, first.address
-        )),
-        None => Ok(()),
+/// Puts the primary first, and returns its former place. All other servers must be standbys of the same cluster, or
+/// primaries that `records` show as replaced.
+fn sort_cluster(
+    found: &mut [FoundServer],
+    records: Option<&LastingRecords>,
+) -> Result<Option<usize>, String> {
+    for server in found.iter_mut().filter(|server| !server.in_recovery) {
+        server.is_replaced = records.is_some_and(|records| server.is_replaced_in(records));
     }
+    let primaries = found.iter().enumerate().filter(|(_, server)| !server.in_recovery);
+    let place = primaries.min_by_key(|(_, server)| server.is_replaced).map(|(place, _)| place);
+    if let Some(place) = place {
+        found[..=place].rotate_right(1);
+    }
+    let [first, others @ ..] = found else { return Ok(place) };
+    for other in others.iter() {
+        let (one, another) = (&first.address, &other.address);
+        if other.system_id != first.system_id {
+            return Err(format!(
+                "{another} is not a standby of {one}\nName one primary, and only its standbys."
+            ));
+        }
+        if !other.in_recovery && !other.is_replaced {
+            return Err(format!(
+                "{one} and {another} both run as primaries, and no record shows which one is right\nCompare their data. \
+                 Then name one primary, and only its standbys."
+            ));
+        }
+    }
+    Ok(place)
 }
 
 /// As [`open_all`], and uses the privileges of the role to find further standbys and an `auth_query`.
 pub(super) fn find(named: &[Address], login: &mut Login) -> Result<Vec<FoundServer>, String> {
-    let mut found = open_all(named, login)?;
+    let mut found = open_all(named, login, None)?;
     let mut at = 0;
     while let Some(sender) = found.get_mut(at).filter(|server| server.is_monitor) {
         let connected = sender.standbys().map_err(|error| login.describe(&sender.address, &error))?;
@@ -251,7 +278,20 @@ fn first_value(client: &mut Client, sql: &str) -> Option<String> {
 
 impl FoundServer {
     pub(super) fn role(&self) -> &'static str {
-        if self.in_recovery { "standby" } else { "primary" }
+        match (self.in_recovery, self.is_replaced) {
+            (true, _) => "standby",
+            (false, true) => "replaced primary",
+            (false, false) => "primary",
+        }
+    }
+
+    fn is_replaced_in(&mut self, records: &LastingRecords) -> bool {
+        let file = self.value("SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn())");
+        let system_id = self.system_id.parse().ok().map(i64::cast_unsigned);
+        let address = format!("{}:{}", self.address.host, self.address.port);
+        system_id
+            .zip(file.as_deref().and_then(parse_timeline))
+            .is_some_and(|(system_id, timeline)| records.is_replaced(system_id, &address, timeline))
     }
 
     pub(super) fn open(address: &Address, login: &mut Login) -> Result<FoundServer, ClientError> {
@@ -274,6 +314,7 @@ impl FoundServer {
             own_port: optional("SELECT current_setting('port')"),
             sender_port: optional("SELECT sender_port FROM pg_stat_wal_receiver"),
             in_recovery,
+            is_replaced: false,
             lacks_feedback: in_recovery && optional("SHOW hot_standby_feedback").as_deref() == Some("off"),
             system_id: optional("SELECT system_identifier FROM pg_control_system()").unwrap_or_default(),
             replication_host: None,

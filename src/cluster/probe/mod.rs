@@ -496,6 +496,11 @@ impl Tracker {
         &self.record
     }
 
+    /// Continues with the record of an earlier start, in the place of one that has no primary yet.
+    pub fn adopt_record(&mut self, record: Record) {
+        self.record = record;
+    }
+
     /// Merges the stored record into the tracker's record, before the queries of a round.
     pub fn merge_record(&mut self, stored: &Record, backends: &[Backend], now: SystemTime) {
         self.record.merge(stored, backends, now);
@@ -702,6 +707,9 @@ impl Tracker {
             && has_timelines
         {
             self.record.grant_rewind_permits(nodes, primary, self.chosen == Some(primary));
+            if let Some(successor) = answering.filter(|_| !rules.is_sole_promoter) {
+                self.record.note_unwatched_successor(nodes, successor);
+            }
             self.record.note_primary(nodes, primary, now);
             if self.chosen.take_if(|id| *id == primary && answering.is_some()).is_some() {
                 self.record.end_disputes(nodes);

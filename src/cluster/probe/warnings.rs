@@ -103,18 +103,26 @@ impl Warnings {
         rules: &Rules,
         lines: &mut Vec<Line>,
     ) {
+        let in_use = nodes.iter().find(|node| Some(node.id()) == primary);
         for node in nodes.iter().filter(|node| node.answer().is_some()) {
             let id = node.id();
             let timeline_state = assessment.timeline_state(node.id());
+            if let Some(in_use) = in_use.filter(|it| !rules.is_sole_promoter && record.is_undecided(node, it))
+            {
+                let now = (TimelineState::Unproven, primary);
+                if self.timeline_states.insert(id, now) != Some(now) {
+                    lines.push(describe_undecided(node, in_use, rules));
+                }
+                continue;
+            }
             let now = (timeline_state, primary);
             let is_unused = timeline_state.needs_rebuild()
                 || matches!(timeline_state, TimelineState::Unproven | TimelineState::RolledBack);
             if self.timeline_states.insert(id, now) == Some(now) || !is_unused {
                 continue;
             }
-            let primary = nodes.iter().find(|node| Some(node.id()) == primary);
             if let Some(Advice { cause, remedy, .. }) =
-                record.advise(node, timeline_state, primary.map(|it| &it.backend), rules.defers_to_site)
+                record.advise(node, timeline_state, in_use.map(|it| &it.backend), rules.defers_to_site)
             {
                 let line = Line::new(Level::Warning, format!("node {id} {cause}: it is not used"));
                 lines.push(line.hint(format!("Solution: {remedy}")));
@@ -122,7 +130,7 @@ impl Warnings {
             }
             let line =
                 Line::new(Level::Warning, format!("node {id} {}: it is not used", timeline_state.describe()));
-            lines.push(match primary {
+            lines.push(match in_use {
                 Some(primary) if timeline_state == TimelineState::Unproven => line
                     .detail(format!("{}.", ForkSides::of(node, primary)))
                     .hint("Compare the data of both servers before you rebuild one."),
@@ -143,6 +151,23 @@ impl Warnings {
             });
         }
     }
+}
+
+/// Reports both sides for [`Record::is_undecided`], and recommends neither.
+fn describe_undecided(node: &CheckedNode, primary: &CheckedNode, rules: &Rules) -> Line {
+    let (id, used) = (node.id(), primary.id());
+    let mut hint = "Compare the data of both servers before you change one.".to_owned();
+    let text = if node.claims_primary() {
+        let command =
+            if rules.defers_to_site { format!("pcp_attach_node -n {id}") } else { Refusal::command(id) };
+        hint = format!("{hint} If node {id} has the right data, stop node {used}, and run \"{command}\".");
+        format!("node {used} and node {id} both run as primaries, and no record shows which one is right")
+    } else {
+        format!("node {id} has a later timeline than node {used}, and no record shows which one is right")
+    };
+    Line::new(Level::Warning, text)
+        .detail(format!("The writes go to node {used}; {}.", ForkSides::of(node, primary)))
+        .hint(hint)
 }
 
 /// Tells what is turned off for a server that refuses queries.

@@ -20,7 +20,8 @@
 //! | is a standby, a primary with one, or any primary with `only_instance` | the recorded primary is `Unproven`, too, even while that node is silent |
 //! | provably has acknowledged no commit | as after a drill |
 //!
-//! This applies only where pgbalancer alone promotes.
+//! This applies only where pgbalancer alone promotes. Elsewhere the primary stays in use, and the messages name both sides
+//! instead of advising a rewind ([`Record::is_undecided`]).
 
 use std::fmt::{self, Display, Formatter};
 
@@ -55,6 +56,28 @@ impl Record {
     /// meanwhile.
     pub(super) fn note_interruption(&mut self, nodes: &[CheckedNode], primary: NodeId) {
         nodes.iter().filter(|node| node.id() != primary).for_each(|node| _ = self.unwatched_entry(node));
+    }
+
+    /// Marks the recorded primary as unwatched if a server that was never seen as its standby is about to replace it.
+    /// That server may have been promoted long before, so both may have acknowledged commits.
+    pub(crate) fn note_unwatched_successor(&mut self, nodes: &[CheckedNode], successor: &CheckedNode) {
+        if let Some(former) = self.primary_node(nodes).filter(|it| it.id() != successor.id())
+            && self.unwatched.contains_key(&successor.address())
+        {
+            self.unwatched_entry(former);
+        }
+    }
+
+    /// True if this server may have the right data instead of `primary`: it is a second primary, or a standby of a later
+    /// one, and the checks have seen neither its promotion nor its replacement. Nobody may be advised to rewind it.
+    pub fn is_undecided(&self, node: &CheckedNode, primary: &CheckedNode) -> bool {
+        let system_id = |node: &CheckedNode| node.answer()?.system_id;
+        let entry = self.unwatched.get(&node.address());
+        node.id() != primary.id()
+            && !differ(system_id(node), system_id(primary))
+            && entry.is_some_and(|it| node.timeline() > Some(it.known_timeline))
+            && (node.claims_primary()
+                || (primary.timeline().is_some() && node.timeline() > primary.timeline()))
     }
 
     /// Remembers that this node has shown an unknown failover, so that the dispute lasts even if the node

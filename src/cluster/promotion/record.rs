@@ -159,6 +159,18 @@ impl RecordedPrimary {
         Loss { bytes: self.position().saturating_sub(shared_lsn), seconds }
     }
 
+    /// Returns only the server and its timeline. Without positions, the loss of any promotion is unknown.
+    pub(super) fn without_observations(&self) -> RecordedPrimary {
+        RecordedPrimary {
+            samples: Vec::new(),
+            running_at: 0,
+            watch: MonitoringGaps::default(),
+            synchronous: Synchronous::default(),
+            rollback: None,
+            ..self.clone()
+        }
+    }
+
     /// Adds an observation of the primary, which also resets the count of unwatched time.
     fn add_sample(&mut self, lsn: Lsn, now: SystemTime) {
         self.samples.retain(|(earlier, _)| *earlier < lsn);

@@ -3,6 +3,7 @@
 mod delay_source;
 pub mod health_check;
 mod health_connection;
+mod lasting_record;
 mod node_queries;
 mod other_instances;
 mod record_writer;

@@ -12,7 +12,7 @@ use base::sys::{clock, twin_file};
 use cluster::promotion::{Record, SharedRecord};
 
 /// How long a new primary waits for its record. A disk that hangs must not prevent a failover.
-const WRITE_LIMIT: Duration = Duration::from_secs(2);
+pub(super) const WRITE_LIMIT: Duration = Duration::from_secs(2);
 
 pub(super) struct RecordWriter {
     jobs: Sender<Record>,

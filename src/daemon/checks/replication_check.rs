@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use super::delay_source::DelaySource;
+use super::lasting_record::LastingRecord;
 use super::node_queries::{Job, Login, NodeQueries, Renewal};
 use super::other_instances::OtherInstances;
 use super::record_writer::RecordWriter;
@@ -63,6 +64,7 @@ struct Check {
     slot_upkeep: SlotUpkeep,
     tracker: Tracker,
     record_writer: Option<RecordWriter>,
+    lasting_record: Option<LastingRecord>,
     check_interval: CheckInterval,
     round: Option<Round>,
     /// Start of the last round.
@@ -158,7 +160,7 @@ impl Service for Check {
                     self.gave_way_at = Some(Instant::now());
                 }
             }
-            CheckCommand::StopRecording => self.record_writer = None,
+            CheckCommand::StopRecording => (self.record_writer, self.lasting_record) = (None, None),
             CheckCommand::GiveUpSlots(node) => {
                 if let Some(backend) = self.context.config.backends().iter().find(|it| it.id == node) {
                     self.tracker.give_up_slots(backend);
@@ -196,6 +198,7 @@ impl Check {
         }
         let mut check = Check {
             record_writer: Some(writer),
+            lasting_record: LastingRecord::start(&context.config)?,
             passwords: PoolPasswd::default(),
             node_queries: NodeQueries::new(),
             delays: DelaySource::new(),
@@ -450,7 +453,13 @@ impl Check {
         let rules = self.rules();
         let is_detached = |id: &NodeId| self.context.segment.nodes.get(*id).is_detached();
         self.tracker.detached = nodes.iter().map(CheckedNode::id).filter(is_detached).collect();
+        if let Some(lasting) = &mut self.lasting_record {
+            lasting.recall(&mut self.tracker, &nodes, &self.context.config);
+        }
         let mut findings = self.tracker.round(&nodes, current, &rules, clock::current_second());
+        if let Some(lasting) = &mut self.lasting_record {
+            lasting.note_round(self.tracker.record(), &nodes, &mut findings);
+        }
         let primary = findings.new_primary.unwrap_or(current);
         let has_only_standbys = self.find_only_standbys(&nodes, current, &mut findings, now);
         self.server_changes.note_round(&nodes, primary);

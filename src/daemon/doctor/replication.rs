@@ -48,6 +48,13 @@ pub(super) fn problems(
     let chosen = findings.new_primary.flatten();
     let primary = backends.iter().find(|backend| Some(backend.id) == chosen);
     let is_recorded = instance.record.primary_node(&nodes).is_some();
+    // The file tells which nodes the running checks have watched. After the round above, none would count as watched.
+    let record = if is_recorded { &instance.record } else { tracker.record() };
+    let checked_primary = nodes.iter().find(|node| Some(node.id()) == chosen);
+    let is_undecided = |node: &CheckedNode| {
+        !Policy::configured(config).is_sole_promoter
+            && checked_primary.is_some_and(|primary| record.is_undecided(node, primary))
+    };
     let mut problems = Vec::new();
     for (node, (id, probe)) in nodes.iter().zip(&findings.probes) {
         let backend = &node.backend;
@@ -65,7 +72,7 @@ pub(super) fn problems(
                 let fix = format!("remove backend_hostname{id} from {}", launch.config_path.display());
                 Some(Problem::of_node(*id, format!("it {}", probe.timeline_state.describe()), fix))
             }
-            (Some(primary), _) if probe.timeline_state == TimelineState::Unproven => {
+            (Some(primary), _) if probe.timeline_state == TimelineState::Unproven || is_undecided(node) => {
                 unwatched_rival(&nodes, *id, primary.id)
             }
             (None, _) if config.defers_to_site() && probe.pg_role == PgRole::Primary && probe.diverged => {
@@ -232,13 +239,11 @@ pub(super) fn rules(config: &Config) -> Rules {
     }
 }
 
-/// A server that another instance may have promoted. It is unknown which side has the right data.
+/// A server on the other side of a promotion that no check has seen. It is unknown which side has the right data.
 fn unwatched_rival(nodes: &[CheckedNode], id: NodeId, primary: NodeId) -> Option<Problem> {
     let [rival, primary] = [id, primary].map(|id| nodes.iter().find(|node| node.id() == id));
-    let text = format!(
-        "the server was promoted while pgbalancer did not watch: {}",
-        ForkSides::of(rival?, primary?)
-    );
+    let text =
+        format!("a server was promoted while pgbalancer did not watch: {}", ForkSides::of(rival?, primary?));
     Some(Problem::of_node(id, text, "compare the data of both servers before you rebuild one"))
 }
 

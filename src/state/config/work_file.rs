@@ -13,6 +13,8 @@ pub enum WorkFile {
     StatusAddresses,
     /// Record of the last primary. `-D` keeps it, because it protects commits.
     PrimaryRecord,
+    /// After a start from URLs: the path of the directory in which that record outlasts the temporary `work_dir`.
+    RecordDirectory,
     /// Settings of operators that survive a restart.
     Settings,
     /// Secret for the SCRAM salts of users that do not exist.
@@ -41,6 +43,7 @@ impl WorkFile {
             WorkFile::Status => "pgpool_status".into(),
             WorkFile::StatusAddresses => "pgbalancer_status.json".into(),
             WorkFile::PrimaryRecord => "pgbalancer_primary.json".into(),
+            WorkFile::RecordDirectory => "pgbalancer_record_directory".into(),
             WorkFile::Settings => "pgbalancer_settings".into(),
             WorkFile::Salts => "pgbalancer_salts".into(),
             WorkFile::Members(port) => format!("pgbalancer_members.{port}"),
