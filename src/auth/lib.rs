@@ -14,6 +14,7 @@
 //! |---|---|
 //! | Which authentication method applies to a client? | `find_rule` in `auth/hba/mod.rs`, `auth/hba/rule.rs` |
 //! | Is the password of a client correct? | `auth/client_login.rs`, `auth/scram/server.rs` |
+//! | Whom does a server admit that asks for no password? | `auth/local_trust.rs` |
 //! | Where does the stored password come from? | `auth/pool_passwd.rs`, `auth/pgclient/auth_query.rs` |
 //! | How are LDAP, PAM, Kerberos and OAuth logins checked? | `auth/external/mod.rs`, `auth/gss/mod.rs`, `auth/oauth/mod.rs` |
 //! | Why can a client not tell whether a user exists? | `auth/scram/mock.rs` |
@@ -39,6 +40,7 @@ pub mod external;
 pub mod gss;
 pub mod hba;
 mod jwt_crypto;
+pub mod local_trust;
 pub mod login_link;
 pub mod md5;
 pub mod oauth;

@@ -288,6 +288,55 @@ fn mismatched_scram_verifier_is_logged_with_hint() {
     assert!(balancer.log_contains("store in pool_passwd the rolpassword of pg_authid"));
 }
 
+mod hosts {
+    use super::*;
+    use crate::harness::network::{Network, TEST_ADDRESS};
+    use crate::harness::{Client, process};
+
+    #[test]
+    fn trust_of_a_server_in_its_host_admits_no_other_host() {
+        let network = Network::enter();
+        let (other_host, cluster) = (network.add_host(), Cluster::without_standbys());
+        let socket = cluster.on_primary("postgres", "SHOW unix_socket_directories");
+        let passwords = "alice:TEXTalice_secret\nscram_user:TEXTscram_user_secret\n";
+        let drop_in = Conf::drop_in(&cluster).set("num_init_children", "1");
+        let shared_pool = Conf::of(&cluster).without_pool_hba().set("allow_server_trust", "on");
+        for (conf, server) in [(drop_in, "localhost"), (shared_pool, socket.as_str())] {
+            let conf = conf.set("listen_addresses", "'*'").set("backend_hostname0", &format!("'{server}'"));
+            let mut balancer = Balancer::start_with(conf, &[("pool_passwd", passwords)]);
+            let target = ConnectTarget { host: TEST_ADDRESS.to_owned(), ..balancer.target("postgres") };
+            let from_other_host = |user: &str, password: &str| {
+                let psql = process::launched_by(&other_host.launcher(), tools::psql(&target));
+                let mut psql = tools::with_environment(psql, &target.with_user(user));
+                tools::run(psql.args(["-c", "SELECT 1"]).env("PGPASSWORD", password))
+            };
+            let rule = format!("host all all {}/32 scram-sha-256", other_host.address);
+            // In the second round, the pool has a connection and remembers its login.
+            for _ in 0..2 {
+                let refused = from_other_host("postgres", "wrong");
+                assert!(!refused.ok && refused.err.contains(&rule), "{}", refused.err);
+                for own in [&balancer.target("postgres"), &target] {
+                    assert_eq!(Client::connect(own).query_value("SELECT 1"), "1");
+                }
+            }
+            // The server asks this user for a password, but only over TCP.
+            assert_eq!(from_other_host("scram_user", "scram_user_secret").ok, server == "localhost");
+            let is_reported = |balancer: &Balancer| {
+                let checked = tools::run(&mut balancer.command(&["-t", "--connect"]));
+                checked.err.contains("clients of other hosts cannot log in as user")
+            };
+            assert!(is_reported(&balancer));
+
+            process::write(&balancer.dir.path().join("pool_hba.conf"), rule);
+            balancer.stop();
+            balancer.rewrite(|conf| conf.set("enable_pool_hba", "on"));
+            balancer.start_again(&[]);
+            assert_eq!(["alice_secret", "wrong"].map(|it| from_other_host("alice", it).ok), [true, false]);
+            assert!(!is_reported(&balancer));
+        }
+    }
+}
+
 mod interop {
     use super::*;
 

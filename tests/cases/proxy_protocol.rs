@@ -77,6 +77,15 @@ fn only_listed_networks_send_exactly_one_header() {
 }
 
 #[test]
+fn trust_of_a_local_server_admits_no_proxied_client() {
+    let balancer = start("127.0.0.0/8", "", Conf::without_pool_hba);
+    for header in [HEADER, "PROXY TCP4 127.0.0.1 127.0.0.1 4711 5432\r\n"] {
+        let message = log_in(&balancer, open(&balancer, header)).unwrap_err();
+        assert!(message.starts_with("no pool_hba.conf entry for host"), "{message}");
+    }
+}
+
+#[test]
 fn unfinished_logins_count_for_the_address_of_the_client() {
     let balancer = start("127.0.0.1", RULE, |conf| {
         conf.set("max_unfinished_logins", "1").set("num_init_children", "1").set("sessions_per_child", "4")

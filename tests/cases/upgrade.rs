@@ -618,6 +618,7 @@ mod interop {
 
 mod hosts {
     use super::*;
+    use crate::harness::network::Network;
     use crate::harness::replay::Replay;
     use crate::harness::{Cluster, ports, tier};
     use crate::hosts::strict_reads::{READ, WRITE, reads_on_standbys};
@@ -692,6 +693,32 @@ mod hosts {
         wait::until_true("the detach", || pcp::tool(&service.balancer, "pcp_detach_node 2").ok);
         let status = wait::until("the script", wait::LIMIT, || std::fs::read_to_string(&status).ok());
         assert_eq!(network_capabilities(&status), [NETWORK; 4]);
+    }
+
+    #[test]
+    fn old_program_stays_if_its_clients_would_be_refused() {
+        let network = Network::enter();
+        let host = network.add_host();
+        let cluster = Cluster::on_hosts(std::slice::from_ref(&host), None);
+        let conf = Conf::of(&cluster).set("listen_addresses", "'*'").set("backend_hostname0", "'localhost'");
+        let mut balancer = Balancer::prepare(Program::under_test(), conf);
+        let rules = "host all scram_user all scram-sha-256\nhost all all all trust\n";
+        process::write(&balancer.dir.path().join("pool_hba.conf"), rules);
+        balancer.start_on(&host);
+        let mut fixture = UpgradeFixture { balancer };
+        let target = fixture.target();
+        let mut trusted = Client::connect(&target);
+        let _with_password =
+            Client::with_password(&target.with_user("scram_user"), "scram_user_secret").unwrap();
+
+        fixture.balancer.rewrite(Conf::without_pool_hba);
+        let ran = fixture.balancer.command(&["--upgrade"]).output().unwrap();
+        assert_eq!(ran.status.code(), Some(3));
+        fixture.balancer.wait_log("user \"postgres\" on host \"192.0.2.1\" could not log in again");
+        assert_eq!(trusted.query_value("SELECT 1"), "1");
+        // The server asks the remaining client for its password, so the rule does not concern it.
+        trusted.terminate();
+        fixture.upgrade();
     }
 
     #[test]

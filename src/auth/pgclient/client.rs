@@ -15,9 +15,10 @@ use super::cost::Meter;
 use super::settings::{few_local_settings, local_search_path, local_settings, own_settings};
 use super::stream::{Stream, remaining};
 use crate::gss::TicketRequest;
+use crate::local_trust::is_local_trust;
 use crate::pool_passwd::Secret;
 use crate::scram::{self, SaltedKeys};
-use crate::server_login::{LoginError, ServerLogin, Step};
+use crate::server_login::{LoginError, RequestedAuth, ServerLogin, Step};
 use crate::server_password::{self, PasswordRequest};
 use base::sys::shortage;
 use base::tls::{HostNames, NegotiationError, ServerTlsConfig, SslMode, Validity};
@@ -200,6 +201,8 @@ pub struct Client {
     input: Vec<u8>,
     /// `server_version` as reported by the server.
     version: String,
+    /// The method that the server has asked for; `None` until it has accepted the authentication.
+    requested_auth: Option<RequestedAuth>,
     /// Statements that begin each transaction (`settings`); `None` until the server has accepted them.
     preamble: Option<String>,
     /// A transaction block is open, and has the settings already.
@@ -258,6 +261,7 @@ impl Client {
                 stream,
                 input: Vec::new(),
                 version: String::new(),
+                requested_auth: None,
                 preamble: None,
                 is_in_transaction: false,
                 announced_pid: 0,
@@ -370,6 +374,12 @@ impl Client {
         self.stream.server_address()
     }
 
+    /// True if the server has asked for nothing because this connection comes from its own host.
+    pub fn has_local_trust(&self) -> bool {
+        let server = self.server_address().map(|address| address.ip());
+        self.requested_auth.is_some_and(|requested| is_local_trust(requested, server))
+    }
+
     /// Validity of the server's certificate; `None` without TLS.
     pub fn server_certificate(&self) -> Option<Validity> {
         self.stream.server_certificate()
@@ -413,11 +423,12 @@ impl Client {
         options.extend(further_options.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         frontend::put_startup(&mut out, PROTOCOL_3_0, &options);
         self.send(&out, deadline)?;
+        let has_certificate = target.tls.as_ref().is_some_and(|tls| tls.settings.has_login_certificate);
         let mut login = ServerLogin::new(&target.user, secret, nonce()?)
+            .with_certificate(has_certificate && self.stream.is_secured())
             .with_channel_binding(self.stream.end_point())
             .with_ticket(target.kerberos.as_ref().map(|login| TicketRequest::new(login, &target.host)))
             .with_require_auth(target.require_auth);
-        let mut logged_in = false;
         loop {
             let (kind, body) = self.message(deadline)?;
             match kind {
@@ -426,13 +437,13 @@ impl Client {
                     let request = backend::authentication(&body)?;
                     let step = SCRAM_KEYS
                         .with_borrow_mut(|keys| login.on_authentication(request, &mut out, keys))?;
-                    logged_in = step == Step::Done;
+                    self.requested_auth = (step == Step::Done).then(|| login.requested_auth());
                     wait_for_ticket(&mut login, &mut out, deadline)?;
                     self.send(&out, deadline)?;
                 }
                 b'E' => return Err(server_error(&body)?),
-                b'K' if logged_in => self.announced_pid = backend::key_data(&body)?.0,
-                b'Z' if logged_in => return Ok(()),
+                b'K' if login.is_done() => self.announced_pid = backend::key_data(&body)?.0,
+                b'Z' if login.is_done() => return Ok(()),
                 other => return Err(ClientError::Unexpected(other)),
             }
         }
@@ -679,6 +690,10 @@ impl Client {
 impl Drop for Client {
     /// Sends Terminate, so that the server does not log a lost connection. Gives up if that would block.
     fn drop(&mut self) {
+        // A server that waits for a password would log Terminate as an error, but not the end of the connection.
+        if self.requested_auth.is_none() {
+            return;
+        }
         let mut out = BytesMut::new();
         messages::terminate(&mut out);
         let _ = self.stream.set_timeout(Duration::from_millis(1)).and_then(|()| self.stream.write_all(&out));

@@ -10,6 +10,7 @@ mod files;
 mod hardening;
 mod instance;
 mod kerberos;
+mod local_trust;
 mod logins;
 mod oauth;
 mod privileges;
@@ -196,6 +197,7 @@ fn diagnose_loaded(
     problems.extend(server::problems(launch, config, &facts));
     problems.extend(server_defaults::problems(&facts));
     problems.extend(logins::problems(launch, config, &facts));
+    problems.extend(local_trust::problems(config, &facts));
     problems.extend(replication::problems(launch, config, &facts, &instance));
     problems.extend(replication::refused_positions(launch, config, &facts));
     problems.extend(recovery_targets::problems(config, &facts));

@@ -72,6 +72,8 @@ pub(super) struct ServerFacts {
     /// Why the server cannot be reached at all.
     pub(super) failure: Option<String>,
     pub(super) successful_accounts: Vec<String>,
+    /// The accounts that the server has admitted only because they come from its own host.
+    pub(super) locally_trusted: Vec<Account>,
     pub(super) failed_logins: Vec<(Account, LoginFailure)>,
     /// Databases that accept connections, without templates.
     pub(super) databases: Vec<String>,
@@ -162,6 +164,7 @@ pub(super) fn examine(config: &Config, backend: &Backend, accounts: &Accounts) -
                     facts.auth_query_error = answer.err().map(|error| error.text);
                 }
                 facts.successful_accounts.push(account.user.clone());
+                facts.locally_trusted.extend(client.has_local_trust().then(|| account.clone()));
             }
             Err(
                 error

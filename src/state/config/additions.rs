@@ -3,6 +3,7 @@
 //! `-t` and `doctor` print the rows that concern a file. A test compares the rows with the migration guide.
 
 use super::{ClusteringMode, Config, Profile};
+use base::sys::host::is_own_address;
 
 /// A difference from pgpool-II, and the files that it concerns.
 struct Addition {
@@ -69,6 +70,14 @@ const ADDITIONS: &[Addition] = &[
         text: "With the method `password` in `pool_hba.conf`, the server checks the password of a user who is not in \
                `pool_passwd`. If the server does not ask for a password, any password would pass, so the login is \
                refused. Set `allow_server_trust = on` to admit such users.",
+    },
+    Addition {
+        applies: |config| {
+            config.leaves_other_hosts_to_servers()
+                && config.backends().iter().any(|backend| is_own_address(&backend.hostname))
+        },
+        text: "If a server on this host asks for no password, clients of other hosts are refused. To admit them, set \
+               `enable_pool_hba = on`, and give them a line in `pool_hba.conf`.",
     },
 ];
 

@@ -290,6 +290,13 @@ impl Config {
             && self.rest_api_listen_addresses.iter().any(|it| !base::sys::host::is_own_address(it))
     }
 
+    /// True if clients of other hosts can connect, and no `pool_hba.conf` decides about them.
+    pub fn leaves_other_hosts_to_servers(&self) -> bool {
+        !self.enable_pool_hba
+            && (self.listen_addresses.iter().any(|it| !base::sys::host::is_own_address(it))
+                || !self.proxy_protocol_networks.is_empty())
+    }
+
     /// Returns what clients of the REST API cannot do without a login, if this file does not ask for one itself. `-t` prints it.
     pub fn rest_login_notes(&self) -> impl Iterator<Item = &'static str> {
         let notes = [

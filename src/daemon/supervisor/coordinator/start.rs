@@ -19,7 +19,7 @@ use crate::supervisor::pidfile::{PidFile, PidFileState};
 use crate::supervisor::presence::Presence;
 use crate::supervisor::settings::Settings;
 use crate::supervisor::shutdown::Shutdown;
-use crate::supervisor::upgrade::{Handover, InheritedFds, SharedMemory, Upgrade};
+use crate::supervisor::upgrade::{Handover, InheritedFds, SharedMemory, Upgrade, check_connected_clients};
 use crate::supervisor::work_dir::{self, WorkDir};
 use crate::supervisor::{listen, preflight};
 use admin::ipc::message::StopMode;
@@ -96,6 +96,7 @@ fn prepare(
         work_dir::load_salt_secret(&launch.working_path(config.work_file(WorkFile::Salts)));
     scram::set_mock_secret(secret);
     let (segment, memory) = create_segment(launch, &config)?;
+    check_connected_clients(&config, segment).map_err(|text| Failure { text, exit: exit::FATAL })?;
     let listen::Sockets { listeners, skipped } =
         listen::open(&config, inheritance.as_mut().map(|inheritance| &mut inheritance.listeners))
             .map_err(|error| Failure { text: error.to_string(), exit: exit::FATAL })?;

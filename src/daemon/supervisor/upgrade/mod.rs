@@ -13,6 +13,7 @@
 //! |---|---|
 //! | `successor.rs` | this program as the old one: starts the new program, and reads its messages |
 //! | `predecessor.rs` | this program as the new one: takes over, and reads the messages of the old program |
+//! | `connected_clients.rs` | whether the clients of the old program could log in to the new one |
 //! | `link.rs` | the messages between both |
 //! | `handover.rs`, `memory.rs` | what the new program gets at its start |
 //! | `cancels.rs`, `nodes.rs`, `lease.rs` | cancel requests, node states and the write lease while both run |
@@ -20,6 +21,7 @@
 //! A program can have a predecessor and a successor at once, if a second upgrade begins while the oldest program still has sessions.
 
 mod cancels;
+mod connected_clients;
 mod duties;
 mod handover;
 mod lease;
@@ -38,6 +40,7 @@ use state::config::Config;
 use state::shm::Segment;
 use successor::Successor;
 
+pub(super) use connected_clients::check_connected_clients;
 pub(super) use duties::{Decider, Duty, UPGRADE_IN_PROGRESS};
 pub(super) use handover::Handover;
 pub(super) use memory::SharedMemory;

@@ -39,8 +39,10 @@ pub(super) use slow_logins::{Alternatives, HUNG_LOGIN, avoid_slow_login};
 use super::connections::Connections;
 use super::outbox::Outbox;
 use super::{Failure, FailureKind, Holder, Key, ServerConn, ServerParameters, Settings};
+use auth::local_trust::is_local_trust;
 use auth::pgclient::access::Access;
 use auth::server_login::RequestedAuth;
+use base::net::Address;
 use base::types::{NodeId, SessionSlot};
 use defaults::identity_hash;
 use routing::catalog::scope::SessionPath;
@@ -70,6 +72,8 @@ pub(crate) struct KnownLogin {
     pub node: NodeId,
     /// Authentication method that the server requested.
     pub auth_kind: RequestedAuth,
+    /// The server has asked for nothing because the connection came from its own host.
+    pub has_local_trust: bool,
     pub parameters: ServerParameters,
     /// NoticeResponse messages, such as the warning that a password will expire.
     pub notices: Rc<[u8]>,
@@ -93,7 +97,7 @@ impl KnownLogin {
     ///
     /// `changes`: `RecentLogins::changes` before that login.
     pub(crate) fn confirmed_by(&self, login: LoginId, changes: u64) -> LoginId {
-        login.and((self.fingerprint, self.auth_kind, changes))
+        login.and((self.fingerprint, self.auth_kind, self.has_local_trust, changes))
     }
 
     /// True if a login would find the same role, database and defaults as this one. `access` is the result of the query that stands
@@ -118,9 +122,14 @@ impl KnownLogin {
 impl ServerConn {
     /// Returns what the server reported when the connection was opened.
     pub(crate) fn known_login(&self) -> KnownLogin {
+        let server = match &self.login.address {
+            Some(Address::Tcp(address)) => Some(address.ip()),
+            Some(Address::Unix(_)) | None => None,
+        };
         KnownLogin {
             node: self.node,
             auth_kind: self.login.auth_kind,
+            has_local_trust: is_local_trust(self.login.auth_kind, server),
             parameters: self.login.parameters.clone(),
             notices: Rc::clone(&self.login.login_notices),
             default_isolation: self.login.default_isolation,

@@ -103,6 +103,7 @@ impl Login {
             HbaMatch::NeedsHostName => return self.look_up_host_name(ctx),
             HbaMatch::NeedsGroups => return self.look_up_user(ctx, Purpose::Groups),
         };
+        self.has_hba_rule = true;
         match method {
             Method::Trust => self.start_authentication(ctx, AuthMethod::Trust, PasswordChecker::Internal),
             Method::OAuth(options) => self.request_token(ctx, options),
@@ -346,6 +347,9 @@ impl Login {
 
     /// Authenticates the client by the method that a server has requested.
     pub(super) fn on_server_auth_request(&mut self, ctx: &mut Ctx<'_>, login: &KnownLogin) {
+        if self.reject_if_trust_is_local(ctx, login) {
+            return;
+        }
         let requested_auth = login.auth_kind;
         if ctx.client.has_unverified_password() {
             if !self.accept_sent_password(ctx, requested_auth) {
@@ -428,7 +432,7 @@ impl Login {
     }
 
     /// True if the client uses loopback or the Unix socket. The loopback address in a PROXY header belongs to another host.
-    fn is_local(&self, ctx: &Ctx<'_>) -> bool {
+    pub(super) fn is_local(&self, ctx: &Ctx<'_>) -> bool {
         !self.is_proxied && ctx.client.peer().ip().is_none_or(|ip| ip.to_canonical().is_loopback())
     }
 

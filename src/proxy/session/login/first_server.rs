@@ -134,7 +134,9 @@ impl Login {
         match &known {
             Some(login) if is_recent && is_unverified && self.core.servers.links().is_empty() => {
                 ctx.client.require_login(LoginNeed::None);
-                if self.accept_sent_password(ctx, login.auth_kind) {
+                if !self.reject_if_trust_is_local(ctx, login)
+                    && self.accept_sent_password(ctx, login.auth_kind)
+                {
                     self.enter_database(ctx);
                 }
                 return;

@@ -5,6 +5,7 @@ mod cleartext;
 mod first_server;
 mod full_server;
 mod gss;
+mod local_trust;
 mod locks;
 mod oauth;
 mod options;
@@ -52,6 +53,8 @@ pub(crate) struct Login {
     groups: Option<Vec<String>>,
     /// The client's address comes from a PROXY header.
     is_proxied: bool,
+    /// A rule of pool_hba.conf has matched the client. A reload may turn that file on or off during a login.
+    has_hba_rule: bool,
     /// The condition `auth_query=1` of pool_hba.conf is met.
     is_known_user: bool,
     /// System user of a client on a Unix socket.
