@@ -120,12 +120,14 @@ impl ClientLogin {
     }
 
     /// Starts the exchange and appends the authentication request to `out`.
-    /// `end_point` is the hash of pgbalancer's own certificate, for SCRAM channel binding.
+    /// `end_point` is the hash of pgbalancer's own certificate, for SCRAM channel binding. `iterations` is the SCRAM iteration
+    /// count for a user without a verifier.
     pub fn start(
         method: AuthMethod,
         user: &str,
         secret: Option<&Secret>,
         end_point: Option<Vec<u8>>,
+        iterations: u32,
         random: &mut dyn FnMut(&mut [u8]),
         out: &mut Vec<u8>,
     ) -> (Self, Outcome) {
@@ -145,7 +147,7 @@ impl ClientLogin {
             }
             (AuthMethod::Scram, _) | (AuthMethod::Md5, Some(Secret::Scram(_))) => {
                 let (exchange, failure_reason) = scram_exchange(user, secret, random);
-                let exchange = exchange.with_channel_binding(end_point);
+                let exchange = exchange.with_iterations(iterations).with_channel_binding(end_point);
                 if exchange.can_bind() {
                     backend::put_auth_sasl(out, &[MECHANISM_PLUS, MECHANISM])
                 } else {
@@ -177,6 +179,12 @@ impl ClientLogin {
     /// Takes the keys that an accepted client revealed, if it was authenticated by a SCRAM verifier.
     pub fn take_keys(&mut self) -> Option<ProvedKeys> {
         self.keys.take()
+    }
+
+    /// Describes the derivation whose result should be in `keys` before the next message, so that its check does not block.
+    pub fn needed_derivation(&self, user: &str, keys: &mut SaltedKeys) -> Option<Derivation> {
+        let State::ScramFinal(proof) = &self.state else { return None };
+        proof.needed_derivation(user, keys)
     }
 
     /// Handles the body of the client's next message of type `p`.
@@ -293,11 +301,12 @@ fn scram_exchange(
 }
 
 /// Describes the derivation whose keys [`check_password`] needs. For a user without a SCRAM verifier it is a decoy with
-/// PostgreSQL's default cost, which hides that the user does not exist.
-pub fn derivation_for_check(user: &str, secret: Option<&Secret>, sent: &str) -> Derivation {
+/// these `iterations`, which hides that the user does not exist. The decoy stays cheap, or a stranger could occupy the threads of
+/// the expensive roles with invented names.
+pub fn derivation_for_check(user: &str, secret: Option<&Secret>, sent: &str, iterations: u32) -> Derivation {
     match secret {
         Some(Secret::Scram(verifier)) => verifier.derivation_for(user, sent),
-        _ => Derivation::new(user, sent, &[0; 16], scram::ITERATIONS),
+        _ => Derivation::new(user, sent, &[0; 16], iterations.min(scram::MAX_CHEAP_ITERATIONS)),
     }
 }
 
@@ -364,7 +373,7 @@ mod tests {
 
     fn start(method: AuthMethod, secret: Option<&Secret>) -> (ClientLogin, Outcome, Vec<u8>) {
         let mut out = Vec::new();
-        let (leg, outcome) = ClientLogin::start(method, "ann", secret, None, &mut sevens, &mut out);
+        let (leg, outcome) = ClientLogin::start(method, "ann", secret, None, 4096, &mut sevens, &mut out);
         (leg, outcome, out)
     }
 
@@ -504,7 +513,8 @@ mod tests {
     }
 
     fn check_with_keys(user: &str, secret: &Secret, sent: &str) -> Result<(), String> {
-        let derivation = SaltedKeys::new().derive(derivation_for_check(user, Some(secret), sent)).unwrap();
+        let derivation =
+            SaltedKeys::new().derive(derivation_for_check(user, Some(secret), sent, 4096)).unwrap();
         let std::task::Poll::Ready(Ok(keys)) = derivation.keys() else { panic!() };
         check_password(user, secret, sent, Some(&keys))
     }

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use super::md5;
 use super::pool_key::PoolKey;
-use super::scram::{ProvedKeys, Verifier};
+use super::scram::{ITERATIONS, ProvedKeys, Verifier};
 use super::secret_table::SecretTable;
 use base::log;
 use base::sys::file::FileStamp;
@@ -125,6 +125,8 @@ pub struct PoolPasswd {
     users: SecretTable,
     /// Number of users with a SCRAM verifier only.
     verifiers: usize,
+    /// The iteration count that most of these verifiers have.
+    usual_iterations: Option<u32>,
     has_undecrypted: bool,
     key: Option<PoolKey>,
     /// True if the file has a line for a user, even an invalid one.
@@ -236,6 +238,12 @@ impl PoolPasswd {
         self.verifiers * 2 > self.users.names().len()
     }
 
+    /// Returns the SCRAM iteration count for the users without a verifier, who must look like the others. That is the count of the
+    /// server, as in PostgreSQL (`mock_scram_secret`). If it is unknown, the verifiers of this file show it.
+    pub fn iterations_without_verifier(&self, of_server: Option<u32>) -> u32 {
+        of_server.or(self.usual_iterations).unwrap_or(ITERATIONS)
+    }
+
     /// Returns the secret in a parameter, or if that is empty the user's secret in the file.
     pub fn secret(&self, user: &str, parameter: &str) -> Option<Secret> {
         match parameter {
@@ -257,6 +265,13 @@ impl PoolPasswd {
         }
         let sorted: Vec<_> = secrets.iter().map(|(user, secret)| (*user, secret)).collect();
         found.users = SecretTable::new(&sorted);
+        let mut counts = BTreeMap::<u32, usize>::new();
+        for secret in secrets.values() {
+            if let Secret::Scram(verifier) = secret {
+                *counts.entry(verifier.iteration_count()).or_default() += 1;
+            }
+        }
+        found.usual_iterations = counts.into_iter().max_by_key(|(_, users)| *users).map(|(count, _)| count);
         (found, notes)
     }
 

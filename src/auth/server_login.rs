@@ -441,8 +441,15 @@ mod tests {
     fn scram_client() -> ClientLogin {
         let verifier = Secret::Scram(Verifier::derive("pw", b"salt", 10));
         let mut random = |bytes: &mut [u8]| bytes.fill(7);
-        let (mut leg, _) =
-            ClientLogin::start(AuthMethod::Scram, "ann", Some(&verifier), None, &mut random, &mut Vec::new());
+        let (mut leg, _) = ClientLogin::start(
+            AuthMethod::Scram,
+            "ann",
+            Some(&verifier),
+            None,
+            4096,
+            &mut random,
+            &mut Vec::new(),
+        );
         let mut client = login("pw");
         let (_, body) = step(&mut client, offer()).unwrap();
         let mut out = Vec::new();

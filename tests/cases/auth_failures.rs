@@ -176,6 +176,11 @@ fn disconnecting_does_not_skip_failed_login_delay() {
 
 /// Returns the SCRAM salt that is sent for a user. For an existing user it never changes.
 fn salt(target: &ConnectTarget) -> String {
+    scram_attribute(target, "s=")
+}
+
+/// Returns an attribute of the server's first SCRAM message.
+fn scram_attribute(target: &ConnectTarget, prefix: &str) -> String {
     let mut client = Client::open(target);
     let packet =
         Body::default().int32(0x3_0000).text("user").text(&target.user).text("database").text("postgres");
@@ -184,7 +189,7 @@ fn salt(target: &ConnectTarget) -> String {
     let body = Body::default().text("SCRAM-SHA-256").int32(CLIENT_FIRST.len() as i32).bytes(CLIENT_FIRST);
     client.message('p', body).send();
     let text = client.read_until('R').messages.pop().unwrap().text();
-    text.split(',').find_map(|part| part.strip_prefix("s=").map(str::to_owned)).expect("a salt")
+    text.split(',').find_map(|part| part.strip_prefix(prefix).map(str::to_owned)).expect("the attribute")
 }
 
 #[test]
@@ -215,6 +220,16 @@ fn each_user_name_has_one_salt_in_all_workers() {
 fn verifier_with_iterations(iterations: i32) -> String {
     let key = format!("{}=", "A".repeat(43));
     format!("SCRAM-SHA-256${iterations}:c2FsdA==${key}:{key}")
+}
+
+#[test]
+fn unknown_user_gets_the_usual_count_of_pool_passwd() {
+    let [usual, rare] = [10_000, 20_000].map(verifier_with_iterations);
+    let conf = Conf::drop_in(shared()).unset("sr_check_user").set("sr_check_period", "0");
+    let balancer =
+        start(conf, "host all all all scram-sha-256\n", &format!("a:{usual}\nb:{usual}\nc:{rare}\n"));
+    let count = |user| scram_attribute(&balancer.target("postgres").with_user(user), "i=");
+    assert_eq!(["a", "c", "nobody"].map(count), ["10000", "20000", "10000"]);
 }
 
 /// A derivation with this count would take ten minutes, and the client would give up.
@@ -286,5 +301,39 @@ mod hosts {
             let [all_threads, event_loop] = [0, 1].map(|index| after[index] - before[index]);
             assert!(2 * event_loop < all_threads, "{user}: {event_loop} of {all_threads} ticks");
         }
+    }
+}
+
+mod interop {
+    use super::*;
+    use crate::harness::{Cluster, wait};
+
+    #[test]
+    fn unknown_user_gets_the_scram_iterations_of_the_server() {
+        let cluster = Cluster::private_with_standbys(Some(18), 0);
+        let set_count = |count: &str| {
+            cluster.on_primary("postgres", &format!("ALTER SYSTEM SET scram_iterations = {count}"));
+            cluster.on_primary("postgres", "SELECT pg_reload_conf()");
+            wait::until_true("the reload", || {
+                cluster.on_primary("postgres", "SHOW scram_iterations") == count
+            });
+        };
+        set_count("10000");
+        cluster.on_primary("postgres", "ALTER ROLE bob PASSWORD 'new'");
+        let start_with = |conf| start(conf, "host all all all scram-sha-256\n", "alice:TEXTsecret\n");
+        let count =
+            |balancer: &Balancer, user| scram_attribute(&balancer.target("postgres").with_user(user), "i=");
+
+        // Only the lookups tell the count. The verifier of scram_user is older than the setting.
+        let balancer = start_with(Conf::of(&cluster).unset("sr_check_user").set("auth_user", "postgres"));
+        let counts = ["nobody", "bob", "alice", "scram_user"].map(|user| count(&balancer, user));
+        assert_eq!(counts, ["10000", "10000", "10000", "4096"]);
+        let alice = balancer.target("postgres").with_user("alice");
+        assert_eq!(["secret", "wrong", "secret"].map(|it| log_in(&alice, it).ok), [true, false, true]);
+
+        // Only the replication check tells it.
+        let balancer = start_with(Conf::of(&cluster).without_auth_query());
+        set_count("20000");
+        wait::until_true("the new count", || count(&balancer, "nobody") == "20000");
     }
 }

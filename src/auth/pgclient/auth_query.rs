@@ -183,6 +183,11 @@ impl UserQuery {
         self.connections.iter().map(|connection| connection.database.as_str())
     }
 
+    /// Returns `scram_iterations` of the connection that was used last.
+    pub fn scram_iterations(&self) -> Option<u32> {
+        self.connections.last()?.client.scram_iterations()
+    }
+
     /// Closes the connections to unwanted databases, and those to an address that the host name has lost.
     pub fn retain(&mut self, is_wanted: impl Fn(&str) -> bool) {
         let addresses = host_addresses::last_answer(&self.settings.target.host);

@@ -201,6 +201,8 @@ pub struct Client {
     input: Vec<u8>,
     /// `server_version` as reported by the server.
     version: String,
+    /// See [`Client::scram_iterations`].
+    scram_iterations: Option<u32>,
     /// The method that the server has asked for; `None` until it has accepted the authentication.
     requested_auth: Option<RequestedAuth>,
     /// Statements that begin each transaction (`settings`); `None` until the server has accepted them.
@@ -261,6 +263,7 @@ impl Client {
                 stream,
                 input: Vec::new(),
                 version: String::new(),
+                scram_iterations: None,
                 requested_auth: None,
                 preamble: None,
                 is_in_transaction: false,
@@ -396,6 +399,11 @@ impl Client {
         let deadline = Instant::now() + LAST_MESSAGE_TIME;
         while !self.is_terminated && self.message(deadline).is_ok() {}
         self.is_terminated
+    }
+
+    /// `scram_iterations` as the server has last reported it; `None` before PostgreSQL 16.
+    pub fn scram_iterations(&self) -> Option<u32> {
+        self.scram_iterations
     }
 
     /// Major version of the server; 0 if it is unknown.
@@ -680,8 +688,12 @@ impl Client {
     }
 
     fn note_parameter(&mut self, body: &[u8]) -> Result<(), ClientError> {
-        if let (b"server_version", value) = backend::parameter_status(body)? {
-            self.version = String::from_utf8_lossy(value).into_owned();
+        match backend::parameter_status(body)? {
+            (b"server_version", value) => self.version = String::from_utf8_lossy(value).into_owned(),
+            (b"scram_iterations", value) => {
+                self.scram_iterations = String::from_utf8_lossy(value).parse().ok()
+            }
+            _ => {}
         }
         Ok(())
     }

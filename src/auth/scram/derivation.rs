@@ -28,7 +28,7 @@ use super::{ITERATIONS, MAX_ITERATIONS};
 use base::net::Waker;
 
 /// Highest iteration count of a cheap derivation, which takes about 5 ms.
-const MAX_CHEAP_ITERATIONS: u32 = 4 * ITERATIONS;
+pub(crate) const MAX_CHEAP_ITERATIONS: u32 = 4 * ITERATIONS;
 
 /// Maximum number of threads for cheap derivations, and again for expensive ones.
 const MAX_THREADS: usize = 2;

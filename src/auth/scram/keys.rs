@@ -275,9 +275,9 @@ impl SaltedKeys {
         }
     }
 
-    /// Caches the result of a derivation after a server has accepted it. If wrong passwords were cached too, a stranger could
-    /// displace the keys of the right ones.
-    pub(crate) fn remember(&mut self, accepted: &Derivation) {
+    /// Caches the result of a derivation whose password a server has accepted, or pool_passwd has. If wrong passwords were cached
+    /// too, a stranger could displace the keys of the right ones.
+    pub fn remember(&mut self, accepted: &Derivation) {
         let Derivation { password, salt, iterations, result, .. } = accepted;
         if let Some(Ok(salted)) = result.get()
             && self.find(password, salt, *iterations).is_none()

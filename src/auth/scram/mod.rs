@@ -19,6 +19,7 @@ pub use keys::{ProvedKeys, SaltedKeys, Verifier};
 pub use mock::set_mock_secret;
 pub use server::{ServerExchange, ServerProof};
 
+pub(super) use derivation::MAX_CHEAP_ITERATIONS;
 pub(super) use mock::{derive_process_key, salt_for};
 
 /// Name of the mechanism without channel binding.
@@ -60,7 +61,7 @@ impl Binding {
     }
 }
 
-/// Iteration count of verifiers derived by pgbalancer; PostgreSQL's default.
+/// PostgreSQL's default iteration count.
 pub(super) const ITERATIONS: u32 = 4096;
 
 /// Highest iteration count with which keys are derived for a server or for a client's password. That takes a third of a second,

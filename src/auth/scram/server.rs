@@ -7,25 +7,27 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use super::keys::{Key, ProvedKeys, SaltedKeys, Verifier, hmac, sha256, xor};
-use super::{Binding, END_POINT, ITERATIONS, ScramError, text};
+use super::{Binding, Derivation, END_POINT, ITERATIONS, MAX_ITERATIONS, ScramError, text};
 
 /// Secret that the client's proof is checked against.
 enum ServerSecret {
     Password {
         password: Zeroizing<String>,
         salt: Vec<u8>,
+        iterations: u32,
     },
     Verifier(Verifier),
     /// No secret: the exchange fails at its end whatever the client sends.
     Mock {
         salt: Vec<u8>,
+        iterations: u32,
     },
 }
 
 impl ServerSecret {
     fn salt(&self) -> (&[u8], u32) {
         match self {
-            Self::Password { salt, .. } | Self::Mock { salt } => (salt, ITERATIONS),
+            Self::Password { salt, iterations, .. } | Self::Mock { salt, iterations } => (salt, *iterations),
             Self::Verifier(verifier) => (&verifier.salt, verifier.iterations),
         }
     }
@@ -33,7 +35,7 @@ impl ServerSecret {
     /// Checks the proof; returns ServerKey, and the revealed keys if only a verifier is known.
     ///
     /// As in PostgreSQL (`verify_client_proof`), the check is two hashes, whatever the iteration count of the role is. Only a plain
-    /// password in pool_passwd must be turned into a verifier first. That happens once for all workers, with our own low count.
+    /// password in pool_passwd must be turned into a verifier first. That happens once for all workers.
     fn check(
         self,
         proof: &[u8; 32],
@@ -43,16 +45,13 @@ impl ServerSecret {
         let is_mock = matches!(self, Self::Mock { .. });
         let is_verifier = matches!(self, Self::Verifier(_));
         let verifier = match self {
-            Self::Password { password, salt } => {
-                Verifier::of(keys.get(&password, &salt, ITERATIONS), &salt, ITERATIONS)
+            Self::Password { password, salt, iterations } => {
+                Verifier::of(keys.get(&password, &salt, iterations), &salt, iterations)
             }
             Self::Verifier(verifier) => verifier,
-            Self::Mock { salt } => Verifier {
-                iterations: ITERATIONS,
-                salt,
-                stored_key: Key::default(),
-                server_key: Key::default(),
-            },
+            Self::Mock { salt, iterations } => {
+                Verifier { iterations, salt, stored_key: Key::default(), server_key: Key::default() }
+            }
         };
         match black_box(recover_client_key(&verifier, proof, message)) {
             Some(client_key) if !is_mock => {
@@ -81,7 +80,8 @@ pub struct ServerExchange {
 impl ServerExchange {
     /// For a user with a known password. `salt` should always be the same for the same user.
     pub(crate) fn from_password(password: &str, salt: &[u8], nonce: String) -> Self {
-        Self::new(ServerSecret::Password { password: password.to_owned().into(), salt: salt.to_vec() }, nonce)
+        let password = password.to_owned().into();
+        Self::new(ServerSecret::Password { password, salt: salt.to_vec(), iterations: ITERATIONS }, nonce)
     }
 
     /// For a user with a known verifier.
@@ -91,11 +91,21 @@ impl ServerExchange {
 
     /// For an unknown user or one without a usable secret; always fails.
     pub fn mock(salt: &[u8], nonce: String) -> Self {
-        Self::new(ServerSecret::Mock { salt: salt.to_vec() }, nonce)
+        Self::new(ServerSecret::Mock { salt: salt.to_vec(), iterations: ITERATIONS }, nonce)
     }
 
     fn new(secret: ServerSecret, nonce: String) -> Self {
         Self { secret, nonce, end_point: None }
+    }
+
+    /// Sets the iteration count for a user without a verifier. A verifier keeps its own.
+    pub(crate) fn with_iterations(mut self, count: u32) -> Self {
+        match &mut self.secret {
+            ServerSecret::Password { iterations, .. } => *iterations = count.min(MAX_ITERATIONS),
+            ServerSecret::Mock { iterations, .. } => *iterations = count,
+            ServerSecret::Verifier(_) => {}
+        }
+        self
     }
 
     /// Sets the hash of the certificate that secures the connection, for channel binding.
@@ -162,6 +172,13 @@ pub struct ServerProof {
 }
 
 impl ServerProof {
+    /// Describes the derivation that [`Self::client_final`] would run, if it takes too long for an event loop.
+    pub(crate) fn needed_derivation(&self, user: &str, keys: &mut SaltedKeys) -> Option<Derivation> {
+        let ServerSecret::Password { password, salt, iterations } = &self.secret else { return None };
+        (*iterations > ITERATIONS && keys.find(password, salt, *iterations).is_none())
+            .then(|| Derivation::new(user, password, salt, *iterations))
+    }
+
     /// Handles client-final; returns server-final if the password is right.
     /// Also returns the keys that the client revealed, if only a verifier of the user is known.
     ///

@@ -134,6 +134,8 @@ pub struct Answer {
     pub server: Option<ServerStart>,
     /// The address leads to a pooler in transaction mode. Only tested if sessions share connections.
     pub is_pooler: bool,
+    /// The iteration count of new SCRAM passwords; `None` before PostgreSQL 16.
+    pub scram_iterations: Option<u32>,
     /// Tells whether another node has the same server.
     pub processes: Option<Processes>,
     /// Time at which the configuration was read last, in the server's format.

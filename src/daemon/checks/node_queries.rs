@@ -477,6 +477,7 @@ impl Connection {
         if job.needs_direct_address {
             self.look_for_pooler(job, &answer)?;
         }
+        answer.scram_iterations = self.client.scram_iterations();
         self.is_standby = answer.in_recovery;
         answer.server = self.server;
         answer.is_pooler = self.is_pooled;

@@ -502,6 +502,7 @@ impl Check {
                 .hint("If commits wait, set it yourself with ALTER SYSTEM.")
                 .emit();
         }
+        self.publish_scram_iterations(&nodes);
         // The supervisor announces the first primary only after this round, and that server may fail before the next one.
         let is_first = self.context.segment.commit_log.primary_changes() == 0;
         let first_primary = if is_first { findings.new_primary.flatten() } else { None };
@@ -765,6 +766,14 @@ impl Check {
             if segment.checked_defaults.set(id, &read) {
                 service::wake_workers(segment);
             }
+        }
+    }
+
+    /// Tells the workers which iteration count unknown users must get: that of the primary, or else of any server.
+    fn publish_scram_iterations(&self, nodes: &[CheckedNode]) {
+        let answer = nodes.iter().filter_map(CheckedNode::answer).min_by_key(|answer| answer.in_recovery);
+        if let Some(count) = answer.and_then(|answer| answer.scram_iterations) {
+            self.context.segment.scram_keys.set_server_iterations(count);
         }
     }
 

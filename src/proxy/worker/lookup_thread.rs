@@ -214,6 +214,15 @@ impl LookupThread {
         {
             self.failed_login = Some((error.clone(), Instant::now(), subject.database.clone()));
         }
+        // There may be no replication check that reports the count. The owner of a client's database can set another one there,
+        // which must not replace that of the server.
+        let keys = self.home.segment.scram_keys;
+        if answer.is_ok()
+            && (subject.database.is_none() || keys.server_iterations().is_none())
+            && let Some(count) = self.query.scram_iterations()
+        {
+            keys.set_server_iterations(count);
+        }
         // Workers with one session each are too many to keep a connection.
         if self.home.segment.sizes().sessions_per_worker <= 1 {
             self.query.retain(|_| false);

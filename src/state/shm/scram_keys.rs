@@ -1,6 +1,6 @@
 //! Cache of SCRAM keys, shared by all processes. `auth::scram` derives the keys and masks them.
 
-use super::region::{Entries, Row, Table, region};
+use super::region::{Entries, Row, Table, Word, region};
 use super::rows::KeyRow;
 use super::seqlock;
 
@@ -10,11 +10,23 @@ const KEYS: usize = 4096;
 region! {
     /// Derived SCRAM keys. Written by any process.
     pub struct ScramKeyCache(_) {
+        /// `scram_iterations` of the server that answers about passwords; 0: unknown.
+        server_iterations: &'static Word,
         keys: Table<Row<KeyRow>> = [KEYS],
     }
 }
 
 impl ScramKeyCache {
+    /// Returns the iteration count that the server gives new passwords. PostgreSQL reports it from version 16 on.
+    pub fn server_iterations(&self) -> Option<u32> {
+        u32::try_from(self.server_iterations.get()).ok().filter(|count| *count > 0)
+    }
+
+    /// Records that count. It must come from a login of pgbalancer itself, because each role can set its own.
+    pub fn set_server_iterations(&self, count: u32) {
+        self.server_iterations.set(u64::from(count));
+    }
+
     /// Stores a key under a name, replacing the key in that slot.
     pub fn store(&self, name: &[u8; 32], key: &[u8; 32]) {
         let row = KeyRow { name: words(name), key: words(key) };

@@ -6,13 +6,14 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
 
 use super::gss::GssLogin;
 use super::user_lookup::Purpose;
 use super::{Login, LoginPhase};
 use crate::pool::{Failure, FailureKind, KnownLogin};
 use crate::session::client::Ctx;
-use crate::session::halt::{Halt, Step};
+use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::worker_state::WorkerTask;
 use auth::client_login::{AuthMethod, ClientLogin, Outcome, check_password};
 use auth::external::{LookupRequest, LookupResult};
@@ -246,6 +247,7 @@ impl Login {
             &ctx.client.key().user,
             secret,
             end_point,
+            iterations_without_verifier(ctx),
             &mut random::fill,
             &mut out,
         );
@@ -280,6 +282,7 @@ impl Login {
             self.reject_throttled(ctx);
             return Err(Halt::Incomplete);
         }
+        self.await_keys_of_plain_password(ctx)?;
         let LoginPhase::Authenticating { login, .. } = &mut self.phase else {
             return Err(Halt::Incomplete);
         };
@@ -292,6 +295,29 @@ impl Login {
         ctx.send(&out);
         self.on_login_outcome(ctx, outcome);
         Ok(header.length)
+    }
+
+    /// Lets a SCRAM proof wait while a thread derives the keys of a plain password in pool_passwd. The server chooses the cost.
+    fn await_keys_of_plain_password(&mut self, ctx: &mut Ctx<'_>) -> Result<(), Halt> {
+        let LoginPhase::Authenticating { login, .. } = &self.phase else { return Ok(()) };
+        let keys = &mut ctx.pool.salted_keys;
+        let Some(wanted) = login.needed_derivation(&ctx.client.key().user, keys) else { return Ok(()) };
+        let error = match self.password_derivation.take().map_or_else(|| keys.derive(wanted), Ok) {
+            Ok(derivation) => match derivation.keys() {
+                Poll::Pending => {
+                    self.password_derivation = Some(derivation);
+                    return Err(WaitFor::KeyDerivation.into());
+                }
+                Poll::Ready(Ok(_)) => {
+                    keys.remember(&derivation);
+                    return Ok(());
+                }
+                Poll::Ready(Err(error)) => error,
+            },
+            Err(error) => error,
+        };
+        reject_overloaded(ctx, &error.to_string());
+        Err(Halt::Incomplete)
     }
 
     fn on_login_outcome(&mut self, ctx: &mut Ctx<'_>, outcome: Outcome) {
@@ -520,6 +546,11 @@ fn has_login_of_url(ctx: &Ctx<'_>) -> bool {
         && config.sr_check_user == user
         && !sent.is_empty()
         && stored().is_some_and(|stored| check_password(user, &stored, sent, None).is_ok())
+}
+
+/// Returns the SCRAM iteration count for unknown users, and for those with a plain password.
+pub(super) fn iterations_without_verifier(ctx: &Ctx<'_>) -> u32 {
+    ctx.shared.auth.passwords.iterations_without_verifier(ctx.shared.segment.scram_keys.server_iterations())
 }
 
 /// Rejects a client whose check found no thread. The reason is only logged.

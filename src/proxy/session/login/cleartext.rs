@@ -6,7 +6,7 @@
 use std::rc::Rc;
 use std::task::Poll;
 
-use super::authentication::reject_overloaded;
+use super::authentication::{iterations_without_verifier, reject_overloaded};
 use super::{Login, LoginPhase};
 use crate::session::client::Ctx;
 use crate::session::halt::WaitFor;
@@ -35,7 +35,8 @@ impl Login {
         }
         // Cached keys are not used here. They would confirm a right guess at once, so an attacker could skip both the iterations
         // and `auth_failure_delay` by disconnecting whenever the answer takes longer.
-        match ctx.pool.salted_keys.derive(derivation_for_check(user, secret.as_ref(), &password)) {
+        let wanted = derivation_for_check(user, secret.as_ref(), &password, iterations_without_verifier(ctx));
+        match ctx.pool.salted_keys.derive(wanted) {
             Ok(derivation) => {
                 let check = Box::new(CleartextCheck { password, secret });
                 self.phase = LoginPhase::AwaitingKeys { check, derivation };

@@ -66,7 +66,7 @@ pub(crate) struct Login {
     /// users are in pool_passwd.
     password_error: Option<String>,
 
-    /// The derivation from the check of the cleartext password. A server login with that password follows, and finds the keys as
+    /// The derivation from the check of the password. After a cleartext one, a server login follows, and finds the keys as
     /// long as we hold them. Otherwise it would occupy a server connection while it queues for the same work again.
     password_derivation: Option<Arc<Derivation>>,
 
