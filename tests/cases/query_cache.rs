@@ -656,6 +656,22 @@ mod interop {
 }
 
 #[test]
+fn result_of_a_fuzzy_search_is_not_served_to_others() {
+    let fixture = Fixture::new("fuzzy_search", cached);
+    fixture.cluster.prepare(
+        &fixture.database,
+        "CREATE TABLE tagged AS SELECT ARRAY[1] AS tags FROM generate_series(1, 5000);
+         CREATE INDEX ON tagged USING gin (tags)",
+    );
+    let read = "SELECT count(*) FROM tagged WHERE tags @> '{1}'";
+    let (mut fuzzy, mut exact) = (reader(&fixture), reader(&fixture));
+    fuzzy.run(&["SET enable_seqscan = off", "SET gin_fuzzy_search_limit = 10"]);
+    wait::until_true("the result to be cached", || is_cached(&mut fuzzy, read));
+    assert_ne!(fuzzy.query_value(read), "5000");
+    assert_eq!(exact.query_value(read), "5000");
+}
+
+#[test]
 fn hidden_custom_settings_share_no_results() {
     let fixture = Fixture::new("hidden_settings", |conf| cached(conf).set("pool_mode", "session"));
     fixture.cluster.prepare(

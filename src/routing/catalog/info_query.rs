@@ -4,6 +4,7 @@
 use super::found_state::{StateQuery, decode_hex, qualified};
 use super::function_versions::FunctionVersions;
 use super::saved_sequences::SequenceCandidates;
+use auth::pgclient::server_defaults::{EXTENSION_PARAMETERS, PARAMETERS};
 use base::types::NodeId;
 use sql::{Columns, DatabaseAction, Name, quote_literal};
 use state::position::INSERT_POSITION_SQL;
@@ -144,30 +145,15 @@ const TEMPORARY_SQL: &str = "WITH RECURSIVE found AS (SELECT oid FROM pg_catalog
     pg_catalog.pg_my_temp_schema()) AS names))";
 
 /// Returns the query for the roles and settings that a result depends on.
-/// The settings control name lookup, parsing of literals, and output formats. Settings unknown to the server
+/// These are the same settings that must be equal on all servers. Settings unknown to the server
 /// are null. `custom`: further settings, which are returned with their names.
 fn settings_sql<'a>(custom: impl IntoIterator<Item = &'a str>) -> String {
-    let settings = [
-        "search_path",
-        "client_encoding",
-        "DateStyle",
-        "IntervalStyle",
-        "TimeZone",
-        "timezone_abbreviations",
-        "extra_float_digits",
-        "bytea_output",
-        "xmlbinary",
-        "xmloption",
-        "lc_monetary",
-        "lc_numeric",
-        "lc_time",
-        "standard_conforming_strings",
-        "array_nulls",
-        "transform_null_equals",
-        "default_text_search_config",
-        "quote_all_identifiers",
-    ];
-    let mut settings = settings.map(|name| format!("pg_catalog.current_setting('{name}', true)")).join(", ");
+    let of_server = PARAMETERS.split(',').map(|name| format!("pg_catalog.current_setting('{name}', true)"));
+    // The key must not change when the server loads the library.
+    let of_extensions = EXTENSION_PARAMETERS.map(|(name, built_in)| {
+        format!("coalesce(pg_catalog.current_setting('{name}', true), '{built_in}')")
+    });
+    let mut settings = of_server.chain(of_extensions).collect::<Vec<_>>().join(", ");
     settings.extend(
         custom
             .into_iter()
