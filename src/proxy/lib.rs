@@ -35,6 +35,7 @@
 //! | Which node runs a statement? | `proxy/session/node_choice/placement.rs`, which applies `routing/route/rules.rs` |
 //! | How is that node explained? | `proxy/session/node_choice/explain.rs`; without a session, `proxy/session/imagined.rs` |
 //! | Has a standby replayed the writes that a read must see? | `proxy/session/node_choice/positions.rs` |
+//! | Which reads avoid a standby with another clock or custom setting? | `proxy/session/node_choice/differing_standbys.rs` |
 //! | How does a busy session change its node without reading older data? | `proxy/session/node_choice/preferred_moves.rs` |
 //! | When are WAL positions queried in the background? | `proxy/pool/background/position_refresh.rs` |
 //! | When does BEGIN reach a server? | `proxy/session/transaction/deferred_begin.rs`, `proxy/session/transaction/start_time.rs` |

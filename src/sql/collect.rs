@@ -290,7 +290,9 @@ impl<'a, 's> Walk<'a, 's> {
             }
             Node::SetToDefault(_) => self.found.sets_default = true,
             node => {
-                self.found.time_dependent |= is_time_dependent(node);
+                let is_dependent = is_time_dependent(node);
+                self.found.time_dependent |= is_dependent;
+                self.found.has_time_keyword |= is_dependent && matches!(node, Node::A_Const(_));
                 self.found.reads_transaction_time |= is_transaction_time(node);
 
                 self.queue_children(node, place, None);

@@ -232,6 +232,8 @@ pub struct Statement {
     pub updates_extension: bool,
     /// The result depends on time, random values or the current user, not only on relations and settings.
     pub time_dependent: bool,
+    /// Has a literal such as `'today'`, which the server may read by its clock.
+    pub has_time_keyword: bool,
     /// Calls now(), CURRENT_TIMESTAMP etc., which return the start time of the transaction.
     pub reads_transaction_time: bool,
     /// Number of arguments of EXECUTE.
@@ -375,6 +377,7 @@ impl Statement {
             process_call: None,
             updates_extension: false,
             time_dependent: false,
+            has_time_keyword: false,
             reads_transaction_time: false,
             arguments: 0,
             executes: None,

@@ -168,6 +168,98 @@ mod hosts {
         }
     }
 
+    /// Returns the nodes that serve a read with this condition: as a simple query, with a Bind, as an EXECUTE, and in a transaction.
+    fn nodes_of(cluster: &Cluster, client: &mut Client, condition: &str) -> [usize; 4] {
+        let sql = format!("SELECT inet_server_port() WHERE {condition}");
+        let simple = client.query_value(&sql);
+        let bound = client.extended(&sql, &[]).succeeded().value().unwrap();
+        client.run(&[&format!("PREPARE p AS {sql}")]);
+        let executed = client.query_value("EXECUTE p");
+        client.run(&["DEALLOCATE p", "BEGIN READ ONLY", "SELECT 1"]);
+        let later = client.query_value(&sql);
+        client.run(&["COMMIT"]);
+        [simple, bound, executed, later].map(|port| cluster.node_of_port(&port))
+    }
+
+    fn assert_doctor_finds(balancer: &Balancer, part: &str) {
+        let (_, problems) = run_with(&balancer.conf_path(), &[]);
+        assert!(problems.iter().any(|(text, _)| text.contains(part)), "{problems:?}");
+    }
+
+    #[test]
+    fn read_of_the_time_avoids_a_standby_with_another_clock() {
+        let cluster = Cluster::private();
+        cluster.nodes[1].restart_with_clock("-60s");
+        cluster.prepare(
+            "postgres",
+            "CREATE TABLE posts AS SELECT now() AS published;
+             CREATE VIEW visible AS SELECT * FROM posts WHERE published <= CURRENT_TIMESTAMP;
+             CREATE FUNCTION moment() RETURNS timestamptz STABLE LANGUAGE sql AS 'SELECT statement_timestamp()'",
+        );
+        let visible = "EXISTS (TABLE visible)";
+        for conf in confs(&cluster) {
+            let balancer = Balancer::start(conf);
+            let mut client = Client::connect(&balancer.target("postgres"));
+            wait::until_equal([1; 4], || nodes_of(&cluster, &mut client, "(TABLE posts)::date IS NOT NULL"));
+            for condition in [
+                visible,
+                "(TABLE posts) <= now()",
+                "(TABLE posts) <= moment()",
+                "(TABLE posts) <= 'tomorrow'",
+            ] {
+                assert_eq!(nodes_of(&cluster, &mut client, condition), [0; 4], "{condition}");
+            }
+            let bound = client.extended("SELECT count(*) FROM posts WHERE published <= $1", &["now"]);
+            assert_eq!(bound.succeeded().value().unwrap(), "1");
+            client.run(&["BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ", "TABLE posts"]);
+            assert_eq!(client.query_value("SELECT count(*) FROM visible"), "1");
+            assert_doctor_finds(&balancer, " s behind that of node 0");
+        }
+
+        // A standby with the right time takes these reads.
+        let balancer = Balancer::start(Conf::of(&cluster).with_weighted_reads().weights([0, 1000, 1]));
+        let mut client = Client::connect(&balancer.target("postgres"));
+        let sql = format!("SELECT inet_server_port() WHERE {visible}");
+        wait::until_equal(2, || cluster.node_of_port(&client.query_value(&sql)));
+    }
+
+    #[test]
+    fn read_of_a_custom_setting_avoids_a_standby_that_differs() {
+        let cluster = Cluster::private_with_standbys(None, 1);
+        let set_vat = |node, value: &str| {
+            // ALTER SYSTEM accepts only the custom settings that its session knows.
+            let alter = format!("ALTER SYSTEM SET shop.vat = {value}");
+            Client::connect(&cluster.target(node, "postgres")).run(&["SET shop.vat = 0", &alter]);
+            configure(&cluster, node, &[]);
+        };
+        cluster.prepare("postgres", "CREATE DATABASE shop");
+        cluster.prepare(
+            "shop",
+            "CREATE VIEW price AS SELECT 100 + current_setting('shop.vat')::int AS gross;
+             CREATE FUNCTION vat() RETURNS int STABLE LANGUAGE sql AS $$SELECT current_setting('shop.vat')::int$$;
+             CREATE VIEW region AS SELECT current_setting('shop.region', true) AS name",
+        );
+        set_vat(1, "7");
+        for conf in confs(&cluster) {
+            set_vat(0, "19");
+            let balancer = Balancer::start(conf);
+            let mut client = Client::connect(&balancer.target("shop"));
+            // The first read comes before the servers have been compared.
+            assert_eq!(client.query_value("TABLE price"), "119");
+            wait::until_equal([1; 4], || nodes_of(&cluster, &mut client, "(TABLE region) IS NULL"));
+            for condition in ["(TABLE price) = 119", "vat() = 19", "current_setting('shop.vat') = '19'"] {
+                assert_eq!(nodes_of(&cluster, &mut client, condition), [0; 4], "{condition}");
+            }
+            assert_eq!(client.query_value("SHOW shop.vat"), "19");
+            let explained = client.query("PGPOOL EXPLAIN ROUTE SELECT * FROM price").succeeded();
+            assert_eq!(explained.column("rule"), ["standby_differs"]);
+            assert_doctor_finds(&balancer, "shop.vat has another value than on node 0");
+
+            set_vat(0, "7");
+            wait::until_equal([1; 4], || nodes_of(&cluster, &mut client, "vat() > 0"));
+        }
+    }
+
     #[test]
     fn read_without_its_library_is_repeated_on_the_primary() {
         let cluster = Cluster::private_with_standbys(None, 1);

@@ -76,8 +76,22 @@ impl Node {
 
     /// As `start`, with further options of `pg_ctl`.
     pub(crate) fn start_with(&self, options: &[&str]) {
+        self.start_in(&[], options);
+    }
+
+    fn start_in(&self, environment: &[&str], options: &[&str]) {
         let log = self.dir.join(format!("node{}.log", self.id));
-        self.pg_ctl(&[&["start", "-w", "-t", "60", "-l", log.to_str().unwrap()], options].concat());
+        self.pg_ctl_in(
+            environment,
+            &[&["start", "-w", "-t", "60", "-l", log.to_str().unwrap()], options].concat(),
+        );
+    }
+
+    /// Restarts the server with a clock that is wrong by an offset such as `-2s`.
+    pub(crate) fn restart_with_clock(&self, offset: &str) {
+        self.stop();
+        let library = "LD_PRELOAD=/usr/$LIB/faketime/libfaketime.so.1";
+        self.start_in(&[library, &format!("FAKETIME={offset}")], &[]);
     }
 
     /// Runs `pg_ctl stop -m fast`.
@@ -115,9 +129,13 @@ impl Node {
     }
 
     fn pg_ctl(&self, arguments: &[&str]) {
+        self.pg_ctl_in(&[], arguments);
+    }
+
+    fn pg_ctl_in(&self, environment: &[&str], arguments: &[&str]) {
         // libpq looks for certificates in the home directory, and fails on one that it may not read.
         let mut command = as_server_user(Path::new("env"));
-        command.arg(format!("HOME={}", self.dir.display())).arg(self.bin.join("pg_ctl"));
+        command.arg(format!("HOME={}", self.dir.display())).args(environment).arg(self.bin.join("pg_ctl"));
         command.arg("-p").arg(self.bin.join("postgres"));
         command.arg("-D").arg(self.data()).arg("-s").args(arguments);
         let output = tools::run(&mut process::launched_by(&self.launcher, command));

@@ -1,7 +1,8 @@
 //! Names the parameters that must be equal wherever a session runs, and reads the values that a server gives them.
 //!
 //! `postgresql.conf` and `ALTER SYSTEM` are not replicated, so the servers of a cluster can differ in these *server defaults*. The
-//! pool corrects the differences (`proxy/pool/logins/server_defaults.rs`), and `doctor` reports them.
+//! pool corrects the differences (`proxy/pool/logins/server_defaults.rs`), `doctor` reports them, and the query cache
+//! has their values in its keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,6 +10,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::client::{Client, ClientError};
+use base::wire::sqlstate;
+use sql::quote_literal;
+use state::shm::stable_hash;
 
 /// The parameters that any user can set, and that change how values are read, computed or written, spelled as in `pg_settings`.
 ///
@@ -98,6 +102,34 @@ pub fn query(client: &mut Client, limit: Duration) -> Result<SeenDefaults, Clien
     let isolation = all.clone().find(|(name, ..)| *name == ISOLATION).map_or("", |(_, value, _)| value);
     let values = all.filter(|(.., is_hidden)| !is_hidden).map(|(name, value, _)| (name, value)).collect();
     Ok(SeenDefaults { values, isolation: isolation.to_owned() })
+}
+
+/// Returns a hash of the value of each of these custom settings. Applications keep keys in them, so the values themselves are dropped.
+///
+/// A missing setting counts as empty, because that is what an open connection shows after a reload has removed it.
+///
+/// # Errors
+/// The query fails, or the time is over.
+pub fn query_custom(client: &mut Client, names: &[String], limit: Duration) -> Result<Vec<u64>, ClientError> {
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    let list: Vec<String> = names.iter().map(|name| quote_literal(name)).collect();
+    let sql = format!(
+        "SELECT coalesce(current_setting(name, true), '') FROM unnest(ARRAY[{}]) name",
+        list.join(", ")
+    );
+    match client.rows(&sql, limit) {
+        // An extension may hide one of its settings from this user. That must not keep the others from being compared.
+        Err(ClientError::Server { code, .. }) if code == sqlstate::INSUFFICIENT_PRIVILEGE => {
+            if names.len() == 1 {
+                return Ok(vec![0]);
+            }
+            let (first, second) = names.split_at(names.len() / 2);
+            Ok([query_custom(client, first, limit)?, query_custom(client, second, limit)?].concat())
+        }
+        rows => Ok(rows?.iter().map(stable_hash).collect()),
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! Uses no socket, clock or shared memory. `daemon::checks::replication_check` queries the nodes, passes the answers to
 //! [`Tracker::round`] and applies the findings: probes to write, a new primary to announce, messages to log.
 
+mod clocks;
 mod delay;
 mod drills;
 mod failures;
@@ -46,6 +47,7 @@ use super::promotion::{
     Assessment, Branch, Change, Context, Fork, MisdirectedStandbys, QuorumChange, QuorumKeeper, Record,
     assess, find_repairs,
 };
+pub use clocks::ClockOffset;
 pub use delay::{Delays, external_delay_messages, parse_delays, seconds_text};
 use drills::Drills;
 use failures::DeadStandbys;
@@ -92,6 +94,8 @@ pub struct Answer {
     pub version: Option<u32>,
     /// The clock of the server.
     pub server_time: Option<SystemTime>,
+    /// The offset of that clock from ours, which is exact enough to compare two servers.
+    pub clock: Option<ClockOffset>,
     /// Time at which a primary wrote the checkpoint that is in the control file of this standby.
     pub checkpoint_time: Option<SystemTime>,
     /// Timeline of the last WAL of a standby that does not stream.
@@ -142,6 +146,8 @@ pub struct Answer {
     pub reloaded_at: String,
     /// The defaults of the server without the settings of the check; empty if they were not queried.
     pub defaults: SeenDefaults,
+    /// Hashes of the values of the first custom settings that the catalogs mention (`state/shm/differences.rs`); empty if they were not read.
+    pub custom_values: Vec<u64>,
     /// Where `synchronous_standby_names` is set; `None` if that was not queried, or the login may not see it.
     pub standby_names_origin: Option<SettingOrigin>,
     /// Errors of the queries that the server refuses for a lasting reason.

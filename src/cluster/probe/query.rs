@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Answer, ConnectionCount, Refusals, Replica, SettingOrigin, StartupWait, Upstream};
+use super::{Answer, ClockOffset, ConnectionCount, Refusals, Replica, SettingOrigin, StartupWait, Upstream};
 use crate::promotion::{Fork, parse_history};
 use crate::slots::{self, Slots};
 use auth::pgclient::client::{Client, ClientError, Row};
@@ -14,7 +14,9 @@ use base::sys::clock::{self, Monotonic};
 use state::position::{INSERT_POSITION_SQL, Lsn, parse_last_record_end, parse_lsn, parse_timeline};
 use state::shm::ServerStart;
 
-const ROLE: &str = "SELECT pg_catalog.pg_is_in_recovery()";
+/// The role, and the time for [`Answer::clock`].
+const ROLE: &str = "SELECT pg_catalog.pg_is_in_recovery(), \
+    (pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) * 1000000)::pg_catalog.int8";
 const TIMELINE: &str = "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn())";
 const REPLAYED: &str = "SELECT pg_catalog.pg_last_wal_replay_lsn(), pg_catalog.pg_last_wal_receive_lsn()";
 const REPLICAS: &str = "SELECT application_name, state, sync_state, \
@@ -103,12 +105,15 @@ pub fn query_node_again(
     let asked_at = Monotonic::now();
     let version = client.major_version();
     let mut round = queries.begin(client, limit)?;
-    let in_recovery = match single(&round.rows(ROLE)?) {
+    let role = round.rows(ROLE)?;
+    let time = column(&role, 1).and_then(|time| time.parse().ok());
+    let clock = time.map(|time| ClockOffset::measured(time, asked_at, Monotonic::now()));
+    let in_recovery = match single(&role) {
         Some("t") => true,
         Some("f") => false,
         _ => return Err(ClientError::Answer(ROLE)),
     };
-    let mut answer = Answer { in_recovery, asked_at, version: Some(version), ..Answer::default() };
+    let mut answer = Answer { in_recovery, asked_at, clock, version: Some(version), ..Answer::default() };
     if version < MIN_VERSION {
         return Ok(answer);
     }
@@ -245,6 +250,18 @@ pub fn query_server(client: &mut Client, limit: Duration) -> Result<Option<Serve
 /// The connection fails, or the time is over.
 pub fn query_defaults(client: &mut Client, limit: Duration) -> Result<SeenDefaults, ClientError> {
     Ok(none_if_refused(server_defaults::query(client, limit))?.unwrap_or_default())
+}
+
+/// Returns [`Answer::custom_values`].
+///
+/// # Errors
+/// The connection fails, or the time is over.
+pub fn query_custom_values(
+    client: &mut Client,
+    names: &[String],
+    limit: Duration,
+) -> Result<Vec<u64>, ClientError> {
+    Ok(none_if_refused(server_defaults::query_custom(client, names, limit))?.unwrap_or_default())
 }
 
 fn add_activity(answer: &mut Answer, rows: &[Row]) {

@@ -30,6 +30,7 @@ use routing::catalog::freshness::{CHECK_INTERVAL, Moment};
 use routing::catalog::loader::ChangedNames;
 use routing::catalog::named_ddl::DdlReports;
 use routing::catalog::request::{CatalogMessage, CheckRequest};
+use routing::catalog::server_inputs::settings_of_schema_cache;
 use routing::catalog::stateful_code::Facts;
 use routing::catalog::store::{MAX_DATABASES, SchemaCacheWriter, TooLarge, find_row, read_schema_cache};
 use routing::catalog::table_changes::{NewTables, Tables};
@@ -614,6 +615,13 @@ impl Catalog {
                     "loaded the catalog of database \"{dbname}\" from backend {}: {size} kB",
                     checked.node
                 );
+                // Reads with a new name stay on the primary until the servers have been compared, so that is done at once.
+                if segment.differences.add_names(settings_of_schema_cache(schema_cache))
+                    && self.context.config.backends().len() > 1
+                {
+                    // If the request is lost, the next regular round does it.
+                    let _ = self.context.supervisor.send(&Request::CheckRoles);
+                }
                 self.writer.put_schema_cache(row, checked.major_version, schema_cache)?;
             }
             None => self.writer.put_row(&row),

@@ -1,5 +1,6 @@
 //! The processes that watch the nodes: the health checks and the replication check. `cluster` decides for both.
 
+mod comparison;
 mod delay_source;
 pub mod health_check;
 mod health_connection;

@@ -23,7 +23,9 @@ use base::log;
 use base::sys::clock::Monotonic;
 use base::types::NodeId;
 use cluster::health;
-use cluster::probe::query::{query_defaults, query_history, query_node_again, query_origin, query_server};
+use cluster::probe::query::{
+    query_custom_values, query_defaults, query_history, query_node_again, query_origin, query_server,
+};
 use cluster::probe::{Answer, Refusals, Reply, SettingOrigin, Unreachable};
 use cluster::promotion::{Branch, QuorumChange, QuorumKeeper};
 use state::shm::ServerStart;
@@ -72,6 +74,8 @@ pub(super) struct Job {
     pub(super) needs_direct_address: bool,
     /// pgbalancer maintains `synchronous_standby_names`.
     pub(super) keeps_quorum: bool,
+    /// The custom settings whose values are compared between the servers.
+    pub(super) custom_settings: Vec<String>,
     pub(super) is_detached: bool,
     /// Number of failed attempts of the node's health check so far.
     pub(super) health_failures: u64,
@@ -112,6 +116,8 @@ struct Connection {
     branch: Option<Branch>,
     /// The time of a reload, and the defaults of the server after it.
     defaults: (String, SeenDefaults),
+    /// [`Answer::custom_values`] after the same reload.
+    custom_values: Vec<u64>,
     /// Where `synchronous_standby_names` is set, with the time of the reload before that was read.
     origin: Option<(String, Option<SettingOrigin>)>,
     /// Time of the last login for [`Renewal`], or else of its own.
@@ -420,6 +426,7 @@ impl Connection {
             refusals: Refusals::default(),
             branch: None,
             defaults: Default::default(),
+            custom_values: Vec::new(),
             origin: None,
             renewed_at: Instant::now(),
             is_standby: false,
@@ -483,8 +490,14 @@ impl Connection {
         answer.is_pooler = self.is_pooled;
         if self.defaults.0 != answer.reloaded_at {
             self.defaults = (answer.reloaded_at.clone(), query_defaults(&mut self.client, job.limits.whole)?);
+            self.custom_values.clear();
         }
         answer.defaults.clone_from(&self.defaults.1);
+        if self.custom_values.len() != job.custom_settings.len() {
+            self.custom_values =
+                query_custom_values(&mut self.client, &job.custom_settings, job.limits.whole)?;
+        }
+        answer.custom_values.clone_from(&self.custom_values);
         if job.keeps_quorum && QuorumKeeper::needs_origin(&answer) {
             if self.origin.as_ref().is_none_or(|(read_after, _)| *read_after != answer.reloaded_at) {
                 let origin = self.run_query(job, |client| {

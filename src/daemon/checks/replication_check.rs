@@ -9,6 +9,7 @@ use std::ops::DerefMut;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use super::comparison::Comparison;
 use super::delay_source::DelaySource;
 use super::lasting_record::LastingRecord;
 use super::node_queries::{Job, Login, NodeQueries, Renewal};
@@ -97,6 +98,7 @@ struct Check {
     statistics: Statistics,
     sleep: Sleep,
     server_changes: ServerChanges,
+    comparison: Comparison,
     other_instances: OtherInstances,
     /// The nodes of the configuration in force, and the number of reloads that it includes.
     addresses: NodeAddresses,
@@ -224,6 +226,7 @@ impl Check {
             statistics: Statistics::default(),
             sleep: Sleep::new(&context.segment),
             server_changes: ServerChanges::default(),
+            comparison: Comparison::default(),
             other_instances: OtherInstances::default(),
             addresses: context.config.node_addresses(),
             applied_reloads: 0,
@@ -255,6 +258,7 @@ impl Check {
             self.find_unseen_nodes();
             self.node_queries.forget_servers();
             self.hidden_receivers = HiddenReceivers::default();
+            self.comparison.forget_servers(&segment);
             self.primary_run = None;
             service::wake_workers(&segment);
         }
@@ -509,6 +513,7 @@ impl Check {
         // The position of a restored or upgraded primary does not cover the earlier commits.
         let is_rejected = findings.probes.iter().any(|(id, probe)| Some(*id) == current && probe.diverged);
         self.publish_defaults(&nodes);
+        self.comparison.note_round(&self.context.segment, &nodes, primary);
         self.apply(findings);
         if self.context.segment.nodes.set_only_standbys(has_only_standbys) {
             service::wake_workers(&self.context.segment);
@@ -614,6 +619,7 @@ impl Check {
             },
             needs_direct_address: config.shares_connections(),
             keeps_quorum: Policy::configured(config).is_sole_promoter,
+            custom_settings: if self.addresses.len() > 1 { segment.differences.names() } else { Vec::new() },
             is_detached: !node.status.is_used(),
             health_failures: health.fail.saturating_add(health.retry),
         }

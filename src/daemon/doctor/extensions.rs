@@ -1,5 +1,6 @@
 //! Names the code in the databases that costs a gain or needs a declaration: extensions that pgbalancer does not know, and IMMUTABLE
-//! functions that ask for settings. Most of it is harmless, so these are notes, not problems.
+//! functions that ask for settings. Most of it is harmless, so these are notes, not problems. The same visit to each database
+//! collects the custom settings that its code mentions, for `server_defaults.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -28,22 +29,37 @@ const EXTENSIONS_SQL: &str = "SELECT e.extname FROM pg_catalog.pg_extension e WH
 const IMMUTABLE_CODE_SQL: &str = "SELECT 1 FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_language l ON l.oid = p.prolang \
     WHERE p.oid >= 16384 AND p.provolatile = 'i' AND p.prokind = 'f' AND l.lanname <> 'c' LIMIT 1";
 
+/// Returns a row if a function, a view or a policy calls `current_setting`, which a stored tree names by its OIDs.
+const SETTING_CODE_SQL: &str = "SELECT 1 FROM (SELECT p::text FROM pg_catalog.pg_proc p WHERE oid >= 16384 \
+    UNION ALL SELECT ev_action::text FROM pg_catalog.pg_rewrite WHERE oid >= 16384 \
+    UNION ALL SELECT polqual::text FROM pg_catalog.pg_policy) code (source) \
+    WHERE source ~* 'current_setting|:funcid (2077|3294) ' LIMIT 1";
+
+/// What all databases have.
+#[derive(Default)]
+pub(super) struct FoundCode {
+    pub(super) notes: Vec<String>,
+    /// Empty if there is only one server.
+    pub(super) custom_settings: BTreeSet<String>,
+}
+
 /// What one database has.
 #[derive(Default)]
 struct DatabaseCode {
     /// The result of `EXTENSIONS_SQL`.
     extensions: Vec<String>,
     misdeclared_functions: BTreeSet<String>,
+    custom_settings: BTreeSet<String>,
 }
 
 /// Searches all databases of the first server that has answered.
-pub(super) fn notes(config: &Config, accounts: &Accounts, facts: &[ServerFacts]) -> Vec<String> {
+pub(super) fn examine(config: &Config, accounts: &Accounts, facts: &[ServerFacts]) -> FoundCode {
     let Some(server) = facts.iter().find(|server| server.failure.is_none() && !server.databases.is_empty())
     else {
-        return Vec::new();
+        return FoundCode::default();
     };
     let Some(backend) = config.backends().into_iter().find(|backend| backend.id == server.node) else {
-        return Vec::new();
+        return FoundCode::default();
     };
     let accounts =
         || accounts.of_node(server.node).filter(|account| server.successful_accounts.contains(&account.user));
@@ -51,12 +67,15 @@ pub(super) fn notes(config: &Config, accounts: &Accounts, facts: &[ServerFacts])
     let mut unknown: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let mut misdeclared: BTreeMap<BTreeSet<String>, Vec<&str>> = BTreeMap::new();
     let mut unread = Vec::new();
+    let mut custom_settings = BTreeSet::new();
     for database in &server.databases {
-        let Some(code) = accounts().find_map(|account| read_code(&backend, account, database, deadline))
+        let Some(code) =
+            accounts().find_map(|account| read_code(&backend, account, database, facts.len() > 1, deadline))
         else {
             unread.push(database.as_str());
             continue;
         };
+        custom_settings.extend(code.custom_settings);
         for name in code.extensions.into_iter().filter(|name| !is_known(name)) {
             unknown.entry(name).or_default().push(database);
         }
@@ -87,7 +106,7 @@ pub(super) fn notes(config: &Config, accounts: &Accounts, facts: &[ServerFacts])
             describe_databases(&unread)
         ));
     }
-    notes
+    FoundCode { notes, custom_settings }
 }
 
 /// Reads one database; `None` if the account gets no result before the deadline.
@@ -95,6 +114,7 @@ fn read_code(
     backend: &Backend,
     account: &Account,
     database: &str,
+    needs_settings: bool,
     deadline: Instant,
 ) -> Option<DatabaseCode> {
     let time_left = || deadline.checked_duration_since(Instant::now());
@@ -107,11 +127,19 @@ fn read_code(
     };
     code.extensions =
         client.rows(EXTENSIONS_SQL, time_left()?).ok()?.into_iter().flatten().flatten().collect();
-    if !client.rows(IMMUTABLE_CODE_SQL, time_left()?).ok()?.is_empty() {
+    let mut has_rows = |sql| Some(!client.rows(sql, time_left()?).ok()?.is_empty());
+    let has_immutable_code = has_rows(IMMUTABLE_CODE_SQL)?;
+    let has_settings = needs_settings && has_rows(SETTING_CODE_SQL)?;
+    if has_immutable_code || has_settings {
         // The role or the database may allow only one connection.
         drop(client);
         let mut connection = Connection::open(&target, account.secret.as_ref()).ok()?;
-        code.misdeclared_functions = connection.misdeclared_functions().ok()?;
+        if has_immutable_code {
+            code.misdeclared_functions = connection.misdeclared_functions().ok()?;
+        }
+        if has_settings {
+            code.custom_settings = connection.custom_settings().ok()?;
+        }
     }
     Some(code)
 }

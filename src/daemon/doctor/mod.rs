@@ -196,6 +196,7 @@ fn diagnose_loaded(
     let facts = examine_cluster(config, &accounts);
     problems.extend(server::problems(launch, config, &facts));
     problems.extend(server_defaults::problems(&facts));
+    problems.extend(server_defaults::clock_problems(&facts));
     problems.extend(logins::problems(launch, config, &facts));
     problems.extend(local_trust::problems(config, &facts));
     problems.extend(replication::problems(launch, config, &facts, &instance));
@@ -207,7 +208,13 @@ fn diagnose_loaded(
         problems.extend(rejoin::problems(launch, config, work_dir, &facts));
     }
     // A periodic check must not log in to every database.
-    let mut notes = if is_unattended { Vec::new() } else { extensions::notes(config, &accounts, &facts) };
+    let code = if is_unattended {
+        extensions::FoundCode::default()
+    } else {
+        extensions::examine(config, &accounts, &facts)
+    };
+    problems.extend(server_defaults::custom_problems(config, &accounts, &facts, code.custom_settings));
+    let mut notes = code.notes;
     notes.extend(loaded.profile_warnings().iter().map(ToString::to_string));
     notes.extend(config.additions_to_pgpool().map(str::to_owned));
     notes.extend(instance.advice.clone());

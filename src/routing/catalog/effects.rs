@@ -7,6 +7,7 @@ use super::known_functions;
 use super::row_choice::{Comparisons, RowChoice};
 use super::schema_cache::{Oid, RelationKind, SchemaCache, Volatility};
 use super::scope::{NameScope, SearchPath};
+use super::server_inputs::ServerInputs;
 use super::walk::Walk;
 use sql::{
     Code, Kind, Name, ParsedQuery, SettingGroups, StateChange, StatementEffect, computes_with_parameter,
@@ -124,6 +125,7 @@ pub struct Effects {
     pub time_reader: Option<(Via, Name)>,
     /// The text or any code uses that time.
     pub uses_time: bool,
+    pub server_inputs: ServerInputs,
     pub sequences: SequenceUse,
     /// A view or a policy locks rows.
     pub row_locks: Option<Via>,
@@ -184,6 +186,7 @@ impl Effects {
     /// Returns the effects of unknown code, together with these.
     pub fn without_facts(mut self) -> Effects {
         self.lacks_facts = true;
+        self.server_inputs = ServerInputs::ANY;
         self.compared_functions = FunctionVersions::default();
         self.row_choice = self.row_choice.max(RowChoice::ByPlan);
         self.built_in_settings = SettingGroups::ALL;

@@ -29,6 +29,7 @@ use super::definition::Definition;
 use super::named_ddl::RelationNames;
 use super::patch::{self, Changes, KeptSchemaCache};
 use super::schema_cache::{Image, Oid};
+use super::server_inputs;
 use super::sources::{
     BUILTINS, Fields, Keys, LITERAL_CATALOGS_SQL, MAX_TREE, Partial, RANGE, ROLE_CATALOGS, SOURCES, Source,
     row_count,
@@ -246,12 +247,23 @@ impl Connection {
     /// # Errors
     /// A query has failed.
     pub fn misdeclared_functions(&mut self) -> Result<BTreeSet<String>, ClientError> {
-        let mut all = Vec::new();
-        for source in SOURCES.iter().filter(|source| built_in_settings::CATALOGS.contains(&source.catalog)) {
-            all.push(self.read(source, Keys::All)?);
-        }
+        let all = self.read_catalogs(&built_in_settings::CATALOGS)?;
         let rows: Vec<_> = definitions(&all, &[]).collect();
         Ok(built_in_settings::misdeclared_functions(&rows))
+    }
+
+    /// Returns the custom settings that functions, views and policies mention.
+    ///
+    /// # Errors
+    /// A query has failed.
+    pub fn custom_settings(&mut self) -> Result<BTreeSet<String>, ClientError> {
+        let all = self.read_catalogs(&server_inputs::CATALOGS)?;
+        Ok(server_inputs::settings_of_rows(definitions(&all, &[]).map(|(_, row)| row)))
+    }
+
+    fn read_catalogs(&mut self, catalogs: &[&str]) -> Result<Vec<Rows>, ClientError> {
+        let sources = SOURCES.iter().filter(|source| catalogs.contains(&source.catalog));
+        sources.map(|source| self.read(source, Keys::All)).collect()
     }
 
     /// Returns a text that changes with the end of each writing transaction, and with a reload or a restart of the server.

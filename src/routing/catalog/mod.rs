@@ -135,6 +135,7 @@ pub mod row_choice;
 pub mod saved_sequences;
 pub mod schema_cache;
 pub mod scope;
+pub mod server_inputs;
 pub mod sketch;
 mod sources;
 pub mod stateful_code;

@@ -301,6 +301,7 @@ impl<'a> Walk<'a> {
 
     fn visit_statement(&mut self, statement: &Statement, origin: &Origin) {
         self.locks_rows |= statement.row_locks;
+        self.effects.server_inputs.add_statement(statement);
         for assignment in statement.assignments() {
             self.effects.changed_settings |= assignment.groups;
         }
@@ -583,6 +584,9 @@ impl<'a> Walk<'a> {
             self.add_row_choice(RowChoice::ByExtension);
         }
         self.effects.reads_settings |= is_builtin && &*name.name == "current_setting";
+        if is_builtin {
+            self.effects.server_inputs.add_builtin_call(&name.name);
+        }
         self.effects.built_in_settings |= function.built_in_settings;
         self.effects.changed_settings |= function.own_settings;
 
@@ -734,6 +738,7 @@ impl<'a> Walk<'a> {
     fn visit_code(&mut self, code: &Code, origin: &Origin) {
         self.effects.sets_locally |= code.sets_locally;
         self.effects.add_custom_settings(code);
+        self.effects.server_inputs.add_code(code);
         self.effects.has_unstable_literal |= code.has_unstable_literal;
         self.effects.settings_left_by_code |= code.changed_settings;
         self.may_call_any |= code.changes.contains(&StateChange::Unknown);

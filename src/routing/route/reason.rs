@@ -172,6 +172,9 @@ pub enum Reason {
     /// As `NotReplayed`, but the standby lacks only a notification, and no write to the tables of the read.
     #[strum(to_string = "the standby has not replayed the commit of a recent notification (NOTIFY)")]
     Notified,
+    /// The read uses the time or a custom setting, in which the standby differs from the primary or has not been compared yet.
+    #[strum(to_string = "the standby may differ in its clock or in a custom setting")]
+    StandbyDiffers,
     /// A standby has cancelled this execution, or an earlier one that could not be repeated.
     #[strum(to_string = "a standby has cancelled it for a conflict with recovery")]
     RecoveryConflict,

@@ -33,6 +33,10 @@ pub const REMEDIES: &[(&str, &str)] = &[
     ("not_read_only_function", "Empty read_only_function_list: then the catalog decides."),
     ("refused", "A function in the statement writes, although it is declared STABLE. Declare it VOLATILE."),
     ("recovery_conflict", "Set hot_standby_feedback = on. The primary then keeps dead rows for long reads."),
+    (
+        "standby_differs",
+        "Give all servers the same time and the same custom settings. bctl doctor names the differences.",
+    ),
     ("temp_table", "Use a CTE or a subquery instead of the temporary table."),
     ("unlogged_table", "Standbys have no unlogged tables. ALTER TABLE … SET LOGGED changes that."),
     ("first_letter", "Write the comment at the end, or set allow_sql_comments = on."),

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, mmap_anonymous};
 use serde::{Deserialize, Serialize};
 
+use super::differences::Differences;
 use super::error_groups::ErrorGroups;
 use super::former::{Directory, FormerSegment, WithFormer};
 use super::gain::GainStats;
@@ -111,6 +112,7 @@ pub struct Regions {
     pub throttle: AuthThrottle,
     pub logins: RecentLogins,
     pub checked_defaults: CheckedDefaults,
+    pub differences: Differences,
     pub scram_keys: ScramKeyCache,
     pub fetched: SharedResults,
     pub host_names: HostNames,
@@ -185,6 +187,7 @@ impl Regions {
             throttle: AuthThrottle::declare(memory, program),
             logins: RecentLogins::declare(memory, program),
             checked_defaults: CheckedDefaults::declare(memory, generation),
+            differences: Differences::declare(memory),
             scram_keys: ScramKeyCache::declare(memory),
             fetched: SharedResults::declare(memory),
             host_names: HostNames::declare(memory),

@@ -23,7 +23,7 @@ use crate::session::halt::Halt;
 use crate::session::listen::calls_listening_channels;
 use crate::session::node_choice::{Messages, NodeChooser};
 use crate::session::prepared::{Prepared, new_statement};
-use crate::session::transaction::needs_time_of_primary;
+use crate::session::transaction::must_check_bound_times;
 use base::types::PoolSlot;
 use base::wire::frame::{self, Header};
 use base::wire::frontend;
@@ -218,7 +218,7 @@ fn admit_pipelined_read(
     let query = ctx.shared.parsed_queries.find(parse.text)?;
     if core.state.rules(ctx, &query, parse.text).in_force().next().is_some()
         || query.statements.iter().any(calls_listening_channels)
-        || (needs_time_of_primary(ctx, core) && has_time_keyword(execution.bind_parameters()))
+        || (must_check_bound_times(ctx, core) && has_time_keyword(execution.bind_parameters()))
     {
         return None;
     }

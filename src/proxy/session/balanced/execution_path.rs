@@ -33,7 +33,7 @@ use crate::session::decode::{Decoded, Protocol, await_rest};
 use crate::session::halt::{Halt, Step, WaitFor};
 use crate::session::node_choice::{Messages, ResolvedRoute, cached_route};
 use crate::session::prepared::{PlanScope, cause_of_planning, scope_of_bind};
-use crate::session::transaction::needs_time_of_primary;
+use crate::session::transaction::must_check_bound_times;
 use base::wire::frame::Header;
 use sql::has_time_keyword;
 use state::shm::Unprepared;
@@ -182,7 +182,7 @@ impl Balanced {
             || self.core.requests.outstanding() > 0
             || ctx.query_cache().is_some()
             || self.sequences.may_rewrite(ctx, &request.query)
-            || (needs_time_of_primary(ctx, &self.core) && has_time_keyword(execution.bind_parameters()))
+            || (must_check_bound_times(ctx, &self.core) && has_time_keyword(execution.bind_parameters()))
         {
             return Ok(None);
         }

@@ -68,15 +68,22 @@ impl NodeChooser {
         if !is_replay_blocked(ctx, node) {
             return node;
         }
-        let Some(other) = self.find_unblocked_node(ctx, core, node) else { return node };
+        let Some(other) = self.find_other_node(ctx, core, node, &|_| true) else { return node };
         self.rule = Reason::RecoveryConflict.rule_number();
         other
     }
 
-    /// Returns a node to use instead of the standby `blocked`. Returns `None` if no other node is eligible, or if the read must
-    /// stay: its transaction has its snapshot there, or earlier extended-protocol messages were sent and still lack their Sync.
+    /// Returns a node to use instead of the standby `blocked`: the primary, or a standby that `is_fit`. Returns `None` if no other
+    /// node is eligible, or if the read must stay: its transaction has its snapshot there, or earlier extended-protocol messages were
+    /// sent and still lack their Sync.
     #[cold]
-    fn find_unblocked_node(&self, ctx: &Ctx<'_>, core: &Core, blocked: NodeId) -> Option<NodeId> {
+    pub(super) fn find_other_node(
+        &self,
+        ctx: &Ctx<'_>,
+        core: &Core,
+        blocked: NodeId,
+        is_fit: &dyn Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
         if core.requests.sync_group_node().is_some() || core.has_snapshot_on(Some(blocked)) {
             return None;
         }
@@ -90,6 +97,7 @@ impl NodeChooser {
         let is_allowed = |node: &NodeView| {
             Some(node.id) != ctx.shared.cluster.primary
                 && !is_replay_blocked(ctx, node.id)
+                && is_fit(node.id)
                 && core.servers.is_node_responsive(ctx, node.id)
                 && route::may_keep_balance_node(&ctx.view, &ctx.routes, preference, node.id)
         };

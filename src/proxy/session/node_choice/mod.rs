@@ -23,6 +23,7 @@ mod cache_placement;
 mod cached_routes;
 mod catch_up;
 mod conflicting_reads;
+mod differing_standbys;
 mod explain;
 mod monotonic_reads;
 mod notified;

@@ -186,7 +186,8 @@ impl NodeChooser {
         let cached = core.state.cached_commit();
         let may_lag = ctx.routes.read_after_write == ReadAfterWrite::Off && !is_monotonic && cached == 0;
         if may_lag || core.has_snapshot_on(node) {
-            return Ok(node.map(|node| self.avoid_blocked_replay(ctx, core, node)));
+            node = node.map(|node| self.avoid_blocked_replay(ctx, core, node));
+            return Ok(node.map(|node| self.avoid_differing_standby(ctx, core, query, node)));
         }
 
         // With `monotonic_reads`, a session that is free to choose stays on its last node until the candidate is known to
@@ -205,6 +206,7 @@ impl NodeChooser {
             node = node.map(|drawn| self.move_or_stay(ctx, core, drawn)).transpose()?;
         }
         node = node.map(|node| self.avoid_blocked_replay(ctx, core, node));
+        node = node.map(|node| self.avoid_differing_standby(ctx, core, query, node));
         let Some(standby) = node else { return Ok(None) };
         if node == write_node {
             return Ok(node);

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use super::catch_up::AwaitedStandbys;
 use super::conflicting_reads::is_replay_blocked;
+use super::differing_standbys::fitness_for;
 use super::positions::Undecided;
 use super::{MarkedRead, NodeChooser};
 use crate::session::client::Ctx;
@@ -104,6 +105,11 @@ impl NodeChooser {
         }
 
         let Some(mut nodes) = self.steered_nodes(ctx, core, &read) else { return check(self, ctx, None) };
+        let is_fit = fitness_for(ctx, core, query);
+        nodes.retain(|node| is_fit(ctx, *node));
+        if nodes.is_empty() && demand.is_empty() {
+            return check(self, ctx, None);
+        }
         let first = nodes.first().copied();
         let rule = if demand.is_empty() { self.rule } else { Reason::OperatorRoute.rule_number() };
         self.rule = rule;

@@ -31,7 +31,8 @@ pub(super) use exclusive_database::{
 pub(super) use modes::report_earlier_reads;
 pub(super) use reject::{fail_transaction, reject_message};
 pub(super) use start_time::{
-    begin_before_cached_read, binds_transaction_time, keep_transaction_time, needs_time_of_primary,
+    begin_before_cached_read, binds_transaction_time, keep_transaction_time, must_check_bound_times,
+    needs_time_of_primary,
 };
 
 /// Called when a statement of an explicit transaction is sent to `node`.

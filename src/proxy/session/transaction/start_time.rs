@@ -33,6 +33,16 @@ pub(crate) fn needs_time_of_primary(ctx: &Ctx<'_>, core: &Core) -> bool {
     core.state.is_in_writable_transaction(&ctx.routes) && core.state.status() == TxStatus::InTransaction
 }
 
+/// True if a parameter value such as `now` must be read by the primary: for the time of its transaction, or because a standby has
+/// a wrong clock.
+#[inline]
+pub(crate) fn must_check_bound_times(ctx: &Ctx<'_>, core: &Core) -> bool {
+    needs_time_of_primary(ctx, core)
+        || (ctx.shared.segment.differences.has_wrong_clock()
+            && ctx.view.primary.is_some()
+            && !core.has_snapshot_elsewhere(ctx))
+}
+
 /// Called for a statement that has been routed to `node`, in a transaction that `needs_time_of_primary`. If `node` is a
 /// standby, the statement waits until the write node has begun the transaction. `is_plain` is true if the statement's route
 /// came from the route cache. Safe to repeat.
@@ -100,7 +110,7 @@ pub(crate) fn binds_transaction_time(
     prepared: &Prepared,
     bind: &[u8],
 ) -> Result<bool, Halt> {
-    if !needs_time_of_primary(ctx, core) {
+    if !must_check_bound_times(ctx, core) {
         return Ok(false);
     }
     if has_missed_begin(core) && has_time_keyword(bind) {
