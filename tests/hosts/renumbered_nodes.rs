@@ -1,7 +1,10 @@
 //! The state of a node follows its address when the list of servers is renumbered.
 
-use super::failover::{Scripts, status_file};
-use crate::harness::balancer::Conf;
+use nix::sys::signal::Signal;
+
+use super::failover::{self, Scripts, status_file};
+use crate::cases::upgrade::UpgradeFixture;
+use crate::harness::balancer::{Conf, Program};
 use crate::harness::instances::{Instances, System};
 use crate::harness::rest::{get, post};
 use crate::harness::{Balancer, Client, Cluster, process, shared, wait};
@@ -170,6 +173,119 @@ fn transaction_on_a_renumbered_primary_is_reported_as_it_has_ended() {
         let stored = cluster.on_primary(&database, &format!("SELECT count(*) FROM t WHERE n = {n}"));
         assert_eq!(stored, expected.to_string(), "{ending:?}");
     }
+}
+
+#[test]
+fn programs_of_an_upgrade_may_have_different_numbers() {
+    let cluster = &Cluster::private();
+    cluster.prepare("postgres", "CREATE TABLE t (n int)");
+    let conf = |order: &[usize], period: &str| {
+        listing(cluster, order)
+            .set("load_balance_mode", "off")
+            .set("health_check_period", period)
+            .set("health_check_user", "'postgres'")
+    };
+    let mut service = UpgradeFixture { balancer: start(conf(&[0, 1, 2], "1")) };
+    let mut old = Client::connect(&service.balancer.target("postgres"));
+    service.balancer.rewrite(|_| conf(&[0, 1, 2], "3600"));
+    service.upgrade();
+    service.balancer.wait_log("has taken over");
+
+    // Only the old program reloads. Its health check then reports node 0, which is the primary to the new program.
+    service.balancer.rewrite(|_| conf(&[2, 0, 1], "1"));
+    service.balancer.signal(Signal::SIGHUP);
+    service.balancer.wait_log("a reload has renumbered the nodes");
+    cluster.nodes[2].kill();
+    wait_nodes(&service.balancer, cluster, &[(0, "primary"), (1, "standby"), (2, "down")]);
+    assert!(!service.balancer.log_contains(&format!("shutdown host 127.0.0.1({})", cluster.primary().port)));
+
+    // The states and weights of the new program reach the right servers.
+    let mut column = |name: &str| old.query("SHOW POOL_NODES").succeeded().column(name);
+    wait::until_equal(Some(0), || column("status").iter().position(|status| status == "down"));
+    Client::connect(&service.balancer.target("postgres")).run(&["PGPOOL WEIGHT 1 0"]);
+    wait::until_true("the weight", || column("lb_weight")[2] == "0.000000");
+    old.run(&["INSERT INTO t VALUES (1)"]);
+    assert_eq!(cluster.on_primary("postgres", "SELECT count(*) FROM t"), "1");
+}
+
+/// Begins an upgrade, and kills the primary before the new program runs. Returns a session of the old program, too.
+fn lose_primary_in_upgrade(cluster: &Cluster, conf: Conf) -> (UpgradeFixture, Client) {
+    cluster.prepare("postgres", "CREATE TABLE t (n int)");
+    cluster.catch_up();
+    let mut balancer = Balancer::prepare(Program::under_test(), conf);
+    let [script, release] = ["late-start", "release"].map(|name| balancer.dir.path().join(name));
+    let text = format!(
+        "#!/bin/bash\nuntil [ -z \"$PGBALANCER_TAKEOVER\" ] || [ -e {} ]; do sleep 0.01; done\nexec -a \"$0\" {} \"$@\"\n",
+        release.display(),
+        balancer.program_path().display()
+    );
+    process::write_script(&script, text);
+    balancer.start_as(&script);
+    balancer.wait_roles();
+    let old = Client::connect(&balancer.target("postgres"));
+    balancer.signal(Signal::SIGUSR2);
+    balancer.wait_log("upgrade: started");
+    cluster.primary().kill();
+    balancer.wait_log("=== Starting degeneration.");
+    process::write(&release, "");
+    (UpgradeFixture { balancer }, old)
+}
+
+#[test]
+fn upgrade_takes_over_after_a_failover_by_sql() {
+    let cluster = Cluster::private();
+    let conf = failover::conf(&cluster).set("failover_by_sql", "on").set("rest_api_enabled", "on");
+    let (mut service, mut old) = lose_primary_in_upgrade(&cluster, conf);
+    old.run(&["INSERT INTO t VALUES (1)"]);
+    service.balancer.wait_log("has taken over");
+    let log = service.balancer.log();
+    assert!(log.split("has taken over").next().unwrap().contains("=== Failover done."));
+
+    // The operator removes the dead node, and then swaps the other two.
+    let is_primary = |node: &usize| cluster.on_node(*node, "postgres", "SELECT pg_is_in_recovery()") == "f";
+    let primary = [1, 2].into_iter().find(is_primary).unwrap();
+    for order in [[1, 2], [2, 1]] {
+        relist(&mut service.balancer, &cluster, &order);
+        command(&service.balancer, "control/reload");
+        let ports = order.map(|server| cluster.nodes[server].port.to_string()).to_vec();
+        wait::until_equal(ports, || old.query("SHOW POOL_NODES").succeeded().column("port"));
+        let roles = order.map(|server| (server, if server == primary { "primary" } else { "standby" }));
+        wait_nodes(&service.balancer, &cluster, &roles);
+        old.run(&["INSERT INTO t VALUES (1)"]);
+        Client::connect(&service.balancer.target("postgres")).run(&["INSERT INTO t VALUES (1)"]);
+    }
+    assert_eq!(cluster.on_node(primary, "postgres", "SELECT count(*) FROM t"), "5");
+}
+
+#[test]
+fn upgrade_waits_for_the_scripts_of_a_failover() {
+    let cluster = Cluster::private();
+    let scripts = Scripts::new();
+    let release = scripts.path("release");
+    let promote = failover::promote_command(&cluster);
+    let promote = format!("until [ -e {} ]; do sleep 0.05; done\n{promote}", release.display());
+    let conf = failover::conf(&cluster)
+        .set("failover_command", &scripts.command("failover", failover::ALL_PLACEHOLDERS, &promote))
+        .set("follow_primary_command", &scripts.command("follow", "%d", ""));
+    let (service, mut old) = lose_primary_in_upgrade(&cluster, conf);
+    wait::until_true("the new program", || {
+        ["the new program waits", "has taken over"].iter().any(|text| service.balancer.log_contains(text))
+    });
+
+    // Either program may accept these clients.
+    let target = service.balancer.target("postgres");
+    let mut clients: Vec<_> = (0..8).map(|_| Client::connect(&target)).collect();
+    for client in clients.iter_mut().chain([&mut old]) {
+        client.simple("INSERT INTO t VALUES (1)").send();
+    }
+    process::write(&release, "");
+    for client in clients.iter_mut().chain([&mut old]) {
+        client.read_until_ready().succeeded();
+    }
+    service.balancer.wait_log("has taken over");
+    wait::until_equal(vec!["0".to_owned(), "2".to_owned()], || scripts.recorded_runs("follow"));
+    assert_eq!(scripts.recorded_runs("failover").len(), 1);
+    assert_eq!(cluster.on_node(1, "postgres", "SELECT count(*) FROM t"), "9");
 }
 
 /// Gives a member other servers, and keeps its other parameters.

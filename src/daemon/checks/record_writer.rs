@@ -15,6 +15,7 @@ use cluster::promotion::{Record, SharedRecord};
 pub(super) const WRITE_LIMIT: Duration = Duration::from_secs(2);
 
 pub(super) struct RecordWriter {
+    path: PathBuf,
     jobs: Sender<Record>,
     results: Receiver<io::Result<()>>,
     /// The error of the last completed write.
@@ -39,11 +40,13 @@ impl RecordWriter {
     pub(super) fn start(path: PathBuf, last: Record) -> io::Result<RecordWriter> {
         let (jobs, records) = mpsc::channel();
         let (done, results) = mpsc::channel();
-        thread::Builder::new().name("record".to_owned()).spawn(move || write_all(&path, &records, &done))?;
+        let file = path.clone();
+        thread::Builder::new().name("record".to_owned()).spawn(move || write_all(&file, &records, &done))?;
         // Differs from the revisions of other processes.
         let revision = clock::micros(clock::since_epoch());
         let written = Some(revision);
         Ok(RecordWriter {
+            path,
             jobs,
             results,
             error: None,
@@ -84,6 +87,13 @@ impl RecordWriter {
     pub(super) fn is_stored(&self, record: &Record) -> bool {
         let durable = if self.uses_store { self.stored.as_ref().map(|it| it.revision) } else { self.written };
         durable == Some(self.revision) && !record.differs_in_roles(&self.last)
+    }
+
+    /// Returns the record in the file if another program has changed its roles.
+    pub(super) fn read_changed_file(&mut self) -> Option<Record> {
+        let record = Record::load(&self.path).ok().filter(|record| record.differs_in_roles(&self.last))?;
+        self.last.clone_from(&record);
+        Some(record)
     }
 
     /// Returns the stored record. The caller must merge it into the record of the next `write`.

@@ -66,6 +66,8 @@ struct Check {
     tracker: Tracker,
     record_writer: Option<RecordWriter>,
     lasting_record: Option<LastingRecord>,
+    /// Has the writer instead, as long as the old program of an upgrade keeps the record.
+    waiting_writer: Option<RecordWriter>,
     check_interval: CheckInterval,
     round: Option<Round>,
     /// Start of the last round.
@@ -117,6 +119,7 @@ impl Service for Check {
         if self.context.segment.nodes.is_renumbering(self.applied_reloads) {
             return Ok(Some(SLOW_CHECK));
         }
+        self.follow_old_program();
         // A round has three steps: `begin` starts the queries, `take_replies` collects the replies, and
         // `close` evaluates them. The round has a deadline, so a hung node cannot hold back the results of
         // the others.
@@ -201,6 +204,7 @@ impl Check {
         let mut check = Check {
             record_writer: Some(writer),
             lasting_record: LastingRecord::start(&context.config)?,
+            waiting_writer: None,
             passwords: PoolPasswd::default(),
             node_queries: NodeQueries::new(),
             delays: DelaySource::new(),
@@ -236,6 +240,27 @@ impl Check {
         log!(Log, "process started");
         check.prepare();
         Ok(check)
+    }
+
+    /// Until the new program of an upgrade takes over, reads the record of the old program instead of writing its own. If that
+    /// program promotes a standby meanwhile, only its record tells this promotion from an accident.
+    fn follow_old_program(&mut self) {
+        let awaits_takeover = self.context.segment.upgrade.awaits_takeover();
+        if awaits_takeover && self.record_writer.is_some() {
+            self.waiting_writer = self.record_writer.take();
+        }
+        let Some(writer) = &mut self.waiting_writer else { return };
+        if let Some(record) = writer.read_changed_file() {
+            self.tracker = Tracker::with_record(record);
+            self.find_unseen_nodes();
+            // Answers that are older than the record would look like a rollback.
+            self.node_queries.forget();
+            self.round = None;
+            self.is_round_requested = true;
+        }
+        if !awaits_takeover {
+            self.record_writer = self.waiting_writer.take();
+        }
     }
 
     fn find_unseen_nodes(&mut self) {

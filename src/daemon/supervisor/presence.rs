@@ -51,9 +51,10 @@ impl Presence {
         self.start_deadline.is_some()
     }
 
-    /// Ends the start when `is_ready` says so, or at its deadline. Returns true in the one call that ends it.
-    pub(super) fn end_start(&mut self, is_ready: impl FnOnce() -> bool) -> bool {
-        self.start_deadline.take_if(|deadline| *deadline <= Instant::now() || is_ready()).is_some()
+    /// Ends the start when `is_ready` says so, or at its deadline, provided that `ask` then allows it. Returns true in the one call
+    /// that ends it.
+    pub(super) fn end_start(&mut self, is_ready: impl FnOnce() -> bool, ask: impl FnOnce() -> bool) -> bool {
+        self.start_deadline.take_if(|deadline| (*deadline <= Instant::now() || is_ready()) && ask()).is_some()
     }
 
     pub(super) fn notify_systemd(&self, tell: impl FnOnce(&Notifier) -> io::Result<()>) {

@@ -90,6 +90,7 @@ region! {
         /// Process ID of the program that an upgrade has started; 0: none.
         successor: &'static Word<i32>,
         has_other_program: &'static Word<bool>,
+        awaits_takeover: &'static Word<bool>,
     }
 }
 
@@ -107,6 +108,16 @@ impl UpgradeRegion {
     /// Records the start or the end of such a program. Only for the supervisor.
     pub fn set_other_program(&self, is_running: bool) {
         self.has_other_program.set(is_running);
+    }
+
+    /// True in the new program of an upgrade, as long as the old one is in service.
+    pub fn awaits_takeover(&self) -> bool {
+        self.awaits_takeover.get()
+    }
+
+    /// Records the start or the end of that time. Only for the supervisor.
+    pub fn set_awaits_takeover(&self, is_waiting: bool) {
+        self.awaits_takeover.set(is_waiting);
     }
 
     /// Records the process that is to replace this program. Only for the supervisor.

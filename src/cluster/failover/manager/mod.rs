@@ -221,9 +221,9 @@ impl Manager {
     }
 
     /// False while a script, a server task or an operator's command is unfinished. Those have been given node numbers, and
-    /// their results would be applied to the wrong servers.
+    /// their results would be applied to the wrong servers. A retired manager applies no results.
     pub fn may_renumber(&self) -> bool {
-        !self.has_work() && !self.scripts.has_postponed()
+        self.is_retired || (!self.has_work() && !self.scripts.has_postponed())
     }
 
     fn has_work(&self) -> bool {

@@ -113,6 +113,10 @@ impl Manager {
 
     pub(super) fn on_script_ended(&mut self, id: ScriptId, end: &ScriptEnd) {
         let Some(run) = self.scripts.on_ended(&mut self.step, id, end) else { return };
+        // The next step is up to the process that manages the nodes now.
+        if self.is_retired {
+            return;
+        }
         match run {
             RunKind::Task(task) => self.on_task_ended(task, end),
             RunKind::Script(Command::Failover, node) if let Some(why) = end.script_failure() => {

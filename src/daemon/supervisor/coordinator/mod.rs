@@ -131,6 +131,7 @@ impl Supervisor {
             output,
         );
         self.complete_start();
+        self.upgrade.answer_successor(self.failover.manager());
     }
 
     /// Tells systemd, operators and the readers of shared memory what has changed, before the loop sleeps.

@@ -173,7 +173,7 @@ impl Supervisor {
         if let Some(input) = self.failover.poll() {
             self.step_manager(input);
         }
-        if self.failover.is_reload_due() {
+        if self.failover.is_reload_due(&self.upgrade) {
             // Errors are in the log.
             let _ = self.reload();
         }

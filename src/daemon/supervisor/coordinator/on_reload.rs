@@ -46,7 +46,9 @@ impl Supervisor {
         self.config.follow_main_table();
         match config::reload(&self.config, &self.launch.config_path) {
             Ok(reloaded) => {
-                if let Some(answer) = self.failover.postpone_renumbering(&self.config, &reloaded.config) {
+                if let Some(answer) =
+                    self.failover.postpone_renumbering(&self.config, &reloaded.config, &self.upgrade)
+                {
                     self.presence.notify_systemd(Notifier::ready);
                     return answer;
                 }
@@ -62,6 +64,9 @@ impl Supervisor {
                 let level = if report.needs_restart.is_empty() { Level::Log } else { Level::Warning };
                 Line::new(level, format!("reload config files. {report}")).emit();
                 self.step_manager(self.failover.reload_input(&self.config));
+                if before.node_addresses() != self.config.node_addresses() {
+                    self.upgrade.share_changed_nodes(self.failover.manager());
+                }
                 self.announcements.note_event(EventKind::Reload, "", &report.to_string());
                 self.children.grow(&self.config);
             }
@@ -112,6 +117,7 @@ impl Supervisor {
             self.settings.forget_removed_nodes(&self.config, &next);
         }
         let before = std::mem::replace(&mut self.config, next);
+        self.upgrade.set_node_addresses(&self.config);
         let Some(renumbering) = renumbering else { return before };
 
         self.segment.nodes.renumber(&renumbering, self.segment.program.reloads() + 1);
@@ -140,6 +146,7 @@ impl Supervisor {
 
     /// Forgets what is known about the former server of each node that has a new address.
     fn reload_addresses(&self, before: &Config) {
+        let is_list_changed = before.node_addresses() != self.config.node_addresses();
         let before = before.backends();
         let mut moved = self.config.backends();
         moved.retain(|new| {
@@ -148,6 +155,10 @@ impl Supervisor {
                 .any(|old| old.id == new.id && (&old.hostname, old.port) != (&new.hostname, new.port))
         });
         if moved.is_empty() {
+            // An added node may become the primary of the sessions from before an upgrade.
+            if is_list_changed {
+                self.upgrade.reload_predecessor();
+            }
             return;
         }
         moved.iter().for_each(|backend| self.segment.commit_log.forget_replayed(backend.id));

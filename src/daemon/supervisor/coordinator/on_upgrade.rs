@@ -63,7 +63,7 @@ impl Supervisor {
     /// Handles messages from both links. Never blocks.
     pub(super) fn handle_upgrade_messages(&mut self) {
         self.follow_successor();
-        while let Some(message) = self.upgrade.read_predecessor(&self.children) {
+        while let Some(message) = self.upgrade.read_predecessor(&self.config, &self.children) {
             match message {
                 FromPredecessor::Silence(note) => self.announcements.note_silence(note, &self.upgrade),
                 FromPredecessor::Nodes(states) => {
@@ -71,6 +71,9 @@ impl Supervisor {
                     self.write_status_file();
                     self.upgrade.send_states_to_predecessor(self.failover.manager());
                 }
+                // At once, because the next message may be a failure that this program must decide.
+                FromPredecessor::GrantTakeover => self.complete_start(),
+                FromPredecessor::AskNodes => self.upgrade.send_states_to_predecessor(self.failover.manager()),
                 FromPredecessor::NodeFailed(request, by) => _ = self.handle_failover_request(request, by),
             }
         }
@@ -131,6 +134,10 @@ impl Supervisor {
         self.upgrade.take_over();
         self.clusters.configure(&self.config, &self.upgrade);
         self.upgrade.dismiss_predecessor(&self.config);
+        // This ends the hold of a switchover that the takeover has cancelled.
+        if self.upgrade.has_old_states() {
+            self.upgrade.send_states_to_predecessor(self.failover.manager());
+        }
         Ok(())
     }
 }

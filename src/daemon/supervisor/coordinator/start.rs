@@ -179,7 +179,8 @@ impl Supervisor {
     fn restore_state(&mut self, inheritance: &mut Option<InheritedFds>) -> io::Result<()> {
         let state = self.upgrade.import_state(inheritance.is_some(), &self.config)?;
         let is_inherited = state.is_some();
-        let Handover { settings, overrides, events, history, .. } = state.unwrap_or_default();
+        let Handover { settings, overrides, events, history, node_addresses, grants_takeover } =
+            state.unwrap_or_default();
         self.children.restore_history(history.as_bytes())?;
         let events = if is_inherited {
             events
@@ -191,7 +192,7 @@ impl Supervisor {
         self.end_replaced_settings(Settings::outdated_overrides(overrides, &self.config));
         // Only now, because the old program must stay unchanged if this one fails to start.
         if let Some(inheritance) = inheritance.take() {
-            self.upgrade.set_predecessor(inheritance);
+            self.upgrade.set_predecessor(inheritance, node_addresses, grants_takeover, &self.config);
         }
         Ok(())
     }
@@ -200,8 +201,11 @@ impl Supervisor {
     pub(super) fn complete_start(&mut self) {
         let is_stopping = self.shutdown.has_begun();
         let nodes = Nodes { segment: &self.segment, config: &self.config };
-        let has_ended =
-            self.presence.end_start(|| is_stopping || self.config.is_only_gateway() || nodes.are_known());
+        let has_asked = self.upgrade.has_asked_for_takeover();
+        let has_ended = self.presence.end_start(
+            || is_stopping || has_asked || self.config.is_only_gateway() || nodes.are_known(),
+            || is_stopping || self.upgrade.ask_for_takeover(),
+        );
         if !has_ended || is_stopping {
             return;
         }

@@ -2,6 +2,7 @@
 
 use super::Failover;
 use crate::supervisor::children::Children;
+use crate::supervisor::upgrade::Upgrade;
 use admin::ipc::message::Answer;
 use base::sys::clock::Monotonic;
 use cluster::failover::Request;
@@ -9,25 +10,30 @@ use state::config::Config;
 use state::shm::Renumbering;
 
 impl Failover {
-    /// Returns the answer to a reload that must wait for the end of a failover, a switchover or a script.
+    /// Returns the answer to a reload that must wait for the end of a failover, a switchover, a script or an old program.
     pub(in crate::supervisor) fn postpone_renumbering(
         &mut self,
         config: &Config,
         next: &Config,
+        upgrade: &Upgrade,
     ) -> Option<Answer> {
         Renumbering::between(&config.node_addresses(), &next.node_addresses())?;
-        if self.manager.may_renumber() {
+        let obstacle = if !self.manager.may_renumber() {
+            "during a failover, a switchover or a script"
+        } else if !upgrade.may_renumber() {
+            "while the program from before the upgrade runs"
+        } else {
             return None;
-        }
+        };
         self.is_reload_postponed = true;
-        let text = "could not renumber the nodes during a failover, a switchover or a script: the reload is repeated after its end";
+        let text = format!("could not renumber the nodes {obstacle}: the reload is repeated after its end");
         base::log!(Warning, "{text}");
-        Some(Answer::Refused(text.to_owned()))
+        Some(Answer::Refused(text))
     }
 
     /// True if a postponed reload can be repeated now.
-    pub(in crate::supervisor) fn is_reload_due(&self) -> bool {
-        self.is_reload_postponed && self.manager.may_renumber()
+    pub(in crate::supervisor) fn is_reload_due(&self, upgrade: &Upgrade) -> bool {
+        self.is_reload_postponed && self.manager.may_renumber() && upgrade.may_renumber()
     }
 
     /// Records the beginning of a reload, which replaces a postponed one.

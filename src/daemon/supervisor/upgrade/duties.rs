@@ -6,7 +6,7 @@
 //! | `Service`, `StateFiles` | | yes | yes | |
 //! | `ChangeSettings`, `RepeatWrites`, `StartPrograms` | | yes | | |
 //!
-//! The decisions about nodes pass from one program to the other at the takeover ([`Upgrade::node_decider`]).
+//! The decisions about nodes pass from one program to the other when the old one grants the takeover ([`Upgrade::node_decider`]).
 
 use super::{ServiceOwner, Upgrade};
 use state::shm::UpgradeStage;
@@ -64,6 +64,7 @@ impl Upgrade {
     pub(in crate::supervisor) fn node_decider(&self) -> Decider {
         match self.service_owner {
             ServiceOwner::Old => Decider::Predecessor,
+            ServiceOwner::Current if self.has_granted_takeover() => Decider::Successor,
             ServiceOwner::Current => Decider::ThisProgram,
             ServiceOwner::New => Decider::Successor,
         }

@@ -34,7 +34,10 @@ pub(in crate::supervisor) struct Handover {
     #[serde(flatten)]
     pub(in crate::supervisor) events: SavedEvents,
     pub(in crate::supervisor) history: String,
-    node_addresses: NodeAddresses,
+    pub(in crate::supervisor) node_addresses: NodeAddresses,
+    /// The old program reads `UpgradeMessage::Addressed`, and wants to be asked before the takeover.
+    #[serde(skip_serializing_if = "stored::is_unset")]
+    pub(in crate::supervisor) grants_takeover: bool,
 }
 
 impl Upgrade {
@@ -52,6 +55,7 @@ impl Upgrade {
             events: SavedEvents::of(&self.segment.events, &Ring::ALL),
             history: String::from_utf8_lossy(&history).into_owned(),
             node_addresses: config.node_addresses(),
+            grants_takeover: true,
         };
         Ok([
             (STATE, create_memory_file(&serde_json::to_vec(&state)?)?),
@@ -70,7 +74,7 @@ impl Upgrade {
             let json =
                 take_file(STATE)?.ok_or_else(|| io::Error::other("the old program has passed no state"))?;
             let handover: Handover = stored::from_json(&json)?;
-            // The two programs exchange the states of the nodes by their numbers.
+            // The settings and events name the nodes by their numbers.
             let addresses = config.node_addresses();
             if let Some(changes) = Renumbering::between(&handover.node_addresses, &addresses) {
                 let text = format!(
@@ -80,6 +84,7 @@ impl Upgrade {
             }
             state = Some(handover);
             self.service_owner = ServiceOwner::Old;
+            self.segment.upgrade.set_awaits_takeover(true);
             self.segment.lease.set_upgrade_stage(UpgradeStage::Waiting);
             self.set_other_program(true, config);
         }

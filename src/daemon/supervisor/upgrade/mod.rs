@@ -6,6 +6,10 @@
 //! command and node states. Only one of the two decides about nodes; the other follows. If the new program
 //! fails to start, nothing changes.
 //!
+//! A failover cannot move from one program to the other: its scripts report only to the program that has started them. So the new
+//! program asks before it takes over. If the primary has failed meanwhile, the old program first finishes the failover, and the new
+//! one follows its node states and its record of the primary. Release 1.5.0 neither asks nor can be asked.
+//!
 //! No other part knows how far an upgrade has come. It asks [`Upgrade::has`] whether this program has a certain [`Duty`], and
 //! `duties.rs` decides that.
 //!
@@ -14,7 +18,7 @@
 //! | `successor.rs` | this program as the old one: starts the new program, and reads its messages |
 //! | `predecessor.rs` | this program as the new one: takes over, and reads the messages of the old program |
 //! | `connected_clients.rs` | whether the clients of the old program could log in to the new one |
-//! | `link.rs` | the messages between both |
+//! | `link.rs`, `numbering.rs` | the messages between both, and which servers their node numbers mean |
 //! | `handover.rs`, `memory.rs` | what the new program gets at its start |
 //! | `cancels.rs`, `nodes.rs`, `lease.rs` | cancel requests, node states and the write lease while both run |
 //!
@@ -28,6 +32,7 @@ mod lease;
 mod link;
 mod memory;
 mod nodes;
+mod numbering;
 mod predecessor;
 mod successor;
 

@@ -3,8 +3,10 @@
 use std::io;
 use std::os::fd::{OwnedFd, RawFd};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
-use super::link::{UpgradeMessage, send_message};
+use super::link::{Link, UpgradeMessage, send_message};
+use super::numbering::Numbering;
 use super::{ServiceOwner, Upgrade, VARIABLE};
 use crate::supervisor::children::Children;
 use crate::supervisor::listen::Inherited;
@@ -15,11 +17,14 @@ use base::sys::inherited_fds;
 use base::sys::process::ProcessId;
 use cluster::failover::{self, NodeStates};
 use state::config::Config;
-use state::shm::IncidentNote;
+use state::shm::{IncidentNote, NodeAddresses};
+
+/// How long the takeover waits for a first answer. An old supervisor that hangs would neither grant it nor end this program.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Descriptors passed by the old program.
 pub(in crate::supervisor) struct InheritedFds {
-    link: OwnedFd,
+    link: Link,
     pub(in crate::supervisor) listeners: Vec<Inherited>,
 }
 
@@ -46,13 +51,18 @@ impl InheritedFds {
             Ok(Inherited { kind: inherited_fds::listener_kind(&fd)?, fd })
         };
         let listeners: io::Result<Vec<Inherited>> = fds.map(listener).collect();
-        Ok(Some(InheritedFds { link, listeners: listeners? }))
+        Ok(Some(InheritedFds { link: Link { fd: link, addresses: None }, listeners: listeners? }))
     }
 }
 
 /// The old program, until it exits.
 pub(super) struct Predecessor {
-    pub(super) link: OwnedFd,
+    pub(super) link: Link,
+    takeover: Takeover,
+    /// Its nodes at the start of this program.
+    first_addresses: NodeAddresses,
+    /// The last node states that it has decided.
+    pub(super) last_states: Option<NodeStates>,
     /// Socket files that are no longer configured.
     unwanted: Vec<PathBuf>,
     /// Cancel requests passed to it and not done yet.
@@ -61,14 +71,30 @@ pub(super) struct Predecessor {
     pub(super) drained_hold: u64,
 }
 
+/// Progress of the request to take over.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Takeover {
+    NotAsked,
+    Asked(Instant),
+    Granted,
+}
+
 impl Predecessor {
-    fn new(inheritance: InheritedFds) -> Predecessor {
+    fn new(inheritance: InheritedFds, first_addresses: NodeAddresses) -> Predecessor {
         let path = |listener: Inherited| match listener.kind {
             ListenerKind::Unix(path) | ListenerKind::Inbox(path) => Some(path),
             ListenerKind::Tcp(_) => None,
         };
         let unwanted = inheritance.listeners.into_iter().filter_map(path).collect();
-        Predecessor { link: inheritance.link, unwanted, cancels: Vec::new(), drained_hold: 0 }
+        Predecessor {
+            link: inheritance.link,
+            takeover: Takeover::NotAsked,
+            first_addresses,
+            last_states: None,
+            unwanted,
+            cancels: Vec::new(),
+            drained_hold: 0,
+        }
     }
 }
 
@@ -76,21 +102,60 @@ impl Predecessor {
 pub(in crate::supervisor) enum FromPredecessor {
     /// An incident of its silent processes.
     Silence(IncidentNote),
-    /// Its last node states. From now on, this program decides.
+    /// The node states that it has decided.
     Nodes(NodeStates),
+    /// This program may take over.
+    GrantTakeover,
+    /// It needs the node states again.
+    AskNodes,
     /// The failure of a node in one of its sessions, with the process that has noticed it.
     NodeFailed(failover::Request, ProcessId),
 }
 
 impl Upgrade {
-    /// Keeps the link to the old program.
-    pub(in crate::supervisor) fn set_predecessor(&mut self, inheritance: InheritedFds) {
-        self.predecessor = Some(Predecessor::new(inheritance));
+    /// Keeps the link to the old program. `its_nodes` and `grants_takeover` are from its `Handover`.
+    pub(in crate::supervisor) fn set_predecessor(
+        &mut self,
+        mut inheritance: InheritedFds,
+        its_nodes: NodeAddresses,
+        grants_takeover: bool,
+        config: &Config,
+    ) {
+        inheritance.link.addresses = grants_takeover.then(|| config.node_addresses());
+        self.predecessor = Some(Predecessor::new(inheritance, its_nodes));
+    }
+
+    /// True once the old program has sent its node states.
+    pub(in crate::supervisor) fn has_old_states(&self) -> bool {
+        self.predecessor.as_ref().is_some_and(|predecessor| predecessor.last_states.is_some())
+    }
+
+    /// True once this program has told the old one that it serves clients.
+    pub(in crate::supervisor) fn has_asked_for_takeover(&self) -> bool {
+        self.predecessor.as_ref().is_some_and(|predecessor| predecessor.takeover != Takeover::NotAsked)
+    }
+
+    /// Asks the old program to let this one take over, unless that has been done. Returns true if nothing is left to wait for.
+    pub(in crate::supervisor) fn ask_for_takeover(&mut self) -> bool {
+        let Some(predecessor) = self.predecessor.as_mut().filter(|it| it.link.addresses.is_some()) else {
+            return true;
+        };
+        if predecessor.takeover == Takeover::NotAsked
+            && send_message(&predecessor.link, &UpgradeMessage::AskTakeover).is_ok()
+        {
+            predecessor.takeover = Takeover::Asked(Instant::now());
+        }
+        match predecessor.takeover {
+            Takeover::NotAsked => false,
+            Takeover::Asked(at) => predecessor.last_states.is_none() && at.elapsed() >= ANSWER_TIMEOUT,
+            Takeover::Granted => true,
+        }
     }
 
     /// Makes this program the owner of the service. It must have written the pid file.
     pub(in crate::supervisor) fn take_over(&mut self) {
         self.service_owner = ServiceOwner::Current;
+        self.segment.upgrade.set_awaits_takeover(false);
     }
 
     /// Tells the old program that this one has taken over.
@@ -102,8 +167,8 @@ impl Upgrade {
             let _ = std::fs::remove_file(path);
         }
         let _ = send_message(&predecessor.link, &UpgradeMessage::Ready);
-        // Sessions of the old program must not keep a name that has moved to another cluster.
-        if config.has_gateway() {
+        // Sessions of the old program must not keep a name that has moved to another cluster, nor a node's former server.
+        if config.has_gateway() || predecessor.first_addresses != config.node_addresses() {
             self.reload_predecessor();
         }
     }
@@ -142,9 +207,18 @@ impl Upgrade {
     }
 
     /// Handles the messages of the old program, up to the next one that concerns other parts. Never blocks.
-    pub(in crate::supervisor) fn read_predecessor(&mut self, children: &Children) -> Option<FromPredecessor> {
+    pub(in crate::supervisor) fn read_predecessor(
+        &mut self,
+        config: &Config,
+        children: &Children,
+    ) -> Option<FromPredecessor> {
         while let Some(predecessor) = &mut self.predecessor {
-            let message = match receive::<UpgradeMessage>(&predecessor.link) {
+            let message = match receive::<UpgradeMessage>(&predecessor.link.fd) {
+                Received::Message(UpgradeMessage::Addressed(sender, message)) => {
+                    let numbering = Numbering { sender: &sender, own: &config.node_addresses() };
+                    let Some(message) = numbering.translate_from_old(*message) else { continue };
+                    message
+                }
                 Received::Message(message) => message,
                 Received::Nothing => return None,
                 Received::Closed => {
@@ -161,7 +235,15 @@ impl Upgrade {
                 UpgradeMessage::Membership { lease, was_leader } => self.inherit_lease(lease, was_leader),
                 UpgradeMessage::Quiet(number) => predecessor.drained_hold = number,
                 UpgradeMessage::Silence(note) => return Some(FromPredecessor::Silence(note)),
-                UpgradeMessage::Nodes(states, _) => return Some(FromPredecessor::Nodes(states)),
+                UpgradeMessage::Nodes(states, _) => {
+                    predecessor.last_states = Some(states.clone());
+                    return Some(FromPredecessor::Nodes(states));
+                }
+                UpgradeMessage::GrantTakeover => {
+                    predecessor.takeover = Takeover::Granted;
+                    return Some(FromPredecessor::GrantTakeover);
+                }
+                UpgradeMessage::AskNodes => return Some(FromPredecessor::AskNodes),
                 UpgradeMessage::NodeFailed { node, reason, cause, by } => {
                     return Some(FromPredecessor::NodeFailed(
                         failover::Request::Failed { node, reason, cause },

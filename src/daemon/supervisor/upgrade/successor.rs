@@ -2,10 +2,11 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
-use super::link::{UpgradeMessage, send_message};
+use super::link::{Link, UpgradeMessage, send_message};
+use super::numbering::Numbering;
 use super::{ServiceOwner, SharedMemory, Upgrade, VARIABLE, memory};
 use crate::supervisor::children::Children;
 use crate::supervisor::launch::Launch;
@@ -26,8 +27,13 @@ pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The new program, from its start until it exits.
 pub(super) struct Successor {
     pub(super) pid: ProcessId,
-    pub(super) link: OwnedFd,
-    /// Deadline for serving clients; `None` once it does.
+    pub(super) link: Link,
+    /// When it has asked to take over.
+    pub(super) asked_at: Option<Instant>,
+    pub(super) is_granted: bool,
+    /// The last node states that it has got.
+    pub(super) told_states: Option<NodeStates>,
+    /// Deadline for its takeover; `None` afterwards.
     pub(super) ready_deadline: Option<Instant>,
     /// Its cancel requests in progress here: local number and its ticket.
     pub(super) cancels: Vec<(u64, Ticket)>,
@@ -106,7 +112,17 @@ impl Upgrade {
             output: children.original_stderr(),
         })?;
         let due = Some(Instant::now() + READY_TIMEOUT);
-        Ok(Successor { pid, link, ready_deadline: due, cancels: Vec::new(), last: 0, hold: None })
+        Ok(Successor {
+            pid,
+            link: Link { fd: link, addresses: None },
+            asked_at: None,
+            is_granted: false,
+            told_states: None,
+            ready_deadline: due,
+            cancels: Vec::new(),
+            last: 0,
+            hold: None,
+        })
     }
 
     pub(in crate::supervisor) fn is_successor(&self, pid: ProcessId) -> bool {
@@ -130,7 +146,12 @@ impl Upgrade {
         if self.due().is_none_or(|due| due > Instant::now()) {
             return false;
         }
-        base::log!(Warning, "upgrade: the new program is not ready after {} s", READY_TIMEOUT.as_secs());
+        let limit = READY_TIMEOUT.as_secs();
+        if self.takeover_wait().is_some() {
+            base::log!(Warning, "could not upgrade: a failover or failback is in progress for {limit} s");
+        } else {
+            base::log!(Warning, "upgrade: the new program is not ready after {limit} s");
+        }
         self.cancel()
     }
 
@@ -151,7 +172,13 @@ impl Upgrade {
         children: &Children,
     ) -> Option<FromSuccessor> {
         while let Some(successor) = &mut self.successor {
-            let message = match receive::<UpgradeMessage>(&successor.link) {
+            let message = match receive::<UpgradeMessage>(&successor.link.fd) {
+                Received::Message(UpgradeMessage::Addressed(sender, message)) => {
+                    let own = successor.link.addresses.get_or_insert_with(|| config.node_addresses());
+                    let numbering = Numbering { sender: &sender, own };
+                    let Some(message) = numbering.translate_from_new(*message) else { continue };
+                    message
+                }
                 Received::Message(message) => message,
                 Received::Nothing => return None,
                 // Before it is ready, its exit is handled when it is reaped.
@@ -162,6 +189,7 @@ impl Upgrade {
                 }
             };
             match message {
+                UpgradeMessage::AskTakeover => successor.asked_at = Some(Instant::now()),
                 UpgradeMessage::Ready if successor.ready_deadline.is_some() => {
                     successor.ready_deadline = None;
                     let pid = successor.pid;
