@@ -90,6 +90,28 @@ fn root_does_not_edit_its_files_for_the_user_of_the_service() {
     assert_eq!((read(&of_root), read(&balancer.conf_path())), ("OtherSetting no\n".to_owned(), original));
 }
 
+#[test]
+fn switch_admits_no_further_client() {
+    let rules =
+        "host all scram_user all scram-sha-256\nhost all bob all password\nhost all alice all trust\n";
+    // The servers trust bob, so any password has served for the checks.
+    let conf = Conf::drop_in(shared()).set("enable_pool_hba", "on").set("sr_check_user", "'bob'");
+    let conf = conf.set("sr_check_password", "'dummy'").with_generous_limits();
+    let mut balancer = Balancer::prepare(Program::under_test(), conf);
+    process::write(&balancer.conf_path().with_file_name("pool_hba.conf"), rules);
+    let printed = switch(&balancer, &["--write"]).succeeded().out;
+    balancer.start_again(&[]);
+
+    let target = balancer.target("postgres");
+    for (user, password) in [("scram_user", "scram_user_secret"), ("bob", "dummy")] {
+        let refusal = format!("{:?}", Client::with_password(&target.with_user(user), password).err());
+        assert!(refusal.contains("authentication failed"), "{user}: {refusal}");
+    }
+    let mut client = Client::connect(&target.with_user("alice"));
+    assert_eq!(client.query_value("PGPOOL SHOW rest_api_enabled"), "off");
+    assert!(!printed.contains("password_of"), "{printed}");
+}
+
 mod hosts {
     use super::*;
 
@@ -97,7 +119,8 @@ mod hosts {
     fn switched_file_serves_clients_with_the_printed_sql() {
         let cluster = Cluster::without_standbys();
         let conf = Conf::drop_in(&cluster).unset("num_init_children").set("enable_pool_hba", "on");
-        let conf = conf.with_generous_limits();
+        let conf = conf.with_generous_limits().set("auth_user", "'bob'");
+        let conf = conf.set("auth_query", "'SELECT pgbalancer.password_of($1)'");
         let mut balancer = Balancer::prepare(Program::under_test(), conf.set("include", "'sizes.conf'"));
         let main = balancer.conf_path();
         let sizes = main.with_file_name("sizes.conf");
@@ -125,7 +148,7 @@ mod hosts {
         assert_eq!(read(&main.with_added_extension("old.1")), original);
         assert!(!tools::run(&mut balancer.command(&["-t"])).succeeded().err.contains("remove this line"));
 
-        cluster.prepare("postgres", &preview[preview.find("BEGIN;").unwrap()..]);
+        cluster.prepare("postgres", &preview[preview.find("GRANT ").unwrap()..]);
         balancer.start_again(&[]);
         let target = balancer.target("postgres").with_user("scram_user");
         let mut client = wait::until("a login by auth_query", wait::LIMIT, || {

@@ -13,6 +13,7 @@ use base::escape::escape_control;
 use base::sys::shell::quote_if_needed;
 use base::types::exit;
 use daemon::supervisor::{self, Launch};
+use sql::quote_ident;
 use state::config::{Config, ProfileSwitch};
 
 /// What to do with the result.
@@ -83,11 +84,14 @@ fn list(out: &mut String, title: &str, lines: &[impl Display]) {
     out.push('\n');
 }
 
-/// Returns the steps that prepare the role for the checks and for `auth_query`. None are needed for a query of the site.
+/// Returns the steps that prepare the role for the checks. It may read password hashes only if the file asks for our `auth_query`.
 fn role_setup(config: &Config, path: &Path) -> String {
     let mut out = String::new();
-    let mut user = config.auth_user.as_str();
-    if config.sr_check_user.is_empty() && !config.is_only_gateway() {
+    if config.is_only_gateway() {
+        return out;
+    }
+    let mut user = config.sr_check_user.as_str();
+    if user.is_empty() {
         user = DEFAULT_USER;
         let steps = [
             format!("on the primary: CREATE ROLE {user} LOGIN PASSWORD '...';"),
@@ -95,22 +99,12 @@ fn role_setup(config: &Config, path: &Path) -> String {
             format!("store its password: pg_enc -m -p -f {} -u {user}", quote_if_needed(path.display())),
         ];
         list(&mut out, "The checks need a role", &steps);
-    } else if config.auth_query != RECOMMENDED_QUERY {
-        return out;
-    } else if !config.sr_check_password.is_empty() {
-        let command =
-            format!("pg_enc -m -p -f {} -u {}", quote_if_needed(path.display()), quote_if_needed(user));
-        list(
-            &mut out,
-            "auth_query takes the password of its role from pool_passwd. If it is not there",
-            &[command],
-        );
     }
-    let title = format!(
-        "SQL to run as a superuser on the primary, in the database {} (also from: pgbalancer init --print-sql -U {}):",
-        config.auth_user_database(),
-        quote_if_needed(user)
-    );
-    let _ = writeln!(out, "{}\n{}", escape_control(&title), setup_sql(user));
+    let title =
+        format!("SQL to run as a superuser on the primary, in the database {}:", config.auth_user_database());
+    let _ = writeln!(out, "{}\nGRANT pg_monitor TO {};", escape_control(&title), quote_ident(user));
+    if config.auth_query == RECOMMENDED_QUERY {
+        out += &setup_sql(&config.auth_user);
+    }
     out
 }

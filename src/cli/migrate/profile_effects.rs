@@ -42,8 +42,6 @@ const TOPICS: &[Topic] = &[
     },
     Topic { title: "Failback", parameters: &["auto_failback"], describe: failback },
     Topic { title: "Watchdog", parameters: &["wd_write_leases"], describe: write_leases },
-    Topic { title: "Passwords", parameters: &["auth_user", "auth_query"], describe: passwords },
-    Topic { title: "REST API, bctl and dashboard", parameters: &["rest_api_enabled"], describe: rest_api },
 ];
 
 /// Returns the topics that change, and then the old and new value of each other parameter that changes.
@@ -155,22 +153,5 @@ fn write_leases(config: &Config) -> String {
         "a member refuses writes while it cannot reach a majority on wd_channel_port".to_owned()
     } else {
         "a member that is cut off keeps writing".to_owned()
-    }
-}
-
-fn passwords(config: &Config) -> String {
-    if config.enable_pool_hba && !config.auth_query.is_empty() {
-        "from pool_passwd, or else from the server: EVERY ROLE that pool_hba.conf admits can log in"
-            .to_owned()
-    } else {
-        "from pool_passwd".to_owned()
-    }
-}
-
-fn rest_api(config: &Config) -> String {
-    if config.rest_api_enabled {
-        format!("on port {} of {}", config.rest_api_port, config.rest_api_listen_addresses.join(", "))
-    } else {
-        "off".to_owned()
     }
 }

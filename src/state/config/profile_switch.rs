@@ -20,9 +20,13 @@ use base::sys::user_file;
 
 /// Parameters that keep their values, although the profile has other defaults, and the reason.
 ///
-/// A pool_hba.conf that has never been in force may have any rules, such as the `trust` of a package's sample.
-const PRESERVED: [(&str, &str); 3] = [
+/// The switch must admit nobody new. A pool_hba.conf that has never been in force may have any rules, such as the `trust` of a
+/// package's sample. `auth_query` would admit each role of the servers. The REST API would show the sessions to all users of the
+/// host, and give the users of pcp.conf commands that PCP does not have.
+const PRESERVED: [(&str, &str); 5] = [
     ("enable_pool_hba", "the same clients can log in as before"),
+    ("auth_query", "roles that are not in pool_passwd stay out"),
+    ("rest_api_enabled", "with on, for bctl and the dashboard, all users of this host can read the reports"),
     ("pid_file_name", "stop and reload still find the running program"),
     ("work_dir", "the saved states of the nodes are there"),
 ];
@@ -84,10 +88,13 @@ impl ProfileSwitch {
         let mut added = Vec::new();
         if loaded.config.profile != Profile::Recommended {
             added.push("profile = recommended".to_owned());
+        }
+        // The profile may also have come into force without a new line: from an earlier one, or from the main file.
+        if before.profile != Profile::Recommended {
+            added.extend(preserving_lines(&before, &loaded));
+        }
+        if !added.is_empty() {
             editor.append(&added)?;
-            let preserving = preserving_lines(&before, &editor.load()?.config);
-            editor.append(&preserving)?;
-            added.extend(preserving);
         }
         let after = editor.load()?.config;
         let Editor { files, originals, .. } = editor;
@@ -160,16 +167,14 @@ fn find_overrides(loaded: &Loaded) -> Vec<Note> {
     overrides
 }
 
-/// Returns a line for each parameter of [`PRESERVED`] that the profile has changed.
-fn preserving_lines(before: &Config, after: &Config) -> Vec<String> {
-    // No server checks the clients of a name with a fixed user. With `auth_query`, every role could act as that user.
-    let has_fixed_user = before.database_user.ids().next().is_some();
-    let for_fixed_user = ("auth_query", "only the users in pool_passwd can act as a database_user");
+/// Returns a line for each parameter of [`PRESERVED`] that the files leave to the profile.
+///
+/// That includes those whose value the profile does not change yet: it turns `auth_query` on as soon as there is a `sr_check_user`.
+fn preserving_lines(before: &Config, edited: &Loaded) -> Vec<String> {
     let mut lines = Vec::new();
-    for (name, reason) in PRESERVED.into_iter().chain(has_fixed_user.then_some(for_fixed_user)) {
-        let Some(param) = table::find(name) else { continue };
-        let value = (param.field)(before).get(None);
-        if value != (param.field)(after).get(None) {
+    for (name, reason) in PRESERVED {
+        if let Some(param) = table::find(name).filter(|_| !edited.written.is_set(name)) {
+            let value = (param.field)(before).get(None);
             lines.push(format!("{name} = {}  # {reason}", param.spec.kind.literal(&value)));
         }
     }
@@ -264,6 +269,8 @@ mod tests {
         let expected = b"# caf\xe9\r\n#num_init_children = 32  # removed for profile = recommended\r\n\
             #profile = pgpool  # removed for profile = recommended\r\npid_file_name = p\r\ninclude 'more.conf'\r\n\
             profile = recommended\r\nenable_pool_hba = off  # the same clients can log in as before\r\n\
+            auth_query = ''  # roles that are not in pool_passwd stay out\r\n\
+            rest_api_enabled = off  # with on, for bctl and the dashboard, all users of this host can read the reports\r\n\
             work_dir = '/tmp'  # the saved states of the nodes are there\r\n";
         assert_eq!(switch.files[&main], expected);
         let expected = b" #num_init_children = 100 # peak  # removed for profile = recommended\n\
@@ -279,16 +286,23 @@ mod tests {
         assert!(ProfileSwitch::prepare(&main).unwrap().files.is_empty());
     }
 
+    /// Fails when the profile gets a further default for logins, TLS or the REST API. It may then belong in [`PRESERVED`].
     #[test]
-    fn no_further_role_can_act_as_a_fixed_user() {
+    fn other_defaults_for_access_are_stricter() {
+        use crate::config::param::Group;
         let directory = tempfile::tempdir().unwrap();
         let main = directory.path().join("p.conf");
-        let auth_query = |text: &str| {
-            fs::write(&main, format!("sr_check_user = checker\ndatabase_name0 = shop\n{text}")).unwrap();
-            ProfileSwitch::prepare(&main).unwrap().after.auth_query
-        };
-        assert_ne!(auth_query(""), "");
-        assert_eq!(auth_query("database_user0 = app"), "");
+        for profile in ["", "profile = recommended\nprofile = pgpool\n"] {
+            fs::write(&main, format!("sr_check_user = checker\n{profile}")).unwrap();
+            let switch = ProfileSwitch::prepare(&main).unwrap();
+            let changed =
+                reload::differing(&switch.before, &switch.after).into_iter().map(|(param, _)| param);
+            let names: Vec<_> = changed
+                .filter(|param| matches!(param.group, Group::Authentication | Group::Tls | Group::Rest))
+                .map(|param| param.name)
+                .collect();
+            assert_eq!(names, ["auth_user", "auth_query_cache_expiry", "rest_api_trust_local"], "{profile}");
+        }
     }
 
     #[test]
@@ -303,7 +317,7 @@ mod tests {
         assert!(refusal.ends_with("clusters/rest/pgbalancer.conf first"), "{refusal}");
 
         let switch = ProfileSwitch::prepare(&own).unwrap();
-        assert_eq!(switch.added.len(), 2, "the main file has the directories: {:?}", switch.added);
+        assert_eq!(switch.added.len(), 4, "the main file has the directories: {:?}", switch.added);
         fs::write(&own, switch.files.values().next().unwrap()).unwrap();
         assert_eq!(ProfileSwitch::prepare(&main).unwrap().after.profile, Profile::Recommended);
     }

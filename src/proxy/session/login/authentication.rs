@@ -535,14 +535,15 @@ impl Login {
 ///
 /// That login is stored as the one of the checks. It is not in `pool_passwd`, because a server that demands a password must have
 /// the last word. If the server demands none, the stored password is the only one that the client can be measured against.
-/// A file of pgpool-II may have a dummy there, so it admits nobody this way.
+/// A file of pgpool-II may have a dummy there, so it admits nobody this way. That also holds after `--migrate --profile`, which
+/// leaves `auth_user` set.
 fn has_login_of_url(ctx: &Ctx<'_>) -> bool {
     let config = &ctx.config;
     let user = &*ctx.client.key().user;
     let Some(Secret::Plain(sent)) = ctx.client.secret().map(Rc::as_ref) else { return false };
     let stored = || ctx.shared.auth.passwords.secret(user, &config.sr_check_password);
     config.profile == Profile::Recommended
-        && config.auth_query.is_empty()
+        && config.auth_user.is_empty()
         && config.sr_check_user == user
         && !sent.is_empty()
         && stored().is_some_and(|stored| check_password(user, &stored, sent, None).is_ok())
