@@ -242,6 +242,7 @@ const NEW: &[(&str, &[&str])] = &[
             "auth_user",
             "auth_dbname",
             "application_name_add_host",
+            "ignore_startup_parameters",
             "login_cache_ttl",
             "max_db_connections*",
             "log_min_duration_statement",

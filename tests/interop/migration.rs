@@ -200,3 +200,29 @@ fn unknown_admin_stays_out_of_the_console() {
         "\"guest\" \"\"\n",
     );
 }
+
+#[test]
+fn ignored_startup_parameters_equal_those_of_pgbouncer() {
+    let line = r"-c work_mem=7MB -c search_path=a,\ b --TimeZone=Asia/Tokyo -clock_timeout=5s";
+    let sql = "SELECT string_agg(current_setting(name), '|') FROM unnest(ARRAY['work_mem', 'search_path', 'TimeZone', \
+        'lock_timeout', 'extra_float_digits', 'application_name']) name";
+    for settings in [
+        "extra_float_digits,options",
+        "extra_float_digits, options search_path\ntrack_extra_parameters = Work_mem",
+        "extra_float_digits,work_mem,lock_timeout,application_name,timezone",
+    ] {
+        let text = format!(
+            "[databases]\na = host=127.0.0.1 port={} dbname=postgres user=bob
+            [pgbouncer]\nauth_type = any\npool_mode = transaction\nignore_startup_parameters = {settings}",
+            shared().primary().port
+        );
+        let bouncer = Pgbouncer::start(&tools::installed("peers/bin/pgbouncer"), &text, &[]);
+        let migrated = Running::after_migration(&bouncer.ini);
+        let [before, after] = [bouncer.port, migrated.target.port].map(|port| {
+            let target = ConnectTarget { port, ..migrated.target.with_database("a") };
+            let options = [("options", line), ("extra_float_digits", "0"), ("application_name", "shop")];
+            Client::try_connect(&target, &options).unwrap().query_value(sql)
+        });
+        assert_eq!(after, before, "{settings}");
+    }
+}

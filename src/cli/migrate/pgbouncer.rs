@@ -29,10 +29,6 @@ enum Rule {
 /// Value of a number that a database or user leaves to the common setting.
 const NOT_SET: &str = "-1";
 
-/// The only value of `ignore_startup_parameters` that is converted. Drivers send it to get all digits of a floating-point
-/// number, which has been the default since PostgreSQL 12.
-const HARMLESS_PARAMETER: &str = "extra_float_digits";
-
 /// PostgreSQL has no larger messages, so such a `max_packet_size` refuses nothing.
 const LARGEST_MESSAGE: u64 = 1 << 30;
 
@@ -183,7 +179,7 @@ pub(super) fn convert(text: &str, path: &Path, read: ReadFile<'_>) -> Result<Vec
         pooling(&ini, out);
         reset::convert(&ini, modes, out);
         other_settings(&ini, modes, out);
-        refuse_filters(&ini, out);
+        filters(&ini, out);
         users(&ini, out);
         note_ignored(&ini, path, out);
     };
@@ -445,14 +441,16 @@ fn pooling(ini: &Ini, out: &mut Converted) {
     out.set_text("query_wait_timeout", ini.get("query_wait_timeout").unwrap_or("120"));
 }
 
-/// Refuses the settings with which pgbouncer keeps something from the server that pgbalancer would pass on.
-fn refuse_filters(ini: &Ini, out: &mut Converted) {
-    let ignored = ini.get("ignore_startup_parameters").unwrap_or_default().split([',', ' ', '\t']);
-    for name in ignored.filter(|name| !name.is_empty() && *name != HARMLESS_PARAMETER) {
-        out.error(
-            format_args!("ignore_startup_parameters = {name}"),
-            "pgbalancer applies all startup parameters; check that clients send no value that must be ignored",
-        );
+/// Converts the settings with which pgbouncer keeps something from the server.
+fn filters(ini: &Ini, out: &mut Converted) {
+    let names =
+        |key| ini.get(key).unwrap_or_default().split([',', ' ', '\t']).filter(|name| !name.is_empty());
+    let mut ignored: Vec<_> = names("ignore_startup_parameters").map(str::to_owned).collect();
+    if ignored.iter().any(|name| name == "options") {
+        ignored.extend(names("track_extra_parameters").map(|name| format!("!{name}")));
+    }
+    if !ignored.is_empty() {
+        out.set_text("ignore_startup_parameters", &ignored.join(","));
     }
     if let Some(size) = ini.non_empty("max_packet_size")
         && !size.parse().is_ok_and(|size: u64| size >= LARGEST_MESSAGE)

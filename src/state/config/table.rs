@@ -117,6 +117,8 @@ parameters! {
             "Has no effect: the kernel always wakes only one idle worker for a new client.";
         reserved_connections: i64 = int(0, 0, INT_MAX), Init,
             "Session slots kept free by rejecting further clients; 0 makes clients wait instead.";
+        ignore_startup_parameters: Vec<String> = list("", ','), Reload,
+            "Startup parameters of clients that have no effect, as in pgbouncer (pgbalancer only).";
     }
     Backends {
         backend_hostname: PerNode<String> = text("").each().example("'host1'").public(), Reload,

@@ -19,6 +19,10 @@ const KEPT: &str = "application_name client_encoding datestyle default_transacti
     session_preload_libraries standard_conforming_strings temp_buffers temp_tablespaces timezone transaction_deferrable transaction_isolation \
     transaction_read_only";
 
+/// Settings that pgbouncer 1.26 tracks for each client, and so applies although `ignore_startup_parameters` has `options`.
+const TRACKED: &str = "application_name client_encoding datestyle default_transaction_read_only intervalstyle scram_iterations \
+    search_path session_authorization standard_conforming_strings timezone";
+
 /// With more options, all stay with the connection.
 const MAX_OPTIONS: usize = 50;
 
@@ -131,6 +135,55 @@ fn expand(options: &Options) -> Option<Options> {
         settings.insert(name, value.clone());
     }
     Some(settings.into_iter().collect())
+}
+
+/// Removes the options that `ignore_startup_parameters` lists, also from inside the option `options`.
+///
+/// The rules are those of pgbouncer (`set_startup_options`). The case of a listed name counts. `options` stands for all settings
+/// inside it except the tracked ones, to which `!name` adds. A replication connection keeps its `options`.
+pub(super) fn remove_ignored(options: &mut Options, listed: &[String], is_replication: bool) {
+    if listed.is_empty() {
+        return;
+    }
+    let is_listed = |name: &str| listed.iter().any(|it| it == name);
+    let is_tracked = |name: &str| {
+        let extra = listed.iter().filter_map(|it| it.strip_prefix('!'));
+        TRACKED.split(' ').chain(extra).any(|it| it.eq_ignore_ascii_case(name))
+    };
+    let is_kept = |name: &str| !is_listed(name) && (is_tracked(name) || !is_listed("options"));
+    options.retain_mut(|(name, value)| {
+        if name != "options" {
+            return !is_listed(name);
+        }
+        if !is_replication {
+            *value = filter_switches(value, is_kept);
+        }
+        !value.is_empty()
+    });
+}
+
+/// Returns the switches of a line whose settings are kept. A switch other than `-c` and `--` has the empty name.
+fn filter_switches(line: &str, is_kept: impl Fn(&str) -> bool) -> String {
+    let mut kept = String::new();
+    let mut words = split_words(line).into_iter();
+    while let Some(mut word) = words.next() {
+        if word == "-c" {
+            word.extend(words.next());
+        }
+        let pair = word.strip_prefix("-c").or(word.strip_prefix("--"));
+        if is_kept(pair.and_then(|pair| pair.split('=').next()).unwrap_or_default()) {
+            if !kept.is_empty() {
+                kept.push(' ');
+            }
+            for letter in word.chars() {
+                if letter == '\\' || letter.is_ascii_whitespace() {
+                    kept.push('\\');
+                }
+                kept.push(letter);
+            }
+        }
+    }
+    kept
 }
 
 /// Adds a default of the database, as far as the client has no own value.

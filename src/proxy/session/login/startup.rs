@@ -173,6 +173,8 @@ impl Login {
             .filter(|(name, _)| name != "application_name" && name != "replication")
             .cloned()
             .collect();
+        let ignored = &ctx.config.ignore_startup_parameters;
+        super::options::remove_ignored(&mut options, ignored, startup.replication.is_some());
         if let Some(replication) = startup.replication {
             options.push((REPLICATION_OPTION.to_owned(), replication.value().to_owned()));
             if replication == Replication::Physical {
