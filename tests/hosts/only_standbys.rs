@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::harness::balancer::Conf;
 use crate::harness::cluster::Node;
-use crate::harness::{Balancer, Client, Cluster, wait};
+use crate::harness::{Balancer, Client, Cluster, process, wait};
+use crate::hosts::init::Running;
 
 const WRITE: &str = "INSERT INTO t VALUES (1)";
 const COUNT: &str = "SELECT count(*) FROM t";
@@ -109,6 +110,40 @@ fn lost_read_is_not_reported_as_a_possible_commit() {
     cluster.nodes[0].kill();
     let is_uncertain = |client: &mut Client| client.read_until('E').error_code() == "08007";
     assert_eq!(clients.each_mut().map(is_uncertain), [false, false, true]);
+}
+
+#[test]
+fn converted_list_of_replicas_uses_each_of_them() {
+    let cluster = cluster_with_table(2);
+    let dir = process::server_dir("replicas");
+    process::write(&dir.path().join("users"), "\"admin\" \"x\"\n\"scram_user\" \"scram_user_secret\"\n");
+    // pgbouncer has one port for all hosts, so each standby gets a directory with a socket of that name.
+    let sockets = cluster.on_primary("postgres", "SHOW unix_socket_directories");
+    let hosts = [1, 2].map(|node| {
+        let host = dir.path().join(node.to_string());
+        std::fs::create_dir(&host).unwrap();
+        let socket = format!("{sockets}/.s.PGSQL.{}", cluster.nodes[node].port);
+        std::os::unix::fs::symlink(socket, host.join(".s.PGSQL.5432")).unwrap();
+        host.display().to_string()
+    });
+    for fixed_user in ["", "user=bob"] {
+        let ini = dir.path().join("pgbouncer.ini");
+        let text = format!(
+            "[databases]\npostgres = host={} {fixed_user}
+            [pgbouncer]\nlisten_addr = 127.0.0.1\nauth_file = users\nadmin_users = admin\npool_mode = transaction",
+            hosts.join(",")
+        );
+        process::write(&ini, text);
+        let running = Running::after_migration(&ini);
+        let mut ports = std::collections::BTreeSet::new();
+        wait::until_true("sessions on both replicas", || {
+            let mut client =
+                Client::with_password(&running.target.with_user("scram_user"), "scram_user_secret").unwrap();
+            client.run(&["BEGIN"]);
+            ports.insert(client.query_value("SELECT current_setting('port')"));
+            ports.len() == 2
+        });
+    }
 }
 
 #[test]

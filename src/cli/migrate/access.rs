@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::databases::{Cluster, Database};
 use super::ini::{Ini, ReadFile, beside};
-use super::output::{Converted, Part};
+use super::output::{Converted, Part, is_hash, is_verifier, stored};
 use super::skipped_rules::reason_to_skip;
 use super::userlist;
 use admin::pgbouncer::CONSOLE;
@@ -29,6 +29,14 @@ enum HbaLine {
     Rule(RuleText),
     /// Replaces a line that has no effect in pgbouncer.
     Comment(String),
+}
+
+/// A login of the file that the checks can use.
+struct CheckLogin<'a> {
+    user: &'a str,
+    /// The password in the line of a database. Otherwise pool_passwd has it.
+    own_password: Option<&'a str>,
+    database: &'a str,
 }
 
 struct Access<'a> {
@@ -94,9 +102,7 @@ impl<'a> Access<'a> {
         let Some(user) = self.auth_user else {
             out.set_text("auth_query", "");
             if out.part != Part::Main {
-                let hint =
-                    "set it to a user with pg_monitor, so that pgbalancer notices failures before clients do";
-                out.note("sr_check_user", hint);
+                self.write_check_login(out);
             }
             return;
         };
@@ -115,10 +121,7 @@ impl<'a> Access<'a> {
             .filter_map(|&it| self.lookup_database(it).zip(it.setting(self.ini, "auth_user")));
         if let Some((name, user)) = logins.min_by_key(|(name, _)| *name == OTHER_DATABASES) {
             out.set_text("sr_check_user", user);
-            if name != OTHER_DATABASES {
-                out.set_text("sr_check_database", name);
-                out.set_text("health_check_database", name);
-            }
+            set_check_database(name, out);
         }
         let places: BTreeSet<_> = databases.iter().map(|&it| self.lookup_database(it)).collect();
         let is_own = |it: &'a Database<'a>| self.lookup_database(it) == it.option("dbname").or(Some(it.name));
@@ -147,6 +150,56 @@ impl<'a> Access<'a> {
                 out.error("auth_query", "may find other users in each database: set one auth_dbname, or none")
             }
         }
+    }
+
+    /// Gives the checks a login of the file if the line has several hosts. Only the checks can tell that these are all standbys,
+    /// and until then the first one counts as the primary and gets all sessions.
+    fn write_check_login(&self, out: &mut Converted) {
+        let (hosts, _) = &self.cluster.server;
+        let advice = "set it to a user with pg_monitor";
+        if !hosts.contains(',') {
+            let hint = format_args!("{advice}, so that pgbalancer notices failures before clients do");
+            return out.note("sr_check_user", hint);
+        }
+        let Some(CheckLogin { user, own_password, database }) = self.find_check_login() else {
+            return out.note(
+                "sr_check_user",
+                format_args!("{advice}; until then only the first of {hosts} is used, because the checks can use no login of the file"),
+            );
+        };
+        out.set_text("sr_check_user", user);
+        if let Some(password) = own_password {
+            out.set_text("sr_check_password", &stored(password));
+        }
+        set_check_database(database, out);
+        out.note("sr_check_user", format_args!("the checks of {hosts} log in as {user}; better {advice}"));
+    }
+
+    /// Returns the login that the servers most likely accept. A SCRAM verifier cannot log in without a client.
+    fn find_check_login(&self) -> Option<CheckLogin<'_>> {
+        let databases =
+            || self.cluster.databases.iter().map(|it| (*it, it.option("dbname").unwrap_or(it.name)));
+        // The clients of a name with a fixed user are refused while the checks cannot log in. So nothing is guessed then.
+        if databases().any(|(it, _)| it.option("user").is_some()) {
+            return databases().find_map(|(it, database)| {
+                let (user, own_password) = (it.option("user")?, it.option("password"));
+                let password = own_password.or(self.users.get(user).map(String::as_str));
+                (database != OTHER_DATABASES && !password.is_some_and(is_verifier)).then_some(CheckLogin {
+                    user,
+                    own_password,
+                    database,
+                })
+            });
+        }
+        let (_, database) = databases().min_by_key(|(_, name)| *name == OTHER_DATABASES)?;
+        // A user of the console may have no role, and an MD5 hash is of no use if the server asks for SCRAM.
+        let is_for_console =
+            |user: &str| CONSOLE_LISTS.iter().any(|key| self.console_users(key).contains(&user));
+        let usable = self.users.iter().filter(|(_, password)| !is_verifier(password));
+        let (user, _) = usable.min_by_key(|(user, password)| {
+            (is_for_console(user), password.is_empty() || is_hash(password), *user != database)
+        })?;
+        Some(CheckLogin { user, own_password: None, database })
     }
 
     /// Returns the real database in which pgbouncer looks up the clients of a database, if this cluster has it.
@@ -335,6 +388,13 @@ impl<'a> Access<'a> {
         } else {
             write(&all, &own);
         }
+    }
+}
+
+fn set_check_database(name: &str, out: &mut Converted) {
+    if name != OTHER_DATABASES {
+        out.set_text("sr_check_database", name);
+        out.set_text("health_check_database", name);
     }
 }
 

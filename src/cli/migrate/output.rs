@@ -205,12 +205,16 @@ impl Converted {
 }
 
 /// Returns a password in the format of pool_passwd.
-fn stored(password: &str) -> Zeroizing<String> {
+pub(super) fn stored(password: &str) -> Zeroizing<String> {
     Zeroizing::new(format!("{}{password}", if is_hash(password) { "" } else { "TEXT" }))
 }
 
-fn is_hash(password: &str) -> bool {
-    password.starts_with("SCRAM-SHA-256$") || is_md5(password)
+pub(super) fn is_hash(password: &str) -> bool {
+    is_verifier(password) || is_md5(password)
+}
+
+pub(super) fn is_verifier(password: &str) -> bool {
+    password.starts_with("SCRAM-SHA-256$")
 }
 
 fn is_md5(password: &str) -> bool {
