@@ -84,7 +84,7 @@ pub use object_names::{ObjectName, object_names};
 pub use other_databases::{has_login_command, may_change_shared_objects};
 pub use parse_cache::ParseCache;
 pub use prepared_text::{highest_parameter, inner_of_prepare, may_have_returning, with_arguments};
-pub use quote::{quote_ident, quote_literal};
+pub use quote::{quote_code, quote_ident, quote_literal};
 pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, outline, shorten, summary, without_literals};
 pub use row_choice::{Choice, Column, OrderedJoin, has_distinct_positions, may_choose_rows, skips_rows};

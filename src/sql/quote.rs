@@ -16,6 +16,15 @@ pub fn quote_literal(text: &str) -> String {
     }
 }
 
+/// Returns the body of a `DO` block in dollar quotes, with a tag that no name in the body contains.
+pub fn quote_code(body: &str) -> String {
+    let mut tag = "$grant$".to_owned();
+    while body.contains(&tag) {
+        tag.insert(1, '_');
+    }
+    format!("{tag} {body} {tag}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -116,6 +116,27 @@ mod hosts {
     use super::*;
 
     #[test]
+    fn role_name_stays_text_in_the_printed_sql() {
+        let cluster = Cluster::without_standbys();
+        let name = r#"x$grant$y$_grant$ $$ '"; \q :a"#;
+        cluster.on_primary("postgres", &format!("CREATE ROLE {}", sql::quote_ident(name)));
+        let conf = Conf::drop_in(&cluster).set("auth_query", "'SELECT pgbalancer.password_of($1)'");
+        let balancer =
+            Balancer::prepare(Program::under_test(), conf.set("auth_user", &state::config::quote(name)));
+        let preview = switch(&balancer, &[]).succeeded().out;
+        let mut init = Command::new(balancer.program_path());
+        let printed = tools::run(init.args(["init", "--print-sql", "--promote=pgbalancer", "-U", name])).out;
+        for script in [&preview[preview.find("BEGIN;").unwrap()..], &printed] {
+            let file = balancer.dir.path().join("setup.sql");
+            process::write(&file, script);
+            let mut psql = tools::psql(&cluster.target(0, "postgres"));
+            tools::run(psql.args(["-v", "ON_ERROR_STOP=1", "-f"]).arg(file)).succeeded();
+        }
+        let query = format!("SELECT pg_has_role({}, 'pg_checkpoint', 'USAGE')", sql::quote_literal(name));
+        assert_eq!(cluster.on_primary("postgres", &query), "t");
+    }
+
+    #[test]
     fn switched_file_serves_clients_with_the_printed_sql() {
         let cluster = Cluster::without_standbys();
         let conf = Conf::drop_in(&cluster).unset("num_init_children").set("enable_pool_hba", "on");

@@ -13,7 +13,7 @@ use super::postmaster::ADMITS_LOGINS_SQL;
 use super::user_record::{LookupKind, Role, Subject, UserRecord};
 use crate::pool_passwd::Secret;
 use base::sys::host_addresses;
-use sql::{quote_ident, quote_literal};
+use sql::{quote_code, quote_ident, quote_literal};
 pub use state::config::RECOMMENDED_QUERY;
 use state::shm::stable_hash;
 
@@ -35,13 +35,16 @@ const MAX_CONNECTIONS: usize = 4;
 /// They may run twice. A schema of another role is refused, because its owner could replace the functions. Default privileges may
 /// give new objects to other roles, which could then read all password hashes, so these grants are revoked.
 pub fn setup_sql(user: &str) -> String {
-    let name = quote_literal(user);
+    let grant_connect = quote_code(&format!(
+        "BEGIN EXECUTE format('GRANT CONNECT ON DATABASE %I TO %I', current_database(), {}); END",
+        quote_literal(user)
+    ));
     let admits_logins = ADMITS_LOGINS_SQL.as_str();
     let user = quote_ident(user);
     format!(
         "BEGIN;
 SET LOCAL search_path = pg_catalog, pg_temp;
-DO $grant$ BEGIN EXECUTE format('GRANT CONNECT ON DATABASE %I TO %I', current_database(), {name}); END $grant$;
+DO {grant_connect};
 GRANT pg_monitor TO {user};
 CREATE SCHEMA IF NOT EXISTS pgbalancer;
 DO $$ BEGIN IF EXISTS (SELECT FROM pg_namespace n LEFT JOIN pg_proc ON pronamespace = n.oid

@@ -25,6 +25,7 @@ use std::path::Path;
 use super::control;
 use super::init::write_files;
 use auth::hba::{self, IDENT_FILE};
+use base::escape::escape_control;
 use base::sys::user_file;
 use base::types::exit;
 use daemon::supervisor::Launch;
@@ -146,9 +147,10 @@ fn check(mut parts: Vec<Converted>, path: &Path) -> Result<Vec<Converted>, Strin
 
 /// Adds a head line and the profile, and reports the values that pgbalancer does not accept.
 fn complete(converted: &mut Converted, path: &Path) {
+    let source = escape_control(&path.to_string_lossy());
     converted.config.insert_str(
         0,
-        &format!("# Converted from {} by pgbalancer --migrate\nprofile = recommended\n", path.display()),
+        &format!("# Converted from {source} by pgbalancer --migrate\nprofile = recommended\n"),
     );
     let rules = hba::parse(&converted.hba, "pool_hba.conf", &mut |name| {
         (name == IDENT_FILE).then(|| converted.ident.clone()).ok_or(io::ErrorKind::NotFound.into())
@@ -419,6 +421,7 @@ mod tests {
                 "server_check_delay = 0\nserver_check_query = RESET ALL",
                 "delay = 0",
             ),
+            ("\"a:1,b\" = max_db_connections=2", "", "must not contain a comma"),
             ("a =", "resolv_conf = /etc/consul.conf", "resolv_conf"),
             ("a =", "max_packet_size = 1000000", "max_packet_size"),
             ("a =", "max_client_conn = 0", "max_client_conn"),

@@ -32,6 +32,7 @@ const NOT_SET: &str = "-1";
 /// PostgreSQL has no larger messages, so such a `max_packet_size` refuses nothing.
 const LARGEST_MESSAGE: u64 = 1 << 30;
 
+const NO_COMMA: &str = "the name must not contain a comma";
 const NO_COUNTERPART: &str = "no counterpart";
 const OWN_CHECKS: &str = "pgbalancer has its own checks of servers; see health_check_period";
 const OWN_LOOKUPS: &str = "pgbalancer follows changes of host names on its own schedule";
@@ -274,11 +275,11 @@ fn database_limits(ini: &Ini, cluster: &Cluster<'_>, out: &mut Converted) {
         }
         let mut limits = Vec::new();
         for database in cluster.databases.iter().filter(|it| it.name != OTHER_DATABASES) {
-            match own(database) {
-                Some(limit) => limits.push(format!("{}:{limit}", database.name)),
-                None if of_others.is_some() => {
-                    limits.push(format!("{}:{}", database.name, ini.get(key).unwrap_or("0")))
-                }
+            let name = database.name;
+            let common = || of_others.is_some().then(|| ini.get(key).unwrap_or("0").to_owned());
+            match own(database).or_else(common) {
+                Some(_) if name.contains(',') => out.error(format_args!("database {name}, {key}"), NO_COMMA),
+                Some(limit) => limits.push(format!("{name}:{limit}")),
                 None => {}
             }
         }
@@ -339,7 +340,7 @@ fn users(ini: &Ini, out: &mut Converted) {
                 |parameter, scope| lists.entry(parameter).or_default().push(format!("{scope}{name}:{value}"));
             match key.as_str() {
                 _ if has_no_effect(ini, &key, &value) => {}
-                _ if name.contains(',') => out.error(setting, "the name must not contain a comma"),
+                _ if name.contains(',') => out.error(setting, NO_COMMA),
                 "max_user_client_connections" | "max_user_connections" => add(format!("{key}_list"), ""),
                 "pool_mode" | "pool_size" | "reserve_pool_size" => add(format!("user_{key}_list"), ""),
                 "query_timeout"

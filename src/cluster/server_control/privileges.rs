@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use sql::quote_ident;
+use sql::{quote_code, quote_ident};
 
 /// A privilege of a role. Names are SQL text, as PostgreSQL prints them with `search_path = pg_catalog`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,10 +98,13 @@ impl Privilege<'static> {
 pub fn promotion_grants(user: &str) -> String {
     let line = |(version, privilege): &(u32, Privilege<'_>)| match *version {
         FIRST_VERSION => privilege.grant_sql(user) + "\n",
-        _ => format!(
-            "DO $grant$ BEGIN IF current_setting('server_version_num')::int >= {version}0000 THEN\n  {}\nEND IF; END $grant$;\n",
-            privilege.grant_sql(user)
-        ),
+        _ => {
+            let body = format!(
+                "BEGIN IF current_setting('server_version_num')::int >= {version}0000 THEN\n  {}\nEND IF; END",
+                privilege.grant_sql(user)
+            );
+            format!("DO {};\n", quote_code(&body))
+        }
     };
     PROMOTION.iter().map(line).collect()
 }
