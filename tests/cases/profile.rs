@@ -91,6 +91,22 @@ fn root_does_not_edit_its_files_for_the_user_of_the_service() {
 }
 
 #[test]
+fn write_says_why_it_cannot_keep_a_group() {
+    if !nix::unistd::Uid::effective().is_root() {
+        return;
+    }
+    let balancer = Balancer::prepare(Program::under_test(), Conf::drop_in(shared()));
+    std::os::unix::fs::chown(balancer.conf_path(), None, Some(0)).unwrap();
+    let mut command =
+        process::as_server_user(&process::accessible_copy(&balancer.program_path(), balancer.dir.path()));
+    let refused = tools::run(
+        command.arg("--migrate").arg(balancer.conf_path()).args(["--profile=recommended", "--write"]),
+    );
+    let parts = ["could not keep its group ", "as a member of that group", "nothing was written"];
+    assert!(!refused.ok && parts.iter().all(|part| refused.err.contains(part)), "{}", refused.err);
+}
+
+#[test]
 fn switch_admits_no_further_client() {
     let rules =
         "host all scram_user all scram-sha-256\nhost all bob all password\nhost all alice all trust\n";

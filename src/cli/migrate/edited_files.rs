@@ -11,6 +11,7 @@ use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
 use base::sys::command_user;
+use nix::unistd::{Group, User};
 use rustix::fs::{self, AtFlags, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 use state::config::ProfileSwitch;
@@ -108,7 +109,19 @@ fn open_no_link(directory: &OwnedFd, name: &OsStr, flags: OFlags) -> io::Result<
 /// could open the file to the group.
 fn copy_access(old: &File, new: &File) -> io::Result<()> {
     let about = old.metadata()?;
-    fchown(new, Some(about.uid()), Some(about.gid()))?;
+    let refusal = |what: String, who: &str, error: io::Error| {
+        let text = format!("could not keep its {what}: {error}; run this command as root or as {who}");
+        io::Error::new(error.kind(), text)
+    };
+    fchown(new, Some(about.uid()), None).map_err(|error| {
+        let name = User::from_uid(about.uid().into()).ok().flatten().map(|user| user.name);
+        refusal(format!("owner {}", name.unwrap_or_else(|| about.uid().to_string())), "that user", error)
+    })?;
+    fchown(new, None, Some(about.gid())).map_err(|error| {
+        let name = Group::from_gid(about.gid().into()).ok().flatten().map(|group| group.name);
+        let group = format!("group {}", name.unwrap_or_else(|| about.gid().to_string()));
+        refusal(group, "a member of that group", error)
+    })?;
     let mut acl = vec![0; MAX_ACL_SIZE];
     match fs::fgetxattr(old, ACL, &mut acl[..]) {
         Ok(length) => fs::fsetxattr(new, ACL, &acl[..length], XattrFlags::empty())?,
